@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from bus_kv.core.machine import Split
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.commands import incr, touch
-from bus_kv.protocol.entry import Entry, Record, decode_entry
+from bus_kv.protocol.entry import OPENING, Entry, Record, decode_entry
 from bus_kv.protocol.requests import ScanRequest
+from bus_kv.protocol.shard_map import LogEnd
 from bus_kv.protocol.sizes import Sizes
 from bus_kv.protocol.transactions import HOLD, SETTLE, Order
 from nodes.kv.erase import erased, erasing
+from nodes.kv.neighbours import NO_NEIGHBOURS, Neighbours
 from nodes.kv.request import Request
 from nodes.kv.scan import Scans
 from nodes.kv.store import Recovered, Store
+from tests.support.maps import a_shard
 
 
 class Journal:
@@ -41,10 +47,12 @@ class Journal:
 
 
 class Alone:
-    def __init__(self, knobs: Knobs | None = None) -> None:
+    def __init__(self, knobs: Knobs | None = None, neighbours: Neighbours = NO_NEIGHBOURS) -> None:
+        self.asked: list[Any] = []
+        """Questions to the disk, each with what takes the answer."""
         self.store = Store(
-            "s1", "default", Recovered(), knobs or Knobs(), Sizes(1 << 20), lambda *_: None,
-            lambda: 0,
+            "s1", "default", Recovered(), knobs or Knobs(), Sizes(1 << 20),
+            lambda *question: self.asked.append(question), lambda: 0, neighbours=neighbours,
         )  # fmt: skip
         self.journal = self.store.journal = Journal()
         self.committed = 0
@@ -355,3 +363,22 @@ def test_a_get_is_not_told_again_what_a_put_of_its_batch_did_later(alone: Alone)
     carry(SETTLE)
     assert alone.do(both.select([0])).outcomes == bytes([b.REPLACED])
     assert alone.do(both).failures[1]["code"] == "OUTCOME_UNKNOWN"
+
+
+def test_a_merge_does_not_count_keys_that_a_split_has_taken_away_meanwhile() -> None:
+    """They come back with the merged shard, and would be counted twice."""
+    neighbours = Mock(Neighbours)
+    alone = Alone(neighbours=neighbours)
+    alone.put(b"a", b"1")
+    alone.put(b"z", b"1")
+    alone.store.split(Split("s2", b"m", 2))
+    alone.journal.append(Record(OPENING, {}, decided=a_shard(absorbs=LogEnd("s2", 3, 4))), 0)
+    alone.commit()
+    alone.store.end_turn(is_primary=False)
+    split, on_flushed = alone.asked.pop()
+    on_flushed([replace(split.mark, keys=1, data_bytes=2), None], None)
+    *_, on_finished = neighbours.finish.call_args.args
+    on_finished()
+    alone.store.end_turn(is_primary=False)
+    merge, _ = alone.asked.pop()
+    assert (merge.merged, merge.mark.keys, merge.mark.data_bytes) == ("s2", 1, 2)
