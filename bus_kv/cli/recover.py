@@ -80,9 +80,12 @@ def _show(call: Call, found: dict[str, Any]) -> None:
 
 def _best(copies: Sequence[dict[str, Any]]) -> list[str]:
     if not copies:
-        return ["none is left", "-", "-"]
-    epoch, seq = copies[0]["last"]
-    return [copies[0]["node"], f"({epoch}, {seq})", time_text(copies[0]["time_ms"])]
+        return ["none can be used", "-", "-"]
+    best = copies[0]
+    where = f"{best['node']}, in shard {best['origin']}" if best["origin"] else best["node"]
+    doubt = "" if best["is_whole"] else " (may lack keys that were overwritten later)"
+    epoch, seq = best["last"]
+    return [where + doubt, f"({epoch}, {seq})", time_text(best["time_ms"])]
 
 
 def _missing(heard: dict[str, Any] | None, count: int | None) -> str:

@@ -276,7 +276,9 @@ class Copy(TypedDict):
     """Log time at its end."""
     start: bytes
     end: bytes | None
-    """It has the keys of [start, end)."""
+    """It has the keys of [start, end) at the end of its log."""
+    kept_end: bytes | None
+    """It still keeps those up to here, of a split that is not committed."""
     is_whole: bool
     """False: a snapshot that it has taken may lack something, unless it was a member since."""
 

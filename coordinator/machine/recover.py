@@ -11,12 +11,14 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
+from itertools import pairwise
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.shard_map import Member
+from bus_kv.protocol.shard_map import LogEnd, Member
 from coordinator.machine.roles import Roles, last_active, next_epoch, reconfigured
 
 if TYPE_CHECKING:
@@ -54,27 +56,77 @@ class Recovery:
 
     def plan(self, map: ShardMap) -> dict[str, Any]:
         """For each shard that cannot go on by itself: the best copy, the others, and what is known to be missing."""
+        stopped = {shard.id: shard for shard in map.shards.values() if self._is_stopped(shard, map)}
+        # These may have been split from their left neighbours, whose copies then have their keys.
+        unformed = {
+            (shard.keyspace, shard.start): shard for shard in stopped.values()
+            if shard.origin or not self._copies_of(shard)
+        }  # fmt: skip
+        usable: dict[str, list[dict[str, Any]]] = {}
+        for shard in [shard for shard in stopped.values() if not shard.origin]:
+            found = [
+                self._usable(shard, node, copy, unformed, map)
+                for node, copy in self._copies_of(shard)
+            ]
+            copies = sorted(filter(None, found), key=itemgetter("is_whole", "last"), reverse=True)
+            if copies:
+                usable[shard.id] = copies
+                for origin, id in pairwise([shard.id, *copies[0]["splits"]]):
+                    usable[id] = [{**copies[0], "origin": origin, "splits": [], "absorbs": None}]
         shards = [
-            self._plan(shard, last, is_splitting=shard.id in map.splitting)
-            for _, shard in sorted(map.shards.items())
-            if (last := last_active(shard)) and not _goes_on(last, self._view)
+            self._describe(shard, usable.get(id, [])) for id, shard in sorted(stopped.items())
         ]
         lost = sorted({node for shard in shards for node in shard["lost"]})
         named = [(s["shard"], s["epoch"], s["lost"], s["copies"][:1]) for s in shards]
         id = blake2b(encode_json({"plan": named}), digest_size=4).hexdigest()
         return {"plan": id if shards else None, "lost": lost, "shards": shards}
 
-    def _plan(self, shard: Shard, last: Configuration, is_splitting: bool) -> dict[str, Any]:
-        there = {m.node for m in last.members if self._view.hears(m)}
-        copies: list[dict[str, Any]] = [
-            {"node": node, "last": [*copy["last"]], "time_ms": copy["time_ms"]}
-            for node, held in sorted(self._copies.items()) for copy in held or ()
+    def _is_stopped(self, shard: Shard, map: ShardMap) -> bool:
+        """Whether so many members are known to be gone that the shard cannot go on without an operator."""
+        if shard.origin in map.shards:
+            return self._is_stopped(map.shards[shard.origin], map)
+        last = last_active(shard)
+        return last is not None and not can_go_on(
+            last, [m for m in last.members if not self._view.misses(m)]
+        )
+
+    def _copies_of(self, shard: Shard) -> list[tuple[str, Copy]]:
+        return [
+            (node, copy) for node, held in sorted(self._copies.items()) for copy in held or ()
             if copy["shard"] == shard.id and copy["epoch"] >= shard.begun
-            and copy["start"] == shard.start and (is_splitting or copy["end"] == shard.end)
-            and (copy["is_whole"] or node in there)
         ]  # fmt: skip
-        copies.sort(key=lambda copy: copy["last"], reverse=True)
-        lost = [member for member in last.members if member.node not in there]
+
+    def _usable(
+        self, shard: Shard, node: str, copy: Copy, unformed: dict[tuple[str, bytes], Shard], map: ShardMap,
+    ) -> dict[str, Any] | None:  # fmt: skip
+        """A copy as the plan shows it, with the splits or the merge that it has missed and has to repeat. None: its
+        range cannot be made that of the map."""
+        parts = [shard]
+        while (end := parts[-1].end) and (right := unformed.get((shard.keyspace, end))):
+            if not (right.origin or copy["kept_end"] is None or end < copy["kept_end"]):
+                break
+            parts.append(right)
+        ends = [part.end for part in parts]
+        is_member = any(m.node == node and self._view.hears(m) for m in _last_members(shard))
+        absorbs = None
+        if copy["end"] not in ends:
+            # Only members are sure to have the log of a merged shard up to its end.
+            merged = [
+                [other["shard"], *other["last"]] for other in self._copies[node] or ()
+                if is_member and map.merged.get(other["shard"]) == shard.id
+                and other["start"] == copy["end"] and other["end"] == shard.end
+            ]  # fmt: skip
+            if not merged or len(parts) > 1:
+                return None
+            absorbs = merged[0]
+        return {
+            "node": node, "last": [*copy["last"]], "time_ms": copy["time_ms"],
+            "is_whole": copy["is_whole"] or is_member,
+            "origin": None, "splits": [part.id for part in parts[1:]], "absorbs": absorbs,
+        }  # fmt: skip
+
+    def _describe(self, shard: Shard, copies: list[dict[str, Any]]) -> dict[str, Any]:
+        lost = [member for member in _last_members(shard) if not self._view.hears(member)]
         heard = self._heard(shard, lost)
         end = copies[0]["last"][1] if copies else 0
         return {
@@ -116,19 +168,20 @@ class Recovery:
         if not self._accepted:
             shard = now["shards"][0]["shard"]
             raise PreconditionFailed(
-                f"no copy of shard {shard} is left: start a node that has one, or give up its keys "
-                f"(bus-kv shards delete {shard} --force)"
+                f"no node that is up has a copy of shard {shard} with its present range of keys: start "
+                f"one that has, or give up its keys (bus-kv shards delete {shard} --force). Save the "
+                "data directories first: a copy from before a split or a merge may have some of them"
             )
 
     def change(self, old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
         """The map in which each shard of the accepted plan is to be opened from its best copy."""
         shards = {
-            id: _recovered(old.shards[id], Member(copy["node"], beat.incarnation), epoch, token())
+            id: _recovered(old.shards[id], copy, beat.incarnation, epoch, token())
             for epoch, (id, (planned, copy)) in enumerate(self._accepted.items(), next_epoch(old, view))
             if id in old.shards and old.shards[id].epoch == planned
             and (beat := view.beats.get(copy["node"]))
         }  # fmt: skip
-        if not shards:
+        if not shards or len(shards) < len(self._accepted):  # one may depend on another
             return old
         last_epoch = max([shard.epoch for shard in shards.values()])
         return old.changed(shards={**old.shards, **shards}, last_epoch=last_epoch, writer=token())
@@ -144,16 +197,24 @@ class Recovery:
         return {"recovered": done} if self._accepted and len(done) == len(self._accepted) else None
 
 
-def _recovered(shard: Shard, copy: Member, epoch: int, token: str) -> Shard:
-    """The record under which a copy is opened as if it had been the only member."""
+def _recovered(
+    shard: Shard, copy: dict[str, Any], incarnation: str, epoch: int, token: str
+) -> Shard:
+    """The record under which a copy is opened as if it had been the only member, or is split from its origin anew."""
+    only = (Member(copy["node"], incarnation),)
+    new = reconfigured(shard, Roles(only, copy["node"]), epoch, token)
+    last = None if copy["origin"] else new.last_active
+    return replace(
+        new, last_active=last and replace(last, members=only, primary=copy["node"]), recovered=epoch,
+        origin=copy["origin"], absorbs=copy["absorbs"] and LogEnd(*copy["absorbs"]), move=None, heir=None,
+    )  # fmt: skip
+
+
+def _last_members(shard: Shard) -> tuple[Member, ...]:
     last = last_active(shard)
-    assert last is not None, "a shard that has never served has nothing to recover"
-    new = reconfigured(shard, Roles((copy,), copy.node), epoch, token)
-    alone = replace(last, members=(copy,), primary=copy.node)
-    return replace(new, last_active=alone, recovered=epoch, move=None, heir=None)
+    return last.members if last else ()
 
 
-def _goes_on(last: Configuration, view: ClusterView) -> bool:
-    """Whether enough members are there, or may be, for the shard to go on without an operator."""
-    there = [m for m in last.members if not view.misses(m)]
+def can_go_on(last: Configuration, there: list[Member]) -> bool:
+    """Whether these members are enough for a takeover."""
     return last.is_sealed_by(there) or last.primary in {m.node for m in there}

@@ -66,9 +66,10 @@ class Splits:
     def take(self, shard: Shard) -> Recovered | None:
         """What the state has of a new shard that gets its replica now."""
         recovered = self.formed.pop(shard.id, None)
-        if recovered is None or recovered.mark.created == shard.created:
+        is_given_up = shard.recovered and self._node.own not in shard.members
+        if recovered is None or (recovered.mark.created == shard.created and not is_given_up):
             return recovered
-        # It is of a deleted shard that had the same id.
+        # It is of a deleted shard that had the same id, or from before a forced recovery.
         self._node.ask(Drop(0, shard.id), lambda _rows, _failure: None)
         return None
 

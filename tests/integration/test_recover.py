@@ -122,3 +122,30 @@ async def test_a_disk_that_comes_back_takes_over_the_new_history(cluster: Cluste
     await until(are_told)
     receipt = await cluster.bus.ok("receipt", shard="s1", version=lost[0]["version"])
     assert receipt["state"] == "rolled_back"
+
+
+async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) -> None:
+    for key in "az":
+        await cluster.bus.ok("put", key=key, value=key, consistency="all")
+    before = await disks(cluster)
+    cluster.kill("n3")
+    await cluster.until_members("n1", "n2")
+    await cluster.admin("split", shard="s1", at="m")
+
+    async def is_split() -> bool:
+        return [s["state"] for s in (await cluster.bus.ok("map"))["shards"]] == ["active"] * 2
+
+    await until(is_split)
+    cluster.kill("n1")
+    cluster.kill("n2")
+    cluster.restart("n3")
+    await come_back_empty(cluster, before, "n1", "n2")
+
+    async def is_back() -> bool:
+        return "n3" in await disks(cluster)
+
+    await until(is_back)
+    ran = await bus_kv(cluster, "recover", stdin=b"y\n")
+    assert ran.code == 0, ran.err
+    assert "n3, in shard s1" in ran.text
+    assert [(await cluster.bus.ok("get", key=key)).get("value") for key in "az"] == ["a", "z"]

@@ -34,9 +34,9 @@ from tests.simulator.world import SECOND_NS, Violation
 from tests.support.maps import a_map, a_shard
 
 
-def order(story: Story, verb: str) -> None:
+def order(story: Story, verb: str, **fields: Any) -> None:
     subject = story.cluster.subjects.admin(verb)
-    story.cluster.bus.publish(story.client, subject, encode_json({}), "_INBOX.client.0.0")
+    story.cluster.bus.publish(story.client, subject, encode_json(fields), "_INBOX.client.0.0")
 
 
 def test_a_store_that_forgot_a_takeover_is_noticed_and_restored() -> None:
@@ -299,6 +299,76 @@ def test_a_copy_from_before_that_is_not_recognized_is_noticed(
     planted.former_histories_are_not_told_apart(monkeypatch)
     with pytest.raises((AssertionError, Violation)):
         test_copies_from_before_a_forced_recovery_take_over_the_new_history()
+
+
+def with_three_keys() -> Story:
+    story = Story()
+    ask(story, "config", auto_balance=False)
+    for key in "amz":
+        story.put(key, key, "all")
+        story.answered()
+    story.rest()
+    return story
+
+
+def recover_from_n3(story: Story) -> list[dict[str, Any]]:
+    """n1 and n2 die, and return after the recovery. Checks that the three keys are there; returns the best copies."""
+    *dead, survivor = story.cluster.nodes
+    for node in dead:
+        node.crash()
+    survivor.cut_in = False
+    if not survivor.alive:
+        story.cluster.start_node(survivor)
+    story.rest(80_000)
+    plan = ask(story, "recover")
+    done = ask(story, "recover", plan=plan["plan"], lost=plan["lost"])
+    assert {shard["shard"] for shard in done.get("recovered", ())} == {
+        *story.cluster.map().shards
+    }, done
+    for node in dead:
+        story.cluster.start_node(node)
+    story.until(lambda: story.cluster.is_settled, seconds=300)  # keepalives are rare in a story
+    for shard in story.cluster.map().shards:
+        ask(story, "transfer", shard=shard, to="n1")
+    for key in "amz":
+        story.get(key)
+        story.answered()
+        assert story.answers[-1].value == key.encode()
+    return [shard["copies"][0] for shard in plan["shards"]]
+
+
+def test_a_survivor_that_has_missed_splits_has_the_keys_of_the_new_shards() -> None:
+    story = with_three_keys()
+    story.cluster.nodes[2].crash()
+    for at in "tg":
+        ask(story, "split", shard="s1", at=at)
+    story.put("z", "lost")
+    story.answered()
+    assert sum(copy["origin"] is not None for copy in recover_from_n3(story)) == 2
+
+
+@pytest.mark.parametrize("has_served", [False, True])
+def test_a_survivor_that_has_missed_a_merge_has_the_keys_of_both_shards(has_served: bool) -> None:
+    story = with_three_keys()
+    cluster = story.cluster
+    ask(story, "split", shard="s1", at="g")
+    story.until(lambda: cluster.is_settled)
+    order(story, "merge", left="s1", right=cluster.shard_of(b"z"))
+    story.until(lambda: bool(cluster.map().merged))
+    cluster.nodes[2].cut_in = True
+    story.until(lambda: cluster.is_serving or not has_served)
+    (copy,) = recover_from_n3(story)
+    assert copy["absorbs"]
+
+
+def test_a_copy_that_may_have_holes_is_better_than_none() -> None:
+    """After a restart a former member cannot tell a log that began by a split from one that began by a snapshot."""
+    story = with_three_keys()
+    ask(story, "split", shard="s1", at="g")
+    story.rest(1000)
+    story.cluster.nodes[2].crash()
+    story.rest(10_000)
+    assert [copy["is_whole"] for copy in recover_from_n3(story)] == [True, False]
 
 
 # ---- a store that has nothing left ----

@@ -49,6 +49,10 @@ def test_many_seeds_hold_every_promise(seeds: range) -> None:
     assert run_many(seeds) == 0
 
 
+def test_shards_are_recovered_when_most_nodes_are_lost() -> None:
+    assert sum(run(seed, has_disaster=True).recovered for seed in range(21, 31)) > 0
+
+
 def test_a_seed_replays_bit_for_bit_whatever_the_hash_seed() -> None:
     digests = {_digest_in_a_process_of_its_own(17, hash_seed) for hash_seed in ("1", "2", "2")}
     assert len(digests) == 1

@@ -11,14 +11,15 @@ import os
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
+from itertools import repeat
 
 from tests.simulator.run import Result, run
 from tests.simulator.world import Violation
 
 
-def attempt(seed: int) -> Result | str:
+def attempt(seed: int, has_disaster: bool) -> Result | str:
     try:
-        return run(seed)
+        return run(seed, has_disaster=has_disaster)
     except Violation as violation:
         return str(violation)
 
@@ -28,19 +29,20 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=2000, help="how many seeds to run")
     parser.add_argument("--first", type=int, default=1, help="the first of them")
     parser.add_argument("--seed", type=int, help="run one seed and print its trace")
+    parser.add_argument("--disaster", action="store_true", help="lose most nodes, and recover")
     arguments = parser.parse_args()
     if arguments.seed is not None:
-        print(run(arguments.seed, trace=True))
+        print(run(arguments.seed, trace=True, has_disaster=arguments.disaster))
         return 0
-    return run_many(range(arguments.first, arguments.first + arguments.seeds))
+    return run_many(range(arguments.first, arguments.first + arguments.seeds), arguments.disaster)
 
 
-def run_many(seeds: range) -> int:
+def run_many(seeds: range, has_disaster: bool = False) -> int:
     started = time.monotonic()
     failures: list[str] = []
     done: list[Result] = []
     with ProcessPoolExecutor(os.cpu_count()) as pool:
-        for result in pool.map(attempt, seeds, chunksize=8):
+        for result in pool.map(attempt, seeds, repeat(has_disaster), chunksize=8):
             if isinstance(result, str):
                 failures.append(result)
                 print(f"FAILED {result}", flush=True)
@@ -53,6 +55,7 @@ def run_many(seeds: range) -> int:
         f"{sum(r.merges for r in done)} merges, "
         f"{sum(r.shared for r in done)} times several shards "
         f"in one message or fsync, {sum(r.forgot for r in done)} stores that forgot, "
+        f"{sum(r.recovered for r in done)} forced recoveries, "
         f"{time.monotonic() - started:.1f} s: {len(failures)} failed"
     )
     return 1 if failures else 0

@@ -204,6 +204,8 @@ class Cluster:
         """What is committed is the same everywhere, and for ever (R3)."""
         epoch, seq = replica.log.tail.base
         shard = replica.log.shard
+        if seq == replica.store.flusher.mark.first:
+            return  # nothing, or the entry by which it was split from another shard
         known = self.committed.setdefault((shard.id, shard.begun, seq), epoch)
         if known != epoch:
             raise Violation(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.protocol.codec import encode_json
@@ -26,6 +27,8 @@ class Faults:
         self._healed = False
         self._lost: set[str] = set()
         """Incarnations of disks that are gone."""
+        self._away: list[Process] = []
+        """Nodes that nobody starts again before `bring_back`."""
 
     def begin(self) -> None:
         self._bus.loss, self._bus.slowness = self._shape.loss, self._shape.slowness
@@ -43,7 +46,7 @@ class Faults:
             "crash": self.crash, "pause": self._pause, "cut": self._cut,
             "store": self._store_down, "full": self._disk_full, "operate": self._operate,
             "loss": self.lose_disk, "forget": self._forget, "wipe": self._wipe,
-            "split": self._split, "merge": self._merge,
+            "split": self.split, "merge": self.merge,
         }  # fmt: skip
         kinds[self._random.choice(self._shape.kinds)](self._victim())
         self._next()
@@ -67,12 +70,21 @@ class Faults:
             self._world.after(self._duration_ns(3), lambda: self._restart(process))
 
     def _restart(self, process: Process) -> None:
-        if process.alive:
+        if process.alive or process in self._away:
             return
         if process in self._cluster.nodes:
             self._cluster.start_node(process)
         else:
             self._cluster.start_coordinator(process)
+
+    def take_away(self, process: Process) -> None:
+        self._away.append(process)
+        self.crash(process)
+
+    def bring_back(self) -> None:
+        away, self._away = self._away, []
+        for process in away:
+            self._world.after(self._duration_ns(1), partial(self._restart, process))
 
     def _pause(self, process: Process) -> None:
         process.pause(self._duration_ns(4))
@@ -104,8 +116,13 @@ class Faults:
         None once the store has forgotten: what only that disk and the store knew would be gone with it (R10).
         """
         disk = process.disk
-        if disk is None or self._store.has_forgotten or not self._can_lose(disk.incarnation):
-            return
+        if disk is not None and not self._store.has_forgotten and self._can_lose(disk.incarnation):
+            self.replace_disk(process)
+
+    def replace_disk(self, process: Process) -> None:
+        """The node starts again with an empty one."""
+        disk = process.disk
+        assert disk is not None
         if process.alive:
             process.crash()
         self._world.note(process.name, "loses its disk")
@@ -199,14 +216,14 @@ class Faults:
             orders.append(("restore", {}))
         self._order(process, *self._random.choice(orders))
 
-    def _split(self, process: Process) -> None:
+    def split(self, process: Process) -> None:
         """An operator has a shard split, at a key or in the middle."""
         key = self._random.choice(KEYS)
         in_the_middle = self._random.random() >= 0.7 or self._cluster.policy == "hash"
         at = {} if in_the_middle else {"at": key.decode()}
         self._order(process, "split", {"shard": self._cluster.shard_of(key) or "s1", **at})
 
-    def _merge(self, process: Process) -> None:
+    def merge(self, process: Process) -> None:
         """An operator has two neighbours merged."""
         shards = self._cluster.map().ordered("default")
         if len(shards) > 1:

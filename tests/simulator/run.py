@@ -12,6 +12,7 @@ from bus_kv.protocol.shard_map import LogEnd
 from nodes.replication.status import Status
 from tests.simulator import checkers
 from tests.simulator.cluster import Cluster
+from tests.simulator.disaster import Disaster, for_disaster, without_waiting
 from tests.simulator.faults import Faults
 from tests.simulator.shape import draw_shape
 from tests.simulator.spare import Spare
@@ -49,20 +50,24 @@ class Result:
     """Shards that were merged into another one."""
     forgot: bool
     """Whether the map's store forgot something."""
+    recovered: int
+    """Shards that an operator had to recover."""
 
 
-def run(seed: int, trace: bool = False) -> Result:
+def run(seed: int, trace: bool = False, has_disaster: bool = False) -> Result:
     """Raises Violation, with the seed in its message."""
     world = World(seed, trace)
     try:
-        return _run(world)
+        with without_waiting:
+            return _run(world, has_disaster)
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)
-        raise Violation(f"seed {seed}: {reason}\n  replay: make sim SEED={seed}") from error
+        replay = f"make sim SEED={seed}" + (" ARGS=--disaster" if has_disaster else "")
+        raise Violation(f"seed {seed}: {reason}\n  replay: {replay}") from error
 
 
-def _run(world: World) -> Result:
-    shape = draw_shape(world)
+def _run(world: World, has_disaster: bool) -> Result:
+    shape = for_disaster(draw_shape(world)) if has_disaster else draw_shape(world)
     cluster = Cluster(world, shape)
     faults = Faults(cluster)
     history: list[Call] = []
@@ -76,12 +81,19 @@ def _run(world: World) -> Result:
     spare.begin()
     faults.begin()
     world.run_until(world.now_ns + shape.safety_ns)
+    disaster = Disaster(cluster, faults)
+    if has_disaster:
+        disaster.strike(clients, history)
+        clients.append(Workload(world, cluster, "later", 5, history))
+        disaster.recover()
+        world.run_until(world.now_ns + 2 * shape.safety_ns)
     faults.heal()
     spare.has_ended = True
     world.run_until(world.now_ns + CALM_NS // shape.haste)
     for client in clients:
         client.stopped = True
     end_ns = world.now_ns + LIVENESS_NS
+    world.run_until(end_ns, done=lambda: all(node.alive for node in cluster.nodes))
     world.run_until(end_ns, done=lambda: cluster.is_settled and not any(c.open for c in clients))
     if not cluster.is_settled:
         raise Violation(f"liveness: shards are not whole after healing: {cluster.map().public()}")
@@ -90,13 +102,16 @@ def _run(world: World) -> Result:
     if cluster.epochs() != epochs:
         raise Violation("liveness: epochs change although nothing fails")
     everywhere = _check(cluster, clients, history)
-    _check_transactions(cluster, transactions.ledger, everywhere)
+    if has_disaster:
+        disaster.check(everywhere)
+    else:
+        _check_transactions(cluster, transactions.ledger, everywhere)
     acknowledged = sum(c.outcome == "ok" and c.kind != "get" for c in history)
     return Result(
         world.seed, world.digest, world.events, len(history), acknowledged, len(cluster.active),
         cluster.shared, sum(shard.id not in first for shard in cluster.map().shards.values()),
         len(cluster.map().merged),
-        cluster.store.has_forgotten,
+        cluster.store.has_forgotten, sum(shard.recovered > 0 for shard in cluster.map().shards.values()),
     )  # fmt: skip
 
 

@@ -1,0 +1,142 @@
+"""More nodes are lost at once than a shard can bear, and an operator runs `bus-kv recover` while other faults go on.
+
+Some of these nodes start again with empty disks. The others stay away until their disks are given up, and then return
+with all that they had. Writes from before the disaster may be lost, unless a surviving member has them. Every promise
+holds for calls that are made after it.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
+
+from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.shard_map import LogEnd
+from coordinator.machine import recover
+from coordinator.machine.roles import last_active
+from tests.simulator.checkers import read_log
+from tests.simulator.world import SECOND_NS, Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from bus_kv.core.machine import Publish
+    from tests.simulator.checkers import Logged
+    from tests.simulator.cluster import Cluster
+    from tests.simulator.faults import Faults
+    from tests.simulator.shape import Shape
+    from tests.simulator.transactions import Transactions
+    from tests.simulator.workload import Call, Workload
+
+LAG_NS_MAX = SECOND_NS // 10
+WIPED_NODES = 0.4
+"""Part of the lost nodes that start again with an empty disk."""
+
+without_waiting = patch.object(recover, "DOWN_S", 0)
+"""A minute would be most of a run. simulation/test_forgetting.py tests that the coordinator waits."""
+
+
+def for_disaster(shape: Shape) -> Shape:
+    """At least three members, and no fault that loses data by itself."""
+    kinds = [kind for kind in shape.kinds if kind not in ("loss", "forget", "wipe")]
+    knobs = replace(shape.knobs, replication_factor=max(shape.knobs.replication_factor, 3))
+    return replace(shape, nodes=max(shape.nodes, 3), kinds=kinds or ["crash"], knobs=knobs)
+
+
+class Disaster:
+    def __init__(self, cluster: Cluster, faults: Faults) -> None:
+        self._cluster, self._faults, self._world = cluster, faults, cluster.world
+        self._random = cluster.world.random("disaster")
+        self._lost: set[str] = set()
+        """Incarnations of the disks that the operator gives up."""
+        self._survived: list[LogEnd] = []
+        """What the surviving members knew to be committed."""
+        self._inbox = f"_INBOX.{cluster.nodes[0].name}.0.1"
+
+    def strike(self, clients: Sequence[Workload | Transactions], history: list[Call]) -> None:
+        """Lose nodes under these clients, which then stop. Nothing that they were told is certain any more."""
+        # The worst moment: the survivor lags, and shards are being split or merged.
+        random, faults = self._random, self._faults
+        survivor = random.choice(self._cluster.nodes)
+        survivor.cut_in = random.random() < 0.5
+        random.choice([faults.split, faults.merge])(survivor)
+        self._world.run_until(self._world.now_ns + random.randint(0, LAG_NS_MAX))
+        self._lose_nodes(survivor.name)
+        survivor.cut_in = False
+        for client in clients:
+            client.stopped = True
+        self._world.run_until(
+            self._world.now_ns + 60 * SECOND_NS, done=lambda: not any(c.open for c in clients)
+        )
+        history[:] = [
+            replace(call, outcome="indefinite", code="", version=None, state=None, atomic=False)
+            for call in history
+        ]
+
+    def _lose_nodes(self, survivor: str) -> None:
+        """Take all nodes away but one member of each shard, if possible a backup."""
+        cluster, spared = self._cluster, {survivor}
+        for shard in cluster.map().shards.values():
+            last = last_active(shard) or shard
+            nodes = [member.node for member in last.members]
+            if spared.isdisjoint(nodes):
+                spared.add(self._random.choice([n for n in nodes if n != last.primary] or nodes))
+            for node in sorted(spared.intersection(nodes)):
+                replica = cluster.replica(node, shard.id)
+                if replica is not None and shard.keyspace == "default":
+                    self._survived.append(LogEnd(shard.id, *replica.log.tail.base))
+        for process in cluster.nodes:
+            if process.name not in spared:
+                assert process.disk is not None
+                self._lost.add(process.disk.incarnation)
+                if self._random.random() < WIPED_NODES:
+                    self._faults.replace_disk(process)
+                else:
+                    self._faults.take_away(process)
+
+    def recover(self) -> None:
+        """Ask for the plan again and again, and carry it out."""
+        cluster = self._cluster
+        for coordinator in cluster.coordinators:
+            coordinator.tap = self._on_answer
+        self._ask("recover")
+        if not any(map(self._needs_recovery, cluster.map().shards)):
+            self._faults.bring_back()
+        self._world.after(SECOND_NS // 2 // cluster.shape.haste, self.recover)
+
+    def _needs_recovery(self, shard: str) -> bool:
+        last = last_active(self._cluster.map().shards[shard])
+        left = [m for m in last.members if m.incarnation not in self._lost] if last else []
+        return last is not None and not recover.can_go_on(last, left)
+
+    def _on_answer(self, message: Publish) -> None:
+        plan = json.loads(message.body) if message.subject == self._inbox else {}
+        if not plan.get("plan"):
+            return
+        shards = self._cluster.map().shards
+        for planned in plan["shards"]:
+            shard = shards.get(planned["shard"])
+            if shard is None or shard.epoch != planned["epoch"]:
+                return
+            last = last_active(shard) or shard
+            if any(
+                m.node in planned["lost"] and m.incarnation not in self._lost for m in last.members
+            ):
+                return  # the operator starts this node instead
+        self._ask("recover", plan=plan["plan"], lost=plan["lost"])
+
+    def check(self, log: list[Logged]) -> None:
+        """What a surviving member had committed is not lost."""
+        kept = {operation.version for operation in log}
+        for end in self._survived:
+            for operation in read_log(self._cluster.log(end), self._cluster.log):
+                if operation.version not in kept:
+                    raise Violation(f"recovery: {operation} is lost, although a survivor had it")
+
+    def _ask(self, verb: str, **fields: Any) -> None:
+        cluster = self._cluster
+        self._world.note("operator", f"{verb} {fields}")
+        subject = cluster.subjects.admin(verb)
+        cluster.bus.publish(cluster.nodes[0], subject, encode_json(fields), self._inbox)
