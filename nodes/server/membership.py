@@ -33,7 +33,7 @@ class Membership:
         self._node, self._transport, self._beat = node, transport, beat
         self.snapshots = Snapshots(node, transport, self.replace)
         self.removal = Removal(node, self.replace)
-        self.splits = Splits(node, self.replace, self.snapshots.is_loading)
+        self.splits = Splits(node, self.replace)
         self.merges = Merges(node, self.splits)
         self.deletion = Deletion(
             node, self.merges.is_awaited, self._before_deletion, self._after_deletion

@@ -65,10 +65,6 @@ class Snapshots(TimedPart):
             self._transfers[shard] = _Transfer(replica, source, replica.log.promised)
             self._ask(shard)
 
-    def is_loading(self, shard: str) -> bool:
-        """Whether a snapshot of it is on its way."""
-        return shard in self._transfers
-
     def _goes_on(self, shard: str, transfer: _Transfer) -> bool:
         """Whether the replica still is a learner of the same epoch: only then may its log be thrown away (R8)."""
         replica = transfer.replica

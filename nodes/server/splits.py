@@ -26,9 +26,8 @@ if TYPE_CHECKING:
 
 
 class Splits:
-    def __init__(self, node: Context, replace: Replace, is_loading: Callable[[str], bool]) -> None:
-        """`is_loading`: whether a snapshot of this shard is on its way."""
-        self._node, self._replace, self._is_loading = node, replace, is_loading
+    def __init__(self, node: Context, replace: Replace) -> None:
+        self._node, self._replace = node, replace
         self.formed: dict[str, Recovered] = {}
         """New shards that the state on disk has, and that have no replica here yet."""
         self._forming: set[str] = set()
@@ -87,7 +86,8 @@ class Splits:
         if replica is None:
             self.formed[shard] = recovered
             return self._node.fetch_map()
-        if not replica.log.last[1] and not self._is_loading(shard):
+        # A snapshot clears the state when it begins, and again when it is given up: the mark is void then.
+        if not replica.log.last[1] and not replica.log.base_seq:
             new = self._replace(replica, mark, rows, mark.last)
             new.log.follower.greet(new.log.shard)
         open = self._openings.pop(shard, None)

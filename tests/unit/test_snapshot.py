@@ -11,6 +11,7 @@ import pytest
 from bus_kv.core.machine import (
     Answered,
     AppendCompleted,
+    ClientsOf,
     Flush,
     Load,
     Mark,
@@ -119,8 +120,26 @@ def test_a_source_that_has_flushed_nothing_is_followed_from_the_beginning() -> N
     assert node.replicas["s1"].log.base_seq > node.replicas["s1"].log.last[1], "nothing joins it"
     node.step(Answered(load.ticket), node.now_ns)
     assert loads_in(node) == []
-    assert not node.membership.snapshots.is_loading("s1")
+    assert not node.membership.snapshots._transfers
     assert node.replicas["s1"].log.base_seq == node.replicas["s1"].log.last[1] == 0
+
+
+@pytest.mark.parametrize(("has_begun", "last"), [(False, (1, 7)), (True, (0, 0))])
+def test_the_copy_that_a_split_has_formed_counts_unless_a_snapshot_has_cleared_it(
+    has_begun: bool, last: tuple[int, int]
+) -> None:
+    """The replica followed the log from there, and became a member, with none of its keys on disk."""
+    learner = Learner()
+    node, answered = learner.node, learner.ask_for_snapshot()
+    node.membership.splits.on_formed("s1", Mark(1, 7, 1, 1, 1, ((1, 1),), first=7))
+    if has_begun:
+        answered(chunk())
+        node.membership.snapshots.stop("s1")
+    [query] = [e for e in node.take_ready(node.now_ns).effects if isinstance(e, ClientsOf)]
+    node.step(Answered(query.ticket), node.now_ns)
+    answered(chunk())
+    assert node.replicas["s1"].log.last == last
+    assert loads_in(node) == []
 
 
 def test_a_late_answer_to_the_former_log_begins_no_other_snapshot() -> None:
