@@ -266,9 +266,15 @@ def ended_ns(
     EXPIRE."""
     ended: dict[tuple[int, int], int] = {}
     mortal: dict[bytes, tuple[tuple[int, int], int]] = {}
-    held = Held()
+    held, keys = Held(), Range()
+    end = keys.end
     for row in rows:
         entry = decode_entry(row.body)
+        if (
+            keys.follow(entry) is not None
+        ):  # what comes back by a merge has had another log meanwhile
+            mortal = {key: life for key, life in mortal.items() if end is None or key < end}
+        end = keys.end
         for told in logged_in(entry):
             for key, record in logged_writes(told).items():
                 if key in mortal:

@@ -346,7 +346,8 @@ class Workload:
     def _done(self, tokens: Sequence[Any], outcomes: Sequence[Any]) -> None:
         for token, outcome in zip(tokens, outcomes, strict=True):
             if token is CLOSED:
-                self._on_closed(outcome)
+                # After this turn: the old session may still number requests in it.
+                self._world.after(0, partial(self._on_closed, outcome))
             elif isinstance(token, Twins):
                 self._twin_done(token, outcome)
             elif isinstance(token, BatchTwins):
