@@ -63,6 +63,9 @@ async def recover(
         call.out.line(
             f"shard {shard['shard']} serves again: node {shard['node']} had it up to ({epoch}, {seq})"
         )
+    if reply["left"]:
+        # A recovered shard may finish a split now, and so bring the copy of another one to light.
+        call.out.line(f"not recovered: {_list(reply['left'])}; run bus-kv recover again")
     return OK
 
 

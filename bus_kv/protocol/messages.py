@@ -272,13 +272,12 @@ class Copy(TypedDict):
     epoch: Count
     """The promised one."""
     last: Position
+    """(0, 0): the copy is of no use, because a snapshot has begun and not ended."""
     time_ms: TimeMs
     """Log time at its end."""
     start: bytes
     end: bytes | None
     """It has the keys of [start, end) at the end of its log."""
-    kept_end: bytes | None
-    """It still keeps those up to here, of a split that is not committed."""
     is_whole: bool
     """False: a snapshot that it has taken may lack something, unless it was a member since."""
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from bus_kv.errors import BusKVError, PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.shard_map import NodeState
+from coordinator.machine.recover import is_stopped
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -72,11 +73,22 @@ def without_shard(
     shard: str, old: ShardMap, view: ClusterView, token: Callable[[], str]
 ) -> ShardMap:
     """The map without it, once no split is under way. Nodes delete its replicas when they see this
-    (nodes/server/deletion.py)."""
-    del view
-    if shard not in old.shards or shard in old.splitting or old.shards[shard].origin:
+    (nodes/server/deletion.py).
+
+    A split may never end after too many disks were lost. Then a shard goes together with those that were to be split
+    from it.
+    """
+    record = old.shards.get(shard)
+    if record is None:
         return old
-    shards = {id: known for id, known in old.shards.items() if id != shard}
+    is_stuck = record.recovered if record.origin else is_stopped(record, old, view)
+    if (record.origin or shard in old.splitting) and not is_stuck:
+        return old
+    gone = {shard}
+    for other in old.ordered(record.keyspace):
+        if other.origin in gone:
+            gone.add(other.id)
+    shards = {id: known for id, known in old.shards.items() if id not in gone}
     return old.changed(shards=shards, writer=token())
 
 

@@ -41,6 +41,8 @@ class Recovery:
         """Shard -> its epoch in the plan, and the copy from which it is to go on."""
         self._copies: dict[str, list[Copy] | None] = {}
         """Node -> its copies; None: it does not answer."""
+        self._left: list[str] = []
+        """Shards of the accepted plan that have no copy to go on from."""
         self._asked = [id for id in sorted(view.beats) if id not in view.down]
         for node in self._asked:
             view.ask_for_copies(node, partial(self._copies.__setitem__, node))
@@ -56,7 +58,9 @@ class Recovery:
 
     def plan(self, map: ShardMap) -> dict[str, Any]:
         """For each shard that cannot go on by itself: the best copy, the others, and what is known to be missing."""
-        stopped = {shard.id: shard for shard in map.shards.values() if self._is_stopped(shard, map)}
+        stopped = {
+            shard.id: shard for shard in map.shards.values() if is_stopped(shard, map, self._view)
+        }
         # These may have been split from their left neighbours, whose copies then have their keys.
         unformed = {
             (shard.keyspace, shard.start): shard for shard in stopped.values()
@@ -81,19 +85,10 @@ class Recovery:
         id = blake2b(encode_json({"plan": named}), digest_size=4).hexdigest()
         return {"plan": id if shards else None, "lost": lost, "shards": shards}
 
-    def _is_stopped(self, shard: Shard, map: ShardMap) -> bool:
-        """Whether so many members are known to be gone that the shard cannot go on without an operator."""
-        if shard.origin in map.shards:
-            return self._is_stopped(map.shards[shard.origin], map)
-        last = last_active(shard)
-        return last is not None and not can_go_on(
-            last, [m for m in last.members if not self._view.misses(m)]
-        )
-
     def _copies_of(self, shard: Shard) -> list[tuple[str, Copy]]:
         return [
             (node, copy) for node, held in sorted(self._copies.items()) for copy in held or ()
-            if copy["shard"] == shard.id and copy["epoch"] >= shard.begun
+            if copy["shard"] == shard.id and copy["epoch"] >= shard.begun and copy["last"][1]
         ]  # fmt: skip
 
     def _usable(
@@ -101,10 +96,12 @@ class Recovery:
     ) -> dict[str, Any] | None:  # fmt: skip
         """A copy as the plan shows it, with the splits or the merge that it has missed and has to repeat. None: its
         range cannot be made that of the map."""
-        parts = [shard]
+        held, parts = self._copies[node] or [], [shard]
         while (end := parts[-1].end) and (right := unformed.get((shard.keyspace, end))):
-            if not (right.origin or copy["kept_end"] is None or end < copy["kept_end"]):
+            if not (right.origin or copy["end"] is None or end < copy["end"]):
                 break
+            if any(other["shard"] == right.id and not other["last"][1] for other in held):
+                return None  # a split deletes the keys of a shard that has begun a snapshot
             parts.append(right)
         ends = [part.end for part in parts]
         is_member = any(m.node == node and self._view.hears(m) for m in _last_members(shard))
@@ -112,7 +109,7 @@ class Recovery:
         if copy["end"] not in ends:
             # Only members are sure to have the log of a merged shard up to its end.
             merged = [
-                [other["shard"], *other["last"]] for other in self._copies[node] or ()
+                [other["shard"], *other["last"]] for other in held
                 if is_member and map.merged.get(other["shard"]) == shard.id
                 and other["start"] == copy["end"] and other["end"] == shard.end
             ]  # fmt: skip
@@ -165,12 +162,12 @@ class Recovery:
         self._accepted = {
             s["shard"]: (s["epoch"], s["copies"][0]) for s in now["shards"] if s["copies"]
         }
+        self._left = [s["shard"] for s in now["shards"] if not s["copies"]]
         if not self._accepted:
-            shard = now["shards"][0]["shard"]
+            shard = next(s["shard"] for s in now["shards"] if s["lost"])
             raise PreconditionFailed(
-                f"no node that is up has a copy of shard {shard} with its present range of keys: start "
-                f"one that has, or give up its keys (bus-kv shards delete {shard} --force). Save the "
-                "data directories first: a copy from before a split or a merge may have some of them"
+                f"no copy of shard {shard} can be used: start a node that has one, or save the data "
+                f"directories and give up its keys (bus-kv shards delete {shard} --force)"
             )
 
     def change(self, old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
@@ -194,7 +191,8 @@ class Recovery:
             if (shard := map.shards.get(id)) and shard.recovered > planned
             and shard.served_epoch >= shard.recovered
         ]  # fmt: skip
-        return {"recovered": done} if self._accepted and len(done) == len(self._accepted) else None
+        is_done = self._accepted and len(done) == len(self._accepted)
+        return {"recovered": done, "left": self._left} if is_done else None
 
 
 def _recovered(
@@ -218,3 +216,12 @@ def _last_members(shard: Shard) -> tuple[Member, ...]:
 def can_go_on(last: Configuration, there: list[Member]) -> bool:
     """Whether these members are enough for a takeover."""
     return last.is_sealed_by(there) or last.primary in {m.node for m in there}
+
+
+def is_stopped(shard: Shard, map: ShardMap, view: ClusterView) -> bool:
+    """Whether so many members are known to be gone that the shard cannot go on without an operator."""
+    if shard.origin in map.shards:
+        return is_stopped(map.shards[shard.origin], map, view)
+    last = last_active(shard)
+    there = [member for member in _last_members(shard) if not view.misses(member)]
+    return last is not None and not can_go_on(last, there)

@@ -341,7 +341,7 @@ class Control:
     def _on_copies(self, fields: dict[str, Any], reply: Reply) -> None:
         """From which shards could go on if all others were lost."""
         del fields
-        copies = [_copy(r) for r in self._node.replicas.values() if r.log.last[1]]
+        copies = [_copy(r) for r in self._node.replicas.values() if r.log.last[1] or r.log.base_seq]
         reply({"type": "copies", "copies": copies})
 
     def _on_sql(self, fields: dict[str, Any], reply: Reply) -> None:
@@ -365,18 +365,17 @@ class Control:
 def _copy(replica: Replica) -> dict[str, Any]:
     """What a copy has at the end of its log, committed or not."""
     log, start, end = replica.log, replica.store.start, replica.store.end
-    kept_end = end
     for held in log.tail.entries:
         record = held.entry.records[0]
         if record.kind == OPENING:
             opening = shard_from_document(record.header)
             if held.entry.first == 1 or opening.absorbs:  # no other one changes the range (R11)
-                start, end, kept_end = opening.start, opening.end, opening.end
+                start, end = opening.start, opening.end
         elif record.kind == SPLIT:
             end = record.header[1]
     return {
         "shard": replica.id, "epoch": log.promised[0], "last": log.last, "time_ms": log.time_ms,
-        "start": start, "end": end, "kept_end": kept_end, "is_whole": log.is_whole,
+        "start": start, "end": end, "is_whole": log.is_whole,
     }  # fmt: skip
 
 

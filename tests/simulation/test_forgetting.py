@@ -25,6 +25,7 @@ from coordinator.machine import plan
 from coordinator.machine.cluster_view import ClusterView
 from coordinator.machine.plan import next_map
 from coordinator.machine.roles import Roles, reconfigured
+from nodes.replication.catch_up import CatchUp
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from tests.simulation import test_planted_replication as planted
@@ -311,8 +312,8 @@ def with_three_keys() -> Story:
     return story
 
 
-def recover_from_n3(story: Story) -> list[dict[str, Any]]:
-    """n1 and n2 die, and return after the recovery. Checks that the three keys are there; returns the best copies."""
+def plan_with_n3(story: Story) -> dict[str, Any]:
+    """The plan when n1 and n2 have died."""
     *dead, survivor = story.cluster.nodes
     for node in dead:
         node.crash()
@@ -320,7 +321,12 @@ def recover_from_n3(story: Story) -> list[dict[str, Any]]:
     if not survivor.alive:
         story.cluster.start_node(survivor)
     story.rest(80_000)
-    plan = ask(story, "recover")
+    return ask(story, "recover")
+
+
+def recover_from_n3(story: Story) -> list[dict[str, Any]]:
+    """n1 and n2 die, and return after the recovery. Checks that the three keys are there; returns the best copies."""
+    plan, dead = plan_with_n3(story), story.cluster.nodes[:2]
     done = ask(story, "recover", plan=plan["plan"], lost=plan["lost"])
     assert {shard["shard"] for shard in done.get("recovered", ())} == {
         *story.cluster.map().shards
@@ -359,6 +365,53 @@ def test_a_survivor_that_has_missed_a_merge_has_the_keys_of_both_shards(has_serv
     story.until(lambda: cluster.is_serving or not has_served)
     (copy,) = recover_from_n3(story)
     assert copy["absorbs"]
+
+
+def test_a_split_that_the_survivor_has_not_committed_takes_a_second_recovery() -> None:
+    story = with_three_keys()
+    replica = story.cluster.replica("n3", "s1")
+    assert replica is not None
+    before = replica.log.durable_seq
+    order(story, "split", shard="s1", at="g")
+    story.until(lambda: replica.log.durable_seq > before)
+    story.cluster.nodes[2].crash()
+    story.rest(10_000)
+    plan = plan_with_n3(story)
+    for left in ([story.cluster.shard_of(b"z")], []):
+        assert ask(story, "recover", plan=plan["plan"], lost=plan["lost"])["left"] == left
+        story.rest()
+        plan = ask(story, "recover")
+    story.get("z")
+    story.answered()
+    assert story.answers[-1].value == b"z"
+
+
+def test_a_split_is_not_repeated_where_it_would_delete_the_keys(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The survivor has begun a snapshot of the new shard, and has not caught up with the old one."""
+    start = CatchUp.start
+    monkeypatch.setattr(
+        CatchUp, "start", lambda self, *more: self._log.shard.id == "s1" or start(self, *more)
+    )
+    story = with_three_keys()
+    cluster = story.cluster
+    cluster.nodes[2].crash()
+    story.rest(10_000)
+    ask(story, "split", shard="s1", at="g")
+    cluster.start_node(cluster.nodes[2])
+    new = cluster.shard_of(b"z")
+    story.until(lambda: bool((copy := cluster.replica("n3", new)) and copy.log.base_seq), 300)
+    assert [shard["copies"] for shard in plan_with_n3(story)["shards"]] == [[], []]
+
+
+def test_a_shard_that_is_lost_during_its_split_can_be_given_up() -> None:
+    story = with_three_keys()
+    order(story, "split", shard="s1", at="g")
+    story.until(lambda: bool(story.cluster.map().splitting))
+    plan_with_n3(story)
+    ask(story, "delete_shard", shard="s1", force=True)
+    assert not story.cluster.map().shards
 
 
 def test_a_copy_that_may_have_holes_is_better_than_none() -> None:

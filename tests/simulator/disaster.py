@@ -76,17 +76,22 @@ class Disaster:
         ]
 
     def _lose_nodes(self, survivor: str) -> None:
-        """Take all nodes away but one member of each shard, if possible a backup."""
+        """Take all nodes away but one member of each shard that has a copy, if possible a backup."""
         cluster, spared = self._cluster, {survivor}
         for shard in cluster.map().shards.values():
-            last = last_active(shard) or shard
-            nodes = [member.node for member in last.members]
-            if spared.isdisjoint(nodes):
-                spared.add(self._random.choice([n for n in nodes if n != last.primary] or nodes))
-            for node in sorted(spared.intersection(nodes)):
-                replica = cluster.replica(node, shard.id)
-                if replica is not None and shard.keyspace == "default":
-                    self._survived.append(LogEnd(shard.id, *replica.log.tail.base))
+            # An attempt may still become active.
+            for roles in (shard, last_active(shard) or shard):
+                logs = {
+                    member.node: replica.log for member in roles.members
+                    if (replica := cluster.replica(member.node, shard.id)) and replica.log.durable_seq
+                }  # fmt: skip
+                if logs and spared.isdisjoint(logs):
+                    backups = [node for node in logs if node != roles.primary]
+                    spared.add(self._random.choice(backups or [*logs]))
+                if shard.keyspace == "default":
+                    self._survived += [
+                        LogEnd(shard.id, *logs[n].tail.base) for n in logs if n in spared
+                    ]
         for process in cluster.nodes:
             if process.name not in spared:
                 assert process.disk is not None
