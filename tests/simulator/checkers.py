@@ -267,14 +267,11 @@ def ended_ns(
     ended: dict[tuple[int, int], int] = {}
     mortal: dict[bytes, tuple[tuple[int, int], int]] = {}
     held, keys = Held(), Range()
-    end = keys.end
     for row in rows:
-        entry = decode_entry(row.body)
-        if (
-            keys.follow(entry) is not None
-        ):  # what comes back by a merge has had another log meanwhile
-            mortal = {key: life for key, life in mortal.items() if end is None or key < end}
-        end = keys.end
+        entry, end = decode_entry(row.body), keys.end
+        # Keys that come back by a merge have had another log meanwhile.
+        back = keys.follow(entry) and end
+        mortal = {key: life for key, life in mortal.items() if not back or key < back}
         for told in logged_in(entry):
             for key, record in logged_writes(told).items():
                 if key in mortal:
