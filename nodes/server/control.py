@@ -178,7 +178,8 @@ class Control:
         attempt = (shard.epoch, shard.token)
         if attempt == replica.log.promised and replica.log.status in LEADING:
             return reply(_opened(replica)) if replica.log.is_opened else None
-        if shard.epoch <= replica.log.opened_epoch:
+        # The copy of a new shard may have been formed by a later epoch of the old one, while this attempt waited.
+        if shard.epoch <= max(replica.log.opened_epoch, replica.log.last[0]):
             return reply(_promised_more(replica))
         if attempt != replica.log.promised and shard.epoch <= replica.log.promised[0]:
             return reply(_promised_more(replica))

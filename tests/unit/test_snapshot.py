@@ -1,4 +1,4 @@
-"""How a learner takes a snapshot when epochs change under it (both found by review)."""
+"""How a learner takes a snapshot, or is formed by a split, while epochs change."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from bus_kv.core.machine import (
 )
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.shard_map import Keyspace, Member, ShardMap
+from bus_kv.protocol.shard_map import Keyspace, Member, ShardMap, shard_to_document
 from bus_kv.subjects import Subjects
 from nodes.kv.records import Committed
 from nodes.replication.status import Status
@@ -140,6 +140,20 @@ def test_the_copy_that_a_split_has_formed_counts_unless_a_snapshot_has_cleared_i
     answered(chunk())
     assert node.replicas["s1"].log.last == last
     assert loads_in(node) == []
+
+
+@pytest.mark.parametrize(("epoch", "last"), [(2, (3, 7)), (4, (4, 8))])
+def test_a_new_shard_is_not_opened_in_an_epoch_before_that_of_its_split(
+    epoch: int, last: tuple[int, int]
+) -> None:
+    """No other log could be joined to one whose epochs fall, so the split never ended."""
+    learner = Learner()
+    node = learner.node
+    node.membership.replace(learner.replica, Mark(3, 7, 1, 1, 1, ((3, 1),), first=7), (), 7)
+    record = shard_to_document(a_shard(epoch=epoch, members=(C,), primary="c", origin="s0"))
+    body = encode_cbor({"type": "open", "record": record, "best": (0, 0), "source": ("c", "i")})
+    node.step(Received("node", "c", body, "reply"), node.now_ns)
+    assert node.replicas["s1"].log.last == last
 
 
 def test_a_late_answer_to_the_former_log_begins_no_other_snapshot() -> None:
