@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from bus_kv.core.machine import Load, Mark
 from bus_kv.knobs import SECOND_NS
-from bus_kv.protocol.shard_map import ShardState
+from bus_kv.protocol.shard_map import Member, NodeState, ShardState
 from nodes.server.context import TimedPart
 
 if TYPE_CHECKING:
@@ -51,6 +51,12 @@ class Removal(TimedPart):
         record = map.shards.get(replica.log.shard.id)
         if record is None or record.state is not ShardState.ACTIVE:
             return None
+        primary = map.nodes.get(record.primary)
+        if primary is not None and (
+            primary.state is NodeState.DOWN
+            or Member(primary.id, primary.incarnation) not in record.members
+        ):
+            return None  # a forced recovery may need this copy
         is_named = own in record.members or own in record.learners
         is_full = len(record.members) >= map.keyspaces[record.keyspace].replication_factor
         if replica.log.promised[0] < record.begun:

@@ -414,6 +414,19 @@ def test_a_shard_that_is_lost_during_its_split_can_be_given_up() -> None:
     assert not story.cluster.map().shards
 
 
+def test_a_former_member_keeps_its_copy_while_all_members_are_down() -> None:
+    story = with_three_keys()
+    ask(story, "config", replication_factor=2)
+    story.until(lambda: story.cluster.is_settled)
+    assert story.cluster.map().shards["s1"].member("n3") is None
+    story.cluster.coordinators[0].crash()  # it sees both die at once, so the record stays ACTIVE
+    for node in story.cluster.nodes[:2]:
+        node.crash()
+    story.cluster.start_coordinator(story.cluster.coordinators[0])
+    story.rest(int(Knobs().remove_after_s * 1000))
+    assert [copy["node"] for copy in ask(story, "recover")["shards"][0]["copies"]] == ["n3"]
+
+
 def test_a_copy_that_may_have_holes_is_better_than_none() -> None:
     """After a restart a former member cannot tell a log that began by a split from one that began by a snapshot."""
     story = with_three_keys()

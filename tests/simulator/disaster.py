@@ -109,6 +109,7 @@ class Disaster:
         self._ask("recover")
         if not any(map(self._needs_recovery, cluster.map().shards)):
             self._faults.bring_back()
+            self._lost -= {node.disk.incarnation for node in cluster.nodes if node.disk}
         self._world.after(SECOND_NS // 2 // cluster.shape.haste, self.recover)
 
     def _needs_recovery(self, shard: str) -> bool:
