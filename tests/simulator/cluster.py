@@ -285,6 +285,9 @@ class Cluster:
     def _is_idle(self, view: ClusterView) -> bool:
         """The coordinator knows that nothing more is asked for: while the load fades away it may still move. Where any
         load counts, one that is not measured yet may be enough."""
+        sessions = [p.machine for p in self.peers.values() if isinstance(p.machine, Session)]
+        if view.balance_load_min == 1 and any(s._alarms.items() for s in sessions):
+            return False  # a client without callers may still be ending its unfinished writes
         unknown = 0 if view.balance_load_min > 1 else view.balance_load_min
         for shard in self.map().shards.values():
             load, primary = view.loads.of(shard.id), self.replica(shard.primary, shard.id)
