@@ -234,11 +234,15 @@ class DistributedKVDB:
         return str(self._live.run(self._db.admin("split", fields))["new"]["id"])
 
     def merge_shards(self, shard_id: str, right_id: str) -> None:
-        """Give all keys of the shard `right_id` to its left neighbour `shard_id`."""
-        self._change(changes.merge, shard_id, right_id)
+        """Give all keys of the shard `right_id` to its left neighbour `shard_id`.
+
+        Raises PreconditionFailed if they are in two groups.
+        """
+        self._live.run(self._db.admin("merge", {"left": shard_id, "right": right_id}))
 
     def migrate_shard(self, shard_id: str, target_node: str) -> None:
-        """Make a node the primary of a shard. If it has no replica, that of the present primary moves there.
+        """Make a node the primary of a shard, and so of all shards of its group. If it has no replica, that of the
+        present primary moves there.
 
         If the load is uneven then, the cluster moves it again, unless `auto_balance` is off (`bus-kv config set`).
         """
@@ -257,14 +261,15 @@ class DistributedKVDB:
         return shard_of(as_key(key), "default", from_public(await self._db.map())).id
 
     def promote_replica_to_primary(self, shard_id: str, node_id: str | None = None) -> None:
-        """Replace the primary of a shard by this member, or by the one that has the newest data."""
+        """Replace the primary of a shard's whole group by this member, or by the one that has the newest data."""
         if node_id is None:
             self._live.run(self._db.admin("failover", {"shard": shard_id}))
         else:
             self._live.run(self._db.admin("transfer", {"shard": shard_id, "to": node_id}))
 
     def set_replication_factor(self, count: int) -> None:
-        """How many replicas each shard has, as far as there are nodes."""
+        """How many replicas each shard has, as far as there are nodes; more if another keyspace of its group asks for
+        more."""
         self._change(changes.set_replication_factor, count)
 
     def set_consistency_level(self, level: str) -> None:

@@ -39,6 +39,8 @@ class Knobs:
     """Settings of one process; durations in seconds or milliseconds as the name says."""
 
     replication_factor: int = 3
+    groups: int = 0
+    """The setting `groups` of a fresh cluster."""
     heartbeat_interval_s: float = 5.0
     """This and the next two begin in the map of a fresh cluster; there `bus-kv config set` changes them."""
     heartbeat_misses_max: int = 3
@@ -56,7 +58,7 @@ class Knobs:
     split_load_s: float = 30.0
     """A shard is split that has had more than `split_load` for so long."""
     balance_bytes_min: int = 64 << 20
-    """Nodes whose shards differ by fewer bytes are even."""
+    """Nodes whose groups differ by fewer bytes are even."""
     balance_load_min: int = 500
     """Nodes that differ by fewer operations per second are even."""
     clock_skew_max_ms: int = 10_000
@@ -84,21 +86,21 @@ class Knobs:
     turn_operations_max: int = 100
     """Operations of one turn after which the rest of the inbox waits for the next."""
     tail_operations_max: int = 200_000
-    """Operations appended and not yet durable, per shard; past it OVERLOADED at once."""
+    """Operations appended and not yet durable, per group; past it OVERLOADED at once."""
     tail_bytes_max: int = 64 << 20
-    """Bytes appended and not yet durable, per shard; past it OVERLOADED at once."""
+    """Bytes appended and not yet durable, per group; past it OVERLOADED at once."""
     calls_max: int = 8192
-    """Requests that wait at a gateway for other nodes, or at a shard for its log; past it OVERLOADED at once."""
+    """Requests that wait at a gateway for other nodes, or at a group for its log; past it OVERLOADED at once."""
     hold_operations_max: int = OPS_MAX
-    """What a transaction does to one shard goes into its log in pieces of so many operations, if not in one."""
+    """What a transaction does to one group goes into its log in pieces of so many operations, if not in one."""
     parked_bytes_max: int = 64 << 20
-    """Keys and values of requests that wait at a gateway, or at a shard for its disk; past it OVERLOADED at once."""
+    """Keys and values of requests that wait at a gateway, or at a group for its disk; past it OVERLOADED at once."""
     suspect_after_ms: int = 250
     """A forward without an answer for this long raises a suspicion on the bus."""
     answer_within_ms: int = 1500
     """A gateway or a primary answers within this, with OUTCOME_UNKNOWN if need be."""
     page_within_ms: int = 3500
-    """A page of a scan or of a history comes within this: a cold one looks at every key of its shard."""
+    """A page of a scan or of a history comes within this: a cold one looks at every key of its group."""
     sql_timeout_ms: int = 10_000
     """A query ends after this, with SQL_FAILED."""
     sql_rows_max: int = 100_000
@@ -108,13 +110,13 @@ class Knobs:
     dedup_window_ms: int = 3_600_000
     """How long the outcome of a request_id is kept."""
     dedup_runs_max: int = 50_000
-    """Logged batches per shard whose outcomes are in memory; older ones of the window are looked up on disk."""
+    """Logged batches per group whose outcomes are in memory; older ones of the window are looked up on disk."""
     dedup_clients_max: int = 100_000
     """Clients whose last request number is remembered after the window has passed."""
     cache_bytes: int = 256 << 20
     """Bound of what a node's cache holds in memory (`--cache-mb`); what is older is read from disk."""
     flush_interval_ms: int = 4000
-    """Committed operations go to the state about this often; more seldom on a node of more than a hundred replicas."""
+    """Committed operations go to the state about this often."""
     reads_first_ms: int = 1000
     """After a flush made a read from disk repeat itself, the next one waits this long for it."""
     flush_bytes: int = 32 << 20
@@ -138,7 +140,7 @@ class Knobs:
     keepalive_ms: int = 100
     """A primary repeats what it said to its replicas after this, while something of it is unanswered."""
     keepalive_idle_ms: int = 1000
-    """And after this when idle: the normal age of a ONE read of an idle shard."""
+    """And after this when idle: the normal age of a ONE read of an idle group."""
     pull_retry_ms: int = 500
     """An unanswered question for another replica's log is asked again after this."""
     snapshot_retry_ms: int = 5000
@@ -146,7 +148,7 @@ class Knobs:
     snapshot_bytes_per_s: int = 32 << 20
     """A learner takes a snapshot no faster than this."""
     remove_after_s: float = 600.0
-    """A node that has left a shard whose members are complete without it keeps its copy so long: it may come back."""
+    """A node that has left a group whose members are complete without it keeps its copy so long: it may come back."""
     expire_batch_operations_max: int = 1000
     """Expirations written at once, so that a mass expiry does not delay requests."""
     lifetimes_ahead: int = 20_000
@@ -161,7 +163,7 @@ class Knobs:
     client_pause_ms_max: int = 500
     """Longest pause of the Python client before it sends a message again."""
     client_window_messages: int = 4
-    """Messages in flight per shard and kind; while they are, calls gather in the next message."""
+    """Messages in flight per group and kind; while they are, calls gather in the next message."""
     client_fill_operations: int = 256
     """While messages are in flight, the next one holds this many (gets: half), unless an answer is late."""
     client_batch_operations_max: int = 2000

@@ -41,8 +41,8 @@ class Subjects:
     def shard_read(self, shard: str) -> str:
         return f"{self.root}.shard.{shard}.read"
 
-    def shard_replicate(self, shard: str) -> str:
-        return f"{self.root}.shard.{shard}.replicate"
+    def group_replicate(self, group: str) -> str:
+        return f"{self.root}.group.{group}.replicate"
 
     def node_request(self, node: str) -> str:
         return f"{self.root}.node.{node}.request"
@@ -75,8 +75,8 @@ class Subjects:
     def any_suspect(self) -> str:
         return f"{self.root}.event.suspect.*"
 
-    def failover_event(self, shard: str) -> str:
-        return f"{self.root}.event.failover.{shard}"
+    def failover_event(self, group: str) -> str:
+        return f"{self.root}.event.failover.{group}"
 
     @property
     def any_failover(self) -> str:

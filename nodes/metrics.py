@@ -46,21 +46,21 @@ def readings(
 
 
 def _replica(replica: Replica) -> Iterator[Reading]:
-    log, table, shard = replica.log, replica.store.table, replica.id
-    yield c.PRIMARY, int(log.is_active), (shard,)
-    yield c.KEYS, table.keys, (shard,)
-    yield c.DATA_SIZE, table.data_bytes, (shard,)
+    log, table, group = replica.log, replica.store.table, replica.id
+    yield c.PRIMARY, int(log.is_active), (group,)
+    yield c.KEYS, table.keys, (group,)
+    yield c.DATA_SIZE, table.data_bytes, (group,)
     if log.is_active or log.has_followed:
-        yield c.LAG_TIME, log.age_ms / 1000, (shard,)
+        yield c.LAG_TIME, log.age_ms / 1000, (group,)
     if log.progress is not None and log.is_active:
         for node in log.progress.match.keys() - {log.node}:
             match = log.progress.match[node]
-            yield c.LAG, max(log.last[1] - match, 0), (shard, node)
+            yield c.LAG, max(log.last[1] - match, 0), (group, node)
 
 
 def _cluster(machine: NodeMachine) -> Iterator[Reading]:
     """What the map and everybody's heartbeats say."""
-    yield c.UNSERVED, len(views.unserved(machine)), ()
+    yield c.UNSERVED, views.unserved_shards(machine), ()
     yield c.MISSING, views.missing_replicas(machine), ()
     own = machine.map.nodes.get(machine.config.id)
     yield c.CLOCK_OFFSET, (own.clock_ahead_ms if own else 0) / 1000, ()

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -79,7 +79,7 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
     if options.rebuild:
         for row in node_log.replicas():
             # Before the state is set aside: it may be whole, and all that there is.
-            _check_start(node_log, row.shard, Mark(), row.base_seq)
+            _check_start(node_log, row.group, Mark(), row.base_seq)
         aside = set_aside(options.data)
         log.warning("the state is built again; the former one is %s", aside or "not there")
     knobs = options.knobs
@@ -94,36 +94,31 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
 
 def _goes_on(node_log: NodeLog, marks: dict[str, Mark]) -> bool:
     """Whether the log has everything behind these marks."""
-    rows = node_log.replicas()
-    if marks.keys() - {row.shard for row in rows}:
-        return False  # a shard may have been merged since: its log is deleted then
-    for row in rows:
-        if row.is_merged(marks.values()):
-            continue
-        mark, end = marks.get(row.shard, Mark()), node_log.end(row.shard)
+    for row in node_log.replicas():
+        mark, end = marks.get(row.group, Mark()), node_log.end(row.group)
         last = mark.last
         if last and not row.owns(mark):
             return False
         if last < row.base_seq or (not end and last != row.base_seq):
             return False
-        if end and (last > end or _start_of(node_log, row.shard, last) != last):
+        if end and (last > end or _start_of(node_log, row.group, last) != last):
             return False
     return True
 
 
-def _start_of(node_log: NodeLog, shard: str, last: int) -> int:
+def _start_of(node_log: NodeLog, group: str, last: int) -> int:
     """The seq before the first entry that ends behind `last`; `last` itself when there is none."""
-    entry = next(node_log.entries(shard, after=last), None)
+    entry = next(node_log.entries(group, after=last), None)
     return last if entry is None else decode_entry(entry.body).previous[1]
 
 
-def _check_start(node_log: NodeLog, shard: str, mark: Mark, base_seq: int = 0) -> None:
+def _check_start(node_log: NodeLog, group: str, mark: Mark, base_seq: int = 0) -> None:
     """The log has to begin where the state ends, or before. Raises DiskError."""
-    start = max(_start_of(node_log, shard, mark.last), base_seq)
+    start = max(_start_of(node_log, group, mark.last), base_seq)
     if start != mark.last:
         had = f"the state has it up to {mark.last}" if mark.last else "a new state has nothing"
         raise DiskError(
-            f"the log {node_log.path} has shard {shard} after seq {start} only, and {had}: what is "
+            f"the log {node_log.path} has group {group} after seq {start} only, and {had}: what is "
             f"between is in neither; put the right {STATE_NAME} beside it (one that was set aside "
             f"is called {STATE_NAME}.<n>.damaged), or move the data directory away and start the "
             "node with an empty one"
@@ -183,7 +178,7 @@ class NodeProcess:
                 "shard": (self._subjects.shard_request, ""),
                 "read": (self._subjects.shard_read, QUEUE),
                 "requests": (self._subjects.node_request, ""),
-                "replicate": (self._subjects.shard_replicate, ""),
+                "replicate": (self._subjects.group_replicate, ""),
             },
             refuse=self._machine.admission.overloaded,
             express=self._machine.express,
@@ -200,22 +195,14 @@ class NodeProcess:
     def _restore(self) -> None:
         """Replay the log behind what the state has. It ends before the node says a word on the bus."""
         try:
-            self._state.keep_only({row.shard for row in self._log.replicas()})
+            self._state.keep_only({row.group for row in self._log.replicas()})
             marks, clients = self._state.marks(), self._state.clients()
-            known = [*marks.values()]
             document = self._log.map()
             if document is not None:
                 self._machine.restore_map(document)
             for row in self._log.replicas():
-                if row.is_merged(known):
-                    self._machine.forget_replica(row.shard)  # it ended just before
-                    continue
-                mark = marks.pop(row.shard, Mark())
-                self._restore_replica(row, Recovered(mark, clients.get(row.shard, ())))
-            for shard, mark in marks.items():
-                if mark.is_just_split:
-                    formed = Recovered(mark, clients[shard])
-                    self._machine.membership.splits.formed[shard] = formed
+                mark = marks.get(row.group, Mark())
+                self._restore_replica(row, Recovered(mark, clients.get(row.group, ())))
         except (MalformedRequest, AssertionError, KeyError, TypeError, ValueError) as error:
             raise ProcessError(
                 f"the log {self._log.path} is damaged ({error}); restore the file from a backup, "
@@ -224,30 +211,28 @@ class NodeProcess:
 
     def _restore_replica(self, row: ReplicaRow, recovered: Recovered) -> None:
         mark = recovered.mark
-        if mark.is_just_split and not self._log.end(row.shard):
-            row = replace(row, base_seq=mark.last)  # it was split off just before the end
         self._check_log(row, mark)
         replica = self._machine.membership.restore(row, recovered)
-        for entry in self._log.entries(row.shard, after=mark.last):
+        for entry in self._log.entries(row.group, after=mark.last):
             replica.log.replay(entry)
-        if self._log.has_discarded(row.shard):
+        if self._log.has_discarded(row.group):
             replica.log.discarded.found()
         log.info(
-            "shard %s restored up to seq %d, %d of them from the state", row.shard,
+            "group %s restored up to seq %d, %d of them from the state", row.group,
             replica.log.last[1], mark.last,
         )  # fmt: skip
 
     def _check_log(self, row: ReplicaRow, mark: Mark) -> None:
         """The newest entry stays in the log: one that ends before the state does is not the log that belongs to it."""
-        shard, end = row.shard, self._log.end(row.shard)
+        group, end = row.group, self._log.end(row.group)
         # A learner's log is emptied before its old state is: both are older than the snapshot then, and whole.
         from_snapshot = not end and mark.last <= row.base_seq
         if end < mark.last and not from_snapshot:
             raise DiskError(
-                f"the log {self._log.path} ends at {end} of shard {shard}, before the "
+                f"the log {self._log.path} ends at {end} of group {group}, before the "
                 f"state, which has it up to {mark.last}: it is an older copy; put the right one back"
             )
-        _check_start(self._log, shard, mark)
+        _check_start(self._log, group, mark)
 
     async def _listen(self) -> None:
         id, driver, subjects = self._options.id, self._driver, self._subjects

@@ -8,13 +8,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Shards have no active primary or too few members, or no node can be read.
-          action: "`bus-kv doctor` names the shards and what they lack. Start the nodes that are down."
+          action: "`bus-kv doctor` names the groups and what they lack. Start the nodes that are down."
       - alert: BusKvReplicaMissing
         expr: max(bus_kv_replicas_missing) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Shards have fewer members than the replication factor asks for.
+          summary: Groups have fewer members than the replication factor asks for.
           action: Start the node that is down, or another one in its place.
       - alert: BusKvClockOff
         expr: abs(bus_kv_clock_offset_seconds) > 0
@@ -38,11 +38,11 @@ groups:
           summary: "{{ $labels.bus_kv_process }} has {{ $value | humanize1024 }}B of disk left."
           action: Free space, or keep a shorter operation log (--knob oplog_keep_mb).
       - alert: BusKvReplicationLag
-        expr: max by (bus_kv_shard, bus_kv_replica) (bus_kv_replication_lag) > 10000
+        expr: max by (bus_kv_group, bus_kv_replica) (bus_kv_replication_lag) > 10000
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The replica of shard {{ $labels.bus_kv_shard }} on {{ $labels.bus_kv_replica }} lags by {{ $value }} positions."
+          summary: "The replica of group {{ $labels.bus_kv_group }} on {{ $labels.bus_kv_replica }} lags by {{ $value }} positions."
           action: Look at the disk and the network of that node.
       - alert: BusKvRefusedRequests
         expr: sum by (bus_kv_process, bus_kv_outcome) (rate(bus_kv_request_duration_seconds_count{bus_kv_outcome=~"OVERLOADED|SHARD_UNAVAILABLE|OUTCOME_UNKNOWN"}[5m])) > 1

@@ -44,8 +44,8 @@ def prometheus_label(attribute: str) -> str:
     return attribute.replace(".", "_")
 
 
-OPERATION, LEVEL, OUTCOME, SHARD, KIND = (
-    "db.operation.name", "bus_kv.consistency", "bus_kv.outcome", "bus_kv.shard", "bus_kv.kind"
+OPERATION, LEVEL, OUTCOME, GROUP, KIND = (
+    "db.operation.name", "bus_kv.consistency", "bus_kv.outcome", "bus_kv.group", "bus_kv.kind"
 )  # fmt: skip
 
 # ---- nodes ----
@@ -71,18 +71,18 @@ CHECKPOINT_DURATION = Metric(
 )
 LAG = Metric(
     "bus_kv.replication.lag", GAUGE, "{position}",
-    "log positions that a replica lacks, as its primary sees it", (SHARD, "bus_kv.replica"),
+    "log positions that a replica lacks, as its primary sees it", (GROUP, "bus_kv.replica"),
 )  # fmt: skip
 LAG_TIME = Metric(
     "bus_kv.replication.lag.time", GAUGE, "s",
-    "how old the data of the process's own replica may be", (SHARD,),
+    "how old the data of the process's own replica may be", (GROUP,),
 )  # fmt: skip
 PRIMARY = Metric(
-    "bus_kv.shard.primary", GAUGE, "1", "1 on the node that serves as primary, 0 on the others",
-    (SHARD,),
+    "bus_kv.group.primary", GAUGE, "1", "1 on the node that serves as primary, 0 on the others",
+    (GROUP,),
 )  # fmt: skip
-KEYS = Metric("bus_kv.shard.keys", GAUGE, "{key}", "keys of a replica", (SHARD,))
-DATA_SIZE = Metric("bus_kv.shard.size", GAUGE, "By", "keys and values of a replica", (SHARD,))
+KEYS = Metric("bus_kv.group.keys", GAUGE, "{key}", "keys of a replica", (GROUP,))
+DATA_SIZE = Metric("bus_kv.group.size", GAUGE, "By", "keys and values of a replica", (GROUP,))
 CACHE_READS = Metric(
     "bus_kv.cache.reads", COUNTER, "{operation}", "operations that looked for their key in memory"
 )
@@ -96,7 +96,7 @@ UNSERVED = Metric(
 )  # fmt: skip
 MISSING = Metric(
     "bus_kv.replicas.missing", GAUGE, "{replica}",
-    "members that shards of the cluster lack, as this node sees it",
+    "members that groups of the cluster lack, as this node sees it",
 )  # fmt: skip
 CLOCK_OFFSET = Metric(
     "bus_kv.clock.offset", GAUGE, "s",

@@ -27,7 +27,7 @@ async def measure_profile(
 ) -> list[dict[str, Any]]:
     """One profile for each workload of the plan, of a cluster that is started for it. Raises ClusterError.
 
-    `role` is that of a node in its shards, `cpu_us` is per operation.
+    `role` is that of a node in its groups, `cpu_us` is per operation.
     """
     note(f"starting a private cluster of {nodes} node(s) in {folder}")
     async with (
@@ -87,6 +87,6 @@ def _used_s(pids: dict[str, int], cluster: LocalCluster) -> dict[tuple[str, str]
 
 
 def _roles(map: dict[str, Any]) -> dict[str, str]:
-    """What the nodes are in their shards: primary of one at least, or backup; other nodes hold none."""
-    roles = {node: "backup" for shard in map["shards"] for node in shard["members"]}
-    return roles | {shard["primary"]: "primary" for shard in map["shards"]}
+    """What the nodes are in their groups: primary of one at least, or backup; other nodes hold none."""
+    roles = {node: "backup" for group in map["groups"] for node in group["members"]}
+    return roles | {group["primary"]: "primary" for group in map["groups"]}

@@ -1,11 +1,11 @@
-"""What a transaction costs: transactions of one and of two keys beside puts, over several shards, round by round."""
+"""What a transaction costs: two puts in two shards, of one group and of two groups, beside a put, round by round."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.bench.measure import compared, in_turn, run_callers
-from bus_kv.bench.workloads import loaded_cluster
+from bus_kv.bench.workloads import load_into, private_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -16,9 +16,10 @@ if TYPE_CHECKING:
     from bus_kv.client.client import Client
     from bus_kv.client.transactions import Transaction
 
-KEYSPACE = "bench"
-SHARDS = 4
-"""With a hash of the key, three of four pairs of keys lie in two shards."""
+_FIGURES: dict[str, Callable[[Result], float]] = {
+    "calls/s": lambda result: result.operations_per_s,
+    "p50 ms": lambda result: result.latency_ms(50),
+}
 
 
 async def measure_transactions(
@@ -26,47 +27,46 @@ async def measure_transactions(
 ) -> list[dict[str, Any]]:
     """Raises ClusterError."""
     data = plan.data("bench/")
-    async with loaded_cluster(folder, nodes, data, {KEYSPACE: SHARDS}, note) as db:
-        return [
-            await _compare(db, keys, callers, data, plan, note)
-            for callers in dict.fromkeys([1, plan.callers])
-            for keys in (1, 2)
-        ]
+    # Each key has a twin in the second shard.
+    twins = {key: b"twin/" + key for key in data.keys}
+    pairs = [(key, twins[key]) for key in data.picked]
+    rows = []
+    async with private_cluster(folder, nodes) as (_, db):
+        for groups in (1, 2):
+            keyspace = f"groups{groups}"
+            await db.admin("config", {"groups": groups})
+            await db.create_keyspace(keyspace, split_at=["twin/"])
+            await load_into(db, keyspace, [*twins, *twins.values()], data.value)
+            for callers in dict.fromkeys([1, plan.callers]):
+                note(f"measuring transactions in {groups} group(s), with {callers} caller(s)")
+                rounds = await _rounds(db, keyspace, pairs, callers, data, plan)
+                for unit, figure in _FIGURES.items():
+                    figures = compared([(figure(t), figure(p)) for t, p in rounds])
+                    named = dict(zip(("transaction", "put", "ratio"), figures, strict=True))
+                    rows.append({"groups": groups, "callers": callers, "unit": unit, **named})
+    return rows
 
 
-async def _compare(
-    db: Client, keys: int, callers: int, data: Data, plan: Plan, note: Callable[[str], None]
-) -> dict[str, Any]:
-    """A lone caller waits, so its latency counts; of many callers it is what they get done."""
-    note(f"measuring transactions of {keys} key(s) beside puts, with {callers} caller(s)")
-    groups = [data.picked[i : i + keys] for i in range(0, len(data.picked) - keys, keys)]
-
-    async def transact(group: Sequence[bytes]) -> None:
+async def _rounds(
+    db: Client,
+    keyspace: str,
+    pairs: Sequence[Sequence[bytes]],
+    callers: int,
+    data: Data,
+    plan: Plan,
+) -> list[tuple[Result, Result]]:
+    async def transact(pair: Sequence[bytes]) -> None:
         async def write(tx: Transaction) -> None:
-            for key in group:
+            for key in pair:
                 tx.put(key, data.value)
 
-        await db.run(write, keyspace=KEYSPACE)
+        await db.run(write, keyspace=keyspace)
 
     async def put(key: bytes) -> None:
-        await db.put(key, data.value, keyspace=KEYSPACE)
+        await db.put(key, data.value, keyspace=keyspace)
 
-    rounds = await in_turn(
-        lambda _: run_callers(transact, groups, callers=callers, timing=plan.timing),
+    return await in_turn(
+        lambda _: run_callers(transact, pairs, callers=callers, timing=plan.timing),
         lambda _: run_callers(put, data.picked, callers=callers, timing=plan.timing),
         plan.rounds,
     )
-    is_lone = callers == 1
-
-    def figure(result: Result) -> float:
-        return result.latency_ms(50) if is_lone else result.operations_per_s
-
-    transaction, of_put, ratio = compared([(figure(t), figure(p)) for t, p in rounds])
-    return {
-        "keys": keys,
-        "callers": callers,
-        "unit": "p50 ms" if is_lone else "calls/s",
-        "transaction": transaction,
-        "put": of_put,
-        "ratio": ratio,
-    }

@@ -6,7 +6,6 @@ import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 import bus_kv
@@ -14,7 +13,7 @@ from bus_kv.bench.measure import Result, Timing, pick, run_callers
 from bus_kv.local.cluster import LocalCluster
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
     from pathlib import Path
 
     from bus_kv.client.client import Client
@@ -63,8 +62,10 @@ class Plan:
     distribution: Distribution
     timing: Timing
     rounds: int
-    shards: int = 0
-    """That are compared with a single one."""
+    shards: Sequence[int] = ()
+    keyspaces: int = 0
+    groups: int = 0
+    """So many shards, keyspaces and groups are compared with a single one."""
 
     def callers_of(self, workload: Workload) -> int:
         return min(self.callers, MANY_CALLERS_MAX) if workload.is_many else self.callers
@@ -108,23 +109,17 @@ async def measure_all(
 
 
 @asynccontextmanager
-async def loaded_cluster(
-    folder: Path, nodes: int, data: Data, keyspaces: Mapping[str, int], note: Callable[[str], None]
-) -> AsyncIterator[Client]:
-    """A client of a private cluster that has the data in each keyspace, in so many shards. Raises ClusterError."""
+async def private_cluster(folder: Path, nodes: int) -> AsyncIterator[tuple[LocalCluster, Client]]:
+    """A cluster that keeps all shards in one group, and a client of it. Raises ClusterError."""
     async with (
-        LocalCluster(folder, nodes=nodes) as cluster,
+        LocalCluster(folder, nodes=nodes, knobs={"groups": 1}) as cluster,
         bus_kv.connect(options=cluster.connection) as db,
     ):
-        for keyspace, shards in keyspaces.items():
-            note(f"loading {len(data.keys):,} keys into {shards} shard(s)")
-            await db.create_keyspace(keyspace, policy="hash", shards=shards)
-            await in_parts(data.keys, partial(_load_into, db, keyspace, data.value))
-        yield db
+        yield cluster, db
 
 
-async def _load_into(db: Client, keyspace: str, value: bytes, keys: Any) -> None:
-    await db.put_many([(key, value) for key in keys], keyspace=keyspace)
+async def load_into(db: Client, keyspace: str, keys: Sequence[bytes], value: bytes) -> None:
+    await in_parts(keys, lambda part: db.put_many([(k, value) for k in part], keyspace=keyspace))
 
 
 async def load(db: Store, data: Data) -> None:

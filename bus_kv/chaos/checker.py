@@ -202,7 +202,7 @@ def tell_given_up(calls: list[Call], log: list[Logged]) -> list[Call]:
 
 
 def tell_elsewhere(calls: list[Call], log: list[Logged]) -> list[Call]:
-    """The same calls, with the versions of what transactions have put in other shards: only the log tells them."""
+    """The same calls, with the versions of what transactions have put in other groups: only the log tells them."""
     rows = {(row.key, row.value): row for row in log if row.value is not None}
     told = []
     for call in calls:
@@ -254,7 +254,7 @@ def check_exactly_once(calls: list[Call], log: list[Logged]) -> list[str]:
         (shown_client(c.client), c.key) for c in calls
         if c.kind is Kind.DELETE and (c.version is not None or c.outcome is Outcome.UNKNOWN)
     )  # fmt: skip
-    # What a transaction does in another shard is a request of the node that carries it out.
+    # What a transaction does in another group is a request of the node that carries it out.
     clients = {shown_client(call.client) for call in calls}
     done = Counter(
         (row.client, row.key) for row in log if row.kind == Kind.DELETE and row.client in clients

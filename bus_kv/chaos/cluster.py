@@ -12,11 +12,20 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import urlsplit
 
-from bus_kv.chaos.history import hot_key
+from bus_kv.chaos.history import group_of, hot_key
 from bus_kv.chaos.link import Link
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import COORDINATOR, ClusterError, LocalCluster
-from bus_kv.protocol.shard_map import Keyspace, Member, Shard, ShardMap, ShardState, to_document
+from bus_kv.protocol.shard_map import (
+    Group,
+    GroupState,
+    Keyspace,
+    Member,
+    Shard,
+    ShardMap,
+    ShardState,
+    to_document,
+)
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.runtime.nats_program import NatsServerError
@@ -33,7 +42,7 @@ if TYPE_CHECKING:
 COORDINATORS = (COORDINATOR, "c2")
 FAILURES = (BusKVError, NatsServerError, TimeoutError)
 """What can go wrong once a cluster runs: a finding, not the end of the run."""
-FIRST_SHARD = "s1"
+FIRST_GROUP = "g1"
 """A fresh cluster has one; of several this is the one whose primary is harmed."""
 _POLL_S = 0.05
 _ASK_S = 2.0
@@ -76,13 +85,13 @@ class ChaosCluster(LocalCluster):
 
     def __init__(
         self, folder: Path, *, servers: Sequence[Server] = (), links: bool = False, nodes: int = 3,
-        shards: int = 1, knobs: Mapping[str, float] | None = None,
+        shards: int = 1, groups: int = 1, knobs: Mapping[str, float] | None = None,
     ) -> None:  # fmt: skip
         super().__init__(folder, nodes=nodes, connection=ConnectOptions(), knobs=knobs)
         self._servers = servers or server_processes(folder, 1)
         assert len(self._servers) == 1 or not links
         self._has_links = links
-        self._shards = shards
+        self._shards, self._groups = shards, groups
         self._bus = NatsBus(self.connection)
         self.links: dict[str, Link] = {}
 
@@ -118,7 +127,7 @@ class ChaosCluster(LocalCluster):
         try:
             store = bus.map_store(Subjects(self.connection.root).bucket, _ASK_S)
             await store.prepare()
-            map = _first_map(self._shards, self.node_ids[0])
+            map = _first_map(self._shards, self._groups, self.node_ids[0])
             stored = await store.cas(0, "map", 0, to_document(map))
             if stored.failure is not None:
                 raise ClusterError(f"the map cannot be written: {stored.failure}")
@@ -176,8 +185,8 @@ class ChaosCluster(LocalCluster):
         return [server.name for server in self._servers]
 
     async def primary(self, db: Client) -> str:
-        shards = (await db.map())["shards"]
-        return str(next(shard["primary"] for shard in shards if shard["id"] == FIRST_SHARD))
+        groups = (await db.map())["groups"]
+        return str(next(group["primary"] for group in groups if group["id"] == FIRST_GROUP))
 
     async def active_coordinator(self) -> str:
         """Raises ClusterError when none has become active in time."""
@@ -203,7 +212,7 @@ class ChaosCluster(LocalCluster):
     # ---- how it is ----
 
     async def wait_whole(self, db: Client, deadline_s: float) -> None:
-        """Return when the map has every node up and a member of every shard, and every shard served.
+        """Return when the map has every node up and a member of every group, and every group served.
 
         Raises ClusterError with what is missing, and with the processes that have ended, when that takes too long.
         """
@@ -224,15 +233,16 @@ class ChaosCluster(LocalCluster):
         except BusKVError as error:
             return str(error)
         missing = [
-            f"shard {shard['id']} is {shard['state']} on {', '.join(shard['members'])}"
-            for shard in map["shards"]
-            if shard["state"] != "active"
-            or shard["learners"]
-            or len(shard["members"]) < map["keyspaces"][shard["keyspace"]]["replication_factor"]
-            or shard.keys() & {"move", "heir"}
+            f"group {group['id']} is {group['state']} on {', '.join(group['members'])}"
+            for group in map["groups"]
+            if group["state"] != "active"
+            or group["learners"]
+            or len(group["members"]) < group["replication_factor"]
+            or "move" in group
         ]
+        missing += [f"shard {s['id']} is {s['change']}" for s in map["shards"] if "change" in s][:1]
         missing += [f"{n['id']} is {n['state']}" for n in map["nodes"] if n["state"] != "up"]
-        return "; ".join(missing if map["shards"] else ["no shard"])
+        return "; ".join(missing if map["groups"] else ["no group"])
 
 
 async def order(db: Client, verb: str, fields: dict[str, Any]) -> None:
@@ -259,15 +269,19 @@ async def _one_of(names: Sequence[str], ask: Callable[[], Awaitable[Any]], failu
     raise ClusterError(failure)
 
 
-def _first_map(count: int, node: str) -> ShardMap:
-    """A map of `count` shards that no node has opened yet; `node` is their first choice as primary."""
+def _first_map(count: int, group_count: int, node: str) -> ShardMap:
+    """A map of `count` shards in groups that no node has opened yet; `node` is their first choice as primary."""
     bounds = [b"", *(hot_key(i) for i in range(1, count)), None]
     members = (Member(node, ""),)
+    groups = {
+        f"g{i}": Group(f"g{i}", i, "layout", members, node, GroupState.RECOVERING, created=i)
+        for i in range(1, group_count + 1)
+    }
     shards = {
         f"s{i}": Shard(
-            f"s{i}", "default", start or b"", end, i, "layout", members, node,
-            ShardState.RECOVERING, created=i,
+            f"s{i}", "default", start or b"", end, f"g{group_of(i - 1, count, group_count) + 1}",
+            ShardState.NEW, since=1,
         )
         for i, (start, end) in enumerate(pairwise(bounds), 1)
     }  # fmt: skip
-    return ShardMap(1, count, "layout", {"default": Keyspace()}, shards, {})
+    return ShardMap(1, count, "layout", {"default": Keyspace()}, groups, shards)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 SLOW_FSYNC_MS = 100
 _ATTACH_DEADLINE_S = 5.0
 _ALONE_S = 0.5
-_SPLITTING_S, _MERGING_S, _MOVING_S = 0.02, 0.05, 0.2
+_SPLITTING_S, _MERGING_S, _MOVING_S = 0.02, 0.005, 0.2
 """About half of the time that each takes."""
 
 
@@ -95,17 +95,17 @@ async def _all(cluster: ChaosCluster, _: Client, __: random.Random) -> list[str]
 
 
 def _crowded(choose: Choose) -> Choose:
-    """The same targets, after one node has come to lead all shards, and another one has no replica."""
+    """The same targets, after one node has come to lead all groups, and another one has no replica."""
 
     async def crowd(cluster: ChaosCluster, db: Client, rng: random.Random) -> list[str]:
         await order(db, "config", {"auto_balance": False})
         leader = await cluster.primary(db)
         empty = next(node for node in cluster.node_ids if node != leader)
-        for shard in (await db.map())["shards"]:
-            if empty in shard["members"]:
-                (spare,) = {*cluster.node_ids} - {*shard["members"]}
-                await move(db, shard["id"], empty, spare)
-            await order(db, "transfer", {"shard": shard["id"], "to": leader})
+        for group in (await db.map())["groups"]:
+            if empty in group["members"]:
+                (spare,) = {*cluster.node_ids} - {*group["members"]}
+                await move(db, group["id"], empty, spare)
+            await order(db, "transfer", {"shard": group["id"], "to": leader})
         return await choose(cluster, db, rng)
 
     return crowd
@@ -181,22 +181,25 @@ async def _split(db: Client) -> AsyncIterator[Order]:
 
 
 async def _merge(db: Client) -> AsyncIterator[Order]:
-    """All shards into one. If there is only one, it is split first."""
-    shards = (await db.map())["shards"]
-    if len(shards) == 1:
-        await _try(db, "split", {"shard": shards[0]["id"]})
-        shards = (await db.map())["shards"]
-    for left, right in pairwise(shards):
-        yield "merge", {"left": left["id"], "right": right["id"]}
+    """The shards of each group into one. If each has only one, these are split first."""
+    map = await db.map()
+    if len(map["shards"]) == len(map["groups"]):
+        async for verb, fields in _split(db):
+            await _try(db, verb, fields)
+        map = await db.map()
+    # From the right, so that the left one of each pair is still there.
+    for right, left in pairwise(reversed(map["shards"])):
+        if left["group"] == right["group"]:
+            yield "merge", {"left": left["id"], "right": right["id"]}
 
 
 async def _move(db: Client) -> AsyncIterator[Order]:
-    """The primary of every shard, to a node that has no replica of it."""
+    """The primary of every group, to a node that has no replica of it."""
     map = await db.map()
-    for shard in map["shards"]:
+    for group in map["groups"]:
         for node in map["nodes"]:
-            if node["id"] not in (*shard["members"], *shard["learners"]):
-                yield "move", {"shard": shard["id"], "from": shard["primary"], "to": node["id"]}
+            if node["id"] not in (*group["members"], *group["learners"]):
+                yield "move", {"shard": group["id"], "from": group["primary"], "to": node["id"]}
                 break
 
 

@@ -23,6 +23,11 @@ def hot_key(number: int) -> bytes:
     return b"hot/%03d" % number
 
 
+def group_of(shard: int, shards: int, groups: int) -> int:
+    """The place of a shard's group, by that of the shard. Neighbours share a group, so that they can be merged."""
+    return shard * groups // shards
+
+
 class Kind(StrEnum):
     GET = "get"
     PUT = "put"

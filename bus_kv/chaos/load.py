@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import bus_kv
 from bus_kv.chaos.cluster import FAILURES
-from bus_kv.chaos.history import GIVEN_UP, Call, Kind, Outcome, hot_key
+from bus_kv.chaos.history import GIVEN_UP, Call, Kind, Outcome, group_of, hot_key
 from bus_kv.chaos.plain import PlainClient
 from bus_kv.errors import BusKVError, ConsistencyNotMet, PreconditionFailed
 from bus_kv.protocol.batch import LEFT_OUT
@@ -53,7 +53,7 @@ class Load:
 
     def __init__(
         self, keys: int, shards: int, seed: str, plain: int = PLAIN_CLIENTS,
-        beside: Sequence[Beside] = (),
+        beside: Sequence[Beside] = (), groups: int = 1,
     ) -> None:  # fmt: skip
         self.calls: list[Call] = []
         self.is_slow = False
@@ -63,6 +63,7 @@ class Load:
         self._keys_of: dict[int, list[bytes]] = {}
         for key, shard in self._shard_of.items():
             self._keys_of.setdefault(shard, []).append(key)
+        self._group_of = {key: group_of(i, shards, groups) for key, i in self._shard_of.items()}
         self._plain, self._beside = plain, beside
         knowing = max(CLIENTS - plain, 1)
         self._workers_each = max(WORKERS_EACH, -(-len(self._keys_of) // knowing))
@@ -216,19 +217,22 @@ class Load:
         return [self._call(rng, what, name, level, key, value)]
 
     def _delete_prefix(self, rng: random.Random, name: str) -> list[Call]:
-        """Of up to ten keys that one shard has."""
+        """Of up to ten keys that one group has."""
         key = rng.choice(self._keys)
         prefix = key[:-1]
         keys = [other for other in self._keys if other.startswith(prefix)]
-        if len({self._shard_of[other] for other in keys}) > 1:
+        if len({self._group_of[other] for other in keys}) > 1:
             prefix, keys = key, [key]
-        now_ns, shard = monotonic_ns(), self._shard_of[key]
-        return [Call(name, Kind.DELETE, k, now_ns, shard=shard, prefix=prefix) for k in keys]
+        now_ns = monotonic_ns()
+        return [
+            Call(name, Kind.DELETE, k, now_ns, shard=self._shard_of[k], prefix=prefix) for k in keys
+        ]
 
     def _batch(self, rng: random.Random, name: str, level: str, value: str) -> list[Call]:
-        """Each key is written once at most, and may be read as well."""
+        """Each key is written once at most, and may be read as well. An atomic batch lies in any shards of a group."""
         is_atomic = rng.random() < 0.5
-        keys = self._keys_of[self._shard_of[rng.choice(self._keys)]] if is_atomic else self._keys
+        group = self._group_of[rng.choice(self._keys)]
+        keys = [key for key in self._keys if not is_atomic or self._group_of[key] == group]
         keys = rng.sample(keys, min(len(keys), rng.randint(2, _BATCH_KEYS_MAX)))
         calls = []
         for i, key in enumerate(keys):

@@ -117,8 +117,7 @@ class _Request:
         if judgement is None:
             error = from_body(result)
             self._refused[i] += error.definite
-            # An atomic batch is refused once a split lies between its keys.
-            if isinstance(error, Internal if call.is_atomic else MalformedRequest | Internal):
+            if isinstance(error, MalformedRequest | Internal):
                 call.otherwise = str(error.to_body())
             if i in self.open:
                 call.code = error.code
@@ -126,7 +125,7 @@ class _Request:
                     self.open.discard(i)
                     call.returned_ns = monotonic_ns()
             return
-        # A shard remembers writes, and gets that came with one. Only the keys of an atomic batch are sure to be in one.
+        # A group remembers writes, and gets that came with one. Only the keys of an atomic batch are sure to be in one.
         is_remembered = call.is_write or (call.is_atomic and self._has_writes)
         if is_remembered and self._judged.setdefault(i, judgement) != judgement:
             call.otherwise = f"{self._judged[i]} and {judgement}"
@@ -183,12 +182,12 @@ def _record(call: Call, result: dict[str, Any]) -> None:
         call.outcome = Outcome.REFUSED if call.is_atomic else Outcome.UNMET
         return
     if call.prefix is not None and result["more"]:
-        return  # another shard has some of the keys since a split: which are deleted is not told
+        return  # another group may have some of the keys: which are deleted is not told
     is_unversioned = result.get("version") is None and (
         result.get("found") or call.kind is Kind.PUT
     )
     if call.is_atomic and is_unversioned:
-        return  # a transaction has written it in another shard: the version is not told
+        return  # a transaction has written it in another group: the version is not told
     call.outcome = Outcome.DONE
     if call.prefix is not None:
         call.deleted = result["deleted"]

@@ -65,6 +65,7 @@ class Plan:
     """Clients that know nothing of shards."""
     transactions: bool = False
     """Whether there are transactions, too."""
+    groups: int = 1
 
 
 @dataclass(slots=True)
@@ -145,7 +146,7 @@ class Trial:
         seed = f"{plan.seed}/{fault.name}"
         self._transactions = TransactionLoad(seed)
         beside = [self._transactions.run] if plan.transactions else []
-        self._load = Load(plan.keys, plan.shards, seed, plan.plain, beside)
+        self._load = Load(plan.keys, plan.shards, seed, plan.plain, beside, plan.groups)
         history = self._transactions.ledger.history
         self.report = Report(fault.name, self._load.calls, transactions=history)
         """Also of a run that was cancelled: what was measured until then."""
@@ -166,7 +167,7 @@ class Trial:
         """What the cluster says of itself in the end, or why it has not come so far."""
         cluster = ChaosCluster(
             self._folder, servers=self._servers, links=self._fault.links, nodes=self._fault.nodes,
-            shards=self._plan.shards, knobs=self._plan.knobs,
+            shards=self._plan.shards, groups=self._plan.groups, knobs=self._plan.knobs,
         )  # fmt: skip
         async with cluster, bus_kv.connect(options=cluster.connection) as db:
             try:
@@ -282,13 +283,13 @@ async def gather_evidence(db: Client, keys: list[bytes], nodes: list[str]) -> Ev
     for key in keys[:_HISTORIES]:
         versions = [(past.version, past.value) async for past in db.history(key)]
         evidence.histories[key] = versions[::-1]
-    # One node after the other serves all shards, so that a query reads its copy of each.
+    # One node after the other serves all groups, so that a query reads its copy of each.
     await order(db, "config", {"auto_balance": False})
     for node in nodes:
-        shards = (await db.map())["shards"]
-        absent = [shard for shard in shards if node not in shard["members"]]
-        await asyncio.gather(*(move(db, s["id"], s["primary"], node) for s in absent))
-        transfers = [{"shard": shard["id"], "to": node} for shard in shards]
+        groups = (await db.map())["groups"]
+        absent = [group for group in groups if node not in group["members"]]
+        await asyncio.gather(*(move(db, g["id"], g["primary"], node) for g in absent))
+        transfers = [{"shard": group["id"], "to": node} for group in groups]
         await asyncio.gather(*(order(db, "transfer", fields) for fields in transfers))
         evidence.copies[node] = tuple((await db.sql(_COPY)).rows[0])
     evidence.log = await _read_log(db)
@@ -297,7 +298,7 @@ async def gather_evidence(db: Client, keys: list[bytes], nodes: list[str]) -> Ev
 
 
 async def _read_log(db: Client) -> list[Logged]:
-    """All of the operation log that holds, in pages that fit into a message; one node serves all shards."""
+    """All of the operation log that holds, in pages that fit into a message; one node serves all groups."""
     log: list[Logged] = []
     while True:
         after = log[-1].version if log else (0, 0)

@@ -1,6 +1,6 @@
 """The transactions of `bus-kv chaos --transactions`, beside its other load: of `db.run`, and plain `bkv.txn` requests.
 
-Their keys lie in the first and in the last shard.
+Their keys lie in the first and in the last shard. With several groups some transactions span two of them.
 """
 
 from __future__ import annotations

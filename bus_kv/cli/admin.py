@@ -12,7 +12,7 @@ from bus_kv.cli.cells import bound_text
 from bus_kv.cli.command import Call, ask, command
 from bus_kv.cli.data import Level
 from bus_kv.cli.progress import watched
-from bus_kv.client.changes import drained, move
+from bus_kv.client.changes import drained, move, with_group
 from bus_kv.errors import KeyspaceUnknown
 from bus_kv.runtime.process import OK
 
@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from bus_kv.client.client import Client
 
 ShardId = Annotated[str, typer.Argument(metavar="SHARD", help="its id", show_default=False)]
+ShardOrGroup = Annotated[
+    str, typer.Argument(metavar="SHARD", help="its id, or that of a group", show_default=False)
+]
 NodeId = Annotated[str, typer.Argument(metavar="NODE", help="its id", show_default=False)]
 Keyspace = Annotated[str, typer.Option(metavar="NAME", help="keyspace")]
 
@@ -34,6 +37,7 @@ class Setting(StrEnum):
     AUTO_BALANCE = "auto_balance"
     SPLIT_MB = "split_mb"
     SPLIT_LOAD = "split_load"
+    GROUPS = "groups"
 
 
 OF_KEYSPACE = (Setting.CONSISTENCY, Setting.REPLICATION_FACTOR)
@@ -41,7 +45,7 @@ OF_KEYSPACE = (Setting.CONSISTENCY, Setting.REPLICATION_FACTOR)
 
 
 def register(app: typer.Typer) -> None:
-    failover = typer.Typer(no_args_is_help=True, help="Replace the primary of a shard.")
+    failover = typer.Typer(no_args_is_help=True, help="Replace the primary of a group of shards.")
     command(failover, "run")(failover_run)
     app.add_typer(failover, name="failover")
     config = typer.Typer(
@@ -52,14 +56,14 @@ def register(app: typer.Typer) -> None:
     app.add_typer(config, name="config")
 
 
-async def failover_run(call: Call, shard: ShardId) -> int:
-    """Replace the primary of a shard by another member, as after a failure.
+async def failover_run(call: Call, shard: ShardOrGroup) -> int:
+    """Replace the primary of a shard's whole group by another member, as after a failure.
 
-    The old primary leaves the shard and rejoins as a learner, then as a member. No write that was
+    The old primary leaves the group and rejoins as a learner, then as a member. No write that was
     acknowledged at quorum is lost. To choose the new primary: bus-kv shards transfer.
 
     - `bus-kv failover run s1`
-    - `bus-kv failover run s1 --json`
+    - `bus-kv failover run g1 --json`
     """
     reply = await ask(call.options, lambda db: db.admin("failover", {"shard": shard}))
     tell_shard(call, reply)
@@ -68,12 +72,12 @@ async def failover_run(call: Call, shard: ShardId) -> int:
 
 async def shards_transfer(
     call: Call,
-    shard: ShardId,
+    shard: ShardOrGroup,
     to: Annotated[
         str, typer.Option(metavar="NODE", help="the member that takes over", show_default=False)
     ],
 ) -> int:
-    """Make a member of a shard its primary; the old one stays a member.
+    """Make a member the primary of a shard's whole group; the old one stays a member.
 
     - `bus-kv shards transfer s1 --to n2`
     """
@@ -84,7 +88,7 @@ async def shards_transfer(
 
 async def shards_move(
     call: Call,
-    shard: ShardId,
+    shard: ShardOrGroup,
     source: Annotated[
         str, typer.Option("--from", metavar="NODE", help="a member", show_default=False)
     ],
@@ -92,20 +96,23 @@ async def shards_move(
         str, typer.Option(metavar="NODE", help="a node without a replica of it", show_default=False)
     ],
 ) -> int:
-    """Move a replica of a shard to another node.
+    """Move a replica of a shard's whole group to another node.
 
     The new node copies the data, becomes a member, and the old one leaves. Clients go on meanwhile.
     The move also goes on if the command is stopped; bus-kv operations list shows it.
 
     - `bus-kv shards move s1 --from n1 --to n4`
     """
-    reply = await ask(
-        call.options, lambda db: watched(call, db, move(db, shard, source, to), shard)
-    )
+
+    async def work(db: Client) -> dict[str, Any]:
+        group = (await with_group(db, shard)).get("group", shard)
+        return await watched(call, db, move(db, shard, source, to), group)
+
+    reply = await ask(call.options, work)
     if call.out.as_json:
         call.out.document(reply)
     else:
-        call.out.line(f"a replica of shard {shard} has moved from {source} to {to}")
+        call.out.line(f"a replica of {whole_group(reply)} has moved from {source} to {to}")
     return OK
 
 
@@ -119,14 +126,14 @@ async def shards_split(
 ) -> int:
     """Give the upper part of a shard's keys to a new shard.
 
-    Nothing is copied, and clients go on meanwhile. The lower part keeps its name. A shard of a hash
-    keyspace is always split in the middle.
+    Only the map changes: both parts stay in the group, and the lower one keeps its name. A shard of a
+    hash keyspace is always split in the middle.
 
     - `bus-kv shards split s1`
     - `bus-kv shards split s1 --at m`
     """
     fields = {"shard": shard} | ({} if at is None else {"at": at})
-    reply, policy = await ask(call.options, lambda db: watched(call, db, _split(db, fields), shard))
+    reply, policy = await ask(call.options, lambda db: _split(db, fields))
     if call.out.as_json:
         call.out.document(reply)
     else:
@@ -200,8 +207,14 @@ def tell_shard(call: Call, shard: dict[str, Any]) -> None:
     roles = f"members {', '.join(shard['members'])}"
     if shard["learners"]:
         roles += f"; learners {', '.join(shard['learners'])}"
-    served = f"shard {shard['id']} is served by {shard['primary']} under epoch {shard['epoch']}"
+    served = f"{whole_group(shard)} is served by {shard['primary']} under epoch {shard['epoch']}"
     return call.out.line(f"{served}; {roles}")
+
+
+def whole_group(reply: dict[str, Any]) -> str:
+    """The group that a command has acted on, and the shard by which it was named."""
+    id, group = reply["id"], reply["group"]
+    return f"group {group}" if id == group else f"group {group} with shard {id}"
 
 
 async def config_get(call: Call, keyspace: Keyspace = "default") -> int:
@@ -245,22 +258,25 @@ async def config_set(
 ) -> int:
     """Change a setting of a keyspace or of the cluster, while it runs.
 
-          - consistency (one, quorum, all): the default of requests; running clients follow
-      - replication_factor (1 to 7): members of each shard; they change one by one, as bus-kv shards list
-        shows
-      - heartbeat_interval_s (whole cluster): the interval between heartbeats of a node
-      - heartbeat_misses_max (whole cluster): a node is down after this many missing heartbeats
-      - heartbeat_good_min (whole cluster): a node is preferred again after this many heartbeats in a row
-      - auto_failover (on or off, whole cluster): when off, only bus-kv failover run replaces a primary
-      - auto_balance (on or off, whole cluster): when off, replicas and primaries move only by bus-kv
-    shards move and transfer
-      - split_mb (whole cluster): a shard with more megabytes of keys and values is split in the middle;
-    0, the default: only by bus-kv shards split
-      - split_load (whole cluster): a shard that answers more operations per second for half a minute is
-    split in the middle of its load, unless most of that is for one key; 0, the default: never
+    - consistency (one, quorum, all): the default of requests; running clients follow
+    - replication_factor (1 to 7): a group has as many members as the greatest factor of its keyspaces;
+      they change one by one, as bus-kv groups list shows
+    - heartbeat_interval_s (whole cluster): the interval between heartbeats of a node
+    - heartbeat_misses_max (whole cluster): a node is down after this many missing heartbeats
+    - heartbeat_good_min (whole cluster): a node is preferred again after this many heartbeats in a row
+    - auto_failover (on or off, whole cluster): when off, only bus-kv failover run replaces a primary
+    - auto_balance (on or off, whole cluster): when off, replicas and primaries move only by bus-kv
+      shards move and transfer
+    - split_mb (whole cluster): a shard with more megabytes of keys and values is split in the middle;
+      0, the default: only by bus-kv shards split
+    - split_load (whole cluster): a shard that answers more operations per second for half a minute is
+      split in the middle of its load, unless most of that is for one key; 0, the default: never
+    - groups (whole cluster): new keyspaces are spread over so many groups, each with a primary of its
+      own; shards that exist stay where they are; 0, the default: nodes / replication factor, rounded up
 
-      - `bus-kv config set consistency one`
-      - `bus-kv config set replication_factor 5 --keyspace default`
+    - `bus-kv config set consistency one`
+    - `bus-kv config set replication_factor 5 --keyspace default`
+    - `bus-kv config set groups 3`
     """
     fields = {"keyspace": keyspace, str(name): _value(name, value)}
     settings = await ask(call.options, lambda db: db.admin("config", fields))
@@ -286,6 +302,6 @@ def _value(name: Setting, text: str) -> str | float | bool:
             return float(text)
         raise typer.BadParameter(f"{text!r} is no number of seconds")
     if not (text.isascii() and text.isdigit()):
-        what = str(name).replace("_", " ")
+        what = "number of groups" if name is Setting.GROUPS else str(name).replace("_", " ")
         raise typer.BadParameter(f"{text!r} is no {what}: write a whole number")
     return int(text)

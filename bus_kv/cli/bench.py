@@ -13,6 +13,7 @@ import typer
 from bus_kv.bench.measure import Timing
 from bus_kv.bench.workloads import Distribution, Plan, Workload, measure_all
 from bus_kv.cli.command import Call, CommandFailed, ask, command, file_failure, stop_on_sigterm
+from bus_kv.protocol.shard_map import GROUPS_MAX
 from bus_kv.runtime.interpreter import is_optimized
 from bus_kv.runtime.process import OK, USAGE
 
@@ -23,13 +24,15 @@ if TYPE_CHECKING:
 
 
 _FLUSH, _JETSTREAM, _PLAIN, _PROFILE = "--flush", "--jetstream", "--plain", "--profile"
-_SHARDS, _TRANSACTIONS = "--shards", "--transactions"
+_SHARDS, _TRANSACTIONS = "--shards, --keyspaces or --groups", "--transactions"
+_IDLE = "--idle-shards"
 _EVERY: list[Workload] = [workload for workload in Workload if workload is not Workload.ALL]
 _POSSIBLE = {
     _JETSTREAM: [Workload.PUT, Workload.GET, Workload.PUT_MANY],
     _PLAIN: [Workload.PUT, Workload.GET],
     _SHARDS: [Workload.PUT, Workload.GET],
     _TRANSACTIONS: [Workload.PUT],
+    _IDLE: [Workload.PUT],
 }
 """Workloads that can be measured; a bucket of JetStream has no scan, and transactions are compared with puts."""
 _USUAL = {_PROFILE: [Workload.PUT, Workload.PUT_MANY]}
@@ -75,7 +78,17 @@ async def bench(
         bool, typer.Option("--profile", help="tell which process and thread takes the CPU")
     ] = False,
     shards: Annotated[
-        int, typer.Option(min=0, max=1500, help="compare so many shards with one")
+        list[int],
+        typer.Option(min=1, max=5000, help="compare so many shards with one; may be repeated"),
+    ] = [],  # noqa: B006
+    keyspaces: Annotated[
+        int, typer.Option(min=0, max=1000, help="compare so many keyspaces with one")
+    ] = 0,
+    groups: Annotated[
+        int, typer.Option(min=0, max=GROUPS_MAX, help="compare so many groups with one")
+    ] = 0,
+    idle_shards: Annotated[
+        int, typer.Option(min=0, max=5000, help="tell what so many shards cost without load")
     ] = 0,
     transactions: Annotated[
         bool, typer.Option("--transactions", help="compare transactions over shards with puts")
@@ -89,14 +102,19 @@ async def bench(
     node's log on this disk. "x echo" and "x log" are the ratios to them. Concurrent calls share
     messages and commits, so a ratio can exceed 1.
 
-    --flush, --jetstream, --plain, --profile, --shards and --transactions run another measurement,
-    always in a private cluster.
+    The options from --flush to --transactions run another measurement, always in a private cluster.
 
     - --jetstream compares this database with a JetStream KV bucket of three replicas on the same
       three nats-servers, in alternating rounds. JetStream acknowledges before an fsync, so a lone put
       is also compared with servers that fsync first. Figures are medians (least–most). The ratio is
       ours / JetStream's: more is better for keys/s, less for ms.
     - --profile, on Linux, shows the CPU time per operation of every process and thread.
+    - --shards, --keyspaces and --groups may be given together. Shards are measured twice: created
+      with a hash keyspace, and split from the one shard of a range keyspace.
+    - --idle-shards, on Linux, shows the time to create them, the CPU of the busiest node at rest, and
+      the time from kill -9 of the primary until every shard has taken a write; beside one shard.
+    - --transactions compares two puts in a transaction with a put: in two shards of one group, and in
+      two groups.
 
     - `bus-kv bench`
     - `bus-kv bench put --callers 64 --value-bytes 1000`
@@ -104,15 +122,18 @@ async def bench(
     - `bus-kv bench --flush --seconds 1`
     - `bus-kv bench --jetstream`
     - `bus-kv bench --profile`
-    - `bus-kv bench --shards 16`
+    - `bus-kv bench --shards 16 --shards 1000 --keyspaces 100 --groups 3`
+    - `bus-kv bench --idle-shards 5000 --seconds 10 --rounds 3`
     - `bus-kv bench --transactions`
     """
     flags = {_FLUSH: flush, _JETSTREAM: jetstream, _PLAIN: plain, _PROFILE: profile}
-    mode = _mode(call, {**flags, _SHARDS: shards > 0, _TRANSACTIONS: transactions})
+    flags |= {_SHARDS: bool(shards or keyspaces or groups), _IDLE: idle_shards > 0}
+    mode = _mode(call, {**flags, _TRANSACTIONS: transactions})
     chosen = _workloads(workload, mode)
     plan = Plan(
-        chosen, callers, keys, value_bytes, distribution, Timing(warmup, seconds), rounds, shards
-    )
+        chosen, callers, keys, value_bytes, distribution, Timing(warmup, seconds), rounds,
+        [idle_shards] if idle_shards else shards, keyspaces, groups,
+    )  # fmt: skip
     stop_on_sigterm()
     if not is_optimized():
         call.out.note(_SLOW_PYTHON)
@@ -186,6 +207,22 @@ async def _bench_shards(call: Call, plan: Plan, folder: Path, nodes: int) -> Non
     _show_comparison(call, plan, "shards", rows)
 
 
+async def _bench_idle(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
+    from bus_kv.bench.shard_ratio import measure_idle
+
+    _need_cpu_times(_IDLE)
+    if nodes < 3:
+        raise CommandFailed("USAGE", f"{_IDLE} kills a node: use --nodes 3 or more", USAGE)
+    _show_comparison(call, plan, "idle", await measure_idle(folder, plan, nodes, call.out.note))
+
+
+def _need_cpu_times(mode: str) -> None:
+    from bus_kv.bench import cpu
+
+    if not cpu.is_available():
+        raise CommandFailed("UNSUPPORTED", f"{mode} reads CPU times in /proc, which only Linux has")
+
+
 async def _bench_transactions(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
     from bus_kv.bench.transaction_ratio import measure_transactions
 
@@ -201,12 +238,9 @@ def _show_comparison(call: Call, plan: Plan, name: str, rows: list[dict[str, Any
 
 
 async def _bench_profile(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
-    from bus_kv.bench import cpu
     from bus_kv.bench.cpu_profile import measure_profile
 
-    if not cpu.is_available():
-        message = "--profile reads the CPU time of threads in /proc, which only Linux has"
-        raise CommandFailed("UNSUPPORTED", message)
+    _need_cpu_times(_PROFILE)
     profiles = await measure_profile(folder, plan, nodes, call.out.note)
     if call.out.as_json:
         return call.out.document({"settings": _settings(call, plan), "profile": profiles})
@@ -289,4 +323,5 @@ def _row(result: dict[str, Any]) -> list[Any]:
 _BENCHES = {
     "": _bench, _FLUSH: _bench_flush, _JETSTREAM: _bench_jetstream, _PLAIN: _bench_plain,
     _PROFILE: _bench_profile, _SHARDS: _bench_shards, _TRANSACTIONS: _bench_transactions,
+    _IDLE: _bench_idle,
 }  # fmt: skip

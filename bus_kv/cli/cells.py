@@ -8,10 +8,11 @@ from typing import Any
 
 from bus_kv.cli.output import show
 from bus_kv.protocol.codec import to_json
-from bus_kv.protocol.shard_map import HASH_BYTES
+from bus_kv.protocol.ranges import HASH_BYTES
 
 _HEX_BYTES_MAX = 96
 """Longer bytes that are no text are cut in a table."""
+_IDS_MAX = 10
 
 
 def cell_text(cell: Any) -> str:
@@ -45,6 +46,12 @@ def bound_text(bound: bytes | None, policy: str) -> str | None:
     if bound is None or policy == "range":
         return bound if bound is None else show(bound)
     return bound[:HASH_BYTES].hex()
+
+
+def ids_text(ids: list[str]) -> str:
+    """The first few of what may be thousands."""
+    more = f" and {len(ids) - _IDS_MAX:,} more" if len(ids) > _IDS_MAX else ""
+    return ", ".join(ids[:_IDS_MAX]) + more
 
 
 def time_text(time_ms: int) -> str:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from bus_kv.cli.command import Call, CommandFailed, command, file_failure, stop_on_sigterm
+from bus_kv.protocol.shard_map import GROUPS_MAX
 from bus_kv.runtime.process import FAILED, OK, USAGE
 from bus_kv.runtime.serve_options import knobs_of
 
@@ -36,8 +37,14 @@ async def chaos(
     fault: Annotated[list[str], typer.Option(help="only this fault; may be repeated")] = [],  # noqa: B006
     operations: Annotated[int, typer.Option(min=100, help="per fault, at least")] = 100_000,
     times: Annotated[int, typer.Option(min=1, help="how often each fault strikes")] = 3,
-    keys: Annotated[int, typer.Option(min=1, max=999, help="hot keys")] = 64,
+    keys: Annotated[
+        int, typer.Option(min=1, max=999, help="hot keys; one for each shard at least")
+    ] = 64,
     shards: Annotated[int, typer.Option(min=1, max=999, help="that the keys lie in")] = 1,
+    groups: Annotated[
+        int,
+        typer.Option(min=1, max=GROUPS_MAX, help="that the shards lie in; each has one at least"),
+    ] = 1,
     plain: Annotated[
         int, typer.Option(min=0, max=4, help="of the 4 clients, those that know nothing of shards")
     ] = 2,
@@ -70,6 +77,7 @@ async def chaos(
     lost, that every request was applied once, and that reads at ONE are as fresh as they claim. With
     `--transactions` other clients append to lists and move money between accounts. The check is that
     all transactions are strictly serializable, and that the total of the accounts never changes.
+    With `--groups` some transactions stay in one group, and others need a two-phase commit.
 
     "accepted" is the time from the strike until every shard accepts writes again. "standstill" is the
     longest time without an accepted write. After a violation the exit code is 1, and the cluster's
@@ -79,8 +87,8 @@ async def chaos(
     kill-in-turn (kill -9; the last: both backups, then the primary, which stays away longest) ·
     pause-primary, pause-backup (SIGSTOP) · cut-primary, cut-backup, mute-primary, deaf-primary
     (the link to the bus stands still, both ways or one) · restart-nats, lose-jetstream-leader (one
-    of three servers) · split, merge, move (of every shard), drain (of a node), rebalance (after one
-    node has led all shards, and another had none); while it goes on:
+    of three servers) · split, merge (of every shard), move (of every group), drain (of a node),
+    rebalance (after one node has led all groups, and another had none); while it goes on:
     split-and-kill-primary, split-and-kill-coordinator, merge-and-kill-primary,
     merge-and-kill-coordinator, move-and-kill-primary, move-and-kill-coordinator,
     drain-and-kill-primary, drain-and-kill-coordinator, rebalance-and-kill-primary,
@@ -88,9 +96,9 @@ async def chaos(
     slow-disk (every fsync takes 100 ms more; needs strace).
 
     - `bus-kv chaos --fault kill-primary --times 50`
-    - `bus-kv chaos --fault kill-primary --times 10 --shards 200 --keys 200`
+    - `bus-kv chaos --fault kill-primary --times 10 --shards 200`
     - `bus-kv chaos --operations 5000 --times 1 --knob heartbeat_interval_s=0.5`
-    - `bus-kv chaos --fault split-and-kill-primary --shards 4 --transactions`
+    - `bus-kv chaos --fault split-and-kill-primary --shards 16 --groups 2 --transactions`
     - `bus-kv chaos --seed 7 --report seven.json`
     """
     from bus_kv.chaos.elle import elle_lines
@@ -99,7 +107,9 @@ async def chaos(
     faults = _faults(fault)
     stop_on_sigterm()
     seed = secrets.randbelow(1 << 32) if seed is None else seed
-    plan = Plan(operations, times, keys, shards, seed, _knobs(knob), plain, transactions)
+    shards = max(shards, groups)
+    keys = max(keys, shards)
+    plan = Plan(operations, times, keys, shards, seed, _knobs(knob), plain, transactions, groups)
     clients = f"{plain} of 4 clients know nothing of shards"
     call.out.note(f"seed {plan.seed}; {len(faults)} fault(s), {times} strike(s) each; {clients}")
     document: dict[str, Any] = {**asdict(plan), "faults": []}

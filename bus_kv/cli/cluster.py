@@ -1,4 +1,4 @@
-"""Commands about the cluster: status, shards, nodes list."""
+"""Commands about the cluster: status, shards, groups, nodes list."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ from bus_kv.runtime.process import OK
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
 
-STATUS_SHARDS_MAX = 20
+STATUS_GROUPS_MAX = 20
+_ROLES = ("state", "epoch", "primary", "members", "learners", "missing", "lag")
+_NUMBERS = ("keys", "bytes", "load")
 
 
 def register(app: typer.Typer) -> None:
@@ -37,6 +39,9 @@ def register(app: typer.Typer) -> None:
     command(shards, "split")(shards_split)
     command(shards, "merge")(shards_merge)
     app.add_typer(shards, name="shards")
+    groups = typer.Typer(no_args_is_help=True, help="The replicated logs that hold the shards.")
+    command(groups, "list")(groups_list)
+    app.add_typer(groups, name="groups")
     nodes = typer.Typer(no_args_is_help=True, help="The nodes and how they are.")
     command(nodes, "list")(nodes_list)
     command(nodes, "drain")(nodes_drain)
@@ -46,7 +51,7 @@ def register(app: typer.Typer) -> None:
 
 
 async def status(call: Call) -> int:
-    """Show the health and the size of the cluster, and the shards that need attention.
+    """Show the health and the size of the cluster, and the groups that need attention.
 
     - `bus-kv status`
     - `bus-kv status --json`
@@ -60,6 +65,7 @@ async def status(call: Call) -> int:
     fields = {
         "nodes": "total_nodes",
         "healthy": "healthy_nodes",
+        "groups": "total_groups",
         "shards": "total_shards",
         "keys": "keys",
         "bytes": "bytes",
@@ -67,7 +73,7 @@ async def status(call: Call) -> int:
         "latency ms": "average_latency_ms",
     }
     call.out.table([*fields], [[stats[name] for name in fields.values()]])
-    _show_replicas(call, stats["shards"])
+    _show_replicas(call, stats["groups"])
     for suspect in stats["suspects"]:
         ago_s = suspect["age_ms"] / 1000
         call.out.line(
@@ -80,16 +86,18 @@ async def _health_and_stats(db: Client) -> tuple[dict[str, Any], dict[str, Any]]
     return await db.health(), await db.stats()
 
 
-def _show_replicas(call: Call, shards: list[dict[str, Any]]) -> None:
-    """A row for each shard, those with too few members or with learners first."""
-    calm = [s for s in shards if not (s["under_replicated"] or _in_role(s, "learner"))]
-    needy = [shard for shard in shards if shard not in calm]
-    rows = [_replicas_row(shard) for shard in [*needy, *calm][:STATUS_SHARDS_MAX]]
+def _show_replicas(call: Call, groups: list[dict[str, Any]]) -> None:
+    """A row for each group, those with too few members or with learners first."""
+    calm = [s for s in groups if not (s["under_replicated"] or _in_role(s, "learner"))]
+    needy = [group for group in groups if group not in calm]
+    rows = [_replicas_row(group) for group in [*needy, *calm][:STATUS_GROUPS_MAX]]
     if rows:
         call.out.line()
-        call.out.table(["shard", "primary", "members", "learners", "missing", "lag"], rows)
-    if len(shards) > STATUS_SHARDS_MAX:
-        call.out.note(f"of {len(shards)} shards; all of them: bus-kv shards list")
+        call.out.table(
+            ["group", "shards", "primary", "members", "learners", "missing", "lag"], rows
+        )
+    if len(groups) > STATUS_GROUPS_MAX:
+        call.out.note(f"of {len(groups)} groups; all of them: bus-kv groups list")
 
 
 def _replicas_row(report: dict[str, Any]) -> list[Any]:
@@ -97,7 +105,8 @@ def _replicas_row(report: dict[str, Any]) -> list[Any]:
     missing = max(report["members_wanted"] - len(members), 0)
     learners = ",".join(_in_role(report, "learner")) or None
     return [
-        report["id"], report["primary"], ",".join(members), learners, missing, _lag_text(report),
+        report["id"], report["shards"], report["primary"], ",".join(members), learners, missing,
+        _lag_text(report),
     ]  # fmt: skip
 
 
@@ -114,46 +123,77 @@ def _lag_text(report: dict[str, Any]) -> str | None:
 async def shards_list(call: Call) -> int:
     """List the shards in key order, those of a hash keyspace in the order of hashes.
 
-    Replicas, keys, bytes and load come from heartbeats. Load is the number of operations per second
-    that the primary answers, over some ten seconds. Hot shards have more than twice the average load,
-    or more than the setting split_load. Lag is the number of operations that a replica is behind the
-    primary. Missing is the number of members that the shard lacks.
+    Epoch, primary and members are those of the shard's group: see bus-kv groups list. Keys, bytes and
+    load are estimates, some seconds old. Load is the number of operations per second that the primary
+    answers, over some ten seconds. Hot shards have more than twice the average load, or more than the
+    setting split_load.
 
     - `bus-kv shards list`
     - `bus-kv shards list --json`
     """
     map, stats = await ask(call.options, _map_and_stats)
     reports = {report["id"]: report for report in stats["shards"]}
-    shards = [shard | _shard_numbers(reports.get(shard["id"], {})) for shard in map["shards"]]
+    groups = {report["id"]: report for report in stats["groups"]}
+    shards = [
+        shard
+        | _taken(reports.get(shard["id"], {}), *_NUMBERS, "hot")
+        | _replication(groups.get(shard["group"], {}))
+        for shard in map["shards"]
+    ]
     if call.out.as_json:
         call.out.document({"shards": shards})
         return OK
-    columns = [
-        "id", "keyspace", "start", "end", "state", "epoch", "primary", "members", "learners",
-        "missing", "lag", "keys", "bytes", "load", "hot",
-    ]  # fmt: skip
+    columns = ["id", "keyspace", "start", "end", "group", *_ROLES, *_NUMBERS, "hot"]
     policies = {name: keyspace["policy"] for name, keyspace in map["keyspaces"].items()}
     call.out.table(columns, [_shard_row(shard, policies[shard["keyspace"]]) for shard in shards])
     return OK
 
 
-def _shard_numbers(report: dict[str, Any]) -> dict[str, Any]:
-    names = ("keys", "bytes", "load", "hot", "members_wanted")
-    return {name: report.get(name) for name in names} | {
-        "under_replicated": report.get("under_replicated"),
-        "replicas": report.get("replicas", []),
-    }
-
-
 def _shard_row(shard: dict[str, Any], policy: str) -> list[Any]:
     bounds = [bound_text(shard[name], policy) for name in ("start", "end")]
-    wanted, members = shard["members_wanted"], shard["members"]
-    missing = None if wanted is None else max(wanted - len(members), 0)
-    roles = [",".join(members), ",".join(shard["learners"]) or None, missing, _lag_text(shard)]
-    state = [shard[name] for name in ("state", "epoch", "primary")]
-    numbers = [shard[name] for name in ("keys", "bytes", "load")]
     hot = "hot" if shard["hot"] else None
-    return [shard["id"], shard["keyspace"], *bounds, *state, *roles, *numbers, hot]
+    return [shard["id"], shard["keyspace"], *bounds, shard["group"], *_cells(shard), hot]
+
+
+async def groups_list(call: Call) -> int:
+    """List the groups. A group is one replicated log with one primary, for any number of shards.
+
+    Missing is the number of members that the group lacks. Lag is the number of operations that a
+    replica is behind the primary. Load is the number of operations per second that the primary answers.
+
+    - `bus-kv groups list`
+    - `bus-kv groups list --json`
+    """
+    map, stats = await ask(call.options, _map_and_stats)
+    reports = {report["id"]: report for report in stats["groups"]}
+    groups = []
+    for group in map["groups"]:
+        report = reports.get(group["id"], {})
+        groups.append(group | _taken(report, "shards", *_NUMBERS) | _replication(report))
+    if call.out.as_json:
+        call.out.document({"groups": groups})
+    else:
+        rows = [[group["id"], group["shards"], *_cells(group)] for group in groups]
+        call.out.table(["id", "shards", *_ROLES, *_NUMBERS], rows)
+    return OK
+
+
+def _taken(report: dict[str, Any], *names: str) -> dict[str, Any]:
+    return {name: report.get(name) for name in names}
+
+
+def _replication(report: dict[str, Any]) -> dict[str, Any]:
+    replicas = report.get("replicas", [])
+    return _taken(report, "members_wanted", "under_replicated") | {"replicas": replicas}
+
+
+def _cells(listed: dict[str, Any]) -> list[Any]:
+    """The roles and the numbers of a shard or a group."""
+    wanted, members = listed["members_wanted"], listed["members"]
+    missing = None if wanted is None else max(wanted - len(members), 0)
+    roles = [",".join(members), ",".join(listed["learners"]) or None, missing, _lag_text(listed)]
+    state = [listed[name] for name in ("state", "epoch", "primary")]
+    return [*state, *roles, *(listed[name] for name in _NUMBERS)]
 
 
 async def nodes_list(call: Call) -> int:
@@ -170,7 +210,7 @@ async def nodes_list(call: Call) -> int:
 
 
 def _with_report(node: dict[str, Any], report: dict[str, Any]) -> dict[str, Any]:
-    return node | {name: report.get(name) for name in ("replicas", "operations", "version")}
+    return node | _taken(report, "replicas", "operations", "version")
 
 
 async def _map_and_stats(db: Client) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -102,7 +102,7 @@ async def _coordinator(db: Client) -> list[Finding]:
             told = await db.admin("check", {})
     except (NoCoordinator, OutcomeUnknown, TimeoutError):
         advice = "start one: bus-kv serve coordinator; if one runs, see that JetStream answers"
-        found = "none is active: reads and writes go on, no shard changes hands"
+        found = "none is active: reads and writes go on, no primary is replaced"
         return [Finding("coordinator", False, found, advice)]
     except BusKVError as error:
         advice = "look again in a moment" if error.retriable else "ask as the user operator"
@@ -115,11 +115,11 @@ async def _coordinator(db: Client) -> list[Finding]:
     return [active, Finding("map", False, found, "bus-kv doctor --restore-map")]
 
 
-def _recovered(shards: dict[str, int]) -> list[Finding]:
-    """Shards that an operator has had go on from one copy."""
-    if not shards:
+def _recovered(groups: dict[str, int]) -> list[Finding]:
+    """Groups that an operator has had go on from one copy."""
+    if not groups:
         return []
-    names = ", ".join([f"{id} in epoch {epoch}" for id, epoch in sorted(shards.items())])
+    names = ", ".join([f"{id} in epoch {epoch}" for id, epoch in sorted(groups.items())])
     advice = "what returning disks have beyond that copy: bus-kv oplog --outcome rolled_back"
     return [Finding("recovered", True, f"by force, from one copy: {names}", advice)]
 
@@ -137,7 +137,7 @@ async def _serving(db: Client, health: dict[str, Any]) -> Finding:
 
 
 def _advice(lost: list[str]) -> str:
-    """`lost`: nodes without whose former disks some shards cannot go on."""
+    """`lost`: nodes without whose former disks some groups cannot go on."""
     if not lost:
         return "it goes on by itself: look again in a moment"
     names = ", ".join(lost)
@@ -145,28 +145,28 @@ def _advice(lost: list[str]) -> str:
 
 
 def _members(stats: dict[str, Any]) -> Finding:
-    short = [shard for shard in stats["shards"] if shard["under_replicated"]]
+    short = [group for group in stats["groups"] if group["under_replicated"]]
     if not short:
-        return Finding("members", True, "every shard has as many as it should")
-    names = ", ".join(shard["id"] for shard in short[:10])
-    found = f"too few in {len(short)} of {stats['total_shards']} shards: {names}"
-    advice = "they come back while nodes are up: see bus-kv shards list"
+        return Finding("members", True, "every group has as many as it should")
+    names = ", ".join(group["id"] for group in short[:10])
+    found = f"too few in {len(short)} of {stats['total_groups']} groups: {names}"
+    advice = "they come back while nodes are up: see bus-kv groups list"
     return Finding("members", False, found, advice)
 
 
 def _zones(stats: dict[str, Any]) -> Finding:
-    """Whether replicas of a shard share a zone although a node in another one could take one."""
+    """Whether replicas of a group share a zone although a node in another one could take one."""
     zones = {node["id"]: node["zone"] for node in stats["nodes"]}
     able = {n["zone"] for n in stats["nodes"] if n["state"] == "up" and not n["trouble"]} - {None}
     sharing: list[str] = []
-    for shard in stats["shards"]:
-        members = [r["node"] for r in shard["replicas"] if r["role"] != "learner"]
+    for group in stats["groups"]:
+        members = [r["node"] for r in group["replicas"] if r["role"] != "learner"]
         used = [zone for node in members if (zone := zones.get(node))]
         if len({*used}) < len(used) and able - {*used}:
-            sharing.append(shard["id"])
+            sharing.append(group["id"])
     if not sharing:
         return Finding("zones", True, "replicas are in as many as they can be")
     names = ", ".join(sharing[:10])
-    found = f"replicas share one in {len(sharing)} of {stats['total_shards']} shards: {names}"
+    found = f"replicas share one in {len(sharing)} of {stats['total_groups']} groups: {names}"
     advice = "they move by themselves; with auto_balance off: bus-kv shards rebalance"
     return Finding("zones", False, found, advice)

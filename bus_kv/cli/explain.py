@@ -24,12 +24,13 @@ def register(app: typer.Typer) -> None:
 async def explain_failover(
     call: Call,
     shard: Annotated[
-        str | None, typer.Argument(metavar="[SHARD]", help="its id", show_default=False)
+        str | None,
+        typer.Argument(metavar="[SHARD]", help="its id, or that of a group", show_default=False),
     ] = None,
 ) -> int:
-    """Show the last takeover, of one shard or of any: its steps, the new primary and the reasons.
+    """Show the last takeover, of a shard's group or of any: its steps, the new primary and the reasons.
 
-    Coordinators know the last five of each shard, and NATS keeps them in memory for those that
+    Coordinators know the last five of each group, and NATS keeps them in memory for those that
     start later; all of them with --json. While one happens: nats sub 'bkv.event.failover.>'
 
     - `bus-kv explain failover`
@@ -40,7 +41,7 @@ async def explain_failover(
     if call.out.as_json:
         call.out.document(reply)
     elif not reply["failovers"]:
-        of_what = "any shard" if shard is None else f"shard {shard}"
+        of_what = shard or "any group"
         call.out.line(f"no takeover of {of_what} is known")
     else:
         for line in timeline_lines(reply["failovers"][0]):

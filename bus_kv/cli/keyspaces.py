@@ -7,9 +7,10 @@ from typing import Annotated
 
 import typer
 
+from bus_kv.cli.cells import ids_text
 from bus_kv.cli.command import Call, ask, command
 from bus_kv.cli.data import Level
-from bus_kv.cli.shards import Force, with_keys
+from bus_kv.cli.shards import Force, InGroup, with_keys
 from bus_kv.runtime.process import OK
 
 
@@ -62,14 +63,15 @@ async def keyspaces_create(
     shards: Annotated[
         int | None, typer.Option(help="how many shards a hash keyspace begins with")
     ] = None,
-    replication_factor: Annotated[int | None, typer.Option(help="members of each shard")] = None,
+    replication_factor: Annotated[int | None, typer.Option(help="replicas of each key")] = None,
     consistency: Annotated[Level | None, typer.Option(help="of requests that name none")] = None,
+    group: InGroup = None,
 ) -> int:
     """Create a keyspace. Its keys have nothing to do with the same keys of other keyspaces.
 
-    Each shard has a primary of its own, so several shards put several nodes to work. With policy hash
-    all of them get the same share of any keys, and scans are not in key order: to find keys by prefix
-    they look at all keys.
+    Its shards are spread over the groups (bus-kv config set groups), unless --group names one. With
+    policy hash all shards get the same share of any keys, and scans are not in key order: to find keys
+    by prefix they look at all keys.
 
     - `bus-kv keyspaces create logs --consistency one`
     - `bus-kv keyspaces create people --split-at h --split-at p`
@@ -80,12 +82,13 @@ async def keyspaces_create(
         lambda db: db.create_keyspace(
             name, split_at=sorted(split_at or []), replication_factor=replication_factor,
             consistency=consistency and str(consistency), policy=str(policy), shards=shards,
+            group=group,
         ),
     )  # fmt: skip
     if call.out.as_json:
         call.out.document(created)
     else:
-        call.out.line(f"keyspace {name} has the shards {', '.join(created['shards'])}")
+        call.out.line(f"keyspace {name} has the shards {ids_text(created['shards'])}")
     return OK
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.cli.admin import ShardId
+from bus_kv.cli.admin import ShardOrGroup, whole_group
 from bus_kv.cli.cells import time_text
 from bus_kv.cli.command import Call, CommandFailed, ask, command
 from bus_kv.cli.progress import operations_of
@@ -29,11 +29,11 @@ def register(app: typer.Typer) -> None:
 
 
 async def operations_list(call: Call) -> int:
-    """List moves, copies, splits, merges, drains and takeovers that are under way.
+    """List moves, copies, drains and takeovers that are under way.
 
-    A move or a copy brings a replica to another node; progress is the part of the log that is there. A
-    merge brings the keys of a shard to another one. A drain ends when the node has no replicas left.
-    During a takeover a shard has no primary. As they happen: nats sub 'bkv.event.operation.>'
+    A move or a copy brings a replica of a group to another node; progress is the part of the log that
+    is there. A drain ends when the node has no replicas left.
+    During a takeover a group has no primary. As they happen: nats sub 'bkv.event.operation.>'
 
     - `bus-kv operations list`
     """
@@ -58,7 +58,7 @@ async def operations_show(
 
     Coordinators know the last hundred that have ended. A takeover: bus-kv explain failover.
 
-    - `bus-kv operations show move-s1`
+    - `bus-kv operations show move-g1`
     """
     found = (await ask(call.options, lambda db: db.admin("operations", {"id": id})))["operations"]
     if not found:
@@ -78,7 +78,7 @@ def _story(operation: dict[str, Any]) -> Iterator[str]:
     """When each phase began, since the beginning of the operation."""
     times = operation["times_ms"]
     began_ms = min(times.values())
-    names = [f"{n} {operation[n]}" for n in ("shard", "from", "to") if operation[n]]
+    names = [f"{n} {operation[n]}" for n in ("group", "shard", "from", "to") if operation[n]]
     yield f"{operation['kind']} {' '.join(names)}, begun at {time_text(began_ms)}"
     for phase, at_ms in times.items():
         yield f"{at_ms - began_ms:>8,} ms  {phase}"
@@ -90,16 +90,16 @@ def _story(operation: dict[str, Any]) -> Iterator[str]:
         yield f"{'now':>11}  {operation['replicas_left']} replicas left"
 
 
-async def operations_cancel(call: Call, shard: ShardId) -> int:
-    """Cancel the move or the merge of a shard. What was done already stays, and loses no data.
+async def operations_cancel(call: Call, shard: ShardOrGroup) -> int:
+    """Cancel the move of a shard's whole group. What was done already stays, and loses no data.
 
-    - `bus-kv operations cancel s2`
+    - `bus-kv operations cancel g1`
     """
     reply = await ask(call.options, lambda db: db.admin("cancel", {"shard": shard}))
     if call.out.as_json:
         call.out.document(reply)
     else:
-        call.out.line(f"shard {shard} stays as it is")
+        call.out.line(f"{whole_group(reply)} stays as it is")
     return OK
 
 

@@ -29,7 +29,7 @@ VALUE_BYTES_SHOWN = 200
 
 COLUMNS = (
     "time", "keyspace", "shard", "epoch", "seq", "op", "key", "value", "request_id", "txn_id",
-    "trace_id", "outcome",
+    "trace_id", "outcome", "group_id",
 )  # fmt: skip
 
 
@@ -115,12 +115,12 @@ def conditions(
 
 
 def after(positions: Mapping[str, int]) -> list[str]:
-    """The condition of operations behind these positions (shard -> seq); of a shard that is not among them, all."""
+    """The condition of operations behind these positions (group -> seq); of a group that is not among them, all."""
     if not positions:
         return []
-    newer = [f"(shard = {literal(s)} AND seq > {literal(seq)})" for s, seq in positions.items()]
+    newer = [f"(group_id = {literal(s)} AND seq > {literal(seq)})" for s, seq in positions.items()]
     known = ", ".join(map(literal, positions))
-    return ["(" + " OR ".join([*newer, f"shard NOT IN ({known})"]) + ")"]
+    return ["(" + " OR ".join([*newer, f"group_id NOT IN ({known})"]) + ")"]
 
 
 def select(filters: Sequence[str], *, newest: bool, limit: int, whole_values: bool) -> str:
@@ -128,13 +128,13 @@ def select(filters: Sequence[str], *, newest: bool, limit: int, whole_values: bo
     value = "value" if whole_values else f"value[1:{VALUE_BYTES_SHOWN}] AS value"
     columns = ", ".join(value if name == "value" else name for name in COLUMNS)
     where = f" WHERE {' AND '.join(filters)}" if filters else ""
-    order = ", ".join(f"{name} DESC" if newest else name for name in ("time", "shard", "seq"))
+    order = ", ".join(f"{name} DESC" if newest else name for name in ("time", "group_id", "seq"))
     return f"SELECT {columns} FROM oplog{where} ORDER BY {order} LIMIT {literal(limit)}"
 
 
 class _Oplog:
-    """What has been shown, by shard: within one the order of seq is that of the log, so nothing is missed or shown
-    twice, however late a shard's operations come in. Times alone could not tell that."""
+    """What has been shown, by group: within one the order of seq is that of the log, so nothing is missed or shown
+    twice, however late a group's operations come in. Times alone could not tell that."""
 
     def __init__(self, call: Call, filters: list[str]) -> None:
         self._call, self._filters = call, filters
@@ -147,7 +147,7 @@ class _Oplog:
     async def follow(self, db: Client, limit: int) -> None:
         """Show the newest `limit` operations, then new ones until it is cancelled."""
         self._positions = dict(
-            (await db.sql("SELECT shard, max(seq) FROM oplog GROUP BY shard")).rows
+            (await db.sql("SELECT group_id, max(seq) FROM oplog GROUP BY group_id")).rows
         )
         self._show(await self.newest(db, limit))
         while True:
@@ -164,13 +164,13 @@ class _Oplog:
         found = await db.sql(select(filters, newest=newest, limit=limit, whole_values=whole))
         rows = [dict(zip(COLUMNS, row, strict=True)) for row in found.rows]
         # Each node has answered with its own first ones.
-        rows.sort(key=lambda row: (row["time"], row["shard"], row["seq"]), reverse=newest)
+        rows.sort(key=lambda row: (row["time"], row["group_id"], row["seq"]), reverse=newest)
         return rows[:limit]
 
     def _show(self, rows: list[dict[str, Any]]) -> None:
         for row in rows:
-            shard, seq = row["shard"], row["seq"]
-            self._positions[shard] = max(seq, self._positions.get(shard, 0))
+            group, seq = row["group_id"], row["seq"]
+            self._positions[group] = max(seq, self._positions.get(group, 0))
             if self._call.out.as_json:
                 self._call.out.document(row)
             else:

@@ -64,7 +64,7 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
         "operator": [*use, subjects.any_admin, "$SRV.>"],
         # It answers all roles, so it may publish to their inboxes. It reads the map and never writes it.
         "node": [
-            *inboxes.values(), *shards, subjects.shard_replicate("*"), subjects.node_inbox("*"),
+            *inboxes.values(), *shards, subjects.group_replicate("*"), subjects.node_inbox("*"),
             subjects.any_heartbeat, subjects.any_suspect, subjects.any_failover,
             f"{api}.STREAM.INFO.KV_{bucket}", f"{api}.STREAM.MSG.GET.KV_{bucket}",
             f"{api}.DIRECT.GET.KV_{bucket}.>",

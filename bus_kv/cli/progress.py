@@ -31,11 +31,11 @@ async def operations_of(db: Client) -> list[dict[str, Any]]:
         stats = await db.call("stats", {}, node=node)
     except ShardUnavailable:
         stats = await db.stats()
-    return [*under_way(map, {report["id"]: report for report in stats["shards"]})]
+    return [*under_way(map, {report["id"]: report for report in stats["groups"]})]
 
 
 async def watched(call: Call, db: Client, work: Coroutine[Any, Any, T], *about: str) -> T:
-    """Do the work. On a terminal show the operations about these nodes and shards meanwhile, or all of them."""
+    """Do the work. On a terminal show the operations about these nodes and groups meanwhile, or all of them."""
     if call.out.as_json or not sys.stderr.isatty():
         return await work
     from rich.console import Console
@@ -54,7 +54,7 @@ async def watched(call: Call, db: Client, work: Coroutine[Any, Any, T], *about: 
 
 
 def _names(operation: dict[str, Any]) -> set[Any]:
-    return {operation[name] for name in ("shard", "from", "to")}
+    return {operation[name] for name in ("group", "from", "to")}
 
 
 def _show(bars: Progress, operations: list[dict[str, Any]]) -> None:

@@ -36,6 +36,7 @@ async def sql(
     - locks, keys that undecided ones hold: txn_id, keyspace, shard, time, op, key, key_text,
       participants
 
+    Each view has group_id as its last column; seq counts within a group.
     The _text columns are NULL where the bytes are no UTF-8. Only reading is possible, for a limited
     time and size. Bytes are shown as text when they are UTF-8, else as hex.
 

@@ -1,4 +1,4 @@
-"""`bus-kv recover`: have shards go on from the best copy that is left, when too many disks are lost for good."""
+"""`bus-kv recover`: have groups go on from the best copy that is left, when too many disks are lost for good."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.cli.cells import time_text
+from bus_kv.cli.cells import ids_text, time_text
 from bus_kv.cli.command import Call, CommandFailed, ask, command, is_confirmed
 from bus_kv.runtime.process import OK
 
@@ -27,10 +27,10 @@ async def recover(
         str | None, typer.Option(metavar="NODES", help="whose disks the plan gives up: n2,n3")
     ] = None,
 ) -> int:
-    """Have shards go on from the best copy that is left. Only for disks that are lost for good.
+    """Have groups go on from the best copy that is left. Only for disks that are lost for good.
 
-    A shard stops when too many of its members are lost. If these nodes can be started with their former data, do that:
-    nothing is missing then. This command gives their disks up. It shows the best copy of each shard, and what may be
+    A group stops when too many of its members are lost. If these nodes can be started with their former data, do that:
+    nothing is missing then. This command gives their disks up. It shows the best copy of each group, and what may be
     missing in it, and asks before it changes anything. What a disk has that comes back later is listed by
     bus-kv oplog --outcome rolled_back.
 
@@ -44,8 +44,8 @@ async def recover(
         if call.out.as_json:
             call.out.document(found)
             return OK
-        if not found["shards"]:
-            call.out.line("nothing to recover: every shard can go on without a disk being given up")
+        if not found["groups"]:
+            call.out.line("nothing to recover: every group can go on without a disk being given up")
             return OK
         plan, names = found["plan"], found["lost"]
         _show(call, found)
@@ -58,23 +58,28 @@ async def recover(
     reply = await ask(call.options, lambda db: db.admin("recover", {"plan": plan, "lost": names}))
     if call.out.as_json:
         call.out.document(reply)
-    for shard in reply["recovered"]:
-        epoch, seq = shard["last"]
+    for group in reply["recovered"]:
+        epoch, seq = group["last"]
         call.out.line(
-            f"shard {shard['shard']} serves again: node {shard['node']} had it up to ({epoch}, {seq})"
+            f"group {group['group']} serves again: node {group['node']} had it up to ({epoch}, {seq})"
         )
     if reply["left"]:
-        # A recovered shard may finish a split now, and so bring the copy of another one to light.
         call.out.line(f"not recovered: {_list(reply['left'])}; run bus-kv recover again")
     return OK
 
 
 def _show(call: Call, found: dict[str, Any]) -> None:
     rows = [
-        [s["shard"], *_best(s["copies"]), _missing(s["heard"], s["missing"]), _list(s["lost"])]
-        for s in found["shards"]
+        [
+            s["group"],
+            ids_text(s["shards"]),
+            *_best(s["copies"]),
+            _missing(s["heard"], s["missing"]),
+            _list(s["lost"]),
+        ]
+        for s in found["groups"]
     ]
-    columns = ["shard", "best copy", "has it up to", "written", "missing", "lost disks"]
+    columns = ["group", "shards", "best copy", "has it up to", "written", "missing", "lost disks"]
     call.out.table(columns, rows)
     call.out.line()
     call.out.line("If one of these disks still exists, start its node with it instead. In scripts:")
@@ -85,10 +90,9 @@ def _best(copies: Sequence[dict[str, Any]]) -> list[str]:
     if not copies:
         return ["none can be used", "-", "-"]
     best = copies[0]
-    where = f"{best['node']}, in shard {best['origin']}" if best["origin"] else best["node"]
     doubt = "" if best["is_whole"] else " (may lack keys that were overwritten later)"
     epoch, seq = best["last"]
-    return [where + doubt, f"({epoch}, {seq})", time_text(best["time_ms"])]
+    return [best["node"] + doubt, f"({epoch}, {seq})", time_text(best["time_ms"])]
 
 
 def _missing(heard: dict[str, Any] | None, count: int | None) -> str:

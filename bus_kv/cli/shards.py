@@ -9,10 +9,14 @@ import typer
 from bus_kv.cli.admin import Keyspace, ShardId, tell_shard
 from bus_kv.cli.command import Call, ask
 from bus_kv.cli.progress import watched
-from bus_kv.client.changes import merge, rebalance
+from bus_kv.client.changes import rebalance
 from bus_kv.runtime.process import OK
 
 Force = Annotated[bool, typer.Option("--force", help="also if there are keys: they are deleted")]
+InGroup = Annotated[
+    str | None,
+    typer.Option(metavar="ID", help="in this group, which is made if there is none of this id"),
+]
 
 
 async def shards_create(
@@ -25,17 +29,19 @@ async def shards_create(
         str | None, typer.Option(metavar="KEY", help="the first key behind it; left out: none is")
     ] = None,
     keyspace: Keyspace = "default",
+    group: InGroup = None,
 ) -> int:
     """Create a shard for a range of keys that no shard owns.
 
     A shard that is there is divided by bus-kv shards split. In a keyspace with policy hash leave out --start and --end:
-    the shard gets the hashes that no shard owns.
+    the shard gets the hashes that no shard owns. Without --group it joins the group of its left neighbour.
 
     - `bus-kv shards create s2 --start a --end m`
-    - `bus-kv shards create logs-2 --start 2027 --keyspace logs`
+    - `bus-kv shards create logs-2 --start 2027 --keyspace logs --group g2`
     """
     reply = await ask(
-        call.options, lambda db: db.create_shard(shard, start=start, end=end, keyspace=keyspace)
+        call.options,
+        lambda db: db.create_shard(shard, start=start, end=end, keyspace=keyspace, group=group),
     )
     tell_shard(call, reply)
     return OK
@@ -48,16 +54,13 @@ async def shards_merge(
 ) -> int:
     """Merge two neighbouring shards. The left one keeps its name and gets all keys of the right one.
 
-    If their replicas are on different nodes, some move first. Clients go on meanwhile. The merge also
-    goes on if the command is stopped; bus-kv operations list shows it.
+    Both have to be in one group. Only the map changes, and clients go on meanwhile.
 
     - `bus-kv shards merge s1 s2`
     """
-    reply = await ask(
-        call.options, lambda db: watched(call, db, merge(db, left, right), left, right)
-    )
+    reply = await ask(call.options, lambda db: db.admin("merge", {"left": left, "right": right}))
     if call.out.as_json:
-        call.out.document(reply)
+        call.out.document(reply["shard"])
     else:
         call.out.line(f"shard {left} has the keys of {right}")
     return OK
@@ -93,7 +96,7 @@ async def shards_rebalance(
 ) -> int:
     """Spread replicas, primaries, bytes and load evenly over the nodes, now.
 
-    With auto_balance on, which is the default, this happens by itself.
+    Groups move as a whole. With auto_balance on, which is the default, this happens by itself.
 
     - `bus-kv shards rebalance --dry-run`
     - `bus-kv shards rebalance --wait`
@@ -112,7 +115,7 @@ async def shards_rebalance(
     elif not any(moves.values()):
         call.out.line("replicas, bytes and load are even: nothing moves")
     else:
-        columns = ["shard", "from", "to", "bytes"]
+        columns = ["group", "from", "to", "bytes"]
         rows = [["replica", *(move[name] for name in columns)] for move in moves["replicas"]]
         rows += [["primary", *(move.get(name) for name in columns)] for move in moves["primaries"]]
         call.out.table(["moves", *columns], rows)

@@ -36,7 +36,7 @@ async def txns_list(
     """List the newest transactions, the last one first.
 
     participants are the shards, first the one that decides. key is the one because of which a transaction
-    was aborted. An undecided one is shown with a key that it holds, and since when. The shards decide it
+    was aborted. An undecided one is shown with a key that it holds, and since when. The groups decide it
     by themselves, within a second if all of them are served.
 
     - `bus-kv txns list --limit 10`
@@ -98,7 +98,7 @@ async def one(db: Client, where: str) -> tuple[Any, list[dict[str, Any]], list[d
     decided = await _rows(db, COLUMNS, f"txns WHERE {where}")
     operations = await _rows(db, OPERATION, f"oplog WHERE {where} ORDER BY time, seq")
     txn = decided[0] if decided else _undecided(held[0]) if held else None
-    return txn, sorted(operations, key=lambda row: (row["time"], row["shard"], row["seq"])), held
+    return txn, sorted(operations, key=lambda row: (row["time"], row["group_id"], row["seq"])), held
 
 
 async def _rows(db: Client, columns: tuple[str, ...], source: str) -> list[dict[str, Any]]:

@@ -24,44 +24,27 @@ async def rebalance(db: Client) -> dict[str, Any]:
     return first
 
 
-async def merge(db: Client, left: str, right: str) -> dict[str, Any]:
-    """Give all keys of a shard to its left neighbour; returns that one as the map has it then.
-
-    Raises PreconditionFailed when somebody has cancelled it.
-    """
-    reply = await db.admin("merge", {"left": left, "right": right})
-    while "right" in reply:  # replicas move first
-        await asyncio.sleep(POLL_S)
-        waiting = await _shard(db, right)
-        if not waiting:
-            reply = await db.admin("merge", {"left": left, "right": right})
-        elif waiting.get("heir") != left:
-            raise PreconditionFailed(f"shard {right} is not merged: that was cancelled")
-    shard: dict[str, Any] = reply["shard"]
-    return shard
-
-
 async def move(db: Client, shard: str, source: str, target: str) -> dict[str, Any]:
-    """Move a replica of a shard from one node to another; returns the shard as the map has it then.
+    """Move a replica of a group, or of a shard's group, to another node; returns what `with_group` does then.
 
     Raises ShardUnavailable when the coordinator has given the move up.
     """
     await db.admin("move", {"shard": shard, "from": source, "to": target})
-    now = await _shard(db, shard)
+    now = await with_group(db, shard)
     while now and (now.get("move") == [source, target] or now["state"] != "active"):
         await asyncio.sleep(POLL_S)
-        now = await _shard(db, shard)
+        now = await with_group(db, shard)
     if target not in now.get("members", ()):
         raise ShardUnavailable(
-            f"shard {shard} has not moved: that was cancelled, or node {target} is down or not fit to "
+            f"{shard} has not moved: that was cancelled, or node {target} is down or not fit to "
             "take it; see `bus-kv status`, and move it again"
         )
     return now
 
 
 async def migrate(db: Client, shard: str, node: str) -> None:
-    """Make a node the primary of a shard. If it has no replica, that of the present primary moves there."""
-    now = await _shard(db, shard)
+    """Make a node the primary of a shard's group. If it has no replica, that of the present primary moves there."""
+    now = await with_group(db, shard)
     if now and node not in now["members"]:
         await move(db, shard, now["primary"], node)
     await db.admin("transfer", {"shard": shard, "to": node})
@@ -83,13 +66,13 @@ async def drained(db: Client, node: str) -> dict[str, Any]:
 
 
 async def set_replication_factor(db: Client, count: int) -> None:
-    """Give each shard of the default keyspace so many members, or as many as nodes are up."""
+    """Give each group of the default keyspace so many members at least, or as many as nodes are up."""
     await db.admin("config", {"replication_factor": count})
     await replicated(db)
 
 
 async def replicated(db: Client) -> None:
-    """Return when each shard of the default keyspace has as many members as it should have."""
+    """Return when each group of the default keyspace has as many members as it should have."""
     map = await db.map()
     while not _is_replicated(map):
         await asyncio.sleep(POLL_S)
@@ -100,12 +83,19 @@ async def replicated(db: Client) -> None:
 def _is_replicated(map: dict[str, Any]) -> bool:
     wanted = map["keyspaces"]["default"]["replication_factor"]
     up = sum(node["state"] == "up" for node in map["nodes"])
+    own = {shard["group"] for shard in map["shards"] if shard["keyspace"] == "default"}
+    # Another keyspace in the same group may ask for more.
+    most = dict.fromkeys(own, wanted)
+    for shard in map["shards"]:
+        if shard["group"] in own:
+            factor = map["keyspaces"][shard["keyspace"]]["replication_factor"]
+            most[shard["group"]] = max(most[shard["group"]], factor)
     return all(
-        shard["state"] == "active"
-        and not shard["learners"]
-        and min(wanted, up) <= len(shard["members"]) <= wanted
-        for shard in map["shards"]
-        if shard["keyspace"] == "default"
+        group["state"] == "active"
+        and not group["learners"]
+        and min(wanted, up) <= len(group["members"]) <= most[group["id"]]
+        for group in map["groups"]
+        if group["id"] in own
     )
 
 
@@ -115,6 +105,8 @@ async def announced(db: Client) -> None:
     await db.admin("check", {})
 
 
-async def _shard(db: Client, id: str) -> dict[str, Any]:
-    """The shard as the map has it; empty if there is none."""
-    return next((shard for shard in (await db.map())["shards"] if shard["id"] == id), {})
+async def with_group(db: Client, id: str) -> dict[str, Any]:
+    """A shard with the fields of its group, or else the group of this id; empty if the map has neither."""
+    map = await db.map()
+    shard = next((s for s in map["shards"] if s["id"] == id), {"id": id, "group": id})
+    return next((group | shard for group in map["groups"] if group["id"] == shard["group"]), {})

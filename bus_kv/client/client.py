@@ -304,7 +304,7 @@ class Client:
         encoded = as_key(key)
         check_scope(keyspace, None)
         map = await self._known_map()
-        nodes = map.nodes_of(shard_of(encoded, keyspace, map))
+        nodes = map.nodes_of(map.groups[shard_of(encoded, keyspace, map).group])
         chosen = self._session.balancer.select(nodes, encoded, 1, self._clock.now_ns())
         if not chosen:
             raise ShardUnavailable("no replica of this key is up; see `bus-kv status`")
@@ -661,7 +661,7 @@ class Client:
         return await self.call("health", {})
 
     async def stats(self) -> dict[str, Any]:
-        """Totals of the cluster and the newest report of every node and shard."""
+        """Totals of the cluster and the newest report of every node, group and shard."""
         return await self.call("stats", {})
 
     async def get_cluster_stats(self) -> ClusterStats:
@@ -679,17 +679,19 @@ class Client:
     async def create_keyspace(
         self, keyspace: str, *, split_at: Iterable[Text] = (), replication_factor: int | None = None,
         consistency: str | None = None, policy: str | None = None, shards: int | None = None,
+        group: str | None = None,
     ) -> dict[str, Any]:  # fmt: skip
         """Create a separate set of keys; returns its settings and its shards once these are served.
 
         It has one shard, and one more for each of the ascending keys in `split_at`. With `policy` "hash" keys are
-        spread evenly over `shards` shards, and scans are not in key order.
+        spread evenly over `shards` shards, and scans are not in key order. The shards are spread over the groups,
+        unless `group` names one; an unused id makes a new group.
         """
         check_scope(keyspace, consistency)
         fields = {"keyspace": keyspace, "split_at": [*map(as_key, as_many(split_at, "split_at"))]}
         given = {
             "replication_factor": replication_factor, "consistency": consistency, "policy": policy,
-            "shards": shards,
+            "shards": shards, "group": group,
         }  # fmt: skip
         return await self.admin(
             "create_keyspace", fields | {k: v for k, v in given.items() if v is not None}
@@ -702,17 +704,21 @@ class Client:
         return await self.admin("delete_keyspace", {"keyspace": keyspace, "force": force})
 
     async def create_shard(
-        self, shard: str, *, start: Text = b"", end: Text | None = None, keyspace: str = "default"
-    ) -> dict[str, Any]:
+        self, shard: str, *, start: Text = b"", end: Text | None = None, keyspace: str = "default",
+        group: str | None = None,
+    ) -> dict[str, Any]:  # fmt: skip
         """Create a shard for the keys from `start` up to but without `end`, which no shard owns; returns it once it is
         served. Raises PreconditionFailed if another shard owns some of them.
 
-        In a keyspace with policy "hash" it gets the hashes that no shard owns, and takes no bounds."""
+        In a keyspace with policy "hash" it gets the hashes that no shard owns, and takes no bounds. It joins the
+        group of its left neighbour, unless `group` names another; an unused id makes a new group."""
         check_scope(keyspace, None)
-        bounds = {"start": as_bytes(start, "start")}
+        fields = {"shard": shard, "keyspace": keyspace, "start": as_bytes(start, "start")}
         if end is not None:
-            bounds["end"] = as_bytes(end, "end")
-        return await self.admin("create_shard", {"shard": shard, "keyspace": keyspace, **bounds})
+            fields["end"] = as_bytes(end, "end")
+        if group is not None:
+            fields["group"] = group
+        return await self.admin("create_shard", fields)
 
     async def delete_shard(self, shard: str, *, force: bool = False) -> dict[str, Any]:
         """Delete a shard; its keys are in no shard then. Raises PreconditionFailed if it has keys, unless `force` is
@@ -749,7 +755,8 @@ class Client:
         self, ask: Callable[..., Call], verb: str, fields: dict[str, Any]
     ) -> dict[str, Any]:
         check_kind("verb", verb, str)
-        check_kind("fields", fields, dict)
+        if not isinstance(fields, dict):
+            check_kind("fields", fields, dict)
         if not is_id(verb):
             raise MalformedRequest(f"{verb!r} cannot be a verb")
         future: asyncio.Future[dict[str, Any]] = self._future()

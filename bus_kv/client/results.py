@@ -26,7 +26,7 @@ class StatusClient(Protocol):
 
 @dataclass(eq=False, slots=True)
 class Receipt:
-    """What a write returns: where it stands in the history of its shard.
+    """What a write returns: where it stands in the history of its shard's group.
 
     `version` is (epoch, seq), None when nothing was there to delete; `found` tells whether the key existed before;
     `consistency` is the level at which the write was acknowledged. What became of it since, `state` tells; `quorum`
@@ -94,7 +94,7 @@ class Count(Receipt):
 
 
 class ReadState(NamedTuple):
-    """What a read at ONE was answered from: a replica that had the shard's log up to (epoch, seq), and had heard from
+    """What a read at ONE was answered from: a replica that had the group's log up to (epoch, seq), and had heard from
     its primary `age_ms` ago."""
 
     epoch: int
@@ -195,7 +195,7 @@ class ClusterStats(NamedTuple):
 
     @classmethod
     def from_wire(cls, stats: dict[str, Any]) -> ClusterStats:
-        under_replicated = sum(bool(shard["under_replicated"]) for shard in stats["shards"])
+        under_replicated = sum(g["shards"] for g in stats["groups"] if g["under_replicated"])
         return cls(
             stats["total_nodes"], stats["healthy_nodes"], stats["total_shards"], under_replicated,
             stats["keys"], stats["bytes"], stats["average_latency_ms"], stats["map_version"],

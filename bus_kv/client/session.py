@@ -35,7 +35,7 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.messages import decode_change
-from bus_kv.protocol.requests import DataRequest, parse_request, parse_request_id
+from bus_kv.protocol.requests import CheckedTxn, DataRequest, parse_request, parse_request_id
 from bus_kv.protocol.shard_map import apply_delta, from_public
 from bus_kv.protocol.sizes import Sizes
 from bus_kv.protocol.tracing import HEADER
@@ -87,7 +87,7 @@ class Session(Router):
         self._told = 0
         """Outcomes since the last Ready."""
         self._unjudged: list[tuple[Call, BusKVError]] = []
-        """Atomic requests that their shard has not judged, and why."""
+        """Atomic requests that their group has not judged, and why."""
         self._calls = Calls(
             self._refuse_call, self._send_call, self._finish_call, knobs, self.balancer
         )
@@ -114,7 +114,7 @@ class Session(Router):
         attempt_ns, timeout_ns = patience_ns(verb, self._knobs)
         if "piece" in fields:  # all of a large transaction happens before the last one is answered
             attempt_ns = timeout_ns
-        body = encode_cbor(fields)
+        body = encode_cbor({**fields})
         request_id = fields.get("request_id")
         deadline_ns = now_ns + (0 if only else timeout_ns)
         call = Call(verb, body, token, deadline_ns, attempt_ns, request_id, trace=trace, only=only)
@@ -123,17 +123,21 @@ class Session(Router):
                 self._writes_of(call)
             )  # of a repeat: somebody waits for it again
         is_atomic = verb == "txn" or (verb == "batch" and fields.get("atomic") is True)
-        if not (is_atomic and not only and self._have_judged(call, now_ns)):
+        if not (is_atomic and not only and self._have_judged(call, fields, now_ns)):
             self._begin_call(call, now_ns)
         return call
 
-    def _have_judged(self, call: Call, now_ns: int) -> bool:
-        """Send an atomic request to the shard that has all its keys. False: there is none, or the request is wrong, and
+    def _have_judged(self, call: Call, fields: dict[str, Any], now_ns: int) -> bool:
+        """Send an atomic request to the group that has all its keys. False: there is none, or the request is wrong, and
         any node has to answer it."""
         if self.map is None or self.pending >= self._pending_max:
             return False
         try:
-            request = parse_request(call.verb, decode_cbor(call.body), self.sizes)
+            request = (
+                fields.request()
+                if isinstance(fields, CheckedTxn)
+                else parse_request(call.verb, decode_cbor(call.body), self.sizes)
+            )
             id = parse_request_id(call.request_id)
         except BusKVError:
             return False
@@ -147,10 +151,11 @@ class Session(Router):
         if isinstance(result, BusKVError) and result.retriable:
             self._unjudged.append((call, result))
         else:
-            self._done((call.token,), (result,))
+            self.pending += 1
+            self._finish_call(call, result)
 
     def _ask_others(self, now_ns: int) -> None:
-        """What no shard has judged goes to any node, under the same request_id."""
+        """What no group has judged goes to any node, under the same request_id."""
         unjudged, self._unjudged = self._unjudged, []
         for call, failure in unjudged:
             self.pending += 1
@@ -287,10 +292,10 @@ class Session(Router):
         if batch is not None and is_of_callers and not part.verdict(failure).definite:
             self._unfinished.add(
                 {
-                    Write(batch.client, part.keyspace, *batch.identity(i), key): [
-                        (part.keyspace, key)
-                    ]
-                    for i, key in enumerate(batch.keys)
+                    Write(batch.client, keyspace, *batch.identity(i), key): [(keyspace, key)]
+                    for i, (keyspace, key) in enumerate(
+                        zip(part.keyspaces, batch.keys, strict=True)
+                    )
                 }
             )
         super()._finish(part, failure)
@@ -315,12 +320,16 @@ class Session(Router):
         if left:
             self._finish(part.select(left), _given_up())
             return self._to_send(rest, now_ns) if (rest := _without(part, left)) else None
-        keys = self._unfinished.keys.get(part.keyspace, {})
-        if not keys or (None not in keys and keys.keys().isdisjoint(batch.keys)):
+        if not self._unfinished.keys:
             return part
-        places = [(part.keyspace, key) for key in batch.keys]
+        places = zip(part.keyspaces, batch.keys, strict=True)
         held_up = [i for i, place in enumerate(places) if self._unfinished.holds_up(place)]
-        if batch.atomic:
+        if not held_up:
+            return part
+        if batch.is_bundle:
+            numbers = {batch.numbers[i] for i in held_up}
+            held_up = [i for i, number in enumerate(batch.numbers) if number in numbers]
+        elif batch.atomic:
             held_up = [*range(len(batch))]
         self._retry_later(part.select(held_up), _unfinished(), now_ns)
         return _without(part, held_up)
@@ -416,7 +425,7 @@ class Session(Router):
         if not part.is_read:
             found = map(bool, reply.outcomes.translate(_IS_FOUND))
             level, status = repeat(batch.consistency), repeat(self.status)
-            columns = (repeat(part.shard), versions, found, level, status)
+            columns = (part.shards(), versions, found, level, status)
             if not reply.values:
                 return [*map(Receipt, *columns)]
             return [

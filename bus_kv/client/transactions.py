@@ -30,6 +30,7 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import TTL_MS_MAX
 from bus_kv.protocol.batch import LEFT_OUT, check_values
+from bus_kv.protocol.requests import CheckedTxn
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable
@@ -318,7 +319,7 @@ async def _send(
     """Have a transaction judged: in one message, or by one node that gets it in pieces."""
     pieces = [{**piece, "keyspace": keyspace} for piece in _pieces(reads, operations, db.sizes)]
     if len(pieces) == 1:
-        await db.call("txn", pieces[0] | {"request_id": request_id})
+        await db.call("txn", CheckedTxn(pieces[0], request_id=request_id))
         return
     try:
         await _send_pieces(db, pieces, request_id)

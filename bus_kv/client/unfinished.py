@@ -3,7 +3,7 @@
 A write is unfinished when nobody waits for it any more and it may still take effect: its caller has gone, or was told
 that the outcome is unknown. A copy of it may be on its way, and would overwrite what the client writes next. So the
 next write of the same key waits until the unfinished one has ended. If that does not end by its answer, the session has
-the shard end it: it sends ABORT under the same identity. The shard judges an identity once (R6). So when it has
+the group end it: it sends ABORT under the same identity. The group judges an identity once (R6). So when it has
 answered, the write has happened, or it never will.
 """
 
@@ -45,7 +45,7 @@ class Write(NamedTuple):
     operation: int
     """Its index within the request."""
     key: bytes
-    """The shard that owns it judges the write."""
+    """The group that owns it judges the write."""
     body: bytes = b""
     """Of a delete_prefix. Nobody knows which keys it writes, so it is sent again until it is answered."""
 
@@ -166,7 +166,7 @@ class Unfinished:
         return Whole(partial(self._on_ended, write), now_ns, 1)
 
     def _on_ended(self, write: Write, results: list[Any]) -> None:
-        """What the shard has refused will never happen. Without an answer the next write that waits asks again."""
+        """What the group has refused will never happen. Without an answer the next write that waits asks again."""
         if is_over(results[0]):
             self.remove([write])
         else:

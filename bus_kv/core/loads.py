@@ -1,15 +1,15 @@
-"""How much each shard has and does: what the heartbeats of its primary tell."""
+"""How much each group and each shard has and does: what the heartbeats of its primary tell."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from bus_kv.knobs import SECOND_NS
 
 if TYPE_CHECKING:
     from bus_kv.protocol.messages import Heartbeat, ReplicaReport, Run
-    from bus_kv.protocol.shard_map import Shard, ShardMap
+    from bus_kv.protocol.shard_map import Group, Shard, ShardMap
 
 MEASURED_SHARE = 0.4
 """Of the window: an average over less time is not told."""
@@ -34,35 +34,70 @@ class Load:
 class Loads:
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
-        self._by_shard: dict[str, Load] = {}
+        self._by_group: dict[str, Load] = {}
+        self._by_shard: dict[str, dict[str, Load]] = {}
+        """By group. The empty id stands for all shards that its primary has never told of."""
+        self._shards: dict[str, dict[str, Shard]] = {}
+        """By group: the shards of the map when these were told."""
 
-    def of(self, shard: str) -> Load | None:
+    def of(self, group: str) -> Load | None:
         """None until its primary has been heard."""
-        return self._by_shard.get(shard)
+        return self._by_group.get(group)
+
+    def of_shard(self, shard: Shard) -> Load | None:
+        """None until the primary has counted it with its present bounds."""
+        if self._shards.get(shard.group, {}).get(shard.id) != shard:
+            return None
+        loads = self._by_shard[shard.group]
+        return loads.get(shard.id, loads[""])
 
     def on_heartbeat(self, beat: Heartbeat, map: ShardMap, now_ns: int) -> None:
-        for report in beat.shards:
-            shard = map.shards.get(report.id)
-            if shard is not None and _leads(beat, report, shard):
-                self._take(report, (beat.run, report.epoch), now_ns)
-        if len(self._by_shard) > len(map.shards):
-            self._by_shard = {id: ld for id, ld in self._by_shard.items() if id in map.shards}
+        for report in beat.groups:
+            group = map.groups.get(report.id)
+            if group is not None and _leads(beat, report, group):
+                load, counter = (
+                    self._by_group.setdefault(group.id, Load()),
+                    (beat.run, report.epoch),
+                )
+                self._take(load, (report.keys, report.bytes, report.operations), counter, now_ns)
+                if report.shards is not None and beat.map_version >= map.map_version:
+                    self._shards[group.id] = map.shards
+                    self._take_shards(group.id, report.shards, counter, now_ns)
+        if len(self._by_group) > len(map.groups):
+            for id in [id for id in self._by_group if id not in map.groups]:
+                for known in (self._by_group, self._by_shard, self._shards):
+                    known.pop(id, None)
 
-    def _take(self, report: ReplicaReport, counter: tuple[Run, int], now_ns: int) -> None:
-        load = self._by_shard.setdefault(report.id, Load())
-        load.keys, load.bytes = report.keys, report.bytes
-        if load.counter == counter and load.count <= report.operations:
+    def _take_shards(
+        self,
+        group: str,
+        told: dict[str, tuple[int, int, int]],
+        counter: tuple[Run, int],
+        now_ns: int,
+    ) -> None:
+        before = self._by_shard.get(group) or {"": Load()}
+        loads = self._by_shard[group] = {
+            id: before.get(id) or replace(before[""]) for id in ("", *told)
+        }
+        for id, load in loads.items():
+            self._take(load, told.get(id, (0, 0, 0)), counter, now_ns)
+
+    def _take(
+        self, load: Load, told: tuple[int, int, int], counter: tuple[Run, int], now_ns: int
+    ) -> None:
+        load.keys, load.bytes, count = told
+        if load.counter == counter and load.count <= count:
             passed_s = (now_ns - load.at_ns) / SECOND_NS
             kept = self._window_s / (self._window_s + passed_s)
-            load.operations = load.operations * kept + report.operations - load.count
+            load.operations = load.operations * kept + count - load.count
             load.seconds = load.seconds * kept + passed_s
             if load.seconds >= self._window_s * MEASURED_SHARE:
                 load.operations_s = load.operations / load.seconds
         else:
             load.operations = load.seconds = 0
-        load.counter, load.count, load.at_ns = counter, report.operations, now_ns
+        load.counter, load.count, load.at_ns = counter, count, now_ns
 
 
-def _leads(beat: Heartbeat, report: ReplicaReport, shard: Shard) -> bool:
-    is_active = report.status == "active" and report.epoch == shard.epoch
-    return is_active and shard.primary == beat.node
+def _leads(beat: Heartbeat, report: ReplicaReport, group: Group) -> bool:
+    is_active = report.status == "active" and report.epoch == group.epoch
+    return is_active and group.primary == beat.node

@@ -13,7 +13,9 @@ once the machine is full: what came of its first events then travels while the r
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -34,7 +36,8 @@ CHANGES_MAX = 8
 
 @dataclass(slots=True)
 class Received:
-    """A message came in. `channel` names the subscription, `name` the subject's telling token (verb, shard, node)."""
+    """A message came in. `channel` names the subscription, `name` the subject's telling token (verb, shard, group,
+    node)."""
 
     channel: str
     name: str
@@ -96,7 +99,7 @@ class FlushStalled:
 
 @dataclass(slots=True)
 class Checkpointed:
-    """The state is whole up to these seqs, by shard, without the write-ahead log of its own."""
+    """The state is whole up to these seqs, by group, without the write-ahead log of its own."""
 
     lasts: dict[str, int]
 
@@ -128,7 +131,7 @@ class Request:
 
 @dataclass(slots=True)
 class Subscribe:
-    """Listen on a channel, of a shard or of the process; `active` False ends it."""
+    """Listen on a channel, of a shard, of a group or of the process; `active` False ends it."""
 
     channel: str
     name: str
@@ -174,7 +177,7 @@ class Note:
 
 
 def notes_of(changes: Sequence[str]) -> list[Note]:
-    """A line for each of the changes that were made at once; of many shards the first few."""
+    """A line for each of the changes that were made at once; of many groups the first few."""
     notes = [*map(Note, changes[:CHANGES_MAX])]
     if len(changes) > CHANGES_MAX:
         notes.append(Note(f"and {len(changes) - CHANGES_MAX} more such changes"))
@@ -205,49 +208,39 @@ class Span:
 
 @dataclass(slots=True)
 class Trim:
-    """Entries of a shard up to this seq are no longer needed in the log."""
+    """Entries of a group up to this seq are no longer needed in the log."""
 
-    shard: str
+    group: str
     last: int
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Up to where the state of a shard holds its log: (epoch, seq) and time of the last entry; what it amounts to."""
+    """Up to where the state of a group holds its log: (epoch, seq) and time of the last entry; what it amounts to."""
 
     epoch: int = 0
     last: int = 0
     time_ms: int = 0
     keys: int = 0
     data_bytes: int = 0
+    """Of values, and of tokens without the prefix of their keyspace."""
     lineage: Lineage = ()
     """(epoch, seq) of every opening entry up to here: which epochs are part of the log, and from where."""
-    start: bytes = b""
-    end: bytes | None = None
-    """The shard has the keys of [start, end)."""
-    first: int = 0
-    """Behind this seq the shard's own log begins; up to there it is that of the shard that it was split from."""
+    ranges: Ranges = NO_TOKENS
+    """The tokens that the group has (R11)."""
+    ranges_version: int = 0
+    """The version of the map that has ordered the last change of them (H2)."""
     created: int = 0
-    """The shard's first epoch. A deleted shard that had the same id has another one."""
-    absorbed: tuple[tuple[int, Lineage], ...] = ()
-    """(first epoch, lineage of its own epochs) of every shard that was merged into this one. The last opening entry of
-    a lineage is the end of that shard's log."""
-
+    """The group's first epoch. A deleted group that had the same id has another one."""
     held: bytes = b""
-    """What transactions hold in the shard, and what it has decided: see protocol/transactions.py."""
+    """What transactions hold in the group, and what it has decided: see protocol/transactions.py."""
     set_back: tuple[tuple[int, int], ...] = ()
     """(seq, log time) of every place behind which log time was set back, until it has caught up: what was written up to
     there and had ended by that time stays ended."""
-
-    @property
-    def own_lineage(self) -> Lineage:
-        """Without the epochs of the shard that it was split from."""
-        return tuple([place for place in self.lineage if place[0] >= self.created])
-
-    @property
-    def is_just_split(self) -> bool:
-        """Whether it is that of a new shard of which nothing has been flushed yet."""
-        return 0 < self.first == self.last
+    dead: Ranges = NO_TOKENS
+    """Lost tokens whose rows the state is still deleting. The state sets this; no query finds these rows."""
+    whole_seq: int = 0
+    """The state stems from a snapshot, and may lack rows until its mark has reached this seq. 0: it lacks none."""
 
 
 def pairs_of(pairs: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
@@ -255,40 +248,33 @@ def pairs_of(pairs: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
     return tuple([(first, second) for first, second in pairs])
 
 
-def absorbed_of(shards: Iterable[tuple[int, Any]]) -> tuple[tuple[int, Lineage], ...]:
-    """The same of `Mark.absorbed`."""
-    return tuple([(created, pairs_of(places)) for created, places in shards])
+class ShardBounds(NamedTuple):
+    """The names that users have for the tokens [start, end). Logs and tables do not know them."""
 
-
-@dataclass(frozen=True, slots=True)
-class Split:
-    """A new shard takes the keys of [at, end) from the upper end of another one (R11)."""
-
+    start: bytes
+    end: bytes
+    keyspace: str
     shard: str
-    at: bytes
-    created: int
-    """Its first epoch."""
-    end: bytes | None = None
 
 
 @dataclass(slots=True)
 class Flush:
-    """Bring committed operations of one shard into the state, all of them with the mark in one transaction."""
+    """Bring committed operations of one group into the state, all of them with the mark in one transaction ->
+    [the mark as the state has it now]. Dead rows within the ranges of the mark are deleted first."""
 
     ticket: int
-    shard: str
-    keyspace: str
+    group: str
     records: dict[bytes, Record | None]
     """Newest record of every key they wrote; None: deleted."""
     batches: list[LoggedBatch]
     mark: Mark
     rolled_back: list[LoggedBatch] = field(default_factory=list)
     """What was taken out of some replica's log; of these versions, what the oplog has already is left out."""
-    split: Split | None = None
-    """The last entry has split the shard -> [its mark without those keys, mark of the new shard]. The second is None if
-    the state has had the new shard before."""
-    merged: str | None = None
-    """The last entry has merged this shard into it, all of which is in the state -> [its mark with those keys]."""
+    lost: Ranges = NO_TOKENS
+    """The last entry has taken these tokens from the group. Their records and history are dead, and the state takes
+    their keys and bytes off the mark."""
+    recount: bool = False
+    """The state counts keys and bytes of the mark anew."""
     size: int = 0
     """Bytes of its entries in the log."""
 
@@ -313,7 +299,7 @@ class Lookup:
     """
 
     ticket: int
-    shard: str
+    group: str
     heads: list[bytes]
     whole: list[bytes]
     bytes_max: int
@@ -326,7 +312,7 @@ class RangeRead:
     """
 
     ticket: int
-    shard: str
+    group: str
     start: bytes
     end: bytes | None
     limit: int
@@ -347,7 +333,7 @@ class RangeCount:
     """How many keys lie in [start, end) -> [count]. `keys` as in RangeRead."""
 
     ticket: int
-    shard: str
+    group: str
     start: bytes
     end: bytes | None
     keys: tuple[bytes, bytes | None] | None = None
@@ -358,7 +344,7 @@ class KeysAfter:
     """The next keys in the order of the table, from position `after` on -> [(position, [keys])], [] at its end."""
 
     ticket: int
-    shard: str
+    group: str
     after: int
     count: int
 
@@ -369,7 +355,7 @@ class Expiring:
     [(expires_at, key, seq, epoch, length of the value)], `limit` at most."""
 
     ticket: int
-    shard: str
+    group: str
     after: tuple[int, bytes]
     limit: int
 
@@ -380,7 +366,7 @@ class RequestsOf:
     [floor, (numbers, indexes, outcomes, epoch, first, time_ms)…]."""
 
     ticket: int
-    shard: str
+    group: str
     client: str
     first: int
     last: int
@@ -392,7 +378,7 @@ class HistoryOf:
     [(epoch, seq, op, value, time_ms, client, number)], `limit` at most."""
 
     ticket: int
-    shard: str
+    group: str
     key: bytes
     before: tuple[int, int] | None
     limit: int
@@ -401,48 +387,48 @@ class HistoryOf:
 
 @dataclass(slots=True)
 class Sql:
-    """A user's query over the kv and oplog of these shards -> [columns, rows]; a failure carries code and message."""
+    """A user's query over the kv and oplog of these groups -> [columns, rows]; a failure carries code and message."""
 
     ticket: int
-    shards: list[str]
+    groups: list[str]
     query: str
     rows_max: int
     bytes_max: int
     timeout_ms: int
-    hashed: Sequence[str] = ()
-    """Those of the shards that are of hash keyspaces."""
+    shards: Sequence[ShardBounds] = ()
+    """Of these groups, ascending. Rows outside them are not shown."""
 
 
 @dataclass(slots=True)
 class LogRead:
-    """Entries of a shard's log behind a place -> [have, entries]: the last (epoch, seq) in the log that is beyond
+    """Entries of a group's log behind a place -> [have, entries]: the last (epoch, seq) in the log that is beyond
     `after` in neither, and the rows behind `after` up to `bytes_max`, one at least. Where there is no such end `have`
     is None and the rows are those with which the log begins."""
 
     ticket: int
-    shard: str
+    group: str
     after: tuple[int, int]
     bytes_max: int
 
 
 @dataclass(slots=True)
 class DiscardedRead:
-    """Forget the discarded entries of a shard up to place `told`, then read those after it ->
+    """Forget the discarded entries of a group up to place `told`, then read those after it ->
     [(place, EntryRow)…], the oldest first, up to `bytes_max`, one at least if there is any."""
 
     ticket: int
-    shard: str
+    group: str
     told: int
     bytes_max: int
 
 
 @dataclass(slots=True)
 class SnapshotRead:
-    """A chunk of a shard's state as it was at seq `last` -> [table, chunk, place of the next chunk or None at the end].
+    """A chunk of a group's state as it was at seq `last` -> [table, chunk, place of the next chunk or None at the end].
     `place` None begins; what was written after `last` may be left out."""
 
     ticket: int
-    shard: str
+    group: str
     last: int
     place: Any
     bytes_max: int
@@ -453,35 +439,45 @@ class ClientsOf:
     """Clients whose requests are in the state -> [(client, newest number)]."""
 
     ticket: int
-    shard: str
+    group: str
 
 
 @dataclass(slots=True)
 class MiddleKey:
-    """About the middle of a shard's keys -> [key], [] when it has less than two."""
+    """About the middle of the keys of [start, end) -> [key], [] when there are less than two."""
 
     ticket: int
-    shard: str
+    group: str
+    start: bytes
+    end: bytes
+
+
+@dataclass(slots=True)
+class RangeSizes:
+    """What each of these ranges has, which ascend and do not overlap -> [(keys, bytes)], counted as in a mark."""
+
+    ticket: int
+    group: str
+    ranges: Sequence[tuple[bytes, bytes]]
 
 
 @dataclass(slots=True)
 class SaveRecords:
-    """Write a shard's records into a Parquet file beside the state -> [its path]."""
+    """Write a group's records into Parquet files beside the state, one for each keyspace that has any -> [paths]."""
 
     ticket: int
-    shard: str
-    is_hashed: bool
-    """It is of a hash keyspace."""
+    group: str
+    keyspaces: Mapping[bytes, str]
+    """Prefix -> name. The file of any other keyspace is named after its number."""
 
 
 @dataclass(slots=True)
 class Load:
-    """Write a chunk of a snapshot. Without a table it begins, and clears the shard; with a mark it ends, and only then
+    """Write a chunk of a snapshot. Without a table it begins, and clears the group; with a mark it ends, and only then
     is there anything."""
 
     ticket: int
-    shard: str
-    keyspace: str
+    group: str
     table: str
     chunk: bytes
     mark: Mark | None = None
@@ -489,15 +485,15 @@ class Load:
 
 @dataclass(slots=True)
 class Drop:
-    """Take a deleted shard out of the state."""
+    """Take a deleted group out of the state."""
 
     ticket: int
-    shard: str
+    group: str
 
 
 PointQuery: TypeAlias = (
     Lookup | RangeRead | RangeCount | KeysAfter | Expiring | RequestsOf | HistoryOf | SnapshotRead
-    | ClientsOf | MiddleKey | SaveRecords
+    | ClientsOf | MiddleKey | RangeSizes | SaveRecords
 )  # fmt: skip
 Query: TypeAlias = PointQuery | Sql
 Effect: TypeAlias = (
@@ -517,14 +513,14 @@ class Append:
     map: dict[str, Any] | None = None
     """What of the shard map has changed (R10): see `document_change`."""
     deleted: list[str] = field(default_factory=list)
-    """Shards of which nothing is kept: neither entries nor what was promised."""
+    """Groups of which nothing is kept: neither entries nor what was promised."""
     set_aside: list[str] = field(default_factory=list)
     """The same, but for their entries, which may be nowhere else: they become discarded ones."""
 
 
 @dataclass(frozen=True, slots=True)
 class EntryRow:
-    shard: str
+    group: str
     last: int
     epoch: int
     body: bytes
@@ -532,9 +528,9 @@ class EntryRow:
 
 @dataclass(frozen=True, slots=True)
 class Truncation:
-    """Move a shard's entries after `last` from the log to the discarded ones: a later epoch has another log (R2)."""
+    """Move a group's entries after `last` from the log to the discarded ones: a later epoch has another log (R2)."""
 
-    shard: str
+    group: str
     last: int
     keep: bool = True
     """False: a snapshot takes their place; nothing is kept."""
@@ -542,25 +538,21 @@ class Truncation:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaRow:
-    """What a replica must remember besides its log (R1, R7): one row per shard, replaced as a whole."""
+    """What a replica must remember besides its log (R1, R7): one row per group, replaced as a whole."""
 
-    shard: str
+    group: str
     promised_epoch: int
     promised_token: str
     opened_epoch: int
     record: dict[str, Any]
-    """The shard's record, as the newest configuration told it."""
+    """The group's record, as the newest configuration told it."""
     base_seq: int = 0
-    """The log is of use behind this place only, since a snapshot or a merge: the state has it up to there, even if the
+    """The log is of use behind this place only, since a snapshot: the state has it up to there, even if the
     log is empty."""
 
     def owns(self, mark: Mark) -> bool:
-        """Whether a state is this replica's, and not that of a deleted shard that had the same id."""
+        """Whether a state is this replica's, and not that of a deleted group that had the same id."""
         return bool(mark.created == self.record.get("created", 0))
-
-    def is_merged(self, marks: Iterable[Mark]) -> bool:
-        """Whether another shard has taken over all that this replica has."""
-        return any(self.owns(Mark(created=c)) for mark in marks for c, _ in mark.absorbed)
 
 
 @dataclass(slots=True)

@@ -7,55 +7,46 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-FIELDS = ("id", "kind", "shard", "from", "to", "phase", "progress", "replicas_left")
+FIELDS = ("id", "kind", "group", "shard", "from", "to", "phase", "progress", "replicas_left")
 
 
 def under_way(map: dict[str, Any], reports: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """The operations that the public map shows. `reports` has the statistics of shards, as the verb `stats` replies."""
+    """The operations that the public map shows. `reports` has the statistics of groups, as the verb `stats` replies."""
     for node in map["nodes"]:
         if node["state"] == "draining":
-            left = sum(node["id"] in (*s["members"], *s["learners"]) for s in map["shards"])
-            yield _operation("drain", node["id"], "moving", source=node["id"], replicas_left=left)
-    for shard in map["shards"]:
-        yield from _of_shard(shard, reports.get(shard["id"], {}))
+            left = sum(node["id"] in (*s["members"], *s["learners"]) for s in map["groups"])
+            yield operation_of("drain", node["id"], "moving", source=node["id"], replicas_left=left)
+    for group in map["groups"]:
+        yield from _of_group(group, reports.get(group["id"], {}))
 
 
-def _of_shard(shard: dict[str, Any], report: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    id, (source, target) = shard["id"], shard.get("move") or (None, None)
+def _of_group(group: dict[str, Any], report: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    id, (source, target) = group["id"], group.get("move") or (None, None)
     if target is not None:
         progress = _progress(report, target)
-        yield _operation("move", id, _move_phase(shard), id, source, target, progress)
-    for node in shard["learners"]:
+        yield operation_of("move", id, _move_phase(group), id, source, target, progress)
+    for node in group["learners"]:
         if node != target:
             progress = _progress(report, node)
-            yield _operation("copy", f"{id}-{node}", "copying", id, None, node, progress)
-    if "heir" in shard:
-        phase = "freezing" if "frozen" in shard else "aligning"
-        yield _operation("merge", id, phase, id, None, shard["heir"])
-    if "absorbs" in shard:
-        gone = shard["absorbs"]
-        yield _operation("merge", gone, "merging", gone, None, id)
-    if "origin" in shard:
-        yield _operation("split", shard["origin"], "opening", shard["origin"], None, id)
-    is_explained = target is not None or shard.keys() & {"heir", "absorbs", "origin"}
-    if shard["state"] == "recovering" and not is_explained:
-        yield _operation("takeover", id, "recovering", id, None, shard["primary"])
+            yield operation_of("copy", f"{id}-{node}", "copying", id, None, node, progress)
+    if group["state"] == "recovering" and target is None:
+        yield operation_of("takeover", id, "recovering", id, None, group["primary"])
 
 
-def _move_phase(shard: dict[str, Any]) -> str:
-    source, target = shard["move"]
-    if target not in shard["members"]:
+def _move_phase(group: dict[str, Any]) -> str:
+    source, target = group["move"]
+    if target not in group["members"]:
         return "copying"
-    if source not in shard["members"]:
+    if source not in group["members"]:
         return "leaving"
-    return "handing over" if shard["primary"] == target else "joining"
+    return "handing over" if group["primary"] == target else "joining"
 
 
-def _operation(
-    kind: str, about: str, phase: str, shard: str | None = None, source: str | None = None,
+def operation_of(
+    kind: str, about: str, phase: str, group: str | None = None, source: str | None = None,
     target: str | None = None, progress: float | None = None, replicas_left: int | None = None,
 ) -> dict[str, Any]:  # fmt: skip
-    values = (f"{kind}-{about}", kind, shard, source, target, phase, progress, replicas_left)
+    values = (f"{kind}-{about}", kind, group, None, source, target, phase, progress, replicas_left)
     return dict(zip(FIELDS, values, strict=True))
 
 

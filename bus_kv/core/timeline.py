@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 def headline(timeline: dict[str, Any], when: str = "") -> str:
     return (
-        f"shard {timeline['shard']}: {timeline.get('new_primary')} took over from "
+        f"group {timeline['group']}: {timeline.get('new_primary')} took over from "
         f"{timeline['old_primary']}{when} (epoch {timeline['ended_epoch']} -> "
         f"{timeline.get('epoch')})"
     )
@@ -34,7 +34,7 @@ def summary(timeline: dict[str, Any]) -> str:
         told = [f"{at_ms} ms: {step}" for at_ms, step in steps(timeline)]
         return " ".join(" | ".join([headline(timeline), *told, *aftermath(timeline)]).split())
     except (AttributeError, IndexError, KeyError, TypeError, ValueError):
-        return f"shard {timeline.get('shard')} has another primary; its timeline cannot be read"
+        return f"group {timeline.get('group')} has another primary; its timeline cannot be read"
 
 
 def _detecting(timeline: dict[str, Any]) -> str:

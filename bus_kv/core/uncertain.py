@@ -9,7 +9,7 @@ class Uncertain:
     """Mixed into whatever is sent and may have to be sent again.
 
     An attempt that was given up on without an answer may still be applied, now or later. From then on a refusal is
-    definite only if the shard has judged the request: that is the result of every copy. Any other refusal is about the
+    definite only if the group has judged the request: that is the result of every copy. Any other refusal is about the
     copy that it answers.
     """
 

@@ -26,6 +26,7 @@ import bus_kv
 from bus_kv.bench.workloads import in_parts
 from bus_kv.cli.command import CommandFailed, run, stop_on_sigterm
 from bus_kv.cli.output import Output, print_table
+from bus_kv.client.changes import move
 from bus_kv.demo.unicode_data import key_of, named_characters, record
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import LocalCluster
@@ -55,7 +56,6 @@ _DEAD_S_MAX = 1.5
 
 _GROWTH_WRITERS = 16
 _GROWTH_DEADLINE_S = 120.0
-_POLL_S = 0.1
 
 _CHARACTERS_MIN = 5000
 """Fewer would make its steps meet in the same keys."""
@@ -269,7 +269,7 @@ async def _write_all(demo: Demo, stream: _Stream) -> None:
 
 
 async def _write(demo: Demo, stream: _Stream, code_point: int) -> None:
-    """The client sends again what was not answered, and the shard recognizes a repeat."""
+    """The client sends again what was not answered, and the primary recognizes a repeat."""
     for i in range(_STREAM_WRITES_EACH):
         await _write_once(demo, stream, code_point, i)
 
@@ -304,7 +304,7 @@ async def _kill_and_restart(cluster: LocalCluster, primary: str, stream: _Stream
 
 
 async def _grow(demo: Demo) -> None:
-    """Split the shard, and wait until a node that joins has its share."""
+    """Split the shard, and move a replica to a node that joins."""
     say("\nThe cluster grows while writes go on")
     stream, stop = _Stream(), asyncio.Event()
     async with asyncio.timeout(_GROWTH_DEADLINE_S), asyncio.TaskGroup() as group:
@@ -317,17 +317,17 @@ async def _grow(demo: Demo) -> None:
             f"  the shard is split in {seconds:.2f} s: keys from {first} on are shard {split['new']['id']}"
         )
         node = await demo.cluster.add_node()
-        has_share = False
-        while not has_share:
-            await asyncio.sleep(_POLL_S)
-            has_share = await _has_share(demo.db, node)
-        say(f"  {node} has joined and has replicas, {perf_counter() - started:.2f} s later")
+        await move(demo.db, "s1", await _primary(demo), node)
+        say(f"  {node} has joined and has a replica, {perf_counter() - started:.2f} s later")
         stop.set()
     slowest_s = max(stream.durations_s)
     say(f"  {stream.acknowledged:,} writes meanwhile; the slowest took {slowest_s:.2f} s")
     shards = (await demo.db.map())["shards"]
-    rows = [[s["id"], s["start"].decode(), s["primary"], ", ".join(s["members"])] for s in shards]
-    print_table(["shard", "first key", "primary", "members"], rows)
+    rows = [
+        [s["id"], s["start"].decode(), s["group"], s["primary"], ", ".join(s["members"])]
+        for s in shards
+    ]
+    print_table(["shard", "first key", "group", "primary", "members"], rows)
 
 
 async def _write_until(demo: Demo, stream: _Stream, code_point: int, stop: asyncio.Event) -> None:
@@ -335,13 +335,6 @@ async def _write_until(demo: Demo, stream: _Stream, code_point: int, stop: async
         if stop.is_set():
             return
         await _write_once(demo, stream, code_point, i)
-
-
-async def _has_share(db: Client, node: str) -> bool:
-    """Whether the node has a replica, and none is under way."""
-    shards = (await db.map())["shards"]
-    is_calm = all(not shard["learners"] and "move" not in shard for shard in shards)
-    return is_calm and any(node in shard["members"] for shard in shards)
 
 
 # ---- questions ----

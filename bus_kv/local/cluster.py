@@ -35,7 +35,7 @@ _NATS_DEADLINE_S = 3.0
 _POLL_INTERVAL_S = 0.05
 _ASK_TIMEOUT_S = 1.0
 _FEW_NODES = {"layout_wait_s": 0.2}
-"""A cluster of fewer nodes than a shard has replicas need not wait for more."""
+"""A cluster of fewer nodes than a group has replicas need not wait for more."""
 _LOCK_NAME = "LOCK"
 _NATS_NAME = "nats-server"
 

@@ -1,6 +1,6 @@
-"""The columnar batch: what the hot path carries from a client's call to the log of every member, bytes unchanged.
+"""The columnar batch: what the hot path carries from a client's call to the log of every member.
 
-A batch is parallel arrays over operations of one shard. Per-operation Python objects exist only at the API's edge; here
+A batch is parallel arrays over operations of one group. Per-operation Python objects exist only at the API's edge; here
 an operation is an index. Rare fields (conditions, lifetimes) are sparse maps from index to value.
 
 An operation's identity for exactly-once is (client, number, index). A client that coalesces calls gives each its own
@@ -36,7 +36,7 @@ CHECK, DECIDE, ABORT, LOCK = 7, 8, 9, 10
 """Of transactions. CHECK has a condition and does nothing: it is what was read. DECIDE has the transaction's own
 identity, so it is judged once: that is the decision. ABORT is always refused. LOCK: see transactions.py."""
 GET_VERSION = 11
-"""A get without the value: the version of a key that is there; else the position of the newest deletion in its shard.
+"""A get without the value: the version of a key that is there; else the position of the newest deletion in its group.
 If two of them tell the same of a key, it has not changed in between."""
 
 KIND_NAMES = {
@@ -101,6 +101,8 @@ class Batch:
     atomic: bool = False
     traces: Traces = field(default_factory=list)
     """Of sampled requests."""
+    keyspaces: Sequence[str] = ()
+    """Of each operation; empty: all are of the keyspace that the request names."""
     orders: dict[int, Any] | None = field(default=None, init=False, compare=False, repr=False)
     """Those that were read already: see `order_of`."""
 
@@ -121,6 +123,25 @@ class Batch:
     def has_commands(self) -> bool:
         return bool(self.kinds.translate(None, _NO_COMMANDS))
 
+    @property
+    def is_bundle(self) -> bool:
+        """It holds several transactions of one client. Each begins with its DECIDE, and is atomic by itself."""
+        return self.atomic and self.kinds.count(DECIDE) > 1
+
+    def transactions(self) -> list[range]:
+        """The operations of each transaction of a bundle."""
+        firsts = [i for i, kind in enumerate(self.kinds) if kind == DECIDE]
+        return [*map(range, firsts, [*firsts[1:], len(self)])]
+
+    def with_keys(self, keys: list[bytes]) -> Batch:
+        """The same operations on these keys, which are of no keyspace."""
+        batch = Batch(
+            self.kinds, keys, self.values, self.client, self.numbers, self.indexes, self.conditions,
+            self.ttls_ms, self.consistency, self.atomic, self.traces,
+        )  # fmt: skip
+        batch.orders = self.orders
+        return batch
+
     def identity(self, i: int) -> tuple[int, int]:
         """(number, index) of operation i."""
         return self.numbers[i], self.indexes[i] if self.indexes else 0
@@ -139,6 +160,7 @@ class Batch:
             traces=select_traces(self.traces, positions) if self.traces else [],
             consistency=self.consistency,
             atomic=self.atomic,
+            keyspaces=[self.keyspaces[i] for i in positions] if self.keyspaces else (),
         )
 
     def encode(self) -> bytes:
@@ -156,6 +178,7 @@ class Batch:
             "conditions": [*self.conditions.items()],
             "ttls_ms": [*self.ttls_ms.items()],
             "traces": self.traces,
+            "keyspaces": self.keyspaces,
         }
         body = {name: value for name, value in fields.items() if value or value == 0}
         body["consistency"] = self.consistency
@@ -192,7 +215,7 @@ def _present(positions: Sequence[int], sparse: dict[int, Any]) -> Iterator[tuple
 
 _FIELDS = {
     "kinds", "keys", "values", "client", "numbers", "indexes",
-    "conditions", "ttls_ms", "traces", "consistency", "atomic",
+    "conditions", "ttls_ms", "traces", "consistency", "atomic", "keyspaces",
 }  # fmt: skip
 
 
@@ -235,10 +258,22 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
     _require(not is_mixed, "reads of versions come alone")
     _require(batch.consistency in CONSISTENCIES, "consistency is one of one, quorum, all")
     _require(type(batch.atomic) is bool, "atomic is true or false")
+    if batch.keyspaces != ():
+        names = batch.keyspaces
+        is_whole = type(names) is list and len(names) == count and {*map(type, names)} == {str}
+        _require(is_whole, "keyspaces do not match keys")
+    if batch.kinds.count(DECIDE) > 1:
+        is_plain = batch.atomic and batch.kinds[0] == DECIDE and may_share(batch.kinds)
+        _require(is_plain, "transactions that come together only check and write")
     check_keys(batch.keys)
     _check_values(batch, batch.kinds, sizes.value)
     _check_identity(batch, count)
     _check_sparse(batch, count)
+
+
+def may_share(kinds: bytes) -> bool:
+    """Whether a transaction with such operations may be part of a bundle."""
+    return not (GET in kinds or LOCK in kinds or ABORT in kinds)
 
 
 def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
@@ -380,16 +415,22 @@ _NOTHING: list[bytes | None] = [None]
 
 
 def joined(*batches: Batch) -> Batch:
-    """The operations of all, which have no identity yet, as one atomic batch in one trace."""
-    whole = Batch(b"".join([batch.kinds for batch in batches]), [], atomic=True)
+    """The operations of all, which have no identity yet, as one atomic batch in one trace. All name their keyspaces, or
+    none does."""
+    whole, trace = Batch(b"", [], atomic=True), ""
     for batch in batches:
         shift = len(whole.keys)
+        whole.kinds += batch.kinds
         whole.keys += batch.keys
+        whole.keyspaces = [*whole.keyspaces, *batch.keyspaces] if batch.keyspaces else ()
         whole.values += batch.values or _NOTHING * len(batch)
-        whole.conditions |= {i + shift: condition for i, condition in batch.conditions.items()}
-        whole.ttls_ms |= {i + shift: ttl_ms for i, ttl_ms in batch.ttls_ms.items()}
-    traces = [trace for batch in batches for *_, trace in batch.traces]
-    whole.traces = [(0, len(whole), traces[0])] if traces else []
+        for i, condition in batch.conditions.items():
+            whole.conditions[i + shift] = condition
+        for i, ttl_ms in batch.ttls_ms.items():
+            whole.ttls_ms[i + shift] = ttl_ms
+        if batch.traces:
+            trace = trace or batch.traces[0][2]
+    whole.traces = [(0, len(whole), trace)] if trace else []
     return whole
 
 
@@ -479,7 +520,7 @@ def check_reply(wire: Any, count: int) -> dict[str, Any]:
 
 
 def decode_batch_reply(wire: dict[str, Any]) -> BatchReply:
-    """Read the `batch` field of a shard's answer."""
+    """Read the `batch` field of a group's answer."""
     for name in ("expires_at", "failures"):
         if name in wire:
             wire[name] = dict(wire[name])

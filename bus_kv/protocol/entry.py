@@ -1,4 +1,4 @@
-"""The log entry: one group-committed step of one shard, and the unit that replicas exchange.
+"""The log entry: one group-committed step of one group, and the unit that replicas exchange.
 
 An entry is a list of records. A record has a header, the primary's decisions, and a body, a client's bytes unchanged.
 Every member logs the same bytes. The log stores, compares and sends entries; what their records say is the store's to
@@ -16,13 +16,12 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.shapes import Count, Id, Position, TimeMs, shaped
 
-OPENING, DISCARDED, WRITE, SPLIT = 1, 2, 3, 4
-"""Kinds of records. OPENING begins an epoch; its header is the shard's record in the map. DISCARDED tells of entries
-that were taken out of some replica's log; its header has their bytes. WRITE is a batch (protocol/logged.py). SPLIT
-gives the upper end of the shard's keys to a new shard; its header is the id of that, its first
-key and its first epoch."""
-ALONE = (OPENING, DISCARDED, SPLIT)
-"""Kinds that have an entry to themselves: they are about the shard, and no client waits for them."""
+OPENING, DISCARDED, WRITE, RANGES = 1, 2, 3, 4
+"""Kinds of records. OPENING begins an epoch; its header is the group's record in the map. DISCARDED tells of entries
+that were taken out of some replica's log; its header has their bytes. WRITE is a batch (protocol/logged.py). RANGES
+changes which tokens the group has; its header is a RangesChange."""
+ALONE = (OPENING, DISCARDED, RANGES)
+"""Kinds that have an entry to themselves: they are about the group, and no client waits for them."""
 
 
 @dataclass(slots=True)
@@ -38,7 +37,7 @@ class Record:
 
 @dataclass(slots=True)
 class Entry:
-    shard: str
+    group: str
     epoch: int
     first: int
     """The first position that its records take."""
@@ -51,7 +50,7 @@ class Entry:
 
     def encode(self) -> bytes:
         header = [
-            self.shard, self.epoch, self.first, self.last, self.previous, self.time_ms,
+            self.group, self.epoch, self.first, self.last, self.previous, self.time_ms,
             [(record.kind, record.seqs, record.header) for record in self.records],
         ]  # fmt: skip
         bodies = [record.body for record in self.records]
@@ -69,7 +68,7 @@ class _Fields(TypedDict):
 def decode_entry(body: bytes) -> Entry:
     """Raises MalformedRequest when the bytes are no entry. What its records say is not looked at."""
     fields = shaped(decode_cbor(body), _Fields)
-    shard, epoch, first, last, previous, time_ms, records = fields["header"]
+    group, epoch, first, last, previous, time_ms, records = fields["header"]
     if len(records) != len(fields["bodies"]):
         raise MalformedRequest("headers do not match bodies")
     made = [
@@ -79,4 +78,4 @@ def decode_entry(body: bytes) -> Entry:
     seqs = [record.seqs for record in made]
     if 0 in seqs or (first, last) != (previous[1] + 1, previous[1] + sum(seqs)):
         raise MalformedRequest("the records do not follow the entry before them")
-    return Entry(shard, epoch, first, last, previous, time_ms, made)
+    return Entry(group, epoch, first, last, previous, time_ms, made)

@@ -10,13 +10,14 @@ Heartbeats, changes of the map and suspicions are JSON, so that people can read 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
-from typing import Annotated, Any, Literal, NotRequired, TypeAlias, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypeAlias, TypedDict
 
 import msgspec
 from msgspec import Meta
 
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.codec import decode_body, decode_cbor, encode_cbor
+from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.shapes import (
     Count,
     Difference,
@@ -30,11 +31,13 @@ from bus_kv.protocol.shapes import (
     shaped,
 )
 from bus_kv.protocol.shard_map import (
+    Group,
     Keyspace,
     Node,
     Settings,
-    Shard,
-    shard_from_document,
+    Was,
+    group_from_document,
+    shard_from_public,
 )  # fmt: skip
 
 EPOCHS_AHEAD_MAX = 1_000_000
@@ -73,6 +76,9 @@ class ReplicaReport:
     """What a primary writes into its log as the time, if it wrote now; 0 when it is none."""
     copied: Annotated[float, Meta(ge=0, le=1)] = 0.0
     """The part of a snapshot that a learner has, while it takes one."""
+    shards: dict[Id, tuple[Count, Count, Count]] | None = None
+    """The primary's estimates of (keys, bytes, operations) by shard, without shards that have none of these. None: it
+    is no primary, or has not counted since the bounds have changed."""
 
 
 @dataclass(slots=True)
@@ -91,16 +97,16 @@ class Heartbeat:
     """What the system's clock says; 0 when that is not known."""
     trouble: str = ""
     """Why the node cannot write; empty: it can."""
-    shards: list[ReplicaReport] = field(default_factory=list)
+    groups: list[ReplicaReport] = field(default_factory=list)
     _by_id: dict[str, ReplicaReport] | None = field(
         default=None, init=False, compare=False, repr=False
     )
 
-    def report(self, shard: str) -> ReplicaReport | None:
-        """What it says about the replica of a shard."""
+    def report(self, group: str) -> ReplicaReport | None:
+        """What it says about the replica of a group."""
         if self._by_id is None:
-            self._by_id = {report.id: report for report in self.shards}
-        return self._by_id.get(shard)
+            self._by_id = {report.id: report for report in self.groups}
+        return self._by_id.get(group)
 
     def encode(self) -> bytes:
         return msgspec.json.encode({name: getattr(self, name) for name in _HEARTBEAT})
@@ -113,7 +119,7 @@ _decoder = msgspec.json.Decoder(Heartbeat)
 def decode_heartbeat(body: bytes) -> Heartbeat:
     """A heartbeat, or the answer to HEARTBEAT_REQUEST or PROBE. Raises MalformedRequest.
 
-    It tells of a thousand replicas, so it is read in one go and not by `decode_body`.
+    It may tell of thousands of shards, so it is read in one go and not by `decode_body`.
     """
     try:
         return _decoder.decode(body)
@@ -124,15 +130,15 @@ def decode_heartbeat(body: bytes) -> Heartbeat:
 # ---- questions to a node, and what replicas tell each other ----
 
 
-ShardRecord: TypeAlias = dict[str, Any]
-"""A shard as the map's document has it: see `checked_shard`."""
+GroupRecord: TypeAlias = dict[str, Any]
+"""A group as the map's document has it: see `checked_group`."""
 
 
 class _Replica(TypedDict):
-    """Of one shard, in one epoch."""
+    """Of one group, in one epoch."""
 
     type: str
-    shard: Id
+    group: Id
     epoch: Count
     token: Text
 
@@ -144,13 +150,13 @@ class _Hello(TypedDict):
 
 class _Seal(TypedDict):
     type: str
-    record: ShardRecord
+    record: GroupRecord
     incarnation: Text
 
 
 class _Open(TypedDict):
     type: str
-    record: ShardRecord
+    record: GroupRecord
     best: Position
     source: tuple[Id, Text]
     time: NotRequired[tuple[TimeMs, bool]]
@@ -159,7 +165,7 @@ class _Open(TypedDict):
 
 class _Active(TypedDict):
     type: str
-    record: ShardRecord
+    record: GroupRecord
 
 
 class _Fetch(_Replica):
@@ -189,7 +195,7 @@ _Piece = TypedDict("_Piece", {"type": str, "number": Count, "from": Count})
 
 class _Sql(TypedDict):
     type: str
-    shards: Annotated[list[Id], Meta(min_length=1)]
+    groups: Annotated[list[Id], Meta(min_length=1)]
     query: str
     trace: NotRequired[TraceContext]
 
@@ -208,7 +214,7 @@ class _Plain(TypedDict):
 _Head = TypedDict(
     "_Head",
     {
-        "type": str, "shard": Id, "epoch": Count, "token": Text, "from": Id, "to": dict[str, str],
+        "type": str, "group": Id, "epoch": Count, "token": Text, "from": Id, "to": dict[str, str],
         "round": Count, "at": Count, "fully_replicated": Count, "created": Count,
     },
 )  # fmt: skip
@@ -233,7 +239,7 @@ class _Matched(_Replica):
 
 class _Here(TypedDict):
     type: str
-    shard: Id
+    group: Id
 
 
 # ---- answers ----
@@ -243,11 +249,6 @@ class _Sealed(_Replica):
     last: Position
 
 
-class _Opened(_Replica):
-    last: Position
-    """Of a frozen shard, the end of its log."""
-
-
 class _Refused(TypedDict):
     type: str
     reason: NotRequired[str]
@@ -255,29 +256,26 @@ class _Refused(TypedDict):
     """More than was asked for."""
     unreached: NotRequired[Promise]
     """The attempt whose primary cannot get the longest log."""
-    forgotten: NotRequired[ShardRecord]
+    forgotten: NotRequired[GroupRecord]
     """What the replica knows and the map that asks does not."""
 
 
 class _PromisedMore(TypedDict):
     type: str
-    shard: Id
+    group: Id
     promised: Promise
 
 
 class Copy(TypedDict):
-    """A copy of a shard's log, for a forced recovery."""
+    """A copy of a group's log, for a forced recovery."""
 
-    shard: Id
+    group: Id
     epoch: Count
     """The promised one."""
     last: Position
     """(0, 0): the copy is of no use, because a snapshot has begun and not ended."""
     time_ms: TimeMs
     """Log time at its end."""
-    start: bytes
-    end: bytes | None
-    """It has the keys of [start, end) at the end of its log."""
     is_whole: bool
     """False: a snapshot that it has taken may lack something, unless it was a member since."""
 
@@ -285,7 +283,7 @@ class Copy(TypedDict):
 class _Remembered(TypedDict):
     type: str
     map: dict[str, Any]
-    records: list[ShardRecord]
+    records: list[GroupRecord]
 
 
 class _Copies(TypedDict):
@@ -306,14 +304,53 @@ class _Elsewhere(TypedDict):
 
 class _MiddleOf(TypedDict):
     type: str
-    shard: Id
+    group: Id
+    start: bytes
+    end: bytes
+    """Tokens."""
     by_load: bool
+
+
+class RangesChange(NamedTuple):
+    """A group loses tokens (LOSS) and gains others (GAIN), as the map of this version says."""
+
+    version: int
+    lose: Ranges
+    gain: Ranges
+
+
+class _ChangeRanges(TypedDict):
+    type: str
+    group: Id
+    created: Count
+    """`Group.begun`: an order is not for another group with the same id."""
+    change: list[Any]
+    """See `checked_change`."""
+
+
+class _Ranges(TypedDict):
+    """The change of this version is committed, and the group has these ranges."""
+
+    type: str
+    version: Count
+    ranges: list[bytes]
+
+
+class _CountOf(TypedDict):
+    type: str
+    group: Id
+    ranges: list[bytes]
+
+
+class _Count(TypedDict):
+    type: str
+    keys: Count
 
 
 class _Middle(TypedDict):
     type: str
     key: bytes | None
-    """None: the shard has less than two keys, or one key has most of the load."""
+    """A token. None: the range has less than two keys, or one key has most of the load."""
 
 
 class _Noted(TypedDict):
@@ -328,11 +365,11 @@ class _Mark(TypedDict):
     keys: Count
     data_bytes: Count
     lineage: list[Position]
-    start: bytes
-    end: bytes | None
-    first: Count
+    ranges: list[bytes]
+    ranges_version: Count
+    dead: list[bytes]
+    whole_seq: Count
     created: Count
-    absorbed: list[tuple[Count, list[Position]]]
     held: bytes
     set_back: list[tuple[Count, TimeMs]]
 
@@ -364,28 +401,28 @@ Shapes: TypeAlias = dict[str, Any]
 """Type of a message -> its shape."""
 
 QUESTIONS: Shapes = {
-    "hello": _Hello, "seal": _Seal, "seals": _Items, "open": _Open,
+    "hello": _Hello, "seal": _Seal, "open": _Open,
     "active": _Active, "fetch": _Fetch, "rolled_back": _RolledBack, "snapshot": _Snapshot,
     "told": _Items, "remembered": _Plain, "sql": _Sql,
-    "piece": _Piece, "middle": _MiddleOf, "copies": _Plain,
+    "piece": _Piece, "middle": _MiddleOf, "copies": _Plain, "ranges": _ChangeRanges,
+    "count": _CountOf,
 }  # fmt: skip
 """What comes to a node's inbox."""
-SEALS: Shapes = {"seal": _Seal}
-"""What is within `seals`."""
 APPEND: Shapes = {"append": _Append}
 TOLD: Shapes = {
-    "matched": _Matched, "read_index": _Head, "here": _Here, "refused": _PromisedMore, **APPEND,
+    "matched": _Matched, "read_index": _Head, "here": _Here, "refused": _PromisedMore,
 }  # fmt: skip
 """What replicas tell each other, several in one message."""
 ANSWERS: Shapes = {
-    "here": _Hello, "sealed": _Sealed, "opened": _Opened, "refused": _Refused, "seals": _Items,
+    "here": _Hello, "sealed": _Sealed, "opened": _Replica, "refused": _Refused, "ranges": _Ranges,
+    "count": _Count,
     "remembered": _Remembered, "copies": _Copies, "entries": _Entries, "elsewhere": _Elsewhere, "trimmed": _Plain,
     "noted": _Noted, "middle": _Middle, "chunk": _Chunk, "large": _Large, "piece": _Part,
 }  # fmt: skip
 
 
 def decode(body: bytes, shapes: Shapes) -> dict[str, Any]:
-    """A CBOR message of one of these types; a shard's record in it is a Shard. Raises MalformedRequest."""
+    """A CBOR message of one of these types; a group's record in it is a Group. Raises MalformedRequest."""
     return check(decode_cbor(body), shapes)
 
 
@@ -397,22 +434,37 @@ def check(fields: dict[str, Any], shapes: Shapes) -> dict[str, Any]:
         raise MalformedRequest(f"there is no message of type {kind!r}")
     message: dict[str, Any] = shaped(fields, shape)
     if "record" in message:
-        message["record"] = checked_shard(message["record"])
+        message["record"] = checked_group(message["record"])
     return message
 
 
-def checked_shard(record: Any) -> Shard:
+def checked_group(record: Any) -> Group:
     """Raises MalformedRequest when the record contradicts itself."""
     try:
-        shard = shard_from_document(record)
+        group = group_from_document(record)
     except (KeyError, ValueError) as error:
-        raise MalformedRequest(f"the record of a shard: {error}") from None
-    nodes = [member.node for member in (*shard.members, *shard.learners)]
-    if shard.member(shard.primary) is None or len({*nodes}) < len(nodes):
+        raise MalformedRequest(f"the record of a group: {error}") from None
+    nodes = [member.node for member in (*group.members, *group.learners)]
+    if group.member(group.primary) is None or len({*nodes}) < len(nodes):
         raise MalformedRequest("the record's primary is no member, or a node is there twice")
-    if shard.end is not None and shard.end <= shard.start:
-        raise MalformedRequest("the record's range is empty")
-    return shard
+    return group
+
+
+def checked_ranges(bounds: list[bytes]) -> Ranges:
+    """Raises MalformedRequest."""
+    ranges = Ranges(bounds)
+    if not ranges.is_valid:
+        raise MalformedRequest("the bounds of ranges are pairs, and ascend")
+    return ranges
+
+
+def checked_change(fields: Any) -> RangesChange:
+    """Read [version, lose, gain]. Raises MalformedRequest."""
+    version, lose, gain = shaped(fields, tuple[Count, list[bytes], list[bytes]])
+    change = RangesChange(version, checked_ranges(lose), checked_ranges(gain))
+    if change.lose & change.gain:
+        raise MalformedRequest("a range is lost and gained at once")
+    return change
 
 
 # ---- events ----
@@ -431,13 +483,17 @@ class _Change(TypedDict):
     writers: tuple[str, str]
     last_epoch: Count
     keyspaces: dict[Id, Keyspace]
+    removed_keyspaces: list[Id]
+    groups: list[dict[str, Any]]
+    removed_groups: list[Id]
     shards: list[dict[str, Any]]
     removed: list[Id]
     nodes: list[Node]
     removed_nodes: list[Id]
     settings: Settings | None
     lost_epochs: Position
-    merged: dict[Id, Id]
+    merged: dict[Id, Id] | None
+    was: list[Was] | None
 
 
 SpanMs: TypeAlias = Annotated[int, Meta(gt=0, lt=10**13)]
@@ -449,6 +505,7 @@ _Operation = TypedDict(
     {
         "id": Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,140}\Z")],
         "kind": OperationKind,
+        "group": Id | None,
         "shard": Id | None,
         "from": Id | None,
         "to": Id | None,
@@ -475,12 +532,17 @@ def decode_suspicion(body: bytes) -> Suspicion:
 
 
 def decode_change(body: bytes) -> dict[str, Any]:
-    """A change of the map as `shard_map.delta` makes it, its shards as Shard. Raises MalformedRequest."""
+    """A change of the map as `shard_map.delta` makes it, with its records as objects. Raises MalformedRequest."""
     change = shaped(decode_body(body)[1], _Change)
-    return {**change, "shards": [_changed_shard(entry) for entry in change["shards"]]}
+    try:
+        shards = [*map(shard_from_public, change["shards"])]
+    except (KeyError, ValueError) as error:
+        raise MalformedRequest(f"the record of a shard: {error!r}") from None
+    groups = [*map(_changed_group, change["groups"])]
+    return {**change, "groups": groups, "shards": shards}
 
 
-def _changed_shard(entry: dict[str, Any]) -> Shard:
+def _changed_group(entry: dict[str, Any]) -> Group:
     try:
         incarnations = entry["incarnations"]
         roles = {
@@ -488,8 +550,8 @@ def _changed_shard(entry: dict[str, Any]) -> Shard:
             for role in ("members", "learners")
         }
     except (KeyError, TypeError) as error:
-        raise MalformedRequest(f"members of a shard: {error!r}") from None
-    return checked_shard(entry | roles)
+        raise MalformedRequest(f"members of a group: {error!r}") from None
+    return checked_group(entry | roles)
 
 
 def failure_headers(error: BusKVError) -> dict[str, str]:

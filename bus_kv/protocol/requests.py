@@ -18,7 +18,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.commands import COMMANDS
 from bus_kv.protocol.fields import Fields
-from bus_kv.protocol.shard_map import token_of
+from bus_kv.protocol.ranges import HASH_BYTES, position_of
 from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class DataRequest:
 class ScanRequest:
     """Keys of [start, end), or of `prefix`, from the low or the high end. `end` None is the end of the keyspace.
 
-    Once the keyspace is known (`locate`), the range is one of key tokens.
+    Once the keyspace is known (`locate`), the range is one of positions; within a replica, one of tokens.
     """
 
     keyspace: str
@@ -251,6 +251,30 @@ def _txn(verb: str, body: dict[str, Any]) -> DataRequest:
     )  # fmt: skip
 
 
+class CheckedTxn(dict[str, Any]):
+    """The fields of a `txn` of puts and deletes that the Python client has made of checked arguments. To parse them
+    would take as long as all else that the client does for the transaction."""
+
+    def request(self) -> DataRequest:
+        """What `parse_request` makes of them, but for the request_id."""
+        keyspace, reads, operations = self["keyspace"], self["reads"], self["ops"]
+        batch, keyspaces, kinds = Batch(b"", [], atomic=True), [], bytearray()
+        for i, item in enumerate([*reads, *operations]):
+            kinds.append(b.KINDS[item.get("op", "check")])
+            keyspaces.append(item.get("keyspace", keyspace))
+            batch.keys.append(item["key"])
+            batch.values.append(item.get("value"))
+            condition = item.get("version" if i < len(reads) else "if_version", b.LEFT_OUT)
+            if condition is not b.LEFT_OUT:
+                batch.conditions[i] = condition and tuple(condition)
+            if "ttl_ms" in item:
+                batch.ttls_ms[i] = item["ttl_ms"]
+        batch.kinds = bytes(kinds)
+        if len({*keyspaces}) == 1:
+            return DataRequest("txn", keyspaces[0], None, None, batch, len(reads))
+        return DataRequest("txn", keyspace, None, None, batch, len(reads), keyspaces)
+
+
 def _piece(fields: Fields, id: RequestId | None) -> tuple[int, int] | None:
     piece: list[Any] | None = fields.take("piece", list)
     if piece is None:
@@ -357,7 +381,7 @@ def _scan(verb: str, body: dict[str, Any]) -> ScanRequest:
 
 
 def locate(request: ScanRequest, policy: str) -> None:
-    """Say which key tokens are to be looked at: in a keyspace with this policy, from the cursor on."""
+    """Say which positions are to be looked at: in a keyspace with this policy, from the cursor on."""
     if policy == "hash":
         if request.start or request.end is not None:
             request.keys = request.start, request.end
@@ -366,7 +390,7 @@ def locate(request: ScanRequest, policy: str) -> None:
         return
     (kind, position), request.cursor = request.cursor, None
     if kind == _AT_KEY:
-        position = token_of(policy, position) + (b"\0" if request.reverse else b"")
+        position = position_of(policy, position) + (b"\0" if request.reverse else b"")
     if request.reverse:
         request.end = _least(request.end, position)
     else:
@@ -405,6 +429,10 @@ def parse_shard_scan(body: Any) -> ScanRequest:
         bounds.finish()
     if erase is not None:
         request.erase = parse_request_id(":".join(map(str, erase)))
+        prefix = request.start + (request.keys[0] if request.keys else b"")
+        if request.count_only or len(prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
+            raise MalformedRequest("erase takes a start that is a key, and no count_only")
+        request.limit = min(request.limit, knobs.ERASE_KEYS_MAX)
     return request
 
 
@@ -479,7 +507,7 @@ _AT_KEY = "k"
 
 
 def make_cursor(request: ScanRequest, position: bytes) -> str:
-    """Where the next page begins: `position` is its lowest key token, or in reverse its exclusive highest."""
+    """Where the next page begins: `position` is its lowest one, or in reverse its exclusive highest."""
     return ("r" if request.reverse else "f") + position.hex()
 
 

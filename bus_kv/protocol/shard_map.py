@@ -1,8 +1,11 @@
 """The shard map: which nodes hold which keys under which epoch (design rules: DESIGN.md, "Authority").
 
+A *group* is a replicated log with members, an epoch and a primary; a cluster has few. A *shard* is a named range of a
+keyspace that the map gives to one group; a cluster may have thousands.
+
 One JSON document in the store, readable by people. It is immutable here: a change is a new ShardMap made with
-`dataclasses.replace`, and only a coordinator's compare-and-set makes it true. `map_version` grows by one per change;
-`last_epoch` is the greatest epoch ever given, to any shard, so that none is used twice.
+`dataclasses.replace`, and only a coordinator's compare-and-set makes it true. `map_version` grows by one per change.
+`last_epoch` counts what must never be given twice: epochs of all groups, and numbers of keyspaces and shards.
 """
 
 from __future__ import annotations
@@ -12,30 +15,41 @@ from bisect import bisect_right
 from dataclasses import asdict, dataclass, field, fields, replace
 from enum import StrEnum
 from functools import cached_property
-from hashlib import blake2b
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, TypeVar
 
 from msgspec import Meta, to_builtins
 
 from bus_kv.knobs import REPLICATION_FACTOR_MAX
-from bus_kv.protocol.shapes import Count, Difference, Id, Promise, Text, Weight, shaped
+from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, prefix_of, token_range
+from bus_kv.protocol.shapes import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from bus_kv.knobs import Knobs
 
 
 T = TypeVar("T")
 
-HASH_BYTES = 8
-"""What the key token of a hash keyspace has before the key."""
+Policy = Annotated[str, Meta(pattern=r"^(range|hash)\Z")]
+KeyspaceNumber = Annotated[int, Meta(gt=0, le=KEYSPACE_NUMBER_MAX)]
+Factor = Annotated[int, Meta(gt=0, le=REPLICATION_FACTOR_MAX)]
+
+GROUPS_MAX = 64
+"""The greatest value of the setting `groups`."""
+
+
+class GroupState(StrEnum):
+    ACTIVE = "active"
+    RECOVERING = "recovering"
 
 
 class ShardState(StrEnum):
-    ACTIVE = "active"
-    RECOVERING = "recovering"
-    FROZEN = "frozen"
+    OK = "ok"
+    NEW = "new"
+    """The log of its group may not have gained the range yet."""
+    DELETED = "deleted"
+    """The log of its group may not have lost the range yet."""
 
 
 class NodeState(StrEnum):
@@ -74,43 +88,28 @@ class Configuration:
         return sum(member in promised for member in self.members) > len(self.members) - self.quorum
 
 
-class LogEnd(NamedTuple):
-    """The last entry that the log of a shard ever gets."""
-
-    shard: Id
-    epoch: Count
-    seq: Count
-
-
 @dataclass(frozen=True, slots=True)
-class Shard:
+class Group:
     id: Id
-    keyspace: Id
-    start: bytes
-    """First token of the range [start, end)."""
-    end: bytes | None
     epoch: Annotated[int, Meta(gt=0)]
     token: Text
     """Random per attempt: tells two attempts apart that a coordinator never learned the outcome of."""
     members: Annotated[tuple[Member, ...], Meta(min_length=1)]
     primary: Id
-    state: ShardState
+    state: GroupState
     last_active: Configuration | None = None
     attempts: tuple[Promise, ...] = ()
     """(epoch, token) tried since last_active, unfinished."""
     learners: tuple[Member, ...] = ()
     move: tuple[str, str] | None = None
     """(from, to): a replica is to move from one node to another."""
-    origin: Id | None = None
-    """The shard that it is being split from; None once it has been ACTIVE."""
     created: Count = 0
-    """Its first epoch. A copy that has promised less is of a deleted shard that had the same id."""
-    heir: Id | None = None
-    """Its left neighbour, into which it is to be merged."""
-    frozen: bool = False
-    """The attempt is for the merge: its opening entry is the last of the log."""
-    absorbs: LogEnd | None = None
-    """Where the log of the shard ends that is merged into this one; None once this one has been ACTIVE."""
+    """Its first epoch. A copy that has promised less is of a deleted group that had the same id."""
+    factor: Factor = 3
+    """How many members it should have: the greatest replication factor of the keyspaces in it."""
+    reconcile: Literal["", "map", "log"] = ""
+    """Map and log may disagree about its ranges, and this one is right: the map after a forced recovery, the log after
+    the map was restored (R10)."""
     recovered: Count = 0
     """The epoch for which an operator has had one copy opened, as no other could be. 0: never."""
 
@@ -120,13 +119,13 @@ class Shard:
     @property
     def served_epoch(self) -> int:
         """The last one that was ACTIVE; 0 when there was none."""
-        if self.state is ShardState.ACTIVE:
+        if self.state is GroupState.ACTIVE:
             return self.epoch
         return self.last_active.epoch if self.last_active else 0
 
     @property
     def begun(self) -> int:
-        """The epoch that a copy has promised at least. Others are of a deleted shard that had the same id, or from
+        """The epoch that a copy has promised at least. Others are of a deleted group that had the same id, or from
         before a forced recovery: there the log may have other entries in the place of theirs."""
         return max(self.created, self.recovered if self.served_epoch >= self.recovered else 0)
 
@@ -134,6 +133,41 @@ class Shard:
     def quorum(self) -> int:
         """W: how many members make a write durable at QUORUM."""
         return len(self.members) // 2 + 1
+
+
+@dataclass(frozen=True, slots=True)
+class Shard:
+    id: Id
+    keyspace: Id
+    start: bytes
+    """First position of the range [start, end): see ranges.py."""
+    end: bytes | None
+    group: Id
+    state: ShardState = ShardState.OK
+    since: Count = 0
+    """The version of the map that has made it NEW or DELETED."""
+
+
+@dataclass(frozen=True, slots=True)
+class Was:
+    """A deleted range. Its group remembers the requests for it, so it is created again only there (H8)."""
+
+    keyspace: Id
+    number: KeyspaceNumber
+    policy: Policy
+    start: bytes
+    end: bytes | None
+    group: Id
+    until_ms: TimeMs
+
+
+class Stretch(NamedTuple):
+    """Adjacent shards of one group that are OK, or one shard that is not. Routers need no finer bounds."""
+
+    start: bytes
+    end: bytes | None
+    group: str
+    is_ok: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,9 +183,26 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Keyspace:
-    policy: Annotated[str, Meta(pattern=r"^(range|hash)\Z")] = "range"
-    replication_factor: Annotated[int, Meta(gt=0, le=REPLICATION_FACTOR_MAX)] = 3
+    policy: Policy = "range"
+    replication_factor: Factor = 3
     consistency: Annotated[str, Meta(pattern=r"^(one|quorum|all)\Z")] = "quorum"
+    number: KeyspaceNumber = 1
+    """Tells its tokens from those of other keyspaces. 1 is that of `default`."""
+    is_deleted: bool = False
+    """It leaves the map with the last of its shards."""
+
+    @property
+    def prefix(self) -> bytes:
+        return prefix_of(self.number, self.policy)
+
+    def token_of(self, key: bytes) -> bytes:
+        return self.prefix + position_of(self.policy, key)
+
+    def public(self) -> dict[str, Any]:
+        return {
+            "policy": self.policy, "replication_factor": self.replication_factor,
+            "consistency": self.consistency,
+        }  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +222,50 @@ class Settings:
     """A shard with more megabytes of keys and values is split in the middle; 0: only when an operator says so."""
     split_load: Annotated[int, Meta(ge=0, le=10**9)] = 0
     """A shard that answers more operations per second for some time is split; 0: only when an operator says so."""
+    groups: Annotated[int, Meta(ge=0, le=GROUPS_MAX)] = 0
+    """New shards are spread over so many groups of each replication factor; 0: nodes / factor, rounded up."""
+
+
+class _Shards(dict[str, Shard]):
+    """Shards by id, and indexes over them. Maps with the same shards share it, so a takeover builds no index again."""
+
+    @cached_property
+    def ordered(self) -> dict[str, tuple[list[bytes], list[Shard]]]:
+        ordered: dict[str, tuple[list[bytes], list[Shard]]] = {}
+        for shard in sorted(self.values(), key=lambda s: (s.keyspace, s.start)):
+            starts, shards = ordered.setdefault(shard.keyspace, ([], []))
+            starts.append(shard.start)
+            shards.append(shard)
+        return ordered
+
+    @cached_property
+    def stretches(self) -> dict[str, tuple[list[bytes], list[Stretch]]]:
+        stretches = {}
+        for keyspace, (_, shards) in self.ordered.items():
+            own: list[Stretch] = []
+            for shard in shards:
+                start, is_ok = shard.start, shard.state is ShardState.OK
+                if is_ok and own and own[-1][1:] == (start, shard.group, True):
+                    start = own.pop().start
+                own.append(Stretch(start, shard.end, shard.group, is_ok))
+            stretches[keyspace] = [stretch.start for stretch in own], own
+        return stretches
+
+    @cached_property
+    def by_group(self) -> dict[str, list[Shard]]:
+        by_group: dict[str, list[Shard]] = {}
+        for _, shards in self.ordered.values():
+            for shard in shards:
+                by_group.setdefault(shard.group, []).append(shard)
+        return by_group
+
+    @cached_property
+    def changing(self) -> list[Shard]:
+        return [shard for shard in self.values() if shard.state is not ShardState.OK]
+
+    @cached_property
+    def document(self) -> dict[str, Any]:
+        return {id: _shard_to_document(shard) for id, shard in self.items()}
 
 
 @dataclass(frozen=True)
@@ -180,6 +275,7 @@ class ShardMap:
     writer: str = ""
     """Random per change: a coordinator finds here whether an unanswered compare-and-set was its own."""
     keyspaces: dict[str, Keyspace] = field(default_factory=dict)
+    groups: dict[str, Group] = field(default_factory=dict)
     shards: dict[str, Shard] = field(default_factory=dict)
     nodes: dict[str, Node] = field(default_factory=dict)
     settings: Settings | None = None
@@ -187,111 +283,175 @@ class ShardMap:
     lost_epochs: tuple[Count, Count] = (0, 0)
     """(after, up to): epochs that a map may have given which its store has lost (R10)."""
     merged: dict[Id, Id] = field(default_factory=dict)
-    """Shard -> the one that has its keys since a merge."""
+    """Shard -> the one that has its keys since a merge: receipts name shards."""
+    was: tuple[Was, ...] = ()
 
-    @cached_property
-    def splitting(self) -> frozenset[str]:
-        """Shards from which another one is being split."""
-        return frozenset(shard.origin for shard in self.shards.values() if shard.origin)
+    def __post_init__(self) -> None:
+        if type(self.shards) is not _Shards:
+            object.__setattr__(self, "shards", _Shards(self.shards))
 
-    @cached_property
-    def merging(self) -> frozenset[str]:
-        """Shards that are to be merged, and those into which."""
-        pairs = [(shard.id, shard.heir) for shard in self.shards.values() if shard.heir]
-        return frozenset(id for pair in pairs for id in pair)
+    @property
+    def _index(self) -> _Shards:
+        return self.shards  # type: ignore[return-value]
 
-    @cached_property
-    def _ranges(self) -> dict[str, tuple[list[bytes], list[Shard]]]:
-        ranges: dict[str, tuple[list[bytes], list[Shard]]] = {}
-        for shard in sorted(self.shards.values(), key=lambda s: (s.keyspace, s.start)):
-            starts, shards = ranges.setdefault(shard.keyspace, ([], []))
-            starts.append(shard.start)
-            shards.append(shard)
-        return ranges
+    # ---- shards ----
+
+    @property
+    def changing(self) -> list[Shard]:
+        """The shards that are not OK."""
+        return self._index.changing
 
     def ordered(self, keyspace: str) -> list[Shard]:
         """The keyspace's shards in order of their ranges."""
-        return self._ranges.get(keyspace, ([], []))[1]
+        return self._index.ordered.get(keyspace, ([], []))[1]
 
     def shard_of(self, keyspace: str, key: bytes) -> Shard | None:
-        """The shard that owns a key, or None when it lies outside every shard."""
-        return self.shard_at(keyspace, token_of(self.keyspaces[keyspace].policy, key))
+        """The shard that owns a key; None when it lies outside every shard, or there is no such keyspace."""
+        known = self.keyspaces.get(keyspace)
+        return self.shard_at(keyspace, position_of(known.policy, key)) if known else None
 
-    def shard_at(self, keyspace: str, token: bytes) -> Shard | None:
-        starts, shards = self._ranges.get(keyspace, ([], []))
-        i = bisect_right(starts, token) - 1
-        if i < 0:
-            return None
-        end = shards[i].end
-        return shards[i] if end is None or token < end else None
+    def shard_at(self, keyspace: str, position: bytes) -> Shard | None:
+        return _owner(self._index.ordered.get(keyspace), position)
 
-    def has_deleted(self, shard: str, epoch: int) -> bool:
-        """Whether a copy of a shard that has promised this epoch is worth nothing, as the shard is deleted.
+    def shard_ids(self, keyspace: str, keys: Sequence[bytes]) -> list[str]:
+        """The id of each key's shard, for keys that all have one."""
+        starts, shards = self._index.ordered.get(keyspace, ([], []))
+        if len(shards) < 2:
+            return [shards[0].id if shards else ""] * len(keys)
+        if self.keyspaces[keyspace].policy == "hash":
+            keys = [position_of("hash", key) for key in keys]
+        return [shards[bisect_right(starts, key) - 1].id for key in keys]
 
-        An epoch that this map has given is of a shard that it has, or had. So this also holds for every later map.
+    def stretches(self, keyspace: str) -> list[Stretch]:
+        """In order of their ranges."""
+        return self._index.stretches.get(keyspace, ([], []))[1]
+
+    def stretch_of(self, keyspace: str, key: bytes) -> Stretch | None:
+        """None where `shard_of` is None."""
+        known = self.keyspaces.get(keyspace)
+        index = self._index.stretches.get(keyspace)
+        return _owner(index, position_of(known.policy, key)) if known else None
+
+    def tokens_of(self, shard: Shard) -> tuple[bytes, bytes]:
+        """Its range as the log of its group knows it."""
+        return token_range(self.keyspaces[shard.keyspace].prefix, shard.start, shard.end)
+
+    def ranges_of(self, shards: Iterable[Shard]) -> Ranges:
+        return Ranges.of(map(self.tokens_of, shards))
+
+    # ---- groups ----
+
+    def group_of(self, shard: str) -> Group:
+        """Raises KeyError when there is no such shard."""
+        return self.groups[self.shards[shard].group]
+
+    def shards_of(self, group: str) -> list[Shard]:
+        """By keyspace and range."""
+        return self._index.by_group.get(group, [])
+
+    def has_deleted(self, group: str, epoch: int) -> bool:
+        """Whether a copy of a group that has promised this epoch is worth nothing, as the group is deleted.
+
+        An epoch that this map has given is of a group that it has, or had. So this also holds for every later map.
         """
-        if shard in self.shards:
-            return epoch < self.shards[shard].begun
+        if group in self.groups:
+            return epoch < self.groups[group].begun
         after, last = self.lost_epochs
         return epoch <= self.last_epoch and not after < epoch <= last
 
-    def has_recovered_without(self, shard: str, epoch: int) -> bool:
-        """Whether a copy that has promised this epoch is from before a forced recovery of the same shard."""
-        known = self.shards.get(shard)
+    def has_recovered_without(self, group: str, epoch: int) -> bool:
+        """Whether a copy that has promised this epoch is from before a forced recovery of the same group."""
+        known = self.groups.get(group)
         return known is not None and known.created <= epoch < known.begun
+
+    def nodes_of(self, group: Group) -> list[Node]:
+        """The nodes of its members."""
+        return [self.nodes[m.node] for m in group.members if m.node in self.nodes]
+
+    # ---- the whole ----
 
     def changed(self, **changes: Any) -> ShardMap:
         """The next version of the map, with these fields replaced."""
         return replace(self, map_version=self.map_version + 1, **changes)
 
-    def nodes_of(self, shard: Shard) -> list[Node]:
-        """The nodes of its members."""
-        return [self.nodes[m.node] for m in shard.members if m.node in self.nodes]
-
     def public(self) -> dict[str, Any]:
         """The map as clients see it, shards in start order."""
-        shards = [s for keyspace in sorted(self._ranges) for s in self.ordered(keyspace)]
+        shards = [shard for _, own in self._index.ordered.values() for shard in own]
         return {
             "map_version": self.map_version,
-            "keyspaces": {name: asdict(k) for name, k in sorted(self.keyspaces.items())},
-            "shards": [public_shard(shard) for shard in shards],
+            "keyspaces": {name: k.public() for name, k in sorted(self.keyspaces.items())},
+            "groups": [public_group(self.groups[id]) for id in sorted(self.groups)],
+            "shards": self.public_shards(shards),
             "nodes": [public_node(self.nodes[id]) for id in sorted(self.nodes)],
             **({"settings": asdict(self.settings)} if self.settings else {}),
         }
 
+    def public_shards(self, shards: Iterable[Shard]) -> list[dict[str, Any]]:
+        """Each with epoch, state and roles of its group. One that is not OK is `frozen`, and `change` says why."""
+        roles = {id: _roles(group) for id, group in self.groups.items()}
+        return [
+            {
+                "id": s.id, "keyspace": s.keyspace, "start": s.start, "end": s.end,
+                **roles[s.group], "group": s.group,
+                **({} if s.state is ShardState.OK else {"state": "frozen", "change": str(s.state)}),
+            }
+            for s in shards
+        ]  # fmt: skip
+
+
+Owner = TypeVar("Owner", Shard, Stretch)
+
+
+def _owner(index: tuple[list[bytes], list[Owner]] | None, position: bytes) -> Owner | None:
+    if index is None or not (at := bisect_right(index[0], position)):
+        return None
+    found = index[1][at - 1]
+    return found if found.end is None or position < found.end else None
+
 
 def from_public(fields: dict[str, Any]) -> ShardMap:
-    """The reply to `map` (CBOR) as far as a client needs it: without what replicas alone need of a shard's record.
+    """The reply to `map` (CBOR) as far as a client needs it: without what only nodes and coordinators need.
 
     Raises KeyError, TypeError or ValueError when it is none.
     """
-    shards = {
-        s["id"]: Shard(
-            s["id"], s["keyspace"], s["start"], s["end"], s["epoch"], "",
-            tuple(Member(node, "") for node in s["members"]), s["primary"], ShardState(s["state"]),
+    groups = {
+        g["id"]: Group(
+            g["id"], g["epoch"], "", tuple(Member(node, "") for node in g["members"]), g["primary"],
+            GroupState(g["state"]), factor=g["replication_factor"],
         )
-        for s in fields["shards"]
+        for g in fields["groups"]
     }  # fmt: skip
+    shards = {s["id"]: shard_from_public(s) for s in fields["shards"]}
     keyspaces = {name: Keyspace(**keyspace) for name, keyspace in fields["keyspaces"].items()}
     nodes = {
         n["id"]: Node(n["id"], n["incarnation"], NodeState(n["state"]), n["zone"], n["weight"])
         for n in fields["nodes"]
     }
-    map = ShardMap(fields["map_version"], keyspaces=keyspaces, shards=shards, nodes=nodes)
-    map.ordered("")  # puts the ranges in order, which only ranges can be put into
+    return _checked(ShardMap(fields["map_version"], 0, "", keyspaces, groups, shards, nodes))
+
+
+def shard_from_public(fields: dict[str, Any]) -> Shard:
+    """Raises KeyError or ValueError."""
+    return shaped({**fields, "state": fields.get("change", "ok")}, Shard)
+
+
+def _checked(map: ShardMap) -> ShardMap:
+    """Raises ValueError when its records contradict each other."""
+    for id, group in map.groups.items():
+        if group.id != id or not group.member(group.primary):
+            raise ValueError(f"group {id!r} does not fit into the map")
+    index = map._index
+    if index.ordered.keys() - map.keyspaces.keys() or index.by_group.keys() - map.groups.keys():
+        raise ValueError("a shard names a keyspace or a group that the map lacks")
     return map
 
 
 def settings_of(map: ShardMap, knobs: Knobs) -> Settings:
     """The map's, or those with which a fresh cluster begins."""
     return map.settings or Settings(
-        knobs.heartbeat_interval_s, knobs.heartbeat_misses_max, knobs.heartbeat_good_min
-    )
-
-
-def token_of(policy: str, key: bytes) -> bytes:
-    """Where a key lies in its keyspace: at itself, or behind its 8-byte blake2b hash (big-endian)."""
-    return key if policy == "range" else blake2b(key, digest_size=HASH_BYTES).digest() + key
+        knobs.heartbeat_interval_s, knobs.heartbeat_misses_max, knobs.heartbeat_good_min,
+        groups=knobs.groups,
+    )  # fmt: skip
 
 
 def public_node(node: Node) -> dict[str, Any]:
@@ -302,121 +462,130 @@ def public_node(node: Node) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def public_shard(shard: Shard) -> dict[str, Any]:
-    under_way = {
-        "move": shard.move and [*shard.move], "heir": shard.heir, "frozen": shard.frozen,
-        "origin": shard.origin, "absorbs": shard.absorbs and shard.absorbs.shard,
-        "recovered": shard.recovered,
-    }  # fmt: skip
+def public_group(group: Group) -> dict[str, Any]:
+    rare = {"move": group.move and [*group.move], "recovered": group.recovered}
     return {
-        "id": shard.id,
-        "keyspace": shard.keyspace,
-        "start": shard.start,
-        "end": shard.end,
-        "epoch": shard.epoch,
-        "state": str(shard.state),
-        "primary": shard.primary,
-        "members": [m.node for m in shard.members],
-        "learners": [m.node for m in shard.learners],
-        **{name: value for name, value in under_way.items() if value},
+        "id": group.id, **_roles(group), "replication_factor": group.factor,
+        **{name: value for name, value in rare.items() if value},
+    }  # fmt: skip
+
+
+def _roles(group: Group) -> dict[str, Any]:
+    return {
+        "epoch": group.epoch,
+        "state": str(group.state),
+        "primary": group.primary,
+        "members": [m.node for m in group.members],
+        "learners": [m.node for m in group.learners],
     }
 
 
-def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
-    """What `event.map` carries: the changed shards and nodes, and the version they follow. `writers` tell that one from
-    another map of the same version, which there may be after the store has lost some (R10).
+# ---- changes ----
 
-    Shards and nodes have the fields of the public map; shards also what a replica needs of the record.
+
+def changed_records(old: Mapping[str, T], new: Mapping[str, T]) -> dict[str, T]:
+    """Those of `new` that `old` has not the same."""
+    if old is new:
+        return {}
+    return {id: r for id, r in new.items() if old.get(id) is not r and old.get(id) != r}
+
+
+def _removed(old: Mapping[str, T], new: Mapping[str, T]) -> list[str]:
+    return [] if old is new else sorted(old.keys() - new.keys())
+
+
+def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
+    """What `event.map` carries: the changed records, and the version they follow. `writers` tell that one from another
+    map of the same version, which there may be after the store has lost some (R10).
+
+    Records have the fields of the public map, and what nodes need beside them. A takeover changes one group and no
+    shard.
     """
+    shards = new.public_shards(changed_records(old.shards, new.shards).values())
+    for shard in shards:
+        if since := new.shards[shard["id"]].since:
+            shard["since"] = since
     return {
         "map_version": new.map_version,
         "previous": old.map_version,
         "writers": [old.writer, new.writer],
         "last_epoch": new.last_epoch,
-        "keyspaces": {name: asdict(k) for name, k in sorted(new.keyspaces.items())},
-        "shards": [
-            _delta_shard(s) for s in sorted(changed_shards(old, new), key=lambda shard: shard.id)
-        ],
-        "removed": sorted(old.shards.keys() - new.shards.keys()),
-        "nodes": [public_node(n) for id, n in sorted(new.nodes.items()) if old.nodes.get(id) != n],
-        "removed_nodes": sorted(old.nodes.keys() - new.nodes.keys()),
+        "keyspaces": to_builtins(changed_records(old.keyspaces, new.keyspaces)),
+        "removed_keyspaces": _removed(old.keyspaces, new.keyspaces),
+        "groups": [*map(_delta_group, changed_records(old.groups, new.groups).values())],
+        "removed_groups": _removed(old.groups, new.groups),
+        "shards": shards,
+        "removed": _removed(old.shards, new.shards),
+        "nodes": [*map(public_node, changed_records(old.nodes, new.nodes).values())],
+        "removed_nodes": _removed(old.nodes, new.nodes),
         "settings": new.settings and asdict(new.settings),
         "lost_epochs": new.lost_epochs,
-        "merged": new.merged,
+        "merged": None if old.merged == new.merged else new.merged,
+        "was": None if old.was == new.was else [*map(asdict, new.was)],
     }
 
 
-def _delta_shard(shard: Shard) -> dict[str, Any]:
-    return {
-        **public_shard(shard),
-        "token": shard.token,
-        "incarnations": {m.node: m.incarnation for m in (*shard.members, *shard.learners)},
-        "last_active": shard.last_active and asdict(shard.last_active),
-        "attempts": shard.attempts,
-        "move": shard.move,
-        "origin": shard.origin,
-        "created": shard.created,
-        "heir": shard.heir,
-        "frozen": shard.frozen,
-        "absorbs": shard.absorbs,
-        "recovered": shard.recovered,
-    }
+def _delta_group(group: Group) -> dict[str, Any]:
+    incarnations = {m.node: m.incarnation for m in (*group.members, *group.learners)}
+    return {**group_to_document(group), **_roles(group), "incarnations": incarnations}
 
 
 def apply_delta(old: ShardMap, change: dict[str, Any]) -> ShardMap | None:
-    """The map after a change (`decode_change`); None when earlier changes are missing. An old change has no effect."""
+    """The map after a change (`decode_change`); None when earlier changes are missing, or when it does not fit. An old
+    change has no effect."""
     if change["map_version"] <= old.map_version:
         return old
     before, writer = change["writers"]
     if change["previous"] != old.map_version or old.writer not in ("", before):
         return None
-    shards = {id: s for id, s in old.shards.items() if id not in change["removed"]}
-    shards |= {shard.id: shard for shard in change["shards"]}
-    nodes = {id: n for id, n in old.nodes.items() if id not in change["removed_nodes"]}
-    nodes |= {node.id: node for node in change["nodes"]}
-    return replace(
-        old,
-        map_version=change["map_version"],
-        writer=writer,
-        last_epoch=change["last_epoch"],
-        keyspaces=change["keyspaces"],
-        shards=shards,
-        nodes=nodes,
-        settings=change["settings"],
-        lost_epochs=change["lost_epochs"],
-        merged=change["merged"],
-    )
+    new = ShardMap(
+        change["map_version"], change["last_epoch"], writer,
+        _updated(old.keyspaces, change["keyspaces"], change["removed_keyspaces"]),
+        _updated(old.groups, {g.id: g for g in change["groups"]}, change["removed_groups"]),
+        _updated(old.shards, {s.id: s for s in change["shards"]}, change["removed"]),
+        _updated(old.nodes, {n.id: n for n in change["nodes"]}, change["removed_nodes"]),
+        change["settings"], change["lost_epochs"],
+        old.merged if change["merged"] is None else change["merged"],
+        old.was if change["was"] is None else tuple(change["was"]),
+    )  # fmt: skip
+    try:
+        return _checked(new)
+    except ValueError:
+        return None
+
+
+def _updated(old: dict[str, T], changed: dict[str, T], removed: list[str]) -> dict[str, T]:
+    if not (changed or removed):
+        return old
+    gone = {*removed}
+    return {id: record for id, record in old.items() if id not in gone} | changed
+
+
+# ---- the document ----
 
 
 def to_document(map: ShardMap) -> dict[str, Any]:
     """The document of the store, JSON-ready."""
-    return document_change(ShardMap(), map)
+    return {**document_change(map, map), "shards": {**map._index.document}}
 
 
 def document_change(old: ShardMap, new: ShardMap) -> dict[str, Any]:
     """The document of `new` with those shards only that `old` has not the same; None in place of one that is gone."""
-    changed = changed_shards(old, new)
-    gone = dict.fromkeys(sorted(old.shards.keys() - new.shards.keys()))
+    changed = changed_records(old.shards, new.shards)
+    gone = dict.fromkeys(_removed(old.shards, new.shards))
     return {
         "map_version": new.map_version,
         "last_epoch": new.last_epoch,
         "writer": new.writer,
-        "keyspaces": {name: asdict(keyspace) for name, keyspace in new.keyspaces.items()},
-        "shards": {shard.id: shard_to_document(shard) for shard in changed} | gone,
-        "nodes": {id: asdict(node) for id, node in new.nodes.items()},
+        "keyspaces": to_builtins(new.keyspaces),
+        "groups": to_builtins(new.groups),
+        "shards": {id: _shard_to_document(shard) for id, shard in changed.items()} | gone,
+        "nodes": to_builtins(new.nodes),
         "settings": new.settings and asdict(new.settings),
         "lost_epochs": new.lost_epochs,
         "merged": new.merged,
+        "was": [*map(_was_to_document, new.was)],
     }
-
-
-def changed_shards(old: ShardMap, new: ShardMap) -> list[Shard]:
-    """Those of `new` that `old` has not the same."""
-    before = old.shards
-    return [
-        shard for id, shard in new.shards.items()
-        if before.get(id) is not shard and before.get(id) != shard
-    ]  # fmt: skip
 
 
 def from_document(document: dict[str, Any]) -> ShardMap:
@@ -425,41 +594,56 @@ def from_document(document: dict[str, Any]) -> ShardMap:
     Any client of the bus may have written it. Raises KeyError, TypeError, ValueError or AttributeError when it is
     invalid.
     """
-    shards = {id: shard_from_document(s) for id, s in document["shards"].items()}
-    map = replace(_read({**document, "shards": {}}, ShardMap), shards=shards)
-    for id, shard in shards.items():
-        if shard.id != id or shard.keyspace not in map.keyspaces or not shard.member(shard.primary):
-            raise ValueError(f"shard {id!r} does not fit into the map")
-    return map
+    groups = {id: group_from_document(group) for id, group in document["groups"].items()}
+    shards = {id: {**_with_bounds(s), "id": id} for id, s in document["shards"].items()}
+    was = [*map(_with_bounds, document["was"])]
+    head = _read({**document, "groups": {}, "shards": shards, "was": was}, ShardMap)
+    return _checked(replace(head, groups=groups))
 
 
-def stored_map(document: dict[str, Any] | None) -> ShardMap:
-    """The map of the store. Nothing there, or what is no map, is one that has forgotten everything (R10)."""
+def stored_map(document: dict[str, Any] | None, known: ShardMap | None = None) -> ShardMap:
+    """The map of the store. Nothing there, or what is no map, is one that has forgotten everything (R10).
+
+    Shards, which may be thousands, are not read again if they are those of `known`.
+    """
     try:
+        if known and document and document["shards"] == known._index.document:
+            head = from_document({**document, "shards": {}})
+            return _checked(replace(head, shards=known.shards))
         return ShardMap() if document is None else from_document(document)
     except (KeyError, TypeError, ValueError, AttributeError):
         return ShardMap()
 
 
-def shard_to_document(shard: Shard) -> dict[str, Any]:
-    fields = to_builtins(shard, builtin_types=(bytes,))
-    return {**fields, "start": _text(shard.start), "end": _text(shard.end)}
+def group_to_document(group: Group) -> dict[str, Any]:
+    return {**to_builtins(group)}
 
 
-def shard_from_document(document: dict[str, Any]) -> Shard:
+def group_from_document(document: dict[str, Any]) -> Group:
     """Raises KeyError or ValueError when a field is missing or invalid."""
-    bounds = {name: _bytes(document[name]) for name in ("start", "end")}
-    return _read({**document, **bounds}, Shard)
+    return _read(document, Group)
 
 
-ADDED = frozenset({"origin", "created", "heir", "frozen", "absorbs", "merged", "recovered"})
+def _shard_to_document(shard: Shard) -> dict[str, Any]:
+    rare = {} if shard.state is ShardState.OK else {"state": str(shard.state), "since": shard.since}
+    return {
+        "keyspace": shard.keyspace, "start": _text(shard.start), "end": _text(shard.end),
+        "group": shard.group, **rare,
+    }  # fmt: skip
+
+
+def _was_to_document(was: Was) -> dict[str, Any]:
+    return {**asdict(was), "start": _text(was.start), "end": _text(was.end)}
+
+
+def _with_bounds(document: dict[str, Any]) -> dict[str, Any]:
+    return {**document, "start": _bytes(document["start"]), "end": _bytes(document["end"])}
 
 
 def _read(document: dict[str, Any], shape: type[T]) -> T:
-    """A document has all fields, also those with a default, but for those that older versions did not know."""
+    """A document has all fields, also those with a default."""
     for known in fields(shape):  # type: ignore[arg-type]
-        if known.name not in ADDED:
-            document[known.name]
+        document[known.name]
     return shaped(document, shape)
 
 

@@ -7,6 +7,7 @@ key, a batch fits an entry with the decisions about it, an entry fits a message,
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 
 from bus_kv.knobs import KEY_BYTES_MAX, OPS_MAX
 
@@ -21,7 +22,8 @@ RESULT_BYTES = 320
 TOLD_BYTES = 128
 """Of this, the value that the result of a command tells."""
 OPERATION_BYTES = 80
-"""What an operation takes in a batch beside its key and value, everything set: kind, number, index, condition, ttl."""
+"""What an operation takes in a batch beside its key and value, everything set: kind, number, index, condition, ttl,
+and what makes a token of the key."""
 TRACE_BYTES = 72
 """What the trace of an operation takes in a batch. The envelope has room for one."""
 READ_BYTES = 48
@@ -36,36 +38,36 @@ ITEM_BYTES = 64
 """What an item of a scan takes beside key and value."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Sizes:
     max_payload: int
 
-    @property
+    @cached_property
     def message(self) -> int:
         """Largest body that we send."""
         return self.max_payload - HEADERS_BYTES
 
-    @property
+    @cached_property
     def entry(self) -> int:
         """Largest sum of an entry's batches and of the decisions about them."""
         return self.message - ENVELOPE_BYTES
 
-    @property
+    @cached_property
     def batch(self) -> int:
         """Largest encoded batch."""
         return self.entry - DECISION_BYTES * self.operations - ENVELOPE_BYTES
 
-    @property
+    @cached_property
     def value(self) -> int:
         """Largest value."""
         return self.batch - KEY_BYTES_MAX - OPERATION_BYTES - ENVELOPE_BYTES
 
-    @property
+    @cached_property
     def operations(self) -> int:
         """Most operations in one message: their results fit into one reply."""
         return min(OPS_MAX, self.entry // RESULT_BYTES)
 
-    @property
+    @cached_property
     def page(self) -> int:
         """Largest sum of the items of one page of a scan; half a message, as JSON may need twice."""
         return self.entry // 2

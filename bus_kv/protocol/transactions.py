@@ -1,4 +1,4 @@
-"""What transactions over several shards leave in the logs: see nodes/DESIGN.md, "Transactions"."""
+"""What transactions over several groups leave in the logs: see nodes/DESIGN.md, "Transactions"."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.batch import ABORT, CHECK, DECIDE, GET, LOCK, decode_batch, digests
 from bus_kv.protocol.codec import cbor_array, decode_cbor, encode_cbor
+from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.shapes import Count, Id, RequestNumber, TimeMs, TraceContext, shaped
-from bus_kv.protocol.shard_map import token_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from bus_kv.protocol.batch import Batch
+    from bus_kv.protocol.ranges import Ranges
     from bus_kv.protocol.requests import DataRequest
     from bus_kv.protocol.shard_map import Keyspace
     from bus_kv.protocol.tracing import Traces
@@ -26,7 +27,7 @@ Place: TypeAlias = tuple[Id, bytes]
 """A key and its keyspace."""
 
 NONE_LEFT = b"0"
-"""What the answer to a settle tells when the shard has no other hold of the run."""
+"""What the answer to a settle tells when the group has no other hold of the run."""
 HOLD, SETTLE, DECIDED, SETTLED, ABORTED = "hold", "settle", "decided", "settled", "aborted"
 
 
@@ -38,16 +39,17 @@ def written(batch: Batch, keyspaces: Sequence[str]) -> list[Place]:
 
 
 def home_of(places: Sequence[Place], known: Mapping[str, Keyspace]) -> Place:
-    """The key whose shard decides, so that every repeat finds the same one: of what is written the lowest one, in the
+    """The key whose group decides, so that every repeat finds the same one: of what is written the lowest one, in the
     first keyspace by name."""
-    keyspace = min([own for own, _ in places])
-    policy = known[keyspace].policy if keyspace in known else "range"
-    return keyspace, min([k for own, k in places if own == keyspace], key=partial(token_of, policy))
+    keyspace, key = min(places)
+    if keyspace in known and known[keyspace].policy == "hash":
+        key = min([k for own, k in places if own == keyspace], key=partial(position_of, "hash"))
+    return keyspace, key
 
 
 def fingerprint(request: DataRequest) -> bytes:
     """The value of DECIDE: it tells a repeat of a transaction from another one under the same request_id."""
-    places = encode_cbor([request.keyspace, [*request.keyspaces]])
+    places = " ".join([request.keyspace, *request.keyspaces]).encode()
     return blake2b(digests(request.batch) + places, digest_size=8).digest()
 
 
@@ -57,7 +59,7 @@ class Order(NamedTuple):
     hold     the other operations of the batch are to be done when the transaction is decided, and nothing else is done
              to their keys until then
     settle   the decision about the holds of a run: the first of them is done if `commit`, and ends
-    decided  the transaction is committed; these keys of other shards still have to be settled
+    decided  the transaction is committed; its holds still have to be settled
     settled  they are
     aborted  the transaction does not happen
     """
@@ -67,16 +69,16 @@ class Order(NamedTuple):
     run: str
     """Which attempt to carry the transaction out: a hold of another one is worth nothing."""
     home: Place = ("", b"")
-    """The key whose shard decides."""
-    keys: dict[Id, list[bytes]] = {}  # noqa: RUF012  # never changed
-    """By keyspace."""
+    """The key whose group decides."""
+    groups: list[tuple[Id, Count]] = []  # noqa: RUF012  # never changed
+    """(id, first epoch) of the home, then of each group with holds. The home may be among these."""
     commit: bool = False
     shards: list[Id] = []  # noqa: RUF012  # never changed
-    """That take part, the home first."""
+    """That take part, the home first; of many the first few."""
     took_ms: TimeMs = 0
     """From the beginning of the attempt to its decision."""
     refused: bytes = b""
-    """The key in another shard because of which it is aborted, as a token of the home's keyspace."""
+    """The token of the key in another group because of which it is aborted."""
     trace: TraceContext | None = None
     pieces: Count = 1
     """So many holds it has, about: the more, the longer it may take."""
@@ -107,7 +109,10 @@ def check_orders(batch: Batch) -> None:
         value = batch.values[i] if kind == LOCK and batch.values else None
         if kind == LOCK and (i == 0 or value is not None):
             held = {*batch.kinds[i + 1 :]}
-            if order_of(batch, i).what == HOLD and (not held or held & {DECIDE, ABORT, LOCK}):
+            order = order_of(batch, i)
+            if order.what in (HOLD, DECIDED) and not order.groups:
+                raise MalformedRequest("a hold or a decision names its groups")
+            if order.what == HOLD and (not held or held & {DECIDE, ABORT, LOCK}):
                 raise MalformedRequest("a hold is followed by what it holds, and by nothing else")
 
 
@@ -122,23 +127,16 @@ class Hold(NamedTuple):
         return encode_cbor([[*self.order], self.batch, self.time_ms])
 
 
-class Decision(NamedTuple):
-    order: Order
-    key: bytes
-    """The key token of its home."""
-
-    def encode(self) -> bytes:
-        return encode_cbor([[*self.order], self.key])
-
-
 class Held(NamedTuple):
-    """All that is undecided or not settled in a shard."""
+    """All that is undecided or not settled in a group."""
 
     holds: Sequence[Hold] = ()
-    decisions: Sequence[Decision] = ()
+    decisions: Sequence[Order] = ()
 
     def encode(self) -> bytes:
-        return encode_held([h.encode() for h in self.holds], [d.encode() for d in self.decisions])
+        return encode_held(
+            [h.encode() for h in self.holds], [encode_cbor([*d]) for d in self.decisions]
+        )
 
 
 def encode_held(holds: Sequence[bytes], decisions: Sequence[bytes]) -> bytes:
@@ -153,7 +151,7 @@ _HOLDS, _DECISIONS = b"\xa2" + encode_cbor("holds"), encode_cbor("decisions")
 
 class _Held(NamedTuple):
     holds: list[Hold]
-    decisions: list[Decision]
+    decisions: list[Order]
 
 
 def read_held(body: bytes) -> Held:
@@ -164,24 +162,15 @@ def read_held(body: bytes) -> Held:
     return Held(*shaped([fields.get("holds"), fields.get("decisions")], _Held))
 
 
-def within(body: bytes, start: bytes, end: bytes | None) -> bytes:
-    """Of what a mark has, the part of the keys of [start, end)."""
+def without(body: bytes, lost: Ranges) -> bytes:
+    """What a mark has, without the holds of these tokens."""
     if not body:
         return b""
     held = read_held(body)
     holds = []
     for hold in held.holds:
         part = decode_batch(hold.batch)
-        own = [i for i, key in enumerate(part.keys) if key >= start and (end is None or key < end)]
+        own = [i for i, key in enumerate(part.keys) if not lost.has(key)]
         if own:
             holds.append(hold._replace(batch=part.select(own).encode()))
-    decisions = [d for d in held.decisions if d.key >= start and (end is None or d.key < end)]
-    return Held(holds, decisions).encode()
-
-
-def union(body: bytes, other: bytes) -> bytes:
-    """What the marks of two shards have."""
-    if not (body and other):
-        return body or other
-    first, second = read_held(body), read_held(other)
-    return Held([*first.holds, *second.holds], [*first.decisions, *second.decisions]).encode()
+    return Held(holds, held.decisions).encode()

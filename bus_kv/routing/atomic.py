@@ -1,7 +1,8 @@
 """Requests of several operations that all happen, or none does.
 
-If one shard has all the keys, it judges them as one batch. Else, and if its log does not take them at once, a node
-carries it out: see nodes/DESIGN.md, "Transactions".
+If one group has all the keys, of whatever shards and keyspaces, it judges them as one batch. Transactions that begin
+together share that batch, a bundle. Else, and if its log does not take them at once, a node carries the request out:
+see nodes/DESIGN.md, "Transactions".
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from bus_kv.errors import (
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.requests import result_of
+from bus_kv.protocol.sizes import ENVELOPE_BYTES, OPERATION_BYTES
 from bus_kv.protocol.transactions import fingerprint, home_of, written
 from bus_kv.routing.part import Part
 
@@ -51,6 +53,9 @@ class Whole:
     def __post_init__(self) -> None:
         self.results = [None] * self.missing
 
+    def tokens(self) -> list[Any]:
+        return [(self, place) for place in range(self.missing)]
+
     def take(self, place: int, outcome: Any) -> None:
         self.results[place] = outcome.to_body() if isinstance(outcome, BusKVError) else outcome
         self.missing -= 1
@@ -62,39 +67,46 @@ def judge(
     router: Router, request: DataRequest, id: RequestId, answer: Callable[[Result], None],
     now_ns: int,
 ) -> Whole | None:  # fmt: skip
-    """Have the shard that has all the keys judge an atomic request; `answer` gets its results, or why it has not
-    happened: WrongShard if the keys are no longer in one shard. None: no shard has all of them, or its log does not
-    take them at once."""
+    """Have the group that has all the keys judge an atomic request; `answer` gets its results, or why it has not
+    happened. None: no group has all of them, or its log does not take them at once."""
     batch, count, is_txn = request.batch, len(request.batch), request.verb == "txn"
-    assert router.map is not None
-    keyspace = router.map.keyspaces.get(request.keyspace)
-    if keyspace is None or request.keyspaces:
+    known, keyspaces = router.map, request.keyspaces or [request.keyspace] * count
+    assert known is not None
+    stretches = {*map(known.stretch_of, keyspaces, batch.keys)}
+    group, *others = {stretch and stretch.group for stretch in stretches}
+    if group is None or others or request.keyspace not in known.keyspaces:
         return None
-    if len(router.group(request.keyspace, batch.keys)) > 1:
-        return None
-    heads = 0
+    heads, batch.keyspaces = 0, request.keyspaces
     if batch.kinds.count(b.GET) < count:
         # Its own judgement is the decision, wherever the keys lie when it is repeated.
-        places = written(batch, [request.keyspace] * count)
-        _, home = home_of(places, router.map.keyspaces)
-        batch = b.joined(Batch(bytes([b.DECIDE]), [home], [fingerprint(request)]), batch)
+        keyspace, home = home_of(written(batch, keyspaces), known.keyspaces)
+        decide = Batch(bytes([b.DECIDE]), [home], [fingerprint(request)])
+        decide.keyspaces = request.keyspaces and [keyspace]
+        batch = b.joined(decide, batch)
         batch.indexes, heads = [0, *range(FIRST_INDEX, FIRST_INDEX + count)], 1
-    if len(batch) > router.sizes.operations or len(batch.encode()) > router.sizes.batch:
+    size = batch.data_bytes + OPERATION_BYTES * len(batch) + sum(map(len, batch.keyspaces))
+    if len(batch) > router.sizes.operations or size + ENVELOPE_BYTES > router.sizes.batch:
         return None
     batch.client, number = id
     batch.numbers, batch.indexes = [number] * len(batch), batch.indexes or [*range(count)]
-    batch.consistency, batch.atomic = request.consistency or "", True
+    batch.consistency = request.consistency or known.keyspaces[request.keyspace].consistency
+    batch.atomic = True
     then = partial(_answer_judged, answer, heads, request.reads if is_txn else None)
+    if b.may_share(batch.kinds) and all([stretch and stretch.is_ok for stretch in stretches]):
+        whole = Whole(then, now_ns, len(batch))
+        if router.submit_transaction(group, request.keyspace, batch, whole.tokens(), now_ns):
+            return whole
     return execute(router, request.keyspace, batch, then, now_ns)
 
 
 def execute(
-    router: Router, keyspace: str, batch: Batch, then: Callable[[list[Any]], None], now_ns: int
-) -> Whole:
-    """Have a shard execute an atomic batch that has an identity; `then` gets a result for each operation."""
-    whole, count = Whole(then, now_ns, len(batch)), len(batch)
-    deadlines_ns = [now_ns + router.timeout_ns] * count
-    part = Part(keyspace, [(whole, i) for i in range(count)], deadlines_ns, batch)
+    router: Router, keyspace: str, batch: Batch, then: Callable[[list[Any]], None], now_ns: int,
+    group: str = "",
+) -> Whole:  # fmt: skip
+    """Have a group execute an atomic batch that has an identity: this one, or the one that has its keys. `then` gets a
+    result for each operation."""
+    whole, deadlines_ns = Whole(then, now_ns, len(batch)), [now_ns + router.timeout_ns] * len(batch)
+    part = Part(keyspace, whole.tokens(), deadlines_ns, batch, only_group=group)
     part.at_one = batch.consistency == "one" and part.is_read
     part.is_one_request = True
     router.submit(part, now_ns)
@@ -134,7 +146,7 @@ def told(part: Part, reply: BatchReply) -> list[Any]:
     batch = part.batch
     assert batch is not None
     results: list[Any] = [
-        result_of(batch, reply, i, part.shard, part.answered_by) for i in range(len(batch))
+        result_of(batch, reply, i, shard, part.answered_by) for i, shard in enumerate(part.shards())
     ]
     if part.is_one_request and b.UNANSWERED in reply.outcomes:
         for i, outcome in enumerate(reply.outcomes):

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 
 PARTS_MAX = 32
-"""In one message. Each is an entry in the log of another shard, so it takes the node a while: with less at a time, the
-first ones are answered before the last ones are read, and other nodes are heard in between."""
+"""In one message. With less at a time, the first ones are answered before the last ones are read,
+and other nodes are heard in between."""
 
 
 LATE_MAX = 1024
@@ -49,14 +49,14 @@ class Messages:
         """The newest map version in the answers; the router resets it."""
 
     def send(self, node: str, parts: list[Part]) -> None:
-        """Ask a node, or any replica of each part's shard if `node` is empty."""
+        """Ask a node, or any replica of each part's group if `node` is empty."""
         together: list[Part] = []
         forms: list[dict[str, Any]] = []
         room = self._sizes.message
         for part in parts:
             form, size = self._form(part)
             if not node:
-                self._send(self._subjects.shard_read(part.shard), {"batch": form["batch"]}, [part])
+                self._send(self._subjects.shard_read(part.select([0]).shards()[0]), form, [part])
                 continue
             room -= size
             if together and (room < 0 or len(together) == PARTS_MAX):
@@ -69,14 +69,16 @@ class Messages:
 
     def _form(self, part: Part) -> tuple[dict[str, Any], int]:
         """How a part travels, and how much room it takes at most."""
-        head: dict[str, Any] = {"shard": part.shard}
+        head: dict[str, Any] = {"group": part.group}
+        if part.keyspace:
+            head["keyspace"] = part.keyspace
         if not part.anywhere:
             head["epoch"] = part.epoch
         if part.question is not None:
             return {**head, **part.question.fields()}, 3 * KEY_BYTES_MAX + ENVELOPE_BYTES
         assert part.batch is not None
         batch = part.batch.encode()
-        return {**head, "batch": batch}, len(batch) + ENVELOPE_BYTES // 4
+        return {**head, "batch": batch}, len(batch) + ENVELOPE_BYTES // 2
 
     def _send(self, subject: str, fields: dict[str, Any], parts: list[Part]) -> None:
         correlation = self._request(subject, encode_cbor(fields))

@@ -1,4 +1,4 @@
-"""What one shard is asked as a whole: it is sent, and sent again, until it has an outcome."""
+"""What one group is asked as a whole: it is sent, and sent again, until it has an outcome."""
 
 from __future__ import annotations
 
@@ -7,28 +7,29 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from bus_kv.core.uncertain import Uncertain
 from bus_kv.errors import OutcomeUnknown, from_body
+from bus_kv.protocol.batch import LOCK
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from bus_kv.errors import BusKVError
     from bus_kv.protocol.batch import Batch
-    from bus_kv.protocol.shard_map import Shard, ShardMap
-    from bus_kv.routing.lane import Lane
+    from bus_kv.protocol.shard_map import ShardMap
+    from bus_kv.routing.lane import Columns, Lane
 
 
 class Question(Protocol):
-    """What is asked of one shard and is no batch: a page of a scan, say."""
+    """What is asked of one group and is no batch: a page of a scan, say."""
 
     @property
     def request_id(self) -> str | None:
         """None: it changes nothing."""
 
-    def shard_in(self, map: ShardMap) -> Shard | None:
-        """The shard that has the answer; None: there is none."""
+    def group_in(self, map: ShardMap) -> str | None:
+        """The group that has the answer; None: there is none."""
 
     def fields(self) -> dict[str, Any]:
-        """Its form in a shard request."""
+        """Its form in a group request."""
 
     def read(self, fields: dict[str, Any]) -> dict[str, Any]:
         """The answer, if it is one to this question. Raises MalformedRequest."""
@@ -37,6 +38,7 @@ class Question(Protocol):
 @dataclass(slots=True, eq=False)
 class Part(Uncertain):
     keyspace: str
+    """Unless the batch names that of each operation."""
     tokens: Sequence[Any]
     """One for each operation, or one for the question; outcomes are reported by token."""
     deadlines_ns: Sequence[int]
@@ -49,6 +51,10 @@ class Part(Uncertain):
     """They are for any replica this time, because none has failed to answer."""
     is_one_request: bool = False
     """One request asks for all of it: what does not fit into one reply is not asked for again."""
+    only_group: str = ""
+    """It is for this group, wherever the map has its keys."""
+    by_shard: bool = False
+    """Its group keeps refusing some key, so the keys of each shard go alone."""
     unanswered: bool = False
     attempts: int = 0
     lane: Lane | None = None
@@ -63,7 +69,8 @@ class Part(Uncertain):
     """Correlation of the message in which it travels."""
     place: int = 0
     """And where in it."""
-    shard: str = ""
+    map: ShardMap | None = None
+    group: str = ""
     epoch: int = 0
     node: str = ""
     """The node that was asked: the primary, or a replica if `anywhere`; empty when the bus has chosen one."""
@@ -73,6 +80,18 @@ class Part(Uncertain):
     give_up_ns: int = 0
     is_suspected: bool = False
     """The primary is taken for silent, and that was said."""
+
+    @classmethod
+    def of(cls, columns: Columns, level: str | None) -> Part:
+        """What has waited in a lane."""
+        batch = columns.batch(level or "")
+        return cls(
+            columns.keyspaces[0],
+            columns.tokens,
+            columns.deadlines_ns,
+            batch,
+            is_one_request=batch.atomic,
+        )
 
     @property
     def is_read(self) -> bool:
@@ -87,6 +106,32 @@ class Part(Uncertain):
         assert self.batch is not None
         return f"{self.batch.client}:{self.batch.numbers[0]}" if self.batch.numbers else None
 
+    @property
+    def asks_again(self) -> bool:
+        """Whether operations that a reply leaves UNANSWERED are sent again."""
+        return not self.is_one_request or (self.batch is not None and self.batch.is_bundle)
+
+    @property
+    def keyspaces(self) -> Sequence[str]:
+        """Of each operation."""
+        assert self.batch is not None
+        return self.batch.keyspaces or [self.keyspace] * len(self.batch)
+
+    def shards(self) -> list[str]:
+        """Of each operation, by the map with which it was sent."""
+        batch, map = self.batch, self.map
+        assert batch is not None
+        assert map is not None
+        if not batch.keyspaces:
+            return map.shard_ids(self.keyspace, batch.keys)
+        places = zip(batch.keyspaces, batch.keys, strict=True)
+        return [map.shard_ids(keyspace, (key,))[0] for keyspace, key in places]
+
+    def abandon(self) -> None:
+        """A hold that may have been taken is no doubt about its transaction: only the decision counts."""
+        if self.batch is None or self.batch.kinds[0] != LOCK:
+            Uncertain.abandon(self)
+
     def select(self, positions: Sequence[int]) -> Part:
         """The operations at `positions` alone, identities kept."""
         assert self.batch is not None
@@ -94,7 +139,7 @@ class Part(Uncertain):
             self.keyspace, [self.tokens[i] for i in positions],
             [self.deadlines_ns[i] for i in positions], self.batch.select(positions),
             at_one=self.at_one, is_one_request=self.is_one_request, unanswered=self.unanswered,
-            attempts=self.attempts,
+            attempts=self.attempts, only_group=self.only_group, map=self.map,
         )  # fmt: skip
 
     def outcomes(self, failure: BusKVError) -> list[BusKVError]:

@@ -1,10 +1,10 @@
-"""The router: finds the shard of every operation, sends one message to each node and turn, and asks again until each
+"""The router: finds the group of every operation, sends one message to each node and turn, and asks again until each
 operation has one outcome. The Python client is a router, and so is the gateway in every node.
 
-Theory of operation. An operation waits in a lane: one per shard, level and kind (reads never wait for writes). A turn
+Theory of operation. An operation waits in a lane: one per group, level and kind (reads never wait for writes). A turn
 takes what its lanes hold, so operations that came together travel together and a lone one leaves at once. What was
-taken is a part: operations of one shard under their numbers. All parts of a turn for one node are one message. A part
-that fails or stays unanswered is sent again, by the map as it is then, numbers kept: the shard recognizes a repeat, so
+taken is a part: operations of one group under their numbers. All parts of a turn for one node are one message. A part
+that fails or stays unanswered is sent again, by the map as it is then, numbers kept: the group recognizes a repeat, so
 an operation takes effect once, however often it is sent. Gets at ONE go to any replica first, and to the primary when
 that one has no answer.
 
@@ -19,6 +19,7 @@ from bisect import bisect_right
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.alarms import Alarms
+from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import (
     BusKVError,
     Conflict,
@@ -33,9 +34,9 @@ from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, BatchReply
 from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.shard_map import ShardState
+from bus_kv.protocol.shard_map import GroupState, ShardState
 from bus_kv.routing.balancer import Balancer
-from bus_kv.routing.lane import Columns, Flow, Lane
+from bus_kv.routing.lane import Columns, Lane, Way
 from bus_kv.routing.messages import Messages
 from bus_kv.routing.part import Part
 from bus_kv.routing.primaries import Primaries
@@ -44,8 +45,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.batch import Condition
-    from bus_kv.protocol.shard_map import Shard, ShardMap
+    from bus_kv.protocol.batch import Batch, Condition
+    from bus_kv.protocol.shard_map import Group, Shard, ShardMap
     from bus_kv.protocol.sizes import Sizes
     from bus_kv.routing.messages import Answer
     from bus_kv.subjects import Subjects
@@ -59,7 +60,7 @@ SETTLE_NS = 5 * MILLISECOND_NS
 """How long after a change of the map what waits is sent again: a primary that serves from now on hears of it no
 sooner."""
 LOOK_NS = 100 * MILLISECOND_NS
-"""What waits for a shard to be served has the map read this often, in case a change was not heard."""
+"""What waits for a group to be served has the map read this often, in case a change was not heard."""
 _PAUSE_NS = 30 * MILLISECOND_NS
 _HELD_NS = 4 * MILLISECOND_NS
 """A transaction holds a key for about as long."""
@@ -88,19 +89,16 @@ class Router(ABC):
         """Operations and questions without an outcome."""
         self.dirty: dict[Lane, None] = {}
         """Lanes to be looked at when this turn ends."""
-        self._due: dict[Flow, None] = {}
-        """Flows that may send when this turn ends."""
         self.silent: dict[str, str] = {}
-        """Shard -> why its primary counts as silent."""
-        self._lanes: dict[tuple[str, str, bool, str | None], Lane] = {}
-        self._flows: dict[tuple[str, bool, str | None], Flow] = {}
-        self._near: dict[tuple[bool, str, str | None], tuple[bytes, bytes | None, Lane]] = {}
-        """(is a get, keyspace, level) -> range and lane of the shard asked last."""
+        """Group -> why its primary counts as silent."""
+        self._lanes: dict[Way, Lane] = {}
+        self._near: dict[tuple[int, str, str | None], tuple[bytes, bytes | None, Lane]] = {}
+        """(kind, keyspace, level) -> keys and lane of the stretch asked last."""
         self._outbox: dict[str, list[Part]] = {}
         """Node -> what it is asked when this turn ends; empty: any replica."""
         self._messages = Messages(subjects, sizes, self._request, self._results)
-        self._alarms: Alarms[int, Lane | Flow | Part] = Alarms()
-        """Of lanes and flows in which something waits, parts under way, and parts that are sent again later."""
+        self._alarms: Alarms[int, Lane | Part] = Alarms()
+        """Of lanes in which something waits, parts under way, and parts that are sent again later."""
         self._primaries = Primaries()
         self.balancer = Balancer()
         self._said_ns: dict[str, int] = {}
@@ -160,12 +158,13 @@ class Router(ABC):
         if self.pending >= self._pending_max:
             return self._done((token,), (_too_many(),))
         self.pending += 1
-        lane = self._lane_of(True, key, keyspace, consistency)
+        lane = self._lane_of(b.GET, key, keyspace, consistency)
         self.dirty[lane] = None
         waiting = lane.waiting
         if trace:
             waiting.traces.append((len(waiting.keys), len(waiting.keys) + 1, trace))
         waiting.keys.append(key)
+        waiting.keyspaces.append(keyspace)
         waiting.tokens.append(token)
         waiting.deadlines_ns.append(now_ns + self.timeout_ns)
         return None
@@ -179,7 +178,7 @@ class Router(ABC):
         if self.pending >= self._pending_max:
             return self._done((token,), (_too_many(),))
         self.pending += 1
-        lane = self._lane_of(False, key, keyspace, consistency)
+        lane = self._lane_of(b.PUT, key, keyspace, consistency)
         self.dirty[lane] = None
         waiting = lane.waiting
         if condition is not LEFT_OUT:
@@ -190,6 +189,7 @@ class Router(ABC):
             waiting.traces.append((len(waiting.keys), len(waiting.keys) + 1, trace))
         waiting.kinds.append(kind)
         waiting.keys.append(key)
+        waiting.keyspaces.append(keyspace)
         waiting.values.append(value)
         waiting.tokens.append(token)
         waiting.deadlines_ns.append(now_ns + self.timeout_ns)
@@ -199,14 +199,13 @@ class Router(ABC):
         self, kind: int, keys: list[bytes], values: Sequence[bytes | None], tokens: list[Any],
         now_ns: int, keyspace: str, consistency: str | None, ttl_ms: int | None, trace: str = "",
     ) -> None:  # fmt: skip
-        """The same for many, none of them conditional; in one go when they belong to one shard."""
-        lane = self._lane_of(kind == b.GET, min(keys), keyspace, consistency)
-        room = self._pending_max - self.pending
-        if len(keys) <= room and ttl_ms is None and self._owns(lane, max(keys)):
+        """The same for many, none of them conditional; in one go when they belong to one group."""
+        lane = self._lane_of_all(min(kind, b.PUT), keys, keyspace, consistency)
+        if lane is not None and ttl_ms is None and len(keys) <= self._pending_max - self.pending:
             self.pending += len(keys)
             self.dirty[lane] = None
             deadline_ns = now_ns + self.timeout_ns
-            return lane.waiting.extend(kind, keys, values, tokens, deadline_ns, trace)
+            return lane.waiting.extend(kind, keys, values, tokens, keyspace, deadline_ns, trace)
         for key, value, token in zip(keys, values, tokens, strict=True):
             if kind == b.GET:
                 self.get(key, token, now_ns, keyspace, consistency, trace)
@@ -223,33 +222,44 @@ class Router(ABC):
         part.anywhere = part.at_one
         self._route(part, now_ns)
 
-    def _owns(self, lane: Lane, key: bytes) -> bool:
-        """Whether a key behind one of the lane's belongs into it, too."""
-        if self.map is None or not lane.shard:
-            return not lane.shard
-        is_range = self.map.keyspaces[lane.keyspace].policy == "range"
-        return is_range and (lane.range[1] is None or key < lane.range[1])
+    def submit_transaction(
+        self, group: str, keyspace: str, batch: Batch, tokens: list[Any], now_ns: int
+    ) -> bool:
+        """Take on a transaction within one group, to travel in a bundle with others. False: it has to go alone."""
+        lane = self._lane(Way(group, b.DECIDE, batch.consistency))
+        if not lane.waiting.add_transaction(keyspace, batch, tokens, now_ns + self.timeout_ns):
+            return False
+        self.pending += len(tokens)
+        self.dirty[lane] = None
+        return True
 
-    def _lane_of(self, reads: bool, key: bytes, keyspace: str, level: str | None) -> Lane:
-        """Where an operation waits. The last one's shard is tried first."""
-        near = self._near.get((reads, keyspace, level))
+    def _lane_of(self, kind: int, key: bytes, keyspace: str, level: str | None) -> Lane:
+        """Where an operation waits. The last one's stretch is tried first, so the number of shards does not matter."""
+        near = self._near.get((kind, keyspace, level))
         if near is not None and near[0] <= key and (near[1] is None or key < near[1]):
             return near[2]
-        known = self.map.keyspaces.get(keyspace) if self.map is not None else None
-        shard = self.map.shard_of(keyspace, key) if self.map is not None and known else None
-        if shard is None or known is None:
-            return self._lane(keyspace, None, reads, level)
-        lane = self._lane(keyspace, shard, reads, level or known.consistency)
-        if known.policy == "range":
-            self._near[reads, keyspace, level] = (shard.start, shard.end, lane)
+        stretch = self.map.stretch_of(keyspace, key) if self.map else None
+        if self.map is None or stretch is None or not stretch.is_ok:
+            return self._lane(Way("", kind, level, keyspace))
+        known = self.map.keyspaces[keyspace]
+        lane = self._lane(Way(stretch.group, kind, level or known.consistency))
+        if known.policy == "range" or stretch[:2] == (b"", None):
+            self._near[kind, keyspace, level] = (stretch.start, stretch.end, lane)
         return lane
 
-    def _lane(self, keyspace: str, shard: Shard | None, reads: bool, level: str | None) -> Lane:
-        key = (keyspace, shard.id if shard else "", reads, level)
-        if key not in self._lanes:
-            range = (shard.start, shard.end) if shard else (b"", None)
-            self._lanes[key] = Lane(self._next_id(), *key, range)
-        return self._lanes[key]
+    def _lane_of_all(
+        self, kind: int, keys: list[bytes], keyspace: str, level: str | None
+    ) -> Lane | None:
+        """None: the keys may belong into several."""
+        lane = self._lane_of(kind, min(keys), keyspace, level)
+        _, end, near = self._near.get((kind, keyspace, level), (b"", None, None))
+        is_one = near is lane and (end is None or max(keys) < end)
+        return lane if is_one or self.map is None else None
+
+    def _lane(self, way: Way) -> Lane:
+        if way not in self._lanes:
+            self._lanes[way] = Lane(self._next_id(), way)
+        return self._lanes[way]
 
     def _next_id(self) -> int:
         self._id += 1
@@ -259,138 +269,97 @@ class Router(ABC):
 
     def send(self, now_ns: int) -> None:
         """Send what may be sent now, one message to each node."""
-        while self.dirty or self._due or self._outbox:
+        while self.dirty or self._outbox:
             dirty, self.dirty = self.dirty, {}
             for lane in dirty:
-                self._join_flow(lane, now_ns)
-            due, self._due = self._due, {}
-            for flow in due:
-                self._send_waiting(flow, now_ns)
+                self._send_waiting(lane, now_ns)
             outbox, self._outbox = self._outbox, {}
             for node, parts in outbox.items():
                 self._messages.send(node, [part for part in parts if not self._asks_here(part)])
 
-    def _join_flow(self, lane: Lane, now_ns: int) -> None:
-        """Have what waits in a lane sent with what else its node gets, if its shard is served."""
-        if lane.flow is not None:
-            lane.flow.lanes.pop(lane, None)
-        shard = self.map.shards.get(lane.shard) if self.map is not None else None
-        if self.map is not None and (shard is None or (shard.start, shard.end) != lane.range):
-            return self._leave_lane(lane, now_ns)
+    def _send_waiting(self, lane: Lane, now_ns: int) -> None:
+        """Send what waits in a lane for its first attempt, if its group is served."""
+        group = self.map.groups.get(lane.way.group) if self.map else None
+        if self.map is not None and group is None:
+            self._lanes.pop(lane.way, None)
+            while lane.waiting.keys:
+                self._route(self._take_part(lane, len(lane.waiting)), now_ns)
         if not lane.waiting.keys:
-            return None
-        at_ns = lane.waiting.deadlines_ns[0]
-        if shard is None or not (lane.at_one or shard.state is ShardState.ACTIVE):
+            return
+        if group is None or not (lane.at_one or group.state is GroupState.ACTIVE):
             self._fetch_map(now_ns)
-            at_ns = min(at_ns, now_ns + LOOK_NS)
-        elif lane.at_one or self._primaries.lets_through(shard.primary):
-            lane.flow = self._flow_of(lane, shard)
-            lane.flow.lanes[lane] = self._due[lane.flow] = None
-            return None
-        return self._alarms.set_by(lane.id, at_ns, lane)
+            look_ns = now_ns + LOOK_NS
+        else:
+            while lane.waiting.keys and self._may_send(lane, group, now_ns):
+                self._send_new(lane, group, now_ns)
+            look_ns = lane.late_ns if lane.late_ns > now_ns else NEVER_NS
+        if lane.waiting.keys:
+            self._alarms.set_by(lane.id, min(look_ns, lane.waiting.deadlines_ns[0]), lane)
 
-    def _flow_of(self, lane: Lane, shard: Shard) -> Flow:
-        if lane.at_one:  # any replica may answer, so shards have no node in common
-            return lane.flow or Flow(self._next_id(), lane.reads)
-        key = (shard.primary, lane.reads, lane.level)
-        if key not in self._flows:
-            self._flows[key] = Flow(self._next_id(), lane.reads)
-        return self._flows[key]
-
-    def _send_waiting(self, flow: Flow, now_ns: int) -> None:
-        while self._may_send(flow, now_ns) and self._send_new(flow, now_ns):
-            pass
-        if flow.lanes:
-            at_ns = min([lane.waiting.deadlines_ns[0] for lane in flow.lanes])
-            at_ns = min(at_ns, flow.late_ns) if flow.late_ns > now_ns else at_ns
-            self._alarms.set_by(flow.id, at_ns, flow)
-
-    def _leave_lane(self, lane: Lane, now_ns: int) -> None:
-        """The map has no such shard, or it has another range: find a new way for what waits."""
-        self._lanes.pop(lane.key, None)
-        while lane.waiting.keys:
-            self._route(self._take_part(lane, len(lane.waiting)), now_ns)
-
-    def _may_send(self, flow: Flow, now_ns: int) -> bool:
+    def _may_send(self, lane: Lane, group: Group, now_ns: int) -> bool:
         """At once when nothing is under way; else what is worth a message, and anything when an answer is late.
 
         A message costs client, server and nodes together as much as dozens of operations, so few large ones are cheap.
         Half the number of operations under way is enough for the next one: the nodes work on one message while the
         client prepares the other. A late answer does not hold up other operations.
         """
-        if now_ns >= flow.late_ns:
-            flow.under_way.clear()
-        if not (flow.lanes and flow.under_way and self._fill_operations):
-            return bool(flow.lanes)
-        return flow.waiting >= max(sum(flow.under_way.values()) // 2, self._fill(flow))
+        if not (lane.at_one or self._primaries.lets_through(group.primary)):
+            return False
+        if not self._fill_operations:
+            return True
+        if now_ns >= lane.late_ns:
+            lane.under_way.clear()
+        worth = max(sum(lane.under_way.values()) // 2, self._fill(lane)) if lane.under_way else 1
+        return len(lane.waiting) >= worth and lane.in_flight < self._knobs.client_window_messages
 
-    def _fill(self, flow: Flow) -> int:
+    def _fill(self, lane: Lane) -> int:
         """How many operations are worth a message; one of gets costs less, as it makes no entry."""
-        return self._fill_operations // (2 if flow.reads else 1)
+        return self._fill_operations // (2 if lane.way.kind == b.GET else 1)
 
-    def _send_new(self, flow: Flow, now_ns: int) -> bool:
-        """Send what waits for its first attempt, as much as one message takes. False: no lane may send more."""
-        count = flow.waiting
-        if not flow.under_way and self._fill_operations:
+    def _send_new(self, lane: Lane, group: Group, now_ns: int) -> None:
+        """As much as one message takes."""
+        count = len(lane.waiting)
+        if not lane.under_way and self._fill_operations:
             half = -(-count // 2)  # the other one follows
-            count = half if half >= self._fill(flow) else count
-        is_taken = is_sent = False
-        for lane in [*flow.lanes]:
-            if count <= 0:
-                break
-            if self._may_take(lane):
-                taken, is_taken = self._take_part(lane, count), True
-                count -= len(taken.tokens)
-                part = self._to_send(taken, now_ns)
-                if part is not None:
-                    part.lane = lane
-                    assert self.map is not None
-                    self._enqueue(part, self.map.shards[lane.shard], now_ns)
-                    is_sent = True
-            if not lane.waiting.keys:
-                del flow.lanes[lane]
-        if is_sent:
-            flow.late_ns = now_ns + max(LATE_NS_MIN, 2 * flow.usual_ns)
-        return is_taken
-
-    def _may_take(self, lane: Lane) -> bool:
-        """Unless its primary is silent, or its shard holds up too much already."""
-        assert self.map is not None
-        is_heard = lane.at_one or self._primaries.lets_through(self.map.shards[lane.shard].primary)
-        is_free = lane.in_flight < self._knobs.client_window_messages
-        return is_heard and (is_free or not self._fill_operations)
+            count = half if half >= self._fill(lane) else count
+        part = self._to_send(self._take_part(lane, count), now_ns)
+        if part is not None:
+            part.lane = lane
+            self._enqueue(part, group, now_ns)
+            lane.late_ns = now_ns + max(LATE_NS_MIN, 2 * lane.usual_ns)
 
     def _take_part(self, lane: Lane, count: int) -> Part:
         """The first operations of a lane, `count` of them if they fit into a message."""
         count = min(count, self._knobs.client_batch_operations_max, self.sizes.operations)
         count = lane.waiting.fitting(count, self.sizes.batch)
         columns, lane.waiting = lane.waiting.split(count)
-        client, numbers = ("", ()) if lane.reads else self._identify(len(columns))
-        batch = columns.batch(client, numbers, lane.level or "")
-        part = Part(lane.keyspace, columns.tokens, columns.deadlines_ns, batch, at_one=lane.at_one)
-        part.anywhere = lane.at_one
+        part = Part.of(columns, lane.way.level)
+        assert part.batch is not None
+        if lane.way.kind == b.PUT:
+            part.batch.client, part.batch.numbers = self._identify(count)
+        part.at_one = part.anywhere = lane.at_one
         return part
 
-    def _enqueue(self, part: Part, shard: Shard, now_ns: int) -> None:
+    def _enqueue(self, part: Part, group: Group, now_ns: int) -> None:
         """Have a part sent when this turn ends: to the primary, or to replicas of the balancer's choice."""
         if not part.anywhere:
-            return self._enqueue_for(shard.primary, part, shard, now_ns)
+            return self._enqueue_for(group.primary, part, group, now_ns)
         assert part.batch is not None
         assert self.map is not None
-        nodes = self.map.nodes_of(shard)
+        nodes = self.map.nodes_of(group)
         # What is to be read at one moment, one node reads.
         chosen = part.batch.keys[:1] if part.batch.atomic else part.batch.keys
         for node, positions in self.balancer.assign(nodes, chosen, now_ns).items():
             piece = part if len(positions) == len(chosen) else part.select(positions)
             piece.anywhere, piece.lane = True, part.lane
             self.balancer.on_sent(node, now_ns)
-            self._enqueue_for(node, piece, shard, now_ns)
+            self._enqueue_for(node, piece, group, now_ns)
         return None
 
-    def _enqueue_for(self, node: str, part: Part, shard: Shard, now_ns: int) -> None:
+    def _enqueue_for(self, node: str, part: Part, group: Group, now_ns: int) -> None:
         part.id, part.is_sent = self._next_id(), True
         part.sent_ns = now_ns
-        part.shard, part.epoch = shard.id, shard.epoch
+        part.map, part.group, part.epoch = self.map, group.id, group.epoch
         part.node = node
         suspect_ns = now_ns + self._knobs.suspect_after_ms * MILLISECOND_NS
         attempt_ms = self._knobs.client_attempt_ms
@@ -404,74 +373,74 @@ class Router(ABC):
         self._primaries.on_sent(part.node)
         if part.lane is not None:
             part.lane.in_flight += 1
-            assert part.lane.flow is not None
-            part.lane.flow.under_way[part.id] = len(part.tokens)
+            part.lane.under_way[part.id] = len(part.tokens)
             if self._primaries.is_silent(part.node):
-                self._lanes.pop(part.lane.key, None)  # the next trial is for another one
-                self._lanes[part.lane.key] = part.lane
+                self._lanes.pop(part.lane.way, None)  # the next trial is for another one
+                self._lanes[part.lane.way] = part.lane
         self._outbox.setdefault(part.node, []).append(part)
 
     # ---- parts that are sent as a whole ----
 
     def _route(self, part: Part, now_ns: int) -> None:
-        """Send a part to its shard, as the map is now; what lies in several shards is split."""
+        """Send a part to its group, as the map is now; what lies in several groups is split."""
         ready = self._to_send(part, now_ns)
         if ready is None:
             return None
         part = ready
         if self.map is None:
             return self._retry_later(part, ShardUnavailable("the cluster does not answer"), now_ns)
-        keyspace = self.map.keyspaces.get(part.keyspace)
-        if keyspace is None:
-            return self._no_route(part, _no_keyspace(part.keyspace), now_ns)
-        if part.question is not None:
-            shard = part.question.shard_in(self.map)
-            if shard is None:
-                return self._finish(part, _no_shard())
-            return self._send_part(part, shard, now_ns)
-        assert part.batch is not None
-        if not part.batch.consistency:
-            part.batch.consistency = keyspace.consistency
-            part.at_one = part.anywhere = part.is_read and keyspace.consistency == "one"
-        groups = self.group(part.keyspace, part.batch.keys)
-        if len(groups) > 1 and part.batch.atomic:
-            return self._finish(
-                part, WrongShard("its keys lie in several shards now; send it again")
-            )
-        for id, positions in groups.items():
-            piece = part if len(groups) == 1 else part.select(positions)
+        for id, piece in self._pieces(part, self.map):
             piece.anywhere = part.anywhere
-            if id is None:
-                self._no_route(piece, _no_shard(), now_ns)
+            if id in self.map.groups:
+                self._send_part(piece, self.map.groups[id], now_ns)
             else:
-                self._send_part(piece, self.map.shards[id], now_ns)
+                self._no_route(piece, now_ns)
         return None
 
-    def group(self, keyspace: str, keys: Sequence[bytes]) -> dict[str | None, list[int]]:
-        """Operations by the shard that owns their key; None: no shard does."""
-        assert self.map is not None
-        groups: dict[str | None, list[int]] = {}
-        for i, key in enumerate(keys):
-            shard = self.map.shard_of(keyspace, key)
-            groups.setdefault(shard.id if shard else None, []).append(i)
-        return groups
+    def _pieces(self, part: Part, map: ShardMap) -> list[tuple[str | None, Part]]:
+        """A part by groups; None: no group has these keys. What may be refused goes alone, so that it holds up nothing
+        else: each transaction of a bundle, and the keys of a shard that is being created or deleted."""
+        if part.only_group:
+            return [(part.only_group, part)]
+        if part.question is not None:
+            return [(part.question.group_in(map), part)]
+        batch = part.batch
+        assert batch is not None
+        if batch.is_bundle:
+            return [self._pieces(part.select(own), map)[0] for own in batch.transactions()]
+        if not batch.consistency and part.keyspace in map.keyspaces:
+            batch.consistency = map.keyspaces[part.keyspace].consistency
+            part.at_one = part.anywhere = part.is_read and batch.consistency == "one"
+        apart: dict[tuple[str | None, str, Shard | None], list[int]] = {}
+        for i, (keyspace, key) in enumerate(zip(part.keyspaces, batch.keys, strict=True)):
+            shard = map.shard_of(keyspace, key)
+            if shard is not None and shard.state is ShardState.OK and not part.by_shard:
+                apart.setdefault((shard.group, "", None), []).append(i)
+            else:
+                apart.setdefault((shard.group if shard else None, keyspace, shard), []).append(i)
+        ids = [id for id, *_ in apart]
+        if batch.atomic or len(ids) == 1:
+            return [(ids[0] if len({*ids}) == 1 else None, part)]
+        return [*zip(ids, [part.select(own) for own in apart.values()], strict=True)]
 
-    def _send_part(self, part: Part, shard: Shard, now_ns: int) -> None:
+    def _send_part(self, part: Part, group: Group, now_ns: int) -> None:
         if part.deadlines_ns[0] <= now_ns:
-            late = ShardUnavailable(f"shard {shard.id} has not answered in time; send it again")
+            late = ShardUnavailable(f"group {group.id} has not answered in time; send it again")
             return self._retry_later(part, late, now_ns)
-        if not part.anywhere and shard.state is not ShardState.ACTIVE:
-            waits = ShardUnavailable(f"shard {shard.id} is {shard.state}; send it again")
+        if not part.anywhere and group.state is not GroupState.ACTIVE:
+            waits = ShardUnavailable(f"group {group.id} is {group.state}; send it again")
             return self._retry_later(part, waits, now_ns)
-        if not (part.anywhere or self._primaries.lets_through(shard.primary)):
-            return self._retry_later(part, _silence(shard), now_ns)
-        return self._enqueue(part, shard, now_ns)
+        if not (part.anywhere or self._primaries.lets_through(group.primary)):
+            return self._retry_later(part, _silence(group), now_ns)
+        return self._enqueue(part, group, now_ns)
 
-    def _no_route(self, part: Part, failure: BusKVError, now_ns: int) -> None:
+    def _no_route(self, part: Part, now_ns: int) -> None:
         """There is no such keyspace, or no shard owns the key, unless the map is old."""
         assert self.map is not None
         if self.map.keyspaces and (part.attempts or self._is_gateway):
-            return self._finish(part, failure)
+            names = [part.keyspace] if part.batch is None else part.keyspaces
+            unknown = [name for name in names if name and name not in self.map.keyspaces]
+            return self._finish(part, _no_keyspace(unknown[0]) if unknown else _no_shard())
         self._fetch_map(now_ns, anew=True)
         return self._retry_later(part, ShardUnavailable("no shard is laid out yet"), now_ns)
 
@@ -522,19 +491,19 @@ class Router(ABC):
         self._leave(part, now_ns)
         if answer is None:
             return self._on_no_responder(part, now_ns)
-        if lane is not None and (flow := lane.flow) is not None:
-            flow.usual_ns += (now_ns - part.sent_ns - flow.usual_ns) // 8
+        if lane is not None:
+            lane.usual_ns += (now_ns - part.sent_ns - lane.usual_ns) // 8
         self.balancer.on_answer(node)
         if node and self._primaries.on_answer(node, now_ns):
             self._retry_waiting(now_ns)
         if isinstance(answer, BusKVError):
             return self._on_failure(part, answer, now_ns)
         if node and not part.anywhere:
-            self.silent.pop(part.shard, None)
+            self.silent.pop(part.group, None)
         if isinstance(answer, dict):
             return self._succeed(part, [answer])
         reply, results = answer
-        is_full = b.UNANSWERED in reply.outcomes and not part.is_one_request
+        is_full = b.UNANSWERED in reply.outcomes and part.asks_again
         if reply.failures or is_full:
             self._measure(part, None)
             return self._on_mixed_reply(part, reply, results, now_ns)
@@ -544,18 +513,17 @@ class Router(ABC):
         if part.anywhere and part.node:
             return self._ask_another(part, now_ns)
         if part.node:
-            self._suspect(part.shard, "no responders", now_ns)
-        gone = ShardUnavailable(f"no node serves shard {part.shard}; send it again")
+            self._suspect(part.group, "no responders", now_ns)
+        gone = ShardUnavailable(f"no node serves group {part.group}; send it again")
         return self._on_failure(part, gone, now_ns)
 
     def _leave(self, part: Part, now_ns: int) -> None:
         """A part is no longer under way."""
         self._alarms.stop(part.id)
         lane, part.lane = part.lane, None
-        flow = lane.flow if lane is not None else None
-        if lane is not None and flow is not None:
+        if lane is not None:
             lane.in_flight -= 1
-            flow.under_way.pop(part.id, None)
+            lane.under_way.pop(part.id, None)
         part.id, part.is_sent, part.is_suspected = 0, False, False
         self._messages.leave(part)
         self._primaries.on_left(part.node)
@@ -564,8 +532,8 @@ class Router(ABC):
         if self._primaries.is_silent(part.node):
             if self._primaries.lets_through(part.node):
                 self._retry_waiting(now_ns + SETTLE_NS)  # the next trial: of a lane first
-        elif flow is not None and flow.lanes:
-            self._due[flow] = None
+        elif lane is not None and lane.waiting.keys:
+            self.dirty[lane] = None
 
     def on_sign_of_life(self, node: str, now_ns: int) -> None:
         """It is not silent."""
@@ -586,7 +554,7 @@ class Router(ABC):
         """Some operations have their result; the others failed, or found the reply full."""
         failures = {i: from_body(failure) for i, failure in reply.failures.items()}
         left = [i for i, outcome in enumerate(reply.outcomes) if outcome == b.UNANSWERED]
-        left = [i for i in left if i not in failures] if not part.is_one_request else []
+        left = [i for i in left if i not in failures] if part.asks_again else []
         told = [i for i in range(len(results)) if i not in failures and i not in left]
         if told:
             self._tell([part.tokens[i] for i in told], [results[i] for i in told])
@@ -613,6 +581,7 @@ class Router(ABC):
         """Send a part again after a pause if its failure allows; end the operations that will be late by then."""
         part.attempts += 1
         part.anywhere = part.at_one
+        part.by_shard = isinstance(failure, WrongShard) and part.attempts > 1
         part.note(failure)
         is_held = isinstance(failure, Conflict)
         longer = min(part.attempts - 1, 5)
@@ -644,16 +613,16 @@ class Router(ABC):
         self._tell(part.tokens, outcomes)
 
     def _suspect(self, id: str, reason: str, now_ns: int) -> None:
-        """Say on the bus that a shard's primary does not answer. A hint: it affects speed, never safety."""
-        shard = self.map.shards.get(id) if self.map is not None else None
-        if shard is None:
+        """Say on the bus that a group's primary does not answer. A hint: it affects speed, never safety."""
+        group = self.map.groups.get(id) if self.map is not None else None
+        if group is None:
             return
         self.silent[id] = reason
-        if now_ns < self._said_ns.get(shard.primary, 0):
+        if now_ns < self._said_ns.get(group.primary, 0):
             return
-        self._said_ns[shard.primary] = now_ns + self._knobs.suspect_after_ms * MILLISECOND_NS
-        said = {"node": shard.primary, "shard": id, "by": self._name, "reason": reason}
-        self._publish(self._subjects.suspect_event(shard.primary), encode_json(said))
+        self._said_ns[group.primary] = now_ns + self._knobs.suspect_after_ms * MILLISECOND_NS
+        said = {"node": group.primary, "group": id, "by": self._name, "reason": reason}
+        self._publish(self._subjects.suspect_event(group.primary), encode_json(said))
 
     # ---- time ----
 
@@ -665,10 +634,6 @@ class Router(ABC):
             if isinstance(item, Lane):
                 self._end_late(item, now_ns)
                 self.dirty[item] = None
-            elif isinstance(item, Flow):
-                for lane in [*item.lanes]:
-                    self._end_late(lane, now_ns)
-                self._due[item] = None
             elif item.is_sent:
                 self._on_delay(item, now_ns)
             else:
@@ -680,19 +645,15 @@ class Router(ABC):
         late = bisect_right(lane.waiting.deadlines_ns, now_ns)
         if late:
             columns, lane.waiting = lane.waiting.split(late)
-            batch = columns.batch("", (), lane.level or "")
-            part = Part(lane.keyspace, columns.tokens, columns.deadlines_ns, batch)
-            self._finish(part, self._why_waiting(lane))
-        if lane.flow is not None and not lane.waiting.keys:
-            lane.flow.lanes.pop(lane, None)
+            self._finish(Part.of(columns, lane.way.level), self._why_waiting(lane))
 
     def _why_waiting(self, lane: Lane) -> BusKVError:
-        shard = self.map.shards.get(lane.shard) if self.map is not None else None
-        if shard is None:
+        group = self.map.groups.get(lane.way.group) if self.map is not None else None
+        if group is None:
             return ShardUnavailable("the cluster does not answer; is it running?")
-        if shard.state is not ShardState.ACTIVE:
-            return ShardUnavailable(f"shard {shard.id} is {shard.state}; send it again")
-        return _silence(shard)
+        if group.state is not GroupState.ACTIVE:
+            return ShardUnavailable(f"group {group.id} is {group.state}; send it again")
+        return _silence(group)
 
     def _on_delay(self, part: Part, now_ns: int) -> None:
         """No answer yet: when another epoch has begun meanwhile, none may come."""
@@ -711,7 +672,7 @@ class Router(ABC):
             # Sent again soon: it may have come to a frozen node alone.
             part.give_up_ns = min(part.give_up_ns, now_ns + patience_ns)
         self._alarms.set(part.id, part.give_up_ns, part)
-        return self._suspect(part.shard, f"no answer for {self._knobs.suspect_after_ms} ms", now_ns)
+        return self._suspect(part.group, f"no answer for {self._knobs.suspect_after_ms} ms", now_ns)
 
     def _on_silence(self, part: Part, now_ns: int) -> None:
         self._messages.give_up(part)
@@ -719,7 +680,7 @@ class Router(ABC):
         part.abandon()
         if part.anywhere and part.node:
             return self._ask_another(part, now_ns)
-        silence = ShardUnavailable(f"shard {part.shard} does not answer; send it again")
+        silence = ShardUnavailable(f"group {part.group} does not answer; send it again")
         return self._on_failure(part, silence, now_ns)
 
     def _ask_another(self, part: Part, now_ns: int) -> None:
@@ -733,7 +694,7 @@ class Router(ABC):
         """Waiting and unanswered operations are soon routed again."""
         is_first, self.map = self.map is None, map
         self._near.clear()
-        for id in self.silent.keys() - map.shards.keys():
+        for id in self.silent.keys() - map.groups.keys():
             del self.silent[id]
         for item in self._alarms.items():
             if isinstance(item, Part) and item.is_suspected and self._is_outdated(item):
@@ -744,8 +705,8 @@ class Router(ABC):
 
     def _is_outdated(self, part: Part) -> bool:
         """Whether another epoch has begun since a part was sent."""
-        shard = self.map.shards.get(part.shard) if self.map is not None else None
-        return shard is None or shard.epoch != part.epoch
+        group = self.map.groups.get(part.group) if self.map is not None else None
+        return group is None or group.epoch != part.epoch
 
     def close(self, reason: str) -> None:
         """End every operation and question that has no outcome yet."""
@@ -760,8 +721,6 @@ class Router(ABC):
                 self._finish(item, failure)
         for lane in self._lanes.values():
             waiting, lane.waiting = lane.waiting, Columns()
-            if lane.flow is not None:
-                lane.flow.lanes.pop(lane, None)
             self._tell(waiting.tokens, [failure] * len(waiting))
 
 
@@ -783,8 +742,8 @@ def _too_many() -> BusKVError:
     return Overloaded("this client has too many calls under way; await some of them first")
 
 
-def _silence(shard: Shard) -> BusKVError:
-    silent = f"{shard.primary}, the primary of shard {shard.id}, does not answer"
+def _silence(group: Group) -> BusKVError:
+    silent = f"{group.primary}, the primary of group {group.id}, does not answer"
     return ShardUnavailable(f"{silent}; send it again")
 
 

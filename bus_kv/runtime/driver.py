@@ -193,11 +193,11 @@ class Driver:
     async def _turn(self, inbox: Inbox) -> None:
         ready = turn(self.machine, inbox, self._clock.now_ns(), self._next_ns())
         self._deadline_ns = None
-        leaving: list[Coroutine[Any, Any, None]] = []
+        leaving: dict[NatsBus, list[Subscription]] = {}
         reads: list[LogRead | DiscardedRead] = []
         for effect in ready.effects:
             if isinstance(effect, Subscribe) and not effect.active:
-                leaving += self._take_subscription(effect)
+                self._take_subscription(effect.channel, effect.name, leaving)
             elif isinstance(effect, LogRead | DiscardedRead):
                 reads.append(effect)  # what it asks for may be in the append
             else:
@@ -210,9 +210,9 @@ class Driver:
         for read in reads:
             self._disk.read(read)
         if leaving:
-            for end in leaving:
+            for bus, subscriptions in leaving.items():
                 # Requests that have arrived are still answered.
-                self._spawn(end)
+                self._spawn(bus.drain(*subscriptions))
             await asyncio.sleep(0)  # they leave before a subject is subscribed to anew
         self._turned.set()
 
@@ -308,10 +308,12 @@ class Driver:
             listening = await self.listen(effect.channel, subject(effect.name), queue)
             self._subscriptions[key] = listening
 
-    def _take_subscription(self, effect: Subscribe) -> list[Coroutine[Any, Any, None]]:
-        subscription = self._subscriptions.pop((effect.channel, effect.name), None)
-        bus = self._bus_of(effect.channel)
-        return [bus.drain(subscription)] if subscription is not None else []
+    def _take_subscription(
+        self, channel: str, name: str, taken: dict[NatsBus, list[Subscription]]
+    ) -> None:
+        subscription = self._subscriptions.pop((channel, name), None)
+        if subscription is not None:
+            taken.setdefault(self._bus_of(channel), []).append(subscription)
 
     # ---- shutdown ----
 
@@ -328,12 +330,12 @@ class Driver:
 
     async def drain(self, channels: tuple[str, ...], deadline_s: float) -> None:
         """Stop taking new messages on these channels and let the turns finish what has come in."""
-        keys = [key for key in self._subscriptions if key[0] in channels]
+        leaving: dict[NatsBus, list[Subscription]] = {}
+        for channel, name in [key for key in self._subscriptions if key[0] in channels]:
+            self._take_subscription(channel, name, leaving)
         try:
             async with asyncio.timeout(deadline_s):
-                for key in keys:
-                    subscription = self._subscriptions.pop(key, None)  # a turn may have come before
-                    if subscription is not None:
-                        await self._bus_of(key[0]).drain(subscription)
+                for bus, subscriptions in leaving.items():
+                    await bus.drain(*subscriptions)
         except (TimeoutError, BusError):
             return

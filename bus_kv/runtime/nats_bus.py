@@ -421,11 +421,21 @@ class NatsBus:
             log.debug("not subscribed to %s yet: %r", subject, error)
         return subscription
 
-    async def drain(self, subscription: Subscription) -> None:
+    async def drain(self, *subscriptions: Subscription) -> None:
         """Take no new messages, and return when those that came in have been handled."""
-        self._subscriptions.pop(subscription, None)
-        with contextlib.suppress(BusError, NatsError):
-            await subscription.end(self.flush)
+        started = [each.started for each in subscriptions if each.started is not None]
+        for subscription in subscriptions:
+            self._subscriptions.pop(subscription, None)
+        try:
+            with contextlib.suppress(BusError, NatsError):
+                for client, handle in started:
+                    await client.leave(handle)
+                await (
+                    self.flush()
+                )  # the server has seen the ends, and has sent all that came before
+        finally:
+            for client, handle in started:
+                client.forget(handle)
 
     async def flush(self, deadline_s: float = 2.0) -> None:
         """Return when the server has seen everything sent before. Raises BusError.
@@ -510,7 +520,7 @@ class Subscription:
     def __init__(self, subject: str, on_message: OnMessage, queue: str, is_optional: bool) -> None:
         self._subject, self._on_message, self._queue = subject, on_message, queue
         self.is_optional = is_optional
-        self._started: tuple[_Client, NatsSubscription] | None = None
+        self.started: tuple[_Client, NatsSubscription] | None = None
 
     async def start(self, client: _Client) -> None:
         handle = await client.subscribe(
@@ -518,22 +528,11 @@ class Subscription:
             pending_msgs_limit=SUBSCRIPTION_MESSAGES_MAX, pending_bytes_limit=1 << 30,
         )  # fmt: skip
         client.deliver_to(handle._id, self._on_message)
-        self._started = client, handle
+        self.started = client, handle
 
     def is_named_in(self, error: Exception) -> bool:
         """Whether the server refused this very subject; nats-py tells its words in small letters."""
         return f'"{self._subject}"'.lower() in str(error).lower()
-
-    async def end(self, flush: Callable[[], Awaitable[None]]) -> None:
-        """Return when the server, having seen the end, has sent all that came before it."""
-        if self._started is None:
-            return
-        client, handle = self._started
-        try:
-            await client.leave(handle)
-            await flush()
-        finally:
-            client.forget(handle)
 
 
 class MapStore:

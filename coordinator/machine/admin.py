@@ -5,13 +5,12 @@ transfer    {"shard", "to"}                            this member becomes prima
 move        {"shard", "from", "to"}                    a replica moves to another node; answered when it is under way
 split       {"shard", "at"?}                           the keys from this one on, or the upper half, go to a new shard
             {"shard", "by_load": true}                 about half of the load goes to a new shard
-merge       {"left", "right"}                          the left shard takes over all keys of its right neighbour;
-                                                       answered when it has, or when replicas move first
-cancel      {"shard"}                                  it neither moves nor is merged into another one any more
+merge       {"left", "right"}                          the left shard takes over all keys of its right neighbour
+cancel      {"shard"}                                  no replica moves any more
 drain       {"node"}, undrain {"node"}                 its replicas move to other nodes; it may have some again
 config      {"keyspace", "consistency"?, "replication_factor"?}   the keyspace's settings, as they are then;
             {"heartbeat_interval_s"?, "heartbeat_misses_max"?, "heartbeat_good_min"?, "auto_failover"?,
-             "auto_balance"?, "split_mb"?, "split_load"?}
+             "auto_balance"?, "split_mb"?, "split_load"?, "groups"?}
                                                        hold for the whole cluster
 remove_node {"node"}                                   it leaves the map; it has to be drained, or down and unused
 create_keyspace  {"keyspace", "replication_factor"?, "consistency"?, "split_at"?}   one shard, or one more for each of
@@ -26,17 +25,22 @@ rebalance   {"dry_run"?}                               replicas and primaries th
 failovers   {"shard"?}                                 the timelines of the last takeovers, the newest first
 operations  {"id"?}                                    moves, merges, splits, copies and drains: under way, or ended
                                                        lately
-recover     {}                                         which shards have lost too many disks to go on, the best copy
+recover     {}                                         which groups have lost too many disks to go on, the best copy
                                                        that is left of each, and what may be missing in it
             {"plan", "lost"}                           they go on from there; `lost` names the nodes whose disks are
                                                        given up, as the plan does
 restore     {}                                         the newest map that any node remembers becomes the map (R10)
 check       {}                                         the map's version, whether nodes remember a newer one, and
-                                                       which shards were recovered in which epoch
+                                                       which groups were recovered in which epoch
+
+failover, transfer, move, cancel and failovers are about a whole group: "shard" is its id, or that of one of its shards.
+delete_shard takes the id of a group that has stopped, too. create_keyspace and create_shard take a "group": an unused
+id makes one.
 """
 
 from __future__ import annotations
 
+import json
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -56,13 +60,16 @@ from bus_kv.errors import (
 )  # fmt: skip
 from bus_kv.knobs import REPLICATION_FACTOR_MAX, SECOND_NS
 from bus_kv.protocol.batch import check_keys
-from bus_kv.protocol.codec import decode_body, encode_json
+from bus_kv.protocol.codec import decode_body
+from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.shard_map import (
+    GROUPS_MAX,
+    GroupState,
     Keyspace,
     NodeState,
     ShardMap,
     ShardState,
-    public_shard,
+    public_group,
     settings_of,
     to_document,
 )
@@ -70,24 +77,22 @@ from bus_kv.subjects import is_id
 from coordinator.machine.bounds import bounds_between, policy_of, range_of
 from coordinator.machine.cluster_view import NewKeyspace, NewShard
 from coordinator.machine.deletion import (
-    Count,
+    Deletion,
+    same_shard,
     why_needed,
-    without_keyspace,
+    without_move,
     without_node,
-    without_shard,
-    without_wishes,
 )  # fmt: skip
-from coordinator.machine.layout import owner, with_keyspace, with_shard
-from coordinator.machine.merge import are_neighbours, with_heir
+from coordinator.machine.layout import with_keyspace, with_shard
 from coordinator.machine.rebalance import planned
-from coordinator.machine.recover import Recovery
-from coordinator.machine.split import is_inside
+from coordinator.machine.recover import Recovery, is_stopped
+from coordinator.machine.split import is_inside, with_merge, with_split
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.shard_map import Settings, Shard
+    from bus_kv.protocol.shard_map import Group, Settings, Shard
     from coordinator.machine.cluster_view import Change, ClusterView
     from coordinator.machine.failovers import Failovers
     from coordinator.machine.operations import Operations
@@ -99,12 +104,15 @@ KEYSPACE_CHARS_MAX = 56
 """A shard is named after its keyspace, and has a number."""
 WAIT_NS = 10 * SECOND_NS
 PENDING_MAX = 256
+ROLES_BYTES = 65
+"""The reply to `map` in CBOR takes so much more for a shard than the document, beside the names of nodes. That is
+also room for its deletion and its entry in `was`, which therefore are never refused."""
 LEVELS = ("one", "quorum", "all")
 CLUSTER_SETTINGS: dict[str, tuple[type, float, float]] = {
     "heartbeat_interval_s": (float, 0.05, 3600), "heartbeat_misses_max": (int, 1, 1000),
     "heartbeat_good_min": (int, 1, 1000), "auto_failover": (bool, False, True),
     "auto_balance": (bool, False, True), "split_mb": (int, 0, 10**9),
-    "split_load": (int, 0, 10**9),
+    "split_load": (int, 0, 10**9), "groups": (int, 0, GROUPS_MAX),
 }  # fmt: skip
 """Kind, least and greatest value."""
 _KEYSPACE_SETTINGS = ("consistency", "replication_factor")
@@ -113,10 +121,10 @@ ABOUT_THE_STORE = ("check", "recover", "restore")
 _FIELDS = {
     "failover": {"shard"}, "transfer": {"shard", "to"},
     "config": {"keyspace", "consistency", "replication_factor", *CLUSTER_SETTINGS},
-    "create_keyspace": {"keyspace", "consistency", "replication_factor", "split_at", "policy", "shards"},
+    "create_keyspace": {"keyspace", "consistency", "replication_factor", "split_at", "policy", "shards", "group"},
     "move": {"shard", "from", "to"}, "drain": {"node"}, "undrain": {"node"},
     "rebalance": {"dry_run"}, "remove_node": {"node"}, "delete_keyspace": {"keyspace", "force"},
-    "create_shard": {"shard", "keyspace", "start", "end"}, "delete_shard": {"shard", "force"},
+    "create_shard": {"shard", "keyspace", "start", "end", "group"}, "delete_shard": {"shard", "force"},
     "split": {"shard", "at", "by_load"}, "merge": {"left", "right"}, "cancel": {"shard"},
     "recover": {"plan", "lost"}, "restore": set(), "check": set(), "failovers": {"shard"}, "operations": {"id"},
 }  # fmt: skip
@@ -128,7 +136,8 @@ class _Pending:
     look: Look
     answer: Callable[[Result], None]
     verb: str
-    fields: dict[str, Any]
+    ends: list[Callable[[], object]]
+    """Take back what it wants, when it is answered. A change of the map that is under way is not undone."""
 
 
 class Admin:
@@ -137,27 +146,29 @@ class Admin:
         max_payload_bytes: int,
     ) -> None:  # fmt: skip
         self._view = view
-        self._map_bytes_max = max_payload_bytes // 2
+        self._map_bytes_max = max_payload_bytes * 9 // 10
         self._failovers, self._operations, self._knobs = failovers, operations, knobs
         self._pending: list[_Pending] = []
+        self._ends: list[Callable[[], object]] = []
+        """Of the request that begins just now."""
 
     def on_request(
         self, verb: str, body: bytes, map: ShardMap | None, now_ns: int,
         answer: Callable[[Result], None],
     ) -> None:  # fmt: skip
         """Take a request on; `answer` is called when it is in effect, or when its time is over."""
-        try:
-            look = self._begin(verb, body, map)
-        except BusKVError as error:
-            return answer(error)
         if len(self._pending) >= PENDING_MAX:
             return answer(
                 Overloaded(
                     "too many administration requests are under way: send it again in a moment"
                 )
             )
-        fields = decode_body(body)[1]
-        self._pending.append(_Pending(now_ns + WAIT_NS, look, answer, verb, fields))
+        self._ends = []
+        try:
+            look = self._begin(verb, body, map)
+        except BusKVError as error:
+            return answer(error)
+        self._pending.append(_Pending(now_ns + WAIT_NS, look, answer, verb, self._ends))
         return None
 
     def _begin(self, verb: str, body: bytes, map: ShardMap | None) -> Look:
@@ -183,61 +194,72 @@ class Admin:
         }  # fmt: skip
         return begin[verb](fields, map)
 
+    def _want(self, wishes: dict[Any, Any], key: Any, wish: Any) -> None:
+        """Until the request that begins now is answered."""
+        wishes[key] = wish
+        self._ends.append(lambda: wishes.get(key) is wish and wishes.pop(key))
+
+    def _change(self, verb: str, about: str, change: Change, look: Look) -> Look:
+        """Want a change of the map until `look` finds it in effect, or the change raises a refusal."""
+        refusals: list[BusKVError] = []
+
+        def checked(old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+            try:
+                new = change(old, view, token)
+                if len(new.shards) > len(old.shards):
+                    self._check_room(new)
+            except BusKVError as refusal:
+                refusals.append(refusal)
+                return old
+            return new
+
+        while (verb, about) in self._view.changes:
+            about += "+"  # another request about the same may want something else
+        self._want(self._view.changes, (verb, about), checked)
+        return lambda map: refusals[0] if refusals else look(map)
+
     def _failover(self, fields: dict[str, Any], map: ShardMap) -> Look:
-        shard = _shard(fields, map)
-        if len(shard.members) < 2:
+        group = _group(fields, map)
+        if len(group.members) < 2:
             raise ShardUnavailable(
-                f"shard {shard.id} has no other member to take over: add a node, or raise "
+                f"group {group.id} has no other member to take over: add a node, or raise "
                 "replication_factor, and wait until it has one"
             )
-        self._view.failovers.add(shard.id)
-
-        def look(map: ShardMap) -> dict[str, Any] | None:
-            done = _served(
-                shard.id, lambda new: new.epoch > shard.epoch and new.primary != shard.primary, map
-            )
-            if done is not None:
-                self._view.failovers.discard(shard.id)  # it may have come about by itself
-            return done
-
-        return look
+        self._view.failovers.add(group.id)
+        self._ends.append(partial(self._view.failovers.discard, group.id))
+        return partial(
+            _served, fields["shard"], group.id,
+            lambda new: new.epoch > group.epoch and new.primary != group.primary,
+        )  # fmt: skip
 
     def _transfer(self, fields: dict[str, Any], map: ShardMap) -> Look:
-        shard, to = _shard(fields, map), fields.get("to")
-        if type(to) is not str or shard.member(to) is None:
-            members = ", ".join(member.node for member in shard.members)
-            raise NodeUnknown(f"to: {to!r} is no member of shard {shard.id}; there are {members}")
-        self._view.transfers[shard.id] = to
-
-        def look(map: ShardMap) -> dict[str, Any] | None:
-            done = _served(shard.id, lambda new: new.primary == to, map)
-            if done is not None:
-                self._view.transfers.pop(shard.id, None)
-            return done
-
-        return look
+        group, to = _group(fields, map), fields.get("to")
+        if type(to) is not str or group.member(to) is None:
+            members = ", ".join(member.node for member in group.members)
+            raise NodeUnknown(f"to: {to!r} is no member of group {group.id}; there are {members}")
+        self._want(self._view.transfers, group.id, to)
+        return partial(_served, fields["shard"], group.id, lambda new: new.primary == to)
 
     def _move(self, fields: dict[str, Any], map: ShardMap) -> Look:
-        shard, move = _shard(fields, map), (fields.get("from"), fields.get("to"))
-        if shard.member(str(move[0])) is None:
-            members = ", ".join(member.node for member in shard.members)
+        group, move = _group(fields, map), (fields.get("from"), fields.get("to"))
+        if group.member(str(move[0])) is None:
+            members = ", ".join(member.node for member in group.members)
             raise NodeUnknown(
-                f"from: {move[0]!r} is no member of shard {shard.id}; there are {members}"
+                f"from: {move[0]!r} is no member of group {group.id}; there are {members}"
             )
         target = map.nodes.get(str(move[1]))
-        if target is None or target.state is not NodeState.UP or shard.member(target.id):
+        if target is None or target.state is not NodeState.UP or group.member(target.id):
             raise NodeUnknown(
-                f"to: {move[1]!r} has to be a node that is up and no member of shard {shard.id}; see "
+                f"to: {move[1]!r} has to be a node that is up and no member of group {group.id}; see "
                 "`bus-kv nodes list`"
             )
-        self._view.moves[shard.id] = (str(move[0]), target.id)
+        self._want(self._view.moves, group.id, (str(move[0]), target.id))
 
         def look(map: ShardMap) -> dict[str, Any] | None:
-            now = map.shards.get(shard.id)
+            now = map.groups.get(group.id)
             if now is None or (now.move != move and now.member(target.id) is None):
                 return None
-            self._view.moves.pop(shard.id, None)
-            return public_shard(now)
+            return {**public_group(now), "id": fields["shard"], "group": group.id}
 
         return look
 
@@ -251,51 +273,62 @@ class Admin:
             )
         done = map.shard_at(shard.keyspace, at) if at is not None else None
         if done is not None and done.start == at:
-            return partial(_split_at, shard.id, at)  # repeated, or it is so already
+            return partial(_split_at, shard, at)  # repeated, or it is so already
         if at is not None and not is_inside(shard, at):
             raise MalformedRequest(
                 f"at: shard {shard.id} has no keys on both sides of this one: choose one between its "
                 "start and its end; see `bus-kv shards list`"
             )
-        self._check_room(replace(map, shards={**map.shards, "0" * 64: shard}))
-        self._view.splits[shard.id] = at
-        (self._view.by_load.add if by_load else self._view.by_load.discard)(shard.id)
+        if at is not None:
+            change = _plain(with_split, shard.id, at)
+            return self._change("split", shard.id, change, partial(_split_at, shard, at))
+        advice = (
+            "split it when that has changed"
+            if is_hash
+            else "name the first key of the new shard (at)"
+        )
+        return self._halve(shard, by_load, advice, map)
 
-        def look(map: ShardMap) -> Result | None:
-            at = self._view.splits.get(shard.id)
-            if at == b"":
-                self._view.splits.pop(shard.id)
+    def _halve(self, shard: Shard, by_load: bool, advice: str, map: ShardMap) -> Look:
+        """Split a shard where its primary says that the middle is."""
+        start, end = map.tokens_of(shard)
+        question = {
+            "type": "middle", "group": shard.group, "start": start, "end": end, "by_load": by_load,
+        }  # fmt: skip
+        told: list[dict[str, Any] | None] = []
+        self._view.ask(map.groups[shard.group].primary, question, told.append)
+
+        def middle() -> bytes:
+            if told[0] is None:
+                raise ShardUnavailable(f"shard {shard.id} is not served just now; send it again")
+            if told[0]["key"] is None:
                 has = "one key with most of its load" if by_load else "less than two keys"
-                advice = "name the first key of the new shard (at)"
-                advice = "split it when that has changed" if is_hash else advice
-                return MalformedRequest(f"shard {shard.id} has {has}: {advice}")
-            told = None if at is None else _split_at(shard.id, at, map)
-            if told is not None:
-                self._view.splits.pop(shard.id)
-            return told
+                raise MalformedRequest(f"shard {shard.id} has {has}: {advice}")
+            return bytes(told[0]["key"][PREFIX_BYTES:])
 
-        return look
+        return self._change(
+            "split", shard.id, _plain(lambda old: with_split(shard.id, middle(), old) if told else old),
+            lambda new: _split_at(shard, middle(), new) if told else None,
+        )  # fmt: skip
 
     def _merge(self, fields: dict[str, Any], map: ShardMap) -> Look:
-        left, gone = _shard(fields, map, "left"), fields.get("right")
-        if type(gone) is str and gone not in map.shards and map.merged.get(gone) == left.id:
-            return partial(_merged, left.id, gone)  # repeated
-        right = _shard(fields, map, "right")
-        if not are_neighbours(left.id, right, map):
-            raise PreconditionFailed(
-                f"shard {right.id} does not begin where {left.id} ends; see `bus-kv shards list`"
-            )
-        change = partial(with_heir, left.id, right.id)
-        return self._change(("merge", right.id), change, partial(_merged, left.id, right.id))
+        left, gone = _shard(fields, map, "left").id, fields.get("right")
+        if type(gone) is str and gone not in map.shards and map.merged.get(gone) == left:
+            return partial(_merged, left, gone)  # repeated
+        right = _shard(fields, map, "right").id
+        return self._change(
+            "merge", right, _plain(with_merge, left, right), partial(_merged, left, right)
+        )
 
     def _cancel(self, fields: dict[str, Any], map: ShardMap) -> Look:
-        shard = _shard(fields, map).id
+        group = _group(fields, map).id
 
         def look(map: ShardMap) -> dict[str, Any] | None:
-            now = map.shards.get(shard)
-            return None if now is not None and (now.move or now.heir) else {"shard": shard}
+            now = map.groups.get(group)
+            done = {"id": fields["shard"], "shard": fields["shard"], "group": group}
+            return None if now is not None and now.move else done
 
-        return self._change(("cancel", shard), partial(without_wishes, shard), look)
+        return self._change("cancel", group, _plain(without_move, group), look)
 
     def _drain(self, fields: dict[str, Any], map: ShardMap) -> Look:
         node = _node(fields, map)
@@ -303,7 +336,7 @@ class Admin:
         needed = max([k.replication_factor for k in map.keyspaces.values()])
         if len(others) < needed:
             raise ShardUnavailable(
-                f"{len(others)} other nodes are up, and a shard has {needed} members: add a node "
+                f"{len(others)} other nodes are up, and a group has {needed} members: add a node "
                 "first, or lower the replication factor"
             )
         return self._want_drained(node, True)
@@ -312,13 +345,13 @@ class Admin:
         return self._want_drained(_node(fields, map), False)
 
     def _want_drained(self, node: str, is_wanted: bool) -> Look:
-        self._view.drains[node] = is_wanted
+        self._want(self._view.drains, node, is_wanted)
 
         def look(map: ShardMap) -> dict[str, Any] | None:
+            _node({"node": node}, map)  # it may have been removed
             is_so = map.nodes[node].state in (NodeState.DRAINING, NodeState.DRAINED)
             if is_so is not is_wanted:
                 return None
-            self._view.drains.pop(node, None)
             return {"node": node, "state": str(map.nodes[node].state)}
 
         return look
@@ -335,111 +368,81 @@ class Admin:
         if reason:
             raise PreconditionFailed(reason)
         return self._change(
-            ("remove_node", node), partial(without_node, node),
+            "remove_node", node, _plain(without_node, node),
             lambda new: None if node in new.nodes else {"node": node},
         )  # fmt: skip
-
-    def _change(self, key: tuple[str, str], change: Change, look: Look) -> Look:
-        """Want a change of the map until `look` finds it in effect."""
-        self._view.changes[key] = change
-
-        def look_and_end(map: ShardMap) -> Result | None:
-            done = look(map)
-            if done is not None:
-                self._view.changes.pop(key, None)
-            return done
-
-        return look_and_end
 
     def _create_shard(self, fields: dict[str, Any], map: ShardMap) -> Look:
         id, keyspace = fields.get("shard"), _keyspace(fields, map)
         if type(id) is not str or not is_id(id):
             raise MalformedRequest("shard is an id of 1 to 64 letters, digits, '-' and '_'")
-        new = NewShard(id, keyspace, *range_of(id, fields, keyspace, map))
+        if id[0] == "g" and id[1:].isdecimal():  # commands take the id of a shard or of a group
+            raise MalformedRequest(f"{id} is the name of a group: choose another id for the shard")
+        new = NewShard(id, keyspace, *range_of(id, fields, keyspace, map), _group_id(fields))
         if new.end is not None and new.end <= new.start:
             raise MalformedRequest("the shard would have no keys: end has to come after start")
-        known = map.shards.get(id)
-        if known is None or new != NewShard(id, known.keyspace, known.start, known.end):
-            self._check_new(new, map)
-        return self._change(
-            ("create_shard", id), partial(with_shard, new), partial(_served, id, lambda _: True)
-        )
+        with_shard(new, map, self._view, str)  # refuses another shard with this id
 
-    def _check_new(self, new: NewShard, map: ShardMap) -> None:
-        if new.id in map.shards:
-            raise PreconditionFailed(
-                f"there is a shard {new.id} already, with another range: choose another id"
-            )
-        other = owner(new, map)
-        if other is not None:
-            raise PreconditionFailed(
-                f"shard {other.id} owns keys of this range: split it instead (bus-kv shards split "
-                f"{other.id})"
-            )
-        wanted = with_shard(new, map, self._view, lambda: "0" * 16)
-        if wanted is map:
-            raise ShardUnavailable(
-                "no node is up that could take the shard: start one, and send it again"
-            )
-        self._check_room(wanted)
+        def look(map: ShardMap) -> dict[str, Any] | None:
+            shard = map.shards[id]
+            return _served(id, shard.group, lambda _: shard.state is ShardState.OK, map)
+
+        def is_there(map: ShardMap) -> bool:
+            return id in map.shards and map.shards[id].state is not ShardState.DELETED
+
+        created = _created(f"shard {id}", is_there, look)
+        return self._change("create_shard", id, partial(with_shard, new), created)
 
     def _delete_shard(self, fields: dict[str, Any], map: ShardMap) -> Look:
-        shard = _shard(fields, map)
-        change, done = partial(without_shard, shard.id), {"shard": shard.id}
-        return self._delete(
-            f"shard {shard.id}", [shard], fields, ("delete_shard", shard.id), change,
-            lambda new: None if shard.id in new.shards else done,
-        )  # fmt: skip
+        group, id, is_forced = _group(fields, map), fields["shard"], _flag(fields, "force")
+        if id in map.shards:
+            find = partial(same_shard, map.shards[id])
+            deletion = Deletion(f"shard {id}", find, is_forced, map, self._view)
+        elif not is_stopped(group, self._view):
+            raise PreconditionFailed(
+                f"{id} is a group that has not stopped: delete its shards or keyspaces"
+            )
+        elif not is_forced:
+            raise PreconditionFailed(
+                f"{id} is a group: --force gives up the keys of all its shards"
+            )
+        else:
+            deletion = Deletion(
+                f"group {id}", lambda now: now.shards_of(id), is_forced, map, self._view, group=id
+            )
+        return self._delete("delete_shard", id, deletion, {"shard": id})
 
     def _delete_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Look:
         name = _keyspace(fields, map)
         if name == "default":
             raise PreconditionFailed("keyspace default is always there; delete its shards instead")
-        shards = map.ordered(name)
-        done = {"keyspace": name, "shards": [shard.id for shard in shards]}
-        return self._delete(
-            f"keyspace {name}", shards, fields, ("delete_keyspace", name),
-            partial(without_keyspace, name), lambda new: None if name in new.keyspaces else done,
+        what, is_forced = f"keyspace {name}", _flag(fields, "force")
+        deletion = Deletion(what, lambda now: now.ordered(name), is_forced, map, self._view, name)
+        done = {"keyspace": name, "shards": [shard.id for shard in map.ordered(name)]}
+        return self._delete("delete_keyspace", name, deletion, done)
+
+    def _delete(self, verb: str, about: str, deletion: Deletion, done: dict[str, Any]) -> Look:
+        return self._change(
+            verb, about, _plain(deletion.change),
+            lambda new: {**done, "keys": deletion.keys} if deletion.is_done(new) else None,
         )  # fmt: skip
 
-    def _delete(
-        self, what: str, shards: list[Shard], fields: dict[str, Any], key: tuple[str, str],
-        change: Change, look: Callable[[ShardMap], dict[str, Any] | None],
-    ) -> Look:  # fmt: skip
-        """Want a deletion, unless the shards turn out to have keys and it is not forced."""
-        is_forced, count = _flag(fields, "force"), Count(what, shards, self._view)
-
-        def change_counted(old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
-            wanted = change(old, view, token) if count.is_over else old
-            return old if wanted is old or (count.refusal() and not is_forced) else wanted
-
-        def look_or_refuse(map: ShardMap) -> Result | None:
-            done = look(map)
-            if done is not None:
-                return {**done, "keys": count.keys}
-            return count.refusal() if count.is_over and not is_forced else None
-
-        return self._change(key, change_counted, look_or_refuse)
-
     def _config(self, fields: dict[str, Any], map: ShardMap) -> Look:
-        name = _keyspace(fields, map)
-        cluster = _cluster_settings(
-            fields, self._view.cluster_settings or settings_of(map, self._knobs)
-        )
-        wanted = _keyspace_settings(fields, map.keyspaces[name])
-        self._view.settings[name] = wanted
-        if cluster != map.settings:
-            self._view.cluster_settings = cluster
-        settings = {"keyspace": name, **asdict(wanted), **asdict(cluster)}
+        def change(old: ShardMap) -> ShardMap:
+            name = _keyspace(fields, old)
+            cluster = _cluster_settings(fields, settings_of(old, self._knobs))
+            wanted = _keyspace_settings(fields, old.keyspaces[name])
+            if (cluster, wanted) == (settings_of(old, self._knobs), old.keyspaces[name]):
+                return old
+            return replace(old, settings=cluster, keyspaces={**old.keyspaces, name: wanted})
 
-        asked = {key: value for key, value in asdict(cluster).items() if key in fields}
+        def look(new: ShardMap) -> dict[str, Any] | None:
+            name, cluster = _keyspace(fields, new), asdict(settings_of(new, self._knobs))
+            is_so = change(new) is new
+            return {"keyspace": name, **new.keyspaces[name].public(), **cluster} if is_so else None
 
-        def look(map: ShardMap) -> dict[str, Any] | None:
-            now = asdict(settings_of(map, self._knobs))
-            is_so = map.keyspaces.get(name) == wanted and {**now, **asked} == now
-            return settings if is_so else None
-
-        return look
+        change(map)  # refuses wrong values
+        return self._change("config", _keyspace(fields, map), _plain(change), look)
 
     def _create_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Look:
         name, policy = fields.get("keyspace"), policy_of(fields)
@@ -449,37 +452,42 @@ class Admin:
                 f"keyspace is a name of 1 to {KEYSPACE_CHARS_MAX} letters, digits, '-' and '_'"
             )
         default = Keyspace(policy, map.keyspaces["default"].replication_factor)
-        new = NewKeyspace(_keyspace_settings(fields, default), bounds)
-        starts = (b"", *bounds)
-        if name in map.keyspaces and not _is_like(map, name, new.settings, starts):
-            raise MalformedRequest(
-                f"there is a keyspace {name!r} already, with other settings or shards: choose another "
-                "name, or delete it first"
-            )
-        if name not in map.keyspaces:
-            self._check_room(with_keyspace(name, new, map, self._view, lambda: "0" * 16))
+        new = NewKeyspace(_keyspace_settings(fields, default), bounds, _group_id(fields))
 
         def look(map: ShardMap) -> dict[str, Any] | None:
-            shards = [shard for shard in map.ordered(name) if shard.state is ShardState.ACTIVE]
-            if len(shards) < len(starts):
+            keyspace, shards = map.keyspaces[name], map.ordered(name)
+            if not _is_like(map, name, new):
+                raise MalformedRequest(
+                    f"there is a keyspace {name!r} already, with other settings or shards: choose another "
+                    "name, or delete it first"
+                )
+            if any(shard.state is not ShardState.OK for shard in shards):
                 return None
-            settings = asdict(map.keyspaces[name])
-            return {"keyspace": name, **settings, "shards": [shard.id for shard in shards]}
+            return {"keyspace": name, **keyspace.public(), "shards": [shard.id for shard in shards]}
 
-        return self._change(("create_keyspace", name), partial(with_keyspace, name, new), look)
+        def is_there(map: ShardMap) -> bool:
+            return name in map.keyspaces and not map.keyspaces[name].is_deleted
+
+        created = _created(f"keyspace {name}", is_there, look)
+        return self._change("create_keyspace", name, partial(with_keyspace, name, new), created)
 
     def _check_room(self, map: ShardMap) -> None:
-        """The map is one message. Its records grow during takeovers, so half of the message has to stay free."""
-        size = len(encode_json(to_document(map)))
+        """The map is one message, and so is the reply to `map`. A tenth stays free: records grow during takeovers."""
+        size = len(json.dumps(to_document(map), separators=(",", ":")))  # as the store gets it
+        size -= len(',"state":"new","since":1') * len(map.changing)
+        longest = max(map.nodes, key=len, default="")
+        for id, group in map.groups.items():
+            size += len(map.shards_of(id)) * (ROLES_BYTES + (group.factor + 2) * len(longest))
         if size > self._map_bytes_max:
+            wait = "wait until deleted ones are forgotten (an hour), " if map.was else ""
             raise MalformedRequest(
                 f"the map would have {size} bytes, and may have {self._map_bytes_max}: create fewer "
-                "shards, or raise max_payload of nats-server"
+                f"shards, {wait}or raise max_payload of nats-server"
             )
 
     def _tell(self, fields: dict[str, Any], map: ShardMap) -> Look:
-        shard = _shard(fields, map).id if "shard" in fields else None
-        return lambda _: {"failovers": self._failovers.known(shard)}
+        group = _group(fields, map).id if "shard" in fields else None
+        return lambda _: {"failovers": self._failovers.known(group)}
 
     def _tell_operations(self, fields: dict[str, Any], map: ShardMap) -> Look:
         del map
@@ -503,7 +511,7 @@ class Admin:
                 is_accepted = True
             return recovery.result(map)
 
-        return self._change(("recover", ""), recovery.change, look)
+        return self._change("recover", "", recovery.change, look)
 
     def _restore(self, fields: dict[str, Any], map: ShardMap) -> Look:
         del fields
@@ -512,6 +520,7 @@ class Admin:
                 "there is nothing to restore: the map is the newest that any node has seen, and nothing is lost"
             )
         self._view.restoring = True
+        self._ends.append(partial(setattr, self._view, "restoring", False))
         return lambda new: (
             {"map_version": new.map_version} if not self._view.is_behind(new) else None
         )
@@ -521,7 +530,7 @@ class Admin:
         return lambda map: {
             "map_version": map.map_version,
             "is_behind": self._view.is_behind(map),
-            "recovered": {s.id: s.recovered for s in map.shards.values() if s.recovered},
+            "recovered": {g.id: g.recovered for g in map.groups.values() if g.recovered},
         }
 
     def look(self, map: ShardMap | None, now_ns: int) -> None:
@@ -531,43 +540,35 @@ class Admin:
             try:
                 done: Result | None = None if map is None else item.look(map)
             except BusKVError as refusal:
-                self._give_up(item)
                 done = refusal
-            if done is not None:
-                item.answer(done)
-            elif item.deadline_ns <= now_ns:
-                self._give_up(item)
+            if done is None and item.deadline_ns <= now_ns:
                 late = (
                     f"{item.verb} is not in effect after {WAIT_NS // SECOND_NS} s, and may still come to be: "
                     "see `bus-kv status` for what holds it up, then send it again"
                 )
-                item.answer(OutcomeUnknown(late))
-            else:
+                done = OutcomeUnknown(late)
+            if done is None:
                 self._pending.append(item)
-
-    def _give_up(self, item: _Pending) -> None:
-        """Want it no longer; a change of the map that is under way is not undone."""
-        view, fields = self._view, item.fields
-        if item.verb == "failover":
-            view.failovers.discard(fields["shard"])
-        elif item.verb == "transfer":
-            view.transfers.pop(fields["shard"], None)
-        elif item.verb == "config":
-            view.settings.pop(fields.get("keyspace", "default"), None)
-            view.cluster_settings = None
-        elif item.verb == "move":
-            view.moves.pop(fields["shard"], None)
-        elif item.verb == "split":
-            view.splits.pop(fields["shard"], None)
-        elif item.verb in ("drain", "undrain"):
-            view.drains.pop(fields["node"], None)
-        elif item.verb == "restore":
-            view.restoring = False
-        for name in ("node", "shard", "keyspace", "right"):
-            view.changes.pop((item.verb, fields.get(name, "")), None)
+                continue
+            for end in item.ends:
+                end()
+            item.answer(done)
 
     def next_ns(self) -> int:
         return self._pending[0].deadline_ns if self._pending else NEVER_NS
+
+
+def _plain(change: Callable[..., ShardMap], *arguments: Any) -> Change:
+    """A change that needs the map alone, as its last argument."""
+    return lambda map, _view, _token: change(*arguments, map)
+
+
+def _group_id(fields: dict[str, Any]) -> str | None:
+    """Raises MalformedRequest."""
+    id = fields.get("group")
+    if id is not None and not (type(id) is str and is_id(id)):
+        raise MalformedRequest("group is an id of 1 to 64 letters, digits, '-' and '_'")
+    return id
 
 
 def _keyspace_settings(fields: dict[str, Any], now: Keyspace) -> Keyspace:
@@ -601,29 +602,51 @@ def _key(fields: dict[str, Any], name: str) -> bytes:
     return bytes(key)
 
 
-def _split_at(id: str, at: bytes, map: ShardMap) -> dict[str, Any] | None:
-    """Both shards, once the new one is served."""
-    shard = map.shards.get(id)
-    new = map.shard_at(shard.keyspace, at) if shard is not None else None
-    if shard is None or new is None or new.start != at or new.state is not ShardState.ACTIVE:
-        return None
-    return {"shard": public_shard(shard), "new": public_shard(new)}
+def _split_at(whole: Shard, at: bytes, map: ShardMap) -> dict[str, Any] | None:
+    """Both shards, once there are two. Raises PreconditionFailed."""
+    left, new = map.shards.get(map.merged.get(whole.id, whole.id)), map.shard_at(whole.keyspace, at)
+    if left is not None and new is not None and new.start == at:
+        return dict(zip(("shard", "new"), map.public_shards([left, new]), strict=True))
+    if new is None or new.id != whole.id or new.state is ShardState.DELETED:
+        raise PreconditionFailed(
+            f"shard {whole.id} was split, merged or deleted meanwhile: see `bus-kv shards list`"
+        )
+    return None
 
 
 def _merged(left: str, right: str, map: ShardMap) -> dict[str, Any] | None:
-    """The shard that has the keys of both; or both of them, while their replicas move to the same nodes."""
-    heir, gone = map.shards.get(left), map.shards.get(right)
-    if heir is not None and gone is not None and gone.heir == left:
-        is_aligned = {*heir.members} == {*gone.members}
-        both = {"shard": public_shard(heir), "right": public_shard(gone)}
-        return None if is_aligned else both
-    is_done = gone is None and heir is not None and heir.state is ShardState.ACTIVE
-    return {"shard": public_shard(heir)} if heir is not None and is_done else None
+    """The shard that has the keys of both. Raises ShardUnknown."""
+    if heir := map.shards.get(map.merged.get(right, "")):
+        return {"shard": map.public_shards([heir])[0]}
+    for id in (left, right):
+        if id not in map.shards:
+            raise ShardUnknown(f"there is no shard {id!r} any more; see `bus-kv shards list`")
+    return None
 
 
-def _is_like(map: ShardMap, name: str, settings: Keyspace, starts: tuple[bytes, ...]) -> bool:
-    """Whether a keyspace is what a repeated request asks for."""
-    return map.keyspaces[name] == settings and starts == tuple(s.start for s in map.ordered(name))
+def _created(what: str, is_there: Callable[[ShardMap], bool], look: Look) -> Look:
+    """`look`, once the map has what is created. The request ends if that is deleted: it would bring it back."""
+    was_there = False
+
+    def watch(map: ShardMap) -> Result | None:
+        nonlocal was_there
+        if was_there and not is_there(map):
+            return PreconditionFailed(
+                f"{what} was deleted while it was created: see `bus-kv shards list`"
+            )
+        was_there = is_there(map)
+        return look(map) if was_there else None
+
+    return watch
+
+
+def _is_like(map: ShardMap, name: str, new: NewKeyspace) -> bool:
+    """Whether a keyspace is what a request asks for. It may have further bounds where deleted ranges began (H8)."""
+    starts, asked = {shard.start for shard in map.ordered(name)}, {b"", *new.bounds}
+    former = {was.start for was in map.was if was.keyspace == name}
+    is_placed = all(new.group in (None, stretch.group) for stretch in map.stretches(name))
+    is_set = map.keyspaces[name].public() == new.settings.public()
+    return is_placed and is_set and asked <= starts <= asked | former
 
 
 def _cluster_settings(fields: dict[str, Any], now: Settings) -> Settings:
@@ -647,6 +670,13 @@ def _shard(fields: dict[str, Any], map: ShardMap, name: str = "shard") -> Shard:
     return shard
 
 
+def _group(fields: dict[str, Any], map: ShardMap) -> Group:
+    """By the id of one of its shards, or by its own."""
+    id = fields.get("shard")
+    is_group = type(id) is str and id not in map.shards and id in map.groups
+    return map.groups[str(id) if is_group else _shard(fields, map).group]
+
+
 def _keyspace(fields: dict[str, Any], map: ShardMap) -> str:
     name = fields.get("keyspace", "default")
     if type(name) is not str or name not in map.keyspaces:
@@ -661,10 +691,13 @@ def _node(fields: dict[str, Any], map: ShardMap) -> str:
     return node
 
 
-def _served(id: str, as_wanted: Callable[[Shard], bool], map: ShardMap) -> dict[str, Any] | None:
-    """The shard, once it is ACTIVE as wanted."""
-    shard = map.shards.get(id)
-    if shard is None or shard.state is not ShardState.ACTIVE or not as_wanted(shard):
+def _served(
+    asked: str, id: str, as_wanted: Callable[[Group], bool], map: ShardMap
+) -> dict[str, Any] | None:
+    """The roles of a group, once it is ACTIVE as wanted."""
+    group = map.groups.get(id)
+    if group is None or group.state is not GroupState.ACTIVE or not as_wanted(group):
         return None
-    public = public_shard(shard)
-    return {name: public[name] for name in ("id", "epoch", "primary", "members", "learners")}
+    public = public_group(group)
+    roles = {name: public[name] for name in ("epoch", "primary", "members", "learners")}
+    return {"id": asked, "group": id, **roles}

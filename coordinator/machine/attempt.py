@@ -1,4 +1,4 @@
-"""One attempt to open a new epoch of a shard: seal the last active configuration, then open at the new primary.
+"""One attempt to open a new epoch of a group: seal the last active configuration, then open at the new primary.
 
 Steps 2 and 3 of a reconfiguration (DESIGN.md). An attempt exists only after its compare-and-set is known to have
 succeeded, so nothing is ever sealed for an epoch that the map does not hold.
@@ -10,28 +10,26 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.shard_map import Member, shard_to_document
+from bus_kv.protocol.shard_map import Member, group_to_document
 
 if TYPE_CHECKING:
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.shard_map import Shard
+    from bus_kv.protocol.shard_map import Group
 
 REFUSED_AT_ONCE = 8
-"""So many attempts of a shard follow each other without a pause when they are refused."""
+"""So many attempts of a group follow each other without a pause when they are refused."""
 REFUSED_PAUSE_MAX_NS = 300 * SECOND_NS
 
 
 @dataclass(slots=True)
 class Attempt:
-    shard: Shard
+    group: Group
     started_ns: int
     retry_ns: int
     """When what is unanswered is sent again."""
     sealed: dict[Member, tuple[int, int]] = field(default_factory=dict)
     """Member of the last active configuration -> (epoch, seq) of the end of its log."""
     opened: bool = False
-    last: tuple[int, int] = (0, 0)
-    """The end of the log when it was opened."""
     is_unreached: bool = False
     """The primary cannot catch up with the longest sealed log, which begins after the end of its own."""
     sealed_ns: int = 0
@@ -39,17 +37,17 @@ class Attempt:
 
     @property
     def id(self) -> tuple[int, str]:
-        return self.shard.epoch, self.shard.token
+        return self.group.epoch, self.group.token
 
     def patience_ns(self, knobs: Knobs) -> int:
         """How long it may take: twice as long as the one before it, so that the record of attempts stays small."""
         first_ns = knobs.attempt_patience_ms * MILLISECOND_NS
-        doubled_ns = first_ns << min(len(self.shard.attempts), 32)
+        doubled_ns = first_ns << min(len(self.group.attempts), 32)
         return min(doubled_ns, max(first_ns, int(knobs.attempt_patience_max_s * SECOND_NS)))
 
     def pause_ns(self, knobs: Knobs) -> int:
         """How long the next attempt waits when this one is refused: grows for the same reason."""
-        refusals = len(self.shard.attempts) - REFUSED_AT_ONCE
+        refusals = len(self.group.attempts) - REFUSED_AT_ONCE
         if refusals < 0:
             return 0
         return min(
@@ -64,30 +62,30 @@ class Attempt:
         The primary alone counts only where the attempt was begun without a majority: two witnesses are more likely to
         notice that the map's store has forgotten something (R10).
         """
-        last = self.shard.last_active
+        last = self.group.last_active
         if last is None or last.is_sealed_by(self.sealed):
             return True
         primary_sealed = last.primary in {member.node for member in self.sealed}
-        return primary_sealed and not last.is_sealed_by(self.shard.members)
+        return primary_sealed and not last.is_sealed_by(self.group.members)
 
     def messages(self) -> list[tuple[Member, dict[str, Any]]]:
         """The messages to send or repeat, with their receivers."""
-        shard = self.shard
+        group = self.group
         if self.opened:
             return []
         if not self.is_sealed:
-            assert shard.last_active is not None
+            assert group.last_active is not None
             return [
                 (member, self._seal(member))
-                for member in shard.last_active.members
+                for member in group.last_active.members
                 if member not in self.sealed
             ]
-        member = shard.member(shard.primary)
+        member = group.member(group.primary)
         assert member is not None, "a primary is a member"
         return [(member, self._open(member))]
 
     def _seal(self, member: Member) -> dict[str, Any]:
-        record = shard_to_document(self.shard)
+        record = group_to_document(self.group)
         return {"type": "seal", "record": record, "incarnation": member.incarnation}
 
     def _open(self, primary: Member) -> dict[str, Any]:
@@ -95,7 +93,7 @@ class Attempt:
         sealed = self.sealed or {primary: (0, 0)}
         source = max(sealed, key=lambda member: (sealed[member], member == primary))
         return {
-            "type": "open", "record": shard_to_document(self.shard), "best": sealed[source],
+            "type": "open", "record": group_to_document(self.group), "best": sealed[source],
             "source": [source.node, source.incarnation],
         }  # fmt: skip
 
@@ -108,7 +106,7 @@ class Attempt:
         if fields["type"] == "sealed":
             self.sealed[member] = fields["last"]
         elif fields["type"] == "opened":
-            self.opened, self.last = True, fields["last"]
+            self.opened = True
 
 
 def refused_with(fields: dict[str, Any]) -> int:

@@ -1,6 +1,6 @@
 """Which replica moves to which node, and which member leads: one step at a time towards an even load.
 
-A move is a wish in the shard's record, so it survives coordinators, and is cancelled by taking it away. `next_roles`
+A move is a wish in the group's record, so it survives coordinators, and is cancelled by taking it away. `next_roles`
 carries it out: the new node learns, becomes a member, takes over if the old one leads, and the old one leaves.
 """
 
@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from bus_kv.protocol.shard_map import NodeState, ShardState
+from bus_kv.protocol.shard_map import GroupState, NodeState
 from coordinator.machine.exchange import exchange
 from coordinator.machine.placement import preference, replica_counts, sharing_a_zone, zones_of
 from coordinator.machine.roles import Roles, fittest
@@ -18,7 +18,7 @@ from coordinator.machine.roles import Roles, fittest
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from bus_kv.protocol.shard_map import Node, Shard, ShardMap
+    from bus_kv.protocol.shard_map import Group, Node, ShardMap
     from coordinator.machine.cluster_view import ClusterView
     from coordinator.machine.exchange import Step
 
@@ -26,41 +26,41 @@ MOVES_MAX = 2
 """Replicas that move at a time: each is copied over the network and through two disks."""
 
 
-def next_moves(map: ShardMap, view: ClusterView) -> dict[str, Shard]:
-    """Shards whose wish changes; none when all is as it should be."""
+def next_moves(map: ShardMap, view: ClusterView) -> dict[str, Group]:
+    """Groups whose wish changes; none when all is as it should be."""
     over = {
-        id: replace(shard, move=None) for id, shard in map.shards.items()
-        if shard.move and _is_over(shard, map, view)
+        id: replace(group, move=None) for id, group in map.groups.items()
+        if group.move and _is_over(group, map, view)
     }  # fmt: skip
-    moving = sum(shard.move is not None for shard in map.shards.values())
+    moving = sum(group.move is not None for group in map.groups.values())
     if over or moving >= MOVES_MAX:
         return over
-    load = replica_counts(map.shards.values())
+    load = replica_counts(map.groups.values())
     if any(node.state is NodeState.DRAINING for node in map.nodes.values()):
-        for id, shard in sorted(map.shards.items()):
-            for member in (*shard.members, *shard.learners):
-                if shard.move or not _is_leaving(member.node, map):
+        for id, group in sorted(map.groups.items()):
+            for member in (*group.members, *group.learners):
+                if group.move or not _is_leaving(member.node, map):
                     continue
-                target = _target(shard, member.node, map, view, load)
+                target = _target(group, member.node, map, view, load)
                 if target is not None:
-                    return {id: replace(shard, move=(member.node, target.id))}
+                    return {id: replace(group, move=(member.node, target.id))}
     if moving or not view.balances or not is_calm(map, view):
         return {}
     return _spread(map, view, load) or _even_out(map, view, load) or _even_out_bytes(map, view)
 
 
 def next_leaders(map: ShardMap, view: ClusterView) -> dict[str, Roles]:
-    """The new roles of a shard whose primary leads too many; if none does, of one or two shards for an even load."""
-    led = Counter(shard.primary for shard in map.shards.values())
+    """The new roles of a group whose primary leads too many; if none does, of one or two groups for an even load."""
+    led = Counter(group.primary for group in map.groups.values())
     if max(led.values(), default=0) < 2 or not view.balances or not is_calm(map, view):
         return {}
     able = {
-        id: [m.node for m in fittest(shard.members, view) if not _is_leaving(m.node, map)]
-        for id, shard in sorted(map.shards.items()) if id not in map.merging
+        id: [m.node for m in fittest(group.members, view) if not _is_leaving(m.node, map)]
+        for id, group in sorted(map.groups.items())
     }  # fmt: skip
     steps = _even_out_primaries(able, led, map) or _even_out_load(able, map, view)
-    shards = {id: (map.shards[id], to) for id, _, to in steps}
-    return {id: Roles(shard.members, to, shard.learners) for id, (shard, to) in shards.items()}
+    groups = {id: (map.groups[id], to) for id, _, to in steps}
+    return {id: Roles(group.members, to, group.learners) for id, (group, to) in groups.items()}
 
 
 def _even_out_primaries(
@@ -68,7 +68,7 @@ def _even_out_primaries(
 ) -> list[Step]:
     """A primary hands over to a member that leads no more than it afterwards."""
     for id, members in able.items():
-        primary = map.shards[id].primary
+        primary = map.groups[id].primary
         rest = (led[primary] - 1) / map.nodes[primary].weight
         levels = [((led[node] + 1) / map.nodes[node].weight, node) for node in members]
         level, least = min(levels, default=(0, ""))
@@ -80,25 +80,25 @@ def _even_out_primaries(
 def _even_out_load(
     able: Mapping[str, Sequence[str]], map: ShardMap, view: ClusterView
 ) -> list[Step]:
-    """One primary hands over, or two change places, from a node whose shards have much to do to one with less."""
+    """One primary hands over, or two change places, from a node whose groups have much to do to one with less."""
     weights = {id: node.weight for id, node in map.nodes.items() if node.state is NodeState.UP}
     holds: dict[str, dict[str, float]] = {node: {} for node in weights}
-    for id, shard in map.shards.items():
+    for id, group in map.groups.items():
         load = view.loads.of(id)
         if load is None or load.operations_s is None:
             return []
-        if shard.primary in holds:
-            holds[shard.primary][id] = load.operations_s
+        if group.primary in holds:
+            holds[group.primary][id] = load.operations_s
     least = view.balance_load_min
     return exchange(holds, weights, least, lambda id, _, to: to in able.get(id, ()))
 
 
-def _is_over(shard: Shard, map: ShardMap, view: ClusterView) -> bool:
+def _is_over(group: Group, map: ShardMap, view: ClusterView) -> bool:
     """Whether a move is done, or cannot be: its target is not there to take the replica, or not fit to lead."""
-    assert shard.move is not None
-    source, target = shard.move
-    has_left = all(m.node != source for m in (*shard.members, *shard.learners))
-    return not can_take(target, map, view) or (has_left and shard.member(target) is not None)
+    assert group.move is not None
+    source, target = group.move
+    has_left = all(m.node != source for m in (*group.members, *group.learners))
+    return not can_take(target, map, view) or (has_left and group.member(target) is not None)
 
 
 def can_take(node: str, map: ShardMap, view: ClusterView) -> bool:
@@ -111,8 +111,8 @@ def _is_leaving(node: str, map: ShardMap) -> bool:
     return node in map.nodes and map.nodes[node].state is NodeState.DRAINING
 
 
-def _spread(map: ShardMap, view: ClusterView, load: Counter[str]) -> dict[str, Shard]:
-    """One replica moves out of a zone where its shard has another one to a zone where it has none.
+def _spread(map: ShardMap, view: ClusterView, load: Counter[str]) -> dict[str, Group]:
+    """One replica moves out of a zone where its group has another one to a zone where it has none.
 
     The other steps make no more replicas share a zone, so a series of steps ends.
     """
@@ -122,19 +122,19 @@ def _spread(map: ShardMap, view: ClusterView, load: Counter[str]) -> dict[str, S
         if node.state is NodeState.UP and node.zone and id not in unfit
     ]  # fmt: skip
     able.sort(key=lambda node: preference(node, set(), load))
-    for id, shard in sorted(map.shards.items()):
-        sharing = sharing_a_zone(shard.members, map.nodes)
-        if not sharing or id in map.merging:
+    for id, group in sorted(map.groups.items()):
+        sharing = sharing_a_zone(group.members, map.nodes)
+        if not sharing:
             continue
-        zones = zones_of({member.node for member in shard.members}, map.nodes)
+        zones = zones_of({member.node for member in group.members}, map.nodes)
         target = next((node.id for node in able if node.zone not in zones), None)
         if target is not None:
-            source = max(sharing, key=lambda node: (node != shard.primary, load[node], node))
-            return {id: replace(shard, move=(source, target))}
+            source = max(sharing, key=lambda node: (node != group.primary, load[node], node))
+            return {id: replace(group, move=(source, target))}
     return {}
 
 
-def _even_out(map: ShardMap, view: ClusterView, load: Counter[str]) -> dict[str, Shard]:
+def _even_out(map: ShardMap, view: ClusterView, load: Counter[str]) -> dict[str, Group]:
     """One replica more moves from a full node to one that has no more than it afterwards."""
     up = [node for node in map.nodes.values() if node.state is NodeState.UP]
     for full in sorted(up, key=lambda node: (-load[node.id] / node.weight, node.id)):
@@ -142,40 +142,40 @@ def _even_out(map: ShardMap, view: ClusterView, load: Counter[str]) -> dict[str,
         emptier = {node.id for node in up if (load[node.id] + 1) / node.weight <= rest}
         if not emptier:
             return {}
-        for shard in sorted(map.shards.values(), key=lambda s: (s.primary == full.id, s.id)):
-            target = _target(shard, full.id, map, view, load) if shard.member(full.id) else None
-            if target is None or target.id not in emptier or shard.id in map.merging:
+        for group in sorted(map.groups.values(), key=lambda s: (s.primary == full.id, s.id)):
+            target = _target(group, full.id, map, view, load) if group.member(full.id) else None
+            if target is None or target.id not in emptier:
                 continue
-            if _keeps_zones(shard, full.id, target.id, map):
-                return {shard.id: replace(shard, move=(full.id, target.id))}
+            if _keeps_zones(group, full.id, target.id, map):
+                return {group.id: replace(group, move=(full.id, target.id))}
     return {}
 
 
-def _even_out_bytes(map: ShardMap, view: ClusterView) -> dict[str, Shard]:
+def _even_out_bytes(map: ShardMap, view: ClusterView) -> dict[str, Group]:
     """One replica moves, or two change places, from a node with many bytes to one with few."""
     weights = {id: node.weight for id, node in map.nodes.items() if node.state is NodeState.UP}
     holds: dict[str, dict[str, float]] = {node: {} for node in weights}
-    for id, shard in map.shards.items():
+    for id, group in map.groups.items():
         load = view.loads.of(id)
         if load is None:
             return {}
-        for member in shard.members:
+        for member in group.members:
             if member.node in holds:
                 holds[member.node][id] = load.bytes
     unfit = _unfit(view)
 
     def can(id: str, source: str, target: str) -> bool:
-        shard = map.shards[id]
-        is_free = target not in unfit and shard.member(target) is None and id not in map.merging
-        return is_free and _keeps_zones(shard, source, target, map)
+        group = map.groups[id]
+        is_free = target not in unfit and group.member(target) is None
+        return is_free and _keeps_zones(group, source, target, map)
 
     steps = exchange(holds, weights, view.balance_bytes_min, can)
-    return {id: replace(map.shards[id], move=(source, to)) for id, source, to in steps}
+    return {id: replace(map.groups[id], move=(source, to)) for id, source, to in steps}
 
 
-def _keeps_zones(shard: Shard, source: str, target: str, map: ShardMap) -> bool:
+def _keeps_zones(group: Group, source: str, target: str, map: ShardMap) -> bool:
     """Whether no two replicas come into one zone by this move."""
-    zones = zones_of({m.node for m in shard.members} - {source}, map.nodes)
+    zones = zones_of({m.node for m in group.members} - {source}, map.nodes)
     return map.nodes[target].zone not in zones or map.nodes[source].zone in zones
 
 
@@ -185,10 +185,10 @@ def _unfit(view: ClusterView) -> set[str]:
 
 
 def _target(
-    shard: Shard, leaving: str, map: ShardMap, view: ClusterView, load: Counter[str]
+    group: Group, leaving: str, map: ShardMap, view: ClusterView, load: Counter[str]
 ) -> Node | None:
     """The node that takes the replica of one that is leaving."""
-    used = {m.node for m in (*shard.members, *shard.learners)}
+    used = {m.node for m in (*group.members, *group.learners)}
     taken = used | _unfit(view)
     spare = [
         node for id, node in map.nodes.items() if node.state is NodeState.UP and id not in taken
@@ -198,12 +198,12 @@ def _target(
 
 
 def is_calm(map: ShardMap, view: ClusterView) -> bool:
-    """Every shard is served by as many members as it should have, and all of them are there."""
+    """Every group is served by as many members as it should have, and all of them are there."""
     up = sum(node.state is NodeState.UP for node in map.nodes.values())
     return not view.on_probation and all(
-        shard.state is ShardState.ACTIVE
-        and not shard.learners
-        and len(shard.members) >= min(map.keyspaces[shard.keyspace].replication_factor, up)
-        and all(view.hears(member) for member in shard.members)
-        for shard in map.shards.values()
+        group.state is GroupState.ACTIVE
+        and not group.learners
+        and len(group.members) >= min(group.factor, up)
+        and all(view.hears(member) for member in group.members)
+        for group in map.groups.values()
     )

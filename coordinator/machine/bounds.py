@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.batch import check_keys
-from bus_kv.protocol.shard_map import HASH_BYTES
+from bus_kv.protocol.ranges import HASH_BYTES
 
 if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import ShardMap
 
-SHARDS_MAX = 256
+SHARDS_MAX = 10_000
 """Shards that a hash keyspace begins with."""
 
 

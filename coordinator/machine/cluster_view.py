@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import Knobs
@@ -12,18 +12,18 @@ from coordinator.machine.clocks import Clocks
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.protocol.messages import Copy, Heartbeat, ReplicaReport
+    from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+    from bus_kv.protocol.ranges import Ranges
     from bus_kv.protocol.shard_map import (
+        Group,
         Keyspace,
-        LogEnd,
         Member,
-        Settings,
-        Shard,
         ShardMap,
     )  # fmt: skip
 
     Change: TypeAlias = Callable[[ShardMap, "ClusterView", Callable[[], str]], ShardMap]
-    """The map as an operator wants it; the same map while it is so already, or cannot be yet."""
+    """The map as an operator wants it; the same map while it is so already, or cannot be yet. Changes that wait
+    together share a version, which `next_map` sets."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +31,7 @@ class NewKeyspace:
     settings: Keyspace
     bounds: tuple[bytes, ...]
     """Keys at which one shard ends and the next begins."""
+    group: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +40,7 @@ class NewShard:
     keyspace: str
     start: bytes
     end: bytes | None
+    group: str | None = None
 
 
 @dataclass(slots=True)
@@ -63,14 +65,15 @@ class ClusterView:
     """When a node went down last."""
     down_ns: Callable[[str], int] = lambda _: 0
     """For how long a node has been down."""
-    ask: Callable[[str, Callable[[bool], None]], None] = lambda _node, _then: None
-    """Have a node send a heartbeat now; `then` is told whether it has."""
-    ask_for_copies: Callable[[str, Callable[[list[Copy] | None], None]], None] = (
-        lambda _node, _then: None
+    ask: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = (
+        lambda _node, _question, _then: None
     )
-    """Have a node tell which copies of shards it has; `then` gets None when it is late."""
+    """Ask a node; `then` gets its answer, or None when it refuses or is late."""
+    now_ms: int = 0
+    """What most clocks show."""
+    dedup_window_ms: int = Knobs().dedup_window_ms
     since_ns: dict[str, int] = field(default_factory=dict)
-    """Shard -> when this coordinator saw its epoch begin."""
+    """Group -> when this coordinator saw its epoch begin."""
     clocks: Clocks = field(default_factory=Clocks)
     loads: Loads = field(default_factory=lambda: Loads(Knobs().load_window_s))
     balance_bytes_min: int = Knobs().balance_bytes_min
@@ -84,44 +87,33 @@ class ClusterView:
     layout_due: bool = False
     """The wait for more nodes is over."""
     opened: dict[str, tuple[int, str]] = field(default_factory=dict)
-    """Shard -> attempt of this coordinator whose opening entry is durable."""
-    ends: dict[str, LogEnd] = field(default_factory=dict)
-    """Shard -> the end of its log, if this coordinator has frozen it."""
+    """Group -> attempt of this coordinator whose opening entry is durable."""
+    confirmed: dict[str, tuple[tuple[Any, ...], int, Ranges]] = field(default_factory=dict)
+    """Group -> its history (hand_over.py), the version of the last order that its log has committed, its ranges."""
     running: dict[str, tuple[int, str]] = field(default_factory=dict)
-    """Shard -> attempt that this coordinator is driving."""
-    changing: int = 0
-    """How many of them it began lately."""
+    """Group -> attempt that this coordinator is driving."""
     epoch_floor: int = 0
     """Greatest epoch that a replica has refused with: go above it."""
     forgotten: set[str] = field(default_factory=set)
-    """Shards whose replicas know more than the map: nothing is done until the map is restored (R10)."""
+    """Groups whose replicas know more than the map: nothing is done until the map is restored (R10)."""
     unreached: set[str] = field(default_factory=set)
-    """Shards whose longest log does not lead to that of a better candidate: only the one that has it can be primary."""
+    """Groups whose longest log does not lead to that of a better candidate: only the one that has it can be primary."""
     failovers: set[str] = field(default_factory=set)
-    """Shards whose primary is to be replaced because an operator says so."""
+    """Groups whose primary is to be replaced because an operator says so."""
     transfers: dict[str, str] = field(default_factory=dict)
-    """Shard -> member that an operator wants as its primary."""
+    """Group -> member that an operator wants as its primary."""
     changes: dict[tuple[str, str], Change] = field(default_factory=dict)
     """(verb, what it is about) -> change of the map that an operator wants."""
     moves: dict[str, tuple[str, str] | None] = field(default_factory=dict)
-    """Shard -> (from, to) as an operator wants it; None: no move."""
-    splits: dict[str, bytes | None] = field(default_factory=dict)
-    """Shard -> first key of the shard that is to be split from it, as an operator wants it; None: the middle one, which
-    its primary is asked for. Empty: it has less than two keys."""
-    by_load: set[str] = field(default_factory=set)
-    """Shards whose middle key is to halve the load, not the keys."""
+    """Group -> (from, to) as an operator wants it; None: no move."""
     drains: dict[str, bool] = field(default_factory=dict)
     """Node -> whether an operator wants it to have no replica."""
-    settings: dict[str, Keyspace] = field(default_factory=dict)
-    """Keyspaces as an operator wants them."""
-    cluster_settings: Settings | None = None
-    """What holds for the whole cluster, as an operator wants it."""
     restoring: bool = False
     """An operator wants the nodes' newest map as the map."""
     newest: ShardMap | None = None
     """The newest map that a node has told, or that this coordinator has read before the store lost it."""
-    records: dict[str, Shard] = field(default_factory=dict)
-    """Shard -> its newest ACTIVE record that a replica has told."""
+    records: dict[str, Group] = field(default_factory=dict)
+    """Group -> its newest ACTIVE record that a replica has told."""
 
     @property
     def balances(self) -> bool:
@@ -155,19 +147,19 @@ class ClusterView:
         is_another = beat is not None and beat.incarnation != member.incarnation
         return is_another or member.node in self.down
 
-    def keeps_wrong_time(self, shard: Shard) -> bool:
+    def keeps_wrong_time(self, group: Group) -> bool:
         """Whether the primary's log has another time than most clocks show: the next epoch begins with theirs."""
-        member = shard.member(shard.primary)
-        report = self.report(shard.id, member) if member else None
-        return report is not None and self.clocks.is_log_off(self.beats[shard.primary], report)
+        member = group.member(group.primary)
+        report = self.report(group.id, member) if member else None
+        return report is not None and self.clocks.is_log_off(self.beats[group.primary], report)
 
-    def is_fresh(self, shard: str, member: Member) -> bool:
-        """Whether a node gave a sign of life after the shard's epoch had begun."""
-        return self.heard_ns(member.node) >= self.since_ns.get(shard, 0)
+    def is_fresh(self, group: str, member: Member) -> bool:
+        """Whether a node gave a sign of life after the group's epoch had begun."""
+        return self.heard_ns(member.node) >= self.since_ns.get(group, 0)
 
-    def report(self, shard: str, member: Member) -> ReplicaReport | None:
+    def report(self, group: str, member: Member) -> ReplicaReport | None:
         """What a member says about its replica, if it still is the one that the map means (R8)."""
         beat = self.beats.get(member.node)
         if beat is None or beat.incarnation != member.incarnation:
             return None
-        return beat.report(shard)
+        return beat.report(group)

@@ -42,8 +42,7 @@ from bus_kv.protocol.messages import (
     EPOCHS_AHEAD_MAX,
     HEARTBEAT_REQUEST,
     PROBE,
-    check,
-    checked_shard,
+    checked_group,
     decode,
     decode_heartbeat,
     decode_operation,
@@ -51,16 +50,16 @@ from bus_kv.protocol.messages import (
     failure_headers,
 )  # fmt: skip
 from bus_kv.protocol.shard_map import (
-    LogEnd,
+    GroupState,
     ShardMap,
-    ShardState,
     delta,
     from_document,
+    group_to_document,
     settings_of,
-    shard_to_document,
     stored_map,
     to_document,
 )  # fmt: skip
+from bus_kv.protocol.sizes import Sizes
 from coordinator.machine.admin import ABOUT_THE_STORE, WAIT_NS, Admin
 from coordinator.machine.attempt import Attempt, refused_with
 from coordinator.machine.balance import is_calm
@@ -69,22 +68,23 @@ from coordinator.machine.cluster_view import ClusterView
 from coordinator.machine.detector import Detector
 from coordinator.machine.failovers import Failovers, trace
 from coordinator.machine.growth import Growth
+from coordinator.machine.hand_over import history_of, order_for, told_ranges, waiting_groups
 from coordinator.machine.lease import Lease
 from coordinator.machine.operations import Operations, trace_operation
 from coordinator.machine.plan import next_map
 from coordinator.machine.roles import nodes_to_ask
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable
 
     from bus_kv.core.machine import Effect, Event
-    from bus_kv.protocol.messages import Copy, Heartbeat, Run
-    from bus_kv.protocol.shard_map import Member, Shard
+    from bus_kv.protocol.messages import Heartbeat, Run
+    from bus_kv.protocol.shard_map import Group, Member
     from bus_kv.subjects import Subjects
 
 MAP_KEY = "map"
-SEALS_MAX = 64
-"""In one message: each holds a shard's record, with a range of up to two keys."""
+REFUSED_NS = 50 * MILLISECOND_NS
+"""An order that a primary has refused is repeated after this: the map may still be on its way there."""
 NOT_UNDERSTOOD = (KeyError, TypeError, ValueError, AttributeError)
 ADMIN_MAX = 256
 ANSWERS_MAX = 10_000
@@ -123,14 +123,14 @@ class CoordinatorMachine:
         self._read_ns = 0
         """When the store last said what it holds."""
         self._has_news = True
-        """Something has come that the map may have to follow: what is told of takeovers, hundreds at a time, is not,
+        """Something has come that the map may have to follow: what is told of takeovers is not,
         nor is a suspicion before a probe has confirmed it."""
         self._detector = Detector(knobs, settings_of(ShardMap(), knobs))
         self._view = ClusterView(
             down=self._detector.down, on_probation=self._detector.on_probation,
             quarantined=self._detector.quarantined, heard_ns=self._detector.heard_ns,
             fell_ns=self._detector.fell_ns, clocks=Clocks(knobs.clock_skew_max_ms),
-            ask=self._ask_and_tell, ask_for_copies=self._ask_for_copies,
+            ask=self._ask_and_tell, dedup_window_ms=knobs.dedup_window_ms,
             down_ns=lambda node: self.now_ns - self._detector.fell_ns(node), loads=Loads(knobs.load_window_s),
             balance_bytes_min=knobs.balance_bytes_min, balance_load_min=knobs.balance_load_min,
         )  # fmt: skip
@@ -142,6 +142,8 @@ class CoordinatorMachine:
         self._attempts: dict[str, Attempt] = {}
         self._refused: dict[str, tuple[Attempt, int]] = {}
         """Attempts that cannot succeed, and until when the next one waits."""
+        self._ordered: dict[str, tuple[int, int]] = {}
+        """Group -> the version of the last order about its ranges, and when that is to be repeated."""
         self._store_pending = 0
         self._asked_ns = 0
         """When the store was asked last."""
@@ -228,6 +230,8 @@ class CoordinatorMachine:
                 self._read_map()
             elif name == "attempts":
                 self._drive_late()
+            elif name == "orders":
+                self._order_ranges()
             elif name == "ask":
                 self._ask_around()
         for tell in self._late.pop_due(now_ns):
@@ -258,7 +262,9 @@ class CoordinatorMachine:
             self._request(node, PROBE, partial(self._on_probed, node))
         if self._has_news:
             self._has_news = False
+            self._admin.look(self.map, now_ns)  # a change that is in effect is not made again
             self._reconcile()
+            self._order_ranges()
         self._admin.look(self.map, now_ns)
         effects, self._effects = self._effects, []
         return Ready(effects)
@@ -291,7 +297,7 @@ class CoordinatorMachine:
         if self._is_over(beat):
             return
         if self.map is not None and self.map.map_version:
-            promised = max([report.epoch for report in beat.shards], default=0)
+            promised = max([report.epoch for report in beat.groups], default=0)
             if promised > self.map.last_epoch + EPOCHS_AHEAD_MAX:
                 nonsense = MalformedRequest(f"no map can have given epoch {promised}")
                 return self._drop("heartbeat", nonsense)
@@ -332,18 +338,18 @@ class CoordinatorMachine:
 
     def _announce_again(self, beat: Heartbeat) -> None:
         """A primary that has opened and does not know that its record is ACTIVE is told once more."""
-        for shard in self.map.shards.values() if self.map else ():
-            member = shard.member(beat.node)
-            report = self._view.report(shard.id, member) if member else None
+        for group in self.map.groups.values() if self.map else ():
+            member = group.member(beat.node)
+            report = self._view.report(group.id, member) if member else None
             if (
-                shard.primary == beat.node
-                and shard.state is ShardState.ACTIVE
+                group.primary == beat.node
+                and group.state is GroupState.ACTIVE
                 and report is not None
                 and report.status == "opened"
-                and (report.epoch, report.token) == (shard.epoch, shard.token)
+                and (report.epoch, report.token) == (group.epoch, group.token)
             ):
-                body = encode_cbor({"type": "active", "record": shard_to_document(shard)})
-                subject = self.config.subjects.node_inbox(shard.primary)
+                body = encode_cbor({"type": "active", "record": group_to_document(group)})
+                subject = self.config.subjects.node_inbox(group.primary)
                 self._effects.append(Publish(subject, body))
 
     def _look(self) -> None:
@@ -364,7 +370,6 @@ class CoordinatorMachine:
             self._tell_operations(self.operations.on_tick(self.map, self._view))
         self._ask_for_maps()
         self._split_outgrown()
-        self._ask_for_middles()
 
     # ---- nodes ----
 
@@ -380,24 +385,18 @@ class CoordinatorMachine:
         """`is_due`: the answer stands for a heartbeat that came just now."""
         self._request(node, HEARTBEAT_REQUEST, partial(self._on_asked, node, is_due))
 
-    def _ask_and_tell(self, node: str, then: Callable[[bool], None]) -> None:
-        """The same; `then` is told whether the node has answered, or that it is late."""
+    def _ask_and_tell(
+        self, node: str, question: dict[str, Any], then: Callable[[dict[str, Any] | None], None]
+    ) -> None:
+        """See `ClusterView.ask`."""
 
-        def on_answer(body: bytes | None) -> None:
-            self._on_asked(node, False, body)
-            if self._late.stop(correlation):
-                then(body is not None)
-
-        correlation = self._request(node, HEARTBEAT_REQUEST, on_answer)
-        self._late.set(correlation, self.now_ns + TELL_WITHIN_NS, partial(then, False))
-
-    def _ask_for_copies(self, node: str, then: Callable[[list[Copy] | None], None]) -> None:
         def on_answer(fields: dict[str, Any]) -> None:
-            if fields["type"] == "copies" and self._late.stop(correlation):
-                then(fields["copies"])
+            if self._late.stop(correlation):
+                then(fields if fields["type"] == question["type"] else None)
 
-        correlation = self._ask(node, {"type": "copies"}, on_answer)
-        self._late.set(correlation, self.now_ns + TELL_WITHIN_NS, partial(then, None))
+        correlation = self._ask(node, question, on_answer)
+        patience_ns = 0 if node in self._view.down else TELL_WITHIN_NS
+        self._late.set(correlation, self.now_ns + patience_ns, partial(then, None))
 
     def _request(self, node: str, body: bytes, answered: Callable[[bytes | None], None]) -> int:
         correlation = self._next_correlation()
@@ -446,11 +445,11 @@ class CoordinatorMachine:
             self._timers.start("ask", self.now_ns + self.knobs.step_retry_ms * MILLISECOND_NS)
 
     def _tell_suspicions(self) -> None:
-        """Shards whose primary is suspected, or is so no longer."""
+        """Groups whose primary is suspected, or is so no longer."""
         for suspicion, is_right in self._detector.take_news():
-            for shard in self.map.shards.values() if self.map else ():
-                if shard.primary == suspicion.node and shard.state is ShardState.ACTIVE:
-                    self._tell(self.failovers.detecting(shard, suspicion, is_right))
+            for group in self.map.groups.values() if self.map else ():
+                if group.primary == suspicion.node and group.state is GroupState.ACTIVE:
+                    self._tell(self.failovers.detecting(group, suspicion, is_right))
 
     # ---- timelines ----
 
@@ -468,11 +467,11 @@ class CoordinatorMachine:
 
     def _tell(self, timeline: dict[str, Any]) -> None:
         """On the bus, where this coordinator hears it, too; it is known at once because the next step follows it."""
-        self.failovers.on_event(timeline["shard"], timeline)
-        subject = self.config.subjects.failover_event(timeline["shard"])
+        self.failovers.on_event(timeline["group"], timeline)
+        subject = self.config.subjects.failover_event(timeline["group"])
         self._effects.append(Publish(subject, encode_json(timeline)))
 
-    def _tell_begun(self, old: Shard, new: Shard) -> None:
+    def _tell_begun(self, old: Group, new: Group) -> None:
         """A takeover has begun, if that is why there is a new epoch."""
         member = old.member(old.primary)
         report = self._view.report(old.id, member) if member else None
@@ -501,11 +500,11 @@ class CoordinatorMachine:
 
     def _tell_completed(self, map: ShardMap, attempts: dict[str, Attempt]) -> None:
         told: list[str] = []
-        for timeline, shard in self.failovers.unfinished(map.shards):
-            attempt = attempts.get(shard.id)
-            if attempt is not None and attempt.id != (shard.epoch, shard.token):
+        for timeline, group in self.failovers.unfinished(map.groups):
+            attempt = attempts.get(group.id)
+            if attempt is not None and attempt.id != (group.epoch, group.token):
                 attempt = None
-            ended = self.failovers.completed(timeline, shard, attempt, self.now_ns)
+            ended = self.failovers.completed(timeline, group, attempt, self.now_ns)
             self._tell(ended)
             trace(ended, self._tracer)
             told.append(summary(ended))
@@ -543,7 +542,6 @@ class CoordinatorMachine:
 
         self._admin.on_request(message.name, message.body, self.map, self.now_ns, answer)
         self._ask_for_maps()
-        self._ask_for_middles()
 
     def _ask_for_maps(self) -> None:
         """Have every node tell the newest map that it remembers, and how its replicas are, while one has to be put into
@@ -561,30 +559,15 @@ class CoordinatorMachine:
             order = encode_cbor({"shard": id, "by_load": by_load})
             self._admin.on_request("split", order, self.map, self.now_ns, lambda _: None)
 
-    def _ask_for_middles(self) -> None:
-        """Where the shards are to be split that an operator wants in halves: their primaries say so. All members are
-        asked, as they bring their state to disk first, and less is left for the split itself."""
-        for id, at in self._view.splits.items():
-            shard = self.map.shards.get(id) if self.map is not None else None
-            if at is None and shard is not None:
-                for member in shard.members:
-                    is_primary = member.node == shard.primary
-                    asked = {"type": "middle", "shard": id, "by_load": id in self._view.by_load}
-                    self._ask(member.node, asked, partial(self._on_middle, id, is_primary))
-
-    def _on_middle(self, shard: str, is_primary: bool, fields: dict[str, Any]) -> None:
-        if is_primary and fields["type"] == "middle" and self._view.splits.get(shard, b"") is None:
-            self._view.splits[shard] = fields["key"] or b""
-
     def _on_remembered(self, fields: dict[str, Any]) -> None:
         try:
             map = from_document(fields["map"])
         except NOT_UNDERSTOOD as error:
             raise MalformedRequest(f"map is no shard map: {error!r}") from None
-        records = [checked_shard(record) for record in fields["records"]]
+        records = [checked_group(record) for record in fields["records"]]
         for record in records:
             known = self._view.records.get(record.id)
-            if record.state is ShardState.ACTIVE and (not known or record.epoch > known.epoch):
+            if record.state is GroupState.ACTIVE and (not known or record.epoch > known.epoch):
                 self._view.records[record.id] = record
         self._view.remember(map)
 
@@ -608,14 +591,11 @@ class CoordinatorMachine:
             id: a.id for id, a in self._attempts.items()
             if self.now_ns - a.started_ns < a.patience_ns(self.knobs)
         }  # fmt: skip
-        self._view.changing = sum(
-            [self.now_ns - a.started_ns < SECOND_NS for a in self._attempts.values()]
-        )
         own_ms, now_ms = self.config.clock and self.config.clock(), self.now_ns // MILLISECOND_NS
         self._view.clocks.compare((own_ms or now_ms) - now_ms, len(self.map.nodes))
         opened = {id: attempt for id, attempt in self._attempts.items() if attempt.opened}
         self._view.opened = {id: attempt.id for id, attempt in opened.items()}
-        self._view.ends = {id: LogEnd(id, *a.last) for id, a in opened.items() if a.shard.frozen}
+        self._view.now_ms = now_ms + self._view.clocks.ahead_ms
         wanted = next_map(self.map, self._view, self.knobs, self.config.token)
         if wanted is not self.map:
             self._wanted, self._document = wanted, to_document(wanted)
@@ -623,7 +603,7 @@ class CoordinatorMachine:
                 StoreCas(self._next_correlation(), MAP_KEY, self._revision, self._document)
             )
         elif self._view.is_balancing:
-            is_moving = any(shard.move for shard in self.map.shards.values())
+            is_moving = any(group.move for group in self.map.groups.values())
             self._view.is_balancing = is_moving or not is_calm(self.map, self._view)
         return None
 
@@ -657,7 +637,7 @@ class CoordinatorMachine:
         self._revision, self._read_ns = stored.revision, self.now_ns
         if self._wanted is not None and stored.document is self._document:
             return self._take_map(self._wanted)
-        self._take_map(stored_map(stored.document))
+        self._take_map(stored_map(stored.document, self.map))
 
     def _take_map(self, map: ShardMap) -> None:
         """The store holds this map: drop attempts that it does not bear out, begin those that it proves to be ours."""
@@ -668,10 +648,8 @@ class CoordinatorMachine:
         self._follow_settings(map)
         if old is None or old.map_version != map.map_version:
             self._timers.start("ask", self.now_ns)
-            self._tell_operations(
-                self.operations.on_map(map, self._view, self.now_ns, self._asked_ns)
-            )
-        # Heartbeats without a map have not told how large the shards are.
+            self._tell_operations(self.operations.on_map(map, self._view, self.now_ns))
+        # Heartbeats without a map have not told how large the groups are.
         for node in sorted(self._view.beats) if old is None else ():
             self._ask_for_beat(node)
         self._answer_about_store()
@@ -680,14 +658,10 @@ class CoordinatorMachine:
         self._attempts = {
             id: attempt
             for id, attempt in self._attempts.items()
-            if id in map.shards
-            and (map.shards[id].epoch, map.shards[id].token) == attempt.id
-            and map.shards[id].state is ShardState.RECOVERING
+            if id in map.groups
+            and (map.groups[id].epoch, map.groups[id].token) == attempt.id
+            and map.groups[id].state is GroupState.RECOVERING
         }
-        self._view.settings = {
-            name: wanted for name, wanted in self._view.settings.items()
-            if map.keyspaces.get(name, wanted) != wanted
-        }  # fmt: skip
         if wanted is None or wanted.writer != map.writer:
             if old is not None and old.map_version < map.map_version:
                 self._announce(old, map)  # the coordinator that changed it may have died
@@ -695,15 +669,17 @@ class CoordinatorMachine:
         assert old is not None, "a change is made to a map that was read"
         self._end_restoring(old, map)
         self._announce(old, map)
+        self._tell_operations(self.operations.on_change(old, map, self.now_ns, self._asked_ns))
         begun: list[Attempt] = []
-        for id, shard in map.shards.items():
-            if shard.state is ShardState.RECOVERING and old.shards.get(id) != shard:
-                if id in old.shards:
-                    self._tell_begun(old.shards[id], shard)
-                self._attempts[id] = Attempt(shard, self.now_ns, self.now_ns)
+        for id, group in map.groups.items():
+            is_new = id not in old.groups or old.groups[id].epoch != group.epoch
+            if group.state is GroupState.RECOVERING and is_new:
+                if id in old.groups:
+                    self._tell_begun(old.groups[id], group)
+                self._attempts[id] = Attempt(group, self.now_ns, self.now_ns)
                 begun.append(self._attempts[id])
                 self._view.failovers.discard(id)
-                if self._view.transfers.get(id) == shard.primary:
+                if self._view.transfers.get(id) == group.primary:
                     del self._view.transfers[id]
         self._drive(*begun)
 
@@ -735,21 +711,23 @@ class CoordinatorMachine:
         for id in new.nodes:
             if id not in old.nodes:
                 self._detector.expect(id, self.now_ns)
-        for id, shard in new.shards.items():
-            if id not in old.shards or old.shards[id].epoch != shard.epoch:
+        for id, group in new.groups.items():
+            if id not in old.groups or old.groups[id].epoch != group.epoch:
                 self._view.since_ns[id] = self.now_ns
-                for member in (*shard.members, *shard.learners):
+                for member in (*group.members, *group.learners):
                     self._detector.expect(member.node, self.now_ns)
 
     def _follow_settings(self, map: ShardMap) -> None:
         self._detector.settings = settings_of(map, self.knobs)
         self._view.auto_failover = self._detector.settings.auto_failover
         self._view.auto_balance = self._detector.settings.auto_balance
-        if map.settings == self._view.cluster_settings:
-            self._view.cluster_settings = None
 
     def _announce(self, old: ShardMap, new: ShardMap) -> None:
         body = encode_json(delta(old, new))
+        if len(body) > Sizes(self.config.max_payload_bytes).message:
+            body = encode_json(
+                delta(new, new)
+            )  # it follows no older map, so listeners read the store
         self._effects.append(Publish(self.config.subjects.map_event, body))
         self._effects += notes_of(_changes(old, new))
         for id, node in sorted(new.nodes.items()):
@@ -763,46 +741,52 @@ class CoordinatorMachine:
                 subject = self.config.subjects.node_event(id)
                 self._effects.append(Publish(subject, encode_json(event)))
 
+    # ---- ranges ----
+
+    def _order_ranges(self) -> None:
+        """Tell the primaries which ranges to lose and to gain, until the map says that they have."""
+        map, ordered, self._ordered = self.map, self._ordered, {}
+        if map is None or self._view.is_behind(map):
+            return
+        for group in waiting_groups(map):
+            version, again_ns = ordered.get(group.id, (0, 0))
+            if version != map.map_version or again_ns <= self.now_ns:
+                again_ns = self.now_ns + self.knobs.step_retry_ms * MILLISECOND_NS
+                self._ask(
+                    group.primary, order_for(group, map), partial(self._on_ranges, group, map)
+                )
+            self._ordered[group.id] = map.map_version, again_ns
+        if self._ordered:
+            self._timers.start("orders", min([ns for _, ns in self._ordered.values()]))
+
+    def _on_ranges(self, group: Group, map: ShardMap, fields: dict[str, Any]) -> None:
+        if fields["type"] == "ranges":
+            ranges = told_ranges(fields["ranges"])
+            self._view.confirmed[group.id] = history_of(group, map), map.map_version, ranges
+        elif group.id in self._ordered:
+            self._ordered[group.id] = self._ordered[group.id][0], self.now_ns + REFUSED_NS
+
     # ---- attempts ----
 
     def _drive(self, *attempts: Attempt) -> None:
         """Say what is still to be said; what stays unanswered is said again."""
         retry_ns = self.now_ns + self.knobs.step_retry_ms * MILLISECOND_NS
-        seals: dict[str, list[tuple[Attempt, Member, dict[str, Any]]]] = {}
         for attempt in attempts:
             for member, fields in attempt.messages():
-                if fields["type"] == "seal":
-                    seals.setdefault(member.node, []).append((attempt, member, fields))
-                else:
+                if fields["type"] == "open":
                     clocks = self._view.clocks
                     time_ms = self.now_ns // MILLISECOND_NS + clocks.ahead_ms
                     fields["time"] = (time_ms, clocks.is_agreed)
-                    self._ask(member.node, fields, partial(self._on_answer, attempt, member))
+                self._ask(member.node, fields, partial(self._on_answer, attempt, member))
             attempt.retry_ns = retry_ns
-        for node, asked in seals.items():
-            for first in range(0, len(asked), SEALS_MAX):
-                self._seal(node, asked[first : first + SEALS_MAX])
         self._timers.start_once("attempts", retry_ns)
-
-    def _seal(self, node: str, asked: Sequence[tuple[Attempt, Member, dict[str, Any]]]) -> None:
-        """Ask a node to promise, for all these attempts at once."""
-
-        def on_answers(answer: dict[str, Any]) -> None:
-            answers = [answer] if len(asked) == 1 else answer.get("items", [])
-            for (attempt, member, _), fields in zip(asked, answers, strict=False):
-                if fields:
-                    self._on_answer(attempt, member, check(fields, ANSWERS))
-
-        seals = [fields for _, _, fields in asked]
-        message = seals[0] if len(seals) == 1 else {"type": "seals", "items": seals}
-        self._ask(node, message, on_answers)
 
     def _ask(
         self, node: str, fields: dict[str, Any], then: Callable[[dict[str, Any]], None]
     ) -> int:
         """Ask a node; what does not come or is not understood is as good as lost.
 
-        While a shard is opened no client asks its primary, so nobody else would notice that the node is down.
+        While a group is opened no client asks its primary, so nobody else would notice that the node is down.
         """
 
         def on_answer(body: bytes | None) -> None:
@@ -824,7 +808,7 @@ class CoordinatorMachine:
             self._timers.start("attempts", min(a.retry_ns for a in unfinished))
 
     def _on_answer(self, attempt: Attempt, member: Member, fields: dict[str, Any]) -> None:
-        if self._attempts.get(attempt.shard.id) is not attempt:
+        if self._attempts.get(attempt.group.id) is not attempt:
             return
         sealed_before, opened_before = attempt.is_sealed, attempt.opened
         attempt.on_answer(member, fields)
@@ -834,14 +818,14 @@ class CoordinatorMachine:
         if attempt.opened and not opened_before:
             attempt.opened_ns = self.now_ns
         if attempt.opened:
-            self._view.unreached.discard(attempt.shard.id)
-            self._note_opened(attempt.shard)
+            self._view.unreached.discard(attempt.group.id)
+            self._note_opened(attempt.group)
         if "forgotten" in fields:
-            if checked_shard(fields["forgotten"]).served_epoch >= attempt.shard.epoch:
+            if checked_group(fields["forgotten"]).served_epoch >= attempt.group.epoch:
                 self._map_is_old = True  # this attempt or a later one has become ACTIVE meanwhile
             else:
-                self._view.forgotten.add(attempt.shard.id)
-        if promised_epoch >= attempt.shard.epoch:
+                self._view.forgotten.add(attempt.group.id)
+        if promised_epoch >= attempt.group.epoch:
             # Also the own epoch: a primary that restarted after opening it never resumes it (R7).
             self._view.epoch_floor = max(self._view.epoch_floor, promised_epoch)
             self._give_up(attempt)
@@ -852,36 +836,36 @@ class CoordinatorMachine:
             self._drive(attempt)
 
     def _give_up(self, attempt: Attempt) -> None:
-        id = attempt.shard.id
+        id = attempt.group.id
         del self._attempts[id]
         self._refused[id] = attempt, self.now_ns + attempt.pause_ns(self.knobs)
 
     def _note_sealed(self, attempt: Attempt) -> None:
         """Whose log is the longest is known better now than from heartbeats: the next attempt is under that one."""
-        self._view.unreached.add(attempt.shard.id)
+        self._view.unreached.add(attempt.group.id)
         for member, last in attempt.sealed.items():
-            report = self._view.report(attempt.shard.id, member)
+            report = self._view.report(attempt.group.id, member)
             if report is not None:
                 report.last = last
 
-    def _note_opened(self, shard: Shard) -> None:
+    def _note_opened(self, group: Group) -> None:
         """What the primary's last heartbeat told about the time before is over."""
-        primary = shard.member(shard.primary)
-        report = self._view.report(shard.id, primary) if primary else None
+        primary = group.member(group.primary)
+        report = self._view.report(group.id, primary) if primary else None
         if report is not None:
-            report.epoch, report.token, report.status = shard.epoch, shard.token, "opened"
+            report.epoch, report.token, report.status = group.epoch, group.token, "opened"
 
 
 def _changes(old: ShardMap, new: ShardMap) -> list[str]:
-    """Nodes that have come or gone, and shards that have other members."""
+    """Nodes that have come or gone, shards that have gone, and groups that have other members."""
     known = {id: node.state for id, node in old.nodes.items()}
     changes = [f"node {id} is {n.state}" for id, n in new.nodes.items() if known.get(id) != n.state]
     changes += [f"node {id} is removed" for id in known if id not in new.nodes]
-    for id in old.shards.keys() - new.shards.keys():
+    for id in () if old.shards is new.shards else sorted(old.shards.keys() - new.shards.keys()):
         heir = new.merged.get(id)
         changes.append(f"shard {id} is {f'merged into {heir}' if heir else 'deleted'}")
-    for id, shard in new.shards.items():
-        if id not in old.shards or old.shards[id].members != shard.members:
-            names = ", ".join([member.node for member in shard.members])
-            changes.append(f"shard {id} has the members {names}")
+    for id, group in new.groups.items():
+        if id not in old.groups or old.groups[id].members != group.members:
+            names = ", ".join([member.node for member in group.members])
+            changes.append(f"group {id} has the members {names}")
     return changes

@@ -1,151 +1,162 @@
-"""What leaves the map because an operator says so: nodes, shards, keyspaces and wishes."""
+"""What leaves the map because an operator says so: nodes, shards, keyspaces and moves."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from bus_kv.errors import BusKVError, PreconditionFailed, ShardUnavailable
-from bus_kv.protocol.shard_map import NodeState
+from bus_kv.errors import PreconditionFailed, ShardUnavailable
+from bus_kv.protocol.shard_map import NodeState, ShardState
+from coordinator.machine.hand_over import without_records
 from coordinator.machine.recover import is_stopped
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from bus_kv.protocol.shard_map import Shard, ShardMap
     from coordinator.machine.cluster_view import ClusterView
 
 SHOWN_MAX = 10
-"""So many shards are named in a message."""
+"""So many groups are named in a message."""
 
 # ---- nodes ----
 
 
-def without_node(node: str, old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+def without_node(node: str, old: ShardMap) -> ShardMap:
     """The map without it, once no takeover under way may have to seal its replica."""
-    del view
     is_sealed = any(
-        shard.last_active and node in {member.node for member in shard.last_active.members}
-        for shard in old.shards.values()
+        group.last_active and node in {member.node for member in group.last_active.members}
+        for group in old.groups.values()
     )
     if node not in old.nodes or is_sealed or why_needed(node, old):
         return old
     nodes = {id: known for id, known in old.nodes.items() if id != node}
-    return old.changed(nodes=nodes, writer=token())
+    return replace(old, nodes=nodes)
 
 
 def why_needed(node: str, map: ShardMap) -> str:
     """Why a node cannot leave the map, and what to do first; empty: it can."""
-    state, shards = map.nodes[node].state, _shards_on(node, map)
-    names = ", ".join(shards[:SHOWN_MAX])
-    alone = [id for id in shards if {m.node for m in map.shards[id].members} == {node}]
+    state, groups = map.nodes[node].state, _groups_on(node, map)
+    names = ", ".join(groups[:SHOWN_MAX])
+    alone = [id for id in groups if {m.node for m in map.groups[id].members} == {node}]
     if state is NodeState.DOWN and alone:
         return (
-            f"node {node} is down and has the only replica of some shards: start it again, or give up "
+            f"node {node} is down and has the only replica of some groups: start it again, or give up "
             f"their keys (bus-kv shards delete {alone[0]} --force): {', '.join(alone[:SHOWN_MAX])}"
         )
-    if state is NodeState.DOWN and shards:
+    if state is NodeState.DOWN and groups:
         return (
-            f"node {node} is down and still counts in shards {names}: it leaves them once enough of "
+            f"node {node} is down and still counts in groups {names}: it leaves them once enough of "
             "their other members are up; see `bus-kv status`"
         )
-    if state in (NodeState.DRAINED, NodeState.DOWN) and not shards:
+    if state in (NodeState.DRAINED, NodeState.DOWN) and not groups:
         return ""
-    what = f"has replicas of shards {names}" if shards else "may be given replicas"
+    what = f"has replicas of groups {names}" if groups else "may be given replicas"
     return f"node {node} is {state} and {what}: drain it first (bus-kv nodes drain {node})"
 
 
-def _shards_on(node: str, map: ShardMap) -> list[str]:
-    """Shards that have a replica there, or are about to get one."""
-    shards = []
-    for id, shard in sorted(map.shards.items()):
-        nodes = {member.node for member in (*shard.members, *shard.learners)}
-        if node in nodes or (shard.move and shard.move[1] == node):
-            shards.append(id)
-    return shards
+def _groups_on(node: str, map: ShardMap) -> list[str]:
+    """Groups that have a replica there, or are about to get one."""
+    groups = []
+    for id, group in sorted(map.groups.items()):
+        nodes = {member.node for member in (*group.members, *group.learners)}
+        if node in nodes or (group.move and group.move[1] == node):
+            groups.append(id)
+    return groups
+
+
+def without_move(group: str, old: ShardMap) -> ShardMap:
+    """The map in which no replica of the group is to move. What was done already stays."""
+    known = old.groups.get(group)
+    if known is None or not known.move:
+        return old
+    return replace(old, groups={**old.groups, group: replace(known, move=None)})
 
 
 # ---- shards ----
 
 
-def without_shard(
-    shard: str, old: ShardMap, view: ClusterView, token: Callable[[], str]
-) -> ShardMap:
-    """The map without it, once no split is under way. Nodes delete its replicas when they see this
-    (nodes/server/deletion.py).
-
-    A split may never end after too many disks were lost. Then a shard goes together with those that were to be split
-    from it.
-    """
-    record = old.shards.get(shard)
-    if record is None:
-        return old
-    is_stuck = record.recovered if record.origin else is_stopped(record, old, view)
-    if (record.origin or shard in old.splitting) and not is_stuck:
-        return old
-    gone = {shard}
-    for other in old.ordered(record.keyspace):
-        if other.origin in gone:
-            gone.add(other.id)
-    shards = {id: known for id, known in old.shards.items() if id not in gone}
-    return old.changed(shards=shards, writer=token())
+def same_shard(shard: Shard, map: ShardMap) -> list[Shard]:
+    """Its record, while there is one. Raises PreconditionFailed when other keys would be deleted than were meant."""
+    now = map.shards.get(shard.id)
+    if shard.id in map.merged or (now and (now.start, now.end) != (shard.start, shard.end)):
+        raise PreconditionFailed(
+            f"shard {shard.id} was split or merged meanwhile: see `bus-kv shards list`"
+        )
+    return [now] if now else []
 
 
-def without_wishes(
-    shard: str, old: ShardMap, view: ClusterView, token: Callable[[], str]
-) -> ShardMap:
-    """The map in which the shard neither moves nor is to be merged. What was done already stays."""
-    del view
-    known = old.shards.get(shard)
-    if known is None or not (known.move or known.heir):
-        return old
-    wanted = replace(known, move=None, heir=None)
-    return old.changed(shards={**old.shards, shard: wanted}, writer=token())
+class Deletion:
+    """Deletes shards, after their primaries have counted their keys: heartbeats have estimates only."""
 
-
-def without_keyspace(
-    keyspace: str, old: ShardMap, view: ClusterView, token: Callable[[], str]
-) -> ShardMap:
-    """The map without it and its shards."""
-    del view
-    if keyspace not in old.keyspaces:
-        return old
-    keyspaces = {name: known for name, known in old.keyspaces.items() if name != keyspace}
-    shards = {id: shard for id, shard in old.shards.items() if shard.keyspace != keyspace}
-    return old.changed(keyspaces=keyspaces, shards=shards, writer=token())
-
-
-class Count:
-    """Counts the keys of shards that are to be deleted. Their primaries are asked: heartbeats may be seconds old."""
-
-    def __init__(self, what: str, shards: Sequence[Shard], view: ClusterView) -> None:
-        self._what, self._shards, self._view = what, shards, view
-        self.keys: int | None = None
-        """What was counted last; None: a shard is not served."""
-        self._heard: dict[str, bool | None] = {shard.primary: None for shard in shards}
-        for node in self._heard:
-            view.ask(node, partial(self._heard.__setitem__, node))
+    def __init__(
+        self, what: str, find: Callable[[ShardMap], list[Shard]], is_forced: bool, map: ShardMap,
+        view: ClusterView, keyspace: str = "", group: str = "",
+    ) -> None:  # fmt: skip
+        """`find` gives the shards. A `keyspace` leaves with them, and so does a `group` that has stopped."""
+        self._what, self._find, self._is_forced = what, find, is_forced
+        self._view, self._keyspace = view, keyspace
+        self._ranges = map.ranges_of(find(map))
+        self._groups = [group] if group else sorted({shard.group for shard in find(map)})
+        self._counts: dict[str, dict[str, Any] | None] = {}
+        for id in self._groups:
+            question = {"type": "count", "group": id, "ranges": [*self._ranges]}
+            view.ask(map.groups[id].primary, question, partial(self._counts.__setitem__, id))
 
     @property
-    def is_over(self) -> bool:
-        return None not in self._heard.values()
+    def keys(self) -> int | None:
+        """None: a group has not told."""
+        counts = [count["keys"] for count in self._counts.values() if count is not None]
+        return sum(counts) if len(counts) == len(self._groups) else None
 
-    def refusal(self) -> BusKVError | None:
-        """Count; why they cannot be deleted without force, once it is over."""
-        self.keys, keys = None, 0
-        for shard in self._shards:
-            primary = shard.member(shard.primary)
-            report = self._view.report(shard.id, primary) if primary else None
-            if not self._heard[shard.primary] or report is None or report.status != "active":
-                return ShardUnavailable(
-                    f"shard {shard.id} is not served, so its keys cannot be counted: wait until it is, "
-                    "or delete it with --force"
-                )
-            keys += report.keys
-        self.keys = keys
-        if not keys:
-            return None
-        return PreconditionFailed(
-            f"{self._what} is not empty: --force deletes it together with its keys: {keys}"
-        )
+    def change(self, map: ShardMap) -> ShardMap:
+        """Raises PreconditionFailed, ShardUnavailable."""
+        if len(self._counts) < len(self._groups):
+            return map
+        if shards := [shard for shard in self._find(map) if shard.state is not ShardState.DELETED]:
+            self._check(shards, map)
+            since = map.map_version + 1
+            deleted = {s.id: replace(s, state=ShardState.DELETED, since=since) for s in shards}
+            map = replace(map, shards={**map.shards, **deleted})
+        keyspace = map.keyspaces.get(self._keyspace)
+        if keyspace is not None and not keyspace.is_deleted:
+            map = replace(
+                map, keyspaces={**map.keyspaces, self._keyspace: replace(keyspace, is_deleted=True)}
+            )
+        for id in self._given_up(map):
+            if all(shard.state is ShardState.DELETED for shard in map.shards_of(id)):
+                map = without_records(map.shards_of(id), map, self._view)
+                map = replace(map, groups={name: g for name, g in map.groups.items() if name != id})
+        return map
+
+    def is_done(self, map: ShardMap) -> bool:
+        """The shard of a group that has stopped stays DELETED until that is recovered, or loses its last shard."""
+        stopped, shards = self._given_up(map), self._find(map)
+        is_named = not shards and self._keyspace in map.keyspaces
+        if len(self._counts) < len(self._groups) or is_named:
+            return False
+        is_left = all(s.state is ShardState.DELETED and s.group in stopped for s in shards)
+        return is_left and self.change(map) is map
+
+    def _given_up(self, map: ShardMap) -> list[str]:
+        """Groups that have not answered and cannot go on: their logs may never lose a range."""
+        silent = [id for id, count in self._counts.items() if count is None and id in map.groups]
+        return [id for id in silent if self._is_forced and is_stopped(map.groups[id], self._view)]
+
+    def _check(self, shards: list[Shard], map: ShardMap) -> None:
+        if map.ranges_of(shards) - self._ranges:
+            raise PreconditionFailed(
+                f"{self._what} has got other keys meanwhile: see `bus-kv shards list`"
+            )
+        if self._is_forced:
+            return
+        if self.keys is None:
+            raise ShardUnavailable(
+                f"{self._what} is not served, so its keys cannot be counted: wait until it is, "
+                "or delete it with --force"
+            )
+        if self.keys:
+            raise PreconditionFailed(
+                f"{self._what} is not empty: --force deletes it together with its keys: {self.keys}"
+            )

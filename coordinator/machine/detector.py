@@ -24,15 +24,13 @@ if TYPE_CHECKING:
 OUTAGES_WINDOW = 60
 """Intervals for which an outage is remembered."""
 QUARANTINE_MAX = 2
-"""Intervals that a flapping node is quarantined at most: a shard without its third member is the greater risk."""
+"""Intervals that a flapping node is quarantined at most: a group without its third member is the greater risk."""
 TOLD_PROBES = 2
 """A suspicion is announced with this probe. Most nodes that are only busy answer the first one."""
 LATE_NS = SECOND_NS // 2
 """A coordinator that is so late for its own deadline was paused, and received nothing meanwhile."""
 GRACE_NS = 20 * MILLISECOND_NS
 """A coordinator that is late by this for the end of a probe reads its socket first: the answer may wait there."""
-REPLICAS_PER_WAIT = 250
-"""A node that has more replicas may have longer turns, and has more time to answer."""
 DEAF_NS = 2 * SECOND_NS
 """After that the others get so much time to be back, too."""
 
@@ -69,7 +67,6 @@ class _Seen:
     waited_ns: int
     """Since when the next heartbeat is waited for."""
     heard_ns: int = 0
-    replicas: int = 0
     run: Run | None = None
     good: int = 0
     """Heartbeats in a row since it was down."""
@@ -133,8 +130,6 @@ class Detector:
         if seen.run not in (None, beat.run) and beat.node not in self.down:
             self._fall(beat.node, "it has restarted", seen.heard_ns, now_ns)
         seen.run = beat.run
-        if beat.shards:  # the answer to a probe has none
-            seen.replicas = len(beat.shards)
         if beat.leaving:
             self._fall(beat.node, "it has said goodbye", now_ns, now_ns, is_orderly=True)
             return
@@ -191,9 +186,7 @@ class Detector:
         if suspicion.probes == TOLD_PROBES:
             self._news.append((suspicion, True))
         is_last = suspicion.probes >= self._knobs.probes_max
-        replicas = self._seen[suspicion.node].replicas
         wait_ns = self._knobs.probe_wait_ms * MILLISECOND_NS
-        wait_ns = max(wait_ns, wait_ns * replicas // REPLICAS_PER_WAIT)
         suspicion.due_ns = now_ns + (2 * wait_ns if is_last else wait_ns)
         suspicion.has_grace = False
         self._probes.append(suspicion.node)

@@ -1,4 +1,4 @@
-"""Which shards change places, so that nodes with as many shards each have as much of them, too."""
+"""Which groups change places, so that nodes with as many groups each have as much of them, too."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     Step: TypeAlias = tuple[str, str, str]
-    """Shard, from, to."""
+    """Group, from, to."""
     Can: TypeAlias = Callable[[str, str, str], bool]
 
 UNEVEN = 1.3
@@ -21,13 +21,13 @@ WORTH = 1 / 8
 def exchange(
     holds: Mapping[str, Mapping[str, float]], weights: Mapping[str, int], least: float, can: Can
 ) -> list[Step]:
-    """The next steps towards an even load: one shard changes its node, or two change with each other.
+    """The next steps towards an even load: one group changes its node, or two change with each other.
 
-    `holds` has the size of each shard of each node. Nodes that differ by less than `least` are even. An exchange leaves
-    both nodes below what the fuller one had, and their numbers of shards as even as they were. So a series of them
+    `holds` has the size of each group of each node. Nodes that differ by less than `least` are even. An exchange leaves
+    both nodes below what the fuller one had, and their numbers of groups as even as they were. So a series of them
     ends.
     """
-    levels = {node: sum(shards.values()) / weights[node] for node, shards in holds.items()}
+    levels = {node: sum(groups.values()) / weights[node] for node, groups in holds.items()}
     nodes = sorted(levels, key=lambda node: (levels[node], node))
     for full in reversed(nodes):
         for spare in nodes:
@@ -65,7 +65,7 @@ def _best(
 
 
 def _may_give(count: int, weight: int, other: int, other_weight: int) -> bool:
-    """Whether the numbers of shards are as even as before when one shard changes its node."""
+    """Whether the numbers of groups are as even as before when one group changes its node."""
     before = sorted((count / weight, other / other_weight))
     after = sorted(((count - 1) / weight, (other + 1) / other_weight))
     return after[::-1] <= before[::-1]

@@ -1,7 +1,7 @@
 """The timelines of failovers: published as they happen, and kept for `bus-kv explain failover`.
 
 Coordinators learn all timelines from the bus, their own included. So a standby can continue the timeline of an active
-coordinator that has died. A timeline is identified by its shard and the epoch that it ends.
+coordinator that has died. A timeline is identified by its group and the epoch that it ends.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.core.durations import Durations
 from bus_kv.core.timeline import began_ms
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.shard_map import ShardState
+from bus_kv.protocol.shard_map import GroupState
 from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
     from bus_kv.core.tracing import Tracer
-    from bus_kv.protocol.shard_map import Shard
+    from bus_kv.protocol.shard_map import Group
     from coordinator.machine.attempt import Attempt
     from coordinator.machine.cluster_view import ClusterView
     from coordinator.machine.detector import Outage, Suspicion
 
     Timeline = dict[str, Any]
 
-KEPT_PER_SHARD = 5
-SHARDS_MAX = 10_000
+KEPT_PER_GROUP = 5
+GROUPS_MAX = 10_000
 TRUNCATED_MAX = 16
 STATES = ("normal", "detecting", "recovering", "completed")
 SPAN_MS_MAX = 10**13
@@ -40,19 +40,19 @@ class Failovers:
         self.durations = {phase: Durations() for phase in (*_PHASE_NAMES.values(), "total")}
         """Of the phases of the takeovers that this coordinator has completed."""
         self._told: dict[str, dict[int, Timeline]] = {}
-        """Shard -> epoch that ended -> timeline."""
+        """Group -> epoch that ended -> timeline."""
 
     # ---- what is known ----
 
-    def on_event(self, shard: str, timeline: dict[str, Any]) -> None:
+    def on_event(self, group: str, timeline: dict[str, Any]) -> None:
         """Take a coordinator's timeline or a node's truncation of its log. Other events are ignored."""
         if type(timeline.get("truncated_after")) is int:
-            return self._on_truncated(shard, timeline)
-        if not (is_id(shard) and _is_timeline(timeline)):
+            return self._on_truncated(group, timeline)
+        if not (is_id(group) and _is_timeline(timeline)):
             return None
-        if shard not in self._told and len(self._told) >= SHARDS_MAX:
+        if group not in self._told and len(self._told) >= GROUPS_MAX:
             return None
-        timelines, ended = self._told.setdefault(shard, {}), timeline["ended_epoch"]
+        timelines, ended = self._told.setdefault(group, {}), timeline["ended_epoch"]
         known = timelines.get(ended)
         if timeline["state"] == "normal":
             if known is not None and known["state"] == "detecting":
@@ -61,58 +61,58 @@ class Failovers:
         if known is not None and _progress(timeline) < _progress(known):
             return None  # told before the newer part of it, and heard after
         timelines[ended] = timeline
-        while len(timelines) > KEPT_PER_SHARD:
+        while len(timelines) > KEPT_PER_GROUP:
             del timelines[min(timelines)]
         return None
 
-    def _on_truncated(self, shard: str, event: dict[str, Any]) -> None:
+    def _on_truncated(self, group: str, event: dict[str, Any]) -> None:
         """A node has truncated its log: the chosen log does not have these entries."""
-        timelines = self._told.get(shard)
+        timelines = self._told.get(group)
         if not timelines:
             return
         truncated = timelines[max(timelines)].setdefault("truncated", {})
         if is_id(str(event.get("node"))) and len(truncated) < TRUNCATED_MAX:
             truncated[event["node"]] = event["truncated_after"]
 
-    def known(self, shard: str | None) -> list[Timeline]:
-        """The timelines of one shard or of all, the newest first."""
-        shards = self._told if shard is None else {shard: self._told.get(shard, {})}
+    def known(self, group: str | None) -> list[Timeline]:
+        """The timelines of one group or of all, the newest first."""
+        groups = self._told if group is None else {group: self._told.get(group, {})}
         timelines = [
-            s for told in shards.values() for s in told.values() if s["state"] != "detecting"
+            s for told in groups.values() for s in told.values() if s["state"] != "detecting"
         ]
         return sorted(timelines, key=began_ms, reverse=True)
 
-    def is_recovering(self, shard: str) -> bool:
+    def is_recovering(self, group: str) -> bool:
         """Whether a takeover of it is under way, as far as was told."""
-        return any(s["state"] == "recovering" for s in self._told.get(shard, {}).values())
+        return any(s["state"] == "recovering" for s in self._told.get(group, {}).values())
 
-    def unfinished(self, shards: dict[str, Shard]) -> list[tuple[Timeline, Shard]]:
-        """Timelines whose shard is ACTIVE under a later epoch, with the shard."""
+    def unfinished(self, groups: dict[str, Group]) -> list[tuple[Timeline, Group]]:
+        """Timelines whose group is ACTIVE under a later epoch, with the group."""
         return [
-            (timeline, shard)
-            for id, shard in shards.items()
+            (timeline, group)
+            for id, group in groups.items()
             for ended, timeline in self._told.get(id, {}).items()
             if timeline["state"] == "recovering"
-            and shard.state is ShardState.ACTIVE and shard.epoch > ended
+            and group.state is GroupState.ACTIVE and group.epoch > ended
         ]  # fmt: skip
 
     # ---- what happens ----
 
-    def detecting(self, shard: Shard, suspicion: Suspicion, is_right: bool) -> Timeline:
+    def detecting(self, group: Group, suspicion: Suspicion, is_right: bool) -> Timeline:
         """The primary is suspected, or the suspicion was wrong."""
         fields = {
-            "old_primary": shard.primary, "suspected": suspected(suspicion),
+            "old_primary": group.primary, "suspected": suspected(suspicion),
             "times_ms": {"detecting": suspicion.at_ns // MILLISECOND_NS},
         }  # fmt: skip
-        return self._timeline(shard, shard.epoch, "detecting" if is_right else "normal", fields)
+        return self._timeline(group, group.epoch, "detecting" if is_right else "normal", fields)
 
     def recovering(
-        self, old: Shard, new: Shard, outage: Outage | None, cause: str, view: ClusterView,
+        self, old: Group, new: Group, outage: Outage | None, cause: str, view: ClusterView,
         now_ns: int,
     ) -> Timeline | None:  # fmt: skip
         """Another configuration is being opened in place of one that cannot go on; None when none ever served."""
         ended = (
-            old.epoch if old.state is ShardState.ACTIVE else getattr(old.last_active, "epoch", 0)
+            old.epoch if old.state is GroupState.ACTIVE else getattr(old.last_active, "epoch", 0)
         )
         if not ended:
             return None
@@ -137,11 +137,11 @@ class Failovers:
         return self._timeline(new, ended, "recovering", fields)
 
     def completed(
-        self, timeline: Timeline, shard: Shard, attempt: Attempt | None, now_ns: int
+        self, timeline: Timeline, group: Group, attempt: Attempt | None, now_ns: int
     ) -> Timeline:
-        """The shard serves again."""
+        """The group serves again."""
         times = {**timeline["times_ms"], "completed": now_ns // MILLISECOND_NS}
-        fields = {**timeline, "epoch": shard.epoch, "new_primary": shard.primary}
+        fields = {**timeline, "epoch": group.epoch, "new_primary": group.primary}
         if attempt is not None:
             times["sealed"] = attempt.sealed_ns // MILLISECOND_NS
             times["opened"] = attempt.opened_ns // MILLISECOND_NS
@@ -150,11 +150,11 @@ class Failovers:
         for phase, took_ms in phases_ms.items():
             self.durations[phase].add(took_ms * MILLISECOND_NS)
         fields |= {"times_ms": times, "duration_ms": phases_ms}
-        return self._timeline(shard, timeline["ended_epoch"], "completed", fields)
+        return self._timeline(group, timeline["ended_epoch"], "completed", fields)
 
-    def _timeline(self, shard: Shard, ended: int, new_state: str, fields: Timeline) -> Timeline:
+    def _timeline(self, group: Group, ended: int, new_state: str, fields: Timeline) -> Timeline:
         return {
-            **fields, "shard": shard.id, "state": new_state, "ended_epoch": ended,
+            **fields, "group": group.id, "state": new_state, "ended_epoch": ended,
             "coordinator": self._coordinator,
         }  # fmt: skip
 
@@ -163,12 +163,12 @@ def trace(timeline: Timeline, tracer: Tracer) -> None:
     """A takeover that is completed, as a trace: a span for each phase."""
     times = timeline["times_ms"]
     *begins, end = _known(times)
-    names = ("shard", "epoch", "old_primary", "new_primary", "cause")
+    names = ("group", "epoch", "old_primary", "new_primary", "cause")
     told = [(name, timeline.get(name)) for name in names]
     attributes = {f"bus_kv.{name}": value for name, value in told if type(value) in (int, str)}
     phases = {_PHASE_NAMES[name]: times[name] * MILLISECOND_NS for name in begins}
     tracer.add_phases(
-        f"failover {timeline['shard']}", attributes, phases, times[end] * MILLISECOND_NS
+        f"failover {timeline['group']}", attributes, phases, times[end] * MILLISECOND_NS
     )
 
 
@@ -201,12 +201,12 @@ def suspected(suspicion: Suspicion) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _choice(shard: Shard, view: ClusterView) -> str:
+def _choice(group: Group, view: ClusterView) -> str:
     """Why this primary."""
-    if len(shard.members) == 1:
+    if len(group.members) == 1:
         return "it is the only member that is there"
-    passed_over = [m.node for m in shard.members if m.node in view.on_probation]
-    if passed_over and shard.primary not in passed_over:
+    passed_over = [m.node for m in group.members if m.node in view.on_probation]
+    if passed_over and group.primary not in passed_over:
         return f"it has the longest log of those that were not down lately ({', '.join(passed_over)} was)"
     return "it has the longest log, as far as heartbeats tell"
 

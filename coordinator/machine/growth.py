@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from bus_kv.knobs import SECOND_NS
-from coordinator.machine.split import can_split
 
 if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import Settings, ShardMap
@@ -23,12 +22,13 @@ class Growth:
         self, map: ShardMap | None, settings: Settings, now_ns: int
     ) -> list[tuple[str, bool]]:
         """The shards to split now; True: for their load."""
-        shards = map.shards if map is not None else {}
-        loads = [(id, load) for id in shards if (load := self._view.loads.of(id))]
-        free = {
-            id for id, shard in shards.items()
-            if map and can_split(shard, map) and id not in self._view.splits
-        }  # fmt: skip
+        shards = (
+            map.shards if map is not None and (settings.split_mb or settings.split_load) else {}
+        )
+        loads = [
+            (id, load) for id, shard in shards.items() if (load := self._view.loads.of_shard(shard))
+        ]
+        free = {id for id, _ in loads if ("split", id) not in self._view.changes}
         bytes_max, load_max = settings.split_mb << 20, settings.split_load
         large = [id for id, ld in loads if bytes_max and ld.bytes > bytes_max and ld.keys > 1]
         busy = [id for id, ld in loads if load_max and (ld.operations_s or 0) > load_max]

@@ -10,16 +10,22 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, Any, get_args
 
 from bus_kv.core.durations import Durations
-from bus_kv.core.operations import under_way
+from bus_kv.core.operations import operation_of, under_way
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.messages import OperationKind
-from bus_kv.protocol.shard_map import NodeState
+from bus_kv.protocol.shard_map import (
+    NodeState,
+    ShardState,
+    changed_records,
+    public_group,
+    public_node,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from bus_kv.core.tracing import Tracer
-    from bus_kv.protocol.shard_map import Shard, ShardMap
+    from bus_kv.protocol.shard_map import Group, ShardMap
     from coordinator.machine.cluster_view import ClusterView
 
     Operation = dict[str, Any]
@@ -60,11 +66,26 @@ class Operations:
         elif id in self._under_way or len(self._under_way) < OPERATIONS_MAX:
             self._under_way[id] = told
 
-    def on_map(
-        self, map: ShardMap, view: ClusterView, now_ns: int, asked_ns: int
+    def on_change(
+        self, old: ShardMap, new: ShardMap, now_ns: int, asked_ns: int
     ) -> Iterator[Operation]:
-        """What a new map has begun, brought to another phase or ended. `asked_ns`: when the store was asked for it, or
-        to take it."""
+        """The splits and merges of an own compare-and-set, which began at `asked_ns`. They are done with it."""
+        done = [
+            ("merge", id, heir)
+            for id, heir in new.merged.items()
+            if id in old.shards and id not in new.shards
+        ]
+        for id, shard in changed_records(old.shards, new.shards).items():
+            whole = old.shard_at(shard.keyspace, shard.start) if id not in old.shards else None
+            if whole is not None and shard.state is ShardState.OK:
+                done.append(("split", whole.id, id))
+        for kind, id, to in done:
+            told = operation_of(kind, id, "recording", old.shards[id].group, None, to)
+            told |= {"shard": id, "times_ms": {"recording": asked_ns // MILLISECOND_NS}}
+            yield self._end(told, "done", now_ns // MILLISECOND_NS)
+
+    def on_map(self, map: ShardMap, view: ClusterView, now_ns: int) -> Iterator[Operation]:
+        """What a new map has begun, brought to another phase or ended."""
         now_ms, found = now_ns // MILLISECOND_NS, _found(map, view)
         for id, known in [*self._under_way.items()]:
             now = found.get(id)
@@ -73,9 +94,7 @@ class Operations:
         for id, now in found.items():
             before = self._under_way.get(id)
             if before is None or before["phase"] != now["phase"]:
-                is_new_split = before is None and now["kind"] == "split"
-                times = {"recording": asked_ns // MILLISECOND_NS} if is_new_split else {}
-                times |= before["times_ms"] if before else {}
+                times = {**before["times_ms"]} if before else {}
                 times.setdefault(now["phase"], now_ms)
                 yield self._tell(
                     {**now, "state": "under_way", "times_ms": times, "duration_ms": None}
@@ -100,16 +119,18 @@ class Operations:
 
 
 def _found(map: ShardMap, view: ClusterView) -> dict[str, dict[str, Any]]:
-    reports = {shard.id: _report(shard, view) for shard in map.shards.values() if shard.learners}
-    operations = under_way(map.public(), reports)
+    reports = {group.id: _report(group, view) for group in map.groups.values() if group.learners}
+    groups = [public_group(group) for _, group in sorted(map.groups.items())]
+    nodes = [public_node(node) for _, node in sorted(map.nodes.items())]
+    operations = under_way({"groups": groups, "nodes": nodes}, reports)
     return {operation["id"]: operation for operation in operations if operation["kind"] in KINDS}
 
 
-def _report(shard: Shard, view: ClusterView) -> dict[str, Any]:
+def _report(group: Group, view: ClusterView) -> dict[str, Any]:
     """How far its replicas are, as `stats` has it."""
-    reports = [(m.node, view.report(shard.id, m)) for m in (*shard.members, *shard.learners)]
+    reports = [(m.node, view.report(group.id, m)) for m in (*group.members, *group.learners)]
     known = {node: report for node, report in reports if report is not None}
-    primary = known.get(shard.primary)
+    primary = known.get(group.primary)
     return {
         "commit_seq": primary and primary.commit_seq,
         "replicas": [
@@ -120,14 +141,12 @@ def _report(shard: Shard, view: ClusterView) -> dict[str, Any]:
 
 def _outcome(operation: Operation, map: ShardMap, view: ClusterView) -> str:
     """How it has ended, by the first map that does not show it."""
-    id, source, target = operation["shard"] or "", operation["from"] or "", operation["to"] or ""
-    shard, node = map.shards.get(id), map.nodes.get(source)
+    id, source, target = operation["group"] or "", operation["from"] or "", operation["to"] or ""
+    group, node = map.groups.get(id), map.nodes.get(source)
     is_done = {
-        "copy": shard and shard.member(target),
+        "copy": group and group.member(target),
         "drain": node and node.state is NodeState.DRAINED,
-        "merge": map.merged.get(id),
-        "move": shard and shard.member(target) and not shard.member(source),
-        "split": target in map.shards,
+        "move": group and group.member(target) and not group.member(source),
     }
     if is_done[operation["kind"]]:
         return "done"
@@ -137,10 +156,10 @@ def _outcome(operation: Operation, map: ShardMap, view: ClusterView) -> str:
 
 def trace_operation(operation: Operation, tracer: Tracer) -> None:
     """An operation that has ended, as a trace: a span for each phase."""
-    kind, id = operation["kind"], operation["shard"]
+    kind, id = operation["kind"], operation["shard"] or operation["group"]
     if kind not in TRACED or operation["duration_ms"] is None:
         return
-    names = ("shard", "from", "to", "state")
+    names = ("group", "shard", "from", "to", "state")
     attributes = {f"bus_kv.{name}": operation[name] for name in names if operation[name]}
     begins_ns = {phase: ms * MILLISECOND_NS for phase, ms in operation["times_ms"].items()}
     end_ns = min(begins_ns.values()) + operation["duration_ms"] * MILLISECOND_NS

@@ -1,4 +1,4 @@
-"""Which node takes a replica: a rule for new shards, for missing replicas and for moves."""
+"""Which node takes a replica: a rule for new groups, for missing replicas and for moves."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from bus_kv.protocol.shard_map import Member, Node, Shard
+    from bus_kv.protocol.shard_map import Group, Member, Node
 
 
-def replica_counts(shards: Iterable[Shard]) -> Counter[str]:
+def replica_counts(groups: Iterable[Group]) -> Counter[str]:
     """Node -> replicas that it has once those that move have moved."""
     counts: Counter[str] = Counter()
-    for shard in shards:
-        nodes = {member.node for member in (*shard.members, *shard.learners)}
-        counts.update(nodes if shard.move is None else nodes - {shard.move[0]} | {shard.move[1]})
+    for group in groups:
+        nodes = {member.node for member in (*group.members, *group.learners)}
+        counts.update(nodes if group.move is None else nodes - {group.move[0]} | {group.move[1]})
     return counts
 
 

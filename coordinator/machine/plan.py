@@ -7,25 +7,21 @@ time, so a coordinator that dies between any two steps leaves nothing that the n
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from bus_kv.protocol.shard_map import Node, NodeState, ShardMap, ShardState
+from bus_kv.protocol.shard_map import GroupState, Node, NodeState, ShardMap, ShardState
 from coordinator.machine.balance import next_leaders, next_moves
+from coordinator.machine.hand_over import with_ends, without_unused
 from coordinator.machine.layout import first_layout
-from coordinator.machine.merge import next_merge
-from coordinator.machine.roles import Roles, is_served, next_epoch, next_roles, reconfigured
-from coordinator.machine.split import next_splits
+from coordinator.machine.roles import Roles, next_epoch, next_roles, reconfigured
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.shard_map import Shard
+    from bus_kv.protocol.shard_map import Group
     from coordinator.machine.cluster_view import ClusterView
 
-PLANNED_MAX = 32
-"""Shards that are served and change their configuration at a time: each stands still for a moment meanwhile."""
 VERSIONS_SKIPPED = EPOCHS_SKIPPED = 1000
 """A restored map leaves out so many: those that the store has lost before any node heard of them."""
 
@@ -38,67 +34,57 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, token: Callable[[],
     if any(beat.map_version > old.map_version for beat in view.beats.values()):
         # Nodes remember a newer map: this one is about to be read again, or its store has forgotten (R10).
         return old
-    changed = {
-        name: wanted for name, wanted in view.settings.items()
-        if old.keyspaces.get(name, wanted) != wanted
-    }  # fmt: skip
-    settings = view.cluster_settings or old.settings
-    if changed or settings != old.settings:
-        return old.changed(
-            keyspaces={**old.keyspaces, **changed}, settings=settings, writer=token()
-        )
-    changes = [change for _, change in sorted(view.changes.items())]
-    for change in (*changes, next_merge) if old.keyspaces else ():
-        wanted = change(old, view, token)
-        if wanted is not old:
-            return wanted
+    # All that is due shares one compare-and-set. Ends come last: an operator's change does not undo one unseen.
+    map = _with_roles(old, view, token)
+    if not old.keyspaces and map is old:
+        map = first_layout(old, view, knobs, token)
+    for change in [*view.changes.values()] if old.keyspaces else ():
+        map = change(map, view, token)
+        if old.groups.keys() - map.groups.keys():
+            break  # a deletion has ended without a log, and is answered before its ranges are given again
+    map = without_unused(with_ends(map, view), view)
+    return old if map is old else map.changed(writer=token())
+
+
+def _with_roles(old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
     map = replace(old, nodes=_nodes(old, view))
-    if not old.keyspaces and map.nodes == old.nodes:
-        return first_layout(old, view, knobs, token)
-    shards = _shards(map, view, token)
-    if shards == old.shards:
-        shards = _moved(map, view, token)
-    if shards == old.shards and map.nodes == old.nodes:
+    groups = _groups(map, view, token)
+    if groups == old.groups:
+        groups = _moved(map, view, token)
+    if groups == old.groups and map.nodes == old.nodes:
         return old
-    last_epoch = max([old.last_epoch, *(s.epoch for s in shards.values())])
-    return old.changed(nodes=map.nodes, shards=shards, last_epoch=last_epoch, writer=token())
+    last_epoch = max([old.last_epoch, *(group.epoch for group in groups.values())])
+    return replace(map, groups=groups, last_epoch=last_epoch)
 
 
-def _shards(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> dict[str, Shard]:
-    """Openings become ACTIVE; whose primary is lost gets another one; of the others a few at a time take a step."""
-    shards = dict(map.shards)
+def _groups(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> dict[str, Group]:
+    """Openings become ACTIVE; each of the other groups takes its next step."""
+    groups = dict(map.groups)
     last_epoch = max(map.last_epoch, view.epoch_floor)
-    room = PLANNED_MAX - view.changing
-    for id, shard in sorted(map.shards.items()):
-        if view.opened.get(id) == (shard.epoch, shard.token) and not shard.frozen:
-            shards[id] = replace(
-                shard, state=ShardState.ACTIVE, last_active=None, attempts=(), origin=None,
-                absorbs=None,
-            )  # fmt: skip
+    for id, group in sorted(map.groups.items()):
+        if view.opened.get(id) == (group.epoch, group.token):
+            groups[id] = replace(group, state=GroupState.ACTIVE, last_active=None, attempts=())
             continue
-        if room <= 0 and is_served(shard, view):
-            continue
-        wanted = next_roles(shard, map, view)
+        wanted = next_roles(group, map, view)
         if wanted is not None:
-            room -= 1
             last_epoch += 1
-            shards[id] = reconfigured(shard, wanted, last_epoch, token())
-    return shards
+            groups[id] = reconfigured(group, wanted, last_epoch, token())
+    return groups
 
 
-def _moved(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> dict[str, Shard]:
-    """The shards with what is to move, with one split, or with other primaries."""
+def _moved(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> dict[str, Group]:
+    """The groups with what is to move, or with other primaries."""
     ordered = {
-        id: replace(map.shards[id], move=move) for id, move in sorted(view.moves.items())
-        if id in map.shards and map.shards[id].move != move
+        id: replace(map.groups[id], move=move) for id, move in sorted(view.moves.items())
+        if id in map.groups and map.groups[id].move != move
     }  # fmt: skip
-    moves = ordered or next_splits(map, view, token) or next_moves(map, view)
+    moves = ordered or next_moves(map, view)
     leaders = {} if moves else next_leaders(map, view)
     led = {
-        id: reconfigured(map.shards[id], roles, epoch, token())
+        id: reconfigured(map.groups[id], roles, epoch, token())
         for epoch, (id, roles) in enumerate(leaders.items(), next_epoch(map, view))
     }
-    return {**map.shards, **moves, **led}
+    return {**map.groups, **moves, **led}
 
 
 def _to_restore(view: ClusterView, old: ShardMap) -> ShardMap | None:
@@ -121,72 +107,70 @@ def _restored(
     they acknowledged nothing, or a replica would know them as ACTIVE.
     """
     versions = [old.map_version, newest.map_version, *(b.map_version for b in view.beats.values())]
-    reports = [report for _, beat in sorted(view.beats.items()) for report in beat.shards]
+    reports = [report for _, beat in sorted(view.beats.items()) for report in beat.groups]
     last_epoch = EPOCHS_SKIPPED + max(
         old.last_epoch, newest.last_epoch, view.epoch_floor, *[r.epoch for r in reports]
     )
     after, lost = newest.lost_epochs
     lost_epochs = (after if lost else newest.last_epoch, last_epoch)
-    shards = _remembered(newest, view)
-    for id, shard in sorted(shards.items()):
-        served, known = shard.served_epoch, {(shard.epoch, shard.token), *shard.attempts}
+    groups = _remembered(newest, view)
+    for id, group in sorted(groups.items()):
+        served, known = group.served_epoch, {(group.epoch, group.token), *group.attempts}
         promises = {(r.epoch, r.token) for r in reports if r.id == id and r.epoch > served} - known
         if promises:
             last_epoch += 1
-            roles = Roles(shard.members, shard.primary, shard.learners)
-            again = reconfigured(shard, roles, last_epoch, token())
-            shards[id] = replace(again, attempts=(*again.attempts, *sorted(promises)))
+            roles = Roles(group.members, group.primary, group.learners)
+            again = reconfigured(group, roles, last_epoch, token())
+            groups[id] = replace(again, attempts=(*again.attempts, *sorted(promises)))
+    # A deletion is not repeated: the range may have been created again since. The logs tell what is there.
+    deleted = [shard for shard in newest.changing if shard.state is ShardState.DELETED]
     return replace(
         newest,
+        shards=newest.shards | {s.id: replace(s, state=ShardState.OK, since=0) for s in deleted},
+        keyspaces={name: replace(k, is_deleted=False) for name, k in newest.keyspaces.items()},
         map_version=max(versions) + VERSIONS_SKIPPED,
         last_epoch=last_epoch,
-        shards=shards,
+        groups={id: replace(group, reconcile="log") for id, group in groups.items()},
         writer=token(),
         lost_epochs=lost_epochs,
     )
 
 
-def _remembered(newest: ShardMap, view: ClusterView) -> dict[str, Shard]:
-    """The shards of this map, or as replicas know them better: that an attempt became ACTIVE no node's map may have."""
-    shards = dict(newest.shards)
+def _remembered(newest: ShardMap, view: ClusterView) -> dict[str, Group]:
+    """The groups of this map, or as replicas know them better: that an attempt became ACTIVE no node's map may have."""
+    groups = dict(newest.groups)
     for id, record in sorted(view.records.items()):
         if not newest.has_deleted(id, record.epoch) and (
-            id not in shards or record.epoch > shards[id].served_epoch
+            id not in groups or record.epoch > groups[id].served_epoch
         ):
-            shards[id] = record
-    # Of a shard that was split since, the map may know the new half from its replicas alone.
-    in_order = sorted(shards.values(), key=lambda shard: (shard.keyspace, shard.start))
-    for shard, following in pairwise(in_order):
-        is_split = shard.keyspace == following.keyspace and following.created > shard.epoch
-        if is_split and (shard.end is None or shard.end > following.start):
-            shards[shard.id] = replace(shard, end=following.start)
-    return shards
+            groups[id] = record
+    return groups
 
 
 def _is_borne_out(newest: ShardMap, view: ClusterView) -> bool:
-    """Whether a majority of every shard's members is still in the newest epoch that any node knows to have served.
+    """Whether a majority of every group's members is still in the newest epoch that any node knows to have served.
 
-    Then none can have served since: its seal would have had one of them promise more. A map without shards, or without
+    Then none can have served since: its seal would have had one of them promise more. A map without groups, or without
     one that some node has, is older than these.
     """
-    shards = _remembered(newest, view)
+    groups = _remembered(newest, view)
     held = {
-        report.id for beat in view.beats.values() for report in beat.shards
+        report.id for beat in view.beats.values() for report in beat.groups
         if not newest.has_deleted(report.id, report.epoch)
     }  # fmt: skip
-    if not shards or held - shards.keys():
+    if not groups or held - groups.keys():
         return False
-    for shard in shards.values():
-        reports = [view.report(shard.id, m) for m in shard.members if view.hears(m)]
-        there = [r for r in reports if r and (r.epoch, r.token) == (shard.epoch, shard.token)]
-        if shard.state is not ShardState.ACTIVE or len(there) < shard.quorum:
+    for group in groups.values():
+        reports = [view.report(group.id, m) for m in group.members if view.hears(m)]
+        there = [r for r in reports if r and (r.epoch, r.token) == (group.epoch, group.token)]
+        if group.state is not GroupState.ACTIVE or len(there) < group.quorum:
             return False
     return True
 
 
 def _nodes(old: ShardMap, view: ClusterView) -> dict[str, Node]:
     nodes = dict(old.nodes)
-    used = {m.node for s in old.shards.values() for m in (*s.members, *s.learners)}
+    used = {m.node for g in old.groups.values() for m in (*g.members, *g.learners)}
     for id, beat in sorted(view.beats.items()):
         known = nodes.get(id)
         if known is None and id in view.down:

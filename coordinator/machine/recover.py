@@ -1,9 +1,9 @@
-"""Forced recovery: a shard goes on from the best copy that is left, when the disks of the others are lost for good.
+"""Forced recovery: a group goes on from the best copy that is left, when the disks of the others are lost for good.
 
 Nothing here is automatic, because only a person knows that a disk is gone for good. The *plan* names that copy, and
 what may be missing in it. To carry it out is a reconfiguration like any other, but for what it has to seal: the record
 says that the copy's node was the only member. Its epoch is noted as `recovered`. Copies that have promised less are no
-part of the shard from then on (`Shard.begun`), so the two histories never mix.
+part of the group from then on (`Group.begun`), so the two histories never mix.
 """
 
 from __future__ import annotations
@@ -11,21 +11,19 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
-from itertools import pairwise
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.shard_map import LogEnd, Member
+from bus_kv.protocol.shard_map import Member
 from coordinator.machine.roles import Roles, last_active, next_epoch, reconfigured
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.protocol.messages import Copy
-    from bus_kv.protocol.shard_map import Configuration, Shard, ShardMap
+    from bus_kv.protocol.shard_map import Configuration, Group, ShardMap
     from coordinator.machine.cluster_view import ClusterView
 
 DOWN_S = 60
@@ -38,14 +36,14 @@ class Recovery:
     def __init__(self, view: ClusterView) -> None:
         self._view = view
         self._accepted: dict[str, tuple[int, dict[str, Any]]] = {}
-        """Shard -> its epoch in the plan, and the copy from which it is to go on."""
-        self._copies: dict[str, list[Copy] | None] = {}
+        """Group -> its epoch in the plan, and the copy from which it is to go on."""
+        self._copies: dict[str, dict[str, Any] | None] = {}
         """Node -> its copies; None: it does not answer."""
         self._left: list[str] = []
-        """Shards of the accepted plan that have no copy to go on from."""
+        """Groups of the accepted plan that have no copy to go on from."""
         self._asked = [id for id in sorted(view.beats) if id not in view.down]
         for node in self._asked:
-            view.ask_for_copies(node, partial(self._copies.__setitem__, node))
+            view.ask(node, {"type": "copies"}, partial(self._copies.__setitem__, node))
 
     @property
     def is_over(self) -> bool:
@@ -57,89 +55,47 @@ class Recovery:
         return len(self._copies) == len(self._asked)
 
     def plan(self, map: ShardMap) -> dict[str, Any]:
-        """For each shard that cannot go on by itself: the best copy, the others, and what is known to be missing."""
-        stopped = {
-            shard.id: shard for shard in map.shards.values() if is_stopped(shard, map, self._view)
-        }
-        # These may have been split from their left neighbours, whose copies then have their keys.
-        unformed = {
-            (shard.keyspace, shard.start): shard for shard in stopped.values()
-            if shard.origin or not self._copies_of(shard)
-        }  # fmt: skip
-        usable: dict[str, list[dict[str, Any]]] = {}
-        for shard in [shard for shard in stopped.values() if not shard.origin]:
-            found = [
-                self._usable(shard, node, copy, unformed, map)
-                for node, copy in self._copies_of(shard)
-            ]
-            copies = sorted(filter(None, found), key=itemgetter("is_whole", "last"), reverse=True)
-            if copies:
-                usable[shard.id] = copies
-                for origin, id in pairwise([shard.id, *copies[0]["splits"]]):
-                    usable[id] = [{**copies[0], "origin": origin, "splits": [], "absorbs": None}]
-        shards = [
-            self._describe(shard, usable.get(id, [])) for id, shard in sorted(stopped.items())
-        ]
-        lost = sorted({node for shard in shards for node in shard["lost"]})
-        named = [(s["shard"], s["epoch"], s["lost"], s["copies"][:1]) for s in shards]
-        id = blake2b(encode_json({"plan": named}), digest_size=4).hexdigest()
-        return {"plan": id if shards else None, "lost": lost, "shards": shards}
-
-    def _copies_of(self, shard: Shard) -> list[tuple[str, Copy]]:
-        return [
-            (node, copy) for node, held in sorted(self._copies.items()) for copy in held or ()
-            if copy["shard"] == shard.id and copy["epoch"] >= shard.begun and copy["last"][1]
+        """For each group that cannot go on by itself: the best copy, the others, and what is known to be missing."""
+        groups = [
+            {**self._describe(group, self._copies_of(group)), "shards": [s.id for s in map.shards_of(id)]}
+            for id, group in sorted(map.groups.items()) if is_stopped(group, self._view)
         ]  # fmt: skip
+        lost = sorted({node for group in groups for node in group["lost"]})
+        named = [(s["group"], s["epoch"], s["lost"], s["copies"][:1]) for s in groups]
+        id = blake2b(encode_json({"plan": named}), digest_size=4).hexdigest()
+        return {"plan": id if groups else None, "lost": lost, "groups": groups}
 
-    def _usable(
-        self, shard: Shard, node: str, copy: Copy, unformed: dict[tuple[str, bytes], Shard], map: ShardMap,
-    ) -> dict[str, Any] | None:  # fmt: skip
-        """A copy as the plan shows it, with the splits or the merge that it has missed and has to repeat. None: its
-        range cannot be made that of the map."""
-        held, parts = self._copies[node] or [], [shard]
-        while (end := parts[-1].end) and (right := unformed.get((shard.keyspace, end))):
-            if not (right.origin or copy["end"] is None or end < copy["end"]):
-                break
-            if any(other["shard"] == right.id and not other["last"][1] for other in held):
-                return None  # a split deletes the keys of a shard that has begun a snapshot
-            parts.append(right)
-        ends = [part.end for part in parts]
-        is_member = any(m.node == node and self._view.hears(m) for m in _last_members(shard))
-        absorbs = None
-        if copy["end"] not in ends:
-            # Only members are sure to have the log of a merged shard up to its end.
-            merged = [
-                [other["shard"], *other["last"]] for other in held
-                if is_member and map.merged.get(other["shard"]) == shard.id
-                and other["start"] == copy["end"] and other["end"] == shard.end
-            ]  # fmt: skip
-            if not merged or len(parts) > 1:
-                return None
-            absorbs = merged[0]
-        return {
-            "node": node, "last": [*copy["last"]], "time_ms": copy["time_ms"],
-            "is_whole": copy["is_whole"] or is_member,
-            "origin": None, "splits": [part.id for part in parts[1:]], "absorbs": absorbs,
-        }  # fmt: skip
+    def _copies_of(self, group: Group) -> list[dict[str, Any]]:
+        """As the plan shows them, the best first."""
+        members = {member.node for member in _last_members(group) if self._view.hears(member)}
+        copies = [
+            {
+                "node": node, "last": [*copy["last"]], "time_ms": copy["time_ms"],
+                "is_whole": copy["is_whole"] or node in members,
+            }
+            for node, told in sorted(self._copies.items()) if told for copy in told["copies"]
+            if copy["group"] == group.id and copy["epoch"] >= group.begun and copy["last"][1]
+        ]  # fmt: skip
+        return sorted(copies, key=itemgetter("is_whole", "last"), reverse=True)
 
-    def _describe(self, shard: Shard, copies: list[dict[str, Any]]) -> dict[str, Any]:
-        lost = [member for member in _last_members(shard) if not self._view.hears(member)]
-        heard = self._heard(shard, lost)
+    def _describe(self, group: Group, copies: list[dict[str, Any]]) -> dict[str, Any]:
+        lost = [member for member in _last_members(group) if not self._view.hears(member)]
+        heard = self._heard(group, lost)
         end = copies[0]["last"][1] if copies else 0
         return {
-            "shard": shard.id, "epoch": shard.epoch, "copies": copies,
+            "group": group.id, "epoch": group.epoch, "copies": copies,
             "lost": sorted([member.node for member in lost]),
             "heard": heard, "missing": max(heard["last"][1] - end, 0) if heard else None,
         }  # fmt: skip
 
-    def _heard(self, shard: Shard, lost: list[Member]) -> dict[str, Any] | None:
+    def _heard(self, group: Group, lost: list[Member]) -> dict[str, Any] | None:
         """The greatest end of the log that a heartbeat of a lost disk has told, and when. More may have been written
         since."""
         beats = [*self._view.beats.values(), *self._view.former.values()]
         told: list[dict[str, Any]] = [
             {"node": beat.node, "last": [*report.last], "time_ms": beat.clock_ms}
             for beat in beats if Member(beat.node, beat.incarnation) in lost
-            if (report := beat.report(shard.id))
+            if (report := beat.report(group.id))
         ]  # fmt: skip
         return max(told, key=lambda end: (end["last"], end["time_ms"]), default=None)
 
@@ -160,56 +116,57 @@ class Recovery:
                     f"this again in {left_s} s"
                 )
         self._accepted = {
-            s["shard"]: (s["epoch"], s["copies"][0]) for s in now["shards"] if s["copies"]
+            s["group"]: (s["epoch"], s["copies"][0]) for s in now["groups"] if s["copies"]
         }
-        self._left = [s["shard"] for s in now["shards"] if not s["copies"]]
+        self._left = [s["group"] for s in now["groups"] if not s["copies"]]
         if not self._accepted:
-            shard = next(s["shard"] for s in now["shards"] if s["lost"])
+            group = next(s["group"] for s in now["groups"] if s["lost"])
             raise PreconditionFailed(
-                f"no copy of shard {shard} can be used: start a node that has one, or save the data "
-                f"directories and give up its keys (bus-kv shards delete {shard} --force)"
+                f"no copy of group {group} can be used: start a node that has one, or save the data "
+                f"directories and give up its keys (bus-kv shards delete {group} --force)"
             )
 
     def change(self, old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
-        """The map in which each shard of the accepted plan is to be opened from its best copy."""
-        shards = {
-            id: _recovered(old.shards[id], copy, beat.incarnation, epoch, token())
+        """The map in which each group of the accepted plan is to be opened from its best copy."""
+        groups = {
+            id: _recovered(old.groups[id], copy, beat.incarnation, epoch, token())
             for epoch, (id, (planned, copy)) in enumerate(self._accepted.items(), next_epoch(old, view))
-            if id in old.shards and old.shards[id].epoch == planned
+            if id in old.groups and old.groups[id].epoch == planned
             and (beat := view.beats.get(copy["node"]))
         }  # fmt: skip
-        if not shards or len(shards) < len(self._accepted):  # one may depend on another
+        if not groups:
             return old
-        last_epoch = max([shard.epoch for shard in shards.values()])
-        return old.changed(shards={**old.shards, **shards}, last_epoch=last_epoch, writer=token())
+        last_epoch = max([group.epoch for group in groups.values()])
+        return replace(old, groups={**old.groups, **groups}, last_epoch=last_epoch)
 
     def result(self, map: ShardMap) -> dict[str, Any] | None:
-        """Which shards serve again, and from whose copy; None: not all of the plan do yet."""
+        """Which groups serve again, and from whose copy; None: not all of the plan do yet."""
         done = [
-            {"shard": id, "epoch": shard.epoch, "node": copy["node"], "last": copy["last"]}
+            {"group": id, "epoch": group.epoch, "node": copy["node"], "last": copy["last"]}
             for id, (planned, copy) in self._accepted.items()
-            if (shard := map.shards.get(id)) and shard.recovered > planned
-            and shard.served_epoch >= shard.recovered
+            if (group := map.groups.get(id)) and group.recovered > planned
+            and group.served_epoch >= group.recovered and not group.reconcile
         ]  # fmt: skip
         is_done = self._accepted and len(done) == len(self._accepted)
         return {"recovered": done, "left": self._left} if is_done else None
 
 
 def _recovered(
-    shard: Shard, copy: dict[str, Any], incarnation: str, epoch: int, token: str
-) -> Shard:
-    """The record under which a copy is opened as if it had been the only member, or is split from its origin anew."""
+    group: Group, copy: dict[str, Any], incarnation: str, epoch: int, token: str
+) -> Group:
+    """The record under which a copy is opened as if it had been the only member. Its log may lack changes of
+    its ranges."""
     only = (Member(copy["node"], incarnation),)
-    new = reconfigured(shard, Roles(only, copy["node"]), epoch, token)
-    last = None if copy["origin"] else new.last_active
+    new = reconfigured(group, Roles(only, copy["node"]), epoch, token)
+    last = new.last_active
     return replace(
         new, last_active=last and replace(last, members=only, primary=copy["node"]), recovered=epoch,
-        origin=copy["origin"], absorbs=copy["absorbs"] and LogEnd(*copy["absorbs"]), move=None, heir=None,
+        reconcile=group.reconcile or "map", move=None,
     )  # fmt: skip
 
 
-def _last_members(shard: Shard) -> tuple[Member, ...]:
-    last = last_active(shard)
+def _last_members(group: Group) -> tuple[Member, ...]:
+    last = last_active(group)
     return last.members if last else ()
 
 
@@ -218,10 +175,8 @@ def can_go_on(last: Configuration, there: list[Member]) -> bool:
     return last.is_sealed_by(there) or last.primary in {m.node for m in there}
 
 
-def is_stopped(shard: Shard, map: ShardMap, view: ClusterView) -> bool:
-    """Whether so many members are known to be gone that the shard cannot go on without an operator."""
-    if shard.origin in map.shards:
-        return is_stopped(map.shards[shard.origin], map, view)
-    last = last_active(shard)
-    there = [member for member in _last_members(shard) if not view.misses(member)]
+def is_stopped(group: Group, view: ClusterView) -> bool:
+    """Whether so many members are known to be gone that the group cannot go on without an operator."""
+    last = last_active(group)
+    there = [member for member in _last_members(group) if not view.misses(member)]
     return last is not None and not can_go_on(last, there)

@@ -1,50 +1,52 @@
-"""Splits of shards: which keys go to a new shard (R11; DESIGN.md, "Split").
-
-One compare-and-set takes the upper end of a shard's range and names the new shard, with the same members and primary,
-which have the data. Until the new shard has been ACTIVE, its members follow those of the old one, and the old one takes
-no step but takeovers (roles.py).
-"""
+"""Split and merge of shards within a group. Each is one change of the map: no log has to know."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import count
 from typing import TYPE_CHECKING
 
-from bus_kv.protocol.shard_map import Shard, ShardState
-from coordinator.machine.roles import next_epoch
+from bus_kv.errors import PreconditionFailed
+from bus_kv.protocol.shard_map import ShardState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from bus_kv.protocol.shard_map import Shard, ShardMap
 
-    from bus_kv.protocol.shard_map import ShardMap
-    from coordinator.machine.cluster_view import ClusterView
-
-
-def next_splits(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> dict[str, Shard]:
-    """The first split that an operator wants and that can begin: both shards."""
-    for id, at in sorted(view.splits.items()):
-        shard = map.shards.get(id)
-        if shard is None or not at or not can_split(shard, map) or not is_inside(shard, at):
-            continue
-        epoch = next_epoch(map, view)
-        while _name(shard, epoch) in map.shards:
-            epoch += 1
-        new = Shard(
-            _name(shard, epoch), shard.keyspace, at, shard.end, epoch, token(), shard.members,
-            shard.primary, ShardState.RECOVERING, origin=id, created=epoch,
-        )  # fmt: skip
-        return {id: replace(shard, end=at), new.id: new}
-    return {}
+MERGED_MAX = 1000
+"""The map remembers so many merged shards, for their receipts."""
 
 
-def can_split(shard: Shard, map: ShardMap) -> bool:
-    return is_settled(shard, map) and shard.id not in map.merging
+def with_split(id: str, at: bytes, map: ShardMap) -> ShardMap:
+    """The map in which a new shard has the keys from `at` on; the same map while that cannot be."""
+    shard = map.shards.get(id)
+    if shard is None or shard.state is not ShardState.OK or not is_inside(shard, at):
+        return map
+    name, number = next_name(shard.keyspace, map)
+    halves = {id: replace(shard, end=at), name: replace(shard, id=name, start=at)}
+    return replace(map, shards={**map.shards, **halves}, last_epoch=number)
 
 
-def is_settled(shard: Shard, map: ShardMap) -> bool:
-    """Whether its members stay, and have all that there is of it."""
-    is_still = shard.state is ShardState.ACTIVE and not shard.learners
-    return is_still and shard.id not in map.splitting
+def with_merge(left: str, right: str, map: ShardMap) -> ShardMap:
+    """The map in which the left shard has the keys of both; the same map while that cannot be. Raises
+    PreconditionFailed."""
+    heir, gone = map.shards.get(left), map.shards.get(right)
+    if heir is None or gone is None:
+        return map
+    if (heir.keyspace, heir.end) != (gone.keyspace, gone.start):
+        raise PreconditionFailed(
+            f"shard {right} does not begin where {left} ends; see `bus-kv shards list`"
+        )
+    if heir.group != gone.group:
+        raise PreconditionFailed(
+            f"shard {left} is in group {heir.group} and {right} in {gone.group}: only shards of one group "
+            "can be merged; see `bus-kv shards list`"
+        )
+    if (heir.state, gone.state) != (ShardState.OK, ShardState.OK):
+        return map
+    shards = {**map.shards, left: replace(heir, end=gone.end)}
+    del shards[right]
+    merged = [(id, left if to == right else to) for id, to in map.merged.items() if id != right]
+    return replace(map, shards=shards, merged=dict([*merged, (right, left)][-MERGED_MAX:]))
 
 
 def is_inside(shard: Shard, at: bytes) -> bool:
@@ -52,7 +54,10 @@ def is_inside(shard: Shard, at: bytes) -> bool:
     return shard.start < at and (shard.end is None or at < shard.end)
 
 
-def _name(shard: Shard, epoch: int) -> str:
-    """Epochs are never given twice, so no two shards ever have the same name."""
-    prefix = "s" if shard.keyspace == "default" else f"{shard.keyspace}-"
-    return f"{prefix}{epoch}"
+def next_name(keyspace: str, map: ShardMap) -> tuple[str, int]:
+    """An id for a shard, and the number in it, which is the map's next `last_epoch`."""
+    prefix = "s" if keyspace == "default" else f"{keyspace}-"
+    names = ((f"{prefix}{number}", number) for number in count(map.last_epoch + 1))
+    return next(
+        named for named in names if named[0] not in map.shards and named[0] not in map.merged
+    )

@@ -1,4 +1,4 @@
-"""A shard's committed data in memory: what the state on disk does not hold yet, and a bounded cache of what it does.
+"""A group's committed data in memory: what the state on disk does not hold yet, and a bounded cache of what it does.
 
 A record is (value, epoch, seq, expires_at): the value, the version of the write that made it, and the log time in
 milliseconds at which it expires, or None. In every layer None stands for a key that is known to be absent.
@@ -11,10 +11,13 @@ are the only copies beside the log, and are not bounded here but by the flusher.
 
 from __future__ import annotations
 
+from itertools import compress
+from operator import not_
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sortedcontainers import SortedList
 
+from bus_kv.protocol.batch import DELETED
 from nodes.kv.key_filter import KeyFilter
 from nodes.kv.key_order import KEY_BYTES, KeyOrder
 
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
     from bus_kv.core.machine import Mark
     from bus_kv.protocol.batch import Batch
     from bus_kv.protocol.logged import LoggedBatch
+    from bus_kv.protocol.ranges import Ranges
 
 Record: TypeAlias = tuple[bytes, int, int, int | None]
 Writes: TypeAlias = dict[bytes, Record | None]
@@ -134,6 +138,10 @@ class Table:
         fresh = _without_record(records, before)
         self._keep(records, self._growth(records, before, fresh))
 
+    def evict(self, keys: Iterable[bytes]) -> None:
+        """Take keys out of `young`, just before they are written."""
+        self._young_bytes -= _pop(self.young, [key for key in keys if key in self.young])
+
     def _growth(self, records: Writes, before: list[Record | None], fresh: list[bytes]) -> int:
         """By how many bytes `young` grows by these records; `before` is what it has of their keys, `fresh` those of
         which it has no record."""
@@ -163,7 +171,11 @@ class Table:
         deleted = {key for key, record in records.items() if record is None}
         if not deleted:
             later = ()
-        deleted_again = {key for logged in later for key in deleted.intersection(logged.batch.keys)}
+        deleted_again = {
+            key for logged in later for key, outcome in zip(logged.batch.keys, logged.outcomes, strict=True)
+            if outcome == DELETED
+        }  # fmt: skip
+        deleted_again &= deleted
         for key, record in records.items():
             if key in dirty and dirty[key] == record and key not in deleted_again:
                 del dirty[key]
@@ -177,6 +189,15 @@ class Table:
         if self.order is None or not self.order.complete:
             self._order_unflushed()
         return flushed
+
+    def forget(self, lost: Ranges) -> None:
+        """A flush has ended at the loss of these tokens. What `dirty` has of them was written after a new gain."""
+        self.young, self._young_bytes = _without(self.young, self._young_bytes, lost)
+        self.old, self._old_bytes = _without(self.old, self._old_bytes, lost)
+        if self.order is not None and (self.order.complete or self.next_filter is None):
+            self.order.replace(lost, [k for k, r in self.dirty.items() if r and lost.has(k)])
+        else:
+            self.order = None  # keys that are on their way from disk may be lost ones
 
     def _order_unflushed(self) -> None:
         self._order, self._ordered = SortedList(), set()
@@ -202,6 +223,25 @@ class Table:
     def unflushed_record(self, key: bytes) -> Record | None:
         """The record of a key that `unflushed` told."""
         return self.dirty[key] if key in self.dirty else self.frozen[key]
+
+
+def _without(layer: Writes, size: int, lost: Ranges) -> tuple[Writes, int]:
+    """What is left of a layer of the cache, and its bytes. Requests wait meanwhile, so the smaller part is handled."""
+    low, high, is_one = lost[0], lost[-1], len(lost) == 2
+    is_lost = [low <= key < high and (is_one or lost.has(key)) for key in layer]
+    if 2 * sum(is_lost) < len(layer):
+        return layer, size - _pop(layer, [*compress(layer, is_lost)])
+    kept = dict(compress(layer.items(), map(not_, is_lost)))
+    return kept, _cached_bytes(kept)
+
+
+def _pop(layer: Writes, keys: list[bytes]) -> int:
+    """Returns the bytes that they took."""
+    return _cached_bytes({key: layer.pop(key) for key in keys})
+
+
+def _cached_bytes(records: Writes) -> int:
+    return _value_bytes(records) + RECORD_BYTES * len(records) + sum(map(len, records))
 
 
 def _without_record(records: Writes, before: list[Record | None]) -> list[bytes]:

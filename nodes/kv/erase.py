@@ -1,8 +1,8 @@
 """delete_prefix: find some keys of a range and delete them, as one request.
 
-The keys are deleted by one batch under the request's id. Before them stands an ERASE operation, by which the shard
+The keys are deleted by one batch under the request's id. Before them stands an ERASE operation, by which the group
 knows a repeat, although that finds other keys: it is answered with what was deleted the first time (R6). If more keys
-were there than one request deletes, an ERASE stands behind them as well. Both have the end of the prefix as their key.
+were there than one request deletes, an ERASE stands behind them as well. Their key tells which prefix is meant.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.errors import BusKVError, from_body
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
+from bus_kv.protocol.ranges import NO_KEYSPACE
 
 if TYPE_CHECKING:
     from bus_kv.protocol.requests import ScanRequest
@@ -22,19 +23,14 @@ def erasing(request: ScanRequest, page: dict[str, Any]) -> Batch:
     assert request.erase is not None
     client, number = request.erase
     operations = [(b.DELETE, item["key"]) for item in page["items"]]
-    _, end = request.keys or (b"", request.end)
-    mark = (b.ERASE, end or b"")
+    prefix, _ = request.keys or (b"", None)
+    mark = (b.ERASE, NO_KEYSPACE + request.start + prefix)
     operations = [mark, *operations, *([mark] if page["next"] is not None else [])]
     kinds, keys = zip(*operations, strict=True)
     return Batch(
         bytes(kinds), [*keys], client=client, numbers=[number] * len(keys),
         indexes=[*range(len(keys))], consistency=request.consistency or "quorum", atomic=True,
     )  # fmt: skip
-
-
-def erased_keys(batch: Batch) -> list[bytes]:
-    """What such a batch deletes."""
-    return [key for kind, key in zip(batch.kinds, batch.keys, strict=True) if kind != b.ERASE]
 
 
 def erased(request: ScanRequest, reply: BatchReply | BusKVError) -> dict[str, Any] | BusKVError:

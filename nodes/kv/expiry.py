@@ -62,10 +62,9 @@ class Expiry:
             ends_ms, key, seq, epoch, value_bytes = ending
             if record is UNKNOWN:  # then it is the one on disk
                 record = (Unread(value_bytes), epoch, seq, ends_ms)
-            is_split_off = store.limit is not None and key >= store.limit  # (R11)
-            if record is None or record[2] != seq or is_split_off:
+            if record is None or record[2] != seq or not store.ranges.committed.has(key):
                 continue
-            if store.locks.end.holds_key(key):
+            if store.locks.end.holds_key(key) or not store.ranges.served.has(key):  # (R11)
                 held.append(ending)
             else:
                 newest[key] = record
@@ -77,7 +76,7 @@ class Expiry:
         """Read from disk what ends next."""
         store, lifetimes = self._store, self._store.lifetimes
         lifetimes.ask_ms = NEVER_MS
-        query = Expiring(0, store.shard, lifetimes.reach, lifetimes.ahead)
+        query = Expiring(0, store.group, lifetimes.reach, lifetimes.ahead)
         store.ask(query, partial(self._on_rows, store.rollbacks, store.table.flushes))
 
     def _on_rows(self, rollbacks: int, flushes: int, rows: list[Any], failure: str | None) -> None:

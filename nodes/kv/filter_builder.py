@@ -23,8 +23,8 @@ class FilterBuilder:
     Keys that are written meanwhile enter both filters, so the new one lacks nothing when it takes over.
     """
 
-    def __init__(self, shard: str, table: Table, ask: Ask) -> None:
-        self._shard, self._table, self._ask = shard, table, ask
+    def __init__(self, group: str, table: Table, ask: Ask) -> None:
+        self._group, self._table, self._ask = group, table, ask
         self._now_ns = self._not_before_ns = 0
 
     def build_if_needed(self, now_ns: int) -> None:
@@ -39,7 +39,7 @@ class FilterBuilder:
             self._step(table.next_filter, 0)
 
     def _step(self, filter: KeyFilter, position: int) -> None:
-        query = KeysAfter(0, self._shard, position, BUILD_KEYS)
+        query = KeysAfter(0, self._group, position, BUILD_KEYS)
         self._ask(query, partial(self._on_keys, filter))
 
     def _on_keys(self, filter: KeyFilter, rows: list[Any], failure: str | None) -> None:

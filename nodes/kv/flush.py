@@ -12,12 +12,10 @@ from collections import deque
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
-from zlib import crc32
 
 from bus_kv.core.machine import Flush, Mark, Trim
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
-from nodes.kv.neighbours import NO_NEIGHBOURS
 from nodes.kv.spent import Spent
 from nodes.kv.write import logged_writes
 
@@ -27,7 +25,7 @@ if TYPE_CHECKING:
     from bus_kv.knobs import Knobs
     from nodes.kv.cache import Table
     from nodes.kv.lifetimes import Lifetimes
-    from nodes.kv.neighbours import Neighbours
+    from nodes.kv.ownership import Ownership
     from nodes.kv.records import Committed
 
 
@@ -35,24 +33,14 @@ KEPT_STEPS = 4096
 """Small entries are counted together: the log forgets what it keeps in so many steps."""
 
 
-REPLICAS_PER_FLUSH = 100
-"""So many replicas of a node flush at the same moment: their flushes share a transaction. A node with more flushes each
-of them more seldom."""
 FLUSH_MEMORY_SHARE = 16
 """Of DuckDB's memory, one flush carries no more than this part: writing it takes several times its bytes."""
 
 
-def share_of(bound: int, others_have: int, sharers: int) -> int:
-    """What the others leave of it, and at least an equal part: a shard that begins to write takes it from those that
-    have more."""
-    return max(bound - others_have, bound // sharers)
-
-
 class Flusher:
     def __init__(
-        self, shard: str, keyspace: str, mark: Mark, table: Table, lifetimes: Lifetimes,
+        self, group: str, mark: Mark, table: Table, lifetimes: Lifetimes, ranges: Ownership,
         knobs: Knobs, ask: Callable[[Any, Any], None], phase: float = 0.0,
-        neighbours: Neighbours = NO_NEIGHBOURS,
     ) -> None:  # fmt: skip
         """`phase` is the part of an interval after which this node flushes, so that members do not flush at the same
         time: W of them are enough to acknowledge a write."""
@@ -62,7 +50,9 @@ class Flusher:
         """Up to where the disk has it without the state's write-ahead log."""
         self.bytes = 0
         """Of committed batches that the disk does not have."""
-        self._shard, self._keyspace = shard, keyspace
+        self.replicas = 1
+        """So many replicas of the node share its bounds."""
+        self._group, self._ranges = group, ranges
         self._table, self._lifetimes, self._knobs, self._ask = table, lifetimes, knobs, ask
         self._waiting: deque[Committed] = deque()
         self._flush_bytes_max = min(
@@ -73,17 +63,16 @@ class Flusher:
         """When the first of what waits was committed."""
         self._busy = False
         self._hold_ns = 0
-        self._phase = phase
+        self.interval_ns = knobs.flush_interval_ms * MILLISECOND_NS
+        self._offset_ns = int(self.interval_ns * phase)
         self._patience = 1 + phase
         """The first flush by size is that much larger."""
         self._barriers: list[tuple[int, Callable[[], None]]] = []
-        self._neighbours = neighbours
         self._kept: deque[tuple[int, int]] = deque()
         """(last seq, bytes) of entries that the log still has, oldest first."""
         self.kept_bytes = 0
         """Of these entries."""
         self._spent = Spent()
-        self.share_with(1)
 
     def add(self, committed: Committed, now_ns: int) -> None:
         """An entry was committed; its writes are in the table."""
@@ -96,8 +85,8 @@ class Flusher:
         self._kept.append((committed.end.last, entry_bytes))
         if self._since_ns is None:
             self._since_ns = now_ns
-        if committed.split is not None or committed.merged is not None:
-            self.barrier(lambda: None)  # a shard waits for it
+        if committed.ends_flush:
+            self.barrier(lambda: None)  # until then the range cannot be served again
 
     def barrier(self, then: Callable[[], None]) -> None:
         """Call when everything committed until now is on disk."""
@@ -105,29 +94,13 @@ class Flusher:
             return then()
         self._barriers.append((self._end.last, then))
 
-    def share_with(self, replicas: int, others_bytes: int = 0, others_kept_bytes: int = 0) -> None:
-        """So many replicas of the node flush, this one included. The bounds are those of the node, and the others have
-        so much that is not flushed, and so much in the log."""
-        knobs = self._knobs
-        interval_ns = knobs.flush_interval_ms * MILLISECOND_NS
-        self.interval_ns = max(interval_ns, interval_ns * replicas // REPLICAS_PER_FLUSH)
-        groups = 1 + replicas // REPLICAS_PER_FLUSH
-        group = crc32(self._shard.encode()) % groups
-        self._offset_ns = int(self.interval_ns * (self._phase + group / groups))
-        self._due_bytes = share_of(knobs.flush_bytes, others_bytes, replicas)
-        self._bytes_max = share_of(knobs.unflushed_bytes_max, others_bytes, replicas)
-        self._kept_bytes_max, self._wanted_bytes_max, self._fetched_bytes_max = [
-            share_of(bound, others_kept_bytes, replicas)
-            for bound in (knobs.log_keep_bytes, knobs.log_bytes_max, knobs.log_fetched_bytes_max)
-        ]
-
     @property
     def is_full(self) -> bool:
         """Too much waits for the disk: no more writes for now."""
-        return self.bytes > self._bytes_max
+        return self.bytes * self.replicas > self._knobs.unflushed_bytes_max
 
     def next_ns(self) -> int:
-        """When a flush is due by age; at once if a request or a split waits for it."""
+        """When a flush is due by age; at once if something waits for it."""
         if self._since_ns is None or self._busy:
             return NEVER_NS
         if self._barriers:
@@ -148,8 +121,9 @@ class Flusher:
         due_ns = self.next_ns()
         if due_ns == NEVER_NS:
             return
-        held = now_ns < self._hold_ns and self.bytes < self._bytes_max // 2
-        due = now_ns >= due_ns or self.bytes >= self._due_bytes * self._patience
+        size, knobs = self.bytes * self.replicas, self._knobs
+        held = now_ns < self._hold_ns and size < knobs.unflushed_bytes_max // 2
+        due = now_ns >= due_ns or size >= knobs.flush_bytes * self._patience
         if self._barriers or (due and not held):
             self._flush()
 
@@ -168,21 +142,23 @@ class Flusher:
             self._table.freeze(
                 records, [logged for entry in self._waiting for logged in entry.batches]
             )
+        # A snapshot may lack rows that a loss behind it has to count. So the state counts again once it is whole.
+        end, whole_seq = taken[-1].end, self.mark.whole_seq
         flush = Flush(
-            0, self._shard, self._keyspace, records, batches, taken[-1].end,
-            [logged for entry in taken for logged in entry.discarded], taken[-1].split,
-            taken[-1].merged, flushed_bytes,
+            0, self._group, records, batches,
+            replace(end, whole_seq=whole_seq) if end.last < whole_seq else end,
+            [logged for entry in taken for logged in entry.discarded], taken[-1].lost,
+            recount=0 < whole_seq <= end.last, size=flushed_bytes,
         )  # fmt: skip
         self._ask(flush, partial(self._on_flushed, flush))
 
     def _take(self) -> tuple[list[Committed], int]:
-        """The oldest entries, as many as one flush carries, and their bytes. A split is the last of its flush; behind a
-        merge nothing is committed before it is flushed."""
+        """The oldest entries, as many as one flush carries, and their bytes."""
         taken = [self._waiting.popleft()]
         size = taken[0].size
         while (
             self._waiting
-            and not taken[-1].split
+            and not taken[-1].ends_flush
             and size + self._waiting[0].size <= self._flush_bytes_max
         ):
             taken.append(self._waiting.popleft())
@@ -192,23 +168,24 @@ class Flusher:
     def _on_flushed(self, flush: Flush, rows: list[Any], failure: str | None) -> None:
         assert failure is None, "a flush is tried until it is done"
         self._busy = False
-        self.mark = mark = rows[0] if flush.split or flush.merged else flush.mark
-        if flush.split:
+        self.mark = mark = rows[0]
+        if flush.lost or flush.recount:
             self._lose(flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes)
-            self._neighbours.on_split(flush.split.shard, rows[1])
         self.bytes -= flush.size
         records = self._table.flushed()
         self._lifetimes.flushed(mark.last, records)
         self._spent.add(records)
+        if flush.lost:
+            self._table.forget(flush.lost)
+            self._lifetimes.lose(flush.lost)
+        self._ranges.flushed(mark)
         reached = [then for last, then in self._barriers if last <= mark.last]
         self._barriers = [(last, then) for last, then in self._barriers if last > mark.last]
         for then in reached:
             then()
-        if flush.merged:
-            self._neighbours.on_merged(self._shard, mark)
 
     def _lose(self, keys: int, data_bytes: int) -> None:
-        """So many keys are another shard's now; what was committed since had counted them."""
+        """The state has so many keys less; what was committed since had counted them."""
         self._table.keys -= keys
         self._table.data_bytes -= data_bytes
         for committed in self._waiting:
@@ -224,9 +201,10 @@ class Flusher:
         long. While another replica fetches entries, the log may become longer still.
         """
         last = 0
-        bytes_max = max(self._wanted_bytes_max, self._fetched_bytes_max if is_fetched else 0)
+        knobs, replicas = self._knobs, self.replicas
+        bytes_max = max(knobs.log_bytes_max, knobs.log_fetched_bytes_max * is_fetched) // replicas
         spare = min(others_have, self.checkpointed)
-        while len(self._kept) > 1 and self.kept_bytes > self._kept_bytes_max:
+        while len(self._kept) > 1 and self.kept_bytes > knobs.log_keep_bytes // replicas:
             seq, size = self._kept[0]
             is_wanted = seq > spare and self.kept_bytes <= bytes_max
             if seq > self.mark.last or is_wanted:
@@ -234,4 +212,4 @@ class Flusher:
             last = seq
             self._kept.popleft()
             self.kept_bytes -= size
-        return Trim(self._shard, last) if last else None
+        return Trim(self._group, last) if last else None

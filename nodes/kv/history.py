@@ -28,11 +28,12 @@ class History:
     def read(self, request: HistoryRequest, respond: Respond) -> None:
         """{"key", "versions", "next": version below which the next page begins, or None}"""
         self._store.operations += 1
+        self._store.asked.note([request.key])
         return self._store.flusher.barrier(partial(self._read, request, respond))
 
     def _read(self, request: HistoryRequest, respond: Respond) -> None:
         query = HistoryOf(
-            0, self._store.shard, request.key, request.before, request.limit, self._page_bytes
+            0, self._store.group, request.key, request.before, request.limit, self._page_bytes
         )
         self._ask(query, partial(self._on_rows, request, respond))
 

@@ -1,4 +1,4 @@
-"""All keys of a shard in order, while they take little memory: a scan of what is cached then needs no disk."""
+"""All keys of a group in order, while they take little memory: a scan of what is cached then needs no disk."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from bus_kv.protocol.logged import LoggedBatch
+    from bus_kv.protocol.ranges import Ranges
 
 KEY_BYTES = 100
 """What a key takes here, about."""
@@ -51,6 +52,13 @@ class KeyOrder:
         """Keys that are on disk."""
         known = self._pending.keys() | self._gone
         self._sorted.update([k for k in keys if k not in known and k not in self._sorted])
+
+    def replace(self, ranges: Ranges, keys: Iterable[bytes]) -> None:
+        """These are all keys that the ranges have."""
+        self._sort()
+        for start, end in ranges.pairs:
+            del self._sorted[self._sorted.bisect_left(start) : self._sorted.bisect_left(end)]
+        self._sorted.update(keys)
 
     def finish(self) -> None:
         self.complete = True

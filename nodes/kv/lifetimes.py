@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from bus_kv.protocol.ranges import Ranges
     from nodes.kv.cache import Writes
     from nodes.kv.lookup import Known
 
@@ -123,10 +124,10 @@ class Lifetimes:
             self._try_held()
         first: list[Ending] = []
         first_max = self.ahead // KEPT_SHARE + 1
-        while self._written and self._written[0][:2] <= self.reach and len(first) < first_max:
+        while self._written and self._written[0][:2] <= self.reach:
             first.append(heappop(self._written))
-        if len(first) == first_max:
-            self.reach = first[-1][:2]
+            if len(first) == first_max:  # later writes of this key with the same end still follow
+                self.reach = first[-1][:2]
         self._written = [ending for ending in [*first, *self._written] if ending[2] > last]
         heapify(self._written)
         stored = sorted([*self._stored, *[ending for ending in first if ending[2] <= last]])
@@ -135,6 +136,11 @@ class Lifetimes:
             del stored[self.ahead :]
             self.reach = stored[-1][:2]
         self._stored = deque(stored)
+        self._find_first()
+
+    def lose(self, lost: Ranges) -> None:
+        """The disk has no records of these tokens any more."""
+        self._stored = deque([ending for ending in self._stored if not lost.has(ending[1])])
         self._find_first()
 
     def extend(self, rows: Sequence[Ending]) -> None:

@@ -1,4 +1,4 @@
-"""Keys that transactions over several shards hold in this one, and what was decided here.
+"""Keys that transactions over several groups hold in this one, and what was decided here.
 
 All of it follows from LOCK operations in the log. It is known twice: by the committed log, for reads, and at the end of
 the log, where writes are judged.
@@ -15,6 +15,7 @@ from bus_kv.errors import Conflict
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import transactions as t
 from bus_kv.protocol.batch import Batch, decode_batch, joined
+from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.sizes import READ_BYTES, UNANSWERED_BYTES
 from nodes.kv.repeats import held_by_another
 from nodes.kv.write import heads, read_reply, version_reply
@@ -25,7 +26,8 @@ if TYPE_CHECKING:
     from bus_kv.errors import BusKVError
     from bus_kv.protocol.batch import BatchReply, Version
     from bus_kv.protocol.logged import LoggedBatch
-    from bus_kv.protocol.transactions import Decision, Hold, Order, TxnId
+    from bus_kv.protocol.ranges import Ranges
+    from bus_kv.protocol.transactions import Hold, Order, TxnId
     from nodes.kv.lookup import Known
     from nodes.kv.request import Request
     from nodes.kv.write import Judge
@@ -71,7 +73,7 @@ class Locks:
             return None, request  # `read` tells which gets have to wait
         blocked = (self.committed if request.is_read else self.end).blocked(batch)
         # Where only some have to wait, the others are done, and these are told apart when the batch is judged.
-        if not blocked or (not batch.atomic and len(blocked) < len(batch)):
+        if not blocked or batch.is_bundle or (not batch.atomic and len(blocked) < len(batch)):
             return None, request
         is_holding = batch.kinds[1:2] == bytes([b.LOCK])
         run = t.order_of(batch, 1).run if is_holding else ""
@@ -128,10 +130,10 @@ class Locks:
                 judge.told[0] = str(max(self.end.count(order.run) - 1, 0)).encode()
             return
         judge.held = self.end.blocked(batch)
-        if batch.kinds[0] == b.DECIDE:
+        if batch.kinds[0] == b.DECIDE and not batch.is_bundle:
             decision = self.end.decisions.get((batch.client, batch.numbers[0]))
             if decision is not None:
-                judge.told[0] = decision.order.run.encode()
+                judge.told[0] = decision.run.encode()
 
     # ---- the log ----
 
@@ -152,17 +154,16 @@ class Locks:
         runs = {self.committed.writer_of(key) for key in batch.keys} - {None}
         return min([self._begun_ns.get(str(run), 0) for run in runs], default=NEVER_NS)
 
-    def keep(self, start: bytes, end: bytes | None) -> None:
-        """The other keys are another shard's."""
-        self._encoded = t.within(self.encoded, start, end)
+    def lose(self, lost: Ranges) -> None:
+        """The holds of these tokens are gone. Decisions stay with the group (H3)."""
+        self._encoded = t.without(self.encoded, lost)
         self.committed = Held(*t.read_held(self.encoded))
         runs = {run for run, _ in self.committed.holds}
         self._begun_ns = {run: ns for run, ns in self._begun_ns.items() if run in runs}
-        self.keep_at_end(start, end)
+        self.lose_at_end(lost)
 
-    def keep_at_end(self, start: bytes, end: bytes | None) -> None:
-        """The log ends with a split: what comes behind it must not settle the other keys."""
-        self.end = Held(*t.read_held(t.within(self.end.encode(), start, end)))
+    def lose_at_end(self, lost: Ranges) -> None:
+        self.end = Held(*t.read_held(t.without(self.end.encode(), lost)))
 
     def rollback(self) -> None:
         self.end = Held(*t.read_held(self.encoded))
@@ -171,11 +172,10 @@ class Locks:
 class Held:
     """At one place of the log."""
 
-    def __init__(self, holds: Iterable[Hold] = (), decisions: Iterable[Decision] = ()) -> None:
+    def __init__(self, holds: Iterable[Hold] = (), decisions: Iterable[Order] = ()) -> None:
         self.holds: dict[tuple[str, bytes], tuple[Hold, Batch]] = {}
-        """By run and first key. A large transaction has several in a shard, and after a merge a shard has those of
-        both."""
-        self.decisions: dict[TxnId, Decision] = {d.order.txn: d for d in decisions}
+        """By run and first key. A large transaction has several in a group."""
+        self.decisions: dict[TxnId, Order] = {order.txn: order for order in decisions}
         self._written: dict[bytes, str] = {}
         self._read: dict[bytes, set[str]] = {}
         """Key -> the run that is to write it; the runs that have read it."""
@@ -192,7 +192,7 @@ class Held:
         for name in [name for name in self.holds if name not in known]:
             known[name] = self.holds[name][0].encode()
         for txn in [txn for txn in self.decisions if txn not in known]:
-            known[txn] = self.decisions[txn].encode()
+            known[txn] = encode_cbor([*self.decisions[txn]])
         return t.encode_held([known[n] for n in self.holds], [known[txn] for txn in self.decisions])
 
     # ---- changes ----
@@ -216,7 +216,7 @@ class Held:
                 self._remove(name)
         elif order.what == t.DECIDED:
             self._encoded.pop(order.txn, None)
-            self.decisions[order.txn] = t.Decision(order, batch.keys[at])
+            self.decisions[order.txn] = order
         elif order.what == t.SETTLED:
             self.decisions.pop(order.txn, None)
             self._encoded.pop(order.txn, None)

@@ -66,8 +66,8 @@ class _Question:
 
 
 class Loader:
-    def __init__(self, shard: str, table: Table, ask: Ask, reply_bytes_max: int) -> None:
-        self._shard, self._table, self._ask = shard, table, ask
+    def __init__(self, group: str, table: Table, ask: Ask, reply_bytes_max: int) -> None:
+        self._group, self._table, self._ask = group, table, ask
         self.values_bytes_max = reply_bytes_max
         """Values up to this come in one lookup."""
         self._wants: list[_Want] = []
@@ -110,7 +110,7 @@ class Loader:
             heads |= want.heads
             whole |= want.whole
         self._busy = True
-        lookup = Lookup(0, self._shard, [*heads], [*whole], self.values_bytes_max)
+        lookup = Lookup(0, self._group, [*heads], [*whole], self.values_bytes_max)
         self._ask(lookup, partial(self._on_rows, taken, lookup, self._table.flushes))
 
     def _cut(self) -> list[_Want]:
@@ -189,7 +189,7 @@ class Loader:
             else:
                 self._questions.setdefault(client, []).append(question)
         self._asked.add(client)
-        query = RequestsOf(0, self._shard, client, first, last)
+        query = RequestsOf(0, self._group, client, first, last)
         self._ask(query, partial(self._on_requests, client, taken, self._table.flushes))
 
     def _on_requests(

@@ -5,18 +5,19 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from bus_kv.core.machine import Mark, Split
-from bus_kv.protocol.entry import DISCARDED, OPENING, SPLIT, WRITE, decode_entry
+from bus_kv.core.machine import Mark
+from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, WRITE, decode_entry
 from bus_kv.protocol.logged import logged_in, read_write
-from bus_kv.protocol.messages import checked_shard
-from bus_kv.protocol.shapes import Count, Id, shaped
+from bus_kv.protocol.messages import RangesChange, checked_change, checked_group
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges
+from bus_kv.protocol.shapes import shaped
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.protocol.entry import Record
     from bus_kv.protocol.logged import LoggedBatch
-    from bus_kv.protocol.shard_map import Shard
+    from bus_kv.protocol.shard_map import Group
 
 
 @dataclass(slots=True)
@@ -28,13 +29,14 @@ class Committed:
     """Of entries that were taken out of some replica's log."""
     size: int = 0
     end: Mark = field(default_factory=Mark)
-    """Where the shard stands behind it."""
-    opening: Shard | None = None
+    """Where the group stands behind it."""
+    opening: Group | None = None
     """The record under which an epoch has begun."""
-    split: Split | None = None
-    """Keys that are another shard's from now on."""
-    merged: str | None = None
-    """A shard whose keys are this one's from now on."""
+    change: RangesChange | None = None
+    lost: Ranges = NO_TOKENS
+    """The tokens that the change has taken from the group."""
+    ends_flush: bool = False
+    """The state has to delete rows here: those of a loss, or what is left of a range that is gained again."""
 
 
 class RecordKind(NamedTuple):
@@ -53,20 +55,20 @@ def _commit_discarded(committed: Committed, record: Record) -> None:
     committed.size += sum(map(len, record.header))
 
 
-def _read_opening(record: Record, _epoch: int, _first: int, _time_ms: int) -> Shard:
-    return checked_shard(record.header)
+def _read_opening(record: Record, _epoch: int, _first: int, _time_ms: int) -> Group:
+    return checked_group(record.header)
 
 
 def _commit_opening(committed: Committed, record: Record) -> None:
     committed.opening = record.decided
 
 
-def _read_split(record: Record, _epoch: int, _first: int, _time_ms: int) -> Split:
-    return Split(*shaped(record.header, tuple[Id, bytes, Count]))
+def _read_change(record: Record, _epoch: int, _first: int, _time_ms: int) -> RangesChange:
+    return checked_change(record.header)
 
 
-def _commit_split(committed: Committed, record: Record) -> None:
-    committed.split = record.decided
+def _commit_change(committed: Committed, record: Record) -> None:
+    committed.change = record.decided
 
 
 RECORDS = {
@@ -75,5 +77,5 @@ RECORDS = {
         read_write, lambda committed, record: committed.batches.append(record.decided)
     ),
     DISCARDED: RecordKind(_read_discarded, _commit_discarded),
-    SPLIT: RecordKind(_read_split, _commit_split),
+    RANGES: RecordKind(_read_change, _commit_change),
 }

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from bus_kv.errors import BusKVError, Conflict, MalformedRequest, OutcomeUnknown, PreconditionFailed
+from bus_kv.errors import (
+    BusKVError,
+    Conflict,
+    MalformedRequest,
+    OutcomeUnknown,
+    PreconditionFailed,
+    WrongShard,
+)
 from bus_kv.protocol import batch as b
 from nodes.kv.dedup import Judged
 
@@ -15,16 +22,6 @@ def deleted_before(judged: Judged | None, digests: bytes) -> b.BatchReply | None
     run = judged.run
     seqs = [Judged(run, at).seq if o in b.APPLIED else 0 for at, o in enumerate(run.outcomes)]
     return b.BatchReply(run.outcomes, run.epoch, seqs)
-
-
-def in_one_shard(
-    batch: b.Batch, seen: dict[int, Judged | None], merged_epoch: int
-) -> dict[int, Judged | None]:
-    """What is known of a delete_prefix, if it came since the last merge. Before that it was for some keys of the shard,
-    and nobody knows for which: that is as good as forgotten."""
-    first = seen.get(0)
-    is_apart = first is not None and first.run.epoch <= merged_epoch
-    return dict.fromkeys(range(len(batch))) if batch.kinds[0] == b.ERASE and is_apart else seen
 
 
 def another_request(batch: b.Batch, i: int, judged: Judged) -> BusKVError:
@@ -45,6 +42,10 @@ def not_kept() -> BusKVError:
         "the transaction was committed; what this operation was told then is not kept",
         retriable=False,
     )
+
+
+def outside(group: str) -> BusKVError:
+    return WrongShard(f"a key lies outside the shards of group {group}; read the map")
 
 
 def held_by_another() -> BusKVError:

@@ -1,4 +1,4 @@
-"""One request to one shard, from the message to its answer."""
+"""One request to one group, from the message to its answer."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 class Request:
     batch: Batch
     raw: bytes
-    """The batch as it came: that is what the log keeps."""
+    """The batch, encoded: that is what the log keeps."""
     epoch: int | None
-    """Of the shard, as the client knows it; None: gets that any replica may answer."""
+    """Of the group, as the client knows it; None: gets that any replica may answer."""
     deadline_ns: int
     respond: Callable[[Any], None]
     """Gets a BatchReply, or the fields that answer a question, or a BusKVError."""

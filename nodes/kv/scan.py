@@ -11,14 +11,14 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections import deque
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.machine import RangeCount, RangeRead
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.shard_map import HASH_BYTES
+from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES
 from bus_kv.protocol.sizes import ITEM_BYTES
 from nodes.kv.cache import UNKNOWN
 
@@ -101,17 +101,6 @@ def _taken(request: ScanRequest, rows: Rows, page_bytes: int) -> int:
     return len(rows) + 1
 
 
-def within(
-    request: ScanRequest, start: bytes, end: bytes | None
-) -> tuple[ScanRequest, bytes | None]:
-    """The part of a scan that lies in [start, end), and where the scan goes on behind it; None: nowhere."""
-    ends = [bound for bound in (request.end, end) if bound is not None]
-    part = replace(request, start=max(request.start, start), end=min(ends, default=None))
-    if request.reverse:
-        return part, part.start if part.start != request.start else None
-    return part, part.end if part.end != request.end else None
-
-
 class Scans:
     def __init__(self, store: Store, clock: Callable[[], int]) -> None:
         self._store, self._ask, self._page_bytes = store, store.ask, store.sizes.page
@@ -124,15 +113,16 @@ class Scans:
         self._positions: deque[bytes] = deque(maxlen=POSITIONS_MAX)
 
     def scan(self, request: ScanRequest, respond: Respond, deadline_ns: int = NEVER_NS) -> None:
-        """One page of the shard's part of a range: {"items", "next"}, or {"count", "next"} when only that is asked."""
+        """One page of a range: {"items", "next"}, or {"count", "next"} when only that is asked."""
         self._store.operations += 1
+        self._store.asked.note([request.start])
         if request.count_only:
             again = partial(self._count, request, respond)
             return self._store.flusher.barrier(again)
         return self._read(request, respond, deadline_ns)
 
     def _count(self, request: ScanRequest, respond: Respond) -> None:
-        query = RangeCount(0, self._store.shard, request.start, request.end, request.keys)
+        query = RangeCount(0, self._store.group, request.start, request.end, request.keys)
         self._ask(query, partial(self._on_count, respond))
 
     def _on_count(self, respond: Respond, rows: list[Any], failure: str | None) -> None:
@@ -188,7 +178,7 @@ class Scans:
             count = min(request.limit, self._page_bytes // mean_bytes + 1) + 1
             bytes_max = 0
         query = RangeRead(
-            0, self._store.shard, request.start, request.end, count,
+            0, self._store.group, request.start, request.end, count,
             max(bytes_max, self._page_bytes), request.reverse, not request.keys_only, request.keys,
         )  # fmt: skip
         self._is_reading = True
@@ -291,7 +281,8 @@ def _wanted(request: ScanRequest, tokens: Iterator[bytes]) -> Iterator[bytes]:
     if request.keys is None:
         return tokens
     start, end = request.keys
-    return (t for t in tokens if t[HASH_BYTES:] >= start and (end is None or t[HASH_BYTES:] < end))
+    at = PREFIX_BYTES + HASH_BYTES
+    return (t for t in tokens if t[at:] >= start and (end is None or t[at:] < end))
 
 
 def _merged(

@@ -1,4 +1,4 @@
-"""The key-value store of one shard: what committed records make of the data, and what requests make of it.
+"""The key-value store of one group: what committed records make of the data, and what requests make of it.
 
 Theory of operation. A batch of gets is answered from committed data. Any other is judged once, at the end of the log:
 committed data under what was written here and is not committed yet. It becomes a record of the journal, which is the
@@ -10,18 +10,19 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-from bus_kv.core.machine import Mark, Split
+from bus_kv.core.machine import Mark
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, split_batch
-from bus_kv.protocol.entry import SPLIT, WRITE, Record
+from bus_kv.protocol.entry import RANGES, WRITE, Record
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken, write_record
+from bus_kv.protocol.ranges import NO_KEYSPACE
 from bus_kv.protocol.sizes import DECISION_BYTES
 from nodes.kv.asked import Asked
 from nodes.kv.cache import UNKNOWN, Table
@@ -31,9 +32,9 @@ from nodes.kv.flush import Flusher
 from nodes.kv.lifetimes import NEVER_MS, Lifetimes, has_ended
 from nodes.kv.locks import Locks
 from nodes.kv.lookup import Loader
-from nodes.kv.neighbours import NO_NEIGHBOURS
+from nodes.kv.ownership import Ownership
 from nodes.kv.records import RECORDS, Committed
-from nodes.kv.repeats import in_one_shard
+from nodes.kv.repeats import outside
 from nodes.kv.write import (
     Decision,
     Judge,
@@ -48,12 +49,11 @@ if TYPE_CHECKING:
 
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.entry import Entry
+    from bus_kv.protocol.messages import RangesChange
     from bus_kv.protocol.shapes import TraceContext
-    from bus_kv.protocol.shard_map import LogEnd, Shard
     from bus_kv.protocol.sizes import Sizes
     from nodes.kv.cache import Writes
     from nodes.kv.lookup import Known, Loaded
-    from nodes.kv.neighbours import Neighbours
     from nodes.kv.request import Request
 
     Then: TypeAlias = Callable[[BatchReply, bool], None]
@@ -87,7 +87,7 @@ class Journal(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What the disk has of a shard when its store is made: see `Mark`."""
+    """What the disk has of a group when its store is made: see `Mark`."""
 
     mark: Mark = field(default_factory=Mark)
     clients: Sequence[tuple[str, int]] = ()
@@ -108,30 +108,21 @@ class Store:
     """Set before the first request."""
 
     def __init__(
-        self, shard: str, keyspace: str, recovered: Recovered, knobs: Knobs, sizes: Sizes,
+        self, group: str, recovered: Recovered, knobs: Knobs, sizes: Sizes,
         ask: Callable[[Any, Any], None], clock: Callable[[], int], phase: float = 0.0,
         trace: Callable[[str, TraceContext], None] = lambda _name, _context: None,
-        neighbours: Neighbours = NO_NEIGHBOURS,
     ) -> None:  # fmt: skip
         """`ask` puts a question to the disk; `phase`: see `Flusher`; `trace`: see `Environment`."""
         mark = recovered.mark
-        self.shard, self.keyspace, self.knobs, self.sizes = shard, keyspace, knobs, sizes
+        self.group, self.knobs, self.sizes = group, knobs, sizes
         self.ask, self._clock, self._trace = ask, clock, trace
         self.table = Table(mark, knobs.cache_bytes)
         self.lifetimes = Lifetimes(knobs.lifetimes_ahead)
+        self.ranges = Ownership(mark)
         self.flusher = Flusher(
-            shard, keyspace, mark, self.table, self.lifetimes, knobs, ask, phase, neighbours
+            group, mark, self.table, self.lifetimes, self.ranges, knobs, ask, phase
         )
-        self._neighbours = neighbours
-        self.is_paused = False
-        """The keys of another shard are being taken over: this store is worth nothing when that is done."""
-        self.start: bytes
-        self.end: bytes | None
-        """The committed log says that the shard has the keys of [start, end)."""
-        self.limit: bytes | None
-        """The same end at the end of the log: there requests are judged (R11)."""
-        self.set_range(mark.start, mark.end)
-        self.loader = Loader(shard, self.table, ask, sizes.entry)
+        self.loader = Loader(group, self.table, ask, sizes.entry)
         self.asked = Asked()
         self.operations = 0
         """Operations answered since the start of the process."""
@@ -139,10 +130,9 @@ class Store:
         """How often the own epoch has ended."""
         self.cache_misses = 0
         """Keys that had to be read from disk."""
-        self._filter_builder = FilterBuilder(shard, self.table, ask)
+        self._filter_builder = FilterBuilder(group, self.table, ask)
         self._dedup = DedupWindow(knobs, recovered.clients, mark.time_ms)
-        self._time_ms, self._first, self._created = mark.time_ms, mark.first, mark.created
-        self._absorbed, self._set_back = mark.absorbed, mark.set_back
+        self._time_ms, self._created, self._set_back = mark.time_ms, mark.created, mark.set_back
         self.locks = Locks(mark.held)
         """Keys that transactions hold."""
         self.applied = self._remembered = mark.last
@@ -162,15 +152,15 @@ class Store:
 
     def execute(self, request: Request, then: Then, disk: DiskRuns | None = None) -> None:
         """Answer a checked batch; a failure goes to `request.respond`."""
+        refusal = None
         if self.locks or request.batch.kinds[0] == b.LOCK:
             refusal, request = self.locks.admit(request, partial(self._dedup.seen, disk=disk))
-            if refusal is not None:
-                return request.respond(refusal)
+        if refusal is not None or not self._serves(request.batch):  # with the keys that it settles
+            return request.respond(refusal or outside(self.group))
         batch, again = request.batch, partial(self._resume, request, then)
         if request.is_read and len(self._parked) > self.knobs.calls_max:
-            return request.respond(Overloaded(f"shard {self.shard} has too many reads under way"))
-        if disk is not None and disk.flushes != self.table.flushes:
-            disk = None
+            return request.respond(Overloaded(f"group {self.group} has too many reads under way"))
+        disk = disk if disk is not None and disk.flushes == self.table.flushes else None
         if not request.is_read and disk is None and self._dedup.needs_disk(batch):
             return self._park(request, partial(self.loader.requests_of, batch), again)
         records, is_known = (
@@ -222,9 +212,9 @@ class Store:
     def overload(self) -> BusKVError | None:
         """Why no more can be written just now."""
         if len(self._parked) > self.knobs.calls_max:
-            return Overloaded(f"shard {self.shard} has too many writes under way; send it again")
+            return Overloaded(f"group {self.group} has too many writes under way; send it again")
         if self.flusher.is_full:
-            return Overloaded(f"the disk of shard {self.shard} lags behind; send it again")
+            return Overloaded(f"the disk of group {self.group} lags behind; send it again")
         return None
 
     # ---- from disk ----
@@ -236,7 +226,7 @@ class Store:
         """Let a request wait for the disk; it is judged when it comes back, as if it had arrived then."""
         size = len(request.raw)
         if self._parked and self._parked_bytes + size > self.knobs.parked_bytes_max:
-            full = Overloaded(f"too many bytes wait for the disk of shard {self.shard}")
+            full = Overloaded(f"too many bytes wait for the disk of group {self.group}")
             return request.respond(full)
         self._parks += 1
         self._parked[self._parks] = request
@@ -272,7 +262,7 @@ class Store:
         self._loaded = {}
 
     def unavailable(self, reason: str) -> BusKVError:
-        return ShardUnavailable(f"shard {self.shard}: {reason}; send it again")
+        return ShardUnavailable(f"group {self.group}: {reason}; send it again")
 
     def _fail_parked(self, parks: list[int], reason: str) -> None:
         for park in parks:
@@ -375,8 +365,6 @@ class Store:
         """
         journal = self.journal
         seen = self._dedup.seen(batch, disk)
-        if seen and self._absorbed:
-            seen = in_one_shard(batch, seen, max(at[-1][0] for _, at in self._absorbed))
         before = dict(zip(batch.keys, records, strict=True))
         epoch, first = journal.epoch, journal.last[1] + 1
         is_plain = batch.kinds.count(b.PUT) == len(batch) and not batch.ttls_ms
@@ -413,19 +401,8 @@ class Store:
             self._trace("replicate", decided.trace)
         return decided
 
-    def accepts(self, opening: Shard) -> bool:
-        """Whether all is here of the shard that the opening entry of an epoch merges into this one, if it does (M4)."""
-        end = opening.absorbs
-        return end is None or self._has_absorbed(end) or self._neighbours.has_end(end)
-
-    def _has_absorbed(self, end: LogEnd) -> bool:
-        return (end.epoch, end.seq) in [lineage[-1] for _, lineage in self._absorbed]
-
     def apply(self, entry: Entry, lineage: Sequence[tuple[int, int]]) -> None:
-        """Make a committed entry visible, and have it brought to disk.
-
-        The log alone decides which keys are the shard's (R11): the first opening entry, and every split.
-        """
+        """Make a committed entry visible, and have it brought to disk."""
         self._follow_time(entry)
         first, committed = entry.first, Committed()
         for record in entry.records:
@@ -442,30 +419,16 @@ class Store:
         self.applied = entry.last
         self._remembered = max(self._remembered, entry.last)
         if committed.opening is not None and len(lineage) == 1:
-            self.set_range(committed.opening.start, committed.opening.end)
             self._created = committed.opening.created
-        if committed.split is not None:
-            committed.split = replace(committed.split, end=self.end)
-            self.end = self.limit = committed.split.at
-        table = self.table
+        if committed.change is not None:
+            self._commit_change(committed, committed.change, entry)
+        table, ranges = self.table, self.ranges
         committed.end = Mark(
             entry.epoch, entry.last, entry.time_ms, table.keys, table.data_bytes, tuple(lineage),
-            self.start, self.end, self._first, self._created, self._absorbed, self.locks.encoded,
+            ranges.committed, ranges.committed_version, self._created, self.locks.encoded,
             self._set_back,
         )  # fmt: skip
-        if committed.split is not None:
-            self.locks.keep(self.start, self.end)
-        end = committed.opening.absorbs if committed.opening is not None else None
-        if end is None or self._has_absorbed(end):
-            return self.flusher.add(committed, self._clock())
-        self.is_paused, committed.merged = True, end.shard
-
-        def flush() -> None:
-            # A split that has reached the disk meanwhile has taken keys away.
-            committed.end = replace(committed.end, keys=table.keys, data_bytes=table.data_bytes)
-            self.flusher.add(committed, self._clock())
-
-        return self._neighbours.finish(end, self.shard, flush)
+        self.flusher.add(committed, self._clock())
 
     def _follow_time(self, entry: Entry) -> None:
         """What has ended stays ended, also if the entry sets log time back."""
@@ -489,6 +452,8 @@ class Store:
                 self._deleted = entry.epoch, entry.last
             keys += logged.outcomes.count(b.CREATED) - deleted
             data_bytes += logged.data_bytes
+        if self.ranges.is_losing:  # a key that was gained again does not replace its lost record
+            self.table.evict(writes)
         self.table.apply(writes, batches, keys, data_bytes)
 
     def _writes_of(self, batches: list[LoggedBatch], entry: Entry) -> Writes:
@@ -503,7 +468,7 @@ class Store:
 
     def rollback(self, reason: str) -> None:
         """What was decided here and is not committed has not happened, until it is; requests that wait end so."""
-        self.limit = self.end
+        self.ranges.rollback()
         self.rollbacks += 1
         self.lifetimes.forget()
         self._dedup.forget_after(self.applied)
@@ -511,37 +476,44 @@ class Store:
         self._remembered = self.applied
         self._written.clear()
         self._is_written_now = False
-        self._fail_waiting(reason)
-
-    # ---- the shard's keys ----
-
-    def set_range(self, start: bytes, end: bytes | None) -> None:
-        self.start, self.end, self.limit = start, end, end
-
-    def split(self, new: Split) -> None:
-        """Give keys to a new shard (R11).
-
-        What waits for the disk would be judged behind the split, and may be about these keys: it is sent again.
-        """
-        record = Record(SPLIT, (new.shard, new.at, new.created), decided=new)
-        self.journal.append(record, len(new.shard) + len(new.at))
-        self._is_written_now = False
-        self.limit = new.at
-        self.locks.keep_at_end(self.start, new.at)
-        self._fail_waiting("it is being split")
-
-    def _fail_waiting(self, reason: str) -> None:
-        """End requests that wait for the disk."""
         self._fail_parked([*self._parked], reason)
         self.loader.fail(reason)
 
-    def may_hold(self, key: bytes) -> bool:
-        """Whether a key is the shard's, or was and the state on disk has not followed yet."""
-        mark = self.flusher.mark
-        ends = [self.end, mark.end if mark.last else self.end]
-        return self.start <= key and any(end is None or key < end for end in ends)
+    # ---- the group's ranges ----
+
+    def _serves(self, batch: Batch) -> bool:
+        """Whether the log has all keys of a batch (R11)."""
+        served = self.ranges.served
+        return served.has_all(batch.keys) or all(
+            served.has(key) or key.startswith(NO_KEYSPACE) for key in batch.keys
+        )
+
+    def change_ranges(self, change: RangesChange) -> None:
+        """Put a loss and a gain at the end of the log. Nothing behind it writes a lost key, nor settles a hold of
+        one."""
+        assert change.version >= self.ranges.version, "H2: an older order is refused"
+        record = Record(RANGES, [change.version, [*change.lose], [*change.gain]], decided=change)
+        self.journal.append(record, sum(map(len, (*change.lose, *change.gain))))
+        self._is_written_now = False
+        self.ranges.append(change)
+        self.locks.lose_at_end(change.lose)
+
+    def _commit_change(self, committed: Committed, change: RangesChange, entry: Entry) -> None:
+        committed.lost = self.ranges.commit(change, entry.last)
+        committed.ends_flush = bool(committed.lost or change.gain & self.ranges.stale)
+        if committed.lost:
+            self.locks.lose(committed.lost)
+            self._deleted = entry.epoch, entry.last
+            # Their lookups would bring lost records back into the cache.
+            lost = [park for park, r in self._parked.items() if not self._serves(r.batch)]
+            self._fail_parked(lost, "a shard was deleted")
 
     # ---- the turn ----
+
+    def share_with(self, replicas: int) -> None:
+        """The bounds of memory and disk are the node's. Each of its replicas gets an equal part."""
+        self.table.cache_bytes_max = self.knobs.cache_bytes // replicas
+        self.flusher.replicas = replicas
 
     def end_turn(self, is_primary: bool) -> None:
         """Ask the disk for what was missed in this turn, flush what is due."""

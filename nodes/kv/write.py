@@ -15,6 +15,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.commands import COMMANDS, TELLING
 from bus_kv.protocol.commands.command import Content
+from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.sizes import (
     ENVELOPE_BYTES,
     READ_BYTES,
@@ -54,7 +55,7 @@ class Decision:
     """What the writes add to the sizes of keys and values."""
     reply: BatchReply
     made: Batch | None = None
-    """The batch with what its commands have made, if it has any."""
+    """The batch with what its commands have made, if it has any or if only a part of it is logged."""
 
 
 _HEADS = bytes([b.DECIDE, b.LOCK])
@@ -76,6 +77,7 @@ class Judge:
         key there, with its value if a get or a command needs it; `seen` the first judgement of each operation that came
         before, None if that is forgotten."""
         self.batch, self.before, self.seen = batch, before, seen
+        self._asked = batch
         self.epoch, first, self.time_ms = place
         self.seq = first - 1
         self._sizes, self._room = sizes, sizes.batch - ENVELOPE_BYTES
@@ -104,7 +106,9 @@ class Judge:
             self.batch = replace(batch, values=values, ttls_ms={**batch.ttls_ms})
         if batch.kinds[0] == b.ERASE and (reply := deleted_before(self.seen.get(0), digests)):
             return Decision({}, bytes(self.logged), 0, reply)
-        if batch.kinds[0] == b.DECIDE and (0 in self.seen or 0 in self.told):
+        if batch.is_bundle:
+            self._decide_bundle()
+        elif batch.kinds[0] == b.DECIDE and (0 in self.seen or 0 in self.told):
             self._tell_decision(digests)
         elif batch.atomic and 0 < len(self.seen) < len(batch):
             # An atomic batch is judged as a whole, so this is another one.
@@ -117,11 +121,12 @@ class Judge:
         self.reply.outcomes = bytes(self.outcomes)
         self._add_values()
         added = data_bytes_added(self.writes, {key: self.before[key] for key in self.writes})
-        made = None if self.batch is batch else self.batch
+        is_cut = batch.is_bundle and b.REPEATED in self.logged
+        made = self.batch if is_cut or self.batch is not batch else None
         return Decision(self.writes, bytes(self.logged), added, self.reply, made)
 
     def _tell_decision(self, digests: bytes) -> None:
-        """The transaction was decided before, maybe when its keys lay in other shards. Others who ask what was decided
+        """The transaction was decided before, maybe when its keys lay in other groups. Others who ask what was decided
         do not know its fingerprint."""
         judged, fingerprint = self.seen.get(0), self.batch.values and self.batch.values[0]
         is_committed = judged is not None and judged.outcome == b.MISSING
@@ -159,7 +164,35 @@ class Judge:
             else:
                 self._write(i, kind)
         if self.batch.atomic and self.reply.failures and not self.seen:
-            self._undo()
+            self.writes = {}
+            self._undo(range(len(self.batch)))
+
+    def _decide_bundle(self) -> None:
+        """Transactions that came together, each as a whole. One that is a repeat, has to wait or finds no room is not
+        judged here: it is UNANSWERED, and comes again alone."""
+        kinds, keys, failures = self.batch.kinds, self.batch.keys, self.reply.failures
+        alone, has_commands = {*self.seen, *self.held}, self.batch.has_commands
+        for own in self.batch.transactions():
+            seq, failed = self.seq, len(failures)
+            before = {
+                key: self.writes[key] for key in keys[own.start : own.stop] if key in self.writes
+            }
+            is_judged = alone.isdisjoint(own)
+            for i in own if is_judged else ():
+                if has_commands and not self._has_room(i, kinds[i]):
+                    is_judged = False
+                    break
+                (self._judge_alone if kinds[i] in _JUDGED_ALONE else self._write)(i, kinds[i])
+            if is_judged and len(failures) == failed:
+                continue
+            for i in own:
+                self.writes.pop(keys[i], None)
+            self.writes |= before
+            self.seq = seq
+            if is_judged:
+                self._undo(own)
+            else:
+                self._clear(own, b.UNANSWERED, b.REPEATED)
 
     def _judge_alone(self, i: int, kind: int) -> None:
         """Operations that change no key."""
@@ -349,20 +382,26 @@ class Judge:
     def fail(self, operations: Iterable[int], failure: BusKVError) -> None:
         self.reply.failures |= dict.fromkeys(operations, failure.to_body())
 
-    def _undo(self) -> None:
-        """An atomic batch with a refused operation does nothing."""
-        cause = min(self.reply.failures)
-        own = cause - heads(self.batch.kinds)
+    def _undo(self, operations: range) -> None:
+        """Atomic operations of which one is refused do nothing."""
+        cause = next(i for i in operations if i in self.reply.failures)
+        own = cause - operations.start - heads(self.batch.kinds[operations.start :])
         failure = PreconditionFailed(
             f"operation {own} of the atomic batch was refused; nothing was done", cause=own
         )
-        count = len(self.batch)
-        self.fail([i for i in range(count) if i not in self.reply.failures], failure)
-        self.writes, self.outcomes = {}, bytearray(count)
-        self.logged = bytearray([b.UNDONE]) * count
+        self.fail([i for i in operations if i not in self.reply.failures], failure)
+        self._clear(operations, b.REFUSED, b.UNDONE)
         self.logged[cause] = b.REFUSED
-        self.told = {}
-        self.reply.seqs = [0] * count
+
+    def _clear(self, operations: range, told: int, logged: int) -> None:
+        for i in operations:
+            self.result(i, (self.epoch, 0), told)
+            self.logged[i] = logged
+            self.told.pop(i, None)
+            if logged == b.REPEATED:
+                self.reply.failures.pop(i, None)
+            if self.batch is not self._asked:  # what a command has made may not fit into the entry
+                self.batch.values[i] = self._asked.values[i] if self._asked.values else None
 
     def _add_values(self) -> None:
         """What commands tell, and what the gets found, as much as fits beside the results of the writes."""
@@ -384,8 +423,9 @@ def heads(kinds: bytes) -> int:
 
 def data_bytes_added(writes: Writes, before: Mapping[bytes, Known | None]) -> int:
     """How much larger keys and values become, all together, by these writes; `before` has the records they replace."""
-    new = sum([len(key) + len(r[0]) for key, r in writes.items() if r is not None])
-    return new - sum([len(key) + len(r[0]) for key, r in before.items() if r is not None])
+    new = [len(key) + len(r[0]) for key, r in writes.items() if r is not None]
+    old = [len(key) + len(r[0]) for key, r in before.items() if r is not None]
+    return sum(new) - sum(old) - PREFIX_BYTES * (len(new) - len(old))
 
 
 def plain_writes(batch: Batch, epoch: int, first: int) -> Writes:

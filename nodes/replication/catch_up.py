@@ -73,7 +73,7 @@ class CatchUp:
         self._asked += 1
         self._again_ns = log.now_ns + log.knobs.pull_retry_ms * MILLISECOND_NS
         fields = {
-            "type": "fetch", "shard": log.shard.id, "epoch": log.promised[0],
+            "type": "fetch", "group": log.group.id, "epoch": log.promised[0],
             "token": log.promised[1], "incarnation": source.member.incarnation, "after": after,
         }  # fmt: skip
         asked = self._asked
@@ -101,8 +101,6 @@ class CatchUp:
         source, log = self._source, self._log
         assert source is not None
         end = self._take(self._after, answer["entries"])
-        if self._source is not source:
-            return  # of no use here
         has_all = end is None or end >= answer["last"]
         if has_all if source.goal is None else log.last >= source.goal:
             self._source = None

@@ -1,7 +1,7 @@
-"""The entries that this replica has discarded, until the shard's log records their rollback.
+"""The entries that this replica has discarded, until the group's log records their rollback.
 
 A discarded entry is lost for good once another entry is committed at its place (R2). The replica then reports it to the
-primary, which records the rollback in the shard's log. So the oplog of every replica has each operation once, however
+primary, which records the rollback in the group's log. So the oplog of every replica has each operation once, however
 many replicas report it. Then the node announces the rollback and deletes the entry.
 """
 
@@ -57,7 +57,7 @@ class Discarded:
             return
         self._asked += 1
         self._again_ns = log.now_ns + RETRY_NS
-        query = DiscardedRead(0, log.shard.id, self._told, log.entry_bytes_max)
+        query = DiscardedRead(0, log.group.id, self._told, log.entry_bytes_max)
         log.environment.ask(query, partial(self._on_rows, self._asked))
 
     def _on_rows(self, asked: int, rows: list[tuple[int, EntryRow]], failure: str | None) -> None:
@@ -75,7 +75,7 @@ class Discarded:
             epoch, token = log.promised
             bodies = [row.body for row in settled]
             fields = {
-                "type": ROLLED_BACK, "shard": log.shard.id, "epoch": epoch, "token": token,
+                "type": ROLLED_BACK, "group": log.group.id, "epoch": epoch, "token": token,
                 "entries": bodies,
             }  # fmt: skip
             noted = partial(self._on_noted, asked, place, bodies)
@@ -94,7 +94,7 @@ class Discarded:
             log = self._log
             log.environment.announce(
                 {
-                    "shard": log.shard.id, "type": ROLLED_BACK, "node": log.node,
+                    "group": log.group.id, "type": ROLLED_BACK, "node": log.node,
                     "epoch": log.promised[0], "versions": versions[:VERSIONS_MAX],
                     "count": len(versions),
                 }

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.protocol.entry import Entry
-    from bus_kv.protocol.shard_map import Shard
+    from bus_kv.protocol.shard_map import Group
     from nodes.replication.local_log import LocalLog
     from nodes.replication.tail import Position
 
@@ -96,9 +96,9 @@ class Follower:
         if fields["to"].get(log.node) != log.incarnation or primary == log.node:
             return False
         if log.promised[0] < fields["created"]:
-            return False  # this log is no part of the shard: `Shard.begun`
+            return False  # this log is no part of the group: `Group.begun`
         if epoch < log.promised[0] or (epoch == log.promised[0] and token != log.promised[1]):
-            answer = {"type": "refused", "shard": log.shard.id, "promised": log.promised}
+            answer = {"type": "refused", "group": log.group.id, "promised": log.promised}
             log.environment.tell(primary, answer)
             return False
         if (epoch, token) != log.promised:
@@ -111,13 +111,13 @@ class Follower:
         self._heard_ns = max(self._heard_ns, fields["at"])
         return True
 
-    def greet(self, shard: Shard) -> None:
+    def greet(self, group: Group) -> None:
         """Ask the primary of this record for a keepalive, if the replica has not heard from a primary yet."""
         log = self._log
-        is_named = log.own in shard.members or log.own in shard.learners
+        is_named = log.own in group.members or log.own in group.learners
         is_alone = log.status in (Status.RESTARTED, Status.PROMISED)
-        if is_named and is_alone and shard.primary != log.node:
-            log.environment.tell(shard.primary, {"type": "here", "shard": shard.id})
+        if is_named and is_alone and group.primary != log.node:
+            log.environment.tell(group.primary, {"type": "here", "group": group.id})
 
     def take_fetched(self, after: Position, bodies: list[bytes]) -> Position | None:
         """Entries that were fetched, to stand behind `after`; None when the own log has no such place any more."""
@@ -140,7 +140,7 @@ class Follower:
         """Put entries behind the place `previous`, truncating what conflicts; returns the end of what now matches."""
         log = self._log
         entries = [decode_entry(body) for body in bodies]
-        _check_chain(log.shard.id, previous, entries)
+        _check_chain(log.group.id, previous, entries)
         if entries and entries[-1].epoch > log.promised[0]:
             raise MalformedRequest("R1: an entry of an epoch that is not promised")
         at = log.tail.find(previous)
@@ -156,9 +156,7 @@ class Follower:
                     raise MalformedRequest("an entry begins within what is committed")
                 if at < len(held):
                     log.truncate(at)
-                if not log.append_received(entry, body):
-                    self.catch_up.end(Member(self.primary, self._incarnation))
-                    return entry.previous
+                log.append_received(entry, body)
             at += 1
         return previous
 
@@ -184,7 +182,7 @@ class Follower:
             self.fresh_ns = max(self.fresh_ns, self._told_ns)
         epoch, token = log.promised
         answer = {
-            "type": "matched", "shard": log.shard.id, "epoch": epoch, "token": token,
+            "type": "matched", "group": log.group.id, "epoch": epoch, "token": token,
             "node": log.node, "incarnation": log.incarnation, "match": match,
             "round": self._round, "heard": self._heard_ns,
             "at": (self._since_ns, log.now_ns),
@@ -193,9 +191,9 @@ class Follower:
         return self.fresh_ns > 0 and not had_all
 
 
-def _check_chain(shard: str, previous: Position, entries: list[Entry]) -> None:
+def _check_chain(group: str, previous: Position, entries: list[Entry]) -> None:
     """Raises MalformedRequest when the entries do not follow one another."""
     for entry in entries:
-        if entry.shard != shard or entry.previous != previous:
-            raise MalformedRequest(f"entry {entry.first} of shard {entry.shard} does not follow")
+        if entry.group != group or entry.previous != previous:
+            raise MalformedRequest(f"entry {entry.first} of group {entry.group} does not follow")
         previous = (entry.epoch, entry.last)

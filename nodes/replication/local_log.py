@@ -1,4 +1,4 @@
-"""The log of one shard as one node has it: its entries, what it has promised, what is durable here and committed.
+"""The log of one group as one node has it: its entries, what it has promised, what is durable here and committed.
 
 It knows no other copy. `ReplicatedLog` adds the part that this copy plays in the epoch.
 """
@@ -9,23 +9,22 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from bus_kv.core.machine import EntryRow, ReplicaRow, Truncation
-from bus_kv.knobs import Knobs
 from bus_kv.protocol.entry import OPENING, Entry, Record, decode_entry
 from bus_kv.protocol.shard_map import (
+    GroupState,
     Member,
-    ShardState,
-    shard_from_document,
-    shard_to_document,
+    group_to_document,
 )  # fmt: skip
 from nodes.replication.status import Status
 from nodes.replication.tail import Tail
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Sequence
 
     from bus_kv.core.machine import Mark
+    from bus_kv.knobs import Knobs
     from bus_kv.protocol.shapes import TraceContext
-    from bus_kv.protocol.shard_map import Shard
+    from bus_kv.protocol.shard_map import Group
     from nodes.replication.tail import Position
 
 NOT_KNOWN_SEQ = 2**62
@@ -37,13 +36,6 @@ class StateMachine(Protocol):
     def read(self, record: Record, epoch: int, first: int, time_ms: int) -> Any:
         """What a record of another node says, kept in `record.decided`. Raises MalformedRequest when it could not be
         applied here."""
-
-    def accepts(self, opening: Any) -> bool:
-        """Whether an opening entry that says this can be applied here. If not, its log is of no use to this replica."""
-
-    @property
-    def is_paused(self) -> bool:
-        """The next entry is to be applied later: what the last one has begun is not done yet."""
 
     def apply(self, entry: Entry, lineage: Sequence[Position]) -> None:
         """An entry is committed. `lineage` has the place of every opening entry up to here. A state machine that
@@ -70,20 +62,18 @@ class Environment:
     load: Callable[[Member], None] = lambda _source: None
     """Fetch a snapshot from the primary: no log reaches back to where this one ends."""
     announce: Callable[[dict[str, Any]], None] = lambda _event: None
-    """Say on the bus what has become of the shard."""
+    """Say on the bus what has become of the group."""
     trace: Callable[[str, TraceContext], None] = lambda _name, _context: None
     """A record of a sampled request is at the end of the log: a span of this name lasts until it is durable."""
-    keepalive_idle_ms: Callable[[], int] = lambda: Knobs().keepalive_idle_ms
-    """The pause between the keepalives of an idle primary."""
 
 
 class LocalLog:
     def __init__(
-        self, shard: Shard, own: Member, applied: Mark, machine: StateMachine, knobs: Knobs,
+        self, group: Group, own: Member, applied: Mark, machine: StateMachine, knobs: Knobs,
         entry_bytes_max: int, environment: Environment,
     ) -> None:  # fmt: skip
         """`applied`: up to where the state machine has the log."""
-        self.shard = shard
+        self.group = group
         self.own, self.node, self.incarnation = own, own.node, own.incarnation
         self.knobs, self.entry_bytes_max, self.environment = knobs, entry_bytes_max, environment
         self._machine = machine
@@ -91,7 +81,7 @@ class LocalLog:
         self.promised: tuple[int, str] = (0, "")
         self.opened_epoch = 0
         self.base_seq = applied.last
-        """Where the own log begins, after a snapshot or a split."""
+        """Where the own log begins, after a snapshot."""
         self.whole_seq = 0
         """Up to here a snapshot may have holes that the log behind it fills. After a restart that is not known: it is
         the end of the primary's log, as soon as that is heard."""
@@ -108,10 +98,8 @@ class LocalLog:
         """Log time at the end of the log."""
         self.lineage = [*applied.lineage]
         """(epoch, seq) of every committed opening entry: which epochs are part of the log, and from where."""
-        self.absorbed = applied.absorbed
-        """The lineages of the shards that were merged into this one: see `Mark`."""
         self.members_for_all = 1
-        """min(replication_factor, nodes of the map): how many members ALL takes (R4)."""
+        """min(the group's factor, nodes of the map): how many members ALL takes (R4)."""
         self.fully_replicated_seq = 0
         """Up to here every member of an epoch with so many members has had the log, as far as primaries have said."""
         self._base_time_ms = applied.time_ms
@@ -138,8 +126,8 @@ class LocalLog:
     @property
     def is_learner(self) -> bool:
         """A learner of the epoch that it has promised, and that is ACTIVE: nothing it has is counted on."""
-        current = (self.shard.epoch, self.shard.token) == self.promised
-        return current and self.shard.state is ShardState.ACTIVE and self.own in self.shard.learners
+        current = (self.group.epoch, self.group.token) == self.promised
+        return current and self.group.state is GroupState.ACTIVE and self.own in self.group.learners
 
     @property
     def is_whole(self) -> bool:
@@ -159,42 +147,30 @@ class LocalLog:
         Raises ValueError when it is not the one that follows.
         """
         entry = decode_entry(row.body)
-        if (entry.shard, entry.epoch, entry.last) != (row.shard, row.epoch, row.last):
-            raise ValueError(f"entry {row.last} of shard {row.shard} is another one")
+        if (entry.group, entry.epoch, entry.last) != (row.group, row.epoch, row.last):
+            raise ValueError(f"entry {row.last} of group {row.group} is another one")
         if entry.previous != self.last:
-            raise ValueError(f"the log of shard {row.shard} has a gap before {entry.first}")
+            raise ValueError(f"the log of group {row.group} has a gap before {entry.first}")
         self.tail.append(entry, len(row.body))
         self.time_ms, self.durable_seq = entry.time_ms, entry.last
 
     def row(self) -> ReplicaRow:
         return ReplicaRow(
-            self.shard.id, *self.promised, self.opened_epoch, shard_to_document(self.shard),
+            self.group.id, *self.promised, self.opened_epoch, group_to_document(self.group),
             self.base_seq,
         )  # fmt: skip
 
     # ---- entries of another log ----
 
-    def append_received(self, entry: Entry, body: bytes) -> bool:
-        """Put an entry of the primary at the end of the log, the bytes as they came. Returns False if it cannot be
-        applied here, so that no log that has it is of use to this replica. Raises MalformedRequest."""
+    def append_received(self, entry: Entry, body: bytes) -> None:
+        """Put an entry of the primary at the end of the log, the bytes as they came. Raises MalformedRequest."""
         first = entry.first
         for record in entry.records:
             record.decided = self._machine.read(record, entry.epoch, first, entry.time_ms)
             first += record.seqs
-        opening = entry.records[0]
-        if opening.kind == OPENING and not self._machine.accepts(opening.decided):
-            return False
         self.tail.append(entry, len(body))
         self.time_ms = entry.time_ms
-        self._rows.append(EntryRow(self.shard.id, entry.last, entry.epoch, body))
-        return True
-
-    def uncommitted_openings(self) -> Iterator[Shard]:
-        """What the opening entries say that are not committed yet."""
-        for held in self.tail.entries:
-            record = held.entry.records[0]
-            if record.kind == OPENING:
-                yield shard_from_document(record.header)
+        self._rows.append(EntryRow(self.group.id, entry.last, entry.epoch, body))
 
     def truncate(self, count: int) -> None:
         """Give up the uncommitted entries behind the first `count`: another log was chosen (R2)."""
@@ -202,7 +178,7 @@ class LocalLog:
         assert gone[0].first > self.commit_seq, "R2: never truncate below commit_seq"
         assert gone[-1].epoch <= self.promised[0], "R2: a lower epoch never truncates a higher one"
         last = self.last[1]
-        self._rows.append(Truncation(self.shard.id, last))
+        self._rows.append(Truncation(self.group.id, last))
         self._truncations += 1
         self.durable_seq = min(self.durable_seq, last)
         entries = self.tail.entries
@@ -217,7 +193,7 @@ class LocalLog:
     @property
     def is_settled(self) -> bool:
         """Nothing is left for `settle`."""
-        return self._committed_seq <= self.commit_seq or self._machine.is_paused
+        return self._committed_seq <= self.commit_seq
 
     def settle(self) -> None:
         """Apply what is committed, before the state machine is used again."""
@@ -230,19 +206,7 @@ class LocalLog:
             self._base_time_ms = entry.time_ms
             self._machine.apply(entry, self.lineage)
             self.commit_seq = entry.last
-            if self._machine.is_paused:
-                return
         self._committed_seq = self.commit_seq
-
-    def go_on_with(self, machine: StateMachine, applied: Mark) -> None:
-        """Another state machine takes the place of the paused one. It has the log up to the same entry."""
-        assert applied.last == self.commit_seq, "nothing was applied meanwhile"
-        self._machine, self.absorbed = machine, applied.absorbed
-        self.rely_on(applied)
-
-    def rely_on(self, applied: Mark) -> None:
-        """The log alone does not lead to what is applied: it is of no use to an older state."""
-        self.base_seq, self._row_changed = applied.last, True
 
     def write_status(self, version: Position) -> str:
         """What became of a write: "primary", "quorum", "all", "rolled_back" or "unknown" (R4).
@@ -251,18 +215,11 @@ class LocalLog:
         "all" when a member is replaced. Only a primary that dies before it tells the others makes it "quorum" again.
         """
         epoch, seq = version
-        if epoch == self.shard.epoch and self.commit_seq < seq <= self.last[1]:
+        if epoch == self.group.epoch and self.commit_seq < seq <= self.last[1]:
             return "primary" if seq <= self.durable_seq else "unknown"
         if _is_within(version, self.lineage, self.commit_seq + 1):
             return "all" if seq <= self.fully_replicated_seq else "quorum"
-        begun = [(self.shard.created, self.shard.epoch)]
-        for created, lineage in self.absorbed:
-            last_epoch, end = lineage[-1]
-            if _is_within(version, lineage, end):
-                return "quorum"
-            begun.append((created, last_epoch))
-        is_past = any([created <= epoch < last_epoch for created, last_epoch in begun])
-        return "rolled_back" if is_past else "unknown"
+        return "rolled_back" if self.group.created <= epoch < self.group.epoch else "unknown"
 
 
 def _is_within(version: Position, lineage: Sequence[Position], end: int) -> bool:

@@ -1,4 +1,4 @@
-"""One node's copy of the replicated log of one shard: what of it is committed, and its part in the epoch (R1–R8).
+"""One node's copy of the replicated log of one group: what of it is committed, and its part in the epoch (R1–R8).
 
 Theory of operation. A copy is in one epoch at a time, the one that it has promised. As the primary it puts records at
 the end of the log: the entries of a turn go to its own disk and, at once, to the other copies; `Progress` counts how
@@ -27,7 +27,7 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, Entry, Record, decode_entry
-from bus_kv.protocol.shard_map import Member, shard_to_document
+from bus_kv.protocol.shard_map import Member, group_to_document
 from nodes.replication.discarded import ROLLED_BACK, Discarded
 from nodes.replication.follower import Follower
 from nodes.replication.local_log import LocalLog
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.machine import Mark
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.shard_map import Shard
+    from bus_kv.protocol.shard_map import Group
     from nodes.replication.local_log import Environment, StateMachine
 
 ANY_ROUND = 2**62
@@ -49,10 +49,10 @@ NOT_KNOWN_SEQ = 2**62
 
 class ReplicatedLog(LocalLog):
     def __init__(
-        self, shard: Shard, own: Member, applied: Mark, machine: StateMachine, knobs: Knobs,
+        self, group: Group, own: Member, applied: Mark, machine: StateMachine, knobs: Knobs,
         entry_bytes_max: int, environment: Environment,
     ) -> None:  # fmt: skip
-        super().__init__(shard, own, applied, machine, knobs, entry_bytes_max, environment)
+        super().__init__(group, own, applied, machine, knobs, entry_bytes_max, environment)
         self.progress: Progress | None = None
         """Set while this is the primary of the promised epoch."""
         self.follower = Follower(self, self.promise)
@@ -94,9 +94,9 @@ class ReplicatedLog(LocalLog):
         self.fully_replicated_seq = old.fully_replicated_seq
         if old.last[1] > old.commit_seq or old.discarded.is_due:
             # Entries at its end may be committed elsewhere.
-            self._rows.append(Truncation(self.shard.id, old.commit_seq))
+            self._rows.append(Truncation(self.group.id, old.commit_seq))
             self.discarded.found()
-        self._rows.append(Truncation(self.shard.id, 0, keep=False))
+        self._rows.append(Truncation(self.group.id, 0, keep=False))
         self._row_changed = True
 
     def promise(self, epoch: int, token: str) -> None:
@@ -107,7 +107,7 @@ class ReplicatedLog(LocalLog):
             self.follower.begin_epoch()
             self.needs_snapshot = False
             self.catch_up.stop()
-        self.step_down("the shard is changing its configuration")
+        self.step_down("the group is changing its configuration")
         self.status = Status.PROMISED
         self._row_changed = True
 
@@ -123,26 +123,24 @@ class ReplicatedLog(LocalLog):
             self.status = Status.RESTARTED
 
     def open(
-        self, shard: Shard, time_ms: int, opened: Callable[[], None] | None = None,
+        self, group: Group, time_ms: int, opened: Callable[[], None] | None = None,
         is_agreed: bool = False,
     ) -> None:  # fmt: skip
-        """Begin `shard.epoch` as its primary with an opening entry; at most once per epoch (step 3, R7).
+        """Begin `group.epoch` as its primary with an opening entry; at most once per epoch (step 3, R7).
 
         Its clock begins at `time_ms`. `is_agreed`: a majority of clocks show that; then a log that is too far ahead of
         it goes back to it (R5). `opened` is called once that entry is durable on W of its members.
         """
-        assert shard.epoch > self.opened_epoch, "R7: an epoch is opened once"
-        self.promise(shard.epoch, shard.token)
-        self.shard = shard
-        self.opened_epoch = shard.epoch
+        assert group.epoch > self.opened_epoch, "R7: an epoch is opened once"
+        self.promise(group.epoch, group.token)
+        self.group = group
+        self.opened_epoch = group.epoch
         self.status = Status.OPENING
         self._ahead_ms = time_ms - self.now_ns // 1_000_000
         if is_agreed and self.time_ms - time_ms > self.knobs.clock_skew_max_ms:
             self.time_ms = time_ms
-        seqs = max(1, shard.absorbs.seq - self.last[1]) if shard.absorbs else 1
-        record = Record(OPENING, shard_to_document(shard), seqs=seqs, decided=shard)
-        self.append(record, 0)
-        self.progress = Progress(shard, self.node, self.knobs, self.last[1])
+        self.append(Record(OPENING, group_to_document(group), decided=group), 0)
+        self.progress = Progress(group, self.node, self.knobs, self.last[1])
         self.progress.fully_replicated_seq = self.fully_replicated_seq
         self._on_opened = opened
 
@@ -154,32 +152,29 @@ class ReplicatedLog(LocalLog):
 
     @property
     def is_active(self) -> bool:
-        """Whether it serves. A primary does not while its state machine is paused."""
-        return self.status is Status.ACTIVE and not self._machine.is_paused
+        """Whether it serves."""
+        return self.status is Status.ACTIVE
 
     @property
     def is_opened(self) -> bool:
-        """The opening entry is durable on W members: the map may say ACTIVE. If it is the last of the log, it has to be
-        durable on all of them."""
+        """The opening entry is durable on W members: the map may say ACTIVE."""
         progress = self.progress
         if progress is None or self.status is Status.OPENING:
             return False
-        durable = progress.all if progress.shard.frozen else progress.quorum
-        return durable(progress.match) >= progress.opening
+        return progress.quorum(progress.match) >= progress.opening
 
-    def activate(self, shard: Shard) -> None:
+    def activate(self, group: Group) -> None:
         """The map says that this attempt is ACTIVE: serve (step 4)."""
         assert self.is_opened, "step 4: serve only after the opening entry is durable on W members"
-        assert (shard.epoch, shard.token) == self.promised, "step 4: only the own attempt counts"
+        assert (group.epoch, group.token) == self.promised, "step 4: only the own attempt counts"
         assert self.progress is not None
-        self.shard = self.progress.shard = shard
+        self.group = self.progress.group = group
         self.status = Status.ACTIVE
         self._row_changed = True  # what it knows to be ACTIVE, the disk remembers (R10)
         self._on_opened = None
         self._release()
         self.settle()
-        has_all = self.commit_seq >= self.progress.opening
-        assert has_all or self._machine.is_paused, "R5: reads begin at the opening entry"
+        assert self.commit_seq >= self.progress.opening, "R5: reads begin at the opening entry"
 
     @property
     def fresh_ns(self) -> int:
@@ -229,7 +224,7 @@ class ReplicatedLog(LocalLog):
             or held.size + size > self.entry_bytes_max
         ):
             epoch, first = self.epoch, self.last[1] + 1
-            entry = Entry(self.shard.id, epoch, first, first - 1, self.last, self.time_ms)
+            entry = Entry(self.group.id, epoch, first, first - 1, self.last, self.time_ms)
             held = self.tail.append(entry, 0)
             self._undecided += 1
         first = held.entry.last + 1
@@ -245,7 +240,7 @@ class ReplicatedLog(LocalLog):
         for at in range(len(entries) - self._undecided, len(entries)):
             entry = entries[at].entry
             body = entry.encode()
-            self._rows.append(EntryRow(self.shard.id, entry.last, entry.epoch, body))
+            self._rows.append(EntryRow(self.group.id, entry.last, entry.epoch, body))
             if self.progress is not None:
                 self.progress.send_entry(entry.previous, body)
         self._undecided = 0
@@ -272,9 +267,8 @@ class ReplicatedLog(LocalLog):
         if question is not None:
             for node in question[0]:
                 self.environment.tell(node, question[1])
-        idle_ms = self.environment.keepalive_idle_ms()
         return self.progress.take_messages(
-            self.now_ns, self.last, self._committed_seq, self.entry_bytes_max, idle_ms
+            self.now_ns, self.last, self._committed_seq, self.entry_bytes_max
         )
 
     def on_durable(self) -> bool:
@@ -327,7 +321,7 @@ class ReplicatedLog(LocalLog):
         all_seq = min(self._committed_seq, progress.all(progress.match))
         if (
             all_seq > self.fully_replicated_seq
-            and len(progress.shard.members) >= self.members_for_all
+            and len(progress.group.members) >= self.members_for_all
         ):
             self.fully_replicated_seq = progress.fully_replicated_seq = all_seq
         if self._alls:
@@ -346,7 +340,7 @@ class ReplicatedLog(LocalLog):
     def begin_round(self, level: str) -> int:
         """Have the members confirm at the end of this turn; the number of the round, 0 when a read needs none."""
         progress = self.progress
-        if level == "one" or progress is None or len(progress.shard.members) == 1:
+        if level == "one" or progress is None or len(progress.group.members) == 1:
             return 0
         return progress.want_round(of_all=level == "all")
 
@@ -363,8 +357,8 @@ class ReplicatedLog(LocalLog):
             return respond(reply)
         progress = self.progress
         if progress is None or not self.is_active:
-            return respond(NotPrimary(f"shard {self.shard.id} has another primary; read the map"))
-        if len(progress.shard.members) == 1:
+            return respond(NotPrimary(f"group {self.group.id} has another primary; read the map"))
+        if len(progress.group.members) == 1:
             if seq <= self.commit_seq:
                 return respond(reply)
             # A single member confirms its own reads. Writes and reads are answered in one order.
@@ -382,7 +376,7 @@ class ReplicatedLog(LocalLog):
         self._machine.rollback(reason)
         for queue in self._queues:
             for waiting in queue.take_all():
-                waiting.respond(_failure(waiting, self.shard.id, reason))
+                waiting.respond(_failure(waiting, self.group.id, reason))
 
     @property
     def others_have(self) -> int:
@@ -414,7 +408,7 @@ class ReplicatedLog(LocalLog):
         return self.when("quorum", deadline_ns, respond, noted)
 
     def _is_lost(self, entry: Entry) -> bool:
-        if entry.epoch >= self.shard.epoch or entry.shard != self.shard.id:
+        if entry.epoch >= self.group.epoch or entry.group != self.group.id:
             raise MalformedRequest("such an entry cannot have been discarded")
         return (
             entry.records[0].kind not in ALONE
@@ -444,12 +438,12 @@ class ReplicatedLog(LocalLog):
 
     def _late(self, waiting: Waiting[Any], is_all: bool) -> BusKVError:
         if not is_all or waiting.seq > self.commit_seq:
-            return _failure(waiting, self.shard.id, "too few members answer")
+            return _failure(waiting, self.group.id, "too few members answer")
         lacks = "confirms; read with quorum" if waiting.is_read else "has it"
         return ConsistencyNotMet(f"not every member {lacks}", met="quorum")
 
 
-def _failure(waiting: Waiting[Any], shard: str, reason: str) -> BusKVError:
+def _failure(waiting: Waiting[Any], group: str, reason: str) -> BusKVError:
     if waiting.is_read:
-        return ShardUnavailable(f"shard {shard}: {reason}; send it again")
+        return ShardUnavailable(f"group {group}: {reason}; send it again")
     return OutcomeUnknown(f"{reason}; send it again with the same request_id")

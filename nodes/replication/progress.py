@@ -1,6 +1,6 @@
 """What a primary knows about the other replicas of its epoch, and what it says to them.
 
-One publish on the shard's subject reaches all of them. They answer with how far their durable log equals the primary's
+One publish on the group's subject reaches all of them. They answer with how far their durable log equals the primary's
 (`match`) and with the newest read-index round that they have seen (`rounds`): both only grow within an epoch, so a lost
 or repeated answer does no harm. A read-index round without entries is asked of no more members than it takes, those
 that answered last; if one of them keeps silent, the next keepalive asks all.
@@ -19,13 +19,13 @@ from bus_kv.protocol.sizes import ENTRY_BYTES
 
 if TYPE_CHECKING:
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.shard_map import Shard
+    from bus_kv.protocol.shard_map import Group
     from nodes.replication.tail import Position
 
 
 class Progress:
-    def __init__(self, shard: Shard, node: str, knobs: Knobs, opening: int) -> None:
-        self.shard, self.node = shard, node
+    def __init__(self, group: Group, node: str, knobs: Knobs, opening: int) -> None:
+        self.group, self.node = group, node
         self.opening = opening
         """Seq of the epoch's opening entry: nothing below it is committed by counting (R3)."""
         self.fully_replicated_seq = 0
@@ -36,8 +36,8 @@ class Progress:
         self._all_wanted = False
         """Every member is to confirm the next round."""
         self._knobs = knobs
-        self._members = [member.node for member in shard.members]
-        self.incarnations = {m.node: m.incarnation for m in (*shard.members, *shard.learners)}
+        self._members = [member.node for member in group.members]
+        self.incarnations = {m.node: m.incarnation for m in (*group.members, *group.learners)}
         self.match = dict.fromkeys(self.incarnations, 0)
         self.rounds = dict.fromkeys(self.incarnations, 0)
         self._heard: dict[str, int] = dict.fromkeys(self.incarnations, 0)
@@ -49,7 +49,7 @@ class Progress:
         self._next_ns = 0
         self._pause_ms = knobs.keepalive_ms
         """Until the next keepalive, while something is unanswered: longer each time. Else a node that is slow with the
-        answers for hundreds of shards would get more and more to answer."""
+        answers for many groups would get more and more to answer."""
 
     @property
     def is_alone(self) -> bool:
@@ -91,7 +91,7 @@ class Progress:
     def quorum(self, of: dict[str, int]) -> int:
         """The greatest number that W members have reached."""
         reached = sorted([of[node] for node in self._members], reverse=True)
-        return reached[self.shard.quorum - 1]
+        return reached[self.group.quorum - 1]
 
     def all(self, of: dict[str, int]) -> int:
         """The greatest number that every member has reached."""
@@ -127,13 +127,13 @@ class Progress:
         self._next_ns = min(self._next_ns, now_ns + self._pause_ms * MILLISECOND_NS)
         others = [node for node in self._members if node != self.node]
         others.sort(key=lambda node: (-self.rounds[node], -self.match[node], node))
-        return others[: self.shard.quorum - 1], {"type": "read_index", **self._head(now_ns)}
+        return others[: self.group.quorum - 1], {"type": "read_index", **self._head(now_ns)}
 
     def take_messages(
-        self, now_ns: int, last: Position, commit_seq: int, bytes_max: int, idle_ms: int
+        self, now_ns: int, last: Position, commit_seq: int, bytes_max: int
     ) -> list[dict[str, Any]]:
-        """What all replicas are told in this turn: new entries, or now and then a keepalive: every `idle_ms`, and
-        sooner while something is unanswered."""
+        """What all replicas are told in this turn: new entries, or now and then a keepalive: every `keepalive_idle_ms`,
+        and sooner while something is unanswered."""
         if not self._pending and now_ns < self._next_ns:
             return []
         if self.is_alone:
@@ -155,6 +155,7 @@ class Progress:
             not pending and commit_seq == last[1] == self.all(self.match)
             and self.quorum(self.rounds) == self.round
         )  # fmt: skip
+        idle_ms = self._knobs.keepalive_idle_ms
         longer_ms = min(2 * self._pause_ms, idle_ms)
         self._pause_ms = self._knobs.keepalive_ms if pending else longer_ms
         pause_ms = idle_ms if settled else self._pause_ms
@@ -163,9 +164,9 @@ class Progress:
 
     def _head(self, now_ns: int) -> dict[str, Any]:
         return {
-            "shard": self.shard.id, "epoch": self.shard.epoch, "token": self.shard.token,
+            "group": self.group.id, "epoch": self.group.epoch, "token": self.group.token,
             "from": self.node, "to": self.incarnations, "round": self.round, "at": now_ns,
-            "fully_replicated": self.fully_replicated_seq, "created": self.shard.begun,
+            "fully_replicated": self.fully_replicated_seq, "created": self.group.begun,
         }  # fmt: skip
 
     def next_ns(self) -> int:

@@ -1,4 +1,4 @@
-"""The uncommitted end of a shard's log in memory: what is decided or received and not known to be committed.
+"""The uncommitted end of a group's log in memory: what is decided or received and not known to be committed.
 
 Everything below its base is committed and the same in every log that matters; so all truncating and matching happens
 here. An entry is identified by its end, (epoch, seq): two logs that have an entry with the same end are equal up to it

@@ -16,6 +16,7 @@ from bus_kv.errors import (
     Overloaded,
     ShardUnavailable,
     ValueTooLarge,
+    WrongShard,
 )  # fmt: skip
 from bus_kv.protocol.batch import DECIDE, KIND_NAMES, LOCK, Batch, BatchReply, check_batch
 from bus_kv.protocol.codec import Codec, codec_of, decode_body, decode_cbor, encode_body
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from bus_kv.core.machine import Received
     from bus_kv.protocol.requests import ShardRequest
     from bus_kv.protocol.shapes import TraceContext
+    from bus_kv.protocol.shard_map import ShardMap
     from nodes.kv.request import Request
     from nodes.server.context import Context
 
@@ -61,24 +63,25 @@ class Admission:
     def on_deadline(self, now_ns: int) -> None:
         self._pages.expire(now_ns)
 
-    def admit(self, shard: str, request: Request) -> None:
-        """Check a request and hand it to the replica that serves its shard; it is answered by its deadline."""
+    def admit(self, group: str, keyspace: str, request: Request) -> None:
+        """Check a request and hand it to the replica that serves its group; it is answered by its deadline."""
         try:
             if request.question is None:
                 self._check_batch(request)
-            self._observe(shard, request)
-            replica = self._node.replicas.get(shard)
+            self._observe(group, keyspace, request)
+            replica = self._node.replicas.get(group)
             is_any = request.epoch is None
             if replica is None or (is_any and not self._node.may_read(replica)):
-                raise NotPrimary(f"shard {shard} is not served here; read the map")
-            if self._node.is_hashed(replica):
-                to_tokens(request)
+                raise NotPrimary(f"group {group} is not served here; read the map")
+            to_tokens(request, keyspace, self._node.map.keyspaces)
             self._check_size(request.raw)
             if not request.is_read and self._node.stalled:
                 raise self._node.cannot_write()
             if request.question is not None:
-                self._guard(shard, request, request.question)
+                self._guard(group, request, request.question)
         except BusKVError as refusal:
+            if isinstance(refusal, WrongShard):
+                self._node.fetch_map()
             return request.respond(refusal)
         self.operations += len(request.batch)
         return replica.submit(request)
@@ -95,7 +98,7 @@ class Admission:
         if len(raw) > bytes_max:
             raise ValueTooLarge(f"a batch has at most {bytes_max} bytes; send less at once")
 
-    def _guard(self, shard: str, request: Request, question: ShardRequest) -> None:
+    def _guard(self, group: str, request: Request, question: ShardRequest) -> None:
         """A page waits for the disk: it is answered at its deadline by somebody else if need be."""
         if isinstance(question, ReceiptRequest):
             return
@@ -106,13 +109,13 @@ class Admission:
         if (self._node.flush_stalled and reads_state) or (self._node.stalled and erases):
             raise self._node.cannot_write()
         late: BusKVError = ShardUnavailable(
-            f"the disk of shard {shard} takes too long; send it again"
+            f"the disk of group {group} takes too long; send it again"
         )
         if erases:
             late = OutcomeUnknown("it takes too long; send it again with the same request_id")
         request.respond = self._pages.guard(request.deadline_ns, request.respond, late)
 
-    def _observe(self, shard: str, request: Request) -> None:
+    def _observe(self, group: str, keyspace: str, request: Request) -> None:
         """Count the request when it is answered, and end its span."""
         batch, question = request.batch, request.question
         if question is not None:
@@ -126,24 +129,25 @@ class Admission:
         if contexts:
             asked = question or batch
             request.trace, request.respond = self._trace(
-                shard, asked, contexts, request.epoch, request.respond
+                group, keyspace, asked, contexts, request.epoch, request.respond
             )
 
     def _trace(
-        self, shard: str, request: Batch | ShardRequest, contexts: list[TraceContext],
-        epoch: int | None, respond: Callable[[Any], None],
+        self, group: str, keyspace: str, request: Batch | ShardRequest,
+        contexts: list[TraceContext], epoch: int | None, respond: Callable[[Any], None],
     ) -> tuple[TraceContext, Callable[[Any], None]]:  # fmt: skip
-        """Begin the span of what the shard is asked; its context, and the `respond` that ends it."""
-        node, record = self._node, self._node.map.shards.get(shard)
+        """Begin the span of what the group is asked; its context, and the `respond` that ends it."""
+        node = self._node
+        shard = _first_shard(node.map, keyspace, request)
         count = len(request) if isinstance(request, Batch) else 1
         verb = _verb(request) if isinstance(request, Batch) else _name(request)
         attributes = {
             "db.operation.name": verb, "db.operation.batch.size": count if count > 1 else None,
-            "db.namespace": record and record.keyspace, "bus_kv.shard": shard,
+            "db.namespace": keyspace or None, "bus_kv.shard": shard, "bus_kv.group": group,
             "bus_kv.epoch": epoch, "bus_kv.consistency": request.consistency,
         }  # fmt: skip
         known = {name: value for name, value in attributes.items() if value is not None}
-        span = node.tracer.begin(f"{verb} {shard}", contexts, known)
+        span = node.tracer.begin(f"{verb} {shard or group}", contexts, known)
         return span.context, node.tracer.ending(span, respond)
 
     def _counted(
@@ -172,11 +176,28 @@ class Admission:
         if not message.reply or message.channel not in REQUESTS:
             return None
         verb = message.name if message.channel == PLAIN else "shard"
-        replica = self._node.replicas.get(message.name) if message.channel == "shard" else None
+        shard = self._node.map.shards.get(message.name) if message.channel == "shard" else None
+        replica = self._node.replicas.get(shard.group) if shard else None
         is_definite = replica is None or replica.refuses_for_good(requested_epoch(message.body))
         bodies, headers, failure = self._refusals[not is_definite]
         self._node.count(verb, self._node.now_ns, failure)
         return Publish(message.reply, bodies[codec_of(message.body)], headers)
+
+
+def _first_shard(map: ShardMap, keyspace: str, request: Batch | ShardRequest) -> str | None:
+    """Of the first key that is traced."""
+    if isinstance(request, ReceiptRequest):
+        return None
+    if isinstance(request, Batch):
+        first = request.traces[0][0]
+        shard = map.shard_of(
+            request.keyspaces[first] if request.keyspaces else keyspace, request.keys[first]
+        )
+    elif isinstance(request, HistoryRequest):
+        shard = map.shard_of(keyspace, request.key)
+    else:
+        shard = map.shard_at(keyspace, request.start)
+    return shard.id if shard else None
 
 
 def _verb(batch: Batch) -> str:

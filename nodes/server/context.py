@@ -85,11 +85,6 @@ class TimedPart:
         return self._timers.next_ns
 
 
-KEEPALIVE_MS_PER_REPLICA = 5
-"""Idle primaries of a node with many replicas send keepalives more seldom, so idle replicas cost the same however many
-there are."""
-
-
 class Context:
     fetch_map: Callable[[], None]
     """Read the whole map from the store soon: a message shows that the own copy is old."""
@@ -121,18 +116,13 @@ class Context:
         self._after_rows: list[Callable[[], None]] = []
         """What to do when what is appended in this turn is durable."""
         self._deleted: list[str] = []
-        """Shards that the log is to forget in this turn."""
+        """Groups that the log is to forget in this turn."""
         self._set_aside: list[str] = []
         """The same, but for their entries."""
         self._ticket = 0
         self._asked: dict[int, Rows] = {}
         """Ticket -> callback for the state's answer."""
         self._correlation = 0
-
-    @property
-    def keepalive_idle_ms(self) -> int:
-        """The pause between the keepalives of an idle primary."""
-        return max(self.knobs.keepalive_idle_ms, KEEPALIVE_MS_PER_REPLICA * len(self.replicas))
 
     # ---- the disk ----
 
@@ -150,9 +140,9 @@ class Context:
         """Call once everything that this turn hands to the log is durable."""
         self._after_rows.append(then)
 
-    def forget_replica(self, shard: str, keep_entries: bool = False) -> None:
-        """Have the log forget the replica of a deleted shard, or one that is set aside."""
-        (self._set_aside if keep_entries else self._deleted).append(shard)
+    def forget_replica(self, group: str, keep_entries: bool = False) -> None:
+        """Have the log forget the replica of a deleted group, or one that is set aside."""
+        (self._set_aside if keep_entries else self._deleted).append(group)
 
     @property
     def trouble(self) -> str:
@@ -220,7 +210,7 @@ class Context:
         )
         counters.record(self.now_ns - since_ns, failure)
 
-    # ---- the shards ----
+    # ---- the groups ----
 
     def check_epoch(self, epoch: int) -> None:
         """Raises MalformedRequest for an epoch that no map can have given."""
@@ -229,27 +219,20 @@ class Context:
             self.fetch_map()
             raise MalformedRequest(f"epoch {epoch} is far beyond {newest}, the newest of the map")
 
-    def is_hashed(self, replica: Replica) -> bool:
-        """Whether it is of a hash keyspace. No replica serves before the map has its keyspace."""
-        keyspace = self.map.keyspaces.get(replica.log.shard.keyspace)
-        return keyspace is not None and keyspace.policy == "hash"
-
-    def serving(self, shard: str) -> Replica | None:
-        """The own replica of a shard when it is the active primary."""
-        replica = self.replicas.get(shard)
+    def serving(self, group: str) -> Replica | None:
+        """The own replica of a group when it is the active primary."""
+        replica = self.replicas.get(group)
         return replica if replica is not None and replica.log.is_active else None
 
-    def reading(self, shard: str) -> Replica | None:
-        """The own replica of a shard when it may answer at ONE: the primary's, or a member's that follows or has.
+    def reading(self, group: str) -> Replica | None:
+        """The own replica of a group when it may answer at ONE: the primary's, or a member's that follows or has.
 
         Not a learner's, which may have nothing yet, nor what a former member still has.
         """
-        replica = self.replicas.get(shard)
+        replica = self.replicas.get(group)
         return replica if replica is not None and self.may_read(replica) else None
 
     def may_read(self, replica: Replica) -> bool:
-        if replica.log.shard.keyspace not in self.map.keyspaces:
-            return False  # what its tokens are is not known yet
         if not replica.log.has_followed:
             return replica.log.status is Status.ACTIVE
-        return replica.log.is_whole and self.own in replica.log.shard.members
+        return replica.log.is_whole and self.own in replica.log.group.members

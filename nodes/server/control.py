@@ -5,25 +5,25 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from bus_kv.core.machine import LogRead, MiddleKey, Publish
-from bus_kv.errors import MalformedRequest
+from bus_kv.core.machine import LogRead, MiddleKey, Publish, RangeSizes
+from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
-from bus_kv.protocol.entry import OPENING, SPLIT, decode_entry
+from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.messages import (
     ANSWERS,
     APPEND,
     HEARTBEAT_REQUEST,
     PROBE,
     QUESTIONS,
-    SEALS,
     TOLD,
     check,
+    checked_change,
+    checked_ranges,
 )
 from bus_kv.protocol.shard_map import (
+    GroupState,
     Member,
-    ShardState,
-    shard_from_document,
-    shard_to_document,
+    group_to_document,
     to_document,
 )
 from nodes.replication.status import LEADING
@@ -34,9 +34,8 @@ if TYPE_CHECKING:
 
     from bus_kv.core.machine import Received
     from bus_kv.protocol.messages import Shapes
-    from bus_kv.protocol.shard_map import Shard
+    from bus_kv.protocol.shard_map import Group
     from nodes.replication.tail import Position
-    from nodes.server.admission import Admission
     from nodes.server.context import Context
     from nodes.server.membership import Membership
     from nodes.server.replica import Replica
@@ -51,17 +50,18 @@ MESSAGE_MS_MAX = 500
 
 class Control:
     def __init__(
-        self, node: Context, admission: Admission, transport: Transport, membership: Membership,
+        self, node: Context, transport: Transport, membership: Membership,
         sql: SqlGateway, beat: Callable[[], None],
     ) -> None:  # fmt: skip
         self._node, self._membership, self._sql, self._beat = node, membership, sql, beat
-        self._admission, self._transport = admission, transport
+        self._transport = transport
         self._handlers: dict[str, Callable[[dict[str, Any], Reply], None]] = {
-            "hello": self._on_hello, "seal": self._on_seal, "seals": self._on_seals,
+            "hello": self._on_hello, "seal": self._on_seal, "ranges": self._on_ranges,
             "open": self._on_open, "active": self._on_active, "fetch": self._on_fetch,
             "rolled_back": self._on_rolled_back, "snapshot": membership.snapshots.on_question,
             "told": self._on_told, "remembered": self._on_remembered, "sql": self._on_sql,
             "piece": transport.on_piece_wanted, "middle": self._on_middle, "copies": self._on_copies,
+            "count": self._on_count,
         }  # fmt: skip
 
     def on_message(self, message: Received) -> None:
@@ -101,17 +101,9 @@ class Control:
         if fields["run"] != self._node.config.run:
             reply({"type": "here", "run": self._node.config.run})
 
-    def _on_seals(self, fields: dict[str, Any], reply: Reply) -> None:
-        """Several of them, answered together in their order once all are durable."""
-        items = [self._check(item, SEALS) for item in fields["items"]]
-        answers: list[dict[str, Any]] = [{} for _ in items]
-        for answer, item in zip(answers, items, strict=True):
-            self._on_seal(item, answer.update)
-        self._node.when_durable(lambda: reply({"type": "seals", "items": answers}))
-
     def _on_seal(self, fields: dict[str, Any], reply: Reply) -> None:
         """Step 2: promise, durably, and report how far the log goes: all that was or will be acknowledged (R1)."""
-        record: Shard = fields["record"]
+        record: Group = fields["record"]
         node, replica = self._node, self._replica_of(record)
         attempt = (record.epoch, record.token)
         if fields["incarnation"] != node.config.incarnation or replica is None:
@@ -126,31 +118,31 @@ class Control:
         if attempt != replica.log.promised:
             replica.log.promise(*attempt)
         report = {
-            "type": "sealed", "shard": replica.id, "epoch": attempt[0], "token": attempt[1],
+            "type": "sealed", "group": replica.id, "epoch": attempt[0], "token": attempt[1],
             "last": replica.log.last, "commit_seq": replica.log.commit_seq,
         }  # fmt: skip
         return node.when_durable(lambda: reply(report))
 
-    def _replica_of(self, record: Shard) -> Replica | None:
-        """The own replica; not one that is no part of this shard (`Shard.begun`)."""
+    def _replica_of(self, record: Group) -> Replica | None:
+        """The own replica; not one that is no part of this group (`Group.begun`)."""
         replica = self._node.replicas.get(record.id)
         return replica if replica and replica.log.promised[0] >= record.begun else None
 
-    def _has_room(self, record: Shard) -> bool:
-        """Whether a replica may be made: the shard is not deleted, and nothing is left of another one with its id."""
+    def _has_room(self, record: Group) -> bool:
+        """Whether a replica may be made: the group is not deleted, and nothing is left of another one with its id."""
         node, is_left = self._node, self._membership.deletion.is_under_way(record.id)
         if record.id in node.replicas:
             node.fetch_map()
             is_left = True
         return not (is_left or node.map.has_deleted(record.id, record.epoch))
 
-    def _forgotten_by(self, record: Shard, replica: Replica) -> dict[str, Any] | None:
+    def _forgotten_by(self, record: Group, replica: Replica) -> dict[str, Any] | None:
         """A refusal when the map that asks has forgotten something that this node remembers (R10)."""
         last = record.last_active
-        known = self._node.map.shards.get(record.id)
+        known = self._node.map.groups.get(record.id)
         active_epoch = max(
-            record.epoch if record and record.state is ShardState.ACTIVE else 0
-            for record in (known, replica.log.shard)
+            record.epoch if record and record.state is GroupState.ACTIVE else 0
+            for record in (known, replica.log.group)
         )
         if last is None:
             return None
@@ -160,59 +152,52 @@ class Control:
             return None
         return {
             "type": "refused", "reason": "the map has forgotten what this replica knows",
-            "forgotten": shard_to_document(known or replica.log.shard),
+            "forgotten": group_to_document(known or replica.log.group),
         }  # fmt: skip
 
     def _on_open(self, fields: dict[str, Any], reply: Reply) -> None:
         """Step 3: take over the longest of the sealed logs, then begin the epoch as its primary."""
-        shard, node = fields["record"], self._node
-        member = shard.member(node.config.id)
+        group, node = fields["record"], self._node
+        member = group.member(node.config.id)
         if member is None or member.incarnation != node.config.incarnation:
             return reply({"type": "refused", "reason": "this replica is not here"})
-        replica = self._replica_of(shard)
-        if replica is None and shard.last_active is not None:
-            return reply({"type": "refused", "reason": "the log of this shard is not here"})
-        if replica is None and not self._has_room(shard):
-            return reply({"type": "refused", "reason": "a deleted shard has to go first"})
-        replica = replica or self._membership.new_replica(shard)
-        attempt = (shard.epoch, shard.token)
+        replica = self._replica_of(group)
+        if replica is None and group.last_active is not None:
+            return reply({"type": "refused", "reason": "the log of this group is not here"})
+        if replica is None and not self._has_room(group):
+            return reply({"type": "refused", "reason": "a deleted group has to go first"})
+        replica = replica or self._membership.new_replica(group)
+        attempt = (group.epoch, group.token)
         if attempt == replica.log.promised and replica.log.status in LEADING:
             return reply(_opened(replica)) if replica.log.is_opened else None
-        # The copy of a new shard may have been formed by a later epoch of the old one, while this attempt waited.
-        if shard.epoch <= max(replica.log.opened_epoch, replica.log.last[0]):
+        if group.epoch <= max(replica.log.opened_epoch, replica.log.last[0]):
             return reply(_promised_more(replica))
-        if attempt != replica.log.promised and shard.epoch <= replica.log.promised[0]:
+        if attempt != replica.log.promised and group.epoch <= replica.log.promised[0]:
             return reply(_promised_more(replica))
         if attempt != replica.log.promised:
             replica.log.promise(*attempt)
-        if shard.origin and not replica.log.last[1]:
-            reason = self._membership.splits.begin(shard, partial(self._on_open, fields, reply))
-            return reply({"type": "refused", "reason": reason}) if reason else None
-        return self._take_over(replica, shard, fields, reply)
+        return self._take_over(replica, group, fields, reply)
 
     def _take_over(
-        self, replica: Replica, shard: Shard, fields: dict[str, Any], reply: Reply
+        self, replica: Replica, group: Group, fields: dict[str, Any], reply: Reply
     ) -> None:
         came_ms = self._node.now_ns // 1_000_000
         time_ms, is_agreed = fields.get("time", (came_ms, False))
 
         def begin() -> None:
-            if replica.log.promised != (shard.epoch, shard.token) or replica.log.progress:
+            if replica.log.promised != (group.epoch, group.token) or replica.log.progress:
                 return
-            if not replica.store.accepts(shard):
-                failed(f"what shard {shard.id} is to absorb is not here")
-            else:
-                waited_ms = self._node.now_ns // 1_000_000 - came_ms
-                begins_ms = self._log_time_ms(shard, time_ms + waited_ms)
-                replica.log.open(shard, begins_ms, opened, is_agreed)
+            waited_ms = self._node.now_ns // 1_000_000 - came_ms
+            replica.log.open(group, self._log_time_ms(time_ms + waited_ms), opened, is_agreed)
 
-        def failed(reason: str = "the longest log begins behind the end of this one") -> None:
-            reply({"type": "refused", "reason": reason, "unreached": [shard.epoch, shard.token]})
+        def failed() -> None:
+            reason = "the longest log begins behind the end of this one"
+            reply({"type": "refused", "reason": reason, "unreached": [group.epoch, group.token]})
 
         def opened() -> None:
             reply(_opened(replica))
             self._beat()
-            known = self._node.map.shards.get(shard.id)
+            known = self._node.map.groups.get(group.id)
             if known is not None:
                 self._membership.follow(known)
 
@@ -221,49 +206,76 @@ class Control:
             return begin()
         return replica.log.catch_up.start(Member(*fields["source"]), best, begin, failed)
 
-    def _log_time_ms(self, shard: Shard, told_ms: int) -> int:
+    def _log_time_ms(self, told_ms: int) -> int:
         """The log time with which an epoch begins, where a coordinator has told this.
 
         That is late by the way of the message. If each epoch were late by another amount, lifetimes would end early at
-        a takeover. So the system's clock counts if it shows only a little more. And what has ended in a shard that is
-        merged into this one is not to come back."""
+        a takeover. So the system's clock counts if it shows only a little more."""
         own_ms = self._node.config.clock()
-        begins_ms = own_ms if told_ms < own_ms <= told_ms + MESSAGE_MS_MAX else told_ms
-        gone = self._node.replicas.get_unmarked(shard.absorbs.shard) if shard.absorbs else None
-        return max(begins_ms, gone.log.time_ms if gone is not None else 0)
+        return own_ms if told_ms < own_ms <= told_ms + MESSAGE_MS_MAX else told_ms
+
+    def _on_ranges(self, fields: dict[str, Any], reply: Reply) -> None:
+        """Lose and gain ranges. Orders may come late, twice and from several coordinators (H2)."""
+        change, replica = checked_change(fields["change"]), self._node.serving(fields["group"])
+        if replica is None or replica.log.group.begun != fields["created"]:
+            return reply({"type": "refused", "reason": "this replica is not the primary"})
+        ranges = replica.store.ranges
+        if change.version < ranges.version:
+            return reply({"type": "refused", "reason": "the log follows a newer map"})
+        if change.version > self._node.map.map_version:
+            # A version that no map has would keep out all later orders.
+            self._node.fetch_map()
+            return reply({"type": "refused", "reason": "this node has an older map"})
+
+        def answer(failure: BusKVError | None) -> None:
+            done = {"type": "ranges", "version": change.version, "ranges": [*ranges.committed]}
+            reply(done if failure is None else {"type": "refused", "reason": failure.message})
+
+        return replica.change_ranges(change, answer)
+
+    def _on_count(self, fields: dict[str, Any], reply: Reply) -> None:
+        """How many keys shards have that are to be deleted."""
+        ranges, replica = checked_ranges(fields["ranges"]), self._node.serving(fields["group"])
+        if replica is None:
+            return reply({"type": "refused", "reason": "this replica is not the primary"})
+
+        def on_sizes(rows: list[Any], failure: str | None) -> None:
+            count = {"type": "count", "keys": sum([keys for keys, _ in rows])}
+            reply(count if failure is None else {"type": "refused", "reason": failure})
+
+        query = RangeSizes(0, replica.id, ranges.pairs)
+        return replica.store.flusher.barrier(lambda: self._node.ask(query, on_sizes))
 
     def _on_middle(self, fields: dict[str, Any], reply: Reply) -> None:
-        """Where a shard can be split: in the middle of its keys, or of its load. Its state is brought to disk first, so
-        that less is left for the split itself."""
-        shard = fields["shard"]
-        replica = self._node.replicas.get(shard)
-        if replica is None:
-            return reply({"type": "refused", "reason": "this replica is not here"})
+        """Where a shard can be split: in the middle of its keys, or of its load."""
+        replica, start, end = self._node.serving(fields["group"]), fields["start"], fields["end"]
+        if replica is None or not replica.store.ranges.served.covers(start, end):
+            return reply({"type": "refused", "reason": "this replica does not serve the range"})
         if fields["by_load"]:
-            middle = {"type": "middle", "key": replica.store.asked.middle()}
-            return replica.when_flushed(lambda: reply(middle))
+            return reply({"type": "middle", "key": replica.store.asked.middle(start, end)})
 
         def on_key(rows: list[Any], failure: str | None) -> None:
             if failure is None:
                 reply({"type": "middle", "key": rows[0] if rows else None})
 
-        return replica.when_flushed(lambda: self._node.ask(MiddleKey(0, shard), on_key))
+        query = MiddleKey(0, replica.id, start, end)
+        return replica.store.flusher.barrier(lambda: self._node.ask(query, on_key))
 
     def _on_fetch(self, fields: dict[str, Any], reply: Reply) -> None:
         """Another replica asks for the log behind a place that it has (`CatchUp`)."""
-        replica = self._node.replicas.get(fields["shard"])
+        replica = self._node.replicas.get(fields["group"])
         attempt = (fields["epoch"], fields["token"])
         here = fields["incarnation"] == self._node.config.incarnation
         if replica is None or not here or replica.log.promised != attempt:
             return reply({"type": "refused", "reason": "this replica is not in that epoch"})
         after = fields["after"]
         replica.note_fetch()
-        read = LogRead(0, replica.log.shard.id, after, self._node.sizes.entry)
+        read = LogRead(0, replica.log.group.id, after, self._node.sizes.entry)
         return self._node.ask(read, partial(_answer_fetch, replica, attempt, after, reply))
 
     def _on_rolled_back(self, fields: dict[str, Any], reply: Reply) -> None:
         """A replica of the same epoch reports entries that it has discarded."""
-        replica = self._node.replicas.get(fields["shard"])
+        replica = self._node.replicas.get(fields["group"])
         attempt = (fields["epoch"], fields["token"])
         if replica is None or replica.log.promised != attempt or not replica.log.is_active:
             return reply({"type": "refused", "reason": "this replica is not the primary"})
@@ -286,25 +298,17 @@ class Control:
         replica = self._node.replicas.get(message.name)
         try:
             if replica is not None:
-                self._append(replica, self._check(decode_cbor(message.body), APPEND))
+                replica.log.follower.on_append(self._check(decode_cbor(message.body), APPEND))
         except MalformedRequest as error:
             self._node.drop("replicate", error)
 
-    def _append(self, replica: Replica, fields: dict[str, Any]) -> None:
-        if not self._membership.splits.is_awaited(replica):
-            replica.log.follower.on_append(fields)
-
     def _on_told(self, fields: dict[str, Any], reply: Reply) -> None:
-        """What replicas tell one another, of all their shards at once."""
+        """What replicas tell one another, of all their groups at once."""
         del reply
         replicas = self._node.replicas
-        self._admission.operations += len(
-            fields["items"]
-        )  # each takes as long as an operation, at least
         for item in [self._check(item, TOLD) for item in fields["items"]]:
-            shard, is_news = item["shard"], True
-            is_append = item["type"] == "append"
-            replica = replicas.get(shard) if is_append else replicas.get_unmarked(shard)
+            group, is_news = item["group"], True
+            replica = replicas.get_unmarked(group)
             if replica is None:
                 continue
             try:
@@ -313,18 +317,14 @@ class Control:
                 self._node.drop("told", error)
             finally:
                 if is_news:
-                    replicas.check_in_turn(shard)
+                    replicas.check_in_turn(group)
 
     def _hear(self, replica: Replica, item: dict[str, Any]) -> bool:
         """Take another replica's message. Returns whether this turn has to check the replica."""
         if item["type"] == "matched":
             return replica.log.on_answer(item)
-        if item["type"] == "append":
-            self._append(replica, item)
-            return True
         if item["type"] == "read_index":
-            is_awaited = self._membership.splits.is_awaited(replica)
-            return not is_awaited and replica.log.follower.on_read_index(item)
+            return replica.log.follower.on_read_index(item)
         if item["type"] == "here":
             if replica.log.progress is not None:
                 replica.log.progress.keep_alive()
@@ -335,20 +335,20 @@ class Control:
     def _on_remembered(self, fields: dict[str, Any], reply: Reply) -> None:
         """The newest map that this node has seen (R10)."""
         del fields
-        records = [shard_to_document(r.log.shard) for r in self._node.replicas.values()]
+        records = [group_to_document(r.log.group) for r in self._node.replicas.values()]
         document = to_document(self._node.map)
         reply({"type": "remembered", "map": document, "records": records})
 
     def _on_copies(self, fields: dict[str, Any], reply: Reply) -> None:
-        """From which shards could go on if all others were lost."""
+        """From which groups could go on if all others were lost."""
         del fields
         copies = [_copy(r) for r in self._node.replicas.values() if r.log.last[1] or r.log.base_seq]
         reply({"type": "copies", "copies": copies})
 
     def _on_sql(self, fields: dict[str, Any], reply: Reply) -> None:
-        """A query over the shards that this node serves, for another node's gateway."""
+        """A query over the groups that this node serves, for another node's gateway."""
         self._sql.answer_for(
-            fields["shards"],
+            fields["groups"],
             fields["query"],
             lambda part: reply(part if isinstance(part, dict) else part.to_body()),
             fields.get("trace", ""),
@@ -357,33 +357,24 @@ class Control:
     def _on_active(self, fields: dict[str, Any], reply: Reply) -> None:
         """Step 4, told directly: the record is ACTIVE."""
         del reply
-        shard = fields["record"]
-        if shard.id in self._node.replicas:
-            self._membership.follow(shard)
+        group = fields["record"]
+        if group.id in self._node.replicas:
+            self._membership.follow(group)
         self._node.fetch_map()
 
 
 def _copy(replica: Replica) -> dict[str, Any]:
     """What a copy has at the end of its log, committed or not."""
-    log, start, end = replica.log, replica.store.start, replica.store.end
-    for held in log.tail.entries:
-        record = held.entry.records[0]
-        if record.kind == OPENING:
-            opening = shard_from_document(record.header)
-            if held.entry.first == 1 or opening.absorbs:  # no other one changes the range (R11)
-                start, end = opening.start, opening.end
-        elif record.kind == SPLIT:
-            end = record.header[1]
+    log = replica.log
     return {
-        "shard": replica.id, "epoch": log.promised[0], "last": log.last, "time_ms": log.time_ms,
-        "start": start, "end": end, "is_whole": log.is_whole,
+        "group": replica.id, "epoch": log.promised[0], "last": log.last, "time_ms": log.time_ms,
+        "is_whole": log.is_whole,
     }  # fmt: skip
 
 
 def _opened(replica: Replica) -> dict[str, Any]:
     epoch, token = replica.log.promised
-    last = replica.log.last
-    return {"type": "opened", "shard": replica.id, "epoch": epoch, "token": token, "last": last}
+    return {"type": "opened", "group": replica.id, "epoch": epoch, "token": token}
 
 
 def _promised_more(replica: Replica) -> dict[str, Any]:

@@ -18,7 +18,6 @@ from bus_kv.errors import (
     Overloaded,
     PreconditionFailed,
     ShardUnavailable,
-    WrongShard,
 )  # fmt: skip
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, split_batch
@@ -72,7 +71,7 @@ class Gateway(Router):
         self._reduced_ns = 0
         """When that became fewer."""
         self.carry_out: Callable[[DataRequest, tuple[str, int], Callable[[Result], None]], None]
-        """A transaction over several shards."""
+        """A transaction over several groups."""
 
     def start(
         self, request: DataRequest | ShardRequest, now_ns: int, answer: Callable[[Result], None],
@@ -119,16 +118,11 @@ class Gateway(Router):
         return KeyspaceUnknown(f"there is no keyspace {keyspace!r}; see `bus-kv keyspaces list`")
 
     def _start_atomic(self, request: DataRequest, call: Call, now_ns: int, trace: str) -> None:
-        """All of it happens, or nothing: in one shard as one batch, else as a transaction."""
+        """All of it happens, or nothing: in one group as one batch, else as a transaction."""
         id, batch = request.request_id or self._node.request_ids.next(), request.batch
         batch.traces = [(0, len(batch), trace)] if trace else []
 
-        def end(result: Result) -> None:
-            if isinstance(result, WrongShard):  # a split has come between
-                self.carry_out(request, id, partial(self._answer, call))
-            else:
-                self._answer(call, result)
-
+        end = partial(self._answer, call)
         if not judge(self, request, id, end, now_ns):
             self.carry_out(request, id, end)
 
@@ -210,11 +204,11 @@ class Gateway(Router):
         )
 
     def _asks_here(self, part: Part) -> bool:
-        is_read_here = part.anywhere and self._node.reading(part.shard) is not None
+        is_read_here = part.anywhere and self._node.reading(part.group) is not None
         if part.node != self._name and not is_read_here:
             return False
         self._alarms.set(part.id, part.give_up_ns, part)  # the own replica is never silent
-        self._admission.admit(part.shard, self._own_request(part))
+        self._admission.admit(part.group, part.keyspace, self._own_request(part))
         return True
 
     def _own_request(self, part: Part) -> ReplicaRequest:
@@ -225,8 +219,8 @@ class Gateway(Router):
             page = part.question
             return ReplicaRequest.ask(page.part, part.epoch, deadline_ns, answered, page.trace)
         assert part.batch is not None
-        epoch, raw = None if part.anywhere else part.epoch, part.batch.encode()
-        return ReplicaRequest(part.batch, raw, epoch, deadline_ns, answered)
+        epoch = None if part.anywhere else part.epoch
+        return ReplicaRequest(part.batch, b"", epoch, deadline_ns, answered)
 
     def _on_own_answer(
         self, part: Part, id: int, answer: BatchReply | dict[str, Any] | BusKVError
@@ -253,16 +247,16 @@ class Gateway(Router):
         call.answer(result)
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
-        """The node is up, and so are the shards that it serves, even if no client asks this gateway for them."""
+        """The node is up, and so are the groups that it serves, even if no client asks this gateway for them."""
         self.on_sign_of_life(beat.node, self._node.now_ns)
-        for report in beat.shards if self.silent else ():
-            shard = self._node.map.shards.get(report.id)
-            if report.status == "active" and shard is not None and shard.primary == beat.node:
+        for report in beat.groups if self.silent else ():
+            group = self._node.map.groups.get(report.id)
+            if report.status == "active" and group is not None and group.primary == beat.node:
                 self.silent.pop(report.id, None)
 
 
 def _answer_cancel(answer: Callable[[Result], None], result: Result) -> None:
-    """What the shard has refused never happens; any other result is that of the request."""
+    """What the group has refused never happens; any other result is that of the request."""
     if isinstance(result, PreconditionFailed):
         answer({"state": "cancelled"})
     else:

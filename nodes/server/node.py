@@ -33,7 +33,7 @@ from bus_kv.protocol.requests import ROUTED, DataRequest, InfoRequest, SqlReques
 from bus_kv.protocol.shard_map import (
     ShardMap,
     apply_delta,
-    changed_shards,
+    changed_records,
     document_change,
     from_document,
     stored_map,
@@ -50,6 +50,7 @@ from nodes.server.presence import Presence
 from nodes.server.roles import Roles
 from nodes.server.shard_requests import ShardRequests
 from nodes.server.sql import SqlGateway
+from nodes.server.subscriptions import Subscriptions
 from nodes.server.suspicions import Suspicions
 from nodes.server.transactions import Transactions
 from nodes.server.transport import Transport
@@ -79,7 +80,8 @@ class NodeMachine(Context):
         self.transport = Transport(self)
         self._presence = Presence(self, self._run)
         self.beat = self._presence.beat
-        self.membership = Membership(self, self.transport, self.beat)
+        self._subscriptions = Subscriptions(self)
+        self.membership = Membership(self, self.transport, self._subscriptions, self.beat)
         self.admission = Admission(self)
         self.suspicions = Suspicions(self)
         self.sql = SqlGateway(self)
@@ -88,14 +90,12 @@ class NodeMachine(Context):
         self.gateway.carry_out = self._transactions.start
         self._uploads = Uploads(self)
         self._shard_requests = ShardRequests(self, self.admission)
-        self._control = Control(
-            self, self.admission, self.transport, self.membership, self.sql, self.beat,
-        )  # fmt: skip
+        self._control = Control(self, self.transport, self.membership, self.sql, self.beat)
         self.express = self._control.express
         self._parts: list[Part] = [
             self._presence, self._map_reader, self.gateway, self.sql, self.membership.snapshots,
             self.membership.removal, self.admission, self.replicas, self.suspicions, self._transactions,
-            self._uploads,
+            self._uploads, self._subscriptions,
         ]  # fmt: skip
         self._roles = Roles()
         self._appended: deque[tuple[int, list[Replica], list[Callable[[], None]]]] = deque()
@@ -119,8 +119,8 @@ class NodeMachine(Context):
         self._effects.append(Subscribe("verb", self.config.id, True))  # for clients that choose
         self._effects.append(Subscribe("requests", self.config.id, True))
         for replica in self.replicas.values():
-            self.replicas.mark_dirty(replica.log.shard.id)  # from now on they listen
-        self.membership.follow_all(self.map.shards.values())
+            self.replicas.mark_dirty(replica.log.group.id)  # from now on they listen
+        self.membership.follow_all(self.map.groups.values())
         self.fetch_map()
         self.beat()
         self.suspicions.start()
@@ -130,7 +130,7 @@ class NodeMachine(Context):
         committed is for the next primary to tell."""
         self.now_ns = now_ns
         for replica in self.replicas.values():
-            self.replicas.mark_dirty(replica.log.shard.id)
+            self.replicas.mark_dirty(replica.log.group.id)
             replica.log.step_down("the node is shutting down")
         if self.is_running:
             self._presence.publish(leaving=True)
@@ -209,11 +209,13 @@ class NodeMachine(Context):
             trim = replica.end_turn()
             if trim is not None:
                 self._effects.append(trim)
-            self._effects += self.transport.end_turn(replica)
+            self.transport.end_turn(replica)
+            self._subscriptions.look(replica)
             self._roles.look(replica)
             self._transactions.look(replica)
             self.replicas.checked(replica)
         self.replicas.end_turn()
+        self._subscriptions.end_turn()
         append = None
         is_new_map = self.map is not self._handed_map
         if entries or rows or self._after_rows or is_new_map:
@@ -234,9 +236,9 @@ class NodeMachine(Context):
         while self._appended and self._appended[0][0] <= ticket:
             _, handed, callbacks = self._appended.popleft()
             for replica in handed:
-                self.replicas.get_unmarked(replica.log.shard.id)
+                self.replicas.get_unmarked(replica.log.group.id)
                 if replica.log.on_durable():
-                    self.replicas.check_in_turn(replica.log.shard.id)
+                    self.replicas.check_in_turn(replica.log.group.id)
             for callback in callbacks:
                 callback()
 
@@ -250,8 +252,8 @@ class NodeMachine(Context):
             self.beat()
 
     def _on_checkpoint(self, lasts: dict[str, int]) -> None:
-        for shard, last in lasts.items():
-            replica = self.replicas.get(shard)
+        for group, last in lasts.items():
+            replica = self.replicas.get(group)
             if replica is not None:
                 replica.store.flusher.checkpointed = last
 
@@ -339,7 +341,7 @@ class NodeMachine(Context):
     # ---- the shard map ----
 
     def _on_stored(self, stored: Stored) -> None:
-        map = stored_map(stored.document)
+        map = stored_map(stored.document, self.map)
         self._adopt(map)
         self._presence.on_stored(map)
         self.membership.deletion.on_stored(map)
@@ -364,9 +366,9 @@ class NodeMachine(Context):
         if interval_ns != self._presence.interval_ns:
             self.beat()
         if self.is_running:
-            # What holds for all of them may have changed, or only some of them.
-            is_same = (old.keyspaces, old.nodes.keys()) == (map.keyspaces, map.nodes.keys())
-            self.membership.follow_all(changed_shards(old, map) if is_same else map.shards.values())
+            is_same = old.nodes.keys() == map.nodes.keys()  # what ALL takes depends on them
+            groups = changed_records(old.groups, map.groups) if is_same else map.groups
+            self.membership.follow_all(groups.values())
             self._presence.on_map(map)
             self.membership.deletion.on_map(map)
         self.gateway.on_map(map, self.now_ns)

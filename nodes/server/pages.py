@@ -1,4 +1,4 @@
-"""Questions of a gateway's client that one shard answers: a page of a scan or of a history, what became of a write."""
+"""Questions of a gateway's client that one group answers: a page of a scan or of a history, what became of a write."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bus_kv.protocol.shapes import Count, Position, shaped
 if TYPE_CHECKING:
     from bus_kv.errors import BusKVError
     from bus_kv.protocol.requests import ShardRequest
-    from bus_kv.protocol.shard_map import Shard, ShardMap
+    from bus_kv.protocol.shard_map import ShardMap, Stretch, Was
 
 
 class _ScanPage(TypedDict):
@@ -34,38 +34,47 @@ class _State(TypedDict):
 
 
 class Page:
-    """As a router's question. A scan begins in the first shard that has some of its range."""
+    """As a router's question. A scan goes from stretch to stretch. A delete_prefix goes from group to group, the oldest
+    first, because a group judges its request_id once."""
 
     def __init__(self, request: ShardRequest, trace: str = "") -> None:
         self.request, self.trace = request, trace
-        self._end: bytes | None = None
-        """Of the shard that is asked, by the map."""
+        self.part = request
+        """What the group is asked."""
+        self._beyond: bytes | None = None
+        """Where a scan goes on behind that; None: nowhere."""
+        self._groups: list[str] = []
+        self._empty: set[str] = set()
+        """The groups that a delete_prefix is still for, and those that had nothing to delete."""
 
     @property
     def request_id(self) -> str | None:
         erase = self.request.erase if isinstance(self.request, ScanRequest) else None
         return None if erase is None else f"{erase[0]}:{erase[1]}"
 
-    def shard_in(self, map: ShardMap) -> Shard | None:
+    def group_in(self, map: ShardMap) -> str | None:
         request = self.request
         if isinstance(request, ReceiptRequest):
-            return map.shards.get(map.merged.get(request.shard, request.shard))
+            shard = map.shards.get(request.shard) or map.shards.get(
+                map.merged.get(request.shard, "")
+            )
+            return shard.group if shard else None
         if isinstance(request, HistoryRequest):
-            return map.shard_of(request.keyspace, request.key)
-        found = [shard for shard in map.ordered(request.keyspace) if _overlap(shard, request)]
-        shard = found[-1 if request.reverse else 0] if found else None
-        self._end = shard.end if shard else None
-        return shard
-
-    @property
-    def part(self) -> ShardRequest:
-        """What the shard is asked. A reverse scan asks for no more than the map gives the shard: what it has lost in a
-        split since comes first, and must not be left out."""
-        request = self.request
-        if not isinstance(request, ScanRequest) or not request.reverse or self._end is None:
-            return request
-        end = self._end if request.end is None else min(request.end, self._end)
-        return replace(request, end=end)
+            shard = map.shard_of(request.keyspace, request.key)
+            return shard.group if shard else None
+        found = [s for s in map.stretches(request.keyspace) if _overlap(s, request)]
+        if request.erase is not None:
+            # A group whose shard is deleted may have judged this request before (H8).
+            was = [w for w in map.was if w.keyspace == request.keyspace and _overlap(w, request)]
+            named = {stretch.group for stretch in found} | {known.group for known in was}
+            groups = (named & map.groups.keys()) - self._empty
+            self._groups = sorted(groups, key=lambda id: (map.groups[id].created, id))
+            return self._groups[0] if groups else None
+        if not found:
+            return None
+        stretch = found[-1 if request.reverse else 0]
+        self.part, self._beyond = within(request, stretch.start, stretch.end)
+        return stretch.group
 
     def fields(self) -> dict[str, Any]:
         request = self.part
@@ -85,7 +94,7 @@ class Page:
         return page
 
     def result(self, answer: dict[str, Any] | BusKVError) -> dict[str, Any] | BusKVError | None:
-        """What to tell the client; None: nothing was there to delete, and the next shard is to be asked."""
+        """What to tell the client; None: nothing was there to delete, and the next group is to be asked."""
         request = self.request
         if isinstance(request, ReceiptRequest):
             if isinstance(answer, NoShard):
@@ -98,20 +107,33 @@ class Page:
                 answer["cursor"] = None if position is None else f"{position[0]}.{position[1]}"
             return answer
         if isinstance(answer, NoShard):  # the scan has come to its end
+            self._beyond, self._groups = None, []
             empty: dict[str, Any] = {"count": 0} if request.count_only else {"items": []}
             answer = {"next": None, **({"deleted": 0, "version": None} if request.erase else empty)}
         if not isinstance(answer, dict):
             return answer
         position = answer.pop("next")
         if not request.erase:
+            position = self._beyond if position is None else position
             answer["cursor"] = None if position is None else make_cursor(request, position)
             return answer
-        if not answer["deleted"] and position is not None:
-            request.start = position
+        if not answer["deleted"] and position is None and self._groups[1:]:
+            self._empty.add(self._groups[0])
             return None
-        return {"results": [{**answer, "more": position is not None}]}
+        return {"results": [{**answer, "more": position is not None or len(self._groups) > 1}]}
 
 
-def _overlap(shard: Shard, request: ScanRequest) -> bool:
-    begins_before = request.end is None or shard.start < request.end
-    return begins_before and (shard.end is None or request.start < shard.end)
+def within(
+    request: ScanRequest, start: bytes, end: bytes | None
+) -> tuple[ScanRequest, bytes | None]:
+    """The part of a scan that lies in [start, end), and where the scan goes on behind it; None: nowhere."""
+    ends = [bound for bound in (request.end, end) if bound is not None]
+    part = replace(request, start=max(request.start, start), end=min(ends, default=None))
+    if request.reverse:
+        return part, part.start if part.start != request.start else None
+    return part, part.end if part.end != request.end else None
+
+
+def _overlap(stretch: Stretch | Was, request: ScanRequest) -> bool:
+    begins_before = request.end is None or stretch.start < request.end
+    return begins_before and (stretch.end is None or request.start < stretch.end)

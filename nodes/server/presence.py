@@ -20,7 +20,6 @@ from bus_kv.protocol.messages import (
 )
 from bus_kv.protocol.shard_map import settings_of
 from nodes.server.context import TimedPart
-from nodes.server.shares import share_out
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -35,8 +34,8 @@ if TYPE_CHECKING:
 ROLL_NS = 500 * MILLISECOND_NS
 """A health request waits no longer for the other nodes. A dead one costs no time: NATS says that nobody is there."""
 BEAT_PAUSE_NS = 20 * MILLISECOND_NS
-BEAT_REPLICA_NS = MILLISECOND_NS
-"""A heartbeat tells of every replica, and so many read it: the more there are, the longer to the next one."""
+COUNT_NS = SECOND_NS
+"""A primary looks this often whether its shards are to be counted."""
 
 
 class Presence(TimedPart):
@@ -136,6 +135,7 @@ class Presence(TimedPart):
         if self._has_joined and not is_there:
             self._node.fetch_map()
         self._has_joined |= is_there
+        self._timers.start("count", self._node.now_ns + COUNT_NS // 10)
 
     def on_stored(self, map: ShardMap) -> None:
         """The store has this map. A node that an operator has removed ends."""
@@ -155,8 +155,7 @@ class Presence(TimedPart):
         """
         node = self._node
         if node.is_running:
-            pause_ns = max(BEAT_PAUSE_NS, BEAT_REPLICA_NS * len(node.replicas))
-            at_ns = self._sent_ns + min(pause_ns, self.interval_ns)
+            at_ns = self._sent_ns + min(BEAT_PAUSE_NS, self.interval_ns)
             self._timers.start("heartbeat", max(node.now_ns, at_ns))
 
     @property
@@ -167,7 +166,7 @@ class Presence(TimedPart):
     def publish(self, leaving: bool = False) -> None:
         node = self._node
         self._sent_ns = node.now_ns
-        share_out([replica.store for replica in node.replicas.values()], node.knobs)
+        self._timers.start_once("count", node.now_ns + COUNT_NS)
         beat = replace(heartbeat_of(node, node.replicas.values()), leaving=leaving)
         subject = node.config.subjects.heartbeat(node.config.id)
         node.add_effect(Publish(subject, beat.encode()))
@@ -178,9 +177,17 @@ class Presence(TimedPart):
                 self._run()
             elif name == "roll":
                 self._end_roll()
+            elif name == "count":
+                self._count_shards()
             else:
                 self.publish()
                 self._timers.start("heartbeat", now_ns + self.interval_ns)
+
+    def _count_shards(self) -> None:
+        node = self._node
+        for group in [replica.id for replica in node.replicas.values() if replica.log.is_active]:
+            node.replicas[group].shard_sizes.count_if_due(node.map, self.beat)
+            self._timers.start("count", node.now_ns + COUNT_NS)
 
 
 def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
@@ -189,15 +196,16 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         config.id, config.incarnation, config.run, zone=config.zone, weight=config.weight,
         version=config.version, value_bytes_max=node.sizes.value,
         map_version=node.map.map_version, clock_ms=config.clock(), trouble=node.trouble,
-        shards=[*map(_report, replicas)],
+        groups=[_report(replica, node.map) for replica in replicas],
     )  # fmt: skip
 
 
-def _report(replica: Replica) -> ReplicaReport:
+def _report(replica: Replica, map: ShardMap) -> ReplicaReport:
     table = replica.store.table
     return ReplicaReport(
-        replica.log.shard.id, *replica.log.promised,
+        replica.log.group.id, *replica.log.promised,
         "needs_snapshot" if replica.log.needs_snapshot else str(replica.log.status), replica.log.last,
         replica.log.commit_seq, replica.store.flusher.mark.last, table.keys, table.data_bytes, replica.store.operations,
         replica.log.clock_ms if replica.log.is_active else 0, replica.copied,
+        replica.shard_sizes.report(map) if replica.log.is_active else None,
     )  # fmt: skip

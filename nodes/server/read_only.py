@@ -1,7 +1,7 @@
-"""Transactions that only read, over several shards: they hold no keys (DESIGN.md, "Transactions").
+"""Transactions that only read, over several groups: they hold no keys (DESIGN.md, "Transactions").
 
 The gateway reads all keys and their versions, then the versions again. If no version has changed, there was a moment in
-between at which all keys had these values. A committed transaction is seen in all shards or in none, because reads of
+between at which all keys had these values. A committed transaction is seen in all groups or in none, because reads of
 keys that it is about to write wait until it has.
 """
 
@@ -100,7 +100,7 @@ class ReadOnlyTransactions:
         self, asked: Sequence[tuple[int, Sequence[Place]]], trace: str,
         then: Callable[[list[Any]], None],
     ) -> None:  # fmt: skip
-        """Read these keys, or their versions, in whatever shards they lie; `then` gets a result for each."""
+        """Read these keys, or their versions, in whatever groups they lie; `then` gets a result for each."""
         now_ns, sizes = self._node.now_ns, self._node.sizes
         whole = Whole(then, now_ns, sum([len(places) for _, places in asked]))
         first = 0

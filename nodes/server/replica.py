@@ -1,6 +1,6 @@
-"""A node's copy of one shard: a replicated log and the key-value store that it feeds.
+"""A node's copy of one group: a replicated log and the key-value store that it feeds.
 
-Here a request meets both. It is let in once, by role, epoch and range; the store judges it; and it is answered when the
+Here a request meets both. It is let in once, by role and epoch; the store judges it; and it is answered when the
 log is as safe as the request asks for.
 """
 
@@ -17,23 +17,22 @@ from bus_kv.errors import (
     NotPrimary,
     OutcomeUnknown,
     Overloaded,
-    ShardUnavailable,
     StaleEpoch,
-    WrongShard,
 )  # fmt: skip
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.logged import applied_count
+from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest
-from nodes.kv.erase import erased, erased_keys, erasing
+from nodes.kv.erase import erased, erasing
 from nodes.kv.expiry import Expiry
 from nodes.kv.history import History
-from nodes.kv.neighbours import NO_NEIGHBOURS
-from nodes.kv.repeats import held_by_another
-from nodes.kv.scan import Scans, within
+from nodes.kv.repeats import held_by_another, outside
+from nodes.kv.scan import Scans
 from nodes.kv.store import Recovered, Store
 from nodes.replication.log import ReplicatedLog
 from nodes.server.receipts import answer_receipt
+from nodes.server.shard_sizes import ShardSizes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,10 +40,10 @@ if TYPE_CHECKING:
     from bus_kv.core.machine import Trim
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.batch import BatchReply
+    from bus_kv.protocol.messages import RangesChange
     from bus_kv.protocol.requests import ShardRequest
-    from bus_kv.protocol.shard_map import Member, Shard
+    from bus_kv.protocol.shard_map import Group, Member
     from bus_kv.protocol.sizes import Sizes
-    from nodes.kv.neighbours import Neighbours
     from nodes.kv.request import Request
     from nodes.replication.local_log import Environment
 
@@ -56,22 +55,20 @@ FETCH_TRIES = 4
 
 class Replica:
     def __init__(
-        self, shard: Shard, own: Member, knobs: Knobs, sizes: Sizes, recovered: Recovered,
-        environment: Environment, neighbours: Neighbours = NO_NEIGHBOURS,
+        self, group: Group, own: Member, knobs: Knobs, sizes: Sizes, recovered: Recovered,
+        environment: Environment,
     ) -> None:  # fmt: skip
-        self._make_store = partial(
-            Store, shard.id, shard.keyspace, knobs=knobs, sizes=sizes, ask=environment.ask,
-            clock=environment.clock, phase=_phase(shard, own.node), trace=environment.trace,
-            neighbours=neighbours,
+        self.store = Store(
+            group.id, recovered, knobs, sizes, environment.ask, environment.clock,
+            _phase(group, own.node), environment.trace,
         )  # fmt: skip
-        self._clock = environment.clock
-        self._take_store(recovered)
+        self._scans, self._history = Scans(self.store, environment.clock), History(self.store)
+        self._expiry = Expiry(self.store)
+        self.shard_sizes = ShardSizes(self.store, environment.clock)
         self.log = ReplicatedLog(
-            shard, own, recovered.mark, self.store, knobs, sizes.entry, environment
+            group, own, recovered.mark, self.store, knobs, sizes.entry, environment
         )
         self.store.journal = self.log
-        if not recovered.mark.last:
-            self.store.set_range(shard.start, shard.end)  # until the log's first entry says so
         self.copied = 0.0
         """The part of a snapshot that is here, while one is on its way."""
         self._knobs = knobs
@@ -79,55 +76,28 @@ class Replica:
         self._soon: list[Callable[[], None]] = []
         self._due: list[Callable[[], None]] = []
         """What to do when what this turn says has left; and what to do now that it has."""
-        self._when_begun: list[Callable[[], None]] = []
-        """What to do when the store that takes the place of a paused one is there."""
+        self._erasing: list[Callable[[], None]] = []
+        """The next steps of delete_prefix. They write to the log, so they need a turn."""
 
     @property
     def id(self) -> str:
-        return self.log.shard.id
-
-    # ---- the store ----
-
-    def _take_store(self, recovered: Recovered) -> None:
-        self.store = self._make_store(recovered=recovered)
-        self._scans, self._history = Scans(self.store, self._clock), History(self.store)
-        self._expiry = Expiry(self.store)
-
-    def begin_store(self, recovered: Recovered) -> None:
-        """Go on with a new store in the place of the paused one."""
-        self.store.rollback("it is being merged")
-        self._take_store(recovered)
-        self.store.journal = self.log
-        self.log.go_on_with(self.store, recovered.mark)
-        self.settle()
-        begun, self._when_begun = self._when_begun, []
-        for then in begun:
-            then()
-
-    def when_flushed(self, then: Callable[[], None]) -> None:
-        """Call when everything committed until now is on disk."""
-        if self.store.is_paused:
-            self._when_begun.append(partial(self.when_flushed, then))
-        else:
-            self.store.flusher.barrier(then)
+        return self.log.group.id
 
     # ---- roles ----
 
     def not_serving(self, epoch: int | None) -> BusKVError | None:
         """Why this replica cannot answer; `epoch` None: any replica will do, a stale answer too."""
         log = self.log
-        if epoch is None and log.has_followed and not self.store.is_paused:
+        if epoch is None and log.has_followed:
             return None
         if epoch is not None and not self.refuses_for_good(epoch):
             return OutcomeUnknown(
-                f"what becomes of epoch {epoch} of shard {self.id} is not known here"
+                f"what becomes of epoch {epoch} of group {self.id} is not known here"
             )
-        if self.store.is_paused:
-            return ShardUnavailable(f"shard {self.id} is being merged; send it again")
         if not log.is_active:
-            return NotPrimary(f"node {log.node} does not serve shard {self.id}; read the map")
-        if epoch is not None and epoch != log.shard.epoch:
-            return StaleEpoch(f"shard {self.id} is at epoch {log.shard.epoch}; read the map")
+            return NotPrimary(f"node {log.node} does not serve group {self.id}; read the map")
+        if epoch is not None and epoch != log.group.epoch:
+            return StaleEpoch(f"group {self.id} is at epoch {log.group.epoch}; read the map")
         return None
 
     def refuses_for_good(self, epoch: int) -> bool:
@@ -139,30 +109,6 @@ class Replica:
         is_over = epoch < self.log.opened_epoch and self.log.is_active
         return is_over or epoch == self.log.opened_epoch
 
-    def _refusal(self, request: Request) -> BusKVError | None:
-        refusal = self.not_serving(request.epoch)
-        if refusal is not None:
-            return refusal
-        if self._is_elsewhere(request):
-            return WrongShard(f"a key lies outside shard {self.id}; read the map")
-        return None if request.is_read else self._overload()
-
-    def _is_elsewhere(self, request: Request) -> bool:
-        """Whether a key of the request, or the whole range that it asks for, lies outside the shard."""
-        start, end, question = self.store.start, self.store.limit, request.question
-        if isinstance(question, ScanRequest):
-            if end is not None and question.reverse:
-                # The keys that were split off come first.
-                return question.end is None or question.end > end or question.end <= start
-            begins_behind = end is not None and question.start >= end
-            return begins_behind or (question.end is not None and question.end <= start)
-        keys = [question.key] if isinstance(question, HistoryRequest) else request.batch.keys
-        if request.batch.kinds[:1] == bytes([b.ERASE]):
-            keys = erased_keys(request.batch)
-        return bool(keys) and (
-            (bool(start) and min(keys) < start) or (end is not None and max(keys) >= end)
-        )
-
     def _overload(self) -> BusKVError | None:
         """The bounds of what waits for the log and for the disk."""
         log, knobs = self.log, self._knobs
@@ -171,7 +117,7 @@ class Replica:
             or log.tail.bytes > knobs.tail_bytes_max
             or log.waiting_count > knobs.calls_max
         ):
-            return Overloaded(f"shard {self.id} has too many writes under way; send it again")
+            return Overloaded(f"group {self.id} has too many writes under way; send it again")
         return self.store.overload()
 
     # ---- requests ----
@@ -179,7 +125,7 @@ class Replica:
     def submit(self, request: Request) -> None:
         """Answer a checked batch by its deadline; with OUTCOME_UNKNOWN if something was appended and is not safe."""
         self.settle()  # a request that is sent from an answer finds the replica unsettled
-        refusal = self._refusal(request)
+        refusal = self.not_serving(request.epoch) or (None if request.is_read else self._overload())
         if refusal is not None:
             return request.respond(refusal)
         if request.question is not None:
@@ -206,10 +152,10 @@ class Replica:
         """Answer a write when the log is as durable as it asks for (R4)."""
         log, level, respond = self.log, request.batch.consistency, request.respond
         if level == "all":
-            members, wanted = len(log.shard.members), log.members_for_all
+            members, wanted = len(log.group.members), log.members_for_all
             if members < wanted:
                 level = "quorum"
-                _note_not_met(reply, f"ALL takes {wanted} members and the shard has {members}")
+                _note_not_met(reply, f"ALL takes {wanted} members and the group has {members}")
             respond = partial(_answer_all, respond, reply)
         if level == "one" and applied_count(reply.outcomes) < len(reply.outcomes):
             # What was refused or done before tells about data: that has to be committed (R5).
@@ -225,51 +171,88 @@ class Replica:
     def _ask(self, request: Request, question: ShardRequest) -> None:
         if isinstance(question, ReceiptRequest):
             if self.log.waiting_count > self._knobs.calls_max:
-                return request.respond(Overloaded(f"shard {self.id} has too many requests"))
+                return request.respond(Overloaded(f"group {self.id} has too many requests"))
             self.store.operations += 1
             return answer_receipt(self.log, request, question)
-        limit, level = self.store.limit, question.consistency or "quorum"
+        store, level = self.store, question.consistency or "quorum"
+        respond = partial(self._confirm, request, level, store.ranges.losses)
         if isinstance(question, HistoryRequest):
-            return self._history.read(question, partial(self._confirm, request, level, limit, None))
-        part, beyond = within(question, self.store.start, limit)
-        if level != "one" and self.store.locks.committed.has_writes_in(part.start, part.end):
+            if not store.ranges.served.has(question.key):
+                return request.respond(outside(self.id))
+            return self._history.read(question, respond)
+        assert question.end is not None, "a range of tokens has an end"
+        asked = Ranges.of([(question.start, question.end)])
+        if question.erase is not None:  # it is for all that the group has of the range
+            asked &= store.ranges.committed
+        if not all(store.ranges.served.covers(*pair) for pair in asked.pairs):
+            return request.respond(outside(self.id))
+        if level != "one" and store.locks.committed.has_writes_in(question.start, question.end):
             return request.respond(held_by_another())
         if question.erase is not None:
-            respond = partial(self._erase, request, question, beyond)
-        else:
-            respond = partial(self._confirm, request, level, limit, beyond)
-        return self._scans.scan(part, respond, request.deadline_ns)
+            return self._find(request, question, asked.pairs)
+        return self._scans.scan(question, respond, request.deadline_ns)
 
     def _confirm(
-        self, request: Request, level: str, limit: bytes | None, beyond: bytes | None,
-        page: dict[str, Any] | BusKVError,
-    ) -> None:  # fmt: skip
-        """Answer with a page once it is known that no later epoch had begun (R5), unless the shard was split since:
-        `limit` was its end when the page was begun. Behind the shard the scan goes on at `beyond`."""
+        self, request: Request, level: str, losses: int, page: dict[str, Any] | BusKVError
+    ) -> None:
+        """Answer with a page once it is known that no later epoch had begun (R5), unless the group has lost a range
+        since the page was begun."""
         refusal = self.not_serving(request.epoch)
-        if refusal is None and limit != self.store.limit:
-            refusal = WrongShard(f"shard {self.id} has been split or merged; read the map")
+        if refusal is None and losses != self.store.ranges.losses:
+            refusal = self.store.unavailable("a shard was deleted")
         if refusal is not None or isinstance(page, BusKVError):
             return request.respond(refusal or page)
-        if "next" in page and page["next"] is None:
-            page["next"] = beyond
         # The disk may take its time; the others may not.
         patience_ns = self._knobs.answer_within_ms * MILLISECOND_NS * 4 // 5
         until_ns = min(request.deadline_ns, self.log.now_ns + patience_ns)
         return self.log.confirm(level, until_ns, request.respond, page, self.log.commit_seq)
 
+    def _find(
+        self, request: Request, question: ScanRequest, ranges: list[tuple[bytes, bytes]]
+    ) -> None:
+        """Look for keys to delete in the first of these ranges."""
+        then = partial(self._erase, request, question, ranges[1:])
+        if not ranges:
+            return then({"items": [], "next": None})
+        start, end = ranges[0]
+        return self._scans.scan(replace(question, start=start, end=end), then, request.deadline_ns)
+
     def _erase(
-        self, request: Request, question: ScanRequest, beyond: bytes | None,
+        self, request: Request, question: ScanRequest, rest: list[tuple[bytes, bytes]],
         page: dict[str, Any] | BusKVError,
     ) -> None:  # fmt: skip
-        """Delete the keys of a page, as one request."""
+        """Delete the keys of the first page that has any, as one request. `rest`: the ranges behind that of `page`."""
         if isinstance(page, BusKVError):
             return request.respond(page)
-        batch = erasing(question, page)
+        if rest and not page["items"] and page["next"] is None:
+            # Not at once: there may be thousands of empty ranges.
+            return self._erasing.append(partial(self._find, request, question, rest))
+        batch = erasing(question, {**page, "next": rest[0][0]} if rest else page)
         batch.traces = [(0, len(batch), request.trace)] if request.trace else []
-        answer = partial(_answer_erased, question, beyond, request.respond)
+        answer = partial(_answer_erased, question, request.respond)
         deletion = replace(request, batch=batch, raw=batch.encode(), respond=answer, question=None)
         return self.submit(deletion)
+
+    # ---- ranges ----
+
+    def change_ranges(
+        self, change: RangesChange, then: Callable[[BusKVError | None], None]
+    ) -> None:
+        """Log a loss and a gain, as the active primary. `then` is called when both are in effect, or with a failure."""
+
+        def on_commit(failure: BusKVError | None) -> None:
+            if failure is not None:
+                return then(failure)
+            return self._soon.append(when_served)  # answers come before entries are applied
+
+        def when_served() -> None:
+            if change.gain & self.store.ranges.stale:
+                return self.store.flusher.barrier(partial(then, None))
+            return then(None)
+
+        self.store.change_ranges(change)
+        deadline_ns = self.log.now_ns + self._knobs.answer_within_ms * MILLISECOND_NS
+        self.log.when("quorum", deadline_ns, on_commit, None)
 
     # ---- the turn ----
 
@@ -306,18 +289,23 @@ class Replica:
 
     def next_deadline_ns(self) -> int:
         """NEVER_NS: nothing is to be done unless something comes."""
+        if self._soon or self._erasing:
+            return self.log.now_ns  # work that was postponed while the replica settled
         expiry_ns = self._expiry.next_ns() if self.log.is_active else NEVER_NS
         return min(self.log.next_deadline_ns(), self.store.next_deadline_ns(), expiry_ns)
 
     @property
     def is_waiting(self) -> bool:
         """Whether an answer waits for the log, for other replicas or for the disk."""
-        is_soon = bool(self._soon or self._due)
+        is_soon = bool(self._soon or self._due or self._erasing)
         return self.log.waiting_count > 0 or self.store.is_waiting or is_soon
 
     def on_deadline(self, now_ns: int) -> None:
         self.log.on_deadline(now_ns)
         self.store.on_deadline(now_ns)
+        steps, self._erasing = self._erasing, []
+        for step in steps:
+            step()
         if self.log.is_active:
             self._expiry.expire()
 
@@ -333,12 +321,9 @@ def _answer_all(
 
 
 def _answer_erased(
-    request: ScanRequest, beyond: bytes | None, respond: RespondPage, reply: BatchReply | BusKVError
+    request: ScanRequest, respond: RespondPage, reply: BatchReply | BusKVError
 ) -> None:
-    page = erased(request, reply)
-    if isinstance(page, dict) and page["next"] is None:
-        page["next"] = beyond
-    respond(page)
+    respond(erased(request, reply))
 
 
 def _note_not_met(reply: BatchReply, reason: str) -> None:
@@ -350,7 +335,7 @@ def _note_not_met(reply: BatchReply, reason: str) -> None:
             reply.failures[i] = failure.to_body()
 
 
-def _phase(shard: Shard, node: str) -> float:
-    """The node's place among the members and learners of the shard, from 0 to 1."""
-    nodes = [member.node for member in (*shard.members, *shard.learners)]
+def _phase(group: Group, node: str) -> float:
+    """The node's place among the members and learners of the group, from 0 to 1."""
+    nodes = [member.node for member in (*group.members, *group.learners)]
     return nodes.index(node) / len(nodes) if node in nodes else 0.0

@@ -15,22 +15,22 @@ if TYPE_CHECKING:
 class Roles:
     def __init__(self) -> None:
         self._told: dict[str, tuple[Status, int]] = {}
-        """Shard -> status and epoch."""
+        """Group -> status and epoch."""
         self._news: list[str] = []
 
     def look(self, replica: Replica) -> None:
         """A turn has looked at this replica. What is on its way to a role is not told."""
-        log, shard = replica.log, replica.id
-        role, told = (log.status, log.promised[0]), self._told.get(shard)
+        log, group = replica.log, replica.id
+        role, told = (log.status, log.promised[0]), self._told.get(group)
         if role == told:
             return
         if log.status is Status.ACTIVE:
-            self._news.append(f"this node is the primary of shard {shard} in epoch {role[1]}")
+            self._news.append(f"this node is the primary of group {group} in epoch {role[1]}")
         elif log.status is Status.FOLLOWING:
-            self._news.append(f"this node follows {log.primary} in shard {shard}, epoch {role[1]}")
+            self._news.append(f"this node follows {log.primary} in group {group}, epoch {role[1]}")
         else:
             return
-        self._told[shard] = role
+        self._told[group] = role
 
     def take_news(self) -> list[Note]:
         if not self._news:

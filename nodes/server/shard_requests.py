@@ -1,8 +1,9 @@
 """Requests on a shard's own subject: the columnar form of nodes and clients, and the contract's readable form.
 
 On the subject of any replica (`.read`) the first two forms carry gets, and no epoch. On a node's subject requests for
-several of its shards travel together; gets without an epoch are answered by its replica, whether it is primary or not.
-Those that are done in the same turn are answered together, with their places:
+several of its groups travel together, each naming a shard, or a group and a keyspace. Gets without an epoch are
+answered by its replica, whether it is primary or not. Those that are done in the same turn are answered together, with
+their places. A shard stands for its group and keyspace: a key of another shard of these is answered, too.
 
 {"requests": [{"shard": "s1", "epoch": 3, "batch": …}, …]}  -> {"places": [0, …], "answers": [{"batch": …}, …]}
 
@@ -19,11 +20,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.core.machine import Publish
-from bus_kv.errors import BusKVError, MalformedRequest, OutcomeUnknown
+from bus_kv.errors import BusKVError, MalformedRequest, NotPrimary, OutcomeUnknown
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import Batch, BatchReply, decode_batch
 from bus_kv.protocol.codec import Codec, codec_of, decode_body, decode_cbor, join_answers
 from bus_kv.protocol.requests import (
+    ScanRequest,
     parse_common,
     parse_operations,
     parse_shard_history,
@@ -33,13 +35,16 @@ from bus_kv.protocol.requests import (
 )  # fmt: skip
 from bus_kv.protocol.shapes import TraceContext, shaped
 from bus_kv.protocol.tracing import context_in
+from bus_kv.subjects import is_id
 from nodes.kv.request import Request
+from nodes.server.pages import within
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.core.machine import Received
     from bus_kv.protocol.requests import PageRequest
+    from bus_kv.protocol.shard_map import Shard
     from nodes.server.admission import Admission
     from nodes.server.context import Context
 
@@ -48,7 +53,17 @@ if TYPE_CHECKING:
 ANSWER_BYTES = 64
 """What an answer takes at most beside its own bytes where several travel together."""
 _FORMS = ("ops", "batch", "scan", "history", "receipt")
-_FIELDS = {*_FORMS, "epoch", "consistency", "request_id", "keyspace", "atomic", "trace"}
+_FIELDS = {
+    *_FORMS,
+    "shard",
+    "group",
+    "epoch",
+    "consistency",
+    "request_id",
+    "keyspace",
+    "atomic",
+    "trace",
+}
 
 
 class ShardRequests:
@@ -65,7 +80,7 @@ class ShardRequests:
             fields = _decode(message.body, lambda fields: "batch" in fields)
             if message.headers and (trace := context_in(message.headers)):
                 fields["trace"] = trace
-            self._dispatch(message.name, fields, any, answer)
+            self._dispatch({**fields, "shard": message.name}, any, answer)
         except BusKVError as error:
             answer(error)
 
@@ -75,7 +90,7 @@ class ShardRequests:
         self._node.answer("shard", message, codec, result, since_ns)
 
     def on_requests(self, message: Received) -> None:
-        """Requests for several shards of this node."""
+        """Requests for several groups of this node."""
         codec, since_ns = codec_of(message.body), self._node.now_ns
         try:
             requests = _decode(message.body, _are_batches).get("requests") or ()
@@ -86,7 +101,7 @@ class ShardRequests:
         for place, fields in enumerate(requests):
             answer = partial(self._gather, message.reply, codec, since_ns, place)
             try:
-                self._dispatch(_shard(fields), fields, "epoch" not in fields, answer)
+                self._dispatch(fields, "epoch" not in fields, answer)
             except BusKVError as error:
                 answer(error)
         return None
@@ -119,52 +134,65 @@ class ShardRequests:
             messages += [Publish(reply, join_answers(codec, *some)) for some in together if reply]
         return messages
 
-    def _dispatch(self, shard: str, fields: dict[str, Any], any: bool, answer: Answer) -> None:
+    def _dispatch(self, fields: dict[str, Any], any: bool, answer: Answer) -> None:
         _check(fields, any)
+        group, keyspace, shard = self._addressee(fields)
         epoch, node = fields.get("epoch"), self._node
         # A gateway has to hear of a refusal, such as CONSISTENCY_NOT_MET, before its own time is over.
         deadline_ns = node.now_ns + node.answer_within_ns * 4 // 5
         page_ns = node.now_ns + node.knobs.page_within_ms * MILLISECOND_NS * 4 // 5
         if "receipt" in fields:
-            receipt = parse_shard_receipt(shard, fields["receipt"])
+            receipt = parse_shard_receipt(group, fields["receipt"])
             receipt.consistency = fields.get("consistency")
             request = Request.ask(receipt, fields["epoch"], deadline_ns, answer, _trace(fields))
-            return self._admission.admit(shard, request)
-        if "scan" in fields or "history" in fields:
-            page = self._page(shard, fields)
+        elif "scan" in fields or "history" in fields:
+            page = self._page(keyspace, fields)
+            if shard is not None and isinstance(page, ScanRequest):
+                page, _ = within(page, shard.start, shard.end)
             request = Request.ask(page, fields["epoch"], page_ns, answer, _trace(fields))
-            return self._admission.admit(shard, request)
-        if "batch" in fields:
+        elif "batch" in fields:
             raw = fields["batch"]
             if type(raw) is not bytes:
                 raise MalformedRequest("batch is not a byte string")
             respond = partial(self._answer_batch, answer, any)
             request = Request(decode_batch(raw), raw, epoch, deadline_ns, respond)
-            return self._admission.admit(shard, request)
-        batch = self._operations(shard, fields)
-        respond = partial(self._answer_operations, batch, shard, answer)
-        request = Request(batch, batch.encode(), epoch, deadline_ns, respond)
-        return self._admission.admit(shard, request)
+        else:
+            batch = self._operations(keyspace, fields)
+            shards = node.map.shard_ids(keyspace, batch.keys)
+            respond = partial(self._answer_operations, batch, shards, answer)
+            request = Request(batch, batch.encode(), epoch, deadline_ns, respond)
+        self._admission.admit(group, keyspace, request)
 
-    def _page(self, shard: str, fields: dict[str, Any]) -> PageRequest:
+    def _addressee(self, fields: dict[str, Any]) -> tuple[str, str, Shard | None]:
+        """Group and keyspace of a request, and the shard if it names one. Raises MalformedRequest, NotPrimary."""
+        name = fields.get("shard", fields.get("group"))
+        if type(name) is not str or not is_id(name):
+            raise MalformedRequest("each of the requests to a node names its shard, or its group")
+        if "shard" not in fields:
+            return name, fields.get("keyspace", ""), None
+        shard = self._node.map.shards.get(name)
+        if shard is None:
+            self._node.fetch_map()
+            raise NotPrimary(f"shard {name} is not served here; read the map")
+        return shard.group, fields.get("keyspace", shard.keyspace), shard
+
+    def _page(self, keyspace: str, fields: dict[str, Any]) -> PageRequest:
         page: PageRequest = (
             parse_shard_scan(fields["scan"])
             if "scan" in fields
             else parse_shard_history(fields["history"])
         )
-        page.consistency = fields.get("consistency") or self._default_level(shard)
+        page.consistency = fields.get("consistency") or self._default_level(keyspace)
         return page
 
-    def _default_level(self, shard: str) -> str:
-        """The consistency of the shard's keyspace."""
-        record = self._node.map.shards.get(shard)
-        keyspace = self._node.map.keyspaces.get(record.keyspace) if record else None
-        return keyspace.consistency if keyspace else "quorum"
+    def _default_level(self, keyspace: str) -> str:
+        known = self._node.map.keyspaces.get(keyspace)
+        return known.consistency if known else "quorum"
 
-    def _operations(self, shard: str, fields: dict[str, Any]) -> Batch:
+    def _operations(self, keyspace: str, fields: dict[str, Any]) -> Batch:
         batch = parse_operations(fields["ops"])
         _, consistency, request_id = parse_common(fields, "a shard request")
-        batch.consistency = consistency or self._default_level(shard)
+        batch.consistency = consistency or self._default_level(keyspace)
         batch.atomic = fields.get("atomic", False)
         batch.client, number = request_id or self._node.request_ids.next()
         batch.numbers = [number] * len(batch)
@@ -182,7 +210,7 @@ class ShardRequests:
         return answer(result | {"node": node.config.id} if any else result)
 
     def _answer_operations(
-        self, batch: Batch, shard: str, answer: Answer, reply: BatchReply | BusKVError
+        self, batch: Batch, shards: list[str], answer: Answer, reply: BatchReply | BusKVError
     ) -> None:
         if isinstance(reply, OutcomeUnknown):
             reply.detail["request_id"] = f"{batch.client}:{batch.numbers[0]}"
@@ -190,12 +218,12 @@ class ShardRequests:
             return answer(reply)
         node = self._node.config.id
         return answer(
-            {"results": [result_of(batch, reply, i, shard, node) for i in range(len(batch))]}
+            {"results": [result_of(batch, reply, i, shard, node) for i, shard in enumerate(shards)]}
         )
 
 
 def _decode(body: bytes, are_batches: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-    """Decode a message; the columnar form is left alone, since its bytes are what the log keeps."""
+    """Decode a message; the columnar form is left alone: it has no text in the place of bytes."""
     if codec_of(body) is Codec.CBOR:
         fields = decode_cbor(body)
         if are_batches(fields):
@@ -210,13 +238,6 @@ def _are_batches(fields: dict[str, Any]) -> bool:
 
 def _trace(fields: dict[str, Any]) -> TraceContext:
     return shaped(fields["trace"], TraceContext) if "trace" in fields else ""
-
-
-def _shard(fields: dict[str, Any]) -> str:
-    shard = fields.pop("shard", None)
-    if type(shard) is not str:
-        raise MalformedRequest("each of the requests to a node names its shard")
-    return shard
 
 
 def _check(fields: dict[str, Any], any: bool) -> None:

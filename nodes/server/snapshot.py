@@ -16,8 +16,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
-from bus_kv.core.machine import ClientsOf, Load, Mark, SnapshotRead, absorbed_of, pairs_of
+from bus_kv.core.machine import ClientsOf, Load, Mark, SnapshotRead, pairs_of
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.messages import checked_ranges
 from nodes.server.context import TimedPart
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ class _Transfer:
     attempt: tuple[int, str]
     """The epoch in which it goes on; in the next one everything begins anew."""
     whole_seq: int = 0
-    """Where the source's state was when a chunk was read, at most: behind it the copy is whole."""
+    """Where the source was when a chunk was read, at most: behind it the copy is whole."""
     mark: Mark | None = None
     place: Any = None
     """Of the next chunk; opaque to the learner."""
@@ -54,81 +55,82 @@ class Snapshots(TimedPart):
 
     # ---- the learner ----
 
-    def start(self, shard: str, source: Member) -> None:
-        """Fetch the whole shard from its primary, unless that goes on already in this epoch."""
-        replica, transfer = self._node.replicas[shard], self._transfers.get(shard)
+    def start(self, group: str, source: Member) -> None:
+        """Fetch the whole group from its primary, unless that goes on already in this epoch."""
+        replica, transfer = self._node.replicas[group], self._transfers.get(group)
         if transfer is not None and (transfer.attempt, transfer.source) != (
             replica.log.promised, source
         ):  # fmt: skip
-            self._drop(shard)
-        if shard not in self._transfers:
-            self._transfers[shard] = _Transfer(replica, source, replica.log.promised)
-            self._ask(shard)
+            self._drop(group)
+        if group not in self._transfers:
+            self._transfers[group] = _Transfer(replica, source, replica.log.promised)
+            self._ask(group)
 
-    def _goes_on(self, shard: str, transfer: _Transfer) -> bool:
+    def _goes_on(self, group: str, transfer: _Transfer) -> bool:
         """Whether the replica still is a learner of the same epoch: only then may its log be thrown away (R8)."""
         replica = transfer.replica
-        here = self._node.replicas.get(shard) is replica
+        here = self._node.replicas.get(group) is replica
         return here and replica.log.promised == transfer.attempt and replica.log.is_learner
 
-    def _ask(self, shard: str) -> None:
-        transfer = self._transfers[shard]
+    def _ask(self, group: str) -> None:
+        transfer = self._transfers[group]
         replica = transfer.replica
-        if not self._goes_on(shard, transfer):
-            return self._drop(shard)
+        if not self._goes_on(group, transfer):
+            return self._drop(group)
         transfer.asked += 1
         fields = {
-            "type": "snapshot", "shard": shard, "epoch": replica.log.promised[0],
+            "type": "snapshot", "group": group, "epoch": replica.log.promised[0],
             "token": replica.log.promised[1], "incarnation": transfer.source.incarnation,
             "last": transfer.mark.last if transfer.mark else None, "place": transfer.place,
         }  # fmt: skip
-        answered = partial(self._on_answer, shard, transfer, transfer.asked)
+        answered = partial(self._on_answer, group, transfer, transfer.asked)
         self._transport.call(transfer.source.node, fields, answered)
         retry_ns = self._node.knobs.snapshot_retry_ms * MILLISECOND_NS
-        self._timers.start(shard, self._node.now_ns + retry_ns)
+        self._timers.start(group, self._node.now_ns + retry_ns)
         return None
 
-    def stop(self, shard: str) -> None:
+    def stop(self, group: str) -> None:
         """The replica is about to be deleted."""
-        if shard in self._transfers:
-            self._drop(shard)
+        if group in self._transfers:
+            self._drop(group)
 
-    def _drop(self, shard: str) -> None:
+    def _drop(self, group: str) -> None:
         """Give it up; a part of a snapshot is worth nothing."""
-        transfer = self._forget(shard)
+        transfer = self._forget(group)
         if transfer.mark is not None:
-            clear = Load(0, shard, transfer.replica.log.shard.keyspace, "", b"")
+            clear = Load(0, group, "", b"")
             self._node.ask(clear, lambda _rows, _failure: None)
 
-    def _forget(self, shard: str) -> _Transfer:
-        self._timers.stop(shard)
-        return self._transfers.pop(shard)
+    def _forget(self, group: str) -> _Transfer:
+        self._timers.stop(group)
+        return self._transfers.pop(group)
 
     def _on_answer(
-        self, shard: str, transfer: _Transfer, asked: int, answer: dict[str, Any]
+        self, group: str, transfer: _Transfer, asked: int, answer: dict[str, Any]
     ) -> None:
-        if self._transfers.get(shard) is not transfer or transfer.asked != asked:
+        if self._transfers.get(group) is not transfer or transfer.asked != asked:
             return
         if answer["type"] != "chunk" or crc32(answer["chunk"]) != answer["checksum"]:
             return  # refused or damaged: asked again when the timer says so
-        if not self._goes_on(shard, transfer):
-            return self._drop(shard)
-        self._timers.stop(shard)
+        if not self._goes_on(group, transfer):
+            return self._drop(group)
+        self._timers.stop(group)
         transfer.asked += 1
-        transfer.whole_seq = max(transfer.whole_seq, answer["mark"]["last"])
+        transfer.whole_seq = max(transfer.whole_seq, answer["mark"]["whole_seq"])
         if transfer.mark is None:
             mark = Mark(**answer["mark"])
             transfer.mark = replace(
                 mark,
                 lineage=pairs_of(mark.lineage),
-                absorbed=absorbed_of(mark.absorbed),
+                ranges=checked_ranges([*mark.ranges]),
+                dead=checked_ranges([*mark.dead]),
                 set_back=pairs_of(mark.set_back),
             )
-            self._begin(shard, transfer, answer)
+            self._begin(group, transfer, answer)
         else:
-            self._load(shard, transfer, answer)
+            self._load(group, transfer, answer)
 
-    def _begin(self, shard: str, transfer: _Transfer, answer: dict[str, Any]) -> None:
+    def _begin(self, group: str, transfer: _Transfer, answer: dict[str, Any]) -> None:
         """Throw away what is here, durably, before the first chunk is written."""
         assert transfer.mark is not None
         assert transfer.replica.log.is_learner, "R8: only a learner throws its log away"
@@ -138,61 +140,61 @@ class Snapshots(TimedPart):
         begin = max(transfer.mark.last, old.commit_seq, old.base_seq, 1)
         transfer.replica = self._replace(transfer.replica, Mark(), (), begin)
         self._node.when_durable(
-            lambda: self._write(shard, transfer, Load(0, shard, "", "", b""), answer)
+            lambda: self._write(group, transfer, Load(0, group, "", b""), answer)
         )
 
-    def _load(self, shard: str, transfer: _Transfer, answer: dict[str, Any]) -> None:
-        load = Load(0, shard, "", answer["table"], answer["chunk"])
-        self._write(shard, transfer, load, None)
+    def _load(self, group: str, transfer: _Transfer, answer: dict[str, Any]) -> None:
+        load = Load(0, group, answer["table"], answer["chunk"])
+        self._write(group, transfer, load, None)
         transfer.place = answer["place"]
         transfer.replica.copied = _part_before(answer["place"])
 
     def _write(
-        self, shard: str, transfer: _Transfer, load: Load, behind: dict[str, Any] | None
+        self, group: str, transfer: _Transfer, load: Load, behind: dict[str, Any] | None
     ) -> None:
-        load.keyspace = transfer.replica.log.shard.keyspace
-        self._node.ask(load, partial(self._on_written, shard, transfer, load, behind))
+        self._node.ask(load, partial(self._on_written, group, transfer, load, behind))
 
     def _on_written(
-        self, shard: str, transfer: _Transfer, load: Load, behind: dict[str, Any] | None,
+        self, group: str, transfer: _Transfer, load: Load, behind: dict[str, Any] | None,
         rows: list[Any], failure: str | None,
     ) -> None:  # fmt: skip
         """Go on with the chunk that waited behind, or ask for the next, or come to the end."""
         del rows
-        if self._transfers.get(shard) is not transfer:
+        if self._transfers.get(group) is not transfer:
             return
         if failure is not None:
             # Unreadable here, whatever its checksum says. Begins anew when the log is asked for again.
-            return self._drop(shard)
+            return self._drop(group)
         if load.mark is not None:
-            query = ClientsOf(0, shard)
-            return self._node.ask(query, partial(self._on_clients, shard, transfer))
+            query = ClientsOf(0, group)
+            return self._node.ask(query, partial(self._on_clients, group, transfer))
         assert transfer.mark is not None
         if behind is not None and not transfer.mark.last:
             # Nothing was flushed at the source: its log has all there is.
-            return self._end(shard, transfer, [])
+            return self._end(group, transfer, [])
         if behind is not None:
-            return self._load(shard, transfer, behind)
+            return self._load(group, transfer, behind)
         if transfer.place is None:
-            end = Load(0, shard, "", "", b"", transfer.mark)
-            return self._write(shard, transfer, end, None)
+            transfer.mark = replace(transfer.mark, whole_seq=transfer.whole_seq)
+            end = Load(0, group, "", b"", transfer.mark)
+            return self._write(group, transfer, end, None)
         # A snapshot is limited in speed, because clients use the node meanwhile.
         pause_ns = len(load.chunk) * SECOND_NS // self._node.knobs.snapshot_bytes_per_s
-        self._timers.start(shard, self._node.now_ns + pause_ns)
+        self._timers.start(group, self._node.now_ns + pause_ns)
         return None
 
     def _on_clients(
-        self, shard: str, transfer: _Transfer, rows: list[Any], failure: str | None
+        self, group: str, transfer: _Transfer, rows: list[Any], failure: str | None
     ) -> None:
-        if self._transfers.get(shard) is not transfer:
+        if self._transfers.get(group) is not transfer:
             return
-        return self._drop(shard) if failure is not None else self._end(shard, transfer, rows)
+        return self._drop(group) if failure is not None else self._end(group, transfer, rows)
 
-    def _end(self, shard: str, transfer: _Transfer, clients: list[Any]) -> None:
+    def _end(self, group: str, transfer: _Transfer, clients: list[Any]) -> None:
         """The state is what the mark says: the replica follows the log behind it."""
-        if not self._goes_on(shard, transfer):
-            return self._drop(shard)
-        self._forget(shard)
+        if not self._goes_on(group, transfer):
+            return self._drop(group)
+        self._forget(group)
         assert transfer.mark is not None
         replica = self._replace(transfer.replica, transfer.mark, clients, transfer.mark.last)
         replica.log.whole_seq = transfer.whole_seq
@@ -202,7 +204,7 @@ class Snapshots(TimedPart):
 
     def on_question(self, fields: dict[str, Any], reply: Reply) -> None:
         """A learner asks for a chunk of the own state, up to the mark of its first question."""
-        replica = self._node.replicas.get(fields["shard"])
+        replica = self._node.replicas.get(fields["group"])
         attempt = (fields["epoch"], fields["token"])
         here = fields["incarnation"] == self._node.config.incarnation
         if (
@@ -216,14 +218,14 @@ class Snapshots(TimedPart):
         mark = replica.store.flusher.mark
         last = mark.last if fields["last"] is None else fields["last"]
         place = fields["place"]
-        query = SnapshotRead(0, replica.log.shard.id, last, place, self._node.sizes.entry)
-        return self._node.ask(query, partial(_answer_chunk, mark, reply))
+        query = SnapshotRead(0, replica.log.group.id, last, place, self._node.sizes.entry)
+        return self._node.ask(query, partial(_answer_chunk, replica, mark, reply))
 
     # ---- deadlines ----
 
     def on_deadline(self, now_ns: int) -> None:
-        for shard in self._timers.pop_due(now_ns):
-            self._ask(shard)
+        for group in self._timers.pop_due(now_ns):
+            self._ask(group)
 
 
 def _part_before(place: Any) -> float:
@@ -233,10 +235,14 @@ def _part_before(place: Any) -> float:
     return min(begin + part / parts / 2, 1.0)
 
 
-def _answer_chunk(mark: Mark, reply: Reply, rows: list[Any], failure: str | None) -> None:
+def _answer_chunk(
+    replica: Replica, mark: Mark, reply: Reply, rows: list[Any], failure: str | None
+) -> None:
     if failure is not None:
         return reply({"type": "refused", "reason": failure})
     table, chunk, place = rows
+    # What was flushed while the chunk was read may have replaced or lost some of its rows.
+    mark = replace(mark, whole_seq=replica.store.applied)
     return reply(
         {
             "type": "chunk", "mark": asdict(mark), "table": table, "chunk": chunk,

@@ -1,4 +1,4 @@
-"""Users' SQL: every primary answers for its shards, the gateway puts their rows together.
+"""Users' SQL: every primary answers for its groups, the gateway puts their rows together.
 
 A node answers once everything it had committed when the query came is on disk, so a query sees all that was
 acknowledged before it was sent.
@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from bus_kv.core.machine import Sql
+from bus_kv.core.machine import ShardBounds, Sql
 from bus_kv.errors import (
     BusKVError,
     MalformedRequest,
@@ -65,8 +65,8 @@ class SqlGateway(TimedPart):
     def start(self, request: SqlRequest, answer: Answer, trace: str = "") -> None:
         node = self._node
         by_primary: dict[str, list[str]] = {}
-        for shard in node.map.shards.values():
-            by_primary.setdefault(shard.primary, []).append(shard.id)
+        for group in node.map.groups.values():
+            by_primary.setdefault(group.primary, []).append(group.id)
         if not by_primary:
             return answer(ShardUnavailable("no shard is laid out yet; send it again in a moment"))
         if len(self._calls) >= node.knobs.calls_max:
@@ -76,24 +76,24 @@ class SqlGateway(TimedPart):
         self._calls[id] = _Call(answer, len(by_primary))
         within_ms = node.knobs.sql_timeout_ms + MARGIN_MS
         self._timers.start(str(id), node.now_ns + within_ms * MILLISECOND_NS)
-        for primary, shards in by_primary.items():
+        for primary, groups in by_primary.items():
             if primary == node.config.id:
-                self.answer_for(shards, request.query, partial(self._on_part, id), trace)
+                self.answer_for(groups, request.query, partial(self._on_part, id), trace)
             else:
-                fields = {"type": "sql", "shards": shards, "query": request.query}
+                fields = {"type": "sql", "groups": groups, "query": request.query}
                 fields |= {"trace": trace} if trace else {}
                 self._asked[node.request_node(primary, encode_cbor(fields))] = id
         return None
 
-    def answer_for(self, shards: list[str], query: str, respond: Answer, trace: str = "") -> None:
-        """Run a query over own shards."""
+    def answer_for(self, groups: list[str], query: str, respond: Answer, trace: str = "") -> None:
+        """Run a query over own groups."""
         if trace:
             tracer = self._node.tracer
-            attributes = {"db.operation.name": "sql", "bus_kv.shard": shards}
+            attributes = {"db.operation.name": "sql", "bus_kv.group": groups}
             respond = tracer.ending(tracer.begin("sql", [trace], attributes), respond)
-        replicas = [self._node.serving(shard) for shard in shards]
+        replicas = [self._node.serving(group) for group in groups]
         if None in replicas:
-            return respond(NotPrimary("a shard of the query has moved; send it again"))
+            return respond(NotPrimary("a group of the query has moved; send it again"))
         node, waiting = self._node, len(replicas)
         if node.flush_stalled:
             return respond(node.cannot_write())
@@ -113,10 +113,11 @@ class SqlGateway(TimedPart):
             waiting -= 1
             if not waiting:
                 knobs = node.knobs
-                hashed = [r.id for r in replicas if r is not None and node.is_hashed(r)]
+                shards = [shard for group in groups for shard in node.map.shards_of(group)]
+                bounds = [ShardBounds(*node.map.tokens_of(s), s.keyspace, s.id) for s in shards]
                 sql = Sql(
-                    0, shards, query, knobs.sql_rows_max, node.sizes.page, knobs.sql_timeout_ms,
-                    hashed,
+                    0, groups, query, knobs.sql_rows_max, node.sizes.page, knobs.sql_timeout_ms,
+                    sorted(bounds),
                 )  # fmt: skip
                 node.ask(sql, partial(_on_rows, respond))
 

@@ -35,9 +35,9 @@ class Suspicions(TimedPart):
         self._told: dict[str, tuple[int, Suspicion]] = {}
         """Node -> time and content of the last report that it does not answer."""
 
-    def _event(self, node: str, shard: str, reason: str) -> Publish:
+    def _event(self, node: str, group: str, reason: str) -> Publish:
         config = self._node.config
-        said = {"node": node, "shard": shard, "by": config.id, "reason": reason}
+        said = {"node": node, "group": group, "by": config.id, "reason": reason}
         return Publish(config.subjects.suspect_event(node), encode_json(said))
 
     def start(self) -> None:
@@ -53,7 +53,7 @@ class Suspicions(TimedPart):
         """Suspect primaries that have sent no backup here a keepalive for too long: perhaps no client asks them. And
         backups of the own primaries: nobody else asks these."""
         node = self._node
-        patience_ns = KEEPALIVES * node.keepalive_idle_ms * MILLISECOND_NS
+        patience_ns = KEEPALIVES * node.knobs.keepalive_idle_ms * MILLISECOND_NS
         silent: dict[str, tuple[str, str]] = {}
         heard: set[str] = set()
         for replica in node.replicas.values():
@@ -64,7 +64,7 @@ class Suspicions(TimedPart):
                 else:
                     silent.setdefault(backup, (replica.id, NO_ANSWER))
             primary = replica.log.follower.primary
-            record = node.map.shards.get(replica.log.shard.id)
+            record = node.map.groups.get(replica.log.group.id)
             if replica.log.status is not Status.FOLLOWING or record is None:
                 continue
             if node.now_ns - replica.log.follower.heard_ns < patience_ns:

@@ -1,7 +1,7 @@
-"""Carries out transactions whose keys lie in several shards (DESIGN.md, "Transactions").
+"""Carries out transactions whose keys lie in several groups (DESIGN.md, "Transactions").
 
-The node that a client has asked holds the keys elsewhere, has the home shard decide, answers, and settles. Every step
-is an atomic batch for one shard, which the gateway sends until it has an outcome. If that node dies, the primaries that
+The node that a client has asked holds the keys elsewhere, has the home group decide, answers, and settles. Every step
+is an atomic batch for one group, which the gateway sends until it has an outcome. If that node dies, the primaries that
 have holds or decisions left finish it.
 """
 
@@ -18,14 +18,17 @@ from bus_kv.errors import (
     DataError,
     KeyspaceUnknown,
     NoShard,
+    Overloaded,
     PreconditionFailed,
     RequestError,
+    ShardUnavailable,
     ValueTooLarge,
 )
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, split_batch
-from bus_kv.protocol.shard_map import NodeState, token_of
+from bus_kv.protocol.ranges import NO_KEYSPACE
+from bus_kv.protocol.shard_map import NodeState
 from bus_kv.protocol.sizes import operation_bytes
 from bus_kv.protocol.transactions import (
     ABORTED,
@@ -40,13 +43,14 @@ from bus_kv.protocol.transactions import (
     written,
 )  # fmt: skip
 from bus_kv.routing.atomic import FIRST_INDEX, committed, execute, failure_of
+from bus_kv.routing.router import shard_of
 from nodes.kv.repeats import not_kept
 from nodes.kv.request import Request
 from nodes.server.context import TimedPart
 from nodes.server.read_only import ReadOnlyTransactions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from bus_kv.protocol.batch import BatchReply
     from bus_kv.protocol.requests import DataRequest
@@ -58,24 +62,28 @@ if TYPE_CHECKING:
 
     Result: TypeAlias = dict[str, Any] | BusKVError
     Answer: TypeAlias = Callable[[Result], None]
+    GroupId: TypeAlias = tuple[str, int]
+    """Id and first epoch."""
 
 HELD_NS = 250 * MILLISECOND_NS
 """A hold that is older may be of a node that has died: its home is asked."""
 ORPHAN_MS = 5000
-"""If the home shard is deleted, a hold waits for so long: nodes that had the shard may know that it was committed."""
+"""If the home group is deleted, a hold waits for so long: nodes that had the group may know that it was committed."""
 SETTLING_NS = SECOND_NS
 """A decision that is older is settled by its home."""
 CARRIED_OUT = 8
 """Both are so many times as long, and longer for a large transaction, while the node that carries it out is up. It may
 only be slow, and a transaction that is ended for that begins again."""
-ORDER_BYTES = 1024
-"""What an order takes in an entry beside keys, at most."""
-KEY_BYTES = 3
-"""What a key takes in an order beside its own bytes."""
+ORDER_BYTES, GROUP_BYTES = 1536, 80
+"""What an order takes in an entry beside keys, at most, and for each of its groups."""
+SHARDS_MAX = 8
+"""An order names so many shards, for the views of SQL."""
+NO_KEY = b"-"
+"""The key of an operation that is about no key."""
 FORGET, AGAIN = "forget/", "again/"
-"""Timers beside those of shards, whose ids have no such sign."""
+"""Timers beside those of groups, whose ids have no such sign."""
 AGAIN_NS = 50 * MILLISECOND_NS
-"""A shard that could not settle is told again after this."""
+"""A group that could not settle is told again after this."""
 FORGET_NS = 20 * MILLISECOND_NS
 FORGOTTEN_MAX = 256
 """Settled decisions are forgotten together, so many at once."""
@@ -88,55 +96,38 @@ class _Run:
     id: str
     txn: tuple[str, int]
     home: Place
-    policy: str
-    """Of the home's keyspace."""
     batch: Batch
     fingerprint: bytes
     answer: Answer
     since_ns: int
     own: Sequence[int] = ()
-    """Operations of the home shard."""
-    held: list[tuple[str, list[list[int]]]] = field(default_factory=list)
-    """Operations of each other shard, in pieces that its log takes, and its keyspace. Those of the home shard are held,
-    too, if the entry with the decision has no room for them."""
+    """Operations of the home group."""
+    held: list[list[list[int]]] = field(default_factory=list)
+    """Operations of each other group, in pieces that its log takes. Those of the home group are held, too, if the entry
+    with the decision has no room for them."""
     results: list[Any] = field(default_factory=list)
     missing: int = 0
-    """Shards that have not voted."""
+    """Groups that have not voted."""
     refusal: BusKVError | None = None
     refused: bytes = b""
-    """The key that it is about, as a token of the home's keyspace."""
+    """The token that it is about."""
+    groups: list[GroupId] = field(default_factory=list)
+    """The home, then that of each of `held`."""
     shards: list[str] = field(default_factory=list)
 
     def order(self, what: str, **fields: Any) -> Order:
         fields["trace"] = self.batch.traces[0][2] if self.batch.traces else None
-        fields["pieces"] = max([len(pieces) for _, pieces in self.held], default=1)
-        return Order(what, self.txn, self.id, self.home, shards=self.shards, **fields)
-
-    def refuse(self, refusal: BusKVError, results: list[Any], positions: Sequence[int]) -> None:
-        """Keep why a shard has refused the operations at these positions."""
-        cause = results[0].get("cause")
-        if type(cause) is int and 0 <= cause < len(positions):
-            self.refused = token_of(self.policy, self.batch.keys[positions[cause]])
-        self.refusal = refusal
-
-    def held_keys(self, *, written: bool) -> dict[str, list[bytes]]:
-        """The keys that are held, by keyspace: all of them, or those that are to be written."""
-        keys: dict[str, list[bytes]] = {}
-        for keyspace, pieces in self.held:
-            reading = (b.GET, b.CHECK) if written else ()
-            for i in chain(*pieces):
-                if self.batch.kinds[i] not in reading:
-                    keys.setdefault(keyspace, []).append(self.batch.keys[i])
-        return keys
+        fields["pieces"] = max(map(len, self.held), default=1)
+        return Order(what, self.txn, self.id, self.home, self.groups, shards=self.shards, **fields)
 
 
 @dataclass(slots=True)
 class _Settling:
     order: Order
     missing: int = 1
-    """Shards that have not done it yet, and one until all have been told."""
+    """Groups that have not done it yet, and one until all have been told."""
     has_failed: bool = False
-    """A shard cannot do it now: it or the home will see to it."""
+    """A group cannot do it now: it or the home will see to it."""
 
 
 class Transactions(TimedPart):
@@ -145,11 +136,11 @@ class Transactions(TimedPart):
         self._gateway, self._read_only = gateway, ReadOnlyTransactions(node, gateway)
         self._runs: dict[str, _Run] = {}
         self._seen_ns: dict[str, dict[str, int]] = {}
-        """Shard -> run -> when a hold or decision of it was seen there first."""
+        """Group -> run -> when a hold or decision of it was seen there first."""
         self._settling: set[str] = set()
-        """Runs of which shards are being told."""
+        """Runs of which groups are being told."""
         self._later: list[tuple[_Settling, Callable[[], None]]] = []
-        """What shards are to be told again."""
+        """What groups are to be told again."""
         self._settled: list[Order] = []
         """Decisions that their homes may forget soon."""
 
@@ -174,69 +165,52 @@ class Transactions(TimedPart):
             return answer(refusal)
         self._runs[run.id] = run
         run.missing = len(run.held)
-        for keyspace, pieces in run.held:
-            self._hold(run, keyspace, pieces)
-        return None
+        for group, pieces in zip(run.groups[1:], run.held, strict=True):
+            self._hold(run, group, pieces)
+        return None if run.held else self._decide(run)
 
     def _plan(self, request: DataRequest, txn: tuple[str, int], answer: Answer) -> _Run:
-        """What each shard has to do. Raises KeyspaceUnknown, NoShard, ValueTooLarge."""
-        batch, now_ns = request.batch, self._node.now_ns
-        keyspaces = request.keyspaces or [request.keyspace] * len(batch)
-        places: dict[str, list[int]] = {}
-        for i, keyspace in enumerate(keyspaces):
-            places.setdefault(keyspace, []).append(i)
-        for keyspace in places:
-            if keyspace not in self._node.map.keyspaces:
-                raise self._gateway.no_keyspace(keyspace)
-        home = home_of(written(batch, keyspaces), self._node.map.keyspaces)
-        policy = self._node.map.keyspaces[home[0]].policy
+        """What each group has to do. Raises KeyspaceUnknown, NoShard, ValueTooLarge."""
+        batch, map = request.batch, self._node.map
+        batch.keyspaces = request.keyspaces or [request.keyspace] * len(batch)
+        home = home_of(written(batch, batch.keyspaces), map.keyspaces)
+        first = shard_of(home[1], home[0], map)
+        shards = [shard_of(*place, map) for place in zip(batch.keys, batch.keyspaces, strict=True)]
+        parts: dict[str, list[int]] = {}
+        for i, shard in enumerate(shards):
+            parts.setdefault(shard.group, []).append(i)
         client, number = self._node.request_ids.next()
         id = f"{self._node.config.id}/{client}:{number}"
-        run = _Run(id, txn, home, policy, batch, fingerprint(request), answer, now_ns)
-        run.results = [None] * len(batch)
-        for keyspace, positions in places.items():
-            keys = [batch.keys[i] for i in positions]
-            for shard, own in self._gateway.group(keyspace, keys).items():
-                if shard is None:
-                    raise NoShard("a key lies outside every shard; see `bus-kv shards list`")
-                part = [positions[i] for i in own]
-                if home in [(keyspace, batch.keys[i]) for i in part]:
-                    run.own = part
-                    run.shards.insert(0, shard)
-                else:
-                    run.held.append((keyspace, self._cut(batch, part)))
-                    run.shards.append(shard)
-        if not self._fits_with_decision(run):
-            run.held, run.own = [(home[0], self._cut(batch, run.own)), *run.held], ()
-            if not self._fits_with_decision(run):
-                raise ValueTooLarge("the transaction has too many long keys: write less in one")
+        run = _Run(id, txn, home, batch, fingerprint(request), answer, self._node.now_ns)
+        pieces = {group: self._cut(batch, positions) for group, positions in parts.items()}
+        if len(pieces[first.group]) == 1:
+            run.own = sorted(pieces.pop(first.group)[0])
+        run.held, run.results = [*pieces.values()], [None] * len(batch)
+        run.groups = [(group, map.groups[group].created) for group in (first.group, *pieces)]
+        run.shards = [*dict.fromkeys([shard.id for shard in (first, *shards)])][:SHARDS_MAX]
         return run
-
-    def _fits_with_decision(self, run: _Run) -> bool:
-        """The decision has the keys that are held, so that others can settle it."""
-        keys = [key for own in run.held_keys(written=True).values() for key in own]
-        room, count_max = self._room(run.batch)
-        room -= sum(map(len, keys)) + KEY_BYTES * len(keys)
-        return len(run.own) <= count_max and sum(_sizes(run.batch, run.own)) <= room
 
     def _room(self, batch: Batch) -> tuple[int, int]:
         """(bytes, number) of a transaction's operations that fit into a log entry beside an order."""
         sizes, longest = self._node.sizes, max(map(len, batch.keys))
         count = min(self._node.knobs.hold_operations_max, sizes.operations - 2)
-        return sizes.batch - ORDER_BYTES - 2 * longest, count
+        return sizes.batch - ORDER_BYTES - GROUP_BYTES * len(
+            self._node.map.groups
+        ) - 3 * longest, count
 
     def _cut(self, batch: Batch, positions: Sequence[int]) -> list[list[int]]:
-        """Operations of a shard in pieces that its log takes; those on one key stay together. Raises ValueTooLarge."""
+        """Operations of a group in pieces that its log takes; those on one key stay together. Raises ValueTooLarge."""
         room, count_max = self._room(batch)
         if len(positions) <= count_max and sum(_sizes(batch, positions)) <= room:
             return [[*positions]]
         pieces: list[list[int]] = [[]]
         used = 0
-        in_order = sorted(positions, key=batch.keys.__getitem__)
-        for own in [[*same] for _, same in groupby(in_order, batch.keys.__getitem__)]:
+        places = [*zip(batch.keyspaces, batch.keys, strict=True)]
+        in_order = sorted(positions, key=places.__getitem__)
+        for own in [[*same] for _, same in groupby(in_order, places.__getitem__)]:
             size = sum(_sizes(batch, own))
             if size > room:
-                raise ValueTooLarge("a value is too large for a transaction over several shards")
+                raise ValueTooLarge("a value is too large for a transaction over several groups")
             if pieces[-1] and (used + size > room or len(pieces[-1]) + len(own) > count_max):
                 pieces.append([])
                 used = 0
@@ -244,37 +218,44 @@ class Transactions(TimedPart):
             used += size
         return pieces
 
-    def _hold(self, run: _Run, keyspace: str, pieces: Sequence[list[int]]) -> None:
+    def _hold(self, run: _Run, group: GroupId, pieces: Sequence[list[int]]) -> None:
         """One piece after the other: a log takes only so much at once."""
         held = run.batch.select(pieces[0])
-        lock = _one(b.LOCK, held.keys[0], run.order(HOLD).encode())
-        self._send(keyspace, joined(lock, held), partial(self._on_vote, run, keyspace, pieces))
+        lock = _one(b.LOCK, (held.keyspaces[0], held.keys[0]), run.order(HOLD).encode())
+        self._send(group, joined(lock, held), partial(self._on_vote, run, group, pieces))
 
     def _on_vote(
-        self, run: _Run, keyspace: str, pieces: Sequence[list[int]], results: list[Any]
+        self, run: _Run, group: GroupId, pieces: Sequence[list[int]], results: list[Any]
     ) -> None:
         refusal = failure_of(results, 1)
         if refusal is None:
             for i, result in zip(pieces[0], results[1:], strict=True):
                 run.results[i] = result
         elif run.refusal is None:
-            run.refuse(refusal, results, pieces[0])
+            self._note_refusal(run, refusal, results, pieces[0])
         if pieces[1:] and run.refusal is None:
-            return self._hold(run, keyspace, pieces[1:])
+            return self._hold(run, group, pieces[1:])
         run.missing -= 1
         if not run.missing:
             self._decide(run) if run.refusal is None else self._abort(run)
         return None
 
+    def _note_refusal(
+        self, run: _Run, refusal: BusKVError, results: list[Any], positions: Sequence[int]
+    ) -> None:
+        """Keep why a group has refused the operations at these positions."""
+        run.refusal, cause = refusal, results[0].get("cause")
+        if type(cause) is int and 0 <= cause < len(positions):
+            keyspace = self._node.map.keyspaces.get(run.batch.keyspaces[positions[cause]])
+            run.refused = keyspace.token_of(run.batch.keys[positions[cause]]) if keyspace else b""
+
     def _decide(self, run: _Run) -> None:
-        """Have the home shard do its part, if that can be, and remember what is to be settled."""
-        keyspace, home = run.home
-        keys = run.held_keys(written=True)
-        order = run.order(DECIDED, keys=keys, took_ms=self._took_ms(run))
+        """Have the home group do its part, if that can be, and remember what is to be settled."""
+        home, order = run.home, run.order(DECIDED, took_ms=self._took_ms(run))
         head = joined(_one(b.DECIDE, home, run.fingerprint), _one(b.LOCK, home, order.encode()))
-        batch = joined(head, run.batch.select(run.own))
+        batch = joined(head, run.batch.select(run.own)) if run.own else head
         indexes = [0, 1, *(FIRST_INDEX + i for i in run.own)]
-        self._send(keyspace, batch, partial(self._on_decided, run), run.txn, indexes)
+        self._send(run.groups[0], batch, partial(self._on_decided, run), run.txn, indexes)
 
     def _on_decided(self, run: _Run, results: list[Any]) -> None:
         failure = failure_of(results, 2)
@@ -282,23 +263,27 @@ class Transactions(TimedPart):
             for i, result in zip(run.own, results[2:], strict=True):
                 run.results[i] = result
             is_first = "code" not in results[1]
-            for i in () if is_first else chain(*[chain(*pieces) for _, pieces in run.held]):
+            for i in () if is_first else chain(*[chain(*pieces) for pieces in run.held]):
                 run.results[i] = not_kept().to_body()  # another attempt was, and was told
             self._end(run, {"results": run.results})
             self._settle(run, commit=is_first)
         elif isinstance(failure, PreconditionFailed):
             self._end(run, failure)
             self._settle(run, commit=False)
-        elif failure.definite:  # it was not judged: a split may have come between
-            run.refuse(failure, results, run.own)
+        elif failure.definite:  # it was not judged
+            self._note_refusal(run, failure, results, run.own)
             self._abort(run)
         else:
             self._end(run, failure)  # whoever has a hold of it will ask what has become of it
 
     def _abort(self, run: _Run) -> None:
-        """Have the home shard decide that it does not happen. It may have been committed before."""
+        """Have the home group decide that it does not happen. It may have been committed before."""
+        if isinstance(run.refusal, Overloaded):
+            # Load is no judgement. Only this attempt ends, so the client can send the same request again.
+            self._end(run, run.refusal)
+            return self._settle(run, commit=False)
         order = run.order(ABORTED, refused=run.refused, took_ms=self._took_ms(run))
-        self._ask(order, partial(self._on_aborted, run))
+        return self._ask(order, partial(self._on_aborted, run))
 
     def _took_ms(self, run: _Run) -> int:
         return (self._node.now_ns - run.since_ns) // MILLISECOND_NS
@@ -316,8 +301,8 @@ class Transactions(TimedPart):
         elif isinstance(refusal, Conflict) or refusal is None:
             self._end(run, Conflict(refusal.message if refusal else "it was given up"))
         else:
-            self._end(run, Conflict(f"a shard could not take part: {refusal.message}"))
-        if failure is None:  # else it may be committed: every shard with a hold of it will ask
+            self._end(run, Conflict(f"a group could not take part: {refusal.message}"))
+        if failure is None:  # else it may be committed: every group with a hold of it will ask
             self._settle(run, commit=winner == run.id)
 
     def _end(self, run: _Run, result: Result) -> None:
@@ -336,41 +321,35 @@ class Transactions(TimedPart):
                 return then(bytes(first.get("value") or b"").decode(), None)
             return then(None, None if isinstance(failure, PreconditionFailed) else failure)
 
-        keyspace, home = order.home
+        # The decisions of a deleted shard stay with its group (T5).
+        stretch = self._node.map.stretch_of(*order.home)
+        is_served = stretch is not None and stretch.is_ok and stretch.group == order.groups[0][0]
+        home = order.home if is_served else None
         batch = joined(_one(b.DECIDE, home), _one(b.ABORT, home, order.encode()))
         batch.traces = order.traces(2)
-        self._send(keyspace, batch, on_results, order.txn)
+        self._send(order.groups[0], batch, on_results, order.txn)
 
     def _settle(self, run: _Run, *, commit: bool) -> None:
-        self._settle_keys(run.order(SETTLE, commit=commit), run.held_keys(written=False))
+        self._settle_all(run.order(SETTLE, commit=commit))
 
-    def _settle_keys(self, order: Order, keys: Mapping[str, Sequence[bytes]]) -> None:
-        """Tell the shards that have these keys, until all have done it; then the home shard may forget the decision."""
+    def _settle_all(self, order: Order) -> None:
+        """Tell the groups that have holds, until all have done it; then the home group may forget the decision."""
         if order.run in self._settling:
             return
         self._settling.add(order.run)
         settling = _Settling(order)
-        for keyspace, names in keys.items():
-            self._settle_some(settling, keyspace, names)
+        for group in order.groups[1:]:
+            self._settle_one(settling, group)
         self._done(settling)
 
-    def _settle_some(self, settling: _Settling, keyspace: str, names: Sequence[bytes]) -> None:
-        known, order = self._node.map.keyspaces.get(keyspace), settling.order
-        if known is None:
-            return  # it is deleted
-        for own in self._gateway.group(keyspace, names).values():
-            part = sorted([names[i] for i in own], key=partial(token_of, known.policy))
-            # If a split comes between them, this is refused.
-            ends = joined(_one(b.LOCK, part[0], order.encode()), _one(b.LOCK, part[-1]))
-            ends.traces = order.traces(2)
-            settling.missing += 1
-            self._send(keyspace, ends, partial(self._on_settled, settling, keyspace, part))
+    def _settle_one(self, settling: _Settling, group: GroupId) -> None:
+        batch = _one(b.LOCK, None, settling.order.encode())
+        batch.traces = settling.order.traces(1)
+        settling.missing += 1
+        self._send(group, batch, partial(self._on_settled, settling, group))
 
-    def _on_settled(
-        self, settling: _Settling, keyspace: str, part: list[bytes], results: list[Any]
-    ) -> None:
-        failure = failure_of(results, 2)
-        again = partial(self._settle_some, settling, keyspace, part)
+    def _on_settled(self, settling: _Settling, group: GroupId, results: list[Any]) -> None:
+        failure, again = failure_of(results, 1), partial(self._settle_one, settling, group)
         if failure is not None and failure.retriable:
             self._later.append((settling, again))
             return self._timers.start_once(AGAIN, self._node.now_ns + AGAIN_NS)
@@ -393,7 +372,7 @@ class Transactions(TimedPart):
         order = settling.order
         self._settling.discard(order.run)
         if order.commit and not settling.has_failed:
-            self._settled.append(Order(SETTLED, order.txn, order.run, order.home))
+            self._settled.append(Order(SETTLED, order.txn, order.run, order.home, order.groups[:1]))
             self._timers.start_once(FORGET, self._node.now_ns + FORGET_NS)
 
     def _forget(self) -> None:
@@ -401,71 +380,77 @@ class Transactions(TimedPart):
         orders, self._settled = self._settled[:count], self._settled[count:]
         if self._settled:
             self._timers.start_once(FORGET, self._node.now_ns)
-        for keyspace in {order.home[0]: None for order in orders}:
-            if keyspace not in self._node.map.keyspaces:
-                continue
-            own = [order for order in orders if order.home[0] == keyspace]
-            for positions in self._gateway.group(keyspace, [o.home[1] for o in own]).values():
-                settled = [own[i] for i in positions]
-                kinds = bytes([b.LOCK]) * len(settled)
-                batch = Batch(kinds, [o.home[1] for o in settled], [o.encode() for o in settled])
-                for piece in split_batch(batch, self._node.sizes.batch):
-                    # What is not forgotten now is settled once more.
-                    self._send(keyspace, piece, lambda _results: None)
+        for home in dict.fromkeys([order.groups[0] for order in orders]):
+            own: list[bytes | None] = [o.encode() for o in orders if o.groups[0] == home]
+            batch = Batch(bytes([b.LOCK]) * len(own), [NO_KEY] * len(own), own)
+            for piece in split_batch(batch, self._node.sizes.batch):
+                # What is not forgotten now is settled once more.
+                self._send(home, piece, lambda _results: None)
 
     def _send(
-        self, keyspace: str, batch: Batch, then: Callable[[list[Any]], None],
+        self, group: GroupId, batch: Batch, then: Callable[[list[Any]], None],
         id: tuple[str, int] | None = None, indexes: Sequence[int] = (),
     ) -> None:  # fmt: skip
-        """Have a shard execute an atomic batch, as a request of this node if it has no id."""
+        """Have a group execute an atomic batch, as a request of this node if it has no id. NO_SHARD: the group is
+        deleted."""
+        (name, created), map = group, self._node.map
+        if name not in map.groups or map.groups[name].created != created:
+            failure: BusKVError = NoShard(f"the shards of group {name} are deleted")
+            if created > map.last_epoch:
+                self._node.fetch_map()
+                failure = ShardUnavailable(f"group {name} is not known here yet; send it again")
+            then([failure.to_body()] * len(batch))
+            return
+        keyspace = batch.keyspaces[0] if batch.keyspaces else ""
+        batch.keyspaces = batch.keyspaces if len({*batch.keyspaces}) > 1 else ()
         batch.client, number = id or self._node.request_ids.next()
         batch.numbers, batch.indexes = [number] * len(batch), indexes or [*range(len(batch))]
         batch.consistency, batch.atomic = "quorum", True
-        execute(self._gateway, keyspace, batch, then, self._node.now_ns)
+        execute(self._gateway, keyspace, batch, then, self._node.now_ns, name)
 
     # ---- what others have left ----
 
     def look(self, replica: Replica) -> None:
-        """After a turn: watch what is held or decided in this shard."""
+        """After a turn: watch what is held or decided in this group."""
         if replica.store.locks and replica.log.is_active:
             self._timers.start_once(replica.id, self._node.now_ns + HELD_NS)
 
     def on_deadline(self, now_ns: int) -> None:
-        for shard in self._timers.pop_due(now_ns):
-            if shard in (FORGET, AGAIN):
-                self._forget() if shard == FORGET else self._settle_again()
+        for group in self._timers.pop_due(now_ns):
+            if group in (FORGET, AGAIN):
+                self._forget() if group == FORGET else self._settle_again()
                 continue
-            replica = self._node.serving(shard)
-            before_ns = self._seen_ns.pop(shard, {})
+            replica = self._node.serving(group)
+            before_ns = self._seen_ns.pop(group, {})
             if replica is None or not replica.store.locks:
                 continue
-            self._timers.start(shard, now_ns + HELD_NS)
+            self._timers.start(group, now_ns + HELD_NS)
             held = replica.store.locks.committed
             runs = [hold.order.run for hold, _ in held.holds.values()]
-            runs += [decision.order.run for decision in held.decisions.values()]
-            seen_ns = self._seen_ns[shard] = {run: before_ns.get(run, now_ns) for run in runs}
-            for hold, part in [*held.holds.values()]:
+            runs += [decision.run for decision in held.decisions.values()]
+            seen_ns = self._seen_ns[group] = {run: before_ns.get(run, now_ns) for run in runs}
+            for hold, _ in [*held.holds.values()]:
                 if self._is_left(seen_ns, hold.order, HELD_NS):
                     took_ms = max(replica.log.clock_ms - hold.time_ms, 0)
                     order = hold.order._replace(what=ABORTED, took_ms=took_ms)
-                    self._resolve(shard, order, part.keys[0])
+                    self._resolve(group, order)
             for decision in [*held.decisions.values()]:
-                if self._is_left(seen_ns, decision.order, SETTLING_NS):
-                    self._settle_decided(decision.order)
+                if self._is_left(seen_ns, decision, SETTLING_NS):
+                    self._settle_decided(decision)
 
     def on_map(self, map: ShardMap) -> None:
-        """Nobody can ask a deleted shard what it has decided: each node that had it settles that."""
+        """Nobody can ask a deleted group what it has decided: each node that had it settles that."""
         for replica in self._node.replicas.values():
             decisions = replica.store.locks.committed.decisions
             epoch = replica.log.promised[0]
             if map.has_recovered_without(replica.id, epoch):
-                continue  # the shard may have decided otherwise since
+                continue  # the group may have decided otherwise since
             if decisions and map.has_deleted(replica.id, epoch):
                 for decision in decisions.values():
-                    self._settle_decided(decision.order)
+                    self._settle_decided(decision)
 
     def _settle_decided(self, order: Order) -> None:
-        self._settle_keys(order._replace(what=SETTLE, keys={}, commit=True), order.keys)
+        self._settle_all(order._replace(what=SETTLE, commit=True))
 
     def _is_left(self, seen_ns: dict[str, int], order: Order, patience_ns: int) -> bool:
         """Whether nobody has cared for a run for so long."""
@@ -479,7 +464,7 @@ class Transactions(TimedPart):
             seen_ns[run] = now_ns - first_ns + patience_ns
         return is_late and run not in self._runs
 
-    def _resolve(self, shard: str, order: Order, key: bytes) -> None:
+    def _resolve(self, group: str, order: Order) -> None:
         """Settle a hold by what its home has decided."""
 
         def on_decision(winner: str | None, failure: BusKVError | None) -> None:
@@ -490,15 +475,15 @@ class Transactions(TimedPart):
                 settle_one(order._replace(what=SETTLE, commit=winner == order.run))
 
         def settle_one(settle: Order) -> None:
-            replica = self._node.serving(shard)
+            replica = self._node.serving(group)
             if replica is None:
                 return
-            batch = _one(b.LOCK, key, settle.encode())
+            batch = Batch(bytes([b.LOCK]), [NO_KEYSPACE + NO_KEY], [settle.encode()])
             batch.client, number = self._node.request_ids.next()
             batch.numbers, batch.indexes, batch.atomic = [number], [0], True
             batch.traces = order.traces(1)
             deadline_ns = self._node.now_ns + self._node.answer_within_ns
-            epoch, answered = replica.log.shard.epoch, partial(on_settled, settle)
+            epoch, answered = replica.log.group.epoch, partial(on_settled, settle)
             replica.submit(Request(batch, batch.encode(), epoch, deadline_ns, answered))
 
         def on_settled(settle: Order, reply: BatchReply | BusKVError) -> None:
@@ -522,9 +507,13 @@ def _answer_client(request: DataRequest, answer: Callable[[Result], None], resul
 
 
 def _sizes(batch: Batch, positions: Sequence[int]) -> list[int]:
-    return [operation_bytes(batch.keys[i], batch.values[i]) for i in positions]
+    return [
+        operation_bytes(batch.keys[i], batch.values[i]) + len(batch.keyspaces[i]) for i in positions
+    ]
 
 
-def _one(kind: int, key: bytes, value: bytes | None = None) -> Batch:
+def _one(kind: int, place: Place | None, value: bytes | None = None) -> Batch:
     """A batch of one operation."""
-    return Batch(bytes([kind]), [key], [value])
+    if place is None:
+        return Batch(bytes([kind]), [NO_KEY], [value])
+    return Batch(bytes([kind]), [place[1]], [value], keyspaces=[place[0]])

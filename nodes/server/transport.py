@@ -1,19 +1,18 @@
-"""How the replicas of a node reach other nodes: what they listen on, what they publish, tell and ask.
+"""How the replicas of a node reach other nodes: what they publish, tell and ask.
 
-What several shards have to tell one node in a turn travels in one message.
+What several groups have to tell one node in a turn travels in one message.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import Publish, Subscribe, Truncation
+from bus_kv.core.machine import Publish, Truncation
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_cbor, encode_json
-from nodes.replication.status import Status
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from bus_kv.core.machine import Effect, EntryRow
     from nodes.server.context import Context
@@ -21,24 +20,11 @@ if TYPE_CHECKING:
 
     Then = Callable[[dict[str, Any]], None]
 
-CHANNELS = {
-    Status.RESTARTED: ("replicate",),
-    Status.PROMISED: ("replicate", "read"),
-    Status.FOLLOWING: ("replicate", "read"),
-    Status.OPENING: ("replicate",),
-    Status.OPENED: ("replicate", "shard"),
-    Status.ACTIVE: ("shard", "read"),
-}
-"""The subjects of a shard that a replica listens on. Clients learn that it is ACTIVE as soon as its primary does, so
-that one listens before. Until then it hears of later attempts as the others do: a shard that never was ACTIVE has no
-members that could be sealed for them."""
 CALL_NS = 10 * SECOND_NS
 """Answers of other nodes are not expected any more after this."""
 
-SMALL_BYTES = 16 << 10
-"""Entries up to this size share messages with those of other shards; larger ones are published once for all nodes."""
 ITEM_BYTES = 1 << 10
-"""What surrounds them, at most."""
+"""What one replica tells another takes no more."""
 
 KEPT_MAX = 4
 """Large answers that are kept. If one is gone, the node that asked repeats its question."""
@@ -47,12 +33,10 @@ KEPT_MAX = 4
 class Transport:
     def __init__(self, node: Context) -> None:
         self._node = node
-        self._listening: dict[str, tuple[str, ...]] = {}
-        """Shard -> channels."""
         self._tells: dict[str, dict[tuple[str, str], dict[str, Any]]] = {}
-        """Node -> (type, shard) -> what it is told at the end of the turn."""
-        self._appends: list[tuple[str, list[dict[str, Any]]]] = []
-        """What primaries have for their replicas at the end of the turn, by shard."""
+        """Node -> (type, group) -> what it is told at the end of the turn."""
+        self._appends: list[Effect] = []
+        """What primaries publish to their replicas at the end of the turn."""
         self._calls: dict[int, tuple[int, Then]] = {}
         """Questions to other nodes: (deadline, callback)."""
         self._kept: dict[int, bytes] = {}
@@ -60,8 +44,8 @@ class Transport:
         self._count = 0
 
     def tell(self, node: str, fields: dict[str, Any]) -> None:
-        """At the end of the turn; of the same type and shard only the last."""
-        self._tells.setdefault(node, {})[(fields["type"], fields["shard"])] = fields
+        """At the end of the turn; of the same type and group only the last."""
+        self._tells.setdefault(node, {})[(fields["type"], fields["group"])] = fields
 
     def call(self, node: str, fields: dict[str, Any], then: Then) -> None:
         """Ask a node; `then` gets its answer if one comes soon."""
@@ -74,73 +58,35 @@ class Transport:
         call = self._calls.pop(correlation, None)
         return call[1] if call else None
 
-    def end_turn(self, replica: Replica) -> list[Effect]:
-        """Take what the primary has for its replicas; subscribe to what the replica's status calls for."""
-        if messages := replica.log.take_messages():
-            self._appends.append((replica.id, messages))
-        return self.listen(replica)
-
-    def listen(self, replica: Replica) -> list[Effect]:
-        shard = replica.log.shard.id
-        wanted = CHANNELS[replica.log.status] if self._node.is_running else ()
-        if "read" in wanted and not self._node.may_read(replica):
-            wanted = tuple([channel for channel in wanted if channel != "read"])
-        before = self._listening.get(shard, ())
-        if wanted == before:
-            return []
-        self._listening[shard] = wanted
-        changes = [(c, False) for c in before if c not in wanted]
-        changes += [(c, True) for c in wanted if c not in before]
-        return [Subscribe(channel, shard, on) for channel, on in changes]
-
-    def leave(self, shard: str) -> None:
-        """There is no replica of it here any more."""
-        for channel in self._listening.pop(shard, ()):
-            self._node.add_effect(Subscribe(channel, shard, False))
+    def end_turn(self, replica: Replica) -> None:
+        """Take what the primary has for its replicas: one message reaches them all."""
+        for message in replica.log.take_messages():
+            subject = self._node.config.subjects.group_replicate(replica.id)
+            self._appends.append(Publish(subject, encode_cbor(message)))
 
     def announce_truncations(self, rows: list[EntryRow | Truncation]) -> list[Effect]:
         """What this node takes out of its log, because another log was chosen, is said on the bus."""
         config = self._node.config
         return [
             Publish(
-                config.subjects.failover_event(row.shard),
-                encode_json({"shard": row.shard, "node": config.id, "truncated_after": row.last}),
+                config.subjects.failover_event(row.group),
+                encode_json({"group": row.group, "node": config.id, "truncated_after": row.last}),
             )
             for row in rows
             if isinstance(row, Truncation) and row.keep
         ]
 
     def take_messages(self) -> list[Effect]:
-        """What this turn has for other nodes. One shard publishes once for all its replicas. Several share messages:
-        each message costs both ends as much as dozens of operations."""
-        config = self._node.config
-        effects: list[Effect] = []
-        appends, self._appends = self._appends, []
-        for shard, messages in appends:
-            if len(appends) > 1 and len(messages) == 1 and _size(messages[0]) <= SMALL_BYTES:
-                for node in messages[0]["to"]:
-                    if node != config.id:
-                        self.tell(node, messages[0])
-            else:
-                subject = config.subjects.shard_replicate(shard)
-                effects += [Publish(subject, encode_cbor(message)) for message in messages]
+        """What this turn has for other nodes."""
+        effects, self._appends = self._appends, []
         tells, self._tells = self._tells, {}
         for node, told in tells.items():
-            subject = config.subjects.node_inbox(node)
-            for items in self._in_messages([*told.values()]):
-                effects.append(Publish(subject, encode_cbor({"type": "told", "items": items})))
+            subject, items = self._node.config.subjects.node_inbox(node), [*told.values()]
+            count = self._node.sizes.message // ITEM_BYTES
+            for at in range(0, len(items), count):
+                message = {"type": "told", "items": items[at : at + count]}
+                effects.append(Publish(subject, encode_cbor(message)))
         return effects
-
-    def _in_messages(self, items: list[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
-        room = self._node.sizes.message
-        start = 0
-        for i, item in enumerate(items):
-            size = ITEM_BYTES + _size(item)
-            if size > room and i > start:
-                yield items[start:i]
-                start, room = i, self._node.sizes.message
-            room -= size
-        yield items[start:]
 
     # ---- answers that are larger than a message ----
 
@@ -178,7 +124,3 @@ class Transport:
 
         question = {"type": "piece", "number": large["number"], "from": len(have)}
         self.call(large["node"], question, on_piece)
-
-
-def _size(message: dict[str, Any]) -> int:
-    return sum(map(len, message.get("entries", ())))

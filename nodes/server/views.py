@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.protocol.shard_map import NodeState, ShardState, settings_of
+from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, settings_of
 from nodes.server.presence import heartbeat_of
 
 if TYPE_CHECKING:
+    from bus_kv.core.loads import Load
     from bus_kv.protocol.messages import Heartbeat, ReplicaReport
-    from bus_kv.protocol.shard_map import Member, Node, Shard
+    from bus_kv.protocol.shard_map import Group, Member, Node
     from nodes.server.context import Context
     from nodes.server.presence import Beats
 
@@ -24,15 +25,17 @@ HOT_MIN = 100
 def health(
     node: Context, silent: dict[str, str], store_trouble: str, beats: Beats
 ) -> dict[str, Any]:
-    """`silent` has the shards that do not answer this node, and how. `beats` has what the nodes have just said that are
+    """`silent` has the groups that do not answer this node, and how. `beats` has what the nodes have just said that are
     here.
 
-    `ok` when nothing is wrong; `serving` when every shard has an active primary and W members that are up."""
+    `ok` when nothing is wrong; `serving` when every group has an active primary and W members that are up."""
     not_served = unserved(node, beats)
     if not node.map.keyspaces:
         not_served.append("no shard is laid out")
+    if new := [shard.id for shard in node.map.changing if shard.state is ShardState.NEW]:
+        not_served.append(f"{len(new)} shards are being created: {', '.join(new[:10])}")
     not_served += [
-        f"shard {id} does not answer: {why}"
+        f"group {id} does not answer: {why}"
         for id, why in silent.items()
         if node.serving(id) is None
     ]
@@ -45,6 +48,7 @@ def health(
         "node": node.config.id,
         "map_version": node.map.map_version,
         "shards": len(node.map.shards),
+        "groups": len(node.map.groups),
         "nodes": len(node.map.nodes),
         "value_bytes_max": node.sizes.value,
     }
@@ -81,45 +85,48 @@ def clock_trouble(node: Node) -> str:
 
 
 def unserved(node: Context, beats: Beats | None = None) -> list[str]:
-    """Why shards have no active primary or no majority, as the map tells, and the nodes if they were asked."""
-    shards = node.map.shards.values()
-    return [reason for shard in shards for reason in _shard_reasons(node, shard, beats)]
+    """Why groups have no active primary or no majority, as the map tells, and the nodes if they were asked."""
+    groups = node.map.groups.values()
+    return [reason for group in groups for reason in _group_reasons(node, group, beats)]
+
+
+def unserved_shards(node: Context) -> int:
+    groups = [group.id for group in node.map.groups.values() if _group_reasons(node, group, None)]
+    return sum([len(node.map.shards_of(id)) for id in groups])
 
 
 def missing_replicas(node: Context) -> int:
-    """How many members all shards together lack."""
-    shards = node.map.shards.values()
-    return sum([max(_members_wanted(node, shard) - len(shard.members), 0) for shard in shards])
+    """How many members all groups together lack."""
+    groups = node.map.groups.values()
+    return sum([max(_members_wanted(node, group) - len(group.members), 0) for group in groups])
 
 
 def _missing_replicas(node: Context) -> list[str]:
-    short = [s.id for s in node.map.shards.values() if len(s.members) < _members_wanted(node, s)]
+    short = [s.id for s in node.map.groups.values() if len(s.members) < _members_wanted(node, s)]
     names = ", ".join(short[:10])
-    return [f"replicas are missing in {len(short)} shards: {names}"] if short else []
+    return [f"replicas are missing in {len(short)} groups: {names}"] if short else []
 
 
-def _members_wanted(node: Context, shard: Shard) -> int:
-    keyspace = node.map.keyspaces.get(shard.keyspace)
-    factor = keyspace.replication_factor if keyspace else len(shard.members)
-    return min(factor, len(node.map.nodes))
+def _members_wanted(node: Context, group: Group) -> int:
+    return min(group.factor, len(node.map.nodes))
 
 
-def _shard_reasons(node: Context, shard: Shard, beats: Beats | None) -> list[str]:
-    if shard.state is not ShardState.ACTIVE:
-        return [f"shard {shard.id} is {shard.state}"]
-    absences = {m.node: _absence(node, m, beats) for m in shard.members}
-    if absence := absences.get(shard.primary, "is none of its members"):
-        return [f"primary {shard.primary} of shard {shard.id} {absence}"]
-    if beats is not None and not _serves(beats[shard.primary], shard):
-        return [f"primary {shard.primary} of shard {shard.id} does not serve it yet"]
+def _group_reasons(node: Context, group: Group, beats: Beats | None) -> list[str]:
+    if group.state is not GroupState.ACTIVE:
+        return [f"group {group.id} is {group.state}"]
+    absences = {m.node: _absence(node, m, beats) for m in group.members}
+    if absence := absences.get(group.primary, "is none of its members"):
+        return [f"primary {group.primary} of group {group.id} {absence}"]
+    if beats is not None and not _serves(beats[group.primary], group):
+        return [f"primary {group.primary} of group {group.id} does not serve it yet"]
     up = sum(not absence for absence in absences.values())
-    if up < shard.quorum:
-        return [f"shard {shard.id} has {up} of the {shard.quorum} members it needs"]
+    if up < group.quorum:
+        return [f"group {group.id} has {up} of the {group.quorum} members it needs"]
     return []
 
 
-def _serves(beat: Heartbeat, shard: Shard) -> bool:
-    report = beat.report(shard.id)
+def _serves(beat: Heartbeat, group: Group) -> bool:
+    report = beat.report(group.id)
     return report is not None and report.status == "active"
 
 
@@ -137,24 +144,25 @@ def _absence(node: Context, member: Member, beats: Beats | None) -> str:
 
 
 def stats(node: Context, suspects: list[dict[str, Any]]) -> dict[str, Any]:
-    """Totals, and the newest report of every node and of every shard's primary; `dropped` counts the messages that this
+    """Totals, and the newest report of every node and of every group's primary; `dropped` counts the messages that this
     node has not understood, by kind."""
     beats = node.peers | {node.config.id: heartbeat_of(node, node.replicas.values())}
     replicas = Counter(
-        m.node for shard in node.map.shards.values() for m in (*shard.members, *shard.learners)
+        m.node for group in node.map.groups.values() for m in (*group.members, *group.learners)
     )
     nodes = [_node_stats(node, id, beats.get(id), replicas[id]) for id in sorted(node.map.nodes)]
-    busy = _busy(node)
-    shards = [_shard_stats(node, shard, beats, busy) for shard in node.map.shards.values()]
+    groups = [_group_stats(node, group, beats) for group in node.map.groups.values()]
     return {
         "total_nodes": len(nodes),
         "healthy_nodes": sum(n["state"] == "up" for n in nodes),
-        "total_shards": len(shards),
-        "keys": sum(s["keys"] or 0 for s in shards),
-        "bytes": sum(s["bytes"] or 0 for s in shards),
+        "total_shards": len(node.map.shards),
+        "total_groups": len(groups),
+        "keys": sum(s["keys"] or 0 for s in groups),
+        "bytes": sum(s["bytes"] or 0 for s in groups),
         "map_version": node.map.map_version,
         "average_latency_ms": _average_latency_ms(node),
-        "shards": shards,
+        "groups": groups,
+        "shards": _shard_stats(node, beats),
         "nodes": nodes,
         "suspects": suspects,
         "dropped": node.dropped.counts,
@@ -178,60 +186,71 @@ def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -
         "zone": known.zone,
         "version": beat.version if beat else None,
         "replicas": replicas,
-        "operations": sum(s.operations for s in beat.shards) if beat else None,
+        "operations": sum(s.operations for s in beat.groups) if beat else None,
     }
 
 
-def _busy(node: Context) -> float:
-    """With more operations per second than this a shard is hot: `split_load`, or what HOT says where that is off."""
-    limit = settings_of(node.map, node.knobs).split_load
-    loads = [_load(node, shard) or 0 for shard in node.map.shards]
-    return limit or max(HOT * sum(loads) / max(len(loads), 1), HOT_MIN)
+def _shard_stats(node: Context, beats: dict[str, Heartbeat]) -> list[dict[str, Any]]:
+    """The estimates of the primaries. A shard is hot above `split_load`, or above what HOT says where that is off."""
+    shards: list[dict[str, Any]] = []
+    for group in node.map.groups.values():
+        primary = group.member(group.primary)
+        report = _report(group, primary, beats) if primary else None
+        told = report.shards if report else None
+        for shard in node.map.shards_of(group.id):
+            numbers = (None, None, None) if told is None else told.get(shard.id, (0, 0, 0))
+            shards.append(
+                {
+                    "id": shard.id, "group": group.id, "primary": group.primary, "epoch": group.epoch,
+                    "state": str(group.state) if shard.state is ShardState.OK else "frozen",
+                    **dict(zip(("keys", "bytes", "operations"), numbers, strict=True)),
+                    "load": _rate(node.loads.of_shard(shard)),
+                }
+            )  # fmt: skip
+    mean = sum([shard["load"] or 0 for shard in shards]) / max(len(shards), 1)
+    busy = settings_of(node.map, node.knobs).split_load or max(HOT * mean, HOT_MIN)
+    return [{**shard, "hot": (shard["load"] or 0) > busy} for shard in shards]
 
 
-def _load(node: Context, shard: str) -> float | None:
-    load = node.loads.of(shard)
-    return load.operations_s if load else None
+def _rate(load: Load | None) -> float | None:
+    return None if load is None or load.operations_s is None else round(load.operations_s, 1)
 
 
-def _shard_stats(
-    node: Context, shard: Shard, beats: dict[str, Heartbeat], busy: float
-) -> dict[str, Any]:
-    """`busy`: the load above which it is hot."""
-    primary, load = shard.member(shard.primary), _load(node, shard.id)
-    report = _report(shard, primary, beats) if primary else None
-    wanted = _members_wanted(node, shard)
+def _group_stats(node: Context, group: Group, beats: dict[str, Heartbeat]) -> dict[str, Any]:
+    primary = group.member(group.primary)
+    report = _report(group, primary, beats) if primary else None
+    wanted = _members_wanted(node, group)
     return {
-        "id": shard.id,
-        "primary": shard.primary,
-        "epoch": shard.epoch,
-        "state": str(shard.state),
+        "id": group.id,
+        "primary": group.primary,
+        "epoch": group.epoch,
+        "state": str(group.state),
         "members_wanted": wanted,
-        "under_replicated": len(shard.members) < wanted,
+        "under_replicated": len(group.members) < wanted,
         "keys": report and report.keys,
         "bytes": report and report.bytes,
         "last_seq": report and report.last[1],
         "commit_seq": report and report.commit_seq,
         "flushed_seq": report and report.flushed,
         "operations": report and report.operations,
-        "load": load if load is None else round(load, 1),
-        "hot": (load or 0) > busy,
+        "load": _rate(node.loads.of(group.id)),
+        "shards": len(node.map.shards_of(group.id)),
         "replicas": [
-            *(_replica_stats(shard, member, report, beats) for member in shard.members),
-            *(_replica_stats(shard, learner, report, beats) for learner in shard.learners),
+            *(_replica_stats(group, member, report, beats) for member in group.members),
+            *(_replica_stats(group, learner, report, beats) for learner in group.learners),
         ],
     }
 
 
 def _replica_stats(
-    shard: Shard, member: Member, primary: ReplicaReport | None, beats: dict[str, Heartbeat]
+    group: Group, member: Member, primary: ReplicaReport | None, beats: dict[str, Heartbeat]
 ) -> dict[str, Any]:
     """A replica as its node's last heartbeat has it; `lag` in operations behind what the primary's has committed."""
-    report = _report(shard, member, beats)
-    role = "learner" if member in shard.learners else "member"
+    report = _report(group, member, beats)
+    role = "learner" if member in group.learners else "member"
     return {
         "node": member.node,
-        "role": "primary" if member.node == shard.primary else role,
+        "role": "primary" if member.node == group.primary else role,
         "status": report and report.status,
         "last_seq": report and report.last[1],
         "commit_seq": report and report.commit_seq,
@@ -240,9 +259,9 @@ def _replica_stats(
     }
 
 
-def _report(shard: Shard, member: Member, beats: dict[str, Heartbeat]) -> ReplicaReport | None:
+def _report(group: Group, member: Member, beats: dict[str, Heartbeat]) -> ReplicaReport | None:
     """What a member says about its replica, if its disk still is the one that the map means (R8)."""
     beat = beats.get(member.node)
     if beat is None or beat.incarnation != member.incarnation:
         return None
-    return beat.report(shard.id)
+    return beat.report(group.id)

@@ -1,7 +1,7 @@
 """The replicated log on disk: SQLite in WAL mode, every commit fsynced (the only module that imports sqlite3).
 
 One row per entry; one row per replica for what it has promised. Appends are handed to a thread that commits all that
-has gathered in one transaction: while one fsync is under way the next group forms. A full disk stalls the thread, which
+has gathered in one transaction: while one fsync is under way the next one forms. A full disk stalls the thread, which
 tries again with the same rows until there is space; any other failure of the disk is fatal, because after a failed
 fsync nothing is known about what reached it.
 """
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
-FORMAT_VERSION = 5
+FORMAT_VERSION = 6
 LOG_NAME = "log.sqlite"
 LOCK_NAME = "LOCK"
 STALL_RETRY_S = 0.2
@@ -50,10 +50,10 @@ TRIM_BYTES, TRIM_ENTRIES = 256 << 10, 16
 """Entries are deleted when so much, or so many, were added: a deletion is a commit, and what is appended waits."""
 TRIM_ENTRIES_MORE = 8
 ONE_STATEMENT_ENTRIES_MAX = 100
-"""A group of up to this many entries is one INSERT, a transaction by itself. Every call into SQLite lets go of the
+"""Up to this many entries are one INSERT, a transaction by itself. Every call into SQLite lets go of the
 interpreter and has to get it back from a busy event loop; one call does that once."""
 DISCARDED_BYTES_MAX = 256 << 20
-"""Discarded entries that the node keeps until the shard's log records their rollback; beyond this the oldest go."""
+"""Discarded entries that the node keeps until the group's log records their rollback; beyond this the oldest go."""
 CHECKPOINT_PAGES = 1024
 """WAL pages after which SQLite copies them into the database file; larger means rarer and longer stalls."""
 
@@ -63,16 +63,16 @@ CREATE TABLE map_shards (shard TEXT PRIMARY KEY, record TEXT NOT NULL) WITHOUT R
 _SCHEMA = f"""
 CREATE TABLE meta (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 CREATE TABLE replicas (
-    shard TEXT PRIMARY KEY, promised_epoch INTEGER NOT NULL, promised_token TEXT NOT NULL,
+    group_id TEXT PRIMARY KEY, promised_epoch INTEGER NOT NULL, promised_token TEXT NOT NULL,
     opened_epoch INTEGER NOT NULL, record TEXT NOT NULL, base_seq INTEGER NOT NULL,
     checksum INTEGER NOT NULL
 ) WITHOUT ROWID;
 CREATE TABLE entries (
-    shard TEXT NOT NULL, last INTEGER NOT NULL, epoch INTEGER NOT NULL,
-    checksum INTEGER NOT NULL, body BLOB NOT NULL, PRIMARY KEY (shard, last)
+    group_id TEXT NOT NULL, last INTEGER NOT NULL, epoch INTEGER NOT NULL,
+    checksum INTEGER NOT NULL, body BLOB NOT NULL, PRIMARY KEY (group_id, last)
 ) WITHOUT ROWID;
 CREATE TABLE discarded (
-    shard TEXT NOT NULL, last INTEGER NOT NULL, epoch INTEGER NOT NULL,
+    group_id TEXT NOT NULL, last INTEGER NOT NULL, epoch INTEGER NOT NULL,
     checksum INTEGER NOT NULL, body BLOB NOT NULL
 );
 {_MAP_SHARDS};
@@ -110,7 +110,7 @@ class NodeLog:
         self._queue: deque[Append] = deque()
         self._reads: deque[LogRead | DiscardedRead] = deque()
         self._trims: dict[str, int] = {}
-        """Shard -> seq up to which its entries may go."""
+        """Group -> seq up to which its entries may go."""
         self._added = self._added_bytes = 0
         """Entries since some were deleted, while there are some to delete."""
         self._filled = threading.Condition()
@@ -190,44 +190,44 @@ class NodeLog:
     def replicas(self) -> list[ReplicaRow]:
         """Every replica that this node has promised anything for. Raises DiskError."""
         try:
-            rows = self._db.execute("SELECT * FROM replicas ORDER BY shard").fetchall()
+            rows = self._db.execute("SELECT * FROM replicas ORDER BY group_id").fetchall()
         except sqlite3.Error as error:
             raise _explain(self.path, error) from None
         for *columns, checksum in rows:
             if _checksum(*columns) != checksum:
                 raise _damaged(self.path, f"the row of replica {columns[0]} has a wrong checksum")
         return [
-            ReplicaRow(shard, epoch, token, opened, json.loads(record), base)
-            for shard, epoch, token, opened, record, base, _ in rows
+            ReplicaRow(group, epoch, token, opened, json.loads(record), base)
+            for group, epoch, token, opened, record, base, _ in rows
         ]
 
-    def has_discarded(self, shard: str) -> bool:
-        """Whether the shard has discarded entries whose rollback is not recorded. Raises DiskError."""
-        query = "SELECT count(*) FROM (SELECT 1 FROM discarded WHERE shard = ? LIMIT 1)"
+    def has_discarded(self, group: str) -> bool:
+        """Whether the group has discarded entries whose rollback is not recorded. Raises DiskError."""
+        query = "SELECT count(*) FROM (SELECT 1 FROM discarded WHERE group_id = ? LIMIT 1)"
         try:
-            return bool(self._db.execute(query, (shard,)).fetchone()[0])
+            return bool(self._db.execute(query, (group,)).fetchone()[0])
         except sqlite3.Error as error:
             raise _explain(self.path, error) from None
 
-    def end(self, shard: str) -> int:
-        """Last seq of the shard's log, 0 when it is empty. Raises DiskError."""
-        query = "SELECT max(last) FROM entries WHERE shard = ?"
+    def end(self, group: str) -> int:
+        """Last seq of the group's log, 0 when it is empty. Raises DiskError."""
+        query = "SELECT max(last) FROM entries WHERE group_id = ?"
         try:
-            return self._db.execute(query, (shard,)).fetchone()[0] or 0
+            return self._db.execute(query, (group,)).fetchone()[0] or 0
         except sqlite3.Error as error:
             raise _explain(self.path, error) from None
 
-    def entries(self, shard: str, after: int = 0) -> Iterator[EntryRow]:
-        """The shard's log behind seq `after`, in order. Raises DiskError when an entry is not as it was written."""
+    def entries(self, group: str, after: int = 0) -> Iterator[EntryRow]:
+        """The group's log behind seq `after`, in order. Raises DiskError when an entry is not as it was written."""
         query = (
-            "SELECT last, epoch, checksum, body FROM entries WHERE shard = ? AND last > ? "
+            "SELECT last, epoch, checksum, body FROM entries WHERE group_id = ? AND last > ? "
             "ORDER BY last"
         )
         try:
-            for last, epoch, checksum, body in self._db.execute(query, (shard, after)):
-                if _checksum(shard, last, epoch, body) != checksum:
-                    raise _damaged(self.path, f"entry {last} of shard {shard} has a wrong checksum")
-                yield EntryRow(shard, last, epoch, body)
+            for last, epoch, checksum, body in self._db.execute(query, (group, after)):
+                if _checksum(group, last, epoch, body) != checksum:
+                    raise _damaged(self.path, f"entry {last} of group {group} has a wrong checksum")
+                yield EntryRow(group, last, epoch, body)
         except sqlite3.Error as error:
             raise _explain(self.path, error) from None
 
@@ -258,7 +258,7 @@ class NodeLog:
 
     def trim(self, trim: Trim) -> None:
         with self._filled:
-            self._trims[trim.shard] = trim.last
+            self._trims[trim.group] = trim.last
 
     def close(self, deadline_s: float = 5.0) -> None:
         """Finish what was appended, then let go of the directory."""
@@ -276,16 +276,16 @@ class NodeLog:
             with self._filled:
                 while not self._queue and not self._reads and not self._closing:
                     self._filled.wait()
-                group, reads = [*self._queue], [*self._reads]
+                appends, reads = [*self._queue], [*self._reads]
                 self._queue.clear()
                 self._reads.clear()
-            if not group and not reads:
+            if not appends and not reads:
                 return None
             try:
-                if group:
-                    self._commit_until_done(group)
-                    self._on_event(AppendCompleted(group[-1].ticket))
-                    self._trim_if_due(group)
+                if appends:
+                    self._commit_until_done(appends)
+                    self._on_event(AppendCompleted(appends[-1].ticket))
+                    self._trim_if_due(appends)
                 for read in reads:
                     self._on_event(self._answer(read))
             except DiskError as error:
@@ -293,11 +293,11 @@ class NodeLog:
             except Exception as error:  # else requests would wait for this thread for ever
                 return self._on_failure(DiskError(f"the log {self.path} failed: {error!r}"))
 
-    def _commit_until_done(self, group: list[Append]) -> None:
+    def _commit_until_done(self, appends: list[Append]) -> None:
         while True:
             began_ns = perf_counter_ns()
             try:
-                self._commit(group)
+                self._commit(appends)
                 return self.commits.add(perf_counter_ns() - began_ns)
             except DiskFull as error:
                 self._on_event(AppendStalled(str(error)))
@@ -306,31 +306,31 @@ class NodeLog:
                     raise DiskError(f"{self.path}: closed while the disk was full")
                 self._filled.wait(STALL_RETRY_S)
 
-    def _trim_if_due(self, group: list[Append]) -> None:
+    def _trim_if_due(self, appends: list[Append]) -> None:
         """Delete a few more entries than were added: soon none is left to delete, and no commit waits long for it."""
         if not self._trims:
             return
-        rows = [row for append in group for row in append.entries if isinstance(row, EntryRow)]
+        rows = [row for append in appends for row in append.entries if isinstance(row, EntryRow)]
         self._added += len(rows)
         self._added_bytes += sum([len(row.body) for row in rows])
         if self._added < TRIM_ENTRIES and self._added_bytes < TRIM_BYTES:
             return
         count = 2 * self._added + TRIM_ENTRIES_MORE
         self._added = self._added_bytes = 0
-        for shard, last in [*self._trims.items()]:
+        for group, last in [*self._trims.items()]:
             try:
                 deleted = self._db.execute(
-                    "DELETE FROM entries WHERE shard = ?1 AND last IN (SELECT last FROM entries "
-                    "WHERE shard = ?1 AND last <= ?2 ORDER BY last LIMIT ?3)",
-                    (shard, last, count),
+                    "DELETE FROM entries WHERE group_id = ?1 AND last IN (SELECT last FROM entries "
+                    "WHERE group_id = ?1 AND last <= ?2 ORDER BY last LIMIT ?3)",
+                    (group, last, count),
                 ).rowcount
             except sqlite3.Error as error:
                 problem = _explain(self.path, error)
                 if isinstance(problem, DiskFull):
                     return  # when there is space again
                 raise problem from None
-            if deleted < count and self._trims[shard] == last:
-                del self._trims[shard]
+            if deleted < count and self._trims[group] == last:
+                del self._trims[group]
 
     def _answer(self, read: LogRead | DiscardedRead) -> Answered:
         if isinstance(read, LogRead):
@@ -345,49 +345,49 @@ class NodeLog:
 
     def _read_discarded(self, read: DiscardedRead) -> list[tuple[int, EntryRow]]:
         if read.told:
-            forget = "DELETE FROM discarded WHERE shard = ? AND rowid <= ?"
-            self._db.execute(forget, (read.shard, read.told))
-        query = "SELECT rowid, last, epoch, checksum, body FROM discarded WHERE shard = ? ORDER BY rowid"
+            forget = "DELETE FROM discarded WHERE group_id = ? AND rowid <= ?"
+            self._db.execute(forget, (read.group, read.told))
+        query = "SELECT rowid, last, epoch, checksum, body FROM discarded WHERE group_id = ? ORDER BY rowid"
         room = read.bytes_max
         rows: list[tuple[int, EntryRow]] = []
-        for rowid, last, epoch, checksum, body in self._db.execute(query, (read.shard,)):
+        for rowid, last, epoch, checksum, body in self._db.execute(query, (read.group,)):
             room -= len(body) + ENTRY_BYTES
             if rows and room < 0:
                 break
-            if _checksum(read.shard, last, epoch, body) != checksum:
+            if _checksum(read.group, last, epoch, body) != checksum:
                 raise _damaged(self.path, f"the discarded entry {last} has a wrong checksum")
-            rows.append((rowid, EntryRow(read.shard, last, epoch, body)))
+            rows.append((rowid, EntryRow(read.group, last, epoch, body)))
         return rows
 
     def _read(self, read: LogRead) -> list[Any]:
         epoch, seq = read.after
         query = (
-            "SELECT epoch, last FROM entries WHERE shard = ? AND last <= ? AND epoch <= ? "
+            "SELECT epoch, last FROM entries WHERE group_id = ? AND last <= ? AND epoch <= ? "
             "ORDER BY last DESC LIMIT 1"
         )
         try:
-            have = self._db.execute(query, (read.shard, seq, epoch)).fetchone()
+            have = self._db.execute(query, (read.group, seq, epoch)).fetchone()
         except sqlite3.Error as error:
             raise _explain(self.path, error) from None
         rows: list[EntryRow] = []
         room = read.bytes_max
-        for row in self.entries(read.shard, seq if have else 0):
+        for row in self.entries(read.group, seq if have else 0):
             room -= len(row.body) + ENTRY_BYTES
             if rows and room < 0:
                 break
             rows.append(row)
         return [have, rows]
 
-    def _commit(self, group: list[Append]) -> None:
-        rows = [row for append in group for row in append.entries]
+    def _commit(self, appends: list[Append]) -> None:
+        rows = [row for append in appends for row in append.entries]
         replicas = [
             (*columns, _checksum(*columns))
-            for append in group
+            for append in appends
             for columns in map(_columns, append.replicas)
         ]
-        maps = [append.map for append in group if append.map is not None]
-        aside = [(shard,) for append in group for shard in append.set_aside]
-        deleted = [(shard,) for append in group for shard in append.deleted]
+        maps = [append.map for append in appends if append.map is not None]
+        aside = [(group,) for append in appends for group in append.set_aside]
+        deleted = [(group,) for append in appends for group in append.deleted]
         if not (rows or replicas or maps or deleted or aside):
             return  # the caller waits for earlier appends, which are durable
         plain = not (
@@ -407,15 +407,15 @@ class NodeLog:
                     insert = "INSERT INTO entries VALUES (?,?,?,?,?)"
                     self._db.executemany(insert, map(_entry_columns, run))  # type: ignore[arg-type]
             self._db.executemany("INSERT OR REPLACE INTO replicas VALUES (?,?,?,?,?,?,?)", replicas)
-            self._truncate([Truncation(shard, 0) for (shard,) in aside])
-            self._db.executemany("DELETE FROM replicas WHERE shard = ?", aside)
+            self._truncate([Truncation(group, 0) for (group,) in aside])
+            self._db.executemany("DELETE FROM replicas WHERE group_id = ?", aside)
             for table in ("entries", "discarded", "replicas") if deleted else ():
-                self._db.executemany(f"DELETE FROM {table} WHERE shard = ?", deleted)
+                self._db.executemany(f"DELETE FROM {table} WHERE group_id = ?", deleted)
             for change in maps:
                 self._put_map(change["shards"], {**change, "shards": {}})
             self._db.execute("COMMIT")
-            for (shard,) in (*deleted, *aside):
-                self._trims.pop(shard, None)
+            for (group,) in (*deleted, *aside):
+                self._trims.pop(group, None)
         except sqlite3.Error as error:
             if self._db.in_transaction:
                 self._db.execute("ROLLBACK")
@@ -432,13 +432,13 @@ class NodeLog:
 
     def _truncate(self, truncations: Iterable[Truncation]) -> None:
         for truncation in truncations:
-            after = (truncation.shard, truncation.last)
+            after = (truncation.group, truncation.last)
             if truncation.keep:
                 self._db.execute(
-                    "INSERT INTO discarded SELECT shard, last, epoch, checksum, body FROM entries "
-                    "WHERE shard = ? AND last > ?", after,
+                    "INSERT INTO discarded SELECT group_id, last, epoch, checksum, body FROM entries "
+                    "WHERE group_id = ? AND last > ?", after,
                 )  # fmt: skip
-            self._db.execute("DELETE FROM entries WHERE shard = ? AND last > ?", after)
+            self._db.execute("DELETE FROM entries WHERE group_id = ? AND last > ?", after)
         self._db.execute(
             "DELETE FROM discarded WHERE rowid IN (SELECT place FROM (SELECT rowid AS place, "
             "sum(length(body)) OVER (ORDER BY rowid DESC) AS size FROM discarded) WHERE size > ?)",
@@ -447,13 +447,13 @@ class NodeLog:
 
 
 def _entry_columns(row: EntryRow) -> tuple[str, int, int, int, bytes]:
-    checksum = _checksum(row.shard, row.last, row.epoch, row.body)
-    return (row.shard, row.last, row.epoch, checksum, row.body)
+    checksum = _checksum(row.group, row.last, row.epoch, row.body)
+    return (row.group, row.last, row.epoch, checksum, row.body)
 
 
 def _columns(row: ReplicaRow) -> tuple[str, int, str, int, str, int]:
     promise = (row.promised_epoch, row.promised_token)
-    return (row.shard, *promise, row.opened_epoch, json.dumps(row.record), row.base_seq)
+    return (row.group, *promise, row.opened_epoch, json.dumps(row.record), row.base_seq)
 
 
 def _checksum(*columns: str | int | bytes) -> int:

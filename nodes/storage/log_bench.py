@@ -1,7 +1,7 @@
 """`python -m nodes.storage.log_bench`: what a bare commit of the node's log costs, as JSON.
 
 `bus-kv bench` runs it beside its own measurement. Entries hold puts of the given sizes and are
-committed one after the other, each waiting for the one before it, the way a shard under constant
+committed one after the other, each waiting for the one before it, the way a group under constant
 load fills them.
 """
 

@@ -139,7 +139,7 @@ def _serve(process: Connection, sql: Sql, deadline_ns: int, scans: Scans) -> dic
     reads: dict[Any, Iterator[Any]] = {}
     ahead: dict[Any, Any] = {}
     """The next piece of each scan: it is read while the process works on the one before."""
-    fields = {name: getattr(sql, name) for name in sql.__slots__}
+    fields = {name: getattr(sql, name) for name in sql.__slots__ if name != "shards"}
     process.send_bytes(encode_cbor({**fields, "deadline_ns": deadline_ns}))
     while process.poll((deadline_ns - time.monotonic_ns()) / SECOND_NS + GRACE_S):
         message = decode_cbor(process.recv_bytes(2 * sql.bytes_max + ANSWER_BYTES))

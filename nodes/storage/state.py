@@ -1,10 +1,10 @@
-"""The state of a node: its shards' data and what was done to them, in DuckDB.
+"""The state of a node: its groups' data and what was done to them, in DuckDB.
 
 Flushes are written by one thread, the machine's queries are read by two others, and a few more serve the processes that
 run users' SQL. None of them is on the way of a commit: what is acknowledged is in the log, and what a flush carries
 stays in memory until it is told to be on disk. The flushing thread looks after the file as well: it checkpoints by size
-and age of its write-ahead log, and takes out of it what is older than is to be kept. A full disk stalls a flush, which
-is tried again until there is space; a file that is damaged ends the node.
+and age of its write-ahead log, and takes out of it what is dead or older than is to be kept. A full disk stalls a
+flush, which is tried again until there is space; a file that is damaged ends the node.
 """
 
 from __future__ import annotations
@@ -51,14 +51,13 @@ from nodes.storage.state_file import (
     set_aside,
 )
 from nodes.storage.state_flush import FlushWriter
-from nodes.storage.state_merge import merge
-from nodes.storage.state_queries import Reader, clients_of_all
+from nodes.storage.state_queries import Reader, clients_of
+from nodes.storage.state_ranges import in_the_way
 from nodes.storage.state_retention import Retention
 from nodes.storage.state_scan import Scans
-from nodes.storage.state_split import set_marks, split_off
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
     from pathlib import Path
 
     from duckdb import DuckDBPyConnection
@@ -78,7 +77,7 @@ LOOKUPS = (Lookup, RequestsOf, ClientsOf, Expiring)
 SQL_THREADS = 2
 SQL_QUERIES_MAX = 16
 FLUSHES_MAX = 1 << 16
-"""A machine has one flush per shard under way, so there is always room for the next."""
+"""A machine has one flush per group under way, so there is always room for the next."""
 RETENTION_INTERVAL_S = 60.0
 IDLE_S = 2.0
 """How often the flushing thread looks after the file when nothing is flushed."""
@@ -92,9 +91,9 @@ CHECKPOINT_BYTES_MIN = 1 << 20
 CHECKPOINT_MEMORY_SHARE = 8
 """Rows that are not checkpointed yet are in memory: their log is checkpointed at this part of it."""
 CHECKPOINT_RETRY_S = 1.0
-TOGETHER_BYTES = 4 << 20
-TOGETHER_MAX = 128
-"""So much, of so many flushes that wait, goes to disk in one transaction."""
+DELETION_PAUSE = 2
+"""The next slice of dead rows is deleted after so many times the duration of the last one."""
+DELETION_RETRY_S = 2.0
 FREED_AT_ONCE = 256
 """Operations of a flush that is done; it takes some 50 us."""
 FREEING_PAUSE_S = 0.0005
@@ -129,18 +128,8 @@ class _Inbox(Generic[Item]):
             self._filled.wait_for(lambda: self._items or self.is_closed, timeout_s)
             return self._items.popleft() if self._items and not self.is_closed else None
 
-    def take_if(self, condition: Callable[[Item], bool]) -> Item | None:
-        """The next item if there is one and it is like that."""
-        with self._filled:
-            return self._items.popleft() if self._items and condition(self._items[0]) else None
-
     def __len__(self) -> int:
         return len(self._items)
-
-    def items(self) -> list[Item]:
-        """Those that wait."""
-        with self._filled:
-            return [*self._items]
 
     def close(self) -> None:
         with self._filled:
@@ -175,6 +164,7 @@ class StateStore:
         self._flushed_bytes = 0
         """Of operations, since the last checkpoint."""
         self._retention_due_ns = 0
+        self._deletion_due_ns = 0
         self._writer = FlushWriter(self._file.cursor(), self._file.expect)
         self._lookup_reader, self._page_reader = Reader(self._file), Reader(self._file)
         self._flushes: _Inbox[Flush | Load | Drop] = _Inbox(FLUSHES_MAX)
@@ -196,25 +186,22 @@ class StateStore:
     # ---- what was there ----
 
     def marks(self) -> dict[str, Mark]:
-        """Up to where each shard is on disk."""
+        """Up to where each group is on disk."""
         return dict(self._file.known)
 
-    def keep_only(self, shards: set[str]) -> None:
-        """Drop what deleted shards have left, before `start`. Raises DiskError."""
+    def keep_only(self, groups: set[str]) -> None:
+        """Drop what deleted groups have left, before `start`. Raises DiskError."""
         try:
-            for shard in sorted(self._file.tables.keys() - shards):
-                if not self._file.known[
-                    shard
-                ].is_just_split:  # else its replica may be still to be made
-                    self._file.drop_shard(shard)
+            for group in sorted(self._file.tables.keys() - groups):
+                self._file.drop_group(group)
         except duckdb.Error as error:
             raise explain(self.path, error) from None
 
     def clients(self) -> dict[str, list[tuple[str, int]]]:
-        """Per shard, the greatest request number that is known of each client. Raises DiskError."""
+        """Per group, the greatest request number that is known of each client. Raises DiskError."""
         try:
             with self._file.cursor() as cursor:
-                return clients_of_all(cursor, self._file.tables)
+                return {id: clients_of(cursor, table) for id, table in self._file.tables.items()}
         except duckdb.Error as error:
             raise explain(self.path, error) from None
 
@@ -302,10 +289,10 @@ class StateStore:
         return Answered(query.ticket, failure=f"the state on disk cannot answer: {reason}")
 
     def _run_sql(self, waited_ns: int, query: Sql) -> list[Any]:
-        tables = {s: table for s, table in self._file.tables.items() if s in query.shards}
+        tables = {id: table for id, table in self._file.tables.items() if id in query.groups}
         # Closing the cursor ends its transaction.
         with self._file.cursor() as cursor:
-            scans = Scans(cursor, tables, self._file.known, query.hashed)
+            scans = Scans(cursor, tables, query.shards)
             return self._sql_runner.run(query, waited_ns, scans)
 
     # ---- flushes ----
@@ -313,15 +300,14 @@ class StateStore:
     def _flush_all(self) -> None:
         try:
             while not self._closing.is_set():
-                effects = self._take_effects()
-                if effects:
+                effect = self._flushes.take(self._idle_s())
+                if effect is not None:
                     began_ns = self._clock.now_ns()
-                    answers = self._write_until_done(effects)
+                    answer = self._write_until_done(effect)
                     self.flushes.add(self._clock.now_ns() - began_ns)
                     self._rests_ns = self._clock.now_ns() + int(CHECKPOINT_REST_S * SECOND_NS)
-                    for answer in answers:
-                        self._on_event(answer)
-                    self._let_go(effects)
+                    self._on_event(answer)
+                    self._let_go(effect)
                 self._look_after()
             if self._file.wal_bytes():
                 self._checkpoint()
@@ -333,32 +319,28 @@ class StateStore:
             log.exception("the state failed")
             self._on_failure(DiskError(f"the state {self.path} failed: {error!r}"))
 
-    def _take_effects(self) -> list[Flush | Load | Drop]:
-        """The next one, with flushes of other shards that follow it and fit into a transaction with it."""
-        effects, room = list[Flush | Load | Drop](), TOGETHER_BYTES
-        effect = self._flushes.take(IDLE_S)
-        while effect is not None:
-            effects.append(effect)
-            room -= _room_for(effect)
-            is_full = room <= 0 or len(effects) == TOGETHER_MAX
-            effect = None if is_full else self._flushes.take_if(partial(_fits, room))
-        return effects
+    def _idle_s(self) -> float:
+        """How long to wait for a flush."""
+        if not any(mark.dead for mark in self._file.known.values()):
+            return IDLE_S
+        return min(max(self._deletion_due_ns - self._clock.now_ns(), 0) / SECOND_NS, IDLE_S)
 
-    def _write_until_done(self, effects: list[Flush | Load | Drop]) -> list[Answered]:
+    def _write_until_done(self, effect: Flush | Load | Drop) -> Answered:
         """A failure is why a chunk of a snapshot cannot be written: another node has sent it, so it spoils nothing
         here."""
-        first, told, done, failure = effects[0], "", False, None
-        rows: list[list[Any]] = [[] for _ in effects]
+        told, done, failure = "", False, None
+        is_chunk = isinstance(effect, Load) and bool(effect.table)
+        rows: list[Any] = []
         while not done:
             try:
-                rows = self._write(effects)
+                rows = self._write(effect)
                 done = True
             except (pa.ArrowException, KeyError, TypeError, ValueError) as error:
-                if not (isinstance(first, Load) and first.table):
+                if not is_chunk:
                     raise
                 failure, done = first_line(error), True
             except duckdb.Error as error:
-                if isinstance(first, Load) and first.table and is_refused(error):
+                if is_chunk and is_refused(error):
                     failure = first_line(error)
                     break
                 reason = self._overcome(error)
@@ -370,92 +352,52 @@ class StateStore:
         if told:
             self._on_event(FlushStalled(""))
         if failure is not None:
-            log.warning("a chunk of a snapshot of shard %s is not usable: %s", first.shard, failure)
-        return [
-            Answered(effect.ticket, answer, failure)
-            for effect, answer in zip(effects, rows, strict=True)
-        ]
+            log.warning(
+                "a chunk of a snapshot of group %s is not usable: %s", effect.group, failure
+            )
+        return Answered(effect.ticket, rows, failure)
 
-    def _write(self, effects: list[Flush | Load | Drop]) -> list[list[Any]]:
-        """What each of them answers."""
-        file, effect = self._file, effects[0]
-        if isinstance(effect, Drop):
-            file.drop_shard(effect.shard)
-        elif isinstance(effect, Flush):
-            return self._flush([flush for flush in effects if isinstance(flush, Flush)])
-        elif effect.table or effect.mark is not None:
-            self._add_tables([effect])
-            self._writer.load(effect, file.tables[effect.shard])
-            if effect.mark is not None:
-                file.known = {**file.known, effect.shard: effect.mark}
-        else:
-            self._add_tables([effect])
-            if file.clear(effect.shard):
-                self._checkpoint()
-        return [[]]
-
-    def _flush(self, flushes: list[Flush]) -> list[list[Any]]:
+    def _write(self, effect: Flush | Load | Drop) -> list[Any]:
         file = self._file
-        self._add_tables(flushes)
-        # What failed may have been durable before.
-        new = [f for f in flushes if file.known.get(f.shard, Mark()).last < f.mark.last]
-        if new:
-            known = {**file.known, **{flush.shard: flush.mark for flush in new}}
-            tables = {**file.tables}
+        if isinstance(effect, Drop):
+            file.drop_group(effect.group)
+            return []
+        if effect.group not in file.tables:
+            file.add_group(effect.group)
+            self._checkpoint()  # a new table is not left to the replay of the file's log
+        if isinstance(effect, Flush):
+            return [self._flush(effect)]
+        if effect.table or effect.mark is not None:
+            self._writer.load(effect, file.tables[effect.group])
+            if effect.mark is not None:
+                file.known = {**file.known, effect.group: effect.mark}
+        else:
+            file.clear(effect.group)
+        return []
 
-            def finish(db: DuckDBPyConnection) -> None:
-                for flush in new:
-                    if flush.split is not None:
-                        split_off(db, flush.shard, flush.split, known, tables)
-                    if flush.merged is not None:
-                        merge(db, flush.shard, flush.merged, known, tables)
-                set_marks(db, {flush.shard: known[flush.shard] for flush in new})
+    def _flush(self, flush: Flush) -> Mark:
+        file, group = self._file, flush.group
+        mark = file.known.get(group, Mark())
+        if mark.last >= flush.mark.last:
+            return mark  # what failed may have been durable before
+        while ranges := in_the_way(flush, mark.dead):
+            if self._closing.is_set():
+                raise _Closed
+            file.delete_dead(group, ranges)
+            mark = file.known[group]
+        mark, written_bytes = self._writer.write(flush, file.tables[group], mark.dead)
+        self._flushed_bytes += written_bytes
+        file.known = {**file.known, group: mark}
+        return mark
 
-            of_each = [(flush, file.tables[flush.shard]) for flush in new]
-            self._flushed_bytes += self._writer.write(of_each, finish)
-            for flush in new:
-                self._expect_of_neighbours(flush)
-            file.known, file.tables = known, tables
-        return [self._told_of(flush) for flush in flushes]
-
-    def _told_of(self, flush: Flush) -> list[Any]:
-        known = self._file.known
-        if flush.split is not None:
-            new = known.get(flush.split.shard, Mark())
-            return [known[flush.shard], new if new.first == flush.mark.last else None]
-        return [known[flush.shard]] if flush.merged is not None else []
-
-    def _expect_of_neighbours(self, flush: Flush) -> None:
-        """A shard that gets keys of another one may have values as long as that one's."""
-        longest = self._file.longest
-        if flush.split is not None:
-            self._file.expect(flush.split.shard, longest[flush.shard])
-        if flush.merged is not None:
-            self._file.expect(flush.shard, longest[flush.merged])
-
-    def _let_go(self, effects: list[Flush | Load | Drop]) -> None:
+    def _let_go(self, effect: Flush | Load | Drop) -> None:
         """Bit by bit, with pauses: freeing all of it in one go would keep the interpreter from as many turns."""
         freed = 0
-        for effect in effects:
-            while isinstance(effect, Flush) and effect.batches and not self._closing.is_set():
-                freed += len(effect.batches.pop().batch)
-                if freed >= FREED_AT_ONCE:
-                    freed = 0
-                    time.sleep(FREEING_PAUSE_S)
-
-    def _add_tables(self, effects: Sequence[Flush | Load]) -> None:
-        """Of new shards; they are made for all that wait, as they are not left to the replay of the file's log."""
-        tables = self._file.tables
-        if all(effect.shard in tables for effect in effects):
-            return
-        waiting = [e for e in self._flushes.items() if not isinstance(e, Drop)]
-        self._file.add_shards(
-            {
-                e.shard: (e.keyspace, e.mark if isinstance(e, Flush) else None)
-                for e in [*waiting, *effects] if e.shard not in tables
-            }
-        )  # fmt: skip
-        self._checkpoint()
+        while isinstance(effect, Flush) and effect.batches and not self._closing.is_set():
+            freed += len(effect.batches.pop().batch)
+            if freed >= FREED_AT_ONCE:
+                freed = 0
+                time.sleep(FREEING_PAUSE_S)
 
     def _overcome(self, error: duckdb.Error) -> str:
         """Make it possible to try again; the reason if there has to be more space for it. Raises DiskError."""
@@ -493,6 +435,8 @@ class StateStore:
         if now_ns >= self._retention_due_ns:
             self._retention_due_ns = now_ns + int(RETENTION_INTERVAL_S * SECOND_NS)
             self._keep_only()
+        if now_ns >= self._deletion_due_ns:
+            self._delete_dead()
         wal_bytes = self._file.wal_bytes()
         # What was appended in bulk is in the file, and next to nothing of it in the file's log.
         much = max(wal_bytes, self._flushed_bytes) >= CHECKPOINT_BYTES_MIN
@@ -501,6 +445,21 @@ class StateStore:
         due = full or (much and paused) or now_ns >= self._checkpoint_due_ns
         if due and wal_bytes and now_ns >= self._checkpoint_not_before_ns:
             self._checkpoint()
+
+    def _delete_dead(self) -> None:
+        """One slice, if a group has dead rows."""
+        known, began_ns = self._file.known, self._clock.now_ns()
+        group = next((id for id, mark in known.items() if mark.dead), None)
+        if group is None:
+            return
+        try:
+            self._file.delete_dead(group, known[group].dead)
+            pause_ns = DELETION_PAUSE * (self._clock.now_ns() - began_ns)
+        except duckdb.Error as error:
+            log.warning("rows of deleted shards are not taken out for now: %s", first_line(error))
+            self._overcome(error)
+            pause_ns = int(DELETION_RETRY_S * SECOND_NS)
+        self._deletion_due_ns = self._clock.now_ns() + pause_ns
 
     def _keep_only(self) -> None:
         try:
@@ -536,20 +495,9 @@ class StateStore:
             self._checkpoint_due_ns = ended_ns + self._checkpoint_interval_ns
             self._checkpoint_again_ns = ended_ns + CHECKPOINT_PAUSE * (ended_ns - began_ns)
             marks = self._file.known
-            self._on_event(Checkpointed({shard: mark.last for shard, mark in marks.items()}))
+            self._on_event(Checkpointed({group: mark.last for group, mark in marks.items()}))
             return
         self._checkpoint_not_before_ns = self._clock.now_ns() + int(CHECKPOINT_RETRY_S * SECOND_NS)
-
-
-def _fits(room: int, effect: Flush | Load | Drop) -> bool:
-    return _room_for(effect) <= room
-
-
-def _room_for(effect: Flush | Load | Drop) -> int:
-    """What it takes of a transaction: all of one, if it concerns another shard or is no flush."""
-    if not isinstance(effect, Flush) or effect.split is not None or effect.merged is not None:
-        return TOGETHER_BYTES
-    return effect.size
 
 
 class _Closed(Exception):

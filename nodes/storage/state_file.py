@@ -13,26 +13,21 @@ goes on from the last checkpoint, the file starts from there and that log is thr
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import shutil
 import threading
-from dataclasses import replace
-from typing import TYPE_CHECKING
+from dataclasses import fields, replace
+from typing import TYPE_CHECKING, TypeVar
 
+import cbor2
 import duckdb
 
-from bus_kv.core.machine import Mark, absorbed_of, pairs_of
+from bus_kv.core.machine import Mark, pairs_of
+from bus_kv.protocol.ranges import Ranges
 from nodes.storage.log import DiskError, DiskFull, sync_directory
-from nodes.storage.state_schema import (
-    KV_COLUMNS,
-    SAMPLE_HASH,
-    SCHEMA,
-    ShardTable,
-    next_number,
-)
-from nodes.storage.state_snapshot import clear_shard
-from nodes.storage.state_split import add_mark, adopt, set_marks, set_table
+from nodes.storage.state_ranges import delete_slice
+from nodes.storage.state_schema import KV_COLUMNS, SAMPLE_HASH, SCHEMA, GroupTable
+from nodes.storage.state_snapshot import clear_group
 from nodes.storage.state_undo import (
     BLOCK_BYTES,
     UNDO_SUFFIX,
@@ -43,7 +38,7 @@ from nodes.storage.state_undo import (
 )  # fmt: skip
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable
     from pathlib import Path
     from typing import TypeAlias
 
@@ -51,7 +46,7 @@ if TYPE_CHECKING:
 
     GoesOn: TypeAlias = Callable[[dict[str, Mark]], bool]
 
-FORMAT_VERSION = 9
+FORMAT_VERSION = 10
 STATE_NAME = "state.duckdb"
 TEMPORARY_NAME = "state.tmp"
 TEMPORARY_SIZE_MAX = "4GB"
@@ -60,13 +55,10 @@ PEEK_NAME = "state.peek"
 ROW_GROUP_ROWS = 30_720
 """A quarter of DuckDB's default; it has to be a multiple of 2048. Whole row groups of a flush go straight to the file;
 what is less than one goes through the write-ahead log, and a checkpoint writes it again with its neighbours."""
-OWN_TABLES = 16
-"""So many shards of a node have a kv table each. Further ones share, because every table is a statement of a flush."""
-SHARERS_MAX = 64
-SHARED_KEYS_MAX = 100_000
-"""A cold page looks at every row of its table: a shard does not join one that is larger."""
 WAL_SUFFIXES = (".wal", ".wal.checkpoint", ".wal.recovery")
 SUFFIXES = ("", *WAL_SUFFIXES, UNDO_SUFFIX)
+
+Result = TypeVar("Result")
 
 
 class NoMemory(DiskFull):
@@ -86,11 +78,11 @@ class StateFile:
         """`goes_on` tells whether the node's log goes on from these marks."""
         self.path = directory / STATE_NAME
         self._guard = threading.Lock()
-        self.tables: dict[str, ShardTable] = {}
+        self.tables: dict[str, GroupTable] = {}
         self.known: dict[str, Mark] = {}
         """Marks of what was told to be flushed."""
         self.longest: dict[str, int] = {}
-        """Per shard, a length that none of its values exceeds."""
+        """Per group, a length that none of its values exceeds."""
         self.is_hashed = False
         """The oplog's key_hash is what this version of DuckDB computes."""
         try:
@@ -109,8 +101,7 @@ class StateFile:
             self._check(incarnation)
             self.tables, self.known = self._read_tables(), self.marks()
             self._drop_unfinished()
-            longest = {kv: self._longest(kv) for kv in {t.kv for t in self.tables.values()}}
-            self.longest = {shard: longest[table.kv] for shard, table in self.tables.items()}
+            self.longest = {group: self._longest(table) for group, table in self.tables.items()}
         except duckdb.Error as error:
             self.close()
             raise explain(self.path, error) from None
@@ -176,28 +167,21 @@ class StateFile:
 
     def _drop_unfinished(self) -> None:
         """A snapshot that did not come to its end is nothing."""
-        for shard, mark in self.known.items():
+        for group, mark in self.known.items():
             if not mark.last:
-                self.clear(shard)
+                self.clear(group)
 
-    def _read_tables(self) -> dict[str, ShardTable]:
-        rows = self._instance.execute(
-            "SELECT shard, number, keyspace, kv, origins, merged FROM state.marks"
-        ).fetchall()
-        return {
-            shard: ShardTable(
-                number, keyspace, kv, tuple(map(tuple, json.loads(origins))), tuple(merged)
-            )
-            for shard, number, keyspace, kv, origins, merged in rows
-        }
+    def _read_tables(self) -> dict[str, GroupTable]:
+        rows = self._instance.execute("SELECT group_id, number FROM state.marks").fetchall()
+        return {group: GroupTable(number) for group, number in rows}
 
-    def _longest(self, kv: int) -> int:
-        query = f"SELECT coalesce(max(value_bytes), 0) FROM state.kv_{kv}"
+    def _longest(self, table: GroupTable) -> int:
+        query = f"SELECT coalesce(max(value_bytes), 0) FROM state.{table.name}"
         return int(self._instance.execute(query).fetchall()[0][0])
 
-    def expect(self, shard: str, longest: int) -> None:
+    def expect(self, group: str, longest: int) -> None:
         """Values up to this length are about to be written."""
-        self.longest[shard] = max(self.longest.get(shard, 0), longest)
+        self.longest[group] = max(self.longest.get(group, 0), longest)
 
     def cursor(self) -> DuckDBPyConnection:
         """A connection of its own to the instance, for one thread."""
@@ -205,72 +189,56 @@ class StateFile:
             return self._instance.cursor()
 
     def marks(self) -> dict[str, Mark]:
-        return _marks(self._instance)
+        return read_marks(self._instance)
 
-    def add_shards(self, added: Mapping[str, tuple[str, Mark | None]]) -> None:
-        """Make room for shards, each of a keyspace: their tables, and marks that say that nothing is flushed. With the
-        mark of its first flush a shard may share a kv table."""
-        tables = dict(self.tables)
-        newest = _newest_tables(tables, self.marks())
-        kvs = {table.kv for table in tables.values()}
+    def add_group(self, group: str) -> None:
+        """Make its kv table, and a mark that says that nothing is flushed. Raises duckdb.Error."""
+        table = GroupTable(max([other.number for other in self.tables.values()], default=0) + 1)
 
         def create(db: DuckDBPyConnection) -> None:
-            for number, (shard, (keyspace, mark)) in enumerate(
-                added.items(), next_number(tables.values())
-            ):
-                kv, sharers = newest.get(keyspace, (0, []))
-                if mark is None or len(kvs) < OWN_TABLES or not _has_room(sharers, mark):
-                    kv, sharers = number, []
-                    kvs.add(kv)
-                    db.execute(f"CREATE TABLE state.kv_{kv} ({KV_COLUMNS})")
-                empty = replace(Mark(), start=mark.start, end=mark.end) if mark else Mark()
-                newest[keyspace] = kv, [*sharers, empty]
-                tables[shard] = ShardTable(number, keyspace, kv)
-                add_mark(db, shard, tables[shard], empty.start, empty.end)
+            db.execute(f"CREATE TABLE state.{table.name} ({KV_COLUMNS})")
+            row = [group, table.number, _encoded(Mark())]
+            db.execute("INSERT INTO state.marks VALUES (?, ?, 0, ?)", row)
 
         transaction(self._instance, create)
-        self.tables = tables
+        self.tables = {**self.tables, group: table}
 
-    def clear(self, shard: str) -> bool:
-        """Nothing of the shard is left, and its mark says so. Returns whether it has another kv table now, because the
-        one that it had is shared. Raises duckdb.Error."""
-        table, marks = self.tables[shard], self.marks()
-        others = {id: other for id, other in self.tables.items() if id != shard}
-        is_shared = table.kv in [other.kv for other in others.values()]
-        kv = next_number(self.tables.values()) if is_shared else table.kv
-        changed = {shard: ShardTable(table.number, table.keyspace, kv)}
+    def clear(self, group: str) -> None:
+        """Nothing of the group is left, and its mark says so. Raises duckdb.Error."""
 
         def work(db: DuckDBPyConnection) -> None:
-            for id, other in others.items():
-                for number in table.numbers:
-                    if number in dict(other.origins):
-                        changed[id] = adopt(db, changed.get(id, other), marks[id], number)
-            clear_shard(db, table, marks[shard] if is_shared else None)
-            if is_shared:
-                db.execute(f"CREATE TABLE state.{changed[shard].name} ({KV_COLUMNS})")
-            for now in changed.values():
-                set_table(db, now)
-            set_marks(db, {shard: Mark()})
+            clear_group(db, self.tables[group])
+            set_mark(db, group, Mark())
 
         # First: it may be durable although DuckDB reports a failure.
-        self.known = {**self.known, shard: Mark()}
+        self.known = {**self.known, group: Mark()}
         transaction(self._instance, work)
-        self.tables = {**self.tables, **changed}
-        return is_shared
 
-    def drop_shard(self, shard: str) -> None:
+    def delete_dead(self, group: str, ranges: Ranges) -> None:
+        """Delete a slice of these dead ranges. With the last one they leave the mark. Raises duckdb.Error."""
+
+        def work(db: DuckDBPyConnection) -> Mark:
+            mark = self.known[group]
+            if delete_slice(db, self.tables[group], ranges):
+                mark = replace(mark, dead=mark.dead - ranges)
+                set_mark(db, group, mark)
+            return mark
+
+        self.known = {**self.known, group: transaction(self._instance, work)}
+
+    def drop_group(self, group: str) -> None:
         """Nothing of it is left, nor is it known. Raises duckdb.Error."""
-        if shard not in self.tables:
+        if group not in self.tables:
             return
-        self.clear(shard)
-        self.known = {id: mark for id, mark in self.known.items() if id != shard}
+        self.clear(group)
+        self.known = {id: mark for id, mark in self.known.items() if id != group}
 
         def drop(db: DuckDBPyConnection) -> None:
-            db.execute(f"DROP TABLE state.{self.tables[shard].name}")
-            db.execute("DELETE FROM state.marks WHERE shard = ?", [shard])
+            db.execute(f"DROP TABLE state.{self.tables[group].name}")
+            db.execute("DELETE FROM state.marks WHERE group_id = ?", [group])
 
         transaction(self._instance, drop)
-        self.tables = {id: table for id, table in self.tables.items() if id != shard}
+        self.tables = {id: table for id, table in self.tables.items() if id != group}
 
     def wal_bytes(self) -> int:
         try:
@@ -304,43 +272,15 @@ class StateFile:
     def _recall(self) -> None:
         """Take the marks on disk for known: what failed may have been durable before. Raises DiskError."""
         marks = self.marks()
-        merged = {created for mark in marks.values() for created, _ in mark.absorbed}
-        for shard, mark in self.known.items():
-            if mark.created in merged:
-                continue
-            if shard not in marks or marks[shard].last < mark.last:
-                raise damaged(self.path, f"shard {shard} has lost what was flushed")
+        for group, mark in self.known.items():
+            if group not in marks or marks[group].last < mark.last:
+                raise damaged(self.path, f"group {group} has lost what was flushed")
         self.known = marks
 
     def close(self) -> None:
         with self._guard:
             self._instance.close()
             self._undo.close()
-
-
-def _newest_tables(
-    tables: Mapping[str, ShardTable], marks: Mapping[str, Mark]
-) -> dict[str, tuple[int, list[Mark]]]:
-    """Keyspace -> its newest kv table, and the marks of the shards that have their keys there."""
-    newest: dict[str, tuple[int, list[Mark]]] = {}
-    for shard, table in tables.items():
-        kv, sharers = newest.get(table.keyspace, (0, []))
-        if table.kv >= kv:
-            sharers = sharers if table.kv == kv else []
-            newest[table.keyspace] = table.kv, [*sharers, marks[shard]]
-    return newest
-
-
-def _has_room(sharers: Sequence[Mark], mark: Mark) -> bool:
-    """Whether a new shard with this range may join the kv table that these share."""
-    is_small = len(sharers) < SHARERS_MAX and sum([s.keys for s in sharers]) <= SHARED_KEYS_MAX
-    return bool(sharers) and is_small and not any(_overlap(mark, other) for other in sharers)
-
-
-def _overlap(one: Mark, other: Mark) -> bool:
-    return (one.end is None or other.start < one.end) and (
-        other.end is None or one.start < other.end
-    )
 
 
 def _clear(directory: Path) -> None:
@@ -353,21 +293,27 @@ def _clear(directory: Path) -> None:
         (directory / f"{STATE_NAME}.new{suffix}").unlink(missing_ok=True)
 
 
-def _marks(db: DuckDBPyConnection) -> dict[str, Mark]:
-    rows = db.execute(
-        "SELECT shard, epoch, last, time_ms, keys, data_bytes, lineage, range_start, range_end, first, "
-        "created, absorbed, held, set_back FROM state.marks ORDER BY number"
-    ).fetchall()
-    marks = {shard: Mark(*columns) for shard, *columns in rows}
-    return {
-        shard: replace(
-            mark,
-            lineage=pairs_of(json.loads(str(mark.lineage))),
-            absorbed=absorbed_of(json.loads(str(mark.absorbed))),
-            set_back=pairs_of(json.loads(str(mark.set_back))),
-        )
-        for shard, mark in marks.items()
-    }
+def read_marks(db: DuckDBPyConnection) -> dict[str, Mark]:
+    rows = db.execute("SELECT group_id, mark FROM state.marks ORDER BY number").fetchall()
+    return {group: _decoded(mark) for group, mark in rows}
+
+
+def set_mark(db: DuckDBPyConnection, group: str, mark: Mark) -> None:
+    """Up to where a group is on disk from now on."""
+    update = "UPDATE state.marks SET time_ms = ?, mark = ? WHERE group_id = ?"
+    db.execute(update, [mark.time_ms, _encoded(mark), group])
+
+
+def _encoded(mark: Mark) -> bytes:
+    return cbor2.dumps({field.name: getattr(mark, field.name) for field in fields(mark)})
+
+
+def _decoded(encoded: bytes) -> Mark:
+    mark = Mark(**cbor2.loads(encoded))
+    return replace(
+        mark, lineage=pairs_of(mark.lineage), set_back=pairs_of(mark.set_back),
+        ranges=Ranges(mark.ranges), dead=Ranges(mark.dead),
+    )  # fmt: skip
 
 
 def _last_checkpoint_suffices(directory: Path, goes_on: GoesOn) -> bool:
@@ -383,7 +329,7 @@ def _last_checkpoint_suffices(directory: Path, goes_on: GoesOn) -> bool:
             version = "SELECT value FROM state.meta WHERE name = 'format_version'"
             if db.execute(version).fetchall() != [(str(FORMAT_VERSION),)]:
                 return False
-            marks = _marks(db)
+            marks = read_marks(db)
     except duckdb.Error:
         return False  # what is wrong will be told when the file is opened
     finally:
@@ -440,16 +386,17 @@ def set_aside(directory: Path) -> Path | None:
     return aside
 
 
-def transaction(db: DuckDBPyConnection, work: Callable[[DuckDBPyConnection], object]) -> None:
+def transaction(db: DuckDBPyConnection, work: Callable[[DuckDBPyConnection], Result]) -> Result:
     """Do it as a whole or not at all."""
     db.execute("BEGIN TRANSACTION")
     try:
-        work(db)
+        result = work(db)
         db.execute("COMMIT")
     except BaseException:
         with contextlib.suppress(duckdb.Error):
             db.execute("ROLLBACK")
         raise
+    return result
 
 
 def quoted(text: str) -> str:

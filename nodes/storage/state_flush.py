@@ -1,4 +1,4 @@
-"""Writing flushes: everything they carry, and the marks, in one transaction.
+"""Writing a flush: everything it carries, and the mark, in one transaction.
 
 Rows reach DuckDB as Arrow tables over its C interface, and Python does as little for a row as it can, because it holds
 the interpreter that the event loop needs as well: columns are built from whole lists, a piece at a time; what is the
@@ -10,34 +10,38 @@ current, as Python variables are out of reach of a locked instance.
 from __future__ import annotations
 
 import time
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from bus_kv.protocol.batch import APPLIED, shown_client
+from bus_kv.protocol.batch import APPLIED, DECIDE, LOCK, shown_client
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.logged import applied_count, told_values
 from bus_kv.protocol.tracing import select_traces, split_context
-from nodes.storage.state_file import transaction
+from bus_kv.protocol.transactions import order_of
+from nodes.storage.state_file import set_mark, transaction
+from nodes.storage.state_ranges import mark_after, within
 from nodes.storage.state_schema import ROLLED_BACK, key_hash
 from nodes.storage.state_snapshot import largest_in_chunk, write_chunk
-from nodes.storage.state_split import set_marks
-from nodes.storage.state_txns import HEADS, decided_in, txn_of
+from nodes.storage.state_txns import decided_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from duckdb import DuckDBPyConnection
 
-    from bus_kv.core.machine import Flush, Load
+    from bus_kv.core.machine import Flush, Load, Mark
     from bus_kv.protocol.logged import LoggedBatch
-    from nodes.storage.state_schema import ShardTable
+    from bus_kv.protocol.ranges import Ranges
+    from nodes.storage.state_schema import GroupTable
 
 OPERATION_BYTES = 64
 """What an operation takes in the oplog beside its key and value."""
 PIECE_ROWS = 4096
 """Operations whose columns are built at once: some 300 us, in which the event loop can do nothing."""
+PIECE_TXNS = 512
 PIECE_PAUSE_S = 0.0005
 """After each, so that the loop's turns are not late by several pieces."""
 
@@ -46,19 +50,15 @@ def _run(value: Any) -> Any:
     return pa.run_end_encoded(pa.int32(), value)
 
 
-_FLUSHED = pa.schema({"shard_number": pa.int32(), "last": pa.int64(), "time_ms": pa.int64()})
-_NEWEST = pa.schema({"kv": pa.int32(), "shard_number": pa.int32(), "seq": pa.int64()})
-_DELETED = pa.schema({"kv": pa.int32(), "key": pa.binary()})
-_TRACES = pa.schema(
-    {
-        "shard_number": pa.int32(), "epoch": pa.int64(), "seq": pa.int64(), "trace_id": pa.string(),
-    }
-)  # fmt: skip
+_NEWEST = pa.schema({"seq": pa.int64()})
+_DELETED = pa.schema({"key": pa.binary()})
+_TRACES = pa.schema({"epoch": pa.int64(), "seq": pa.int64(), "trace_id": pa.string()})
 _TXNS = pa.schema(
     {
-        "shard_number": pa.int32(), "epoch": pa.int64(), "seq": pa.int64(), "time_ms": pa.int64(),
-        "client": pa.string(), "number": pa.uint64(), "is_committed": pa.bool_(), "participants": pa.string(),
-        "took_ms": pa.int64(), "key": pa.binary(), "trace_id": pa.string(),
+        "epoch": pa.int64(), "seq": pa.int64(), "place": pa.int32(), "time_ms": pa.int64(),
+        "client": pa.string(), "number": pa.uint64(), "is_committed": pa.bool_(),
+        "key": pa.binary(), "tokens": pa.list_(pa.binary()), "participants": pa.string(),
+        "took_ms": pa.int64(), "refused": pa.binary(), "trace_id": pa.string(),
     }
 )  # fmt: skip
 _OPERATIONS = pa.schema(
@@ -67,20 +67,18 @@ _OPERATIONS = pa.schema(
         "first_seq": _run(pa.int64()), "time_ms": _run(pa.int64()), "op": pa.uint8(),
         "key": pa.binary(), "value": pa.binary(), "expires_at": pa.int64(),
         "client": _run(pa.string()), "first_number": _run(pa.uint64()),
-        "is_txn": _run(pa.bool_()), "shard_number": _run(pa.int32()), "outcome": pa.uint8(),
+        "is_txn": _run(pa.bool_()), "outcome": pa.uint8(),
     }
 )  # fmt: skip
-"""`place` counts the rows of a piece; `begin`, `first_seq` and `first_number` are those of the run's first row."""
-_RUNS = (
-    pa.int32(), pa.int64(), pa.uint64(), pa.int64(), pa.int64(), pa.string(), pa.bool_(), pa.int32()
-)  # fmt: skip
-"""begin, first_seq, first_number, epoch, time_ms, client, is_txn, shard_number."""
+"""`place` counts the rows of a piece; `begin`, `first_seq` and `first_number` are those of the run's first row. The
+operations of a transaction all have its number."""
+_RUNS = (pa.int32(), pa.int64(), pa.uint64(), pa.int64(), pa.int64(), pa.string(), pa.bool_())
+"""begin, first_seq, first_number, epoch, time_ms, client, is_txn."""
 _PLACES = pa.array(range(2 * PIECE_ROWS), pa.int32())
 
 _REQUESTS = pa.schema(
     {
-        "shard_number": pa.int32(), "client": pa.string(), "first": pa.uint64(),
-        "last": pa.uint64(), "numbers": pa.binary(),
+        "client": pa.string(), "first": pa.uint64(), "last": pa.uint64(), "numbers": pa.binary(),
         "indexes": pa.binary(), "outcomes": pa.binary(), "digests": pa.binary(),
         "epoch": pa.int64(), "first_seq": pa.int64(), "time_ms": pa.int64(), "told": pa.binary(),
     }
@@ -89,36 +87,34 @@ _REQUESTS = pa.schema(
 _SEQ = "first_seq + (place - begin)"
 _LOGGED = f"""
 epoch, {_SEQ}, time_ms, op, key, {key_hash("key")}, value, client,
-first_number + (place - begin)::UBIGINT, is_txn
+first_number + if(is_txn, 0, place - begin)::UBIGINT, is_txn
 """
 _UPSERT = f"""
-INSERT INTO state.kv_{{kv}}
+INSERT INTO state.kv_{{number}}
 SELECT key, value, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
-WHERE (shard_number, {_SEQ}) IN (SELECT (shard_number, seq) FROM newest WHERE kv = {{kv}})
+WHERE {_SEQ} IN (FROM newest)
 ON CONFLICT (key) DO UPDATE SET
     value = excluded.value, value_bytes = excluded.value_bytes, epoch = excluded.epoch,
     seq = excluded.seq, expires_at = excluded.expires_at
 """
-_DELETE = """
-DELETE FROM state.kv_{kv} USING deleted WHERE kv_{kv}.key = deleted.key AND deleted.kv = {kv}
-"""
-_LOG = f"INSERT INTO state.oplog SELECT shard_number, {_LOGGED}, outcome FROM operations"
+_DELETE = "DELETE FROM state.kv_{number} USING deleted WHERE kv_{number}.key = deleted.key"
+_LOG = f"INSERT INTO state.oplog SELECT {{number}}, {_LOGGED}, outcome FROM operations"
 _LOG_ROLLED_BACK = f"""
-INSERT INTO state.oplog SELECT shard_number, {_LOGGED}, {ROLLED_BACK} FROM rolled_back AS told
-WHERE NOT EXISTS (
+INSERT INTO state.oplog SELECT {{number}}, {_LOGGED}, {ROLLED_BACK} FROM rolled_back AS told
+WHERE {{is_own}} AND NOT EXISTS (
     SELECT 1 FROM state.oplog
-    WHERE oplog.shard_number = told.shard_number AND oplog.epoch = told.epoch AND oplog.seq = {_SEQ}
+    WHERE oplog.group_number = {{number}} AND oplog.epoch = told.epoch AND oplog.seq = {_SEQ}
 )
 """
-"""Several replicas may have had it, and each tells it."""
+"""Several replicas may have had it, and each tells it. A range that was lost since has no history."""
 _LOG_PARTS = f"""
 INSERT INTO state.oplog_parts
-SELECT shard_number, last, time_ms, sum(bytes)::BIGINT FROM flushed JOIN (
-    SELECT shard_number, {OPERATION_BYTES} + octet_length(key) + coalesce(octet_length(value), 0) AS bytes
-    FROM operations UNION ALL SELECT shard_number, {OPERATION_BYTES} FROM txns
-) USING (shard_number) GROUP BY ALL
+SELECT ?, ?, ?, sum(bytes)::BIGINT FROM (
+    SELECT {OPERATION_BYTES} + octet_length(key) + coalesce(octet_length(value), 0) AS bytes FROM operations
+    UNION ALL SELECT {OPERATION_BYTES} + octet_length(key) * (1 + len(tokens)) FROM txns
+)
 """
-"""What each flush has added to the oplog."""
+"""What a flush has added to the oplog."""
 
 
 class _Source:
@@ -142,78 +138,65 @@ class FlushWriter:
     """Writes flushes over a cursor of its own."""
 
     def __init__(self, cursor: DuckDBPyConnection, expect: Callable[[str, int], None]) -> None:
-        """`expect` is told, before values are written, of which shard and how long they are at most."""
+        """`expect` is told, before values are written, of which group and how long they are at most."""
         self._cursor, self._expect = cursor, expect
         self._sources = {
-            "flushed": _Source(_FLUSHED), "newest": _Source(_NEWEST), "deleted": _Source(_DELETED),
+            "newest": _Source(_NEWEST), "deleted": _Source(_DELETED),
             "operations": _Source(_OPERATIONS), "requests": _Source(_REQUESTS),
             "rolled_back": _Source(_OPERATIONS), "traces": _Source(_TRACES), "txns": _Source(_TXNS),
         }  # fmt: skip
         for name, source in self._sources.items():
             cursor.register(name, source)
 
-    def write(
-        self, flushes: Sequence[tuple[Flush, ShardTable]],
-        finish: Callable[[DuckDBPyConnection], object],
-    ) -> int:  # fmt: skip
-        """All of them and what `finish` does, or nothing; the bytes of their operations. Raises duckdb.Error."""
-        done = [(table.number, logged) for flush, table in flushes for logged in flush.batches]
-        undone = {
-            (table.number, logged.epoch, logged.first): (table.number, logged)
-            for flush, table in flushes for logged in flush.rolled_back
-        }  # fmt: skip
-        marks = [(table.number, flush.mark.last, flush.mark.time_ms) for flush, table in flushes]
-        decided = [
-            (table.number, *row)
-            for flush, table in flushes for row in decided_in(flush.batches, flush.shard)
-        ]  # fmt: skip
+    def write(self, flush: Flush, table: GroupTable, dead: Ranges) -> tuple[Mark, int]:
+        """All of it or nothing. Returns the new mark, and the bytes of the operations. Raises duckdb.Error."""
+        done, records = flush.batches, flush.records
+        undone = {(logged.epoch, logged.first): logged for logged in flush.rolled_back}.values()
+        newest = [record[2] for record in records.values() if record is not None]
+        deleted = [key for key, record in records.items() if record is None]
         rows = {
-            "flushed": _rows(_FLUSHED, marks), "newest": _newest(flushes),
-            "deleted": _deleted(flushes), "operations": _operations(done),
-            "requests": _requests(done), "rolled_back": _operations(undone.values()),
-            "traces": _traces([*done, *undone.values()]), "txns": _rows(_TXNS, decided),
+            "newest": _table(_NEWEST, [newest]), "deleted": _table(_DELETED, [deleted]),
+            "operations": _operations(done), "requests": _requests(done), "txns": _txns(done),
+            "rolled_back": _operations(undone), "traces": _traces([*done, *undone]),
         }  # fmt: skip
-        longest = _longest(rows["operations"]["value"])
-        for flush, _ in flushes:
-            self._expect(flush.shard, longest)
+        self._expect(flush.group, _longest(rows["operations"]["value"]))
         for name, source in self._sources.items():
             source.rows = rows[name]
 
-        def write(db: DuckDBPyConnection) -> None:
-            self._write(db, {table.kv for _, table in flushes})
-            finish(db)
+        def write(db: DuckDBPyConnection) -> Mark:
+            self._write(db, table.number, flush.mark)
+            mark = mark_after(db, table, flush, dead)
+            set_mark(db, flush.group, mark)
+            return mark
 
         try:
-            transaction(self._cursor, write)
+            return transaction(self._cursor, write), _bytes(rows["operations"])
         finally:
             for source in self._sources.values():
                 source.clear()
-        return _bytes(rows["operations"])
 
-    def _write(self, db: DuckDBPyConnection, kvs: Iterable[int]) -> None:
+    def _write(self, db: DuckDBPyConnection, number: int, mark: Mark) -> None:
         counts = {name: source.rows.num_rows for name, source in self._sources.items()}
         if counts["rolled_back"]:
-            db.execute(_LOG_ROLLED_BACK)
-        written = 0
-        for kv in sorted(kvs):
-            if counts["newest"]:
-                written += db.execute(_UPSERT.format(kv=kv)).fetchall()[0][0]
-            if counts["deleted"]:
-                db.execute(_DELETE.format(kv=kv))
-        assert written == counts["newest"], "F1: what is written are the newest of the operations"
+            db.execute(_LOG_ROLLED_BACK.format(number=number, is_own=within(mark.ranges)))
+        if counts["newest"]:
+            written = db.execute(_UPSERT.format(number=number)).fetchall()[0][0]
+            assert written == counts["newest"], "F1: the records are the newest of the operations"
+        if counts["deleted"]:
+            db.execute(_DELETE.format(number=number))
         if counts["operations"]:
-            db.execute(_LOG)
+            db.execute(_LOG.format(number=number))
         if counts["operations"] or counts["txns"]:
-            db.execute(_LOG_PARTS)
+            db.execute(_LOG_PARTS, [number, mark.last, mark.time_ms])
         for name in ("txns", "traces", "requests"):
             if counts[name]:
-                db.execute(f"INSERT INTO state.{name} FROM {name}")
+                db.execute(f"INSERT INTO state.{name} SELECT {number}, * FROM {name}")
 
-    def load(self, load: Load, table: ShardTable) -> None:
+    def load(self, load: Load, table: GroupTable) -> None:
         """Write a chunk of a snapshot, or the mark that ends it. Raises duckdb.Error."""
         if load.mark is not None:
-            return set_marks(self._cursor, {load.shard: load.mark})
-        self._expect(load.shard, largest_in_chunk(load))
+            return set_mark(self._cursor, load.group, load.mark)
+        self._expect(load.group, largest_in_chunk(load))
         return write_chunk(self._cursor, load, table)
 
     def close(self) -> None:
@@ -232,33 +215,24 @@ def _longest(values: Any) -> int:
     return int(pc.max(pc.binary_length(values)).as_py() or 0)
 
 
-def _newest(flushes: Sequence[tuple[Flush, ShardTable]]) -> Any:
-    """Which operations are the records of live keys."""
-    tables = []
-    for flush, table in flushes:
-        seqs = [record[2] for record in flush.records.values() if record is not None]
-        numbers = [_all(table.kv, len(seqs)), _all(table.number, len(seqs))]
-        tables.append(_table(_NEWEST, [*numbers, seqs]))
-    return pa.concat_tables(tables)
+def _txns(batches: Iterable[LoggedBatch]) -> Any:
+    """The transactions that were decided, a row each."""
+    pieces, rows = [], list[tuple[Any, ...]]()
+    for logged in batches:
+        if logged.batch.kinds[0] == DECIDE and logged.batch.numbers:
+            rows += decided_in(logged)
+        if len(rows) >= PIECE_TXNS:
+            pieces.append(_rows(_TXNS, rows))
+            rows = []
+            time.sleep(PIECE_PAUSE_S)
+    return pa.concat_tables([*pieces, _rows(_TXNS, rows)])
 
 
-def _deleted(flushes: Sequence[tuple[Flush, ShardTable]]) -> Any:
-    rows = [
-        (table.kv, key)
-        for flush, table in flushes for key, record in flush.records.items() if record is None
-    ]  # fmt: skip
-    return _rows(_DELETED, rows)
-
-
-def _all(number: int, count: int) -> Any:
-    return pa.repeat(pa.scalar(number, pa.int32()), count)
-
-
-def _operations(batches: Iterable[tuple[int, LoggedBatch]]) -> Any:
-    """The applied operations, a row each; a batch comes with the number of its shard."""
+def _operations(batches: Iterable[LoggedBatch]) -> Any:
+    """The applied operations, a row each."""
     pieces, piece = [], _Piece()
-    for number, logged in batches:
-        piece.add(logged, number)
+    for logged in batches:
+        piece.add(logged)
         if len(piece.keys) >= PIECE_ROWS:
             pieces.append(piece.rows())
             piece = _Piece()
@@ -277,7 +251,7 @@ class _Piece:
         self._runs: list[tuple[Any, ...]] = []
         """Where each ends, and what the columns of `_RUNS` have in it."""
 
-    def add(self, logged: LoggedBatch, shard_number: int) -> None:
+    def add(self, logged: LoggedBatch) -> None:
         batch, applied = logged.batch, logged.outcomes
         if applied_count(applied) < len(applied):
             taken = [i for i, outcome in enumerate(applied) if outcome in APPLIED]
@@ -291,23 +265,33 @@ class _Piece:
         self._outcomes += applied
         for i, ttl_ms in batch.ttls_ms.items():
             self._expires_at[begin + i] = logged.time_ms + ttl_ms
-        client, numbers, is_txn = batch.client, batch.numbers, logged.batch.kinds[0] in HEADS
-        if is_txn:
-            client, number = txn_of(logged.batch)
-            numbers = [number] * count
-        rest = (logged.epoch, logged.time_ms, shown_client(client), is_txn, shard_number)
-        if not numbers or isinstance(numbers, range):
-            first = numbers[0] if numbers else None
-            self._runs.append((begin + count, begin, logged.first, first, *rest))
-            return
-        for i, number in enumerate(numbers):
-            self._runs.append((begin + i + 1, begin + i, logged.first + i, number, *rest))
+        self._add_runs(logged, batch.numbers, begin, count)
+
+    def _add_runs(
+        self, logged: LoggedBatch, numbers: Sequence[int], begin: int, count: int
+    ) -> None:
+        """Of so many applied operations, which have these request numbers."""
+        client, head, seq = logged.batch.client, logged.batch.kinds[0], logged.first
+        runs: list[tuple[int | None, int]]
+        if head == LOCK:  # what was held is written under the request_id of its transaction
+            client, number = order_of(logged.batch, 0).txn
+            runs = [(number, count)]
+        elif head == DECIDE and numbers:
+            runs = [(number, len([*same])) for number, same in groupby(numbers)]
+        elif not numbers or isinstance(numbers, range):
+            runs = [(numbers[0] if numbers else None, count)]
+        else:
+            runs = [(number, 1) for number in numbers]
+        rest = (logged.epoch, logged.time_ms, shown_client(client), head in (DECIDE, LOCK))
+        for first_number, length in runs:
+            self._runs.append((begin + length, begin, seq, first_number, *rest))
+            begin, seq = begin + length, seq + length
 
     def rows(self) -> Any:
         count = len(self.keys)
         ends, *columns = zip(*self._runs, strict=True) if count else [()] * (1 + len(_RUNS))
         run_ends = pa.array(ends, pa.int32())
-        begins, seqs, numbers, epochs, times_ms, clients, are_txns, shards = [
+        begins, seqs, numbers, epochs, times_ms, clients, are_txns = [
             # Not from_arrays: with its checks it takes forty times as long.
             pa.Array.from_buffers(
                 _run(type), count, [None], 0, 0, [run_ends, pa.array(column, type)]
@@ -322,7 +306,7 @@ class _Piece:
                 _places(count), begins, epochs, seqs, times_ms,
                 _codes(self._kinds), pa.array(self.keys, pa.binary()),
                 pa.array(self._values, pa.binary()), expires_at, clients, numbers, are_txns,
-                shards, _codes(self._outcomes),
+                _codes(self._outcomes),
             ], schema=_OPERATIONS,
         )  # fmt: skip
 
@@ -331,23 +315,20 @@ def _places(count: int) -> Any:
     return _PLACES.slice(0, count) if count <= len(_PLACES) else pa.array(range(count), pa.int32())
 
 
-def _traces(batches: Iterable[tuple[int, LoggedBatch]]) -> Any:
+def _traces(batches: Iterable[LoggedBatch]) -> Any:
     """The applied operations of sampled requests."""
-    rows: list[tuple[int, int, int, str]] = []
-    for number, logged in batches:
+    rows: list[tuple[int, int, str]] = []
+    for logged in batches:
         if logged.batch.traces:
             applied = [i for i, outcome in enumerate(logged.outcomes) if outcome in APPLIED]
             for first, end, context in select_traces(logged.batch.traces, applied):
                 seqs = range(logged.first + first, logged.first + end)
-                rows += [(number, logged.epoch, seq, split_context(context)[0]) for seq in seqs]
+                rows += [(logged.epoch, seq, split_context(context)[0]) for seq in seqs]
     return _rows(_TRACES, rows)
 
 
-def _requests(batches: Iterable[tuple[int, LoggedBatch]]) -> Any:
-    rows = [
-        (number, *_request(logged)) for number, logged in batches
-        if logged.batch.client and logged.batch.numbers
-    ]  # fmt: skip
+def _requests(batches: Iterable[LoggedBatch]) -> Any:
+    rows = [_request(logged) for logged in batches if logged.batch.client and logged.batch.numbers]
     return _rows(_REQUESTS, rows)
 
 
@@ -378,8 +359,5 @@ def _rows(schema: Any, rows: Sequence[tuple[Any, ...]]) -> Any:
 
 
 def _table(schema: Any, columns: Sequence[Any]) -> Any:
-    arrays = [
-        column if isinstance(column, pa.Array | pa.ChunkedArray) else pa.array(column, field.type)
-        for field, column in zip(schema, columns, strict=True)
-    ]
+    arrays = [pa.array(column, field.type) for field, column in zip(schema, columns, strict=True)]
     return pa.table(arrays, schema=schema)

@@ -24,24 +24,28 @@ from bus_kv.core.machine import (
     MiddleKey,
     RangeCount,
     RangeRead,
+    RangeSizes,
     RequestsOf,
     SaveRecords,
     SnapshotRead,
     Unread,
 )
 from bus_kv.knobs import NUMBER_MAX
-from nodes.storage.state_schema import HASHED_KEY, OP_NAME, ROLLED_BACK, in_range, key_hash
+from bus_kv.protocol.ranges import PREFIX_BYTES, keyspace_in, token_range
+from nodes.storage.state_ranges import SIZES, alive, place_among
+from nodes.storage.state_schema import OP_NAME, ROLLED_BACK, USER_KEY, in_range, key_hash
 from nodes.storage.state_snapshot import read_chunk
 from nodes.storage.state_txns import present
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
 
     from duckdb import DuckDBPyConnection
 
     from bus_kv.core.machine import PointQuery
     from nodes.storage.state_file import StateFile
-    from nodes.storage.state_schema import ShardTable
+    from nodes.storage.state_schema import GroupTable
 
     Row: TypeAlias = tuple[Any, ...]
 
@@ -70,7 +74,7 @@ PART_KEYS = 500_000
 
 @dataclass(slots=True)
 class _Walk:
-    """One walk over all keys of a shard."""
+    """One walk over all keys of a group."""
 
     parts: int
     part: int = 0
@@ -80,44 +84,18 @@ class _Walk:
     position: int = 0
 
 
-def clients_of(db: DuckDBPyConnection, table: ShardTable | None) -> list[Row]:
+def clients_of(db: DuckDBPyConnection, table: GroupTable | None) -> list[Row]:
     """Clients whose requests are known, with the newest number of each. Raises duckdb.Error."""
     if table is None:
         return []
     return db.execute(
         f"""
         SELECT client, max(number) FROM (
-            SELECT client, last AS number FROM state.requests WHERE {table.rows("first_seq")}
-            UNION ALL SELECT client, floor FROM state.clients WHERE {table.rows("0")}
+            SELECT client, last AS number FROM state.requests WHERE {table.own_rows}
+            UNION ALL SELECT client, floor FROM state.clients WHERE {table.own_rows}
         ) GROUP BY client
         """
     ).fetchall()
-
-
-def clients_of_all(
-    db: DuckDBPyConnection, tables: dict[str, ShardTable]
-) -> dict[str, list[tuple[str, int]]]:
-    """The same of every shard, with one question. A shard that was split from another one may be told newer numbers
-    than it knows: it asks the disk then. Raises duckdb.Error."""
-    rows = db.execute(
-        """
-        SELECT shard_number, client, max(number) FROM (
-            SELECT shard_number, client, last AS number FROM state.requests
-            UNION ALL SELECT shard_number, client, floor FROM state.clients
-        ) GROUP BY shard_number, client
-        """
-    ).fetchall()
-    known: dict[int, dict[str, int]] = {}
-    for shard_number, client, number in rows:
-        known.setdefault(shard_number, {})[client] = number
-    clients = {}
-    for shard, table in tables.items():
-        newest: dict[str, int] = {}
-        for shard_number in (*table.numbers, *dict(table.origins)):
-            for client, number in known.get(shard_number, {}).items():
-                newest[client] = max(number, newest.get(client, 0))
-        clients[shard] = [*newest.items()]
-    return clients
 
 
 @dataclass(slots=True)
@@ -135,26 +113,27 @@ class Reader:
         answers: dict[type, Callable[[Any], list[Any]]] = {
             Lookup: self._lookup, RangeRead: self._range, RangeCount: self._count,
             KeysAfter: self._keys_after, Expiring: self._expiring, RequestsOf: self._requests_of,
-            HistoryOf: self._history_of, SnapshotRead: self._chunk, MiddleKey: self._middle, SaveRecords: self._save,
-            ClientsOf: lambda asked: clients_of(self._cursor, self.file.tables.get(asked.shard)),
+            HistoryOf: self._history_of, SnapshotRead: self._chunk, MiddleKey: self._middle,
+            SaveRecords: self._save, RangeSizes: self._sizes,
+            ClientsOf: lambda asked: clients_of(self._cursor, self.file.tables.get(asked.group)),
         }  # fmt: skip
         return answers[type(query)](query)
 
     def _chunk(self, query: SnapshotRead) -> list[Any]:
-        mark = self.file.known.get(query.shard, Mark())
-        return read_chunk(self._cursor, self.file.tables.get(query.shard), mark, query)
+        mark = self.file.known.get(query.group, Mark())
+        return read_chunk(self._cursor, self.file.tables.get(query.group), mark, query)
 
     def _fetch(self, statement: str, parameters: list[Any]) -> list[Row]:
         return self._cursor.execute(statement, parameters).fetchall()
 
-    def _table(self, shard: str) -> str | None:
-        table = self.file.tables.get(shard)
+    def _table(self, group: str) -> str | None:
+        table = self.file.tables.get(group)
         return f"state.{table.name}" if table else None
 
     # ---- records ----
 
     def _lookup(self, query: Lookup) -> list[Any]:
-        table = self._table(query.shard)
+        table = self._table(query.group)
         if table is None:
             return [len(query.whole)]
         rows: list[Row] = []
@@ -162,10 +141,10 @@ class Reader:
             heads = self._of_keys(table, "value_bytes", query.heads[at : at + LOOKUP_CHUNK_KEYS])
             rows += [(key, Unread(value_bytes), *rest) for key, value_bytes, *rest in heads]
         reached, room = 0, query.bytes_max
-        pace = room // (self._mean_bytes(query.shard) + 1) + 1
+        pace = room // (self._mean_bytes(query.group) + 1) + 1
         while reached < len(query.whole) and room > 0:
             piece = query.whole[reached : reached + min(pace, LOOKUP_CHUNK_KEYS)]
-            keys = self._readable(query.shard, table, piece, room)
+            keys = self._readable(query.group, table, piece, room)
             found = {row[0]: row for row in self._of_keys(table, "value", keys)}
             for row in map(found.get, keys):
                 reached += 1
@@ -177,9 +156,9 @@ class Reader:
             pace *= 2
         return [reached, *rows]
 
-    def _readable(self, shard: str, table: str, keys: list[bytes], room: int) -> list[bytes]:
+    def _readable(self, group: str, table: str, keys: list[bytes], room: int) -> list[bytes]:
         """The first of these keys: as many as have values that can be read at once, or come to `room`."""
-        if len(keys) * self.file.longest[shard] <= PIECE_BYTES:
+        if len(keys) * self.file.longest[group] <= PIECE_BYTES:
             return keys
         sizes = {row[0]: row[1] for row in self._of_keys(table, "value_bytes", keys)}
         for i, key in enumerate(keys):
@@ -196,16 +175,16 @@ class Reader:
             keys,
         )
 
-    def _mean_bytes(self, shard: str) -> int:
+    def _mean_bytes(self, group: str) -> int:
         """Of a key and its value."""
-        mark = self.file.known.get(shard, Mark())
+        mark = self.file.known.get(group, Mark())
         return mark.data_bytes // max(mark.keys, 1)
 
     def _range(self, query: RangeRead) -> list[Row]:
-        table = self._table(query.shard)
+        table = self._table(query.group)
         if table is None:
             return []
-        mean_bytes = self._mean_bytes(query.shard) if query.values else 0
+        mean_bytes = self._mean_bytes(query.group) if query.values else 0
         return read_page(
             lambda after, rows_max: self._range_piece(query, table, after, rows_max),
             min(query.bytes_max, PIECE_BYTES) // (mean_bytes + ROW_BYTES),
@@ -254,7 +233,7 @@ class Reader:
                 self._cursor.execute("ROLLBACK")
 
     def _count(self, query: RangeCount) -> list[int]:
-        table = self._table(query.shard)
+        table = self._table(query.group)
         if table is None:
             return [0]
         conditions, keys = self._asked(query)
@@ -262,12 +241,11 @@ class Reader:
         return [self._fetch(f"SELECT count(*) FROM {table} WHERE {where}", keys)[0][0]]
 
     def _expiring(self, query: Expiring) -> list[Row]:
-        table = self._table(query.shard)
+        table = self._table(query.group)
         if table is None:
             return []
-        conditions, parameters = self._own_keys(query.shard)
-        conditions += ["expires_at >= ?", "(expires_at > ? OR key > ?)"]
-        parameters += [query.after[0], *query.after]
+        conditions = [self._alive(query.group), "expires_at >= ?", "(expires_at > ? OR key > ?)"]
+        parameters = [query.after[0], *query.after]
         with self._snapshot():
             # As with the keys of a range, the last of them is found first: DuckDB would sort many more.
             last = self._fetch(
@@ -288,22 +266,32 @@ class Reader:
 
     def _asked(self, query: RangeRead | RangeCount) -> tuple[list[str], list[Any]]:
         """Conditions for the records that a query is about, and their parameters."""
-        mark = self.file.known.get(query.shard, Mark())
-        conditions, keys = present(mark, query.start, query.end)
-        wanted = in_range(*query.keys, HASHED_KEY) if query.keys else ([], [])
-        return conditions + wanted[0], keys + wanted[1]
+        mark = self.file.known.get(query.group, Mark())
+        conditions, keys = in_range(query.start, query.end)
+        wanted = in_range(*query.keys, USER_KEY["hash"]) if query.keys else ([], [])
+        has_not_ended, held = present(mark)
+        return [*conditions, has_not_ended, *wanted[0]], [*keys, *held, *wanted[1]]
 
-    def _own_keys(self, shard: str) -> tuple[list[str], list[Any]]:
-        """Conditions for the shard's keys: other shards may have some in the same table."""
-        mark = self.file.known.get(shard, Mark())
-        return in_range(mark.start, mark.end)
+    def _alive(self, group: str) -> str:
+        return alive(self.file.known.get(group, Mark()))
+
+    def _sizes(self, query: RangeSizes) -> list[Row]:
+        table, sizes = self._table(query.group), {}
+        if table is not None:
+            place = place_among([bound for pair in query.ranges for bound in pair])
+            rows = self._fetch(
+                f"SELECT {place}, {SIZES} FROM {table} WHERE {self._alive(query.group)} GROUP BY 1",
+                [],
+            )
+            sizes = {row[0]: row[1:] for row in rows}
+        return [sizes.get(2 * i + 1, (0, 0)) for i in range(len(query.ranges))]
 
     def _middle(self, query: MiddleKey) -> list[bytes]:
         """Of a sample, which is all of them when they are few."""
-        table = self._table(query.shard)
+        table = self._table(query.group)
         if table is None:
             return []
-        conditions, keys = self._own_keys(query.shard)
+        conditions, keys = in_range(query.start, query.end)
         own = f"SELECT key FROM {table} WHERE {' AND '.join(conditions)}"
         middle, least = self._fetch(
             f"SELECT quantile_disc(key, 0.5), min(key) FROM ({own}) USING SAMPLE {SAMPLE_KEYS} ROWS",
@@ -316,27 +304,32 @@ class Reader:
 
     def _save(self, query: SaveRecords) -> list[str]:
         """A file that is there already is written anew."""
-        table, mark = self._table(query.shard), self.file.known.get(query.shard, Mark())
+        table, mark = self._table(query.group), self.file.known.get(query.group, Mark())
         if table is None or not mark.last:
             return []
+        paths, records = [], f"FROM {table} WHERE {alive(mark)}"
+        for (prefix,) in self._fetch(
+            f"SELECT DISTINCT key[:{PREFIX_BYTES}] {records} ORDER BY 1", []
+        ):
+            number, policy = keyspace_in(prefix)
+            name = f"{query.group}-{query.keyspaces.get(prefix, number)}-{mark.epoch}-{mark.last}"
+            paths.append(self.file.path.with_name(f"{name}.parquet"))
+            columns = f"{USER_KEY[policy]} AS key, value, epoch, seq, expires_at"
+            statement = f"SELECT {columns} FROM ({records} AND key >= ? AND key < ?)"
+            self._write_file(paths[-1], statement, [*token_range(prefix)])
+        return [*map(str, paths)]
+
+    def _write_file(self, path: Path, statement: str, parameters: list[Any]) -> None:
         # Imported late: this happens once in the life of a cluster, if ever.
         import pyarrow.parquet as pq
 
-        path = self.file.path.with_name(f"{query.shard}-{mark.epoch}-{mark.last}.parquet")
-        conditions, keys = self._own_keys(query.shard)
-        key = HASHED_KEY if query.is_hashed else "key"
-        rows: Any = self._cursor.sql(
-            f"SELECT {key} AS key, value, epoch, seq, expires_at FROM {table} "
-            f"WHERE {' AND '.join(conditions)}",
-            params=keys,
-        ).to_arrow_reader(SAVED_ROWS)
+        rows: Any = self._cursor.sql(statement, params=parameters).to_arrow_reader(SAVED_ROWS)
         try:
             with pq.ParquetWriter(path, rows.schema) as writer:
                 for batch in rows:
                     writer.write_batch(batch)
         except OSError as error:
             raise duckdb.IOException(f"{path} cannot be written: {error.strerror}") from None
-        return [str(path)]
 
     # ---- all keys ----
 
@@ -347,30 +340,29 @@ class Reader:
         its part whenever that is read, whatever is flushed or checkpointed in between. A position names what follows; a
         walk that is lost starts over, and keys are told again.
         """
-        table = self._table(query.shard)
+        table = self._table(query.group)
         if table is None:
             return []
-        walk = self._walks.get(query.shard)
+        walk = self._walks.get(query.group)
         if walk is None or walk.position != query.after:
-            keys = self.file.known.get(query.shard, Mark()).keys
-            walk = self._walks[query.shard] = _Walk(keys // PART_KEYS + 1)
+            keys = self.file.known.get(query.group, Mark()).keys
+            walk = self._walks[query.group] = _Walk(keys // PART_KEYS + 1)
         while walk.offset >= len(walk.keys) and walk.part < walk.parts:
-            walk.keys = self._part(query.shard, table, walk.part, walk.parts)
+            walk.keys = self._part(query.group, table, walk.part, walk.parts)
             walk.part, walk.offset = walk.part + 1, 0
         page = walk.keys[walk.offset : walk.offset + query.count].to_pylist()
         if not page:
-            del self._walks[query.shard]
+            del self._walks[query.group]
             return []
         walk.offset += len(page)
         walk.position = next(self._positions)
         return [(walk.position, page)]
 
-    def _part(self, shard: str, table: str, part: int, parts: int) -> Any:
+    def _part(self, group: str, table: str, part: int, parts: int) -> Any:
         """An Arrow column: a tenth of what the keys would take as objects."""
-        conditions, keys = self._own_keys(shard)
-        where = " AND ".join([*conditions, f"hash(key) % {parts} = {part}"])
+        where = f"{self._alive(group)} AND hash(key) % {parts} = {part}"
         statement = f"SELECT key FROM {table} WHERE {where}"
-        table_of_keys: Any = self._cursor.sql(statement, params=keys).to_arrow_table()
+        table_of_keys: Any = self._cursor.sql(statement).to_arrow_table()
         return table_of_keys.column(0)
 
     def interrupt(self) -> None:
@@ -385,18 +377,18 @@ class Reader:
 
     def _requests_of(self, query: RequestsOf) -> list[Any]:
         """In one snapshot: what leaves the one table has entered the other."""
-        table = self.file.tables.get(query.shard)
+        table = self.file.tables.get(query.group)
         if table is None:
             return [-1]
         with self._snapshot():
             floors = self._fetch(
-                f"SELECT max(floor) FROM state.clients WHERE {table.rows('0')} AND client = ?",
+                f"SELECT max(floor) FROM state.clients WHERE {table.own_rows} AND client = ?",
                 [query.client],
             )
             rows = self._fetch(
                 "SELECT numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, told "
                 "FROM state.requests WHERE last >= ? AND first <= ? AND client = ? "
-                f"AND {table.rows('first_seq')} LIMIT {REQUESTS_MAX + 1}",
+                f"AND {table.own_rows} LIMIT {REQUESTS_MAX + 1}",
                 [query.first, query.last, query.client],
             )
         if len(rows) > REQUESTS_MAX:
@@ -405,12 +397,12 @@ class Reader:
         return [-1 if floor is None else floor, *map(_run, rows)]
 
     def _history_of(self, query: HistoryOf) -> list[Row]:
-        table = self.file.tables.get(query.shard)
+        table = self.file.tables.get(query.group)
         if table is None:
             return []
 
         def piece(after: Row | None, rows_max: int) -> list[Row]:
-            conditions = ["key = ?", table.rows("seq"), f"outcome <> {ROLLED_BACK}"]
+            conditions = ["key = ?", table.own_rows, f"outcome <> {ROLLED_BACK}"]
             parameters: list[Any] = [query.key]
             if self.file.is_hashed:
                 conditions.append(f"key_hash = {key_hash('?::BLOB')}")
@@ -420,16 +412,13 @@ class Reader:
                 conditions.append("(epoch < ? OR epoch = ? AND seq < ?)")
                 parameters += [before[0], *before]
             where = " AND ".join(conditions)
-            if table.merged:  # it may have come with copies of what this shard knows, too
-                where += f" AND rowid IN (SELECT min(rowid) FROM state.oplog WHERE {where} GROUP BY epoch, seq)"
-                parameters *= 2
             return self._fetch(
                 f"SELECT epoch, seq, {OP_NAME}, value, time_ms, client, number FROM state.oplog "
                 f"WHERE {where} ORDER BY epoch DESC, seq DESC LIMIT {rows_max}",
                 parameters,
             )
 
-        pace = min(query.bytes_max, PIECE_BYTES) // (self._mean_bytes(query.shard) + ROW_BYTES)
+        pace = min(query.bytes_max, PIECE_BYTES) // (self._mean_bytes(query.group) + ROW_BYTES)
         return read_page(piece, pace, query.limit, query.bytes_max, lambda row: len(row[3] or b""))
 
 

@@ -1,6 +1,6 @@
 """How long the state remembers what was done: operations by age and size, requests by the window of exactly-once.
 
-Ages are told by log time, so a node that slept forgets nothing that its shards still count on (R6).
+Ages are told by log time, so a node that slept forgets nothing that its groups still count on (R6).
 """
 
 from __future__ import annotations
@@ -12,29 +12,25 @@ if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
 _DROPPED_PARTS = """
-SELECT shard_number, max(last) AS last, max(time_ms) AS time_ms FROM (
-    SELECT shard_number, last, time_ms,
-        sum(bytes) OVER (ORDER BY time_ms DESC, shard_number, last DESC) AS bytes_to_here
+SELECT group_number, max(last) AS last, max(time_ms) AS time_ms FROM (
+    SELECT group_number, last, time_ms,
+        sum(bytes) OVER (ORDER BY time_ms DESC, group_number, last DESC) AS bytes_to_here
     FROM state.oplog_parts
 ) WHERE time_ms < (SELECT max(time_ms) FROM state.marks) - $keep_ms OR bytes_to_here > $keep_bytes
-GROUP BY shard_number
+GROUP BY group_number
 """
 _DROP = """
 DELETE FROM state.{table} USING ({dropped}) AS dropped
-WHERE {table}.shard_number = dropped.shard_number AND {table}.{position} <= dropped.last{and_older}
+WHERE {table}.group_number = dropped.group_number AND {table}.{position} <= dropped.last
 """
-_AND_OLDER = " AND {table}.time_ms <= dropped.time_ms"
-"""After a merge, what one shard did long ago may have a greater seq than what the other did just now."""
-_OWNED = (
-    "(marks.number = requests.shard_number OR list_contains(marks.merged, requests.shard_number))"
-)
+_OWNED = "marks.number = requests.group_number"
 _REMEMBER_FLOORS = f"""
 INSERT INTO state.clients
-SELECT shard_number, client, max(requests.last), max(requests.time_ms)
+SELECT group_number, client, max(requests.last), max(requests.time_ms)
 FROM state.requests JOIN state.marks ON {_OWNED}
 WHERE requests.time_ms < marks.time_ms - $window_ms
-GROUP BY shard_number, client
-ON CONFLICT (shard_number, client) DO UPDATE SET
+GROUP BY group_number, client
+ON CONFLICT (group_number, client) DO UPDATE SET
     floor = greatest(floor, excluded.floor), time_ms = greatest(time_ms, excluded.time_ms)
 """
 _FORGET_REQUESTS = f"""
@@ -43,11 +39,11 @@ WHERE {_OWNED} AND requests.time_ms < marks.time_ms - $window_ms
 """
 _FORGET_CLIENTS = """
 DELETE FROM state.clients USING (
-    SELECT shard_number, client,
-        row_number() OVER (PARTITION BY shard_number ORDER BY time_ms DESC, client) AS place
+    SELECT group_number, client,
+        row_number() OVER (PARTITION BY group_number ORDER BY time_ms DESC, client) AS place
     FROM state.clients
 ) AS aged
-WHERE aged.shard_number = clients.shard_number AND aged.client = clients.client AND aged.place > $clients_max
+WHERE aged.group_number = clients.group_number AND aged.client = clients.client AND aged.place > $clients_max
 """
 
 
@@ -55,21 +51,17 @@ WHERE aged.shard_number = clients.shard_number AND aged.client = clients.client 
 class Retention:
     oplog_keep_s: float
     oplog_keep_bytes: int
-    """Of all shards together; the oldest operations go first."""
+    """Of all groups together; the oldest operations go first."""
     dedup_window_ms: int
     clients_max: int
-    """Clients per shard whose greatest forgotten request number is remembered, the latest ones."""
+    """Clients per group whose greatest forgotten request number is remembered, the latest ones."""
 
     def apply(self, db: DuckDBPyConnection) -> None:
         """Take out what is no longer to be kept, within a transaction of the caller's. Raises duckdb.Error."""
         kept = {"keep_ms": int(self.oplog_keep_s * 1000), "keep_bytes": self.oplog_keep_bytes}
         kept_in = {"oplog": "seq", "traces": "seq", "txns": "seq", "oplog_parts": "last"}
         for table, position in kept_in.items():
-            older = "" if table == "traces" else _AND_OLDER.format(table=table)
-            statement = _DROP.format(
-                table=table, position=position, dropped=_DROPPED_PARTS, and_older=older
-            )
-            db.execute(statement, kept)
+            db.execute(_DROP.format(table=table, position=position, dropped=_DROPPED_PARTS), kept)
         window = {"window_ms": self.dedup_window_ms}
         db.execute(_REMEMBER_FLOORS, window)
         db.execute(_FORGET_REQUESTS, window)

@@ -3,24 +3,30 @@
 A query runs in a process of its own (sql_worker.py), which asks for the columns it needs and tells which rows it can do
 without. The statements are made here: of names that the schema knows, and of constants as parameters. DuckDB pins all
 values that it looks at in one step, so a piece has no more rows than PIECE_BYTES hold, whatever is asked for.
+
+Tables know tokens only. Conditions on keyspace, shard and key become ranges of tokens, and the names of a row's
+keyspace and shard are looked up by its token.
 """
 
 from __future__ import annotations
 
+import operator
+from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import Mark
-from bus_kv.protocol.shard_map import token_of
-from nodes.storage.state_file import ROW_GROUP_ROWS, quoted
-from nodes.storage.state_schema import COUNTED, HASHED_KEY, VIEWS, once_per_operation
+from bus_kv.core.machine import Mark, ShardBounds
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, position_of
+from nodes.storage.state_file import ROW_GROUP_ROWS, quoted, read_marks
+from nodes.storage.state_ranges import blob, place_among, places_among, within
+from nodes.storage.state_schema import COUNTED, USER_KEY, VIEWS
 from nodes.storage.state_txns import HELD, held_in, present
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from duckdb import DuckDBPyConnection
 
-    from nodes.storage.state_schema import ShardTable
+    from nodes.storage.state_schema import GroupTable
 
     Condition = tuple[str, str, Any]
     """A column, a comparison, a constant."""
@@ -29,93 +35,95 @@ PIECE_BYTES = 16 << 20
 PIECE_ROWS = 8 * ROW_GROUP_ROWS
 FIRST_ROWS = 2048
 """Of a view that may be asked for no more than this."""
-TOKEN = {"token": ("BLOB", "key")}
-"""Another column, unseen by users: what the table has as key."""
-COMPARISONS = {"==": "=", "!=": "<>", "<": "<", "<=": "<=", ">": ">", ">=": ">="}
+INDEXED_KEYS_MAX = 16
+"""A key that is asked for has a token in each keyspace. So many of them are one piece."""
+COMPARISONS = {
+    "==": operator.eq, "!=": operator.ne, "<": operator.lt, "<=": operator.le, ">": operator.gt,
+    ">=": operator.ge,
+}  # fmt: skip
+"""SQL has the same signs."""
+_NAMES = ("keyspace", "shard", "group_id")
+_ANY_KEY = (
+    f"if(get_bit(key[:{PREFIX_BYTES}]::BIT, {8 * PREFIX_BYTES - 1}) = 1, "
+    f"{USER_KEY['hash']}, {USER_KEY['range']})"
+)
 
 
 class Scans:
     """All that one query reads, as it stands in one moment. Every method raises duckdb.Error."""
 
     def __init__(
-        self, db: DuckDBPyConnection, tables: Mapping[str, ShardTable], marks: Mapping[str, Mark],
-        hashed: Sequence[str] = (),
-    ) -> None:  # fmt: skip
-        """`tables` are those of the shards that the query is about; `hashed` are those of hash keyspaces."""
-        self._db, self._tables, self._marks, self._hashed = db, tables, marks, hashed
+        self,
+        db: DuckDBPyConnection,
+        tables: Mapping[str, GroupTable],
+        shards: Sequence[ShardBounds],
+    ) -> None:
+        """`tables` are those of the groups that the query is about."""
+        self._db, self._tables, self._shards = db, tables, shards
         db.execute("BEGIN TRANSACTION READ ONLY")
         # The moment is that of the first read.
-        db.execute("SELECT count(*) FROM state.meta").fetchall()
+        self._marks = read_marks(db)
 
     def read(
         self, view: str, columns: Sequence[str], conditions: Sequence[Condition]
     ) -> Iterator[Any]:
         """Arrow tables with these columns; rows that do not meet a condition may be left out. Raises KeyError."""
-        for shard, table in self._tables.items():
-            if any(c == "shard" and sign == "==" and id != shard for c, sign, id in conditions):
-                continue
-            names = {"keyspace": quoted(table.keyspace), "shard": quoted(shard), "key": "key"}
-            wanted = [*conditions]
-            if shard in self._hashed:
-                names["key"] = HASHED_KEY
-                wanted += _of_tokens(conditions)
-            known = {
-                name: (type, expression.format(**names))
-                for name, (type, expression) in (COUNTED | VIEWS[view] | TOKEN).items()
-            }
-            listed = [f"CAST({known[name][1]} AS {known[name][0]}) AS {name}" for name in columns]
-            chosen = [
-                f"({known[name][1]}) {COMPARISONS[comparison]} CAST(? AS {known[name][0]})"
-                for name, comparison, _ in wanted
-            ]
-            mark = self._marks.get(shard, Mark())
-            source, held = f"state.{table.name if view == 'kv' else view}", []
-            if view == "locks":
-                source, held = HELD, held_in(mark.held)
-            # Another shard may have the other keys of the table. What was done before a split, the old one tells.
-            own, keys = present(mark, mark.start, mark.end) if view == "kv" else ([], [])
-            # A shard that was merged into this one may have come with copies of what this one tells.
-            is_doubled = bool(table.merged) and view in ("oplog", "txns")
-            once = f" QUALIFY {once_per_operation(view)}" if is_doubled else ""
-            for piece in self._pieces(view, table, mark, columns, conditions):
-                statement = f"SELECT {', '.join(listed)} FROM {source} WHERE "
-                rows: Any = self._db.sql(
-                    statement + " AND ".join([*own, piece, *chosen]) + once,
-                    params=[*held, *keys, *[constant for *_, constant in wanted]],
-                )
-                yield rows.to_arrow_table()
+        unknown = [sign for _, sign, _ in conditions if sign not in COMPARISONS]
+        if unknown:
+            raise KeyError(unknown[0])
+        for group in self._tables:
+            yield from self._read_group(group, view, columns, conditions)
+
+    def _read_group(
+        self, group: str, view: str, columns: Sequence[str], conditions: Sequence[Condition]
+    ) -> Iterator[Any]:
+        table, mark = self._tables[group], self._marks.get(group, Mark())
+        own = _clipped(self._shards, mark.ranges)
+        shards = _wanted(own, group, view, conditions)
+        if not shards:
+            return
+        names, known = _expressions(group, view, shards, own), COUNTED | VIEWS[view]
+        listed = [f"CAST({known[c][1].format(**names)} AS {known[c][0]}) AS {c}" for c in columns]
+        source, parameters = f"state.{table.name if view == 'kv' else view}", []
+        chosen = [_shown(view, shards, mark)]
+        if view == "locks":
+            source, parameters = HELD, held_in(mark.held)
+        elif view == "kv":
+            has_not_ended, parameters = present(mark)
+            chosen.append(has_not_ended)
+        for column, sign, constant in conditions:
+            if column not in _NAMES:
+                type, expression = known[column]
+                chosen.append(f"({expression.format(**names)}) {sign} CAST(? AS {type})")
+                parameters.append(constant)
+        statement = f"SELECT {', '.join(listed)} FROM {source} WHERE {' AND '.join(chosen)} AND "
+        for piece in self._pieces(view, table, columns, shards):
+            rows: Any = self._db.sql(statement + piece, params=parameters)
+            yield rows.to_arrow_table()
 
     def _pieces(
-        self, view: str, table: ShardTable, mark: Mark, columns: Sequence[str],
-        conditions: Sequence[Condition],
-    ) -> Iterator[str]:  # fmt: skip
-        """Conditions that divide the rows of the shard."""
+        self, view: str, table: GroupTable, columns: Sequence[str], shards: Sequence[ShardBounds]
+    ) -> Iterator[str]:
+        """Conditions that divide the rows of the group."""
         if view in ("oplog", "txns"):
-            return self._parts_of_oplog(table, mark)
-        if view == "locks":
+            return self._parts_of_oplog(table)
+        if view == "locks" or _are_few_keys(shards):
             return iter(["true"])
-        if any(column == "key" and sign == "==" for column, sign, _ in conditions):
-            return iter(["true"])  # the index knows the row
         return self._parts_of_kv(table, has_values=not {"value", "value_text"}.isdisjoint(columns))
 
-    def _parts_of_oplog(self, table: ShardTable, mark: Mark) -> Iterator[str]:
+    def _parts_of_oplog(self, table: GroupTable) -> Iterator[str]:
         """Some flushes each: how much they hold is known."""
         lasts = self._db.execute(
             f"SELECT max(last) FROM (SELECT last, sum(bytes) OVER (ORDER BY last) // {PIECE_BYTES} "
             f"AS part FROM state.oplog_parts WHERE {table.own_rows}) GROUP BY part ORDER BY part",
         ).fetchall()
-        rows = table.own_rows
-        if mark.first or mark.absorbed:
-            lineages = [mark.own_lineage, *(lineage for _, lineage in mark.absorbed)]
-            own = [-1, *(epoch for lineage in lineages for epoch, _ in lineage)]
-            rows += f" AND epoch IN ({', '.join(map(str, own))})"
-        after = "true"
+        rows, after = table.own_rows, "true"
         for (last,) in lasts[:-1]:
             yield f"{rows} AND {after} AND seq <= {last}"
             after = f"seq > {last}"
         yield f"{rows} AND {after}"
 
-    def _parts_of_kv(self, table: ShardTable, has_values: bool) -> Iterator[str]:
+    def _parts_of_kv(self, table: GroupTable, has_values: bool) -> Iterator[str]:
         source = f"state.{table.name}"
         last = self._db.execute(f"SELECT max(rowid) FROM {source}").fetchall()[0][0]
         start, rows = 0, FIRST_ROWS
@@ -131,9 +139,87 @@ class Scans:
             rows = min(2 * rows, PIECE_ROWS)
 
 
-def _of_tokens(conditions: Sequence[Condition]) -> list[Condition]:
-    """What conditions on keys say about key tokens: the index knows only these."""
-    return [
-        ("token", sign, token_of("hash", key)) for column, sign, key in conditions
-        if (column, sign) == ("key", "==")
-    ]  # fmt: skip
+def _clipped(shards: Sequence[ShardBounds], ranges: Ranges) -> list[ShardBounds]:
+    """What of these shards lies in the ranges of a group."""
+    parts = []
+    for start, end, *names in shards:
+        first, last = bisect_right(ranges, start), bisect_left(ranges, end)
+        bounds = [start] * (first % 2) + [*ranges[first:last]] + [end] * (last % 2)
+        parts += [ShardBounds(low, high, *names) for low, high in Ranges(bounds).pairs]
+    return parts
+
+
+def _wanted(
+    shards: list[ShardBounds], group: str, view: str, conditions: Sequence[Condition]
+) -> list[ShardBounds]:
+    """What of these shards can have rows that meet the conditions."""
+    for column, sign, constant in conditions:
+        if column in _NAMES:
+            holds, at = COMPARISONS[sign], _NAMES.index(column)
+            shards = [s for s in shards if holds((s.keyspace, s.shard, group)[at], constant)]
+        elif column == "key" and view != "txns":
+            shards = [_narrowed(shard, sign, constant) for shard in shards]
+            shards = [shard for shard in shards if shard.start < shard.end]
+    return shards
+
+
+def _narrowed(shard: ShardBounds, sign: str, key: bytes) -> ShardBounds:
+    _, policy = keyspace_in(shard.start)
+    if policy == "hash" and sign != "==":
+        return shard
+    token = shard.start[:PREFIX_BYTES] + position_of(policy, key)
+    start = max(shard.start, token) if sign in ("==", ">", ">=") else shard.start
+    end = min(shard.end, token + b"\0") if sign in ("==", "<", "<=") else shard.end
+    return shard._replace(start=start, end=end)
+
+
+def _are_few_keys(shards: Sequence[ShardBounds]) -> bool:
+    return len(shards) <= INDEXED_KEYS_MAX and all(s.end == s.start + b"\0" for s in shards)
+
+
+def _shown(view: str, shards: Sequence[ShardBounds], mark: Mark) -> str:
+    """The condition for the rows of these shards."""
+    if _are_few_keys(shards):  # the index knows the rows
+        return f"key IN ({', '.join([blob(shard.start) for shard in shards])})"
+    ranges = Ranges.of([shard[:2] for shard in shards])
+    is_all = view in ("kv", "oplog") and ranges == mark.ranges and not mark.dead
+    return "true" if is_all else within(ranges)
+
+
+def _expressions(
+    group: str, view: str, shards: Sequence[ShardBounds], own: Sequence[ShardBounds]
+) -> dict[str, str]:
+    """What the columns of VIEWS leave open, for rows of these shards. `own` are all of the group."""
+    policies = {keyspace_in(shard.start)[1] for shard in shards}
+    names = {
+        "group": quoted(group),
+        "keyspace": _named([(shard.start, shard.keyspace) for shard in shards]),
+        "shard": _named([(shard.start, shard.shard) for shard in shards]),
+        "key": USER_KEY[policies.pop()] if len(policies) == 1 else _ANY_KEY,
+    }
+    return {**names, "key": "refused", "shards": _participants(own)} if view == "txns" else names
+
+
+def _participants(shards: Sequence[ShardBounds]) -> str:
+    """The expression for the shards of a transaction's tokens: each once, the home first, without deleted ones."""
+    if len(shards) == 1:
+        return quoted(shards[0].shard)
+    starts = {b"": ""}
+    for shard in shards:
+        starts |= {shard.start: shard.shard, shard.end: ""}
+    places = places_among([*starts], "[key] || list_sort(tokens)")
+    names = f"list_select({_listed(starts.values())}, {places})"
+    is_told = "name = '' OR contains(',' || told || ',', ',' || name || ',')"
+    return f"list_reduce({names}, lambda told, name: if({is_told}, told, told || ',' || name))"
+
+
+def _named(starts: Sequence[tuple[bytes, str]]) -> str:
+    """The expression for the name of a row's token. Each name holds from its start to the next one."""
+    changes = [now for i, now in enumerate(starts) if not i or now[1] != starts[i - 1][1]]
+    bounds, names = zip(*changes, strict=True)
+    return f"{_listed(names)}[1 + {place_among(bounds[1:])}]"
+
+
+def _listed(ids: Iterable[str]) -> str:
+    """No id has a comma."""
+    return f"string_split({quoted(','.join(ids))}, ',')"

@@ -1,4 +1,4 @@
-"""Snapshots of one shard's state: read in chunks on one node, written on another.
+"""Snapshots of one group's state: read in chunks on one node, written on another.
 
 A chunk is an Arrow table of rows as they stand in the state, in IPC form. The places of chunks follow the tables, and
 within a table the parts of a fixed division and the order in a part, so a lost chunk is read again wherever flushes
@@ -11,26 +11,26 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from nodes.storage.state_schema import in_range, key_hash, once_per_operation
+from nodes.storage.state_ranges import alive
+from nodes.storage.state_schema import key_hash
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
     from bus_kv.core.machine import Load, Mark, SnapshotRead
-    from nodes.storage.state_schema import ShardTable
+    from nodes.storage.state_schema import GroupTable
 
 PART_BYTES = 3 << 18
 """Of keys and values in a part, on average: a part is read at once, and most fit into one chunk."""
 PART_SEQS = 20_000
-"""Operations, and requests by their first, in a part at most."""
+"""Seqs of operations, transactions or requests in a part at most."""
 TABLES = ("kv", "oplog", "oplog_parts", "traces", "txns", "requests", "clients")
 _ORDER = {
     "kv": ("key",), "oplog": ("seq", "epoch"), "oplog_parts": ("last", "time_ms"),
-    "traces": ("seq", "epoch"), "txns": ("seq", "epoch"), "requests": ("first_seq", "epoch"),
+    "traces": ("seq", "epoch"), "txns": ("seq", "place"), "requests": ("first_seq", "epoch"),
     "clients": ("client",),
 }  # fmt: skip
-"""No two rows of a shard have the same: what was rolled back has the seq of what came in its place. So may have what
-was done in another shard that was merged into this one."""
+"""No two rows of a group have the same: what was rolled back has the seq of what came in its place."""
 _SEQ = {
     "kv": "seq",
     "oplog": "seq",
@@ -42,7 +42,7 @@ _SEQ = {
 
 
 def read_chunk(
-    db: DuckDBPyConnection, table: ShardTable | None, mark: Mark, query: SnapshotRead
+    db: DuckDBPyConnection, table: GroupTable | None, mark: Mark, query: SnapshotRead
 ) -> list[Any]:
     """[table, chunk, next place]. Raises duckdb.Error.
 
@@ -67,6 +67,8 @@ def _first_place(name: str, mark: Mark, last: int) -> list[Any]:
     parts = 1
     if name == "kv":
         parts = mark.data_bytes // PART_BYTES + 1
+    elif name == "txns":
+        parts = last // PART_SEQS + 1
     elif name in ("oplog", "requests"):
         # As large as the records are now, its values are taken to have been before.
         written_bytes = last * mark.data_bytes // max(mark.keys, 1)
@@ -75,20 +77,15 @@ def _first_place(name: str, mark: Mark, last: int) -> list[Any]:
 
 
 def _rows(
-    db: DuckDBPyConnection, table: ShardTable, mark: Mark, last: int,
+    db: DuckDBPyConnection, table: GroupTable, mark: Mark, last: int,
     place: tuple[str, int, int, Any],
 ) -> Any:  # fmt: skip
     name, part, parts, after = place
-    has_keys = name in ("kv", "oplog")
-    conditions, parameters = in_range(mark.start, mark.end) if has_keys else ([], [])
-    if name == "kv":
-        conditions.append(f"hash(key) % {parts} = {part}")
-    else:
-        conditions.append(table.rows(_SEQ.get(name, "0")))
-    if name == "oplog":
-        # What was done to keys before they were split off, this shard alone tells.
-        conditions = [f"({table.own_rows} OR ({' AND '.join(conditions)}))"]
-    if name in ("oplog", "requests"):
+    conditions = [f"hash(key) % {parts} = {part}" if name == "kv" else table.own_rows]
+    parameters = []
+    if name in ("kv", "oplog"):
+        conditions.append(alive(mark))
+    if name in ("oplog", "txns", "requests"):
         seqs = last // parts + 1
         first = part * seqs
         conditions.append(f"{_SEQ[name]} >= {first} AND {_SEQ[name]} < {first + seqs}")
@@ -100,14 +97,7 @@ def _rows(
         conditions.append(f"({order}) > ({', '.join('?' * len(after))})")
         parameters += after
     source = f"state.{table.name if name == 'kv' else name}"
-    if name == "clients" and (table.origins or table.merged):
-        # Its former neighbours may have the same clients.
-        source = (
-            f"(SELECT {table.number} AS shard_number, client, max(floor) AS floor, "
-            f"max(time_ms) AS time_ms FROM {source} WHERE {table.rows('0')} GROUP BY client)"
-        )
-    once = f"QUALIFY {once_per_operation(name)}" if name in ("oplog", "txns") else ""
-    statement = f"SELECT * FROM {source} WHERE {' AND '.join(conditions)} {once} ORDER BY {order}"
+    statement = f"SELECT * FROM {source} WHERE {' AND '.join(conditions)} ORDER BY {order}"
     rows: Any = db.sql(statement, params=parameters).to_arrow_table()
     return rows
 
@@ -125,10 +115,8 @@ def _fitting(rows: Any, bytes_max: int) -> tuple[bytes, int]:
         count = max(1, min(count // 2, count * bytes_max // len(chunk)))
 
 
-def clear_shard(db: DuckDBPyConnection, table: ShardTable, shared: Mark | None) -> None:
-    """Delete its rows; of a kv table that is shared those of the mark's range alone."""
-    conditions, keys = in_range(shared.start, shared.end) if shared else (["true"], [])
-    db.execute(f"DELETE FROM state.{table.name} WHERE {' AND '.join(conditions)}", keys)
+def clear_group(db: DuckDBPyConnection, table: GroupTable) -> None:
+    db.execute(f"DELETE FROM state.{table.name}")
     for name in TABLES[1:]:
         db.execute(f"DELETE FROM state.{name} WHERE {table.own_rows}")
 
@@ -141,12 +129,12 @@ def largest_in_chunk(load: Load) -> int:
     return max(sizes.to_pylist(), default=0)
 
 
-def write_chunk(db: DuckDBPyConnection, load: Load, table: ShardTable) -> None:
+def write_chunk(db: DuckDBPyConnection, load: Load, table: GroupTable) -> None:
     """All of it or nothing. Raises duckdb.Error, pyarrow's errors or ValueError when it is no chunk."""
     if load.table not in TABLES:
         raise ValueError(f"a snapshot has no table {load.table!r}")
     if not load.chunk:
-        return  # of a shard of which the source has written nothing
+        return  # of a group of which the source has written nothing
     rows = pa.ipc.open_stream(load.chunk).read_all()
     target = table.name if load.table == "kv" else load.table
     described = db.execute(f"SELECT * FROM state.{target} LIMIT 0").description or []
@@ -156,7 +144,7 @@ def write_chunk(db: DuckDBPyConnection, load: Load, table: ShardTable) -> None:
     db.register("chunk", rows)
     try:
         # Its number is another one in every state.
-        own = [f"{table.number} AS shard_number"] if load.table != "kv" else []
+        own = [f"{table.number} AS group_number"] if load.table != "kv" else []
         if load.table == "oplog":
             own.append(f"{key_hash('key')} AS key_hash")  # the source may compute another one
         chosen = f"* REPLACE ({', '.join(own)})" if own else "*"

@@ -48,14 +48,14 @@ async def test_failover_run_has_another_member_take_over(cluster: Cluster, bus_k
     ran = await bus_kv("failover", "run", "s1")
     after = await cluster.shard()
     assert ran.code == 0, ran.err
-    assert ran.text.startswith("shard s1 is served by n")
+    assert ran.text.startswith("group g1 with shard s1 is served by n")
     assert after["primary"] != before["primary"]
     assert after["epoch"] > before["epoch"]
     assert (await bus_kv("get", "k")).out == b"v"
     await until_whole(cluster)
-    again = await bus_kv("failover", "run", "s1", "--json")
+    again = await bus_kv("failover", "run", "g1", "--json")
     document = again.document()
-    assert document.keys() == {"id", "epoch", "primary", "members", "learners"}
+    assert document.keys() == {"id", "group", "epoch", "primary", "members", "learners"}
     assert document["primary"] != after["primary"]
 
 
@@ -65,7 +65,7 @@ async def test_shards_transfer_makes_a_member_the_primary(
     before = await cluster.shard()
     to = next(node for node in before["members"] if node != before["primary"])
     ran = await bus_kv("shards", "transfer", "s1", "--to", to)
-    assert ran.text.startswith(f"shard s1 is served by {to} under epoch")
+    assert ran.text.startswith(f"group g1 with shard s1 is served by {to} under epoch")
     after = await cluster.shard()
     assert (after["primary"], {*after["members"]}) == (to, {"n1", "n2", "n3"})
     same = await bus_kv("shards", "transfer", "s1", "--to", to, "--json")
@@ -98,7 +98,7 @@ async def test_config_shows_and_sets_the_default_of_requests(
         "keyspace": "default", "policy": "range", "consistency": "quorum", "replication_factor": 3,
         "heartbeat_interval_s": 0.5, "heartbeat_misses_max": 3, "heartbeat_good_min": 3,
         "auto_failover": True, "auto_balance": True, "split_mb": 0,
-        "split_load": 0,
+        "split_load": 0, "groups": 0,
     }  # fmt: skip
     ran = await bus_kv("config", "set", "consistency", "one", "--keyspace", "default")
     assert ran.text == "consistency of keyspace default is one\n"
@@ -137,19 +137,19 @@ async def test_status_and_shards_list_show_the_replicas(cluster: Cluster, bus_kv
         for replica in shard["replicas"]
     )
     stats = (await bus_kv("status", "--json")).document()["stats"]
-    assert stats["shards"][0]["members_wanted"] == 3
-    for words in (("status",), ("shards", "list")):
+    assert stats["groups"][0]["members_wanted"] == 3
+    for words in (("status",), ("shards", "list"), ("groups", "list")):
         assert "n1,n2,n3" in (await bus_kv(*words)).text
 
     async def has_no_lag() -> bool:
-        (shard,) = (await cluster.bus.ok("stats"))["shards"]
-        lags = [replica["lag"] for replica in shard["replicas"]]
-        return lags == [0, 0, 0] and all(r["commit_seq"] == 2 for r in shard["replicas"])
+        (group,) = (await cluster.bus.ok("stats"))["groups"]
+        lags = [replica["lag"] for replica in group["replicas"]]
+        return lags == [0, 0, 0] and all(r["commit_seq"] == 3 for r in group["replicas"])
 
     await until(has_no_lag)
 
 
-async def test_a_shard_with_too_few_members_is_shown(cluster: Cluster, bus_kv: Command) -> None:
+async def test_a_group_with_too_few_members_is_shown(cluster: Cluster, bus_kv: Command) -> None:
     cluster.kill("n3")
 
     async def is_short() -> bool:
@@ -169,15 +169,15 @@ async def test_a_shard_with_too_few_members_is_shown(cluster: Cluster, bus_kv: C
     await until(is_level)
     header = (await bus_kv("status")).text.splitlines()[-2].split()
     assert dict(zip(header, await row(), strict=True)) == {
-        "shard": "s1", "primary": "n1", "members": "n1,n2", "learners": "-", "missing": "1",
-        "lag": "-",
+        "group": "g1", "shards": "1", "primary": "n1", "members": "n1,n2", "learners": "-",
+        "missing": "1", "lag": "-",
     }  # fmt: skip
     ran = await bus_kv("doctor", "--json")
     checks = {check["check"]: check for check in ran.document()["checks"]}
     assert ran.code == 1
     assert {name for name, check in checks.items() if not check["ok"]} == {"nodes", "members"}
     assert "n3 is down" in checks["nodes"]["found"]
-    assert "s1" in checks["members"]["found"]
+    assert "g1" in checks["members"]["found"]
     cluster.restart("n3")
     await until_whole(cluster)
     assert (await bus_kv("doctor")).code == 0

@@ -378,7 +378,7 @@ async def test_sizes_hold_in_columns_too(bus: Bus) -> None:
 
 BEAT = {
     "node": "n9", "incarnation": "x", "run": [1, "x"], "leaving": False, "zone": None, "weight": 1,
-    "version": "0", "value_bytes_max": 1, "map_version": 0, "shards": [],
+    "version": "0", "value_bytes_max": 1, "map_version": 0, "groups": [],
 }  # fmt: skip
 EMPTY_OR_ODD = [b"", b"x", b"{}", b"\xa0", b"null", b'{"run":5}', b'{"key":' + NESTED + b"}"]
 
@@ -386,22 +386,22 @@ EMPTY_OR_ODD = [b"", b"x", b"{}", b"\xa0", b"null", b'{"run":5}', b'{"key":' + N
 async def test_junk_on_the_control_plane_ends_nothing(bus: Bus) -> None:
     beats = [
         {**BEAT, name: junk}
-        for name in ("run", "map_version", "shards", "incarnation", "weight")
-        for junk in odd(None, 5, "x", [], ["a", "b"], {"a": 1}, [{"id": "s1"}])
+        for name in ("run", "map_version", "groups", "incarnation", "weight")
+        for junk in odd(None, 5, "x", [], ["a", "b"], {"a": 1}, [{"id": "g1"}])
         # These are no junk: a newer map that exists, a node n9 that could be a member.
         if (name, junk) not in (
-            ("map_version", 5), ("shards", []), ("weight", 5), ("incarnation", "x")
+            ("map_version", 5), ("groups", []), ("weight", 5), ("incarnation", "x")
         )
     ]  # fmt: skip
     bodies = [*EMPTY_OR_ODD, *(json.dumps(beat).encode() for beat in beats)]
     for subject in (
         "event.heartbeat.n1", "event.heartbeat.n9", "event.map", "event.node.n1", "node.n1.inbox",
-        "node.n2.inbox", "admin.x", "event.suspect.n1", "event.failover.s1",
+        "node.n2.inbox", "admin.x", "event.suspect.n1", "event.failover.g1",
     ):  # fmt: skip
         for body in bodies:
             await bus.client.publish(f"{bus.root}.{subject}", body)
     for type in ("hello", "seal", "open", "active", "nonsense", 5, None):
-        for fields in ({}, {"run": 5}, {"shard": "s1"}, {"record": 5}, {"record": {"id": "s1"}}):
+        for fields in ({}, {"run": 5}, {"group": "g1"}, {"record": 5}, {"record": {"id": "g1"}}):
             body = cbor2.dumps({"type": type, **fields})
             await bus.client.publish(f"{bus.root}.node.n1.inbox", body)
     await bus.client.flush()

@@ -35,7 +35,7 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(
     nats_url: str, tmp_path: Path
 ) -> None:
     async with (
-        cluster_on(nats_url, tmp_path, nodes=3) as cluster,
+        cluster_on(nats_url, tmp_path, nodes=3, groups=10) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         with pytest.raises(ShardUnavailable, match="add a node first"):
@@ -46,10 +46,10 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(
         writers = [asyncio.create_task(write(db, written, stop)) for _ in range(4)]
 
         async def replicas() -> Counter[str]:
-            shards: list[dict[str, Any]] = (await db.map())["shards"]
-            if any("move" in shard or shard["learners"] for shard in shards):
+            groups: list[dict[str, Any]] = (await db.map())["groups"]
+            if any("move" in group or group["learners"] for group in groups):
                 return Counter()
-            return Counter(node for shard in shards for node in shard["members"])
+            return Counter(node for group in groups for node in group["members"])
 
         async def is_filled() -> bool:
             counts = await replicas()
@@ -75,7 +75,7 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(
 async def test_rebalance_spreads_the_load_where_it_is_not_automatic(
     nats_url: str, tmp_path: Path
 ) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=3, groups=5) as cluster:
         await cluster.admin("config", auto_balance=False)
         await cluster.admin("create_keyspace", keyspace="spread", split_at=["b", "c", "d", "e"])
         cluster.start_node("n4")
@@ -93,8 +93,8 @@ async def test_rebalance_spreads_the_load_where_it_is_not_automatic(
         assert {move["to"] for move in planned["replicas"]} == {"n4"}
         assert await rebalance("--dry-run") == planned, "nothing has moved"
         assert await rebalance("--wait") == planned
-        shards = (await cluster.bus.ok("map"))["shards"]
-        counts = Counter(node for shard in shards for node in shard["members"])
+        groups = (await cluster.bus.ok("map"))["groups"]
+        counts = Counter(node for group in groups for node in group["members"])
         assert max(counts.values()) - min(counts.values()) <= 1
         assert await rebalance("--dry-run") == {"replicas": [], "primaries": []}
 
@@ -112,7 +112,7 @@ async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Pa
         cluster.start_node("n3", "--zone=b")
         await cluster.wait_healthy()
         told = await run_module("bus_kv", "doctor", env=env)
-        assert (told.code, "replicas share one in 1 of 1 shards: s1" in told.text) == (1, True)
+        assert (told.code, "replicas share one in 1 of 1 groups: g1" in told.text) == (1, True)
         assert (await run_module("bus_kv", "shards", "rebalance", "--wait", env=env)).code == 0
         assert "n3" in (await cluster.shard())["members"]
         assert (await run_module("bus_kv", "doctor", env=env)).code == 0
@@ -120,7 +120,7 @@ async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Pa
 
 async def test_rebalance_gives_each_node_as_many_bytes(nats_url: str, tmp_path: Path) -> None:
     async with (
-        cluster_on(nats_url, tmp_path, nodes=2, balance_bytes_min=10_000) as cluster,
+        cluster_on(nats_url, tmp_path, nodes=2, groups=4, balance_bytes_min=10_000) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         await db.admin("config", {"auto_balance": False})

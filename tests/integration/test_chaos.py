@@ -53,8 +53,8 @@ async def test_every_shard_of_a_dead_node_is_taken_over(tmp_path: Path):
     many = (
         "--shards",
         "60",
-        "--keys",
-        "20",
+        "--groups",
+        "3",
         "--operations",
         "1000",
         "--times",
@@ -71,7 +71,17 @@ async def test_every_shard_of_a_dead_node_is_taken_over(tmp_path: Path):
 
 
 async def test_transactions_are_serializable_while_a_primary_is_killed(tmp_path: Path):
-    several = ("--transactions", "--shards", "3", "--keys", "40", "--elle", str(tmp_path / "elle"))
+    several = (
+        "--transactions",
+        "--shards",
+        "6",
+        "--groups",
+        "2",
+        "--keys",
+        "40",
+        "--elle",
+        str(tmp_path / "elle"),
+    )
     await chaos(tmp_path, "--fault", "kill-primary", *several, *SHORT)
     (report,) = json.loads((tmp_path / "chaos-report.json").read_text())["faults"]
     assert report["violations"] == []

@@ -381,28 +381,28 @@ async def test_bench_tells_what_the_flush_costs(nats_binary: Path, tmp_path: Pat
     assert [*tmp_path.iterdir()] == []
 
 
-async def test_bench_tells_what_a_transaction_costs(nats_binary: Path, tmp_path: Path):
-    ran = await run_module(
-        *("bus_kv", *BENCH, "--transactions", "--rounds", "1", "--json", "--data", str(tmp_path)),
-        env={"NATS_SERVER": str(nats_binary)},
-    )
-    assert ran.code == 0, ran.err
-    rows = ran.document()["transactions"]
-    assert [(r["callers"], r["keys"]) for r in rows] == [(1, 1), (1, 2), (8, 1), (8, 2)]
-    for row in rows:
-        assert all(row[side]["min"] > 0 for side in ("transaction", "put", "ratio"))
-    assert [*tmp_path.iterdir()] == []
+LAYOUTS = ["shards", "shards by splits", "keyspaces", "groups"]
 
 
-async def test_bench_tells_what_many_shards_cost(nats_binary: Path, tmp_path: Path):
+@pytest.mark.parametrize(
+    ("options", "table", "column", "expected"),
+    [
+        ("--shards 4 --keyspaces 3 --groups 2 --nodes 1", "shards", "of", LAYOUTS * 2),
+        ("--transactions --nodes 1", "transactions", "groups", [1, 2] * 4),
+        ("--idle-shards 50", "idle", "shards", [50] * 3),
+    ],
+)
+async def test_bench_tells_what_shards_and_transactions_cost(
+    nats_binary: Path, tmp_path: Path, options: str, table: str, column: str, expected: list[Any]
+):
     ran = await run_module(
-        *("bus_kv", *BENCH, "--shards", "4", "--rounds", "1", "--json", "--data", str(tmp_path)),
+        *("bus_kv", *BENCH, *options.split(), "--rounds", "1", "--json", "--data", str(tmp_path)),
         env={"NATS_SERVER": str(nats_binary)},
     )
-    assert ran.code == 0, ran.err
-    rows = ran.document()["shards"]
-    assert [(r["shards"], r["name"]) for r in rows] == [(4, "put"), (4, "get")]
-    assert all(row["ratio"]["min"] > 0 for row in rows)
+    assert ran.code == 0, ran.text + ran.err
+    rows = ran.document()[table]
+    assert sorted(row[column] for row in rows) == sorted(expected)
+    assert rows[-1]["ratio"] > 0 if table == "idle" else all(r["ratio"]["min"] > 0 for r in rows)
 
 
 async def test_bench_compares_with_jetstream(nats_binary: Path, tmp_path: Path):

@@ -72,7 +72,9 @@ async def test_a_shard_with_the_id_of_a_deleted_one_begins_empty_everywhere(
         await db.get("k")
     await db.create_shard("s1")
     assert not (await db.get("k")).found
-    new = await db.put("k", "new", request_id="client-of-this-test:7")
+    late = await db.put("k", "old", request_id="client-of-this-test:7")
+    assert (late.version, (await db.get("k")).found) == (old.version, False)
+    new = await db.put("k", "new")
     assert new.version
     assert new.version > (old.version or (0, 0))
 
@@ -85,12 +87,12 @@ async def test_a_shard_with_the_id_of_a_deleted_one_begins_empty_everywhere(
     await cluster.until_ok("get", key="k")
     assert [past.value async for past in db.history("k")] == [b"new"]
     receipt = await cluster.until_ok("receipt", shard="s1", version=old.version)
-    assert receipt == {"state": "unknown"}
+    assert receipt["state"] in ("quorum", "all"), "the log of the group goes on"
     assert (await db.sql("SELECT value_text FROM oplog")).rows == [["new"]]
 
 
 async def test_a_keyspace_is_deleted_with_its_shards(cluster: Cluster, db: Client) -> None:
-    await db.create_keyspace("fruit", split_at=["m"])
+    await db.create_keyspace("fruit", split_at=["m"], group="g2")
     await db.put_many([("apple", "1"), ("plum", "2")], keyspace="fruit")
     with pytest.raises(PreconditionFailed, match="keys: 2"):
         await db.delete_keyspace("fruit")
@@ -103,7 +105,7 @@ async def test_a_keyspace_is_deleted_with_its_shards(cluster: Cluster, db: Clien
 
     async def is_gone() -> bool:
         beats = await heartbeats(cluster, "n1", "n2", "n3")
-        return [len(beat["shards"]) for beat in beats.values()] == [1, 1, 1]
+        return not any(report["keys"] for beat in beats.values() for report in beat["groups"])
 
     await until(is_gone)
     await db.create_keyspace("fruit")

@@ -50,7 +50,7 @@ async def until_replaced(cluster: Cluster, node: str) -> None:
 
 
 class Events:
-    """What is told about the takeovers of shard s1."""
+    """What is told about the takeovers of group g1."""
 
     def __init__(self) -> None:
         self.told: list[dict[str, Any]] = []
@@ -59,7 +59,7 @@ class Events:
         async def hear(message: Any) -> None:
             self.told.append(json.loads(message.data))
 
-        await cluster.bus.client.subscribe(f"{cluster.root}.event.failover.s1", cb=hear)
+        await cluster.bus.client.subscribe(f"{cluster.root}.event.failover.g1", cb=hear)
         await cluster.bus.client.flush()
 
     @property
@@ -209,14 +209,14 @@ async def test_a_primary_that_nobody_asks_is_missed_by_its_backups(cluster: Clus
 
 async def test_a_takeover_is_told_as_a_story(cluster: Cluster) -> None:
     nothing = await command(cluster, "explain", "failover")
-    assert (nothing.code, "no takeover of any shard is known" in nothing.text) == (0, True)
+    assert (nothing.code, "no takeover of any group is known" in nothing.text) == (0, True)
     cluster.start_coordinator("c2")
     await until_standing_by(cluster)
     cluster.kill("n1")
     await cluster.until_ok("put", key="a", value="1", request_id="me:1")
     story = (await command(cluster, "explain", "failover", "s1")).text
     new = await cluster.primary()
-    assert story.startswith(f"shard s1: {new} took over from n1 on ")
+    assert story.startswith(f"group g1: {new} took over from n1 on ")
     for words in ("had no answer of n1", "has answered none of 3 probes", f"{new} serves"):
         assert words in story
     # Whoever is the active one later knows it as well.

@@ -77,7 +77,7 @@ async def test_without_its_only_member_a_shard_is_unavailable(
         others = [*await answers(alone.bus, "get", GET), *await answers(alone.bus, "scan", {})]
         assert (len(puts), len(others)) == (3, 2)
         for reply in (*puts, *others):
-            assert_failure(reply, "SHARD_UNAVAILABLE", 503, retry=True, says="s1")
+            assert_failure(reply, "SHARD_UNAVAILABLE", 503, retry=True, says="g1")
         alone.restart("n1")
         assert (await alone.until_ok("get", key="a"))["value"] == "1"
 
@@ -112,7 +112,7 @@ async def test_health_is_good_again_when_a_frozen_primary_goes_on(alone: Cluster
     """Nobody has to ask a node for that shard again before it says so."""
     alone.pause("n1")
     await answers(alone.bus, "get", *[GET] * 6, within_s=FROZEN_S)
-    await until(lambda: is_degraded(alone.bus, "s1 does not answer"))
+    await until(lambda: is_degraded(alone.bus, "g1 does not answer"))
     alone.resume("n1")
     await alone.wait_healthy()
 
@@ -130,7 +130,7 @@ async def test_health_tells_of_a_primary_that_has_lost_its_disk(alone: Cluster) 
     await until(lambda: is_down(alone.bus, "n1"))
     kept = alone.data("n1").rename(alone.data("n1").with_name("kept"))
     alone.restart("n1")
-    await until(lambda: is_degraded(alone.bus, "primary n1 of shard s1 has come back without"))
+    await until(lambda: is_degraded(alone.bus, "primary n1 of group g1 has come back without"))
     await alone.stop("n1")
     shutil.rmtree(alone.data("n1"))
     kept.rename(alone.data("n1"))
@@ -184,7 +184,7 @@ async def test_a_write_that_a_frozen_primary_may_have_is_of_unknown_outcome(
         assert_failure(reply, "OUTCOME_UNKNOWN", 504, retry=True, says="send it again")
     for reply in await answers(alone.bus, "get", *[GET] * 3, within_s=FROZEN_S):
         assert_failure(reply, "SHARD_UNAVAILABLE", 503, retry=True)
-    assert json.loads((await suspicions.next_msg(DEADLINE_S)).data)["shard"] == "s1"
+    assert json.loads((await suspicions.next_msg(DEADLINE_S)).data)["group"] == "g1"
     alone.resume("n1")
     versions = [(await alone.until_ok("put", **put))["version"] for put in puts]
     again = [(await alone.until_ok("put", **put))["version"] for put in puts]
@@ -251,4 +251,4 @@ async def test_a_full_tail_refuses(nats_url: str, tmp_path: Path) -> None:
         assert refused
         assert len(refused) < 40
         for reply in refused:
-            assert_failure(reply, "OVERLOADED", 429, retry=True, says="s1")
+            assert_failure(reply, "OVERLOADED", 429, retry=True, says="g1")

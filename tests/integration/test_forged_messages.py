@@ -96,7 +96,7 @@ async def test_a_batch_with_columns_of_the_wrong_kind_is_refused(
     "change",
     [
         {"zone": ...}, {"zone": ["a"]}, {"run": ...}, {"run": [1]}, {"run": [[], {}]}, {"weight": 2**70},
-        {"weight": -1}, {"shards": ...}, {"shards": [{}]}, {"shards": [[]]}, {"node": "a b"},
+        {"weight": -1}, {"groups": ...}, {"groups": [{}]}, {"groups": [[]]}, {"node": "a b"},
         {"node": ["n1"]}, {"map_version": "7"}, {"incarnation": {}}, {"leaving": 1},
     ],
 )  # fmt: skip
@@ -131,15 +131,15 @@ async def test_an_epoch_that_no_map_can_have_given_is_refused(
     shard, epoch = await cluster.shard(), 2**62 - 1
     beats = {node: await heartbeat_of(cluster, node) for node in shard["members"]}
     members = [{"node": n, "incarnation": b["incarnation"]} for n, b in beats.items()]
-    head = {"shard": "s1", "epoch": epoch, "token": "t", "from": "n9", "round": 1}
+    head = {"group": "g1", "epoch": epoch, "token": "t", "from": "n9", "round": 1}
     append = {
         "type": "append", **head, "to": {n: b["incarnation"] for n, b in beats.items()},
         "previous": [0, 0], "entries": [], "commit": 0, "fully_replicated": 0, "at": 1, "seen": {},
         "created": 0,
     }  # fmt: skip
-    await nats.publish(subjects.shard_replicate("s1"), cbor2.dumps(append))
+    await nats.publish(subjects.group_replicate("g1"), cbor2.dumps(append))
     record = {
-        "id": "s1", "keyspace": "default", "start": "", "end": None, "epoch": epoch, "token": "t",
+        "id": "g1", "factor": 3, "reconcile": "", "recovered": 0, "epoch": epoch, "token": "t",
         "members": members, "primary": "n1", "state": "recovering", "learners": [], "attempts": [], "move": None,
         "last_active": {"epoch": shard["epoch"], "token": "t", "members": members}, "created": 0,
     }  # fmt: skip
@@ -162,12 +162,12 @@ async def test_an_epoch_that_no_map_can_have_given_is_refused(
 async def test_a_record_under_another_token_is_not_believed(
     cluster: Cluster, nats: NatsClient, subjects: Subjects
 ) -> None:
-    """It says that the primary is another one, and that the shard has few keys."""
+    """It says that the primary is another one."""
     shard = await cluster.shard()
     beats = {node: await heartbeat_of(cluster, node) for node in shard["members"]}
     other = next(node for node in beats if node != shard["primary"])
     record = {
-        "id": "s1", "keyspace": "default", "start": "x", "end": "y", "epoch": shard["epoch"],
+        "id": "g1", "factor": 3, "reconcile": "", "recovered": 0, "epoch": shard["epoch"],
         "token": "t", "primary": other, "state": "active", "learners": [], "attempts": [], "move": None,
         "members": [{"node": n, "incarnation": b["incarnation"]} for n, b in beats.items()],
         "last_active": None, "created": 0,
@@ -180,12 +180,14 @@ async def test_a_record_under_another_token_is_not_believed(
 
 
 CONTROL: list[Any] = [
-    {}, {"type": []}, {"type": "seal"}, {"type": "seals", "items": {}}, {"type": "seals", "items": [[]]},
-    {"type": "told", "items": [{"type": "matched"}]}, {"type": "told", "items": [{"type": "here", "shard": {}}]},
-    {"type": "fetch", "shard": "s1", "epoch": "1", "token": 1, "incarnation": 1, "after": 5},
-    {"type": "snapshot", "shard": ["s1"]}, {"type": "sql", "shards": [1], "query": None},
-    {"type": "rolled_back", "shard": "s1", "epoch": 1, "token": "", "entries": 7}, {"type": "hello"},
-    {"type": "hello", "run": 5}, {"type": "open", "record": {"id": "s1"}}, {"type": "active", "record": 1},
+    {}, {"type": []}, {"type": "seal"}, {"type": "told", "items": {}}, {"type": "told", "items": [[]]},
+    {"type": "ranges", "group": "g1", "created": 1, "change": [1, [b"b", b"a"], []]},
+    {"type": "count", "group": "g1", "ranges": [b"a"]}, {"type": "middle", "group": "g1"},
+    {"type": "told", "items": [{"type": "matched"}]}, {"type": "told", "items": [{"type": "here", "group": {}}]},
+    {"type": "fetch", "group": "g1", "epoch": "1", "token": 1, "incarnation": 1, "after": 5},
+    {"type": "snapshot", "group": ["g1"]}, {"type": "sql", "groups": [1], "query": None},
+    {"type": "rolled_back", "group": "g1", "epoch": 1, "token": "", "entries": 7}, {"type": "hello"},
+    {"type": "hello", "run": 5}, {"type": "open", "record": {"id": "g1"}}, {"type": "active", "record": 1},
 ]  # fmt: skip
 
 

@@ -11,7 +11,7 @@ import pytest
 import bus_kv
 from bus_kv.client.pages import pages
 from bus_kv.errors import PreconditionFailed
-from bus_kv.protocol.shard_map import token_of
+from bus_kv.protocol.ranges import position_of
 from tests.support.cluster import cluster_on
 from tests.support.command import run_module
 
@@ -25,7 +25,7 @@ COUNT = 3000
 
 
 def by_hash(key: str) -> bytes:
-    return token_of("hash", key.encode())
+    return position_of("hash", key.encode())
 
 
 async def keys_of(db: Client, **fields: Any) -> list[str]:
@@ -56,7 +56,7 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(
     nats_url: str, tmp_path: Path
 ) -> None:
     async with (
-        cluster_on(nats_url, tmp_path, nodes=3) as cluster,
+        cluster_on(nats_url, tmp_path, nodes=3, groups=2) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         created = await db.create_keyspace(USERS, policy="hash", shards=4)

@@ -18,7 +18,7 @@ async def test_a_keyspace_is_separate_and_its_shards_are_spread(
     nats_url: str, tmp_path: Path
 ) -> None:
     async with (
-        cluster_on(nats_url, tmp_path, nodes=3) as cluster,
+        cluster_on(nats_url, tmp_path, nodes=3, groups=3) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         with pytest.raises(KeyspaceUnknown):

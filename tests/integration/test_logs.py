@@ -25,12 +25,12 @@ async def test_logs_tell_roles_members_and_takeovers(nats_url: str, tmp_path: Pa
         said, epoch = messages(cluster, "c1"), (await cluster.shard())["epoch"]
         assert "the active coordinator is this one" in said
         assert f"node {primary} is down" in said
-        assert "shard s1 has the members n1, n2, n3" in said
+        assert "group g1 has the members n1, n2, n3" in said
         (told,) = [text for text in said if "took over" in text]
-        assert told.startswith(f"shard s1: {successor} took over from {primary} (epoch 1 -> ")
+        assert told.startswith(f"group g1: {successor} took over from {primary} (epoch 1 -> ")
         assert f"c1 gave {primary} up" in told
         roles = messages(cluster, successor)
         assert roles[0].startswith("bus_kv ")
         assert f"node {successor}, data in " in roles[0]
-        assert f"this node follows {primary} in shard s1, epoch 1" in roles
-        assert f"this node is the primary of shard s1 in epoch {epoch}" in roles
+        assert f"this node follows {primary} in group g1, epoch 1" in roles
+        assert f"this node is the primary of group g1 in epoch {epoch}" in roles

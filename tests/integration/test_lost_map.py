@@ -55,8 +55,8 @@ def with_text_for_a_number(map: dict[str, Any]) -> dict[str, Any]:
 
 
 def with_a_primary_that_is_no_member(map: dict[str, Any]) -> dict[str, Any]:
-    shard = {**map["shards"]["s1"], "primary": "n9"}
-    return {**map, "shards": {"s1": shard}}
+    group = {**map["groups"]["g1"], "primary": "n9"}
+    return {**map, "groups": {"g1": group}}
 
 
 JUNK: list[Callable[[dict[str, Any]], Any]] = [  # None: the key is deleted
@@ -144,5 +144,5 @@ async def test_an_older_map_is_restored_while_the_coordinator_runs_on(cluster: C
     restored = await doctor(cluster, "--restore-map", "--yes")
     assert restored.code == 0, restored.err
     after = await until_version(cluster, newest["map_version"] + 1)
-    assert after["shards"]["s1"]["epoch"] >= newest["shards"]["s1"]["epoch"]
+    assert after["groups"]["g1"]["epoch"] >= newest["groups"]["g1"]["epoch"]
     await cluster.wait_healthy()

@@ -11,7 +11,7 @@ import bus_kv
 from bus_kv.client.changes import migrate
 from bus_kv.errors import PreconditionFailed
 from tests.integration.test_split import write
-from tests.support.cluster import cluster_on, until
+from tests.support.cluster import cluster_on
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 
 async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path: Path) -> None:
-    """Also those whose replicas are on other nodes, in tables of their own."""
     async with (
         cluster_on(nats_url, tmp_path, nodes=4) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
@@ -63,10 +62,7 @@ async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path
 
 
 async def merge(db: Client, left: str, right: str) -> None:
-    async def is_done() -> bool:
-        return "right" not in await db.admin("merge", {"left": left, "right": right})
-
-    await until(is_done)
+    await db.admin("merge", {"left": left, "right": right})
 
 
 async def test_a_receipt_of_a_merged_shard_is_still_answered(nats_url: str, tmp_path: Path) -> None:

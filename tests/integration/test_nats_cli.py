@@ -106,7 +106,7 @@ async def test_a_monitor_checks_health(nats: Command, cluster: Cluster) -> None:
 async def test_the_map_is_readable_in_its_bucket(nats: Command, cluster: Cluster) -> None:
     text = await nats("kv", "get", f"bus_kv_{cluster.root}", "map", "--raw")
     document = json.loads(text)
-    assert document["shards"]["s1"]["primary"] == await cluster.primary()
+    assert document["groups"]["g1"]["primary"] == await cluster.primary()
     assert document["map_version"] == (await cluster.bus.ok("map"))["map_version"]
     leader = json.loads(await nats("kv", "get", f"bus_kv_{cluster.root}", "leader", "--raw"))
     assert leader["holder"] == "c1"

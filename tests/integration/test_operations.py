@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 import bus_kv
-from bus_kv.client.changes import merge, move
+from bus_kv.client.changes import move
 from tests.support.cluster import cluster_on, until
 from tests.support.collector import running_collector
 from tests.support.command import run_module
@@ -43,16 +43,17 @@ async def test_operations_are_told_and_traced(
                     return bool(events[id]) and events[id][-1]["state"] == "done"
 
                 await until(is_done)
-                assert events[id][0]["state"] == "under_way"
+                is_one_step = id.startswith(("split", "merge"))
+                assert events[id][0]["state"] == ("done" if is_one_step else "under_way")
                 return events[id][-1]
 
-            async def check(kind: str, shard: str, first: str, last: str) -> None:
+            async def check(kind: str, group: str, first: str, last: str) -> None:
                 """There is a trace with the phases that were told."""
-                told = [*(await ended(f"{kind}-{shard}"))["times_ms"]]
+                told = [*(await ended(f"{kind}-{group}"))["times_ms"]]
                 assert (told[0], told[-1]) == (first, last)
-                span = await collector.until_found(f"{kind} {shard}", bus_kv__state="done")
+                span = await collector.until_found(f"{kind} {group}", bus_kv__state="done")
                 steps = "".join([f"\n  {phase}" for phase in sorted(told)])
-                await collector.until_tree(span.trace_id, f"{kind} {shard}{steps}")
+                await collector.until_tree(span.trace_id, f"{kind} {group}{steps}")
                 assert span.service == "bus_kv-coordinator"
 
             async def run(*words: str) -> Any:
@@ -67,11 +68,10 @@ async def test_operations_are_told_and_traced(
             spare = ({"n1", "n2", "n3", "n4"} - {*shard["members"]}).pop()
 
             right = (await db.admin("split", {"shard": "s1", "at": "m"}))["new"]["id"]
-            await check("split", "s1", "recording", "opening")
+            assert (await ended("split-s1"))["to"] == right
             await move(db, right, shard["primary"], spare)
-            await check("move", right, "copying", "leaving")
-            await merge(db, "s1", right)
-            await check("merge", right, "aligning", "merging")
+            await check("move", "g1", "copying", "leaving")
+            await db.admin("merge", {"left": "s1", "right": right})
 
             shown = await run("operations", "show", f"merge-{right}")
             assert shown == await ended(f"merge-{right}")

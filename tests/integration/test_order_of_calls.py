@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import bus_kv
-from tests.support.cluster import assert_failure, cluster_on, until
+from tests.support.cluster import assert_failure, cluster_on
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -121,15 +121,13 @@ async def test_any_client_can_cancel_a_request(cluster: Cluster) -> None:
     assert (await cluster.bus.ok("get", key="k"))["value"] == "1"
 
 
-async def test_a_cancelled_transaction_over_two_shards_never_happens(cluster: Cluster) -> None:
-    await cluster.admin("split", shard="s1", at="m")
-
-    async def has_two() -> bool:
-        shards = (await cluster.bus.ask("map")).fields["shards"]
-        return [shard["state"] for shard in shards] == ["active"] * 2
-
-    await until(has_two)
-    ops = [{"op": "put", "key": key, "value": "1"} for key in ("a", "z")]
+@pytest.mark.parametrize("group", ["g1", "g2"])
+async def test_a_cancelled_transaction_over_two_shards_never_happens(
+    cluster: Cluster, group: str
+) -> None:
+    await cluster.admin("create_keyspace", keyspace="other", group=group)
+    put = {"op": "put", "value": "1"}
+    ops = [{**put, "key": "a"}, {**put, "key": "z", "keyspace": "other"}]
     assert await cluster.bus.ok("cancel", key="a", request_id="secret:1") == {"state": "cancelled"}
     late = await cluster.bus.ask("txn", ops=ops, request_id="secret:1")
     assert late.code == "CONFLICT"

@@ -134,14 +134,14 @@ async def test_a_client_cannot_speak_for_the_cluster(cluster: Cluster) -> None:
     options = {**user("client"), "inbox_prefix": b"_INBOX_client"}
     forger = await nats.connect(cluster.url, error_cb=on_error, **options)
     forged = [
-        subjects.shard_replicate("s1"), subjects.node_inbox("n1"), subjects.heartbeat("n1"),
-        subjects.map_event, subjects.failover_event("s1"), subjects.admin("config"),
+        subjects.group_replicate("g1"), subjects.node_inbox("n1"), subjects.heartbeat("n1"),
+        subjects.map_event, subjects.failover_event("g1"), subjects.admin("config"),
         subjects.verb("sql"), f"$KV.{subjects.bucket}.map", f"$KV.{subjects.bucket}.leader",
         f"$JS.API.STREAM.DELETE.KV_{subjects.bucket}", "_INBOX_node.x", "_INBOX_coordinator.x",
     ]  # fmt: skip
     for subject in forged:
         await forger.publish(subject, cbor2.dumps({"type": "beat"}))
-    heard = [subjects.shard_replicate("s1"), f"{ROOT}.>", "_INBOX_node.>", "_INBOX_operator.>"]
+    heard = [subjects.group_replicate("g1"), f"{ROOT}.>", "_INBOX_node.>", "_INBOX_operator.>"]
     for subject in heard:
         await forger.subscribe(subject)
 

@@ -30,7 +30,7 @@ async def ranged(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> Asy
 
 
 async def _write_map(cluster: Cluster, *shards: tuple[str, str, str, str]) -> None:
-    """The document of a fresh store: these shards, RECOVERING, so that the coordinator opens them."""
+    """The document of a fresh store: these shards, each in a group that the coordinator has to open."""
     heard = await _incarnations(cluster, 2)
     jetstream = cluster.bus.client.jetstream()
     config = nats.js.api.KeyValueConfig(bucket=f"bus_kv_{cluster.root}")
@@ -41,14 +41,21 @@ async def _write_map(cluster: Cluster, *shards: tuple[str, str, str, str]) -> No
         },
         "shards": {
             id: {
-                "id": id, "keyspace": "default", "start": start, "end": end, "epoch": i + 1,
+                "keyspace": "default", "start": start, "end": end, "group": f"g{i}", "state": "new",
+                "since": 1,
+            }
+            for i, (id, _, start, end) in enumerate(shards, 1)
+        },
+        "groups": {
+            f"g{i}": {
+                "id": f"g{i}", "epoch": i, "factor": 1, "reconcile": "", "recovered": 0,
                 "token": id, "members": [{"node": node, "incarnation": heard[node]}],
                 "primary": node, "state": "recovering", "last_active": None, "attempts": [],
                 "learners": [], "move": None, "created": 0,
             }
-            for i, (id, node, start, end) in enumerate(shards)
+            for i, (id, node, _, _) in enumerate(shards, 1)
         },
-        "nodes": {}, "settings": None, "lost_epochs": [0, 0],
+        "nodes": {}, "settings": None, "lost_epochs": [0, 0], "merged": {}, "was": [],
     }  # fmt: skip
     await (await jetstream.create_key_value(config)).put("map", json.dumps(document).encode())
 
@@ -112,7 +119,7 @@ async def test_a_scan_goes_over_several_shards(ranged: Bus, reverse: bool) -> No
     assert await scan_all(ranged, end="b", reverse=reverse) == []
 
 
-async def test_a_key_of_another_shard_is_refused_on_a_shards_subject(ranged: Bus) -> None:
+async def test_a_key_of_another_group_is_refused_on_a_shards_subject(ranged: Bus) -> None:
     shards = (await ranged.ok("map"))["shards"]
     assert [(s["id"], s["start"], s.get("end")) for s in shards] == [
         ("low", "b", "m"), ("high", "m", None),
@@ -121,7 +128,7 @@ async def test_a_key_of_another_shard_is_refused_on_a_shards_subject(ranged: Bus
     for key in ("m", "zz", "a"):
         ops = [{"op": "put", "key": "c3", "value": "1"}, {"op": "put", "key": key, "value": "1"}]
         reply = await ranged.ask("shard.low.request", epoch=shards[0]["epoch"], ops=ops)
-        assert_failure(reply, "WRONG_SHARD", 421, retry=True, says="outside shard low")
+        assert_failure(reply, "WRONG_SHARD", 421, retry=True, says="outside the shards of group g1")
     assert (await ranged.ok("get", key="c3"))["found"] is False
 
 

@@ -1,4 +1,4 @@
-"""Too many disks are lost for good: an operator has the shard go on from the copy that is left."""
+"""Too many disks are lost for good: an operator has the group go on from the copy that is left."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_two_machines_are_gone_for_good_and_the_third_has_all_the_data(
 
     ran = await bus_kv(cluster, "recover", stdin=b"y\n")
     assert ran.code == 0, ran.err
-    assert "shard s1 serves again: node n3" in ran.text
+    assert "group g1 serves again: node n3" in ran.text
     found = await cluster.bus.ok("scan")
     assert [item["value"] for item in found["items"]] == [str(i) for i in range(50)]
     await cluster.bus.ok("put", key="new", value="1")
@@ -147,5 +147,5 @@ async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) 
     await until(is_back)
     ran = await bus_kv(cluster, "recover", stdin=b"y\n")
     assert ran.code == 0, ran.err
-    assert "n3, in shard s1" in ran.text
+    assert "group g1 serves again: node n3" in ran.text
     assert [(await cluster.bus.ok("get", key=key)).get("value") for key in "az"] == ["a", "z"]

@@ -122,7 +122,7 @@ async def test_what_only_the_killed_primary_had_is_cut_when_it_comes_back(patien
     await patient.admin("failover", shard="s1")
     assert (await patient.until_ok("get", key="lost"))["found"] is False
     assert (await patient.until_ok("get", key="kept"))["value"] == "1"
-    events = await patient.bus.client.subscribe(f"{patient.root}.event.failover.s1")
+    events = await patient.bus.client.subscribe(f"{patient.root}.event.failover.g1")
     patient.restart("n1")
     await patient.until_members(*NODES)
     event: dict[str, Any] = {}

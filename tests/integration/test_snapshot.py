@@ -109,4 +109,4 @@ async def is_member(cluster: Cluster, node: str) -> bool:
 
 def log_begins_at(cluster: Cluster, node: str) -> int:
     with closing(sqlite3.connect(cluster.data(node) / "log.sqlite")) as db:
-        return int(db.execute("SELECT base_seq FROM replicas WHERE shard = 's1'").fetchone()[0])
+        return int(db.execute("SELECT base_seq FROM replicas WHERE group_id = 'g1'").fetchone()[0])

@@ -75,8 +75,8 @@ async def test_a_shard_is_split_while_clients_write(nats_url: str, tmp_path: Pat
             return "n4" in {node["id"] for node in (await db.map())["nodes"]}
 
         await until(has_joined)
-        for shard in (split["new"]["id"], halves["new"]["id"]):
-            await migrate(db, shard, "n4")
+        await migrate(db, halves["new"]["id"], "n4")
+        assert {shard["primary"] for shard in (await db.map())["shards"]} == {"n4"}
         await check()
 
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
+import cbor2
 import duckdb
 import pytest
 import pytest_asyncio
@@ -222,7 +223,7 @@ async def test_a_rebuild_from_a_trimmed_log_is_refused_and_touches_nothing(
     whole = (data / STATE).read_bytes()
     _, first, _ = entries_in_log(data)
     line = await refusal(cluster, data, "--rebuild")
-    assert f"{data / LOG} has shard s1 after seq {first - 1} only" in line
+    assert f"{data / LOG} has group g1 after seq {first - 1} only" in line
     assert (data / STATE).read_bytes() == whole
     assert [*data.glob("*.damaged*")] == []
 
@@ -235,7 +236,7 @@ async def test_a_state_that_is_gone_beside_a_trimmed_log_is_missed(
     (data / STATE).unlink()
     for _ in range(2):
         line = await refusal(cluster, data)
-        assert f"{data / LOG} has shard s1 after seq" in line
+        assert f"{data / LOG} has group g1 after seq" in line
         assert f"put the right {STATE}" in line
 
 
@@ -258,7 +259,9 @@ async def test_an_older_copy_of_the_state_beside_a_trimmed_log_is_refused(
 ) -> None:
     """Between what the state has and what the log has, entries are missing."""
     data = shutil.copytree(templates["trimmed"], tmp_path / "copy")
-    _change(data / STATE, "UPDATE marks SET last = 100")
+    with duckdb.connect(str(data / STATE)) as db:
+        [(mark,)] = db.execute("SELECT mark FROM marks").fetchall()
+        db.execute("UPDATE marks SET mark = ?", [cbor2.dumps({**cbor2.loads(mark), "last": 100})])
     line = await refusal(cluster, data)
-    assert f"{data / LOG} has shard s1 after seq" in line
+    assert f"{data / LOG} has group g1 after seq" in line
     assert "the state has it up to 100" in line

@@ -18,8 +18,6 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 import bus_kv
 from bus_kv.errors import PreconditionFailed
 from bus_kv.local.cluster import LocalCluster
-from bus_kv.protocol.shard_map import from_public
-from bus_kv.routing.router import shard_of
 from bus_kv.runtime.connection import ConnectOptions
 from tests.support.cluster import cluster_on, until
 from tests.support.collector import running_collector
@@ -181,7 +179,8 @@ async def test_every_verb_is_traced_to_its_shard(
     trace_id = secrets.token_hex(16)
     await ask_plainly(cluster, verb, trace_id, **fields)
     logs = "\n    log commit\n    replicate\n    replicate" if is_logged else ""
-    await collector.until_tree(trace_id, f"gateway {verb}\n  {verb} s1{logs}", CALLER)
+    asked = "g1" if verb == "receipt" else "s1"
+    await collector.until_tree(trace_id, f"gateway {verb}\n  {verb} {asked}{logs}", CALLER)
 
 
 async def test_requests_that_travel_together_are_linked(
@@ -286,25 +285,21 @@ async def test_a_collector_that_is_away_holds_nobody_up(
         assert code == 0, log
 
 
-# ---- several shards, and a takeover: the last tests, since they change the cluster ----
+# ---- several groups, and a takeover: the last tests, since they change the cluster ----
 
 
-async def test_a_transaction_is_one_tree_over_its_shards(
+async def test_a_transaction_is_one_tree_over_its_groups(
     db: Client, tracer: Tracer, collector: Collector
 ) -> None:
-    await db.admin("split", {"shard": "s1", "at": "m"})
-    map = from_public(await db.map())
-    home, other = (shard_of(key, "default", map).id for key in (b"a", b"z"))
+    await db.create_keyspace("other", group="g2")
 
     with tracer.start_as_current_span("order") as span:
         async with db.transaction() as tx:
             tx.put("a", "1")
-            tx.put("z", "1")
+            tx.put("z", "1", keyspace="other")
 
     logs = "\n        log commit\n        replicate\n        replicate"
-    steps = [
-        f"\n      {step}{logs}" for step in (f"decide {home}", f"hold {other}", f"settle {other}")
-    ]
+    steps = [f"\n      {step}{logs}" for step in ("decide s1", "hold other-1", "settle g2")]
     await collector.until_tree(
         trace_of(span), f"order\n  txn default\n    gateway txn{''.join(steps)}"
     )
@@ -318,10 +313,10 @@ async def test_a_takeover_is_a_trace_of_its_own(
     with tracer.start_as_current_span("patient") as span:
         await db.put("during", "1")
 
-    takeover = await collector.until_found("failover s1", bus_kv__old_primary=old)
+    takeover = await collector.until_found("failover g1", bus_kv__old_primary=old)
 
     phases = "  announcing\n  detecting\n  opening\n  sealing"
-    await collector.until_tree(takeover.trace_id, f"failover s1\n{phases}")
+    await collector.until_tree(takeover.trace_id, f"failover g1\n{phases}")
     assert takeover.attributes["bus_kv.new_primary"] == await cluster.primary()
     assert takeover.attributes["bus_kv.epoch"] == (await cluster.shard())["epoch"]
     assert takeover.service == "bus_kv-coordinator"

@@ -34,16 +34,20 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 ACCOUNTS = [f"account/{i}" for i in range(6)]
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module", params=["one shard", "four shards"])
+@pytest_asyncio.fixture(
+    scope="module", loop_scope="module", params=["one shard", "four shards", "four groups"]
+)
 async def db(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> AsyncIterator[Client]:
     folder = tmp_path_factory.mktemp("transactions")
+    bounds = ("account/3", "o", "s")
+    groups_at = bounds if request.param == "four groups" else ()
     async with (
-        cluster_on(nats_url, folder, nodes=3) as cluster,
+        cluster_on(nats_url, folder, nodes=3, groups_at=groups_at) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
-        for key in ("account/3", "o", "s") if request.param != "one shard" else ():
+        for key in bounds if request.param == "four shards" else ():
             shard = shard_of(key.encode(), "default", from_public(await db.map()))
             await db.admin("split", {"shard": shard.id, "at": key})
         yield db
@@ -142,14 +146,19 @@ async def test_a_transaction_may_be_larger_than_a_message(db: Client) -> None:
     assert {entry.text for entry in await db.get_many(keys)} == {"second" * 100, "changed"}
 
 
-@pytest.mark.parametrize(
-    ("count", "key_bytes", "value_bytes"), [(10_001, 10, 1), (20, 10, 900_000), (450, 3000, 1)]
-)
+async def test_the_keys_of_a_transaction_may_be_more_than_a_log_entry_holds(db: Client) -> None:
+    keys = [f"{'k' * 3000}{i}" for i in range(450)]
+    async with db.transaction() as tx:
+        for key in keys:
+            tx.put(key, "v")
+    assert {entry.text for entry in await db.get_many(keys)} == {"v"}
+
+
+@pytest.mark.parametrize(("count", "value_bytes"), [(10_001, 1), (20, 900_000)])
 async def test_a_transaction_that_is_too_large_holds_nothing(
-    db: Client, count: int, key_bytes: int, value_bytes: int
+    db: Client, count: int, value_bytes: int
 ) -> None:
-    """The keys stand in its decision, which has to fit into a log entry."""
-    keys = [f"{'k' * (key_bytes - 5)}{i:05}" for i in range(count)]
+    keys = [f"kkkkk{i:05}" for i in range(count)]
     tx = db.transaction()
     for key in keys:
         tx.put(key, "v" * value_bytes)

@@ -29,10 +29,10 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 async def cluster(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Cluster]:
-    """Two shards: the keys before m, and the others."""
-    async with cluster_on(nats_url, tmp_path_factory.mktemp("txns"), nodes=3) as cluster:
-        async with bus_kv.connect(nats_url, root=cluster.root) as db:
-            await db.admin("split", {"shard": "s1", "at": "m"})
+    """Two groups: the keys before m, and the others."""
+    async with cluster_on(
+        nats_url, tmp_path_factory.mktemp("txns"), nodes=3, groups_at=["m"]
+    ) as cluster:
         yield cluster
 
 
@@ -98,12 +98,13 @@ async def test_what_a_node_leaves_undecided_is_settled_by_itself(
     """As if the node had died that has held a key, and not asked for a decision yet."""
     await db.put("zebra", "before")
     home, other = (await shards(db, "apple", "zebra")).split(",")
-    order = Order(HOLD, ("left", 1), "run", ("default", b"apple"), shards=[home, other])
+    groups = [(group["id"], group["epoch"]) for group in (await db.map())["groups"]]
+    order = Order(HOLD, ("left", 1), "run", ("default", b"apple"), groups, shards=[home, other])
     lock = Batch(bytes([LOCK]), [b"zebra"], [order.encode()])
     hold = joined(lock, Batch(bytes([PUT]), [b"zebra"], [b"never"]))
     hold.client, hold.numbers, hold.indexes = "node", [1, 1], [0, 1]
-    epoch = (await cluster.shard(other))["epoch"]
-    subject = f"shard.{other}.request"
+    epoch = (await cluster.shard("s2"))["epoch"]
+    subject = "shard.s2.request"
     await cluster.bus.ok(subject, codec="cbor", epoch=epoch, batch=hold.encode())
 
     id = f"{shown_client('left')}:1"

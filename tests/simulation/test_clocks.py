@@ -47,11 +47,11 @@ def leave_alone(story: Story, node: str) -> None:
 
 
 def is_without(story: Story, node: str) -> bool:
-    return story.cluster.is_serving and story.cluster.map().shards["s1"].member(node) is None
+    return story.cluster.is_serving and story.cluster.map().groups["g1"].member(node) is None
 
 
 def is_primary(story: Story, node: str) -> bool:
-    return story.cluster.is_serving and story.cluster.map().shards["s1"].primary == node
+    return story.cluster.is_serving and story.cluster.map().groups["g1"].primary == node
 
 
 def apple(story: Story) -> bytes | None:
@@ -123,10 +123,10 @@ def test_a_primary_that_trusts_its_own_clock_loses_the_record(
     begin = ReplicatedLog.open
 
     def by_own_clock(
-        self: ReplicatedLog, shard: Any, time_ms: int, opened: Any, is_agreed: bool
+        self: ReplicatedLog, group: Any, time_ms: int, opened: Any, is_agreed: bool
     ) -> None:
         del time_ms, is_agreed
-        begin(self, shard, self.now_ns // 1_000_000, opened)
+        begin(self, group, self.now_ns // 1_000_000, opened)
 
     monkeypatch.setattr(ReplicatedLog, "open", by_own_clock)
     monkeypatch.setattr(Clocks, "compare", lambda *_: None)

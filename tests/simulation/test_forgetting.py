@@ -14,25 +14,26 @@ from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import (
     Configuration,
+    GroupState,
     Keyspace,
     Member,
     ShardMap,
-    ShardState,
-    shard_to_document,
+    group_to_document,
+    to_document,
 )
 from bus_kv.subjects import Subjects
 from coordinator.machine import plan
 from coordinator.machine.cluster_view import ClusterView
 from coordinator.machine.plan import next_map
 from coordinator.machine.roles import Roles, reconfigured
-from nodes.replication.catch_up import CatchUp
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from tests.simulation import test_planted_replication as planted
 from tests.simulator.faults import Faults
+from tests.simulator.run import check_groups
 from tests.simulator.traces import Story
 from tests.simulator.world import SECOND_NS, Violation
-from tests.support.maps import a_map, a_shard
+from tests.support.maps import a_group, a_map
 
 
 def order(story: Story, verb: str, **fields: Any) -> None:
@@ -48,11 +49,11 @@ def test_a_store_that_forgot_a_takeover_is_noticed_and_restored() -> None:
     story.put("apple", "before")
     story.answered()
     story.failover()
-    story.until(lambda: cluster.map().shards["s1"].epoch > 1 and cluster.is_settled)
+    story.until(lambda: cluster.map().groups["g1"].epoch > 1 and cluster.is_settled)
     story.put("apple", "after")
     story.answered()
     count = 1
-    while (document := store.before("map", count)) and document["shards"]["s1"]["epoch"] > 1:
+    while (document := store.before("map", count)) and document["groups"]["g1"]["epoch"] > 1:
         count += 1
     store.forget("map", count)
     primary = cluster.peers["n2"]
@@ -73,45 +74,44 @@ def test_a_store_that_forgot_a_takeover_is_noticed_and_restored() -> None:
 def test_that_an_attempt_became_active_may_be_what_one_replica_alone_knows() -> None:
     """It was told directly, and the announcement was lost: the restored map has to bear it out, or the replica refuses
     every seal for ever (found by a seed)."""
-    shard = a_shard(epoch=9, members=(Member("n1", "i1"),), state=ShardState.RECOVERING)
-    map = a_map(shard, version=5, keyspace=Keyspace(replication_factor=1))
-    active = replace(shard, state=ShardState.ACTIVE)
+    group = a_group(epoch=9, members=(Member("n1", "i1"),), state=GroupState.RECOVERING)
+    map = a_map(group, version=5, keyspace=Keyspace(replication_factor=1))
+    active = replace(group, state=GroupState.ACTIVE)
     heard = ClusterView(
-        beats={"n1": Heartbeat("n1", "i1", (1, "r"), map_version=5)}, forgotten={"s1"},
-        restoring=True, newest=map, records={"s1": active},
+        beats={"n1": Heartbeat("n1", "i1", (1, "r"), map_version=5)}, forgotten={"g1"},
+        restoring=True, newest=map, records={"g1": active},
     )  # fmt: skip
     restored = next_map(map, heard, Knobs(), lambda: "token")
-    assert restored.shards["s1"] == active
+    assert restored.groups["g1"] == replace(active, reconcile="log")
     assert restored.map_version > map.map_version
 
 
 def tried_anew() -> tuple[ShardMap, tuple[Member, ...]]:
     """The store has forgotten what followed epoch 5, and a coordinator has begun epoch 8 from there."""
     members = tuple(Member(f"n{i}", f"i{i}") for i in (1, 2, 3))
-    active = a_shard(epoch=5, members=members)
+    active = a_group(epoch=5, members=members)
     tried = reconfigured(active, Roles(members[1:], "n2"), 8, "t8")
     return a_map(tried, version=5), members
 
 
 def told_by(map: ShardMap, *promises: tuple[str, int, str], **fields: Any) -> ClusterView:
-    """What a coordinator has heard that restores this map; each node has promised an epoch of s1."""
-    zeros = dict.fromkeys(("commit_seq", "flushed", "keys", "bytes", "operations"), 0)
+    """What a coordinator has heard that restores this map; each node has promised an epoch of g1."""
     beats = {
         node: Heartbeat(
             node, f"i{node[1:]}", (1, "r"), map_version=map.map_version,
-            shards=[ReplicaReport("s1", epoch, token, "promised", (5, 9), **zeros)],
+            groups=[ReplicaReport("g1", epoch, token, "promised", (5, 9), 0, 0, 0, 0, 0)],
         )
         for node, epoch, token in promises
     }  # fmt: skip
-    return ClusterView(beats, forgotten={"s1"}, restoring=True, newest=map, **fields)
+    return ClusterView(beats, forgotten={"g1"}, restoring=True, newest=map, **fields)
 
 
 def test_a_forgotten_attempt_is_restored_although_a_later_one_was_begun_without_it() -> None:
     """Who has promised it refused every seal for ever (found by seed 2644)."""
     map, _ = tried_anew()
     heard = told_by(map, ("n2", 7, "t7"), ("n3", 8, "t8"))
-    restored = next_map(map, heard, Knobs(), lambda: "token").shards["s1"]
-    assert restored.last_active == map.shards["s1"].last_active
+    restored = next_map(map, heard, Knobs(), lambda: "token").groups["g1"]
+    assert restored.last_active == map.groups["g1"].last_active
     assert {*restored.attempts, (restored.epoch, restored.token)} == {
         (7, "t7"), (8, "t8"), (plan.EPOCHS_SKIPPED + 9, "token"),
     }  # fmt: skip
@@ -120,9 +120,9 @@ def test_a_forgotten_attempt_is_restored_although_a_later_one_was_begun_without_
 def test_what_served_and_was_forgotten_is_what_has_to_be_sealed() -> None:
     """However late an attempt was begun that does not know of it."""
     map, members = tried_anew()
-    served = a_shard(epoch=7, members=members[:2], primary="n2")
-    heard = told_by(map, ("n2", 7, "t7"), ("n3", 8, "t8"), records={"s1": served})
-    restored = next_map(map, heard, Knobs(), lambda: "token").shards["s1"]
+    served = a_group(epoch=7, members=members[:2], primary="n2")
+    heard = told_by(map, ("n2", 7, "t7"), ("n3", 8, "t8"), records={"g1": served})
+    restored = next_map(map, heard, Knobs(), lambda: "token").groups["g1"]
     assert restored.last_active == Configuration(7, "t7", members[:2], "n2")
     assert restored.attempts == ((8, "t8"),)
     assert restored.epoch == plan.EPOCHS_SKIPPED + 9
@@ -148,10 +148,10 @@ def sealed_after(promised: tuple[int, str]) -> dict[str, Any]:
     """What a replica with this promise answers to epoch 8 after 5 was active and 6 was tried."""
     node = NodeMachine(NodeConfig("n1", "i1", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     members = tuple(Member(f"n{i}", f"i{i}") for i in (1, 2, 3))
-    active = a_shard(epoch=5, members=members)
+    active = a_group(epoch=5, members=members)
     node.membership.new_replica(active).log.promise(*promised)
     tried = reconfigured(active, Roles(members, "n2"), 6, "t6")
-    record = shard_to_document(reconfigured(tried, Roles(members, "n2"), 8, "t8"))
+    record = group_to_document(reconfigured(tried, Roles(members, "n2"), 8, "t8"))
     seal = encode_cbor({"type": "seal", "record": record, "incarnation": "i1"})
     node.step(Received("node", "n1", seal, "reply"), SECOND_NS)
     ready = node.take_ready(SECOND_NS)
@@ -218,7 +218,7 @@ def primary_goes_on_alone() -> bool:
     primary.disk.full_until_ns = 0
     story.cluster.start_coordinator(coordinator)
     story.cluster.start_node(primary)
-    story.until(lambda: [m.node for m in story.cluster.map().shards["s1"].members] == ["n1"])
+    story.until(lambda: [m.node for m in story.cluster.map().groups["g1"].members] == ["n1"])
     story.until(lambda: story.cluster.is_serving)
     return is_acknowledged
 
@@ -268,7 +268,7 @@ def recover_and_return() -> Story:
     early = ask(story, "recover", plan=plan["plan"], lost=plan["lost"])
     assert "n1 was up a moment ago" in early["message"]
     story.rest(60_000)
-    assert (plan["lost"], plan["shards"][0]["missing"]) == (["n1", "n2"], 5)
+    assert (plan["lost"], plan["groups"][0]["missing"]) == (["n1", "n2"], 5)
     assert ask(story, "recover", plan="other", lost=plan["lost"])["code"] == "PRECONDITION_FAILED"
     assert ask(story, "recover", plan=plan["plan"], lost=["n1"])["code"] == "PRECONDITION_FAILED"
     (done,) = ask(story, "recover", plan=plan["plan"], lost=plan["lost"])["recovered"]
@@ -286,7 +286,7 @@ def recover_and_return() -> Story:
 
 def test_copies_from_before_a_forced_recovery_take_over_the_new_history() -> None:
     story = recover_and_return()
-    logs = [node.disk.entries["s1"] for node in story.cluster.nodes if node.disk]
+    logs = [node.disk.entries["g1"] for node in story.cluster.nodes if node.disk]
     assert logs[0] == logs[1] == logs[2]
     for key, value in (("pear", b"7"), ("apple", None)):
         story.get(key)
@@ -328,116 +328,113 @@ def recover_from_n3(story: Story) -> list[dict[str, Any]]:
     """n1 and n2 die, and return after the recovery. Checks that the three keys are there; returns the best copies."""
     plan, dead = plan_with_n3(story), story.cluster.nodes[:2]
     done = ask(story, "recover", plan=plan["plan"], lost=plan["lost"])
-    assert {shard["shard"] for shard in done.get("recovered", ())} == {
-        *story.cluster.map().shards
+    assert {group["group"] for group in done.get("recovered", ())} == {
+        *story.cluster.map().groups
     }, done
     for node in dead:
         story.cluster.start_node(node)
     story.until(lambda: story.cluster.is_settled, seconds=300)  # keepalives are rare in a story
-    for shard in story.cluster.map().shards:
-        ask(story, "transfer", shard=shard, to="n1")
+    for group in story.cluster.map().groups:
+        ask(story, "transfer", shard=group, to="n1")
     for key in "amz":
         story.get(key)
         story.answered()
         assert story.answers[-1].value == key.encode()
-    return [shard["copies"][0] for shard in plan["shards"]]
+    return [group["copies"][0] for group in plan["groups"]]
 
 
-def test_a_survivor_that_has_missed_splits_has_the_keys_of_the_new_shards() -> None:
+def test_a_survivor_that_has_missed_splits_and_a_merge_has_the_keys_of_all_shards() -> None:
     story = with_three_keys()
     story.cluster.nodes[2].crash()
     for at in "tg":
         ask(story, "split", shard="s1", at=at)
+    ask(story, "merge", left="s1", right=story.cluster.shard_of(b"m"))
     story.put("z", "lost")
     story.answered()
-    assert sum(copy["origin"] is not None for copy in recover_from_n3(story)) == 2
+    recover_from_n3(story)
+    assert len(story.cluster.map().shards) == 2
 
 
-@pytest.mark.parametrize("has_served", [False, True])
-def test_a_survivor_that_has_missed_a_merge_has_the_keys_of_both_shards(has_served: bool) -> None:
+def test_a_survivor_that_has_missed_changes_of_its_ranges_follows_the_map() -> None:
     story = with_three_keys()
-    cluster = story.cluster
-    ask(story, "split", shard="s1", at="g")
-    story.until(lambda: cluster.is_settled)
-    order(story, "merge", left="s1", right=cluster.shard_of(b"z"))
-    story.until(lambda: bool(cluster.map().merged))
-    cluster.nodes[2].cut_in = True
-    story.until(lambda: cluster.is_serving or not has_served)
-    (copy,) = recover_from_n3(story)
-    assert copy["absorbs"]
-
-
-def test_a_split_that_the_survivor_has_not_committed_takes_a_second_recovery() -> None:
-    story = with_three_keys()
-    replica = story.cluster.replica("n3", "s1")
-    assert replica is not None
-    before = replica.log.durable_seq
-    order(story, "split", shard="s1", at="g")
-    story.until(lambda: replica.log.durable_seq > before)
-    story.cluster.nodes[2].crash()
-    story.rest(10_000)
-    plan = plan_with_n3(story)
-    for left in ([story.cluster.shard_of(b"z")], []):
-        assert ask(story, "recover", plan=plan["plan"], lost=plan["lost"])["left"] == left
-        story.rest()
-        plan = ask(story, "recover")
-    story.get("z")
+    ask(story, "create_keyspace", keyspace="old")
+    story.put("a", "deleted", "all", keyspace="old")
     story.answered()
-    assert story.answers[-1].value == b"z"
+    story.cluster.nodes[2].crash()
+    ask(story, "delete_keyspace", keyspace="old", force=True)
+    ask(story, "create_keyspace", keyspace="new")
+    recover_from_n3(story)
+    check_groups(story.cluster)
+    ask(story, "create_keyspace", keyspace="old")
+    for keyspace in ("old", "new"):
+        story.put("a", "1", keyspace=keyspace, condition=None)
+        story.answered()
+        assert story.answers[-1].version
 
 
-def test_a_split_is_not_repeated_where_it_would_delete_the_keys(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The survivor has begun a snapshot of the new shard, and has not caught up with the old one."""
-    start = CatchUp.start
-    monkeypatch.setattr(
-        CatchUp, "start", lambda self, *more: self._log.shard.id == "s1" or start(self, *more)
-    )
+def test_a_group_that_is_lost_can_be_given_up() -> None:
     story = with_three_keys()
-    cluster = story.cluster
-    cluster.nodes[2].crash()
-    story.rest(10_000)
     ask(story, "split", shard="s1", at="g")
-    cluster.start_node(cluster.nodes[2])
-    new = cluster.shard_of(b"z")
-    story.until(lambda: bool((copy := cluster.replica("n3", new)) and copy.log.base_seq), 300)
-    assert [shard["copies"] for shard in plan_with_n3(story)["shards"]] == [[], []]
-
-
-def test_a_shard_that_is_lost_during_its_split_can_be_given_up() -> None:
-    story = with_three_keys()
-    order(story, "split", shard="s1", at="g")
-    story.until(lambda: bool(story.cluster.map().splitting))
     plan_with_n3(story)
-    ask(story, "delete_shard", shard="s1", force=True)
-    assert not story.cluster.map().shards
+    for shard in story.cluster.map().shards:
+        order(story, "delete_shard", shard=shard, force=True)
+    story.until(lambda: not story.cluster.map().shards)
+    assert not story.cluster.map().groups
 
 
 def test_a_former_member_keeps_its_copy_while_all_members_are_down() -> None:
     story = with_three_keys()
     ask(story, "config", replication_factor=2)
     story.until(lambda: story.cluster.is_settled)
-    assert story.cluster.map().shards["s1"].member("n3") is None
+    assert story.cluster.map().groups["g1"].member("n3") is None
     story.cluster.coordinators[0].crash()  # it sees both die at once, so the record stays ACTIVE
     for node in story.cluster.nodes[:2]:
         node.crash()
     story.cluster.start_coordinator(story.cluster.coordinators[0])
     story.rest(int(Knobs().remove_after_s * 1000))
-    assert [copy["node"] for copy in ask(story, "recover")["shards"][0]["copies"]] == ["n3"]
+    assert [copy["node"] for copy in ask(story, "recover")["groups"][0]["copies"]] == ["n3"]
 
 
 def test_a_copy_that_may_have_holes_is_better_than_none() -> None:
-    """After a restart a former member cannot tell a log that began by a split from one that began by a snapshot."""
+    """After a restart a former member cannot tell whether the snapshot with which its log began has become whole."""
     story = with_three_keys()
-    ask(story, "split", shard="s1", at="g")
-    story.rest(1000)
-    story.cluster.nodes[2].crash()
+    story.rest(100_000)  # until it has flushed
+    survivor = story.cluster.nodes[2]
+    survivor.crash()
+    assert survivor.disk is not None
+    rows, mark = survivor.disk.replicas, survivor.disk.state.group("g1").mark
+    rows["g1"] = replace(rows["g1"], base_seq=mark.last)
     story.rest(10_000)
-    assert [copy["is_whole"] for copy in recover_from_n3(story)] == [True, False]
+    assert [copy["is_whole"] for copy in recover_from_n3(story)] == [False]
 
 
 # ---- a store that has nothing left ----
+
+
+def test_a_restored_map_follows_the_ranges_of_the_logs() -> None:
+    """Neither the store nor a node remembers that one keyspace was deleted, and that another was created."""
+    story = with_three_keys()
+    cluster = story.cluster
+    ask(story, "create_keyspace", keyspace="old")
+    story.rest()
+    remembered = to_document(cluster.map())
+    ask(story, "delete_keyspace", keyspace="old", force=True)
+    ask(story, "create_keyspace", keyspace="new")
+    story.put("a", "kept", keyspace="new")
+    story.answered()
+    restored = f"restored-{cluster.map().keyspaces['new'].number}"
+    for process in (*cluster.nodes, *cluster.coordinators):
+        process.crash()
+    cluster.store.wipe("map")
+    for disk in cluster.disks:
+        disk.map = remembered
+    cluster.start()
+    story.until(lambda: cluster.is_settled)
+    assert {shard.keyspace for shard in cluster.map().shards.values()} == {"default", restored}
+    check_groups(cluster)
+    story.get("a", keyspace=restored)
+    story.answered()
+    assert story.answers[-1].value == b"kept"
 
 
 @pytest.mark.parametrize(
@@ -449,7 +446,7 @@ def test_a_lost_map_is_restored_without_an_operator_if_no_later_epoch_can_have_s
 ) -> None:
     """As long as a majority of the members has promised nothing newer than what served last."""
     members = tuple(Member(f"n{i}", f"i{i}") for i in (1, 2, 3))
-    active = a_shard(epoch=5, members=members)
+    active = a_group(epoch=5, members=members)
     remembered = a_map(active, version=7)
     promises = [(f"n{i}", epoch, f"t{epoch}") for i, epoch in enumerate(epochs, 1)]
     heard = replace(told_by(remembered, *promises), restoring=False, forgotten=set())
@@ -460,8 +457,8 @@ def test_a_lost_map_is_restored_without_an_operator_if_no_later_epoch_can_have_s
         assert new.map_version > remembered.map_version
 
 
-def test_a_map_from_before_the_first_shard_does_not_take_the_place_of_a_lost_one() -> None:
-    """Else an empty shard would be laid out over the data (found by seed 9019)."""
+def test_a_map_from_before_the_first_group_does_not_take_the_place_of_a_lost_one() -> None:
+    """Else an empty group would be laid out over the data (found by seed 9019)."""
     early = ShardMap(2, 0, "w", nodes={})
     heard = replace(told_by(early, ("n1", 5, "t5")), restoring=False, forgotten=set())
     for beats in (heard.beats, {"n1": Heartbeat("n1", "i1", (1, "r"), map_version=2)}):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.protocol.shard_map import Configuration, Shard, ShardState
+from bus_kv.protocol.shard_map import Configuration, Group, GroupState
 from coordinator.machine import plan, roles
 from coordinator.machine.attempt import Attempt
 from coordinator.machine.coordinator import CoordinatorMachine
@@ -24,7 +24,7 @@ from nodes.replication.status import Status
 from nodes.server import control
 from tests.simulation.test_seeds import run_with
 from tests.simulator.faults import Faults
-from tests.simulator.state import Shard as State
+from tests.simulator.state import Group as State
 from tests.simulator.world import Violation
 
 if TYPE_CHECKING:
@@ -76,15 +76,15 @@ def any_single_member_is_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def former_histories_are_not_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A copy from before a forced recovery counts as one of the shard."""
-    monkeypatch.setattr(Shard, "begun", property(lambda shard: shard.created))
+    """A copy from before a forced recovery counts as one of the group."""
+    monkeypatch.setattr(Group, "begun", property(lambda group: group.created))
 
 
 def too_few_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
     """n−W members are taken for enough."""
 
     def is_sealed(self: Attempt) -> bool:
-        last = self.shard.last_active
+        last = self.group.last_active
         return last is None or len(self.sealed) >= len(last.members) - (len(last.members) // 2 + 1)
 
     monkeypatch.setattr(Attempt, "is_sealed", property(is_sealed))
@@ -93,11 +93,11 @@ def too_few_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
 def seals_the_pending_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     """An attempt that never was active is sealed instead of the configuration that was."""
 
-    def wrong(shard: Shard, roles: Roles, epoch: int, token: str) -> Shard:
-        new = reconfigured(shard, roles, epoch, token)
-        if shard.state is ShardState.ACTIVE or shard.last_active is None:
+    def wrong(group: Group, roles: Roles, epoch: int, token: str) -> Group:
+        new = reconfigured(group, roles, epoch, token)
+        if group.state is GroupState.ACTIVE or group.last_active is None:
             return new
-        return replace(new, last_active=Configuration(shard.epoch, shard.token, shard.members))
+        return replace(new, last_active=Configuration(group.epoch, group.token, group.members))
 
     for module in (roles, plan):
         monkeypatch.setattr(module, "reconfigured", wrong)
@@ -125,8 +125,8 @@ def active_cas_checks_only_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def wrong(old: Any, heard: Any, knobs: Any, token: Any) -> Any:
         for id in [*heard.opened]:
-            if id in old.shards:
-                heard.opened[id] = (old.shards[id].epoch, old.shards[id].token)
+            if id in old.groups:
+                heard.opened[id] = (old.groups[id].epoch, old.groups[id].token)
         return next_map(old, heard, knobs, token)
 
     def keep(self: CoordinatorMachine, map: Any) -> None:

@@ -1,4 +1,4 @@
-"""Broken rules of transactions over several shards (nodes/DESIGN.md, "Transactions"), caught by the checkers."""
+"""Broken rules of transactions over several groups (nodes/DESIGN.md, "Transactions"), caught by the checkers."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def versions_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def done_before_it_is_decided(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each shard does its part as soon as it has voted."""
+    """Each group does its part as soon as it has voted."""
     on_vote = Transactions._on_vote
 
     def settle(self: Transactions, run: Any, *vote: Any) -> None:
@@ -101,7 +101,7 @@ def done_before_it_is_decided(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def decided_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The home shard judges a transaction again that it has decided."""
+    """The home group judges a transaction again that it has decided."""
 
     def decide_again(self: Judge, digests: bytes) -> None:
         self.seen = {}

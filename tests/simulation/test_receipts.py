@@ -12,10 +12,10 @@ from bus_kv.client.results import Receipt
 from bus_kv.client.session import Session
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.shard_map import LogEnd
 from nodes.replication.log import ReplicatedLog
 from tests.simulator import checkers
 from tests.simulator.cluster import Cluster
+from tests.simulator.disk import LogEnd
 from tests.simulator.faults import Faults
 from tests.simulator.run import LIVENESS_NS
 from tests.simulator.shape import Shape, draw_shape
@@ -118,7 +118,7 @@ class Writer:
 def run(seed: int) -> list[Told]:
     """All that was told, the last of it after healing. Raises Violation."""
     world = World(seed)
-    shape = replace(draw_shape(world), bounds=None, safety_ns=2 * SECOND_NS)
+    shape = replace(draw_shape(world), layouts=(), safety_ns=2 * SECOND_NS)
     cluster = Cluster(world, shape)
     faults = BearableFaults(cluster)
     cluster.start()
@@ -156,10 +156,10 @@ def _differ(before: Told, after: Told) -> bool:
 
 
 def check_last(seed: int, cluster: Cluster, told: list[Told]) -> None:
-    primary = cluster.replica(cluster.map().shards["s1"].primary, "s1")
+    primary = cluster.replica(cluster.map().groups["g1"].primary, "g1")
     assert primary is not None
-    rows = cluster.log(LogEnd("s1", *primary.log.tail.base))
-    log = {op.version for op in checkers.read_log(rows, cluster.log)}
+    rows = cluster.log(LogEnd("g1", *primary.log.tail.base))
+    log = {op.version for op in checkers.read_log(rows)}
     for one in told:
         if one.state not in (*COMMITTED, "rolled_back") or (
             (one.state in COMMITTED) is not (one.version in log)
@@ -193,7 +193,7 @@ def story() -> list[str]:
     world.run_until(START_NS + 10 * SECOND_NS, done=lambda: cluster.is_settled)
     client = Writer(world, cluster, "client")
     client.stopped = True
-    cut_between(cluster, name=cluster.map().shards["s1"].primary)
+    cut_between(cluster, name=cluster.map().groups["g1"].primary)
     world.run_until(world.now_ns + SECOND_NS)
     (version,) = client.versions
     world.run_until(world.now_ns + 20 * SECOND_NS, done=lambda: cluster.map().last_epoch > 1)

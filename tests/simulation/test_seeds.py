@@ -12,7 +12,7 @@ import pytest
 
 from bus_kv.client import calls
 from bus_kv.client.unfinished import Unfinished
-from bus_kv.core.machine import Mark, Trim
+from bus_kv.core.machine import Trim
 from bus_kv.protocol import batch as b
 from nodes.kv import store
 from nodes.kv.dedup import DedupWindow, Judged, Runs
@@ -27,8 +27,7 @@ from nodes.replication.status import Status
 from nodes.server.membership import Membership
 from nodes.server.node import NodeMachine
 from nodes.server.replicas import Replicas
-from nodes.server.splits import Splits
-from tests.simulator import transactions
+from tests.simulator import transactions, workload
 from tests.simulator.__main__ import run_many
 from tests.simulator.run import run
 from tests.simulator.world import Violation
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from bus_kv.protocol.entry import Entry
-    from bus_kv.protocol.shard_map import Shard
+    from bus_kv.protocol.shard_map import Group
     from nodes.replication.tail import Position
     from nodes.server.replica import Replica
 
@@ -49,7 +48,7 @@ def test_many_seeds_hold_every_promise(seeds: range) -> None:
     assert run_many(seeds) == 0
 
 
-def test_shards_are_recovered_when_most_nodes_are_lost() -> None:
+def test_groups_are_recovered_when_most_nodes_are_lost() -> None:
     assert sum(run(seed, has_disaster=True).recovered for seed in range(21, 31)) > 0
 
 
@@ -73,9 +72,9 @@ def test_a_turn_misses_nothing_of_the_replicas_that_it_does_not_look_at(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def look_at_all(self: Replicas) -> list[Replica]:
-        shards = [replica.log.shard.id for replica in self.values()]
-        self._dirty.update(dict.fromkeys(shards))
-        self._unplanned.update(dict.fromkeys(shards))
+        groups = [replica.log.group.id for replica in self.values()]
+        self._dirty.update(dict.fromkeys(groups))
+        self._unplanned.update(dict.fromkeys(groups))
         return take_dirty(self)
 
     digest, take_dirty = run(seed).digest, Replicas.take_dirty
@@ -135,7 +134,7 @@ def log_cut_before_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log forgets what the state on disk does not have yet."""
 
     def trim(self: Flusher, others_have: int, is_fetched: bool) -> Trim | None:
-        return Trim(self._shard, self._end.last) if self._end.last > self.mark.last else None
+        return Trim(self._group, self._end.last) if self._end.last > self.mark.last else None
 
     monkeypatch.setattr(Flusher, "trim", trim)
 
@@ -146,7 +145,8 @@ def mark_behind_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def late(self: Flusher) -> Any:
         taken, size = take(self)
-        return [*taken[:-1], replace(taken[-1], end=self.mark)], size
+        end = replace(self.mark, ranges=taken[-1].end.ranges)
+        return [*taken[:-1], replace(taken[-1], end=end)], size
 
     monkeypatch.setattr(Flusher, "_take", late)
 
@@ -168,16 +168,16 @@ def restarted_primary_resumes_its_epoch(monkeypatch: pytest.MonkeyPatch) -> None
     """A node that comes back goes on serving the epoch it had opened in its former life."""
     follow = Membership.follow
 
-    def resume(self: Membership, shard: Shard) -> None:
-        replica = self._node.replicas.get(shard.id)
-        own = shard.primary == self._node.config.id and shard.epoch == (
+    def resume(self: Membership, group: Group) -> None:
+        replica = self._node.replicas.get(group.id)
+        own = group.primary == self._node.config.id and group.epoch == (
             replica and replica.log.opened_epoch
         )
         if replica is not None and replica.log.status is Status.RESTARTED and own:
-            replication = Progress(shard, replica.log.node, replica.log.knobs, 1)
+            replication = Progress(group, replica.log.node, replica.log.knobs, 1)
             replication.match = dict.fromkeys(replication.match, replica.log.last[1])
             replica.log.progress, replica.log.status = replication, Status.OPENED
-        follow(self, shard)
+        follow(self, group)
 
     monkeypatch.setattr(Membership, "follow", resume)
 
@@ -213,6 +213,9 @@ def late_expirations(monkeypatch: pytest.MonkeyPatch) -> None:
 def reads_by_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """A record is absent when the primary's clock says so, although no entry has brought log time so far."""
     late_expirations(monkeypatch)
+    monkeypatch.setattr(
+        workload, "LIFETIME_MS", (5, 10)
+    )  # else few records end before their next write
     read = Store._read
 
     def read_now(self: Store, batch: Any, records: list[Any]) -> Any:
@@ -253,25 +256,10 @@ def serves_before_active(monkeypatch: pytest.MonkeyPatch) -> None:
     def serve(self: ReplicatedLog) -> bool:
         is_news = on_durable(self)
         if self.status is Status.OPENED and self.is_opened:
-            self.activate(self.shard)
+            self.activate(self.group)
         return is_news
 
     monkeypatch.setattr(ReplicatedLog, "on_durable", serve)
-
-
-def judged_behind_a_split(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What waits for the disk is judged all the same after a split, and after a takeover."""
-    monkeypatch.setattr(Store, "_fail_waiting", lambda self, reason: None)
-
-
-def requests_lost_in_a_split(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The new shard does not know what the old one has judged."""
-    on_clients = Splits._on_clients
-
-    def forget(self: Splits, shard: str, mark: Mark, rows: list[Any], failure: str | None) -> None:
-        on_clients(self, shard, mark, [], failure)
-
-    monkeypatch.setattr(Splits, "_on_clients", forget)
 
 
 def unfinished_writes_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -280,11 +268,16 @@ def unfinished_writes_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 FIRST = {
-    "any_single_member_is_sealed": 80, "batch_results_taken_at_their_word": 109, "cut_below_commit_seq": 39,
-    "forgotten_by_the_next_attempt": 415, "holds_lost_in_a_restart": 7, "judged_behind_a_split": 50,
-    "loaded_records_replace_newer_ones": 126, "merged_with_other_members": 10, "reads_are_not_held": 19,
-    "reads_by_the_clock": 619, "requests_lost_in_a_split": 16, "restarted_primary_resumes_its_epoch": 8,
-    "taken_without_the_other_shard": 41,
+    "all_is_every_reachable_member": 2, "any_single_member_is_sealed": 68, "backup_acknowledges_before_fsync": 2,
+    "batch_results_taken_at_their_word": 6, "condition_ignored": 2, "created_again_in_any_group": 4,
+    "cut_below_commit_seq": 46, "decided_twice": 2, "dedup_lost_at_takeover": 3, "dedup_lost_in_a_snapshot": 6,
+    "dedup_not_shared_while_uncommitted": 2, "deleted_records_stay_cached": 7, "deleted_rows_stay": 2,
+    "expiry_too_early": 2, "freshness_taken_from_the_arrival": 13, "holds_keep_nobody_out": 2,
+    "holds_lost_in_a_restart": 50, "loaded_records_replace_newer_ones": 13, "ok_before_it_is_gained": 3,
+    "old_records_under_a_new_version": 44, "only_home_does_its_part": 2, "reads_are_not_checked": 2,
+    "reads_are_not_held": 165, "reads_by_the_clock": 11, "refusals_forgotten": 5, "refused_from_the_commit_only": 13,
+    "requests_on_disk_not_asked": 3, "the_map_decides": 9, "unfinished_writes_forgotten": 7, "versions_read_once": 32,
+    "written_without_an_expiration": 100,
 }  # fmt: skip
 """Planted bugs that few seeds catch -> where to begin with them, to save time."""
 
@@ -308,8 +301,6 @@ FIRST = {
         (freshness_taken_from_the_arrival, "age"),
         (log_cut_before_the_flush, "the log is trimmed"),
         (mark_behind_the_flush, "flush|liveness"),
-        (judged_behind_a_split, "R2|R11|exactly once|definite|R6|the cache holds"),
-        (requests_lost_in_a_split, "exactly once|definite|R6"),
         (
             loaded_records_replace_newer_ones,
             "linearizability|durability|the log says|are counted|has changed the value|has not added",

@@ -54,10 +54,10 @@ def test_a_primary_killed_after_opening_and_before_telling_gets_a_new_epoch() ->
     node.tap = die_instead
     world.run_until(START_NS + 30 * SECOND_NS, done=lambda: cluster.is_serving)
     assert cluster.is_serving
-    assert cluster.map().shards["s1"].epoch == 2
+    assert cluster.map().groups["g1"].epoch == 2
 
 
-def test_a_shard_that_never_served_goes_to_another_node_when_its_first_dies() -> None:
+def test_a_group_that_never_served_goes_to_another_node_when_its_first_dies() -> None:
     cluster = quiet_cluster(nodes=2)
     world, first = cluster.world, cluster.nodes[0]
 
@@ -69,7 +69,7 @@ def test_a_shard_that_never_served_goes_to_another_node_when_its_first_dies() ->
     first.tap = die_instead
     world.run_until(START_NS + 30 * SECOND_NS, done=lambda: cluster.is_serving)
     assert cluster.is_serving
-    assert cluster.map().shards["s1"].primary == "n2"
+    assert cluster.map().groups["g1"].primary == "n2"
 
 
 def test_a_node_alone_in_the_world_recovers_from_a_kill_within_seconds() -> None:
@@ -80,7 +80,7 @@ def test_a_node_alone_in_the_world_recovers_from_a_kill_within_seconds() -> None
     cluster.start_node(node)
     world.run_until(START_NS + 20 * SECOND_NS, done=lambda: cluster.is_serving)
     assert cluster.is_serving
-    assert cluster.map().shards["s1"].epoch == 2
+    assert cluster.map().groups["g1"].epoch == 2
 
 
 @pytest.mark.parametrize("name", STORIES)
@@ -94,7 +94,7 @@ def test_a_forward_that_is_lost_just_before_a_new_epoch_is_sent_again() -> None:
     cluster = quiet_cluster(nodes=3)
     world, (primary, _, gateway) = cluster.world, cluster.nodes
     world.run_until(START_NS + 10 * SECOND_NS, done=lambda: cluster.is_serving)
-    assert cluster.map().shards["s1"].primary == "n1"
+    assert cluster.map().groups["g1"].primary == "n1"
     answers: list[bytes] = []
 
     def note(message: Publish) -> None:
@@ -137,6 +137,6 @@ def test_a_replica_catches_up_although_the_server_carries_less_than_an_entry_has
             node.crash()
         cluster.start_node(node)
     story.until(lambda: cluster.is_settled)
-    replica = cluster.replica("n3", "s1")
+    replica = cluster.replica("n3", "g1")
     assert replica is not None
     assert replica.store.table.data_bytes == len("apple") + 500_000

@@ -1,4 +1,4 @@
-"""A process is killed at every step of a transaction over two shards: one step after the other, in one cluster."""
+"""A process is killed at every step of a transaction over two groups: one step after the other, in one cluster."""
 
 from __future__ import annotations
 
@@ -10,41 +10,40 @@ import pytest
 from bus_kv.client.session import Session
 from bus_kv.errors import Conflict, OutcomeUnknown
 from bus_kv.knobs import Knobs
-from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.shard_map import LogEnd
 from bus_kv.protocol.transactions import DECIDED
 from nodes.kv.locks import Held, Locks
 from nodes.kv.store import Store
 from nodes.replication.log import ReplicatedLog
 from nodes.server.transactions import Transactions
-from tests.simulator.checkers import read_log
 from tests.simulator.cluster import Cluster
-from tests.simulator.shape import Shape
-from tests.simulator.state import Shard
+from tests.simulator.run import check_groups
+from tests.simulator.shape import Layout, Shape
+from tests.simulator.state import Group
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS, World
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from bus_kv.core.machine import Publish
-    from bus_kv.protocol.shard_map import Shard as ShardRecord
+    from bus_kv.protocol.shard_map import Group as GroupRecord
     from bus_kv.protocol.transactions import Order
     from tests.simulator.process import Process
 
 KEYS = ("a", "z")
-"""The first one lies in the home shard."""
+"""The first one lies in the home group."""
+TWO_GROUPS = (Layout("default", [b"m"], ["g1", "g2"]),)
 VICTIMS = ("home", "participant", "carrier", "coordinator", "client")
 NOISE = ("heartbeat", "leader =", "event.", ": beat", "here I am")
 """In lines of the trace that have nothing to do with the transaction."""
 
 
 class Stage:
-    """A quiet cluster with two shards, whose primaries are two of the three nodes. Clients come and go."""
+    """A quiet cluster with two groups, whose primaries are two of the three nodes. Clients come and go."""
 
-    def __init__(self, **knobs: Any) -> None:
+    def __init__(self, layouts: Sequence[Layout] = TWO_GROUPS, **knobs: Any) -> None:
         quiet = {"flush_interval_ms": 60_000, "keepalive_idle_ms": 60_000}
         self.knobs = Knobs(heartbeat_interval_s=1.0, lease_s=1.0, **{**quiet, **knobs})
-        shape = Shape(3, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, self.knobs, bounds=[b"m"])
+        shape = Shape(3, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, self.knobs, layouts=layouts)
         self.world = World(1)
         self.cluster = Cluster(self.world, shape)
         self.cluster.start()
@@ -63,14 +62,19 @@ class Stage:
             assert self.world.now_ns < end_ns, f"this has never come: {what}"
             self.world.run_until(self.world.now_ns + 10 * MILLISECOND_NS)
 
-    def begin(self, victim: str) -> Process:
-        """With all members and a new client. Returns who is the victim now."""
+    def connect(self) -> None:
+        """Wait for all members, and start a new client."""
         cluster = self.cluster
         self.until(lambda: cluster.is_settled, "a whole cluster")
         self._asked += 1
         self.client = cluster.start_client(f"client{self._asked}", self._done)
         self.ask("get", key=KEYS[0])  # it reads the map
-        primaries = [cluster.map().shards[cluster.shard_of(k.encode())].primary for k in KEYS]
+
+    def begin(self, victim: str) -> Process:
+        """With a new client. Returns who is the victim now."""
+        self.connect()
+        cluster = self.cluster
+        primaries = [cluster.map().groups[id].primary for id in ("g1", "g2")]
         self.home, self.participant = [cluster.peers[name] for name in primaries]
         (self.carrier,) = [node for node in cluster.nodes if node.name not in primaries]
         nodes = (self.home, self.participant, self.carrier)
@@ -96,9 +100,9 @@ class Stage:
 
     @property
     def is_held(self) -> bool:
-        """Whether a shard has anything left of a transaction, or is not served."""
-        shards = self.cluster.map().shards.values()
-        copies = [self.cluster.replica(shard.primary, shard.id) for shard in shards]
+        """Whether a group has anything left of a transaction, or is not served."""
+        groups = self.cluster.map().groups.values()
+        copies = [self.cluster.replica(group.primary, group.id) for group in groups]
         return any(copy is None or copy.store.locks for copy in copies)
 
 
@@ -141,11 +145,12 @@ def kill_at(stage: Stage, role: str, step: int) -> bool:
 
 def check(stage: Stage, value: bytes, told: list[Any]) -> None:
     """It has happened as a whole or not at all, as its client was told, and others can write the keys."""
-    found = [stage.ask("get", key=key).get("value") == value for key in KEYS]
-    assert found in ([True, True], [False, False]), stage.last_line
+    # That of a dead client may be committed between two gets.
+    found = [stage.ask("get", key=key).get("value") == value for key in KEYS * 2]
+    assert found == sorted(found), stage.last_line
     for outcome in told:
         if isinstance(outcome, Conflict | dict):
-            assert isinstance(outcome, dict) == found[0], (stage.last_line, outcome)
+            assert {isinstance(outcome, dict)} == {*found}, (stage.last_line, outcome)
     stage.until(lambda: not stage.is_held, f"the end of all holds: {stage.last_line}")
     for key in KEYS:
         assert "version" in stage.ask("put", key=key, value="later"), stage.last_line
@@ -160,8 +165,8 @@ def test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role: str) ->
 
 
 def test_a_decision_that_is_sent_again_stays_what_it_was() -> None:
-    """The home shard has committed, and its answer is lost. When it is asked again, another transaction holds the key.
-    (Then the other shard was told to drop its part.)"""
+    """The home group has committed, and its answer is lost. When it is asked again, another transaction holds the key.
+    (Then the other group was told to drop its part.)"""
     stage = Stage()
     home = stage.begin("home")
 
@@ -217,47 +222,57 @@ def test_a_request_that_is_forgotten_is_not_said_to_have_failed(
     fields = {"ops": operations, "reads": reads, "request_id": "someone:1"}
     assert stage.ask("txn", **fields)["committed"]
     stage.world.run_until(stage.world.now_ns + 3 * SECOND_NS)
-    monkeypatch.setattr(Shard, "_requests_of", lambda self, query: [query.last])
+    monkeypatch.setattr(Group, "_requests_of", lambda self, query: [query.last])
     assert isinstance(stage.ask("txn", **fields), OutcomeUnknown)
 
 
 def test_a_shard_is_split_between_the_keys_of_a_transaction() -> None:
-    """At every quarter of a millisecond since the split was ordered a transaction begins. (One was settled between the
-    split's entry and its commit, and the old shard wrote keys of the new one.)"""
+    """At every quarter of a millisecond since the split was ordered a transaction begins. None is disturbed."""
     stage = Stage()
     cluster, client = stage.cluster, stage.begin("client")
     for i in range(20):
         keys = (KEYS[0], f"n{i:02}a", f"n{i:02}b")
-        split = {"shard": cluster.shard_of(keys[1].encode()), "at": keys[2]}
-        reply = f"_INBOX.{client.name}.{client.life}.0"
-        cluster.bus.publish(client, cluster.subjects.admin("split"), encode_json(split), reply)
+        cluster.order(client, "split", shard=cluster.shard_of(keys[1].encode()), at=keys[2])
         stage.world.run_until(stage.world.now_ns + i * MILLISECOND_NS // 4)
         operations = [{"op": "put", "key": key, "value": f"{i}"} for key in keys]
-        told = stage.ask("txn", ops=operations)
-        if isinstance(told, Conflict):  # the split came between two of its steps: it begins again
-            told = stage.ask("txn", ops=operations)
-        assert told["committed"]
+        assert stage.ask("txn", ops=operations)["committed"]
         assert {stage.ask("get", key=key)["value"] for key in keys} == {b"%d" % i}
         stage.until(lambda: cluster.is_serving and not stage.is_held, "the end of the split")
-    entries = cluster.entries()
-    for shard in cluster.map().shards.values():
-        replica = cluster.replica(shard.primary, shard.id)
-        assert replica is not None
-        rows = cluster.log(LogEnd(shard.id, *replica.log.tail.base), entries)
-        read_log(rows, partial(cluster.log, entries=entries))
+    assert len(cluster.map().shards) == 22
+
+
+def test_a_held_key_is_deleted() -> None:
+    """Its shard is deleted at every quarter of a millisecond of a transaction. The other keys stay atomic, and the new
+    shard in its place is empty and free."""
+    stage = Stage()
+    cluster, client = stage.cluster, stage.begin("client")
+    cluster.order(client, "split", shard="s2", at="x")
+    stage.until(lambda: len(cluster.map().shards) == 3 and cluster.is_settled, "the split")
+    shard, committed = cluster.shard_of(b"z"), set()
+    for i in range(60):
+        cluster.order(client, "delete_shard", shard=shard, force=True)
+        stage.world.run_until(stage.world.now_ns + i * MILLISECOND_NS // 4)
+        told = stage.ask("txn", ops=[{"op": "put", "key": key, "value": f"{i}"} for key in "anz"])
+        committed.add(isinstance(told, dict))
+        stage.until(lambda: shard not in cluster.map().shards, "the deletion")
+        cluster.order(client, "create_shard", shard=shard, start="x")
+        stage.until(lambda: shard in cluster.map().shards and cluster.is_settled, "the new shard")
+        found = [stage.ask("get", key=key).get("value") == b"%d" % i for key in "anz"]
+        assert found == [isinstance(told, dict)] * 2 + [False], f"{i}: not as told: {told}"
+    assert committed == {True, False}
+    assert any(op.dropped for replay in check_groups(cluster) for op in replay.log)
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_the_home_of_a_transaction_is_deleted(is_committed: bool) -> None:
-    """The node that carries it out dies. The other shard has to do what was decided. (It dropped its part.)"""
+    """The node that carries it out dies. The other group has to do what was decided. (It dropped its part.)"""
     stage = Stage()
     cluster = stage.cluster
     home = stage.begin("home")
-    shard = cluster.shard_of(KEYS[0].encode())
 
     def end_carrier(who: str, what: str) -> None:
         del who, what
-        replica = cluster.replica(home.name, shard)
+        replica = cluster.replica(home.name, "g1")
         assert replica is not None
         if replica.store.locks.committed.decisions if is_committed else stage.is_held:
             stage.world.tell = None
@@ -267,16 +282,14 @@ def test_the_home_of_a_transaction_is_deleted(is_committed: bool) -> None:
     operations = [{"op": "put", "key": key, "value": "both"} for key in KEYS]
     stage.send("txn", {"ops": operations}, only=stage.carrier.name)
     stage.until(lambda: not stage.carrier.alive, "the decision")
-    reply = f"_INBOX.{stage.client.name}.{stage.client.life}.0"
-    delete = encode_json({"shard": shard, "force": True})
-    cluster.bus.publish(stage.client, cluster.subjects.admin("delete_shard"), delete, reply)
-    stage.until(lambda: shard not in cluster.map().shards, "the deletion")
+    cluster.order(stage.client, "delete_shard", shard="s1", force=True)
+    stage.until(lambda: "s1" not in cluster.map().shards, "the deletion")
     assert stage.ask("get", key=KEYS[1]).get("value") == (b"both" if is_committed else None)
     stage.until(lambda: "version" in stage.ask("put", key=KEYS[1], value="later"), "a free key")
 
 
 def let_go_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A shard drops what it has held for a while, without asking for the decision."""
+    """A group drops what it has held for a while, without asking for the decision."""
     resolve = Transactions._resolve
 
     def drop(self: Transactions, *hold: Any) -> None:
@@ -288,7 +301,7 @@ def let_go_alone(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def decision_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The home shard forgets which attempt it has committed before the others have settled it."""
+    """The home group forgets which attempt it has committed before the others have settled it."""
     do = Held._do
 
     def forget(self: Held, order: Order, *where: Any) -> None:
@@ -302,8 +315,8 @@ def holds_lost_at_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new primary does not know what the old one has held."""
     activate = ReplicatedLog.activate
 
-    def forget(self: ReplicatedLog, shard: ShardRecord) -> None:
-        activate(self, shard)
+    def forget(self: ReplicatedLog, group: GroupRecord) -> None:
+        activate(self, group)
         assert isinstance(self._machine, Store)
         self._machine.locks = Locks(b"")
 

@@ -51,9 +51,9 @@ def run_many(seeds: range, has_disaster: bool = False) -> int:
     print(
         f"{len(seeds)} seeds, {sum(r.events for r in done)} events, "
         f"{sum(r.acknowledged for r in done)} acknowledged writes, "
-        f"{sum(r.epochs for r in done)} epochs, {sum(r.splits for r in done)} splits, "
+        f"{sum(r.epochs for r in done)} epochs, {sum(r.losses for r in done)} losses of ranges, "
         f"{sum(r.merges for r in done)} merges, "
-        f"{sum(r.shared for r in done)} times several shards "
+        f"{sum(r.shared for r in done)} times several groups "
         f"in one message or fsync, {sum(r.forgot for r in done)} stores that forgot, "
         f"{sum(r.recovered for r in done)} forced recoveries, "
         f"{time.monotonic() - started:.1f} s: {len(failures)} failed"

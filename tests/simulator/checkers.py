@@ -7,14 +7,16 @@ linearizability per key, each in about linear time (versions make the order know
 from __future__ import annotations
 
 from dataclasses import dataclass
-from itertools import repeat
+from itertools import combinations, repeat
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.entry import OPENING, SPLIT, decode_entry
+from bus_kv.protocol.entry import OPENING, RANGES, decode_entry
 from bus_kv.protocol.logged import logged_in
-from bus_kv.protocol.shard_map import shard_from_document
+from bus_kv.protocol.messages import checked_change
+from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, key_in
+from bus_kv.protocol.transactions import read_held, without
 from nodes.kv.cache import RECORD_BYTES, UNKNOWN
 from nodes.kv.locks import Held
 from nodes.kv.write import logged_writes
@@ -25,21 +27,21 @@ CLOCKS_MS_MAX = 20_000
 """How far log time may lag behind the world: clocks are off by seconds, the last writes are some time ago."""
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from bus_kv.core.machine import EntryRow
     from bus_kv.protocol.entry import Entry
-    from bus_kv.protocol.shard_map import LogEnd
+    from bus_kv.protocol.logged import LoggedBatch
     from nodes.kv.cache import Record, Table
     from nodes.server.node import NodeMachine
     from nodes.server.replica import Replica
-    from tests.simulator.state import Shard
+    from tests.simulator.state import Group
     from tests.simulator.workload import Call
 
 
 @dataclass(frozen=True, slots=True)
 class Logged:
-    """One applied operation as the log has it; `value` None is a delete or an expiry."""
+    """One applied operation as the log has it; `value` None is a delete, an expiry or a loss."""
 
     version: tuple[int, int]
     key: bytes
@@ -47,46 +49,98 @@ class Logged:
     identity: tuple[str, int, int] | None
     expires_at: int | None
     time_ms: int
-    is_expiry: bool
+    is_expiry: bool = False
+    is_loss: bool = False
+    """The group has lost the key's range here. That is no operation of the oplog."""
+    dropped: tuple[bytes | None, ...] = ()
+    """Of a loss: the values that a transaction was about to write to the key."""
 
 
-def read_log(rows: list[EntryRow], log_to: Callable[[LogEnd], list[EntryRow]]) -> list[Logged]:
-    """All applied operations, those of every key in order. Raises Violation when the log is not whole, or has keys of
-    others (R11). `log_to` has the logs of merged shards up to their ends."""
-    keys = Range()
-    absorbed: dict[tuple[int, int], Logged] = {}
-    logged: list[Logged] = []
-    previous = (0, 0)
-    time_ms = 0
-    for row in rows:
-        entry = decode_entry(row.body)
-        may_go_back = entry.records[0].kind == OPENING
-        if entry.previous != previous or (entry.time_ms < time_ms and not may_go_back):
-            raise Violation(f"R2/R5: entry {entry.first} does not follow {previous}")
-        previous, time_ms = (entry.epoch, entry.last), entry.time_ms
-        end = keys.follow(entry)
-        if end is not None:
-            absorbed |= {op.version: op for op in read_log(log_to(end), log_to)}
+class Replay:
+    """Follows the log of a group. Raises Violation when it is not whole, or has keys outside its ranges (R11)."""
+
+    def __init__(self, rows: list[EntryRow], committed_ns: Callable[[EntryRow], int]) -> None:
+        self.log: list[Logged] = []
+        self.ranges = self.ever = self.lost = NO_TOKENS
+        """What the group has at the end, and what it has had and lost at any time."""
+        self.losses = 0
+        self.ended: dict[tuple[int, int], int] = {}
+        """Version of a record -> when the entry was committed by which log time had reached its end. The key that a
+        transaction holds stays as it is until that is settled. Version of a loss -> when that was committed."""
+        self._mortal: dict[bytes, tuple[tuple[int, int], int]] = {}
+        self._held = Held()
+        self._ranges_version = 0
+        previous, time_ms = (0, 0), 0
+        for row in rows:
+            entry = decode_entry(row.body)
+            may_go_back = entry.records[0].kind == OPENING
+            if entry.previous != previous or (entry.time_ms < time_ms and not may_go_back):
+                raise Violation(f"R2/R5: entry {entry.first} does not follow {previous}")
+            previous, time_ms = (entry.epoch, entry.last), entry.time_ms
+            self._follow(entry, committed_ns(row))
+
+    def _follow(self, entry: Entry, committed_ns: int) -> None:
+        if entry.records[0].kind == RANGES:
+            self._change_ranges(entry, committed_ns)
         for told in logged_in(entry):
-            batch, seq = told.batch, told.first
-            for i, outcome in enumerate(told.outcomes):
-                if outcome not in b.APPLIED:
-                    continue
-                identity = (batch.client, *batch.identity(i)) if batch.client else None
-                value = batch.values[i] if batch.values else None
-                ttl_ms = batch.ttls_ms.get(i)
-                expires_at = None if ttl_ms is None else entry.time_ms + ttl_ms
-                if not keys.has(batch.keys[i]):
-                    raise Violation(f"R11: {batch.keys[i]!r} stands in the log of {entry.shard}")
-                version, is_expiry = (entry.epoch, seq), batch.kinds[i] == b.EXPIRE
-                logged.append(
-                    Logged(version, batch.keys[i], value, identity, expires_at, time_ms, is_expiry)
-                )
-                seq += 1
-    if not absorbed:
-        return logged
-    absorbed |= {operation.version: operation for operation in logged}
-    return sorted(absorbed.values(), key=lambda op: (op.version[1], op.version[0]))
+            for operation in _applied(told):
+                if not self.ranges.has(operation.key):
+                    raise Violation(f"R11: {operation} is outside the ranges of {entry.group}")
+                self.log.append(operation)
+            self._end_lifetimes(told, committed_ns)
+            self._held.follow(told)
+        for key, (version, expires_at) in self._mortal.items():
+            if expires_at <= entry.time_ms and not self._held.holds_key(key):
+                self.ended.setdefault(version, committed_ns)
+
+    def _change_ranges(self, entry: Entry, committed_ns: int) -> None:
+        change, version = checked_change(entry.records[0].header), (entry.epoch, entry.first)
+        if change.version < self._ranges_version:
+            raise Violation(f"H2: {entry.group} obeys {change} after map {self._ranges_version}")
+        lost = change.lose & self.ranges
+        self.ranges, self.ever = (self.ranges - lost) | change.gain, self.ever | change.gain
+        self._ranges_version, self.ended[version] = change.version, committed_ns
+        self.lost |= lost
+        self.losses += bool(lost)
+        parts = [part for _, part in self._held.holds.values()]
+        held = [pair for part in parts for pair in zip(part.keys, part.values, strict=False)]
+        for key in filter(lost.has, sorted({op.key for op in self.log} | dict(held).keys())):
+            dropped = tuple(value for own, value in held if own == key)
+            self.log.append(
+                Logged(version, key, None, None, None, 0, is_loss=True, dropped=dropped)
+            )
+            self._mortal.pop(key, None)
+        self._held = Held(*read_held(without(self._held.encode(), lost)))
+
+    def _end_lifetimes(self, told: LoggedBatch, committed_ns: int) -> None:
+        for key, record in logged_writes(told).items():
+            if key in self._mortal:
+                version, expires_at = self._mortal.pop(key)
+                has_ended = expires_at <= told.time_ms and not self._held.holds_key(key)
+                if told.batch.kinds[0] == b.EXPIRE:
+                    self.ended.setdefault(version, committed_ns)
+                elif has_ended or version in self.ended:
+                    raise Violation(f"R5: {key!r} was written, and {version} has no EXPIRE")
+            if record is not None and record[3] is not None:
+                self._mortal[key] = (record[1], record[2]), record[3]
+
+
+def _applied(told: LoggedBatch) -> Iterator[Logged]:
+    batch = told.batch
+    places = [i for i, outcome in enumerate(told.outcomes) if outcome in b.APPLIED]
+    for seq, i in enumerate(places, told.first):
+        identity = (batch.client, *batch.identity(i)) if batch.client else None
+        value, ttl_ms = batch.values[i] if batch.values else None, batch.ttls_ms.get(i)
+        expires_at = None if ttl_ms is None else told.time_ms + ttl_ms
+        yield Logged(
+            (told.epoch, seq), batch.keys[i], value, identity, expires_at, told.time_ms,
+            is_expiry=batch.kinds[i] == b.EXPIRE,
+        )  # fmt: skip
+
+
+def read_log(rows: list[EntryRow]) -> list[Logged]:
+    """All applied operations, in order."""
+    return Replay(rows, lambda _: 0).log
 
 
 def check_same(log: list[EntryRow], own: list[EntryRow], replica: Replica) -> None:
@@ -101,32 +155,11 @@ def check_same(log: list[EntryRow], own: list[EntryRow], replica: Replica) -> No
         raise Violation(f"R2: {replica.log.node} has less than it has committed")
 
 
-class Range:
-    """The keys that a shard has at some point of its log, which may go through several shards."""
-
-    def __init__(self, start: bytes = b"", end: bytes | None = None) -> None:
-        self.start, self.end = start, end
-        self._shard = ""
-        self._split: tuple[bytes, bytes | None] = (b"", None)
-
-    def has(self, key: bytes) -> bool:
-        return self.start <= key and (self.end is None or key < self.end)
-
-    def follow(self, entry: Entry) -> LogEnd | None:
-        """Returns where the log of a shard ends that is merged into this one here."""
-        record = entry.records[0]
-        opening = shard_from_document(record.header) if record.kind == OPENING else None
-        if not self._shard:
-            assert opening is not None
-            self.start, self.end = opening.start, opening.end
-        elif entry.shard != self._shard:
-            self.start, self.end = self._split
-        elif opening is not None and opening.absorbs is not None:
-            self.end = opening.end
-        self._shard = entry.shard
-        if record.kind == SPLIT:
-            self._split, self.end = (record.header[1], self.end), record.header[1]
-        return opening.absorbs if opening is not None else None
+def check_one_owner(ever: dict[str, Ranges]) -> None:
+    """No two groups have had a token. A run is shorter than requests are remembered, so not even in turn (H8)."""
+    for one, other in combinations(ever, 2):
+        if both := ever[one] & ever[other]:
+            raise Violation(f"H8: {one} and {other} have both had {both}")
 
 
 def check_exactly_once(log: list[Logged]) -> None:
@@ -144,11 +177,16 @@ def check_exactly_once(log: list[Logged]) -> None:
 
 
 def find_elsewhere(log: list[Logged], history: list[Call]) -> None:
-    """Every write that a transaction has done in another shard stands in that one's log: then it has a version."""
+    """Every write that a transaction has done in another group stands in that one's log: then it has a version. Only
+    the loss of a key that is still held takes the write with it."""
+    dropped = {value for operation in log for value in operation.dropped}
     at = {(operation.key, operation.value): operation for operation in reversed(log)}
     for call in history:
         if call.outcome == "elsewhere":
             found = at.get((call.key, call.value))
+            if found is None and call.value in dropped:
+                call.outcome = "indefinite"
+                continue
             if found is None:
                 raise Violation(f"transaction: committed {call} is not in the log")
             # Reads at ONE do not wait for it.
@@ -156,13 +194,14 @@ def find_elsewhere(log: list[Logged], history: list[Call]) -> None:
 
 
 def check_atomic(log: list[Logged], history: list[Call]) -> None:
-    """Of the puts that belong together, all are in the log, or none."""
+    """Of the puts that belong together, all are in the log, or none; but for keys that were lost while held."""
     values = {operation.value for operation in log}
-    groups: dict[tuple[str, int], list[Call]] = {}
+    dropped = {value for operation in log for value in operation.dropped} - values
+    together: dict[tuple[str, int], list[Call]] = {}
     for call in history:
-        if call.atomic and call.kind == "put" and call.identity is not None:
-            groups.setdefault(call.identity[:2], []).append(call)
-    for calls in groups.values():
+        if call.atomic and call.kind == "put" and call.identity and call.value not in dropped:
+            together.setdefault(call.identity[:2], []).append(call)
+    for calls in together.values():
         if len({call.value in values for call in calls}) > 1:
             raise Violation(f"transaction: only a part of {calls} is in the log")
 
@@ -187,22 +226,44 @@ def check_durability(log: list[Logged], history: list[Call]) -> None:
             raise Violation(f"definite: {call} was refused and stands in the log")
 
 
-def check_ages(history: list[Call], epochs: set[int]) -> None:
-    """A get at ONE sees all that was acknowledged before its `age_ms`, wherever it was answered. Positions of different
-    keys can be compared within `epochs`: others are of shards that were merged into this one."""
+def check_erased(log: list[Logged], history: list[Call]) -> None:
+    """delete_prefix has deleted only keys with its prefix, and as many as it says."""
+    for call in history:
+        if call.kind != "delete_prefix" or call.identity is None:
+            continue
+        own = [op for op in log if op.identity and op.identity[:2] == call.identity[:2]]
+        for op in own:
+            is_same_keyspace = op.key[:PREFIX_BYTES] == call.key[:PREFIX_BYTES]
+            if not (is_same_keyspace and key_in(op.key).startswith(key_in(call.key))):
+                raise Violation(f"delete_prefix: {call} has deleted {op}")
+        if call.deleted not in (None, len(own)):
+            raise Violation(f"exactly once: {call} has deleted {own}")
+
+
+def check_gone(log: list[Logged], history: list[Call]) -> None:
+    """A get at ONE finds nothing that its replica has lost. `check_linearizable` judges the other levels."""
+    losses = [operation for operation in log if operation.is_loss]
+    for call in history:
+        for loss in losses:
+            is_about = call.key == loss.key and call.version and call.version < loss.version
+            if is_about and call.state is not None and loss.version[1] <= call.state[1]:
+                raise Violation(f"H3: {call} has found what was deleted at {loss.version}")
+
+
+def check_ages(history: list[Call]) -> None:
+    """A get at ONE sees all that was acknowledged in its group before its `age_ms`, wherever it was answered."""
     written = [
         c for c in history if c.kind != "get" and c.level not in ("one", "late") and c.version
     ]  # fmt: skip
     for call in history:
         if call.state is None:
             continue
-        epoch, seq, age_ms = call.state
+        _, seq, age_ms = call.state
         known_ns = call.invoked_ns - age_ms * MILLISECOND_NS
         for write in written:
             assert write.version is not None
             assert write.returned_ns is not None
-            is_same = write.key == call.key or {epoch, write.version[0]} <= epochs
-            if is_same and write.returned_ns < known_ns and write.version[1] > seq:
+            if write.returned_ns < known_ns and write.version[1] > seq:
                 raise Violation(f"age: {call} was answered without {write}")
 
 
@@ -258,38 +319,6 @@ def check_expired(log: list[Logged], history: list[Call], now_ms: int) -> None:
             raise Violation(f"R5: {operation} has not expired")
 
 
-def ended_ns(
-    rows: list[EntryRow], committed_ns: Callable[[EntryRow], int]
-) -> dict[tuple[int, int], int]:
-    """Version -> when the entry was committed by which log time had reached the end of that record. The key that a
-    transaction holds stays as it is until that is settled. Raises Violation if such a record was written again without
-    EXPIRE."""
-    ended: dict[tuple[int, int], int] = {}
-    mortal: dict[bytes, tuple[tuple[int, int], int]] = {}
-    held, keys = Held(), Range()
-    for row in rows:
-        entry, end = decode_entry(row.body), keys.end
-        # Keys that come back by a merge have had another log meanwhile.
-        back = keys.follow(entry) and end
-        mortal = {key: life for key, life in mortal.items() if not back or key < back}
-        for told in logged_in(entry):
-            for key, record in logged_writes(told).items():
-                if key in mortal:
-                    version, expires_at = mortal.pop(key)
-                    has_ended = expires_at <= entry.time_ms and not held.holds_key(key)
-                    if told.batch.kinds[0] == b.EXPIRE:
-                        ended.setdefault(version, committed_ns(row))
-                    elif has_ended or version in ended:
-                        raise Violation(f"R5: {key!r} was written, and {version} has no EXPIRE")
-                if record is not None and record[3] is not None:
-                    mortal[key] = (record[1], record[2]), record[3]
-            held.follow(told)
-        for key, (version, expires_at) in mortal.items():
-            if expires_at <= entry.time_ms and not held.holds_key(key):
-                ended.setdefault(version, committed_ns(row))
-    return ended
-
-
 def check_linearizable(
     log: list[Logged], history: list[Call], ended: dict[tuple[int, int], int]
 ) -> None:
@@ -319,7 +348,10 @@ class _Key:
         self.index = {state.version: i for i, state in enumerate(states) if state is not None}
 
     def check(self, calls: list[Call]) -> None:
-        finished: list[tuple[int, int]] = []
+        # Nobody is told of a loss. It counts from its commit.
+        finished = [
+            (self.ended[s.version], i) for i, s in enumerate(self.states) if s and s.is_loss
+        ]
         for call in sorted(calls, key=lambda c: c.returned_ns or 0):
             assert call.returned_ns is not None
             lower = max((i for done_ns, i in finished if done_ns < call.invoked_ns), default=0)
@@ -398,6 +430,8 @@ class _Key:
                 raise Violation(f"R5: {call} found a record that had ended")
             return
         state = self.states[position]
+        if state is not None and state.is_loss and self.ended[state.version] > call.returned_ns:
+            raise Violation(f"linearizability of {self.key!r}: {call} came before its deletion")
         is_expired = state is not None and state.is_expiry
         if is_expired and self._ended_ns(position - 1, 0) > call.returned_ns:
             raise Violation(f"R5: {call} did not find a record that had not ended")
@@ -406,37 +440,42 @@ class _Key:
         return self.ended.get(self._version(position) or (0, 0), unknown_ns)
 
 
-def check_table(log: list[Logged], table: Table, state: Shard) -> None:
+def check_table(log: list[Logged], table: Table, state: Group, ranges: Ranges) -> None:
     """What the primary answers from, memory over disk, is the log, replayed."""
     expected = replayed(log)
     keys = {operation.key for operation in log}
-    for key in sorted(keys):
+    for key in filter(ranges.has, sorted(keys)):
         record = table.get(key)
         if record is UNKNOWN:
             record = state.rows[key][1] if key in state.rows else None
         if record != expected.get(key):
             raise Violation(f"{key!r} is {record}, the log says {expected.get(key)}")
-    sizes = sum(len(key) + len(record[0]) for key, record in expected.items())
+    sizes = sum(len(key) - PREFIX_BYTES + len(record[0]) for key, record in expected.items())
     if (table.keys, table.data_bytes) != (len(expected), sizes):
         raise Violation(f"{table.keys} keys, {table.data_bytes} bytes are counted, not {sizes}")
 
 
-def check_state(log: list[Logged], state: Shard, whole_seq: int) -> None:
+def check_state(log: list[Logged], state: Group, whole_seq: int) -> None:
     """The state on disk is the log up to its mark, every operation once, in the oplog too.
 
-    A snapshot that no flush has followed yet may lack what was written again up to `whole_seq` while it was read.
+    A snapshot that no flush has followed may lack what was written again or lost up to `whole_seq` while it was read.
     """
     flushed = [operation for operation in log if operation.version[1] <= state.mark.last]
     again = {op.key for op in log if state.mark.last < op.version[1] <= whole_seq}
-    rows = {key: record for key, (_, record) in state.rows.items()}
+    rows = {key: record for key, (_, record) in state.rows.items() if not state.mark.dead.has(key)}
     expected = replayed(flushed)
     lacking = {key for key in expected.keys() & again if key not in rows}
     if rows != {key: record for key, record in expected.items() if key not in lacking}:
         raise Violation("flush: the state is not what the log says up to its mark")
-    keys = Range(state.mark.start, state.mark.end)
-    if [(row[0], row[1]) for row in state.oplog if keys.has(row[3])] != [
-        operation.version for operation in flushed
-    ]:
+    lost = {
+        op.key: op.version for op in log
+        if op.is_loss and op.version[1] <= max(state.mark.last, whole_seq)
+    }  # fmt: skip
+    unsure = {key for key, (_, seq) in lost.items() if seq > state.mark.last}
+    oplog = [
+        row[:2] for row in state.oplog if not (row[3] in unsure or state.mark.dead.has(row[3]))
+    ]
+    if oplog != [op.version for op in flushed if op.version > lost.get(op.key, (0, 0))]:
         raise Violation("flush: the oplog does not hold every flushed operation once, in order")
     if state.rolled_back.keys() & {operation.version for operation in log}:
         raise Violation("flush: the oplog tells of a committed operation that it was rolled back")
@@ -462,23 +501,24 @@ def replayed(log: list[Logged]) -> dict[bytes, Record]:
 
 def check_looked_at(node: NodeMachine, replica: Replica) -> None:
     """After a turn, whether it has looked at the replica or not, nothing is left that only a look would have done."""
-    shard, replication = replica.log.shard.id, replica.log.progress
-    if shard in node.replicas._dirty:
+    group, replication = replica.log.group.id, replica.log.progress
+    if group in node.replicas._dirty:
         return  # for the next turn
+    node._subscriptions.look(replica)
     left: dict[str, Any] = {
         "rows for the log": replica.log._rows or replica.log._row_changed,
         "a request to be judged": replica._soon,
         "a decision without an entry": replica.log._undecided,
-        "a subscription": node.transport.listen(replica),
-        "a deadline": shard not in node.replicas._unplanned
-        and replica.next_deadline_ns() < node.replicas._alarms._set[shard][0],
+        "a subscription": node._subscriptions._shards is not node.map.shards,
+        "a deadline": group not in node.replicas._unplanned
+        and replica.next_deadline_ns() < node.replicas._alarms._set[group][0],
     }
     if replication is not None and replica.log.status is not Status.OPENING:
         left["entries for the others"] = replication._pending
         left["a read-index round"] = replication._round_wanted
     for what, is_left in left.items():
         if is_left:
-            raise Violation(f"{node.config.id} has forgotten {what} of shard {shard}")
+            raise Violation(f"{node.config.id} has forgotten {what} of group {group}")
 
 
 def check_cache(table: Table) -> None:

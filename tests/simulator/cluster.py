@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_left
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import cbor2
 
 from bus_kv.client.session import Session
 from bus_kv.core.machine import Publish, Truncation
+from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.entry import decode_entry
+from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.shard_map import (
+    Group,
+    GroupState,
     Keyspace,
-    LogEnd,
     Member,
     Node,
     NodeState,
@@ -23,7 +25,6 @@ from bus_kv.protocol.shard_map import (
     ShardState,
     from_document,
     to_document,
-    token_of,
 )  # fmt: skip
 from bus_kv.subjects import QUEUE, Subjects
 from coordinator.machine.balance import next_leaders, next_moves
@@ -34,7 +35,7 @@ from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from tests.simulator.bus import MAX_PAYLOAD_BYTES, Bus
 from tests.simulator.checkers import CLOCKS_MS_MAX, check_cache, check_looked_at
-from tests.simulator.disk import Disk
+from tests.simulator.disk import Disk, LogEnd
 from tests.simulator.process import Process
 from tests.simulator.store import Store
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS, Violation, World
@@ -61,15 +62,15 @@ class Cluster:
         self.nodes = [self._process(f"n{i + 1}", True) for i in range(shape.nodes)]
         self.coordinators = [self._process(f"c{i + 1}", False) for i in range(shape.coordinators)]
         self.active: dict[tuple[str, int], tuple[str, int]] = {}
-        """(shard, epoch) -> (node, life) that was seen serving it."""
+        """(group, epoch) -> (node, life) that was seen serving it."""
         self.committed: dict[tuple[str, int, int], int] = {}
-        """(shard, `Shard.begun`, seq) of the end of a committed entry -> its epoch."""
+        """(group, `Group.begun`, seq) of the end of a committed entry -> its epoch."""
         self._reached: dict[str, list[tuple[tuple[int, int], int]]] = {}
-        """Shard -> up to where its log was committed, and since when."""
+        """Group -> up to where its log was committed, and since when."""
         self._map = ("", ShardMap())
         self.lost_disks: list[Disk] = []
         self.shared = 0
-        """Messages and log transactions that served several shards at once."""
+        """Messages and log transactions that served several groups at once."""
         self.wrong_ns: dict[str, int] = {}
         """Process -> how far its clock is ahead when it starts next."""
         self._tokens, self._clocks = world.random("tokens"), world.random("clocks")
@@ -79,7 +80,7 @@ class Cluster:
         return Process(self.world, self.bus, self.store, name, self.peers, self.shape.knobs, disk)
 
     def start(self) -> None:
-        if self.shape.bounds is not None:
+        if self.shape.layouts:
             self.store.begin("map", to_document(self._first_map()))
         for process in self.coordinators:
             self.start_coordinator(process)
@@ -87,21 +88,27 @@ class Cluster:
             self.start_node(process)
 
     def _first_map(self) -> ShardMap:
-        """As many shards as the shape says, RECOVERING, so that a coordinator opens them."""
-        random = self.world.random("layout")
-        bounds = sorted(self.token_of(key) for key in self.shape.bounds or ())
+        """Its groups are RECOVERING and its shards NEW, so a coordinator opens them and gives them their ranges."""
+        random, layouts = self.world.random("layout"), self.shape.layouts
         factor = self.shape.knobs.replication_factor
         owners = [Member(node.name, node.disk.incarnation) for node in self.nodes if node.disk]
-        shards: dict[str, Shard] = {}
-        for i, (start, end) in enumerate(zip((b"", *bounds), (*bounds, None), strict=True), 1):
+        groups: dict[str, Group] = {}
+        for i, id in enumerate(sorted({id for layout in layouts for id in layout.groups}), 1):
             members = tuple(random.sample(owners, min(factor, len(owners))))
-            shards[f"s{i}"] = Shard(
-                f"s{i}", "default", start, end, i, f"first{i}", members, members[0].node,
-                ShardState.RECOVERING, created=i,
+            groups[id] = Group(
+                id, i, f"first{i}", members, members[0].node, GroupState.RECOVERING, created=i,
+                factor=factor,
             )  # fmt: skip
+        keyspaces: dict[str, Keyspace] = {}
+        shards: dict[str, Shard] = {}
+        for number, (keyspace, keys, own, policy) in enumerate(layouts, 1):
+            keyspaces[keyspace] = Keyspace(policy, factor, number=number)
+            bounds = sorted(position_of(policy, key) for key in keys)
+            for start, end, group in zip((b"", *bounds), (*bounds, None), own, strict=True):
+                id = f"s{len(shards) + 1}"
+                shards[id] = Shard(id, keyspace, start, end, group, ShardState.NEW, since=1)
         nodes = {m.node: Node(m.node, m.incarnation, NodeState.UP) for m in owners}
-        keyspaces = {"default": Keyspace(self.policy, factor)}
-        return ShardMap(1, len(shards), "", keyspaces, shards, nodes)
+        return ShardMap(1, len(shards), "", keyspaces, groups, shards, nodes)
 
     def start_coordinator(self, process: Process) -> None:
         config = CoordinatorConfig(
@@ -143,7 +150,7 @@ class Cluster:
             "shard": (self.subjects.shard_request, ""),
             "read": (self.subjects.shard_read, QUEUE),
             "requests": (self.subjects.node_request, ""),
-            "replicate": (self.subjects.shard_replicate, ""),
+            "replicate": (self.subjects.group_replicate, ""),
         }
         self.bus.subscribe(process, "node", self.subjects.node_inbox(process.name))
         self.bus.subscribe(process, "heartbeat", self.subjects.any_heartbeat)
@@ -158,6 +165,12 @@ class Cluster:
         self.bus.subscribe(process, "map", self.subjects.map_event)
         return process
 
+    def order(self, process: Process, verb: str, **fields: Any) -> None:
+        """An operator on the machine of this process asks for something, and does not wait for the answer."""
+        self.world.note("operator", f"{verb} {fields}")
+        subject = self.subjects.admin(verb)
+        self.bus.publish(process, subject, encode_cbor(fields), f"_INBOX.{process.name}.0.0")
+
     # ---- what is true ----
 
     def look(self, process: Process, ready: Ready) -> None:
@@ -167,9 +180,9 @@ class Cluster:
         rows = ready.append.entries if ready.append else ()
         cuts = [row for row in rows if isinstance(row, Truncation)]
         # A learner that takes a snapshot throws its whole log away.
-        replaced = {cut.shard for cut in cuts if not cut.keep}
+        replaced = {cut.group for cut in cuts if not cut.keep}
         for cut in cuts:
-            if cut.shard not in replaced:
+            if cut.group not in replaced:
                 self._see_truncation(process, cut)
         for replica in process.machine.replicas.values():
             check_looked_at(process.machine, replica)
@@ -179,7 +192,7 @@ class Cluster:
                 self._see_active(process, replica)
 
     def _see_batched(self, process: Process, ready: Ready) -> None:
-        """What several shards have to tell one node in a turn travels in one message, and is one transaction."""
+        """What several groups have to tell one node in a turn travels in one message, and is one transaction."""
         told: set[str] = set()
         for effect in ready.effects:
             if isinstance(effect, Publish) and effect.subject.endswith(".inbox"):
@@ -188,36 +201,36 @@ class Cluster:
                 told.add(effect.subject)
                 self.shared += _is_about_several(effect.body)
         if ready.append is not None:
-            self.shared += len({row.shard for row in ready.append.entries}) > 1
+            self.shared += len({row.group for row in ready.append.entries}) > 1
 
     def _see_truncation(self, process: Process, cut: Truncation) -> None:
         """What is committed anywhere is cut nowhere (R2)."""
         assert process.disk is not None
         assert isinstance(process.machine, NodeMachine)
-        begun = process.machine.replicas[cut.shard].log.shard.begun
-        for row in process.disk.entries.get(cut.shard, ()):
-            known = self.committed.get((cut.shard, begun, row.last))
+        begun = process.machine.replicas[cut.group].log.group.begun
+        for row in process.disk.entries.get(cut.group, ()):
+            known = self.committed.get((cut.group, begun, row.last))
             if row.last > cut.last and known == row.epoch:
                 raise Violation(f"R2: {process.name} cuts {(row.epoch, row.last)}: it is committed")
 
     def _see_committed(self, process: Process, replica: Replica) -> None:
         """What is committed is the same everywhere, and for ever (R3)."""
         epoch, seq = replica.log.tail.base
-        shard = replica.log.shard
-        if seq == replica.store.flusher.mark.first:
-            return  # nothing, or the entry by which it was split from another shard
-        known = self.committed.setdefault((shard.id, shard.begun, seq), epoch)
+        group = replica.log.group
+        if not seq:
+            return
+        known = self.committed.setdefault((group.id, group.begun, seq), epoch)
         if known != epoch:
             raise Violation(
                 f"R3: {process.name} has committed seq {seq} of epoch {epoch}, another had {known}"
             )
-        reached = self._reached.setdefault(shard.id, [((0, 0), 0)])
+        reached = self._reached.setdefault(group.id, [((0, 0), 0)])
         if (epoch, seq) > reached[-1][0]:
             reached.append(((epoch, seq), self.world.now_ns))
 
     def committed_ns(self, row: EntryRow) -> int:
         """When it was first known that an entry is committed."""
-        reached = self._reached[row.shard]
+        reached = self._reached[row.group]
         return reached[bisect_left(reached, ((row.epoch, row.last), 0))][1]
 
     def _check_leaving(self, process: Process, message: Publish) -> None:
@@ -230,44 +243,44 @@ class Cluster:
         if body[:1] == b"{":
             return
         fields = cbor2.loads(message.body)
-        for told in fields["items"] if fields.get("type") == "seals" else [fields]:
-            if told.get("type") in ("sealed", "opened"):
-                self._check_told(process, told)
+        if fields.get("type") in ("sealed", "opened"):
+            self._check_told(process, fields)
 
     def _check_told(self, process: Process, fields: dict[str, Any]) -> None:
         assert process.disk is not None
-        row = process.disk.replicas.get(fields["shard"])
+        row = process.disk.replicas.get(fields["group"])
         told = (fields["epoch"], fields["token"])
         on_disk = (row.promised_epoch, row.promised_token) if row else (0, "")
-        is_deleted = self.map().has_deleted(fields["shard"], told[0])
+        is_deleted = self.map().has_deleted(fields["group"], told[0])
         if on_disk != told and on_disk[0] <= told[0] and not is_deleted:
             raise Violation(f"R1: {process.name} told {fields['type']} {told}, on disk is {row}")
 
     def _see_active(self, process: Process, replica: Replica) -> None:
-        shard, epoch = replica.log.shard.id, replica.log.shard.epoch
-        if (shard, *replica.log.promised) not in self.store.active:
+        group, epoch = replica.log.group.id, replica.log.group.epoch
+        if (group, *replica.log.promised) not in self.store.active:
             raise Violation(
                 f"step 4: {process.name} serves {replica.log.promised}, never ACTIVE in the map"
             )
         who = (process.name, process.life)
-        if self.active.setdefault((shard, epoch), who) != who:
-            raise Violation(f"R7: epoch {epoch} of {shard} served by {who} and another")
+        if self.active.setdefault((group, epoch), who) != who:
+            raise Violation(f"R7: epoch {epoch} of {group} served by {who} and another")
 
     @property
     def is_serving(self) -> bool:
-        """Every shard of the map has its primary ACTIVE."""
-        shards = self.map().shards.values()
-        return bool(shards) and all(map(self._serves, shards))
+        """Every group of the map has its primary ACTIVE, and no shard is being created or deleted."""
+        known = self.map()
+        groups = known.groups.values()
+        return bool(groups) and not known.changing and all(map(self._serves, groups))
 
     @property
     def is_settled(self) -> bool:
-        """Every shard has all the members it should have, and all of them have all that is committed; no operator has
+        """Every group has all the members it should have, and all of them have all that is committed; no operator has
         asked for anything else."""
         machines = [coordinator.machine for coordinator in self.coordinators]
         if any(isinstance(m, CoordinatorMachine) and m.has_orders for m in machines):
             return False
         is_calm = self.is_serving and not self.store.late and all(map(self._is_level, machines))
-        return is_calm and all(map(self._is_settled, self.map().shards.values()))
+        return is_calm and all(map(self._is_settled, self.map().groups.values()))
 
     def _is_level(self, machine: Any) -> bool:
         """No coordinator that leads is about to move a replica or a primary."""
@@ -279,7 +292,7 @@ class Cluster:
             return False
         if view.on_probation:
             # Else something may move once it is over.
-            return len(map.shards) < 2 and not self.shape.zones
+            return len(map.groups) < 2 and not self.shape.zones
         return self._is_idle(view) and not (next_moves(map, view) or next_leaders(map, view))
 
     def _is_idle(self, view: ClusterView) -> bool:
@@ -289,57 +302,60 @@ class Cluster:
         if view.balance_load_min == 1 and any(s._alarms.items() for s in sessions):
             return False  # a client without callers may still be ending its unfinished writes
         unknown = 0 if view.balance_load_min > 1 else view.balance_load_min
-        for shard in self.map().shards.values():
-            load, primary = view.loads.of(shard.id), self.replica(shard.primary, shard.id)
+        for group in self.map().groups.values():
+            load, primary = view.loads.of(group.id), self.replica(group.primary, group.id)
             if load is None or primary is None or load.count != primary.store.operations:
                 return False
+            if primary.store.ranges.is_losing or load.bytes != primary.store.table.data_bytes:
+                return False  # a deletion changes the size without any operation
             rate = unknown if load.operations_s is None else load.operations_s
             if rate >= view.balance_load_min:
                 return False
         return True
 
-    def _is_settled(self, shard: Shard) -> bool:
+    def _is_settled(self, group: Group) -> bool:
         map = self.map()
-        wanted = min(map.keyspaces[shard.keyspace].replication_factor, len(map.nodes))
-        replicas = [self.replica(member.node, shard.id) for member in shard.members]
+        wanted = min(group.factor, len(map.nodes))
+        replicas = [self.replica(member.node, group.id) for member in group.members]
         ends = {(r.log.last, r.log.commit_seq) if r else None for r in replicas}
-        is_merging = any([r and (r.store.is_paused or r.store.locks) for r in replicas])
-        is_whole = len(shard.members) == wanted and not shard.learners and len(ends) == 1
-        is_whole = is_whole and shard.move is None and not (is_merging or shard.id in map.merging)
-        return is_whole and self._keeps_time(shard)
+        is_busy = any([r and (r.store.locks or _is_counting(r)) for r in replicas])
+        is_whole = len(group.members) == wanted and not group.learners and len(ends) == 1
+        is_whole = is_whole and group.move is None and not (is_busy or group.reconcile)
+        return is_whole and self._keeps_time(group)
 
-    def _keeps_time(self, shard: Shard) -> bool:
+    def _keeps_time(self, group: Group) -> bool:
         """Whether its log has about the right time, and not from a node whose clock is wrong while there is another."""
-        primary = self.replica(shard.primary, shard.id)
+        primary = self.replica(group.primary, group.id)
         now_ms = self.world.now_ns // MILLISECOND_NS
         is_right = primary is not None and abs(primary.log.clock_ms - now_ms) < CLOCKS_MS_MAX
         is_off = (
-            abs(self.peers[shard.primary].now_ns - self.world.now_ns)
+            abs(self.peers[group.primary].now_ns - self.world.now_ns)
             > CLOCKS_MS_MAX * MILLISECOND_NS
         )
-        return is_right and not (is_off and len(shard.members) > 1)
+        return is_right and not (is_off and len(group.members) > 1)
 
-    def replica(self, node: str, shard: str) -> Replica | None:
+    def replica(self, node: str, group: str) -> Replica | None:
         machine = self.peers[node].machine
         assert isinstance(machine, NodeMachine)
-        return machine.replicas.get(shard)
+        return machine.replicas.get(group)
 
     def holders(self, version: tuple[int, int]) -> int:
         """On how many disks an operation is durable: in the log, or in a state that may have come as a snapshot."""
         return sum(_holds(disk, *version) for disk in self.disks)
 
-    def shard_of(self, key: bytes) -> str:
-        """Which shard a key belongs to now, by the map."""
-        shard = self.map().shard_at("default", self.token_of(key))
+    def group_of(self, key: bytes, keyspace: str = "default") -> Group | None:
+        """Who may serve a key now, and under which epoch. None: no shard has it."""
+        shard = self.map().shard_of(keyspace, key)
+        return self.map().groups[shard.group] if shard else None
+
+    def shard_of(self, key: bytes, keyspace: str = "default") -> str:
+        """The id that an operator names for a key; empty if no shard has it."""
+        shard = self.map().shard_of(keyspace, key)
         return shard.id if shard is not None else ""
 
-    def token_of(self, key: bytes) -> bytes:
+    def token_of(self, key: bytes, keyspace: str = "default") -> bytes:
         """What logs and disks have in the place of a key."""
-        return token_of(self.policy, key)
-
-    @property
-    def policy(self) -> str:
-        return "range" if self.shape.bounds is None else self.shape.policy
+        return self.store.keyspaces[keyspace].token_of(key)
 
     @property
     def disks(self) -> list[Disk]:
@@ -356,28 +372,25 @@ class Cluster:
         return known
 
     def log(self, end: LogEnd, entries: dict[LogEnd, EntryRow] | None = None) -> list[EntryRow]:
-        """The entries up to `end`, one following the other, wherever they are or were; of a shard that was split from
-        another one, the other's too."""
+        """The entries up to `end`, one following the other, wherever they are or were."""
         entries = self.entries() if entries is None else entries
         rows: list[EntryRow] = []
         while end[1:] != (0, 0):
-            if end not in entries:
-                end = next(other for other in entries if other[1:] == end[1:])
             rows.append(entries[end])
-            end = LogEnd(end.shard, *decode_entry(rows[-1].body).previous)
+            end = LogEnd(end.group, *decode_entry(rows[-1].body).previous)
         rows.reverse()
         return rows
 
     def epochs(self) -> dict[str, int]:
-        """The epoch of each shard."""
-        return {id: shard.epoch for id, shard in self.map().shards.items()}
+        """The epoch of each group."""
+        return {id: group.epoch for id, group in self.map().groups.items()}
 
-    def _serves(self, shard: Shard) -> bool:
-        machine = self.peers[shard.primary].machine
+    def _serves(self, group: Group) -> bool:
+        machine = self.peers[group.primary].machine
         assert isinstance(machine, NodeMachine)
-        replica = machine.serving(shard.id)
-        active = shard.state is ShardState.ACTIVE
-        return active and replica is not None and replica.log.shard.epoch == shard.epoch
+        replica = machine.serving(group.id)
+        active = group.state is GroupState.ACTIVE
+        return active and replica is not None and replica.log.group.epoch == group.epoch
 
     def map(self) -> ShardMap:
         text = self.store.text("map")
@@ -390,34 +403,30 @@ def _restore(machine: NodeMachine, disk: Disk) -> None:
     """What a node takes up from its disk at start."""
     if disk.map is not None:
         machine.restore_map(disk.map)
-    for id, state in disk.state.shards.items():
-        if state.mark.is_just_split and id not in disk.replicas:
-            formed = Recovered(state.mark, [*state.clients.items()])
-            machine.membership.splits.formed[id] = formed
-    marks = [state.mark for state in disk.state.shards.values()]
     for row in disk.replicas.values():
-        if row.is_merged(marks):
-            machine.forget_replica(row.shard)
-            continue
-        state = disk.state.shard(row.shard)
-        if state.mark.is_just_split and not disk.entries.get(row.shard):
-            row = replace(row, base_seq=state.mark.last)
+        state = disk.state.group(row.group)
         replica = machine.membership.restore(row, Recovered(state.mark, [*state.clients.items()]))
-        for entry in disk.entries.get(row.shard, []):
+        for entry in disk.entries.get(row.group, []):
             if entry.last > state.mark.last:
                 replica.log.replay(entry)
-        if disk.discarded.get(row.shard):
+        if disk.discarded.get(row.group):
             replica.log.discarded.found()
 
 
+def _is_counting(replica: Replica) -> bool:
+    """Its numbers of keys and bytes are right only when a loss is flushed, and when a snapshot is whole on disk."""
+    mark = replica.store.flusher.mark
+    return replica.store.ranges.is_losing or mark.last < mark.whole_seq
+
+
 def _is_about_several(body: bytes) -> bool:
-    """Whether what a node is told is about several shards."""
-    if body.count(b"shard") < 2:
+    """Whether what a node is told is about several groups."""
+    if body.count(b"group") < 2:
         return False
-    return len({item["shard"] for item in cbor2.loads(body).get("items", ())}) > 1
+    return len({item["group"] for item in cbor2.loads(body).get("items", ())}) > 1
 
 
 def _holds(disk: Disk, epoch: int, seq: int) -> bool:
-    marks = [shard.mark for shard in disk.state.shards.values()]
+    marks = [group.mark for group in disk.state.groups.values()]
     opened = [[began for began, first in m.lineage if first <= seq <= m.last] for m in marks]
     return disk.ends.get(epoch, 0) >= seq or any(epochs[-1:] == [epoch] for epochs in opened)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.errors import BusKVError
 from bus_kv.protocol.batch import KIND_NAMES, decode_batch
 from bus_kv.protocol.codec import decode_body, decode_cbor
-from bus_kv.protocol.entry import DISCARDED, OPENING, decode_entry
+from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, decode_entry
 
 if TYPE_CHECKING:
     from bus_kv.core.machine import Append
@@ -36,13 +36,15 @@ def _what(subject: str, fields: dict[str, Any]) -> str:
     if kind in _DESCRIBE:
         return _DESCRIBE[kind](fields)
     if "requests" in fields:
-        return "; ".join(f"{r['shard']}: {_what(subject, r)}" for r in fields["requests"])
+        return "; ".join(
+            f"{r.get('group') or r['shard']}: {_what(subject, r)}" for r in fields["requests"]
+        )
     if "answers" in fields:
         return "; ".join(_what(subject, answer) for answer in fields["answers"])
     if isinstance(fields.get("batch"), bytes):
         batch = decode_batch(fields["batch"])
         names = [KIND_NAMES[k] for k in batch.kinds]
-        operations = [f"{n} {k.decode()}" for n, k in zip(names, batch.keys, strict=True)]
+        operations = [f"{n} {_text(k)}" for n, k in zip(names, batch.keys, strict=True)]
         epoch = f" (epoch {fields['epoch']})" if "epoch" in fields else ""
         return f"{', '.join(operations)} at {batch.consistency.upper()}{epoch}"
     if "batch" in fields:
@@ -55,8 +57,10 @@ def _what(subject: str, fields: dict[str, Any]) -> str:
         states = [
             f"{s['id']} {s['state']} epoch {s['epoch']} primary {s['primary']} members "
             f"{' '.join(s['members'])}" + (f" learner {' '.join(s['learners'])}" if s["learners"] else "")
-            for s in fields["shards"]
+            for s in fields["groups"]
         ]  # fmt: skip
+        states += [f"{s['id']} {s.get('change', 'ok')} in {s['group']}" for s in fields["shards"]]
+        states += [f"{id} is gone" for id in fields["removed"] + fields["removed_groups"]]
         nodes = [f"{node['id']} {node['state']}" for node in fields["nodes"]]
         return f"map {fields['map_version']}: {'; '.join(states + nodes)}"
     if "event.failover" in subject or "event.operation" in subject:
@@ -77,10 +81,27 @@ def _entry(entry: Any) -> str:
     kind = entry.records[0].kind
     if kind == DISCARDED:
         return f"entry {entry.first} of epoch {entry.epoch}: what was rolled back"
+    if kind == RANGES:
+        return f"entry {entry.first} of epoch {entry.epoch}: {_change(entry.records[0].header)}"
     if kind == OPENING:
         return f"opening entry {_place((entry.epoch, entry.last))}"
     span = f"{entry.first}" if entry.first == entry.last else f"{entry.first}–{entry.last}"
     return f"entry {span} of epoch {entry.epoch}"
+
+
+def _text(key: bytes) -> str:
+    return repr(key)[2:-1]
+
+
+def _change(change: Any) -> str:
+    version, lose, gain = change
+    return f"by map {version} lose {[*lose]}, gain {[*gain]}"
+
+
+def _ranges(fields: dict[str, Any]) -> str:
+    if "change" in fields:
+        return f"{fields['group']}: {_change(fields['change'])}"
+    return f"by map {fields['version']} it has {fields['ranges']}"
 
 
 def _place(position: Any) -> str:
@@ -92,8 +113,6 @@ def _told(fields: dict[str, Any]) -> str:
 
 
 def _answer(item: dict[str, Any]) -> str:
-    if item["type"] == "append":
-        return f"{item['shard']}: {_append(item)}"
     if item["type"] == "read_index":
         return f"still epoch {item['epoch']}? round {item['round']}"
     if item["type"] == "matched":
@@ -117,7 +136,7 @@ _DESCRIBE: dict[Any, Any] = {
     "append": _append,
     "told": _told,
     "seal": _seal,
-    "seals": lambda f: "; ".join([_what("", item) for item in f["items"] if item]),
+    "ranges": _ranges,
     "sealed": lambda f: f"sealed epoch {f['epoch']}, the log ends at {_place(f['last'])}",
     "open": lambda f: f"open epoch {f['record']['epoch']}, longest log {_place(f['best'])} at {f['source'][0]}",
     "opened": lambda f: f"epoch {f['epoch']} is open",

@@ -1,4 +1,4 @@
-"""More nodes are lost at once than a shard can bear, and an operator runs `bus-kv recover` while other faults go on.
+"""More nodes are lost at once than a group can bear, and an operator runs `bus-kv recover` while other faults go on.
 
 Some of these nodes start again with empty disks. The others stay away until their disks are given up, and then return
 with all that they had. Writes from before the disaster may be lost, unless a surviving member has them. Every promise
@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.shard_map import LogEnd
 from coordinator.machine import recover
 from coordinator.machine.roles import last_active
+from tests.simulator import spare
 from tests.simulator.checkers import read_log
+from tests.simulator.disk import LogEnd
 from tests.simulator.world import SECOND_NS, Violation
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from bus_kv.core.machine import Publish
     from tests.simulator.checkers import Logged
     from tests.simulator.cluster import Cluster
+    from tests.simulator.deletions import Deletions
     from tests.simulator.faults import Faults
     from tests.simulator.shape import Shape
     from tests.simulator.transactions import Transactions
@@ -55,13 +57,16 @@ class Disaster:
         """What the surviving members knew to be committed."""
         self._inbox = f"_INBOX.{cluster.nodes[0].name}.0.1"
 
-    def strike(self, clients: Sequence[Workload | Transactions], history: list[Call]) -> None:
+    def strike(
+        self, clients: Sequence[Workload | Transactions], history: list[Call], deletions: Deletions
+    ) -> None:
         """Lose nodes under these clients, which then stop. Nothing that they were told is certain any more."""
-        # The worst moment: the survivor lags, and shards are being split or merged.
+        # The worst moment: the survivor lags, and ranges are being deleted and created.
         random, faults = self._random, self._faults
         survivor = random.choice(self._cluster.nodes)
         survivor.cut_in = random.random() < 0.5
         random.choice([faults.split, faults.merge])(survivor)
+        deletions.delete()
         self._world.run_until(self._world.now_ns + random.randint(0, LAG_NS_MAX))
         self._lose_nodes(survivor.name)
         survivor.cut_in = False
@@ -71,26 +76,35 @@ class Disaster:
             self._world.now_ns + 60 * SECOND_NS, done=lambda: not any(c.open for c in clients)
         )
         history[:] = [
-            replace(call, outcome="indefinite", code="", version=None, state=None, atomic=False)
+            replace(
+                call,
+                outcome="indefinite",
+                code="",
+                version=None,
+                state=None,
+                deleted=None,
+                atomic=False,
+            )
             for call in history
         ]
 
     def _lose_nodes(self, survivor: str) -> None:
-        """Take all nodes away but one member of each shard that has a copy, if possible a backup."""
+        """Take all nodes away but one member of each group that has a copy, if possible a backup."""
         cluster, spared = self._cluster, {survivor}
-        for shard in cluster.map().shards.values():
+        for group in cluster.map().groups.values():
             # An attempt may still become active.
-            for roles in (shard, last_active(shard) or shard):
+            for roles in (group, last_active(group) or group):
                 logs = {
                     member.node: replica.log for member in roles.members
-                    if (replica := cluster.replica(member.node, shard.id)) and replica.log.durable_seq
+                    if (replica := cluster.replica(member.node, group.id)) and replica.log.durable_seq
                 }  # fmt: skip
                 if logs and spared.isdisjoint(logs):
                     backups = [node for node in logs if node != roles.primary]
                     spared.add(self._random.choice(backups or [*logs]))
-                if shard.keyspace == "default":
+                # A group with no more than the spare keyspace may be given up.
+                if any(s.keyspace != spare.NAME for s in cluster.map().shards_of(group.id)):
                     self._survived += [
-                        LogEnd(shard.id, *logs[n].tail.base) for n in logs if n in spared
+                        LogEnd(group.id, *logs[n].tail.base) for n in logs if n in spared
                     ]
         for process in cluster.nodes:
             if process.name not in spared:
@@ -107,13 +121,13 @@ class Disaster:
         for coordinator in cluster.coordinators:
             coordinator.tap = self._on_answer
         self._ask("recover")
-        if not any(map(self._needs_recovery, cluster.map().shards)):
+        if not any(map(self._needs_recovery, cluster.map().groups)):
             self._faults.bring_back()
             self._lost -= {node.disk.incarnation for node in cluster.nodes if node.disk}
         self._world.after(SECOND_NS // 2 // cluster.shape.haste, self.recover)
 
-    def _needs_recovery(self, shard: str) -> bool:
-        last = last_active(self._cluster.map().shards[shard])
+    def _needs_recovery(self, group: str) -> bool:
+        last = last_active(self._cluster.map().groups[group])
         left = [m for m in last.members if m.incarnation not in self._lost] if last else []
         return last is not None and not recover.can_go_on(last, left)
 
@@ -121,12 +135,12 @@ class Disaster:
         plan = json.loads(message.body) if message.subject == self._inbox else {}
         if not plan.get("plan"):
             return
-        shards = self._cluster.map().shards
-        for planned in plan["shards"]:
-            shard = shards.get(planned["shard"])
-            if shard is None or shard.epoch != planned["epoch"]:
+        groups = self._cluster.map().groups
+        for planned in plan["groups"]:
+            group = groups.get(planned["group"])
+            if group is None or group.epoch != planned["epoch"]:
                 return
-            last = last_active(shard) or shard
+            last = last_active(group) or group
             if any(
                 m.node in planned["lost"] and m.incarnation not in self._lost for m in last.members
             ):
@@ -137,7 +151,7 @@ class Disaster:
         """What a surviving member had committed is not lost."""
         kept = {operation.version for operation in log}
         for end in self._survived:
-            for operation in read_log(self._cluster.log(end), self._cluster.log):
+            for operation in read_log(self._cluster.log(end)):
                 if operation.version not in kept:
                     raise Violation(f"recovery: {operation} is lost, although a survivor had it")
 

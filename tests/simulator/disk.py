@@ -4,7 +4,7 @@ under way nothing or a whole prefix, since a log transaction is atomic. Reading 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.core.machine import (
     Answered,
@@ -16,7 +16,6 @@ from bus_kv.core.machine import (
     Truncation,
 )  # fmt: skip
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.shard_map import LogEnd
 from tests.simulator.describe import describe_append
 from tests.simulator.state import State
 from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
@@ -30,6 +29,12 @@ if TYPE_CHECKING:
 FSYNC_NS = (150 * MICROSECOND_NS, 900 * MICROSECOND_NS)
 
 
+class LogEnd(NamedTuple):
+    group: str
+    epoch: int
+    last: int
+
+
 class Disk:
     def __init__(self, world: World, name: str) -> None:
         self._world, self._name = world, name
@@ -38,7 +43,7 @@ class Disk:
         self.ever: dict[LogEnd, EntryRow] = {}
         """Every entry that was ever durable here: the log itself is trimmed and cut."""
         self.discarded: dict[str, list[tuple[int, EntryRow]]] = {}
-        """Per shard (place, entry) of what was cut and not told yet."""
+        """Per group (place, entry) of what was cut and not told yet."""
         self._discarded_count = 0
         self.ends: dict[int, int] = {}
         """Last seq that was ever durable here, by epoch."""
@@ -94,22 +99,22 @@ class Disk:
                 for line in describe_append(append):
                     self._world.tell(self._name, line)
             for row in append.entries:
-                rows = self.entries.setdefault(row.shard, [])
+                rows = self.entries.setdefault(row.group, [])
                 if isinstance(row, Truncation):
                     self._set_aside(row)
-                    self.entries[row.shard] = [entry for entry in rows if entry.last <= row.last]
+                    self.entries[row.group] = [entry for entry in rows if entry.last <= row.last]
                 elif rows and rows[-1].last >= row.last:
                     raise Violation(f"entry {row.last} is appended behind {rows[-1].last}")
                 else:
                     rows.append(row)
-                    self.ever[LogEnd(row.shard, row.epoch, row.last)] = row
+                    self.ever[LogEnd(row.group, row.epoch, row.last)] = row
                     self.ends[row.epoch] = row.last
             for replica in append.replicas:
-                self.replicas[replica.shard] = replica
-            for shard in append.set_aside:
-                self._set_aside(Truncation(shard, 0))
-                self.entries.pop(shard, None)
-                self.replicas.pop(shard, None)
+                self.replicas[replica.group] = replica
+            for group in append.set_aside:
+                self._set_aside(Truncation(group, 0))
+                self.entries.pop(group, None)
+                self.replicas.pop(group, None)
             self._forget(append.deleted)
             if append.map is not None:
                 shards = (self.map or {}).get("shards", {}) | append.map["shards"]
@@ -117,15 +122,15 @@ class Disk:
                 self.map = {**append.map, "shards": known}
 
     def _forget(self, deleted: list[str]) -> None:
-        for shard in deleted:
+        for group in deleted:
             for kept in (self.entries, self.discarded, self.replicas):
-                kept.pop(shard, None)
+                kept.pop(group, None)
 
     def _set_aside(self, cut: Truncation) -> None:
-        for row in self.entries.get(cut.shard, ()):
+        for row in self.entries.get(cut.group, ()):
             if cut.keep and row.last > cut.last:
                 self._discarded_count += 1
-                self.discarded.setdefault(cut.shard, []).append((self._discarded_count, row))
+                self.discarded.setdefault(cut.group, []).append((self._discarded_count, row))
 
     def do(self, effect: LogRead | DiscardedRead | Trim) -> None:
         """A read is answered once everything that was appended before is durable."""
@@ -140,32 +145,29 @@ class Disk:
         reads, self._reads = self._reads, []
         for read in reads:
             if isinstance(read, DiscardedRead):
-                left = [item for item in self.discarded.get(read.shard, []) if item[0] > read.told]
-                self.discarded[read.shard] = left
+                left = [item for item in self.discarded.get(read.group, []) if item[0] > read.told]
+                self.discarded[read.group] = left
                 self._notify(Answered(read.ticket, left[:3]))
                 continue
             epoch, seq = read.after
-            log = self.entries.get(read.shard, [])
+            log = self.entries.get(read.group, [])
             have = [(row.epoch, row.last) for row in log if row.last <= seq and row.epoch <= epoch]
             rows = [row for row in log if not have or row.last > seq][:5]
             self._notify(Answered(read.ticket, [have[-1] if have else None, rows]))
 
     def _trim(self, trim: Trim) -> None:
-        mark, row = self.state.shard(trim.shard).mark, self.replicas[trim.shard]
-        others = [shard.mark for shard in self.state.shards.values()]
-        if trim.last > mark.last and not row.is_merged(others):
+        mark = self.state.group(trim.group).mark
+        if trim.last > mark.last:
             raise Violation(f"the log is trimmed up to {trim.last}, the state has it up to {mark}")
-        entries = self.entries.get(trim.shard, [])
-        self.entries[trim.shard] = [entry for entry in entries if entry.last > trim.last]
+        entries = self.entries.get(trim.group, [])
+        self.entries[trim.group] = [entry for entry in entries if entry.last > trim.last]
 
     def goes_on(self, marks: dict[str, Mark]) -> bool:
         """Whether the log has everything behind these marks."""
         if marks.keys() - self.replicas.keys():
             return False
         for row in self.replicas.values():
-            if row.is_merged(marks.values()):
-                continue
-            mark, entries = marks.get(row.shard, Mark()), self.entries.get(row.shard, [])
+            mark, entries = marks.get(row.group, Mark()), self.entries.get(row.group, [])
             last = mark.last
             if last < row.base_seq or (last and not row.owns(mark)):
                 return False

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.protocol.codec import encode_json
-from bus_kv.protocol.shard_map import Member, ShardState, from_document
+from bus_kv.protocol.shard_map import GroupState, Member, from_document
 from coordinator.machine.roles import last_active
 from nodes.server.node import NodeMachine
 from tests.simulator.disk import Disk
@@ -14,7 +14,7 @@ from tests.simulator.shape import KEYS
 from tests.simulator.world import SECOND_NS
 
 if TYPE_CHECKING:
-    from bus_kv.protocol.shard_map import Shard, ShardMap
+    from bus_kv.protocol.shard_map import Group, ShardMap
     from tests.simulator.cluster import Cluster
     from tests.simulator.process import Process
 
@@ -56,8 +56,8 @@ class Faults:
         cluster = self._cluster
         if self._random.random() < 0.4:
             return self._random.choice(cluster.nodes + cluster.coordinators)
-        shards = [*cluster.map().shards.values()]
-        return cluster.peers[self._random.choice(shards).primary] if shards else cluster.nodes[0]
+        groups = [*cluster.map().groups.values()]
+        return cluster.peers[self._random.choice(groups).primary] if groups else cluster.nodes[0]
 
     def _duration_ns(self, seconds_max: int) -> int:
         return self._random.randint(0, seconds_max * SECOND_NS // self._shape.haste)
@@ -111,7 +111,7 @@ class Faults:
             process.disk.full_until_ns = self._world.now_ns + self._duration_ns(3)
 
     def lose_disk(self, process: Process) -> None:
-        """A disk is lost for good, with its incarnation; not more of them than a shard can bear.
+        """A disk is lost for good, with its incarnation; not more of them than a group can bear.
 
         None once the store has forgotten: what only that disk and the store knew would be gone with it (R10).
         """
@@ -139,9 +139,9 @@ class Faults:
     def _can_lose(self, incarnation: str) -> bool:
         """Whether what a majority has is still there without this disk, also if an attempt becomes active right now."""
         lost = self._lost | {incarnation}
-        for shard in self._cluster.map().shards.values():
-            last = shard.last_active.members if shard.last_active else ()
-            for members in (shard.members, last):
+        for group in self._cluster.map().groups.values():
+            last = group.last_active.members if group.last_active else ()
+            for members in (group.members, last):
                 if members and sum(m.incarnation in lost for m in members) > len(members) // 2:
                     return False
         return True
@@ -158,7 +158,9 @@ class Faults:
         if self._store.has_forgotten:
             return
         count = self._random.randint(1, 8)
-        while count and not self._is_noticed(self._store.before("map", count)):
+        while count and not (
+            self._has_same_ranges(count) and self._is_noticed(self._store.before("map", count))
+        ):
             count -= 1
         if count:
             self._world.note("store", f"forgets {count} changes of the map")
@@ -167,24 +169,29 @@ class Faults:
     def _wipe(self, process: Process) -> None:
         """Junk takes the place of the map. No operator helps before the end; coordinators do where it is safe."""
         del process
-        if self._cluster.map().shards and not self._store.has_forgotten:
+        if self._cluster.map().groups and not self._store.has_forgotten:
             self._world.note("store", "has junk in place of the map")
             self._store.wipe("map")
+
+    def _has_same_ranges(self, count: int) -> bool:
+        """Whether no range was created or deleted in so many changes. No seal would tell of that."""
+        documents = [self._store.before("map", back) for back in range(count + 1)]
+        return not any(document and from_document(document).changing for document in documents)
 
     def _is_noticed(self, document: dict[str, Any] | None) -> bool:
         if document is None:
             return False
         old: ShardMap = from_document(document)
-        shards = self._cluster.map().shards.values()
-        known = old.shards
-        if not known or known.keys() - self._cluster.map().shards.keys():
+        groups = self._cluster.map().groups.values()
+        known = old.groups
+        if not known or known.keys() - self._cluster.map().groups.keys():
             return False
         return all(
             s.id in known and _is_noticed(known[s.id], s) and self._knows_more(known[s.id], s)
-            for s in shards
+            for s in groups
         )
 
-    def _knows_more(self, old: Shard, now: Shard) -> bool:
+    def _knows_more(self, old: Group, now: Group) -> bool:
         """Whether the primary that can be sealed alone under the old record knows that there is a newer one."""
         last = last_active(old)
         if old == now or last is None:
@@ -196,45 +203,43 @@ class Faults:
         row = disk.replicas.get(old.id)
         if row is None:
             return False
-        if old.state is ShardState.ACTIVE:
+        if old.state is GroupState.ACTIVE:
             return row.promised_epoch > old.epoch
-        records = (row.record, (disk.map or {}).get("shards", {}).get(old.id, row.record))
+        records = (row.record, (disk.map or {}).get("groups", {}).get(old.id, row.record))
         return any(r["state"] == "active" and r["epoch"] > last.epoch for r in records)
 
     # ---- operators ----
 
     def _operate(self, process: Process) -> None:
-        """An operator has a primary replaced or moved, a shard split, or changes the replication factor."""
+        """An operator has a primary replaced or moved, or changes the replication factor."""
         node = self._random.choice(self._cluster.nodes).name
-        shard = self._random.choice([*self._cluster.map().shards] or ["s1"])
+        map = self._cluster.map()
+        id = self._random.choice([*map.groups, *map.shards] or ["s1"])
         orders: list[tuple[str, dict[str, Any]]] = [
-            ("failover", {"shard": shard}),
-            ("transfer", {"shard": shard, "to": node}),
+            ("failover", {"shard": id}),
+            ("transfer", {"shard": id, "to": node}),
             ("config", {"replication_factor": self._random.choice([1, 2, 3, 3, 5])}),
         ]
         if self._store.has_forgotten and not self._store.was_wiped:
             orders.append(("restore", {}))
-        self._order(process, *self._random.choice(orders))
+        verb, fields = self._random.choice(orders)
+        self._cluster.order(process, verb, **fields)
 
     def split(self, process: Process) -> None:
         """An operator has a shard split, at a key or in the middle."""
-        key = self._random.choice(KEYS)
-        in_the_middle = self._random.random() >= 0.7 or self._cluster.policy == "hash"
-        at = {} if in_the_middle else {"at": key.decode()}
-        self._order(process, "split", {"shard": self._cluster.shard_of(key) or "s1", **at})
+        cluster = self._cluster
+        key, keyspace = self._random.choice(KEYS), self._random.choice(self._shape.keyspaces)
+        is_hashed = self._store.keyspaces[keyspace].policy == "hash"
+        at = {} if self._random.random() >= 0.7 or is_hashed else {"at": key}
+        cluster.order(process, "split", shard=cluster.shard_of(key, keyspace) or "s1", **at)
 
     def merge(self, process: Process) -> None:
-        """An operator has two neighbours merged."""
-        shards = self._cluster.map().ordered("default")
-        if len(shards) > 1:
-            at = self._random.randint(1, len(shards) - 1)
-            pair = {"left": shards[at - 1].id, "right": shards[at].id}
-            self._order(process, "merge", pair)
-
-    def _order(self, process: Process, verb: str, fields: dict[str, Any]) -> None:
-        self._world.note("operator", f"{verb} {fields}")
-        subject = self._cluster.subjects.admin(verb)
-        self._bus.publish(process, subject, encode_json(fields), f"_INBOX.{process.name}.0.0")
+        """An operator has two neighbours merged. Sometimes they are in two groups."""
+        pairs = [*pairwise(self._cluster.map().ordered(self._random.choice(self._shape.keyspaces)))]
+        pairs += [(left, right) for left, right in pairs if left.group == right.group] * 3
+        if pairs:
+            left, right = self._random.choice(pairs)
+            self._cluster.order(process, "merge", left=left.id, right=right.id)
 
     # ---- the end ----
 
@@ -256,11 +261,11 @@ class Faults:
     def _restore(self) -> None:
         """An operator sees that the map was forgotten, and has it restored, until the cluster is whole."""
         if not self._cluster.is_settled:
-            self._order(self._cluster.nodes[0], "restore", {})
+            self._cluster.order(self._cluster.nodes[0], "restore")
         self._world.after(2 * SECOND_NS // self._shape.haste, self._restore)
 
 
-def _is_noticed(old: Shard, now: Shard) -> bool:
+def _is_noticed(old: Group, now: Group) -> bool:
     """Whether no takeover can succeed under the old record and miss what was committed since.
 
     Two seal quorums of an odd number of members have a member in common, and that one has promised what the store has
@@ -268,10 +273,10 @@ def _is_noticed(old: Shard, now: Shard) -> bool:
     """
     if old == now:
         return True
-    if old.state is ShardState.ACTIVE:
+    if old.state is GroupState.ACTIVE:
         return now.epoch > old.epoch and len(old.members) % 2 == 1
     last = old.last_active
-    if last is None or old.epoch != now.epoch or now.state is not ShardState.ACTIVE:
+    if last is None or old.epoch != now.epoch or now.state is not GroupState.ACTIVE:
         return False
     # That the attempt became active is forgotten: the former members' seal quorum meets every majority of the new ones.
     added = sum(member not in last.members for member in now.members)

@@ -21,6 +21,7 @@ from bus_kv.core.machine import (
     Publish,
     RangeCount,
     RangeRead,
+    RangeSizes,
     Ready,
     Received,
     Request,
@@ -225,6 +226,7 @@ class Process:
                 | Lookup()
                 | RangeRead()
                 | RangeCount()
+                | RangeSizes()
                 | KeysAfter()
                 | Expiring()
                 | RequestsOf()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.knobs import Knobs
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS
@@ -24,14 +24,38 @@ SAFETY_NS = {1: 6 * SECOND_NS, 3: 3 * SECOND_NS, 10: 3 * SECOND_NS // 2}
 LONG_RUNS = 0.1
 """Part of the runs that are long; the others last a quarter of the time."""
 
-HASHED_RUNS = 0.2
-"""Part of the runs in which keys are spread by hash."""
+HASHED_KEYSPACES = 0.2
+"""Part of the keyspaces in which keys are spread by hash."""
+
+OWN_LAYOUT_RUNS = 0.1
+"""Part of the runs that begin without a map."""
+
+GROUPS = (1, 2, 2, 2, 3, 3)
+"""With how many the other runs begin."""
+
+DELETING_RUNS = 0.5
+"""Part of the runs in which an operator deletes ranges that clients use."""
+
+KEPT = "kept"
+"""In these runs an unused keyspace has a shard in every group. Else a forced deletion would give up a group whose
+members are down just then, with the requests and decisions that it remembers."""
 
 LEVELLED_RUNS = 0.3
 """Part of the runs in which replicas and primaries also move for a small difference of bytes or load."""
 
 ZONES = (0, 0, 2, 3)
 """In how many the nodes of a run are."""
+
+
+class Layout(NamedTuple):
+    """A keyspace of the first map."""
+
+    keyspace: str
+    bounds: Sequence[bytes]
+    """Keys at which one shard ends and the next begins."""
+    groups: Sequence[str]
+    """Of each shard."""
+    policy: str = "range"
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,17 +72,23 @@ class Shape:
     """Of the faults that happen in this run."""
     haste: int = 1
     """Faults, and what is done about them, follow each other so many times faster."""
-    bounds: Sequence[bytes] | None = None
-    """Keys at which one shard ends and the next begins, in a cluster that begins with a map; None: it lays out its
-    first."""
-    policy: str = "range"
-    """Of the keyspace, in a cluster that begins with a map."""
+    layouts: Sequence[Layout] = ()
+    """Empty: the cluster lays out its first map itself."""
+    doomed: str = ""
+    """The keyspace in which ranges and prefixes are deleted."""
     safety_ns: int = SECOND_NS
     """How long faults last."""
     off: str = ""
     """A node whose clock is wrong by weeks, in most of its lives."""
     zones: int = 0
     """In which the nodes are, in turn; 0: they have none."""
+
+    @property
+    def keyspaces(self) -> list[str]:
+        """Those that clients use."""
+        return [layout.keyspace for layout in self.layouts if layout.keyspace != KEPT] or [
+            "default"
+        ]
 
 
 def draw_shape(world: World) -> Shape:
@@ -67,7 +97,7 @@ def draw_shape(world: World) -> Shape:
     haste = random.choice([1, 3, 10] if is_long else [3, 10])
     nodes = random.choice([1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 5, 7])
     off = f"n{world.random('off').randint(1, 4 * nodes)}"
-    return Shape(
+    shape = Shape(
         nodes=nodes,
         off=off if nodes > 1 else "",  # two clocks alone cannot tell which is wrong
         zones=world.random("zones").choice(ZONES),
@@ -79,17 +109,33 @@ def draw_shape(world: World) -> Shape:
         fault_interval_ns=random.choice([300, 800, 2000]) * MILLISECOND_NS // haste,
         kinds=random.sample(KINDS, random.randint(2, len(KINDS))),
         haste=haste,
-        bounds=_bounds(random),
-        policy="hash" if world.random("policy").random() < HASHED_RUNS else "range",
+        layouts=_layouts(world.random("layouts")),
         safety_ns=SAFETY_NS[haste] if is_long else SAFETY_NS[haste] // 4,
         knobs=replace(_knobs(random, haste), **_balance(world.random("balance"), haste)),
     )
+    if not shape.layouts or random.random() >= DELETING_RUNS:
+        return shape
+    groups = sorted({*shape.layouts[0].groups})
+    layouts = [*shape.layouts, Layout(KEPT, KEYS[1 : len(groups)], groups)]
+    return replace(shape, layouts=layouts, doomed=random.choice(shape.keyspaces))
 
 
-def _bounds(random: Random) -> Sequence[bytes] | None:
-    """One to four shards."""
-    shards = random.choice([0, 1, 2, 3, 4])
-    return sorted(random.sample(KEYS[1:], shards - 1)) if shards else None
+def _layouts(random: Random) -> list[Layout]:
+    """More shards than groups. Mostly there is a second keyspace, which shares its groups with the first."""
+    if random.random() < OWN_LAYOUT_RUNS:
+        return []
+    groups = [f"g{i + 1}" for i in range(random.choice(GROUPS))]
+    owners = {"default": groups + random.choices(groups, k=random.randint(1, 2))}
+    random.shuffle(owners["default"])
+    if random.random() < 0.8:
+        owners["other"] = random.choices(groups, k=random.randint(1, 3))
+    return [
+        Layout(
+            keyspace, random.sample(KEYS[1:], len(own) - 1), own,
+            "hash" if random.random() < HASHED_KEYSPACES else "range",
+        )
+        for keyspace, own in owners.items()
+    ]  # fmt: skip
 
 
 def _balance(random: Random, haste: int) -> dict[str, Any]:
@@ -134,6 +180,7 @@ def _knobs(random: Random, haste: int) -> Knobs:
         turn_operations_max=random.choice([1, 4, 100]),
         client_batch_operations_max=random.choice([2, 100]),
         client_timeout_s=random.choice([1.2, 4.0, 8.0]) / haste,
+        groups=random.choice([0, 0, 3]),
         remove_after_s=random.choice([0.0, 0.1, 600.0]),
     )
     return replace(knobs, hold_operations_max=knobs.turn_operations_max)

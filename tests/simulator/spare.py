@@ -1,5 +1,5 @@
-"""In some runs a keyspace comes and goes while clients write to it. What there is of it in the end has to be what its
-last log says: nothing of those before."""
+"""In some runs a keyspace comes and goes while clients write to it, with one policy or the other, and in groups
+that are made for it. What there is of it in the end has to be what the logs say."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 NAME = "spare"
 SHARE = 0.3
 """Of the runs."""
+LAYOUTS: tuple[dict[str, Any], ...] = ({}, {"policy": "hash", "shards": 3}, {"group": "g4"})
 
 
 class Spare:
@@ -34,7 +35,7 @@ class Spare:
         if act < 0.05:
             self._ask(subjects.admin("delete_keyspace"), force=True)
         elif act < 0.3:
-            self._ask(subjects.admin("create_keyspace"))
+            self._ask(subjects.admin("create_keyspace"), **self._random.choice(LAYOUTS))
         else:
             self._writes += 1
             key = f"k{self._random.randint(1, 5)}"

@@ -21,6 +21,7 @@ from bus_kv.core.machine import (
     MiddleKey,
     RangeCount,
     RangeRead,
+    RangeSizes,
     RequestsOf,
     SaveRecords,
     SnapshotRead,
@@ -28,8 +29,8 @@ from bus_kv.core.machine import (
 )  # fmt: skip
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import decode_batch
-from bus_kv.protocol.shard_map import HASH_BYTES
-from bus_kv.protocol.transactions import read_held, union, within
+from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges, keyspace_in
+from bus_kv.protocol.transactions import read_held
 from nodes.kv.dedup import Run, run_of
 from nodes.kv.lifetimes import has_ended
 from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
@@ -37,22 +38,24 @@ from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.machine import Query, Split
+    from bus_kv.core.machine import Query
     from nodes.kv.cache import Record
     from tests.simulator.disk import Disk
     from tests.simulator.world import World
 
 FLUSH_NS = (300 * MICROSECOND_NS, 40 * MILLISECOND_NS)
 QUERY_NS = (50 * MICROSECOND_NS, 6 * MILLISECOND_NS)
+SLICE_NS = (MILLISECOND_NS, 300 * MILLISECOND_NS)
+"""Between two slices of dead rows."""
 
 
-class Shard:
-    """What the state holds of one shard."""
+class Group:
+    """What the state holds of one group."""
 
     def __init__(self) -> None:
         self.mark = Mark()
         self.rows: dict[bytes, tuple[int, Record]] = {}
-        """Key -> (position in the table, record)."""
+        """Key -> (position in the table, record). Dead rows are among them."""
         self.positions = 0
         self.oplog: list[tuple[Any, ...]] = []
         """(epoch, seq, kind, key, value, client, number, index, time_ms) of every applied operation, in order."""
@@ -60,10 +63,42 @@ class Shard:
         """(epoch, seq) -> key of every operation that the log says was rolled back."""
         self.requests: list[tuple[str, Run]] = []
         self.clients: dict[str, int] = {}
-        self.is_known = False
-        """Something was flushed or loaded; a split forms nothing here then."""
+
+    @property
+    def alive(self) -> dict[bytes, tuple[int, Record]]:
+        """The rows that are not dead."""
+        dead = self.mark.dead
+        return {k: row for k, row in self.rows.items() if not dead.has(k)} if dead else self.rows
 
     def apply(self, flush: Flush) -> None:
+        had = flush.mark.ranges | flush.lost
+        if not had.has_all([*flush.records]):
+            raise Violation(f"R11: group {flush.group} has written a key that it does not have")
+        if regained := self.mark.dead & had:
+            self.delete_dead(regained, len(self.rows))
+        self._write(flush)
+        self.mark = mark = replace(flush.mark, dead=self.mark.dead | flush.lost)
+        if flush.recount:
+            keys, size = self._sizes(ALL_TOKENS - mark.dead)
+            self.mark = replace(mark, keys=keys, data_bytes=size)
+        elif flush.lost:
+            keys, size = self._sizes(flush.lost)
+            self.mark = replace(mark, keys=mark.keys - keys, data_bytes=mark.data_bytes - size)
+
+    def delete_dead(self, ranges: Ranges, rows_max: int) -> None:
+        """With the last records of these ranges their history goes, and they leave the mark."""
+        keys = [*filter(ranges.has, self.rows)]
+        for key in keys[:rows_max]:
+            del self.rows[key]
+        if len(keys) <= rows_max:
+            self.oplog = [row for row in self.oplog if not ranges.has(row[3])]
+            self.mark = replace(self.mark, dead=self.mark.dead - ranges)
+
+    def _sizes(self, ranges: Ranges) -> tuple[int, int]:
+        keys = [*filter(ranges.has, self.rows)]
+        return len(keys), sum(len(key) - PREFIX_BYTES + len(self.rows[key][1][0]) for key in keys)
+
+    def _write(self, flush: Flush) -> None:
         for key, record in flush.records.items():
             if record is None:
                 self.rows.pop(key, None)
@@ -90,87 +125,31 @@ class Shard:
                 if outcome in b.APPLIED:
                     self.rolled_back[logged.epoch, seq] = key
                     seq += 1
-        self.mark, self.is_known = flush.mark, True
-
-    def split(self, split: Split, new: Shard) -> None:
-        """The new shard takes its keys, unless it is here already, and knows all that was done to them."""
-        taken = {key: self.rows.pop(key) for key in self._keys(split.at, split.end)}
-        size = sum(len(key) + len(record[0]) for key, (_, record) in taken.items())
-        mark = self.mark
-        self.mark = replace(
-            mark,
-            keys=mark.keys - len(taken),
-            data_bytes=mark.data_bytes - size,
-            held=within(mark.held, mark.start, split.at),
-        )
-        if new.is_known:
-            return
-        new.mark = replace(
-            mark,
-            keys=len(taken),
-            data_bytes=size,
-            start=split.at,
-            end=split.end,
-            first=mark.last,
-            created=split.created,
-            absorbed=(),
-            held=within(mark.held, split.at, split.end),
-        )
-        new.rows, new.positions, new.is_known = taken, self.positions, True
-        new.oplog, new.requests, new.clients = [*self.oplog], [*self.requests], {**self.clients}
-        new.rolled_back = {**self.rolled_back}
-
-    def merge(self, gone: Shard) -> None:
-        """Take over all that another shard has, and leave nothing of it. What was done before a split both have."""
-        if not gone.mark.last:
-            raise Violation("R11: a shard is merged of which nothing is here")
-        for key, (_, record) in gone.rows.items():
-            self.positions += 1
-            self.rows[key] = (self.positions, record)
-        past = {row[:2]: row for row in [*gone.oplog, *self.oplog]}
-        self.oplog = sorted(past.values(), key=lambda row: (row[1], row[0]))
-        self.requests += [request for request in gone.requests if request not in self.requests]
-        for client, number in gone.clients.items():
-            self.clients[client] = max(self.clients.get(client, -1), number)
-        self.rolled_back |= gone.rolled_back
-        mark, its = self.mark, gone.mark
-        self.mark = replace(
-            mark,
-            keys=mark.keys + its.keys,
-            data_bytes=mark.data_bytes + its.data_bytes,
-            end=its.end,
-            held=union(mark.held, its.held),
-            absorbed=(*mark.absorbed, *its.absorbed, (its.created, its.own_lineage)),
-            set_back=(),
-        )
-        gone.clear()
-        gone.is_known = False
 
     def answer(self, query: Query) -> list[Any]:
-        rows = self.rows
-        match query:
-            case Lookup():
-                return self._lookup(query)
-            case RangeRead():
-                return self._range(query)
-            case RangeCount():
-                return [len(self._asked(query))]
-            case KeysAfter():
-                return self._keys_after(query)
-            case Expiring():
-                records = [(key, record) for key, (_, record) in rows.items() if record[3]]
-                ends = [(ends, k, seq, epoch, len(v)) for k, (v, epoch, seq, ends) in records]
-                return sorted(e for e in ends if e[:2] > query.after)[: query.limit]
-            case RequestsOf():
-                return self._requests_of(query)
-            case SaveRecords():
-                return [f"{query.shard}.parquet"] if rows else []
-            case MiddleKey():
-                return sorted(rows)[len(rows) // 2 :][:1] if len(rows) > 1 else []
-            case SnapshotRead() | ClientsOf():
-                return self._chunk(query)
-            case _:
-                raise TypeError(f"unknown query {query!r}")
+        """As in the real state, a query that names its tokens finds dead rows too."""
+        answers: dict[type, Callable[[Any], list[Any]]] = {
+            Lookup: self._lookup, RangeRead: self._range, KeysAfter: self._keys_after,
+            Expiring: self._expiring, RequestsOf: self._requests_of, SaveRecords: self._save,
+            MiddleKey: self._middle, SnapshotRead: self._chunk, ClientsOf: self._chunk,
+            RangeCount: lambda asked: [len(self._asked(asked))],
+            RangeSizes: lambda asked: [self._sizes(Ranges(r) - self.mark.dead) for r in asked.ranges],
+        }  # fmt: skip
+        return answers[type(query)](query)
+
+    def _expiring(self, query: Expiring) -> list[Any]:
+        records = [(key, record) for key, (_, record) in self.alive.items() if record[3]]
+        ends = [(ends, k, seq, epoch, len(v)) for k, (v, epoch, seq, ends) in records]
+        return sorted(e for e in ends if e[:2] > query.after)[: query.limit]
+
+    def _save(self, query: SaveRecords) -> list[str]:
+        prefixes = sorted({key[:PREFIX_BYTES] for key in self.alive})
+        names = [query.keyspaces.get(prefix, keyspace_in(prefix)[0]) for prefix in prefixes]
+        return [f"{query.group}-{name}.parquet" for name in names]
+
+    def _middle(self, query: MiddleKey) -> list[bytes]:
+        keys = self._keys(query.start, query.end)
+        return [keys[len(keys) // 2]] if len(keys) > 1 else []
 
     def _requests_of(self, query: RequestsOf) -> list[Any]:
         runs = [
@@ -180,7 +159,7 @@ class Shard:
         return [-1, *runs]
 
     def _keys_after(self, query: KeysAfter) -> list[Any]:
-        order = sorted((position, key) for key, (position, _) in self.rows.items())
+        order = sorted((position, key) for key, (position, _) in self.alive.items())
         page = [item for item in order if item[0] > query.after][: query.count]
         return [(page[-1][0], [key for _, key in page])] if page else []
 
@@ -203,17 +182,18 @@ class Shard:
         """Two keys a chunk, then the rest; what was written after `last` is left out."""
         if isinstance(query, ClientsOf):
             return [*self.clients.items()]
-        after, keys = query.place[3][0] if query.place else b"", sorted(self.rows)
+        after, keys = query.place[3][0] if query.place else b"", sorted(self.alive)
         page = [key for key in keys if key > after][:2]
         if page:
             rows = [(key, self.rows[key]) for key in page if self.rows[key][1][2] <= query.last]
             return ["rows", pickle.dumps(rows), ["kv", 0, 1, [page[-1]]]]
-        oplog = [row for row in self.oplog if row[1] <= query.last]
+        oplog = [
+            row for row in self.oplog if row[1] <= query.last and not self.mark.dead.has(row[3])
+        ]
         requests = [(client, run) for client, run in self.requests if run.first <= query.last]
         return ["rest", pickle.dumps((oplog, requests, self.rolled_back)), None]
 
     def load(self, load: Load) -> None:
-        self.is_known = True
         if load.mark is not None:
             self.mark = load.mark
         elif load.table == "rows":
@@ -228,9 +208,7 @@ class Shard:
             self.clear()
 
     def clear(self) -> None:
-        is_known = self.is_known
         self.__init__()  # type: ignore[misc]
-        self.is_known = is_known
 
     def _keys(self, start: bytes, end: bytes | None) -> list[bytes]:
         return sorted(k for k in self.rows if k >= start and (end is None or k < end))
@@ -245,10 +223,8 @@ class Shard:
         ]  # fmt: skip
         if query.keys is None:
             return keys
-        start, end = query.keys
-        return [
-            k for k in keys if start <= k[HASH_BYTES:] and (end is None or k[HASH_BYTES:] < end)
-        ]
+        (start, end), at = query.keys, PREFIX_BYTES + HASH_BYTES
+        return [k for k in keys if start <= k[at:] and (end is None or k[at:] < end)]
 
     def _range(self, query: RangeRead) -> list[Any]:
         keys = self._asked(query)
@@ -268,18 +244,21 @@ class State:
     def __init__(self, world: World, name: str, disk: Disk) -> None:
         self._world, self._disk = world, disk
         self._random = world.random(f"state/{name}")
-        self.shards: dict[str, Shard] = {}
+        self.groups: dict[str, Group] = {}
         self._notify: Callable[[Any], None] = lambda _: None
         self._flushes: list[Flush | Load | Drop] = []
         self._life = 0
-        self._checkpoint = pickle.dumps(self.shards)
+        self._is_deleting = False
+        self._checkpoint = pickle.dumps(self.groups)
 
     def open(self, notify: Callable[[Any], None]) -> None:
         self._notify = notify
         self._life += 1
+        self._is_deleting = False
+        self._delete_later()
 
-    def shard(self, id: str) -> Shard:
-        return self.shards.setdefault(id, Shard())
+    def group(self, id: str) -> Group:
+        return self.groups.setdefault(id, Group())
 
     def submit(self, effect: Flush | Load | Drop | Query) -> None:
         life = self._life
@@ -290,11 +269,11 @@ class State:
             return
         look_ns = self._random.randint(*QUERY_NS)
         tell_ns = look_ns + self._random.randint(*QUERY_NS)
-        shard = self.shard(effect.shard)  # type: ignore[union-attr]  # no SQL here
+        group = self.group(effect.group)  # type: ignore[union-attr]  # no SQL here
 
         def look() -> None:
             if life == self._life:
-                rows = shard.answer(effect)
+                rows = group.answer(effect)
                 self._world.after(tell_ns - look_ns, lambda: self._tell(life, effect.ticket, rows))
 
         self._world.after(look_ns, look)
@@ -321,19 +300,36 @@ class State:
         failure = "refused" if is_chunk and self._random.random() < 0.02 else None
         if failure is None:
             self._write(effect)
-        self._world.after(self._random.randint(*QUERY_NS), lambda: self._complete(life, failure))
+        rows = [self.group(effect.group).mark] if isinstance(effect, Flush) else []
+        answer = Answered(effect.ticket, rows, failure)
+        self._world.after(self._random.randint(*QUERY_NS), lambda: self._complete(life, answer))
 
-    def _complete(self, life: int, failure: str | None) -> None:
+    def _complete(self, life: int, answer: Answered) -> None:
         if life == self._life:
             self._notify(FlushStalled(""))
-            effect = self._flushes.pop(0)
-            self._notify(Answered(effect.ticket, self._told(effect), failure))
+            self._flushes.pop(0)
+            self._notify(answer)
+            self._delete_later()
             if self._random.random() < 0.2:
-                self._checkpoint = pickle.dumps(self.shards)
-                lasts = {id: shard.mark.last for id, shard in self.shards.items()}
+                self._checkpoint = pickle.dumps(self.groups)
+                lasts = {id: group.mark.last for id, group in self.groups.items()}
                 self._notify(Checkpointed(lasts))
             if self._flushes:
                 self._begin_flush()
+
+    def _delete_later(self) -> None:
+        if not self._is_deleting and any(group.mark.dead for group in self.groups.values()):
+            self._is_deleting, life = True, self._life
+            self._world.after(self._random.randint(*SLICE_NS), lambda: self._delete_slice(life))
+
+    def _delete_slice(self, life: int) -> None:
+        if life != self._life:
+            return
+        for group in self.groups.values():
+            if group.mark.dead and self._world.now_ns >= self._disk.full_until_ns:
+                group.delete_dead(group.mark.dead, self._random.randint(0, len(group.rows)))
+        self._is_deleting = False
+        self._delete_later()
 
     def crash(self) -> None:
         """A flush under way is there, or not; what came after the last checkpoint may come from the log again."""
@@ -341,39 +337,24 @@ class State:
         if self._flushes and self._world.now_ns >= self._disk.full_until_ns:
             flush = self._flushes[0]
             is_there = not isinstance(flush, Drop) and (
-                flush.mark is not None and self.shard(flush.shard).mark.last == flush.mark.last
+                flush.mark is not None and self.group(flush.group).mark.last == flush.mark.last
             )
             if not is_there and self._random.random() < 0.5:
                 self._write(flush)
         self._flushes = []
-        checkpoint: dict[str, Shard] = pickle.loads(self._checkpoint)
-        marks = {id: shard.mark for id, shard in checkpoint.items() if shard.mark.last}
+        checkpoint: dict[str, Group] = pickle.loads(self._checkpoint)
+        marks = {id: group.mark for id, group in checkpoint.items() if group.mark.last}
         if self._random.random() < 0.5 and self._disk.goes_on(marks):
-            self.shards = checkpoint
-        for id, shard in self.shards.items():
-            is_left = id not in self._disk.replicas and not shard.mark.is_just_split
-            if not shard.mark.last or is_left:
-                shard.clear()  # a snapshot that did not come to its end, or of a deleted shard
-
-    def _told(self, effect: Flush | Load | Drop) -> list[Any]:
-        """What a flush answers."""
-        if isinstance(effect, Flush) and effect.merged is not None:
-            return [self.shard(effect.shard).mark]
-        if not isinstance(effect, Flush) or effect.split is None:
-            return []
-        new = self.shard(effect.split.shard).mark
-        return [self.shard(effect.shard).mark, new if new.first == effect.mark.last else None]
+            self.groups = checkpoint
+        for id, group in self.groups.items():
+            if not group.mark.last or id not in self._disk.replicas:
+                group.clear()  # a snapshot that did not come to its end, or of a deleted group
 
     def _write(self, effect: Flush | Load | Drop) -> None:
-        shard = self.shard(effect.shard)
+        group = self.group(effect.group)
         if isinstance(effect, Flush):
-            shard.apply(effect)
-            if effect.split is not None:
-                shard.split(effect.split, self.shard(effect.split.shard))
-            if effect.merged is not None:
-                shard.merge(self.shard(effect.merged))
+            group.apply(effect)
         elif isinstance(effect, Drop):
-            shard.clear()
-            shard.is_known = False
+            group.clear()
         else:
-            shard.load(effect)
+            group.load(effect)

@@ -6,6 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.machine import StoreCas, Stored, StoreGet
+from bus_kv.protocol.shard_map import Keyspace
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS
 
 if TYPE_CHECKING:
@@ -36,8 +37,10 @@ class Store:
         """Changes that are still to be made, although those who wanted them were told of a failure."""
         self.factor_min = 7
         """The smallest replication factor that the map ever had."""
+        self.keyspaces = {"default": Keyspace()}
+        """Each as the map had it last, also deleted ones."""
         self.active: set[tuple[str, int, str]] = set()
-        """Every (shard, epoch, token) that the map ever held as ACTIVE."""
+        """Every (group, epoch, token) that the map ever held as ACTIVE."""
 
     def ask(self, effect: StoreGet | StoreCas, tell: Callable[[Stored], None]) -> None:
         arrive_ns = self._random.randint(*DELAY_NS)
@@ -114,10 +117,11 @@ class Store:
         text = json.dumps(effect.document)
         self._values[effect.key] = (self._revision, text)
         self._history.append((effect.key, text))
-        for keyspace in effect.document.get("keyspaces", {}).values():
+        for name, keyspace in effect.document.get("keyspaces", {}).items():
+            self.keyspaces[name] = Keyspace(**keyspace)
             self.factor_min = min(self.factor_min, keyspace["replication_factor"])
-        for shard in effect.document.get("shards", {}).values():
-            if shard["state"] == "active":
-                self.active.add((shard["id"], shard["epoch"], shard["token"]))
+        for group in effect.document.get("groups", {}).values():
+            if group["state"] == "active":
+                self.active.add((group["id"], group["epoch"], group["token"]))
         self._world.note("store", f"{effect.key} = revision {self._revision}", text.encode())
         return Stored(effect.correlation, self._revision, json.loads(text))

@@ -76,8 +76,8 @@ class Story:
         call = partial(self._session.write, b.PUT, key.encode(), value.encode(), **more)
         self._call(call, f"put {key}", level)
 
-    def get(self, key: str, level: str = "quorum") -> None:
-        self._call(partial(self._session.get, key.encode()), f"get {key}", level)
+    def get(self, key: str, level: str = "quorum", **more: Any) -> None:
+        self._call(partial(self._session.get, key.encode(), **more), f"get {key}", level)
 
     def _call(self, call: Callable[..., None], name: str, level: str) -> None:
         self.world.note("client", f"calls {name} at {level.upper()}")
@@ -161,9 +161,9 @@ def lagging_replica() -> Story:
         story.answered()
     story.cluster.nodes[2].cut_in = False
     story.say("It hears the primary's keepalive, sees the gap, and fetches what it lacks.")
-    replica = story.cluster.replica("n3", "s1")
+    replica = story.cluster.replica("n3", "g1")
     assert replica is not None
-    end = story.cluster.replica("n1", "s1")
+    end = story.cluster.replica("n1", "g1")
     assert end is not None
     story.until(lambda: replica.log.durable_seq == end.log.last[1])
     story.rest(5)

@@ -43,7 +43,9 @@ class Transactions:
         lists, accounts = [[key + end for key in random.sample(KEYS, 3)] for end in (b"+", b"$")]
         self.ledger = Ledger(random, lists, accounts)
         self.open = 0
-        self.stopped = random.random() >= SHARE
+        lasting = [name for name in cluster.shape.keyspaces if name != cluster.shape.doomed]
+        self.keyspaces = {key: random.choice(lasting or ["default"]) for key in self.ledger.keys}
+        self.stopped = random.random() >= SHARE or not lasting
         if not self.stopped:
             self._process = cluster.start_client(NAME, self._done)
             for _ in range(WORKERS):
@@ -90,10 +92,14 @@ class Transactions:
         writes = self.ledger.change(txn, values)
         if len(entries) == len(writes) == 1 and self._random.random() < 0.5:
             ((key, value),) = writes
-            write = partial(self._session.write, b.PUT, key, value)
+            write = partial(self._session.write, b.PUT, key, value, keyspace=self.keyspaces[key])
             self._end(txn, (yield partial(write, condition=entries[key].version)))
             return
-        operations = [{"op": "put", "key": key, "value": value} for key, value in writes]
+        operations = [{"op": "put", **self._place(key), "value": value} for key, value in writes]
+        if (doomed := self._cluster.shape.doomed) and self._random.random() < 0.5:
+            # This key may be deleted while it is the home, or held. The others have to stay atomic.
+            key = self._random.choice(KEYS) + b"!"
+            operations.append({"op": "put", "keyspace": doomed, "key": key, "value": b"!"})
         yield from self._commit(txn, entries, operations)
 
     def _look(self) -> Work:
@@ -101,7 +107,7 @@ class Transactions:
         keys = self.ledger.keys
         if self._random.random() < 0.5:
             txn = self.ledger.begin("look", self._world.now_ns)
-            yield from self._commit(txn, {}, [{"op": "get", "key": key} for key in keys])
+            yield from self._commit(txn, {}, [{"op": "get", **self._place(key)} for key in keys])
             return
         entries = yield from self._read(keys)
         if entries:
@@ -114,7 +120,9 @@ class Transactions:
         entries: dict[bytes, Entry] = {}
         for key in keys:
             txn = self.ledger.begin("get", self._world.now_ns)
-            entry = yield partial(self._session.get, key, consistency="quorum")
+            entry = yield partial(
+                self._session.get, key, consistency="quorum", keyspace=self.keyspaces[key]
+            )
             self._end(txn, entry)
             if isinstance(entry, BusKVError):
                 return {}
@@ -125,7 +133,7 @@ class Transactions:
     def _commit(
         self, txn: Transaction, entries: dict[bytes, Entry], operations: list[dict[str, Any]]
     ) -> Work:
-        reads = [{"key": key, "version": entry.version} for key, entry in entries.items()]
+        reads = [{**self._place(key), "version": entry.version} for key, entry in entries.items()]
         id = f"{NAME}-g:{len(self.ledger.history)}"
         fields = {"reads": reads, "ops": operations, "request_id": id}
         is_copied = self._random.random() < 0.3
@@ -144,6 +152,9 @@ class Transactions:
                 if operation["op"] == "get" and "code" not in result
             }  # fmt: skip
             self.ledger.see(txn, gets)
+
+    def _place(self, key: bytes) -> dict[str, Any]:
+        return {"keyspace": self.keyspaces[key], "key": key}
 
     def _end(self, txn: Transaction, outcome: Any, is_copied: bool = False) -> None:
         """What was refused is refused for good, but if a copy is on its way only what was judged."""

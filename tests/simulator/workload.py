@@ -1,8 +1,8 @@
-"""The workload of one client: single operations on few keys, every value unique, every call recorded."""
+"""The workload of one client: operations, batches and scans on few keys, every value unique, every call recorded."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +38,7 @@ CLOSE_MS = (500, 4000)
 CLOSED = "closed"
 
 
+LIFETIME_MS = (5, 2000)
 HOUR_MS = 3_600_000
 """A lifetime that no run lasts."""
 
@@ -71,11 +72,26 @@ class Call:
     client: str = ""
     has_left: bool = False
     """The caller has gone before it was told the outcome."""
+    keyspace: str = "default"
+    is_left_out: bool = False
+    """It stands for a key that a scan or a delete_prefix has not found."""
+    deleted: int | None = None
+    """How many keys a delete_prefix has told of."""
 
     @property
     def argument(self) -> bytes | None:
         """What is sent along with the key."""
         return b"1" if self.kind == "incr" else self.value
+
+
+@dataclass(slots=True)
+class Sweep:
+    """A scan or a delete_prefix. Once it has come to its end, it counts as a get of every key in its range."""
+
+    fields: dict[str, Any]
+    gets: list[Call]
+    erase: Call | None = None
+    items: list[dict[str, Any]] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -105,7 +121,7 @@ class BatchTwins:
         for call, one, other in results:
             shards = (one.get("shard"), other.get("shard"))
             is_told = "code" not in one and "code" not in other and shards in written
-            # A version is told only by the shard that decides, and a split may have come between the two.
+            # A repeat is told versions only by the group that decides.
             is_told = is_told and (one.get("version") is None) == (other.get("version") is None)
             if is_told and [one.get(n) for n in TOLD] != [other.get(n) for n in TOLD]:
                 raise Violation(f"R6: {call} was told {one}, and {other} as well")
@@ -121,10 +137,14 @@ class Workload:
         self._process = cluster.start_client(name, self._done)
         strategy = world.random(f"strategy/{name}").choice([None, *STRATEGIES])
         self._session.balancer.use(strategy)
+        self._places = [
+            (keyspace, key) for keyspace in cluster.shape.keyspaces
+            for key in (KEYS if keyspace == "default" else KEYS[::2])
+        ]  # fmt: skip
         self._count = 0
         self._number = 0
-        self._seen: dict[bytes, Version] = {}
-        """Key -> a version it had, for conditions."""
+        self._seen: dict[tuple[str, bytes], Version] = {}
+        """(keyspace, key) -> a version it had, for conditions."""
         self.stopped = False
         self.open = 0
         self._leaving, self._is_closed = world.random(f"leaving/{name}"), False
@@ -150,17 +170,21 @@ class Workload:
             return self._think()
         self.open += 1
         choice = self._random.random()
-        if choice < 0.65:
-            self._submit(self._call())
-        elif choice < 0.9:
-            self._through_gateway(self._call())
-        else:
+        if choice < 0.63:
+            self._submit(self._call(self._places))
+        elif choice < 0.86:
+            self._through_gateway(self._call(self._places))
+        elif choice < 0.96:
             self._batch()
+        elif choice < 0.98 and self._cluster.shape.doomed:
+            self._delete_prefix(self._cluster.shape.doomed)
+        else:
+            self._scan(self._random.choice(self._cluster.shape.keyspaces))
         return None
 
-    def _call(self, keys: Sequence[bytes] = KEYS) -> Call:
+    def _call(self, places: Sequence[tuple[str, bytes]]) -> Call:
         """A get or write of a random key; every value is unique."""
-        key = self._random.choice(keys)
+        keyspace, key = self._random.choice(places)
         choice = self._random.random()
         if choice < 0.45:
             call = Call("get", key, None, self._world.now_ns)
@@ -169,22 +193,23 @@ class Workload:
         elif choice < 0.62:
             call = Call("touch", key, None, self._world.now_ns)
         elif choice > 0.92:
-            key = keys[0] + b"#"  # a counter's values are not unique: it has a key of its own
+            keyspace, key = places[0]
+            key += b"#"  # a counter's values are not unique: it has a key of its own
             call = Call("incr", key, None, self._world.now_ns)
         else:
-            call = self._put(key)
+            call = self._put(keyspace, key)
             call.if_absent = self._random.random() < 0.2
         if call.kind != "get" and not call.if_absent and self._random.random() < 0.2:
-            call.if_version = self._seen.get(key)
+            call.if_version = self._seen.get((keyspace, key))
         if call.kind != "put":
-            call.client = self._name
+            call.client, call.keyspace = self._name, keyspace
             self._history.append(call)
         return call
 
-    def _put(self, key: bytes) -> Call:
+    def _put(self, keyspace: str, key: bytes) -> Call:
         self._count += 1
         value = f"{self._name}.{self._count}".encode()
-        call = Call("put", key, value, self._world.now_ns, client=self._name)
+        call = Call("put", key, value, self._world.now_ns, client=self._name, keyspace=keyspace)
         self._history.append(call)
         return call
 
@@ -193,19 +218,19 @@ class Workload:
         call.level = level or "quorum"
         now_ns = self._process.now_ns
         if call.kind == "get":
-            self._session.get(call.key, call, now_ns, consistency=level)
+            self._session.get(call.key, call, now_ns, consistency=level, keyspace=call.keyspace)
         else:
             self._session.write(
                 b.KINDS[call.kind], call.key, call.argument, call, now_ns,
-                consistency=level,
+                consistency=level, keyspace=call.keyspace,
                 condition=None if call.if_absent else call.if_version or LEFT_OUT,
             )  # fmt: skip
         self._process.schedule()
-        self._leave_later([call], lambda: self._session.leave(call, "default", call.key))
+        self._leave_later([call], lambda: self._session.leave(call, call.keyspace, call.key))
 
     def _through_gateway(self, call: Call) -> None:
         """The way of a client that knows nothing of shards; the session repeats it under one request_id."""
-        fields = self._fields(call)
+        fields = {"keyspace": call.keyspace, **self._fields(call)}
         if call.kind == "get":
             return self._ask(call.kind, fields, call)
         fields["request_id"] = self._request_id([call])
@@ -257,7 +282,8 @@ class Workload:
                     self._world.now_ns,
                     True,
                 )
-            self._submit(self._put(self._leaving.choice(calls).key.rstrip(b"#")))
+            again = self._leaving.choice(calls)
+            self._submit(self._put(again.keyspace, again.key.rstrip(b"#")))
 
         delay_ns = self._leaving.randint(0, LEFT_MS_MAX) * MILLISECOND_NS
         self._world.after(delay_ns // self._cluster.shape.haste, give_up)
@@ -283,8 +309,8 @@ class Workload:
 
     def _to_primary(self, call: Call, fields: dict[str, Any]) -> None:
         """The same request once more, from somebody who knows the shard's primary."""
-        shard = self._cluster.map().shards.get(self._cluster.shard_of(call.key))
-        if shard is None:
+        group = self._cluster.group_of(call.key, call.keyspace)
+        if group is None:
             return
         client, _, number = fields["request_id"].partition(":")
         values: list[bytes | None] = [] if call.argument is None else [call.argument]
@@ -294,8 +320,10 @@ class Workload:
             batch.conditions = {0: call.if_version}
         if fields.get("ttl_ms"):
             batch.ttls_ms = {0: fields["ttl_ms"]}
-        body = encode_cbor({"epoch": shard.epoch, "batch": batch.encode()})
-        subject = self._cluster.subjects.shard_request(shard.id)
+        body = encode_cbor({"epoch": group.epoch, "batch": batch.encode()})
+        subject = self._cluster.subjects.shard_request(
+            self._cluster.shard_of(call.key, call.keyspace)
+        )
         self._cluster.bus.publish(self._process, subject, body)
 
     def _fields(self, call: Call) -> dict[str, Any]:
@@ -307,7 +335,7 @@ class Workload:
         if call.kind == "touch":
             fields["ttl_ms"] = None
         if call.kind in ("put", "touch") and self._random.random() < 0.3:
-            fields["ttl_ms"] = self._random.choice([self._random.randint(5, 2000), HOUR_MS])
+            fields["ttl_ms"] = self._random.choice([self._random.randint(*LIFETIME_MS), HOUR_MS])
         if call.if_version:
             fields["if_version"] = list(call.if_version)
         return fields
@@ -322,17 +350,23 @@ class Workload:
 
     def _batch(self) -> None:
         """Several operations as one request; sometimes all or nothing."""
-        atomic, keys = self._random.random() < 0.3, KEYS
-        if atomic and self._random.random() < 0.6:
-            shard_of = self._cluster.shard_of
-            shard = shard_of(self._random.choice(KEYS))
-            keys = [key for key in KEYS if shard_of(key) == shard]
-        calls = [self._call(keys) for _ in range(self._random.randint(1, 5))]
+        atomic, places = self._random.random() < 0.3, self._places
+        keyspace, key = self._random.choice(places)
+        if not atomic:
+            places = [place for place in places if place[0] == keyspace]
+        elif self._random.random() < 0.4:
+            group_of = self._cluster.group_of
+            places = [
+                (name, k) for name, k in places if group_of(k, name) is group_of(key, keyspace)
+            ]
+        calls = [self._call(places) for _ in range(self._random.randint(1, 5))]
         operations = [{"op": call.kind, **self._fields(call)} for call in calls]
-        for call in calls:
+        for call, operation in zip(calls, operations, strict=True):
             call.atomic = atomic
+            if call.keyspace != keyspace:
+                operation["keyspace"] = call.keyspace
         id = self._request_id(calls, FIRST_INDEX if atomic else 0)
-        fields = {"ops": operations, "atomic": atomic, "request_id": id}
+        fields = {"ops": operations, "atomic": atomic, "request_id": id, "keyspace": keyspace}
         self._copy_late(calls, "batch", fields)
         if self._random.random() < 0.1 and any(call.kind != "get" for call in calls):
             self.open += 1
@@ -343,11 +377,62 @@ class Workload:
             return self._ask("batch", fields, twins)
         return self._ask("batch", fields, calls)
 
+    def _scan(self, keyspace: str) -> None:
+        start, end = self._random.choice([b"", *KEYS[:3]]), self._random.choice([b"l", *KEYS[3:]])
+        is_ordered = self._cluster.store.keyspaces[keyspace].policy == "range"
+        fields = {
+            "keyspace": keyspace, "start": start, "end": end, "limit": self._random.choice([3, 100]),
+            "reverse": is_ordered and self._random.random() < 0.4,
+        }  # fmt: skip
+        self._ask("scan", fields, Sweep(fields, self._gets(keyspace, start, end)))
+
+    def _delete_prefix(self, keyspace: str) -> None:
+        prefix = self._random.choice([b"k", self._random.choice(KEYS)])
+        call = Call("delete_prefix", prefix, None, self._world.now_ns, keyspace=keyspace)
+        self._history.append(call)
+        operations = [{"op": call.kind, "prefix": prefix}]
+        fields = {"keyspace": keyspace, "ops": operations, "request_id": self._request_id([call])}
+        self._copy_late([call], "batch", fields)
+        self._ask("batch", fields, Sweep(fields, self._gets(keyspace, prefix, prefix + b"~"), call))
+
+    def _gets(self, keyspace: str, start: bytes, end: bytes) -> list[Call]:
+        keys = [key for key in KEYS if start <= key < end]
+        return [Call("get", key, None, self._world.now_ns, keyspace=keyspace) for key in keys]
+
+    def _sweep_done(self, sweep: Sweep, outcome: Any) -> None:
+        self._world.note(self._name, f"{sweep.fields} = {outcome!r}")
+        if isinstance(outcome, dict) and sweep.erase is not None:
+            (result,) = outcome["results"]
+            sweep.erase.deleted = result.get("deleted")
+            if result.get("more") is False:
+                self._record_sweep(sweep)
+        elif isinstance(outcome, dict):
+            sweep.items += outcome["items"]
+            if outcome["cursor"] is not None:
+                return self._ask("scan", {**sweep.fields, "cursor": outcome["cursor"]}, sweep)
+            self._record_sweep(sweep)
+        self.open -= 1
+        return self._think()
+
+    def _record_sweep(self, sweep: Sweep) -> None:
+        fields, found = sweep.fields, {item["key"]: item for item in sweep.items}
+        asked = [key for key in found if fields["start"] <= key < fields["end"]]
+        token_of = partial(self._cluster.token_of, keyspace=fields["keyspace"])
+        asked.sort(key=token_of, reverse=fields.get("reverse", False))
+        if [item["key"] for item in sweep.items] != asked:
+            raise Violation(f"scan: {fields} has told {sweep.items}")
+        for call in sweep.gets:
+            call.is_left_out = call.key not in found
+            self._record(call, {"found": call.key in found, **found.get(call.key, {})})
+        self._history += sweep.gets
+
     def _done(self, tokens: Sequence[Any], outcomes: Sequence[Any]) -> None:
         for token, outcome in zip(tokens, outcomes, strict=True):
             if token is CLOSED:
                 # After this turn: the old session may still number requests in it.
                 self._world.after(0, partial(self._on_closed, outcome))
+            elif isinstance(token, Sweep):
+                self._sweep_done(token, outcome)
             elif isinstance(token, Twins):
                 self._twin_done(token, outcome)
             elif isinstance(token, BatchTwins):
@@ -402,7 +487,7 @@ class Workload:
         self._think()
 
     def _record_reply(self, call: Call, reply: dict[str, Any]) -> None:
-        """What a transaction writes in another shard has no version yet: the log tells it, by the value."""
+        """What a transaction writes in another group has no version yet: the log tells it, by the value."""
         version, found = reply.get("version"), reply["found"]
         call.outcome, call.version, call.read = "ok", version and tuple(version), reply.get("value")
         is_told = version is not None or not call.atomic
@@ -443,7 +528,8 @@ class Workload:
         if call.level == "all" and call.kind != "get" and isinstance(outcome, Receipt):
             self._check_all(call)
         if call.version is not None:
-            self._seen[call.key] = call.version
+            self._seen[call.keyspace, call.key] = call.version
         self._world.note(
-            self._name, f"{call.kind} {call.key!r} = {call.outcome} {call.version} {call.code}"
+            self._name,
+            f"{call.kind} {call.keyspace} {call.key!r} = {call.outcome} {call.version} {call.code}",
         )

@@ -25,7 +25,7 @@ from bus_kv.errors import BusKVError
 from tests.support.command import DEADLINE_S, REPOSITORY
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
     from nats.aio.client import Client as NatsClient
 
@@ -361,12 +361,15 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster_on(
-    url: str, folder: Path, *, nodes: int = 1, root: str | None = None, **knobs: float
-) -> AsyncIterator[Cluster]:
+    url: str, folder: Path, *, nodes: int = 1, root: str | None = None,
+    groups_at: Sequence[str] = (), **knobs: float,
+) -> AsyncIterator[Cluster]:  # fmt: skip
     """A healthy cluster of `nodes` nodes n1, n2 … and a coordinator c1, under a root of its own.
 
-    With no nodes nothing is started.
+    With no nodes nothing is started. At each key of `groups_at` a shard begins in a group of its own: s2 in g2, …
     """
+    if groups_at:
+        knobs["starts_empty"] = 1
     root = root or f"t{secrets.token_hex(4)}"
     # Laid out when all have come: so the primary of s1 is n1.
     cluster = Cluster(url, root, folder, {"layout_wait_s": 0.2 if nodes < 3 else 10, **knobs})
@@ -376,6 +379,12 @@ async def cluster_on(
             cluster.start_node(f"n{i + 1}")
         if nodes:
             cluster.start_coordinator()
+            await cluster.wait_healthy()
+        for i, (start, end) in (
+            enumerate(itertools.pairwise(["", *groups_at, None]), 1) if groups_at else ()
+        ):
+            bounds = {"start": start} | ({"end": end} if end else {})
+            await cluster.admin("create_shard", shard=f"s{i}", group=f"g{i}", **bounds)
             await cluster.wait_healthy()
         yield cluster
     finally:

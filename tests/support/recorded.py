@@ -38,7 +38,7 @@ class Operation:
 
 
 async def oplog(cluster: Cluster, page_rows: int = 2000) -> list[Operation]:
-    """All operations of the cluster's only shard, in order. A page of them has to fit into a message."""
+    """All operations of the cluster's only group, in order. A page of them has to fit into a message."""
     found: list[Operation] = []
     while True:
         after = found[-1].version[1] if found else 0

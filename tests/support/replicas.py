@@ -1,4 +1,4 @@
-"""What the replicas of shard s1 have on their disks, and what they say about themselves."""
+"""What the replicas of group g1 have on their disks, and what they say about themselves."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _rows(data: Path, query: str) -> list[Row]:
 
 def log_of(cluster: Cluster, node: str) -> list[Row]:
     """(last, epoch, checksum, body) of every entry, in order."""
-    query = "SELECT last, epoch, checksum, body FROM entries WHERE shard = 's1' ORDER BY last"
+    query = "SELECT last, epoch, checksum, body FROM entries WHERE group_id = 'g1' ORDER BY last"
     return _rows(cluster.data(node), query)
 
 
@@ -109,7 +109,7 @@ async def until_flushed(cluster: Cluster, *nodes: str) -> None:
 
     async def is_flushed() -> bool:
         beats = await heartbeats(cluster, *nodes)
-        reports = [beat["shards"][0] for beat in beats.values() if beat["shards"]]
+        reports = [beat["groups"][0] for beat in beats.values() if beat["groups"]]
         ends = {(r["token"], *r["last"]) for r in reports}
         return len(reports) == len(nodes) and len(ends) == 1 and all(map(_is_flushed, reports))
 
@@ -128,7 +128,7 @@ def state_of(cluster: Cluster, node: str) -> Contents:
     )
     state = State(cluster.data(node), incarnation=incarnation)
     try:
-        return state.contents("s1")
+        return state.contents("g1")
     finally:
         state.store.close()
 

@@ -3,19 +3,28 @@
 import logging
 import queue
 import random
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from bus_kv.core.machine import Answered, Checkpointed, Flush, Lookup, Mark, Sql
+from bus_kv.core.machine import Answered, Checkpointed, Flush, Lookup, Mark, ShardBounds, Sql
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
+from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges
 from nodes.storage.state import StateStore
+from nodes.storage.state_scan import Scans
+from tests.support.maps import PREFIX, WHOLE
 
 ANSWER_WITHIN_S = 120.0
 INCARNATION = "incarnation"
+S1 = ShardBounds(WHOLE[0], WHOLE[1], "default", "s1")
+
+
+def tokens(*keys: bytes) -> list[bytes]:
+    """Of keys of the keyspace `default`."""
+    return [PREFIX + key for key in keys]
 
 
 def open_state(directory: Path, incarnation: str = INCARNATION, **settings: Any) -> StateStore:
@@ -42,9 +51,9 @@ class State:
     def next_event(self) -> Any:
         return self.events.get(timeout=ANSWER_WITHIN_S)
 
-    def wait_checkpointed(self, shard: str, last: int) -> None:
-        """Until a checkpoint has the shard up to this seq. Raises queue.Empty."""
-        while self.checkpoints.get(timeout=ANSWER_WITHIN_S).get(shard) != last:
+    def wait_checkpointed(self, group: str, last: int) -> None:
+        """Until a checkpoint has the group up to this seq. Raises queue.Empty."""
+        while self.checkpoints.get(timeout=ANSWER_WITHIN_S).get(group) != last:
             pass
 
     def do(self, effect: Any) -> Answered:
@@ -64,9 +73,9 @@ class State:
         assert answer.failure is None, answer
         return answer.rows
 
-    def records(self, keys: list[bytes], shard: str = "s1") -> list[Any]:
+    def records(self, keys: list[bytes], group: str = "g1") -> list[Any]:
         """Those of these keys that are there, with their values."""
-        reached, *rows = self.ask(Lookup(1, shard, [], keys, 1 << 40))
+        reached, *rows = self.ask(Lookup(1, group, [], keys, 1 << 40))
         assert reached == len(keys)
         return rows
 
@@ -74,33 +83,45 @@ class State:
         with self.store.cursor() as cursor:
             return cursor.execute(statement).fetchall()
 
-    def sql(self, query: str, *shards: str) -> list[Any]:
+    def sql(self, query: str, *groups: str, shards: Sequence[ShardBounds] = (S1,)) -> list[Any]:
         """The rows that users get."""
         limits: dict[str, Any] = {"rows_max": 1000, "bytes_max": 1 << 20, "timeout_ms": 30_000}
-        rows: list[Any] = self.ask(Sql(1, [*shards] or ["s1"], query, **limits))[1]
+        rows: list[Any] = self.ask(Sql(1, [*groups] or ["g1"], query, shards=shards, **limits))[1]
         return rows
 
-    def contents(self, shard: str) -> "Contents":
-        """All that is there of a shard."""
-        numbers = self.fetch(f"SELECT number FROM state.marks WHERE shard = '{shard}'")
+    def pieces(
+        self, view: str, *columns: str, conditions: Any = (), shards: Sequence[ShardBounds] = (S1,)
+    ) -> list[list[Any]]:
+        """What the process of a query is sent."""
+        with self.store.cursor() as cursor:
+            scans = Scans(cursor, self.store._file.tables, shards)
+            return [rows.to_pylist() for rows in scans.read(view, columns, conditions)]
+
+    def view(self, view: str, *columns: str, **more: Any) -> list[list[Any]]:
+        """The same as rows."""
+        return [[*row.values()] for piece in self.pieces(view, *columns, **more) for row in piece]
+
+    def contents(self, group: str) -> "Contents":
+        """All that is there of a group."""
+        numbers = self.fetch(f"SELECT number FROM state.marks WHERE group_id = '{group}'")
         kv = "SELECT key, value, epoch, seq, expires_at FROM state.kv_{}"
         oplog = (
             "SELECT oplog.epoch, seq, oplog.time_ms, op, key, value, client, oplog.number, "
             "outcome FROM state.oplog JOIN state.marks "
-            "ON marks.number = shard_number WHERE shard = '{}' ORDER BY oplog.epoch, seq"
+            "ON marks.number = group_number WHERE group_id = '{}' ORDER BY oplog.epoch, seq"
         )
         requests = (
             "SELECT client, requests.first, requests.last, outcomes, requests.epoch, first_seq, requests.time_ms "
-            "FROM state.requests JOIN state.marks ON marks.number = shard_number "
-            "WHERE shard = '{}' ORDER BY first_seq"
+            "FROM state.requests JOIN state.marks ON marks.number = group_number "
+            "WHERE group_id = '{}' ORDER BY first_seq"
         )
         rows = self.fetch(kv.format(numbers[0][0])) if numbers else []
         assert len(dict.fromkeys(key for key, *_ in rows)) == len(rows)
         return Contents(
-            self.store.marks().get(shard, Mark()),
+            self.store.marks().get(group, Mark()),
             {key: tuple(record) for key, *record in rows},
-            self.fetch(oplog.format(shard)),
-            self.fetch(requests.format(shard)),
+            self.fetch(oplog.format(group)),
+            self.fetch(requests.format(group)),
         )
 
 
@@ -118,10 +139,10 @@ def puts(keys: Iterable[bytes], value: bytes = b"v", **fields: Any) -> Batch:
 
 
 class Writer:
-    """What a primary would flush of one shard, and what must be on disk then."""
+    """What a primary would flush of one group, and what must be on disk then."""
 
-    def __init__(self, shard: str = "s1", keyspace: str = "default") -> None:
-        self.shard, self.keyspace = shard, keyspace
+    def __init__(self, group: str = "g1", ranges: Ranges = WHOLE) -> None:
+        self.group, self.ranges = group, ranges
         self.on_disk = Contents()
         self.epoch = 3
         self._tickets = 0
@@ -156,11 +177,23 @@ class Writer:
             seq = logged[-1].first + seqs_taken(outcomes) - 1
         self.on_disk.kv = {key: record for key, record in kv.items() if record is not None}
         self.on_disk.requests += [_request(item) for item in logged if item.batch.client]
-        data_bytes = sum(len(key) + len(record[0]) for key, record in self.on_disk.kv.items())
-        mark = Mark(self.epoch, seq, time_ms, len(self.on_disk.kv), data_bytes)
+        data_bytes = sum(
+            len(key[PREFIX_BYTES:]) + len(record[0]) for key, record in self.on_disk.kv.items()
+        )
+        mark = Mark(self.epoch, seq, time_ms, len(self.on_disk.kv), data_bytes, ranges=self.ranges)
         self.on_disk.mark = mark
         self._tickets += 1
-        return Flush(self._tickets, self.shard, self.keyspace, written, logged, mark)
+        return Flush(self._tickets, self.group, written, logged, mark)
+
+    def change(self, *batches: Batch, lose: Ranges = NO_TOKENS, gain: Ranges = NO_TOKENS) -> Flush:
+        """The flush of these batches and of a change of the ranges behind them."""
+        flush, on_disk = self.flush(*batches), self.on_disk
+        self.ranges = (self.ranges - lose) | gain
+        on_disk.mark = mark = replace(flush.mark, last=flush.mark.last + 1, ranges=self.ranges)
+        on_disk.kv = {key: record for key, record in on_disk.kv.items() if not lose.has(key)}
+        on_disk.oplog = [row for row in on_disk.oplog if not lose.has(row[4])]
+        self.flush()  # it counts what is left
+        return replace(flush, mark=mark, lost=lose)
 
     def _log(self, batch: Batch, i: int, outcome: int, seq: int, time_ms: int) -> None:
         client = b.shown_client(batch.client)
@@ -212,7 +245,7 @@ class RandomWriter(Writer):
     def _batch(self, randomness: random.Random, place: int, at: int) -> Batch:
         count = randomness.randint(1, 60)
         kinds = bytes(randomness.choices([b.PUT, b.DELETE], [4, 1], k=count))
-        keys = [f"key-{randomness.randrange(400)}".encode() for _ in range(count)]
+        keys = [PREFIX + b"key-%d" % randomness.randrange(400) for _ in range(count)]
         values = [randomness.randbytes(randomness.choice([3, 300])) for _ in range(count)]
         batch = Batch(
             kinds, keys, [v if k == b.PUT else None for k, v in zip(kinds, values, strict=True)]
@@ -237,7 +270,7 @@ def flush_for_ever(directory: Path, seed: int, checkpoint_wal_bytes: int) -> Non
     logging.disable()
     state = State(directory, checkpoint_wal_bytes=checkpoint_wal_bytes)
     writer = RandomWriter(seed)
-    while writer.on_disk.mark != state.store.marks().get("s1", Mark()):
+    while writer.on_disk.mark != state.store.marks().get("g1", Mark()):
         writer.next_flush()
     while True:
         flush = writer.next_flush()

@@ -1,22 +1,23 @@
-"""Some replicas of one shard without a bus: the test does every message, fsync and crash by hand, in its order."""
+"""Some replicas of one group without a bus: the test does every message, fsync and crash by hand, in its order."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import DiscardedRead, EntryRow, ReplicaRow, Truncation
+from bus_kv.core.machine import DiscardedRead, EntryRow, Mark, ReplicaRow, Truncation
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.shard_map import Configuration, Member, Shard, ShardState
+from bus_kv.protocol.ranges import ALL_TOKENS
+from bus_kv.protocol.shard_map import Configuration, Group, GroupState, Member
 from bus_kv.protocol.sizes import Sizes
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
 from nodes.replication.local_log import Environment
 from nodes.server.control import _answer_fetch
 from nodes.server.replica import Replica
-from tests.support.maps import a_shard
+from tests.support.maps import a_group
 
 if TYPE_CHECKING:
     from bus_kv.errors import BusKVError
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 SECOND_NS = 1_000_000_000
 LATE_NS = 2**60
+EMPTY = Recovered(Mark(ranges=ALL_TOKENS))
+"""A group that has every token from the beginning, so that its log has only what a test writes."""
 
 
 @dataclass
@@ -47,13 +50,13 @@ class Node:
 
 
 class Trio:
-    """Replicas n1 … of shard s1, made with their shard; n1 has opened epoch 1 and is ACTIVE when `serve` was called."""
+    """Replicas n1 … of group g1, made with their group; n1 has opened epoch 1 and is ACTIVE when `serve` was called."""
 
     def __init__(self, count: int = 3) -> None:
         self.now_ns = SECOND_NS
         self.knobs = Knobs(flush_interval_ms=10**9)
         self.members = tuple(Member(f"n{i + 1}", "i") for i in range(count))
-        self.shard = a_shard(members=self.members, state=ShardState.RECOVERING)
+        self.group = a_group(members=self.members, state=GroupState.RECOVERING)
         self.nodes = {m.node: self._node(m.node) for m in self.members}
         for node in self.nodes.values():
             node.replica.log.promise(1, "t1")
@@ -71,7 +74,7 @@ class Trio:
             lambda to, fields, then: calls.append((to, fields, then)), announce=events.append,
         )  # fmt: skip
         own, sizes = Member(name, "i"), Sizes(1 << 20)
-        replica = Replica(self.shard, own, self.knobs, sizes, Recovered(), environment)
+        replica = Replica(self.group, own, self.knobs, sizes, EMPTY, environment)
         return Node(name, replica, tells=tells, calls=calls, asked=asked, events=events)
 
     def __getitem__(self, name: str) -> ReplicatedLog:
@@ -82,29 +85,29 @@ class Trio:
 
     # ---- configurations ----
 
-    def record(self, primary: str, *members: str, epoch: int, base: Shard | None = None) -> Shard:
+    def record(self, primary: str, *members: str, epoch: int, base: Group | None = None) -> Group:
         """The record of a later attempt over what was ACTIVE."""
-        base = base or self.shard
+        base = base or self.group
         last = Configuration(base.epoch, base.token, base.members)
         chosen = tuple(Member(name, "i") for name in members)
         return replace(
             base, epoch=epoch, token=f"t{epoch}", primary=primary, members=chosen,
-            state=ShardState.RECOVERING, last_active=last,
+            state=GroupState.RECOVERING, last_active=last,
         )  # fmt: skip
 
-    def open(self, shard: Shard) -> None:
-        self[shard.primary].open(shard, 0)
+    def open(self, group: Group) -> None:
+        self[group.primary].open(group, 0)
 
-    def activate(self, shard: Shard) -> None:
+    def activate(self, group: Group) -> None:
         """The map says ACTIVE."""
-        self.shard = replace(shard, state=ShardState.ACTIVE, last_active=None)
-        self[shard.primary].activate(self.shard)
+        self.group = replace(group, state=GroupState.ACTIVE, last_active=None)
+        self[group.primary].activate(self.group)
 
     def serve(self) -> None:
         """n1 opens epoch 1 with everybody, and is ACTIVE."""
-        self.open(self.shard)
+        self.open(self.group)
         self.settle()
-        self.activate(self.shard)
+        self.activate(self.group)
         self.settle()
 
     # ---- the disk ----
@@ -247,7 +250,7 @@ class Trio:
         self, primary: str, batch: Batch, is_for_any: bool = False
     ) -> list[BatchReply | BusKVError]:
         answers: list[BatchReply | BusKVError] = []
-        epoch = None if is_for_any else self[primary].shard.epoch
+        epoch = None if is_for_any else self[primary].group.epoch
         request = Request(batch, batch.encode(), epoch, LATE_NS, answers.append)
         self.nodes[primary].replica.submit(request)
         return answers

@@ -22,14 +22,14 @@ from coordinator.machine.bounds import range_of
 from coordinator.machine.cluster_view import ClusterView
 from coordinator.machine.failovers import Failovers
 from coordinator.machine.operations import Operations
-from tests.support.maps import a_map, a_shard
+from tests.support.maps import a_group, a_map, a_shard
 
 MEMBERS = (Member("n1", "i1"), Member("n2", "i2"))
 
 
 def shard_map(version: int = 7, primary: str = "n1", epoch: int = 3, **keyspace: Any) -> ShardMap:
-    shard = a_shard(epoch=epoch, token="t", members=MEMBERS, primary=primary)
-    return a_map(shard, version=version, keyspace=Keyspace(**keyspace))
+    group = a_group(epoch=epoch, token="t", members=MEMBERS, primary=primary)
+    return a_map(group, version=version, keyspace=Keyspace(**keyspace))
 
 
 class Desk:
@@ -51,6 +51,7 @@ class Desk:
 
 ORDERS: list[tuple[str, dict[str, Any], ShardMap]] = [
     ("failover", {"shard": "s1"}, shard_map(8, "n2", 4)),
+    ("failover", {"shard": "g1"}, shard_map(8, "n2", 4)),
     ("transfer", {"shard": "s1", "to": "n2"}, shard_map(8, "n2", 4)),
     ("config", {"keyspace": "default", "consistency": "one"}, shard_map(8, consistency="one")),
 ]
@@ -83,7 +84,7 @@ def test_an_order_that_takes_too_long_is_forgotten_also_by_a_coordinator_that_le
     assert isinstance(late, OutcomeUnknown)
     assert desk.admin.next_ns() == NEVER_NS
     heard = desk.heard
-    assert (heard.failovers, heard.transfers, heard.settings) == (set(), {}, {})
+    assert (heard.failovers, heard.transfers, heard.changes) == (set(), {}, {})
 
 
 @pytest.mark.parametrize(
@@ -119,7 +120,7 @@ def test_who_asks_for_an_unknown_verb_is_told_all_there_are() -> None:
 
 
 HASHES = {
-    id: a_shard(id, start, end, epoch=3, token="t", members=MEMBERS, keyspace="users")
+    id: a_shard(id, start, end, keyspace="users")
     for id, start, end in [("u1", b"", b"\x40"), ("u3", b"\x80", b"\xc0")]
 }
 
@@ -151,8 +152,8 @@ def test_who_splits_an_empty_shard_is_told_to_name_a_key_only_where_that_helps(
     policy: str, names_key: bool
 ) -> None:
     desk, map = Desk(), shard_map(policy=policy)
+    desk.heard.ask = lambda _node, _question, then: then({"key": None})
     desk.ask("split", map=map, shard="s1")
-    desk.heard.splits["s1"] = b""  # what its primary says
     desk.admin.look(map, 1)
     (refusal,) = desk.answers
     assert ("first key" in refusal.message) is names_key
@@ -186,25 +187,22 @@ def test_a_look_at_the_map_tells_whether_nodes_remember_a_newer_one() -> None:
     ]  # fmt: skip
 
 
-def test_more_shards_than_the_map_has_room_for_are_refused() -> None:
-    """Half of a message has to stay free for what a takeover adds."""
-    nodes = {"n1": Node("n1", "i", NodeState.UP)}
-    desk, map = Desk(), replace(shard_map(), nodes=nodes)
-    desk.ask("create_keyspace", map=map, keyspace="k", split_at=[f"{i:04}" for i in range(5000)])
-    (refusal,) = desk.answers
-    assert (refusal.code, "create fewer shards" in refusal.message) == ("MALFORMED_REQUEST", True)
-    desk.ask("create_keyspace", map=map, keyspace="k", split_at=["1", "2"])
-    assert len(desk.answers) == 1, "it waits until the shards are served"
-
-
-def test_a_dead_node_with_the_only_replica_of_a_shard_leaves_after_the_shard() -> None:
+def test_a_dead_node_with_the_only_replica_of_a_group_leaves_after_the_group() -> None:
     """Others cannot take its place."""
     desk, map = Desk(), shard_map()
     map = replace(map, nodes={"n1": Node("n1", "i1", NodeState.DOWN)})
     desk.ask("remove_node", map=map, node="n1")
-    alone = replace(map.shards["s1"], members=MEMBERS[:1])
-    desk.ask("remove_node", map=replace(map, shards={"s1": alone}), node="n1")
-    way_out = "bus-kv shards delete s1 --force"
+    alone = replace(map.groups["g1"], members=MEMBERS[:1])
+    desk.ask("remove_node", map=replace(map, groups={"g1": alone}), node="n1")
+    way_out = "bus-kv shards delete g1 --force"
     assert [way_out in refusal.message for refusal in desk.answers] == [False, True]
-    desk.ask("remove_node", map=replace(map, shards={}), node="n1")
+    desk.ask("remove_node", map=replace(map, shards={}, groups={}), node="n1")
     assert len(desk.answers) == 2, "it is being removed"
+
+
+def test_a_shard_is_not_named_like_a_group() -> None:
+    """Else the advice to delete a group that has stopped would delete this shard."""
+    desk = Desk()
+    desk.ask("create_shard", shard="g7")
+    (refusal,) = desk.answers
+    assert "name of a group" in refusal.message

@@ -15,11 +15,11 @@ from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport, decode_heartbeat
 from bus_kv.protocol.shard_map import (
+    Group,
     Keyspace,
     Member,
     Node,
     NodeState,
-    Shard,
     ShardMap,
     stored_map,
     to_document,
@@ -27,24 +27,24 @@ from bus_kv.protocol.shard_map import (
 from coordinator.machine.balance import next_leaders, next_moves
 from coordinator.machine.cluster_view import ClusterView
 from coordinator.machine.rebalance import STEPS_MAX, planned
-from tests.support.maps import a_map, a_shard, members_of
+from tests.support.maps import a_group, a_map, members_of
 
 
-def map_of(*shards: str, nodes: str, zones: str = "") -> ShardMap:
-    """Shards by the digits of their members, the primary first; nodes by their digits, each in the zone beside it, if
+def map_of(*groups: str, nodes: str, zones: str = "") -> ShardMap:
+    """Groups by the digits of their members, the primary first; nodes by their digits, each in the zone beside it, if
     that is no space."""
     known = {
         f"n{n}": Node(f"n{n}", "i", NodeState.UP, zones[at : at + 1].strip() or None)
         for at, n in enumerate(nodes)
     }
     records = {
-        f"s{i}": a_shard(
-            f"s{i}", b"%d" % i, b"%d" % (i + 1), epoch=i,
+        f"g{i}": a_group(
+            f"g{i}", epoch=i, factor=len(groups[0]),
             members=members_of(" ".join(f"n{n}" for n in members)),
         )
-        for i, members in enumerate(shards, 1)
+        for i, members in enumerate(groups, 1)
     }  # fmt: skip
-    factor = len(shards[0])
+    factor = len(groups[0])
     keyspace = Keyspace(replication_factor=factor)
     return a_map(*records.values(), keyspace=keyspace, nodes=known.values())
 
@@ -54,7 +54,7 @@ def view_of(map: ShardMap) -> ClusterView:
 
 
 def moves(map: ShardMap) -> dict[str, tuple[str, str] | None]:
-    return {id: shard.move for id, shard in next_moves(map, view_of(map)).items()}
+    return {id: group.move for id, group in next_moves(map, view_of(map)).items()}
 
 
 def draining(map: ShardMap, id: str) -> ShardMap:
@@ -62,7 +62,7 @@ def draining(map: ShardMap, id: str) -> ShardMap:
 
 
 def test_a_replica_moves_from_a_full_node_to_an_empty_one() -> None:
-    assert moves(map_of("12", "21", "12", nodes="123")) == {"s2": ("n1", "n3")}, "no primary"
+    assert moves(map_of("12", "21", "12", nodes="123")) == {"g2": ("n1", "n3")}, "no primary"
 
 
 def test_an_even_load_stays() -> None:
@@ -72,13 +72,13 @@ def test_an_even_load_stays() -> None:
 
 def test_a_replica_of_a_drained_node_stays_in_its_zone() -> None:
     map = map_of("123", nodes="123456", zones="abcabc")
-    assert moves(draining(map, "n2")) == {"s1": ("n2", "n5")}
+    assert moves(draining(map, "n2")) == {"g1": ("n2", "n5")}
 
 
 def test_no_two_replicas_come_into_one_zone_for_an_even_load() -> None:
-    assert moves(map_of("12", "12", "12", nodes="123", zones="aba")) == {"s1": ("n1", "n3")}
-    assert moves(map_of("12", "12", "12", nodes="123", zones="abb")) == {"s1": ("n2", "n3")}
-    assert moves(map_of("123", "123", "123", nodes="1234", zones="abcc")) == {"s1": ("n3", "n4")}
+    assert moves(map_of("12", "12", "12", nodes="123", zones="aba")) == {"g1": ("n1", "n3")}
+    assert moves(map_of("12", "12", "12", nodes="123", zones="abb")) == {"g1": ("n2", "n3")}
+    assert moves(map_of("123", "123", "123", nodes="1234", zones="abcc")) == {"g1": ("n3", "n4")}
 
 
 def test_replicas_move_to_zones_that_were_added() -> None:
@@ -86,7 +86,7 @@ def test_replicas_move_to_zones_that_were_added() -> None:
     plan = planned(map, view_of(map))
     assert len(plan["replicas"]) == 4
     after = carried_out(map, plan)
-    assert [zones_of(shard, after) for shard in after.shards.values()] == [["a", "b", "c"]] * 2
+    assert [zones_of(group, after) for group in after.groups.values()] == [["a", "b", "c"]] * 2
     by_order = view_of(map)
     by_order.auto_balance = False
     assert next_moves(map, by_order) == {}
@@ -95,8 +95,8 @@ def test_replicas_move_to_zones_that_were_added() -> None:
 def test_a_replica_returns_to_the_zone_of_a_node_that_was_drained() -> None:
     map = map_of("12", nodes="123", zones="aba")
     drained = carried_out(map, planned(draining(map, "n2"), view_of(map)))
-    assert zones_of(drained.shards["s1"], drained) == ["a", "a"]
-    assert moves(drained) == {"s1": ("n3", "n2")}
+    assert zones_of(drained.groups["g1"], drained) == ["a", "a"]
+    assert moves(drained) == {"g1": ("n3", "n2")}
 
 
 def test_a_replica_stays_where_no_other_zone_is_known_to_have_a_fit_node() -> None:
@@ -109,10 +109,10 @@ def test_a_replica_stays_where_no_other_zone_is_known_to_have_a_fit_node() -> No
     assert next_moves(map, view) == {}
 
 
-def test_a_primary_hands_over_to_a_member_that_leads_two_shards_fewer() -> None:
+def test_a_primary_hands_over_to_a_member_that_leads_two_groups_fewer() -> None:
     map = map_of("12", "12", "21", "12", nodes="12")
     view = view_of(map)
-    assert {id: roles.primary for id, roles in next_leaders(map, view).items()} == {"s1": "n2"}
+    assert {id: roles.primary for id, roles in next_leaders(map, view).items()} == {"g1": "n2"}
     assert next_leaders(map_of("12", "12", "21", nodes="12"), view) == {}
     view.down.add("n2")
     assert next_leaders(map, view) == {}, "nothing moves while a member is missing"
@@ -120,10 +120,10 @@ def test_a_primary_hands_over_to_a_member_that_leads_two_shards_fewer() -> None:
 
 def test_a_move_ends_when_its_node_is_down() -> None:
     map = map_of("12", nodes="123")
-    moving = replace(map, shards={"s1": replace(map.shards["s1"], move=("n2", "n3"))})
+    moving = replace(map, groups={"g1": replace(map.groups["g1"], move=("n2", "n3"))})
     assert moves(moving) == {}
     down = {**moving.nodes, "n3": replace(moving.nodes["n3"], state=NodeState.DOWN)}
-    assert moves(replace(moving, nodes=down)) == {"s1": None}
+    assert moves(replace(moving, nodes=down)) == {"g1": None}
 
 
 def test_a_node_without_weight_is_none() -> None:
@@ -146,7 +146,7 @@ def test_a_plan_ends_with_an_even_load_and_names_every_step() -> None:
     view.auto_balance = False
     assert next_moves(map, view) == {}
     moves = planned(map, view)
-    replicas = Counter(member.node for shard in map.shards.values() for member in shard.members)
+    replicas = Counter(member.node for group in map.groups.values() for member in group.members)
     for move in moves["replicas"]:
         replicas[move["from"]] -= 1
         replicas[move["to"]] += 1
@@ -164,38 +164,38 @@ def weighed(map: ShardMap, *sizes: tuple[int, int]) -> ClusterView:
         for node in map.nodes:
             led = [
                 ReplicaReport(
-                    shard.id, shard.epoch, shard.token, "active", (1, 1), 1, 1, 1,
+                    group.id, group.epoch, group.token, "active", (1, 1), 1, 1, 1,
                     bytes=megabytes << 20, operations=at_s * 1000 * load,
                 )
-                for shard, (megabytes, load) in zip(map.shards.values(), sizes, strict=True)
-                if shard.primary == node
+                for group, (megabytes, load) in zip(map.groups.values(), sizes, strict=True)
+                if group.primary == node
             ]  # fmt: skip
-            beat = Heartbeat(node, "i", (1, "r"), shards=led)
+            beat = Heartbeat(node, "i", (1, "r"), groups=led)
             view.loads.on_heartbeat(beat, map, at_s * SECOND_NS)
     return view
 
 
 def carried_out(map: ShardMap, plan: dict[str, Any]) -> ShardMap:
-    shards = {**map.shards}
+    groups = {**map.groups}
     for step in plan["replicas"]:
-        shard, source, target = shards[step["shard"]], step["from"], step["to"]
-        assert shard.member(source)
-        assert not shard.member(target)
-        members = (*(m for m in shard.members if m.node != source), Member(target, "i"))
-        primary = target if shard.primary == source else shard.primary
-        shards[shard.id] = replace(shard, members=members, primary=primary)
+        group, source, target = groups[step["group"]], step["from"], step["to"]
+        assert group.member(source)
+        assert not group.member(target)
+        members = (*(m for m in group.members if m.node != source), Member(target, "i"))
+        primary = target if group.primary == source else group.primary
+        groups[group.id] = replace(group, members=members, primary=primary)
     for step in plan["primaries"]:
-        assert shards[step["shard"]].primary == step["from"]
-        shards[step["shard"]] = replace(shards[step["shard"]], primary=step["to"])
-    return replace(map, shards=shards)
+        assert groups[step["group"]].primary == step["from"]
+        groups[step["group"]] = replace(groups[step["group"]], primary=step["to"])
+    return replace(map, groups=groups)
 
 
 def held(map: ShardMap, sizes: Sequence[tuple[int, int]]) -> tuple[Counter[str], Counter[str]]:
-    """What each node has: megabytes of all its replicas, and the load of the shards that it leads."""
+    """What each node has: megabytes of all its replicas, and the load of the groups that it leads."""
     megabytes, loads = Counter[str](), Counter[str]()
-    for shard, (size, load) in zip(map.shards.values(), sizes, strict=True):
-        megabytes.update({member.node: size for member in shard.members})
-        loads[shard.primary] += load
+    for group, (size, load) in zip(map.groups.values(), sizes, strict=True):
+        megabytes.update({member.node: size for member in group.members})
+        loads[group.primary] += load
     return megabytes, loads
 
 
@@ -228,24 +228,24 @@ def test_primaries_change_places_where_one_node_leads_the_busy_ones() -> None:
     assert sorted(loads.values()) == [65, 71]
 
 
-def zones_of(shard: Shard, map: ShardMap) -> list[str]:
+def zones_of(group: Group, map: ShardMap) -> list[str]:
     """The zone of each member, if it has one."""
-    return sorted(zone for m in shard.members if (zone := map.nodes[m.node].zone))
+    return sorted(zone for m in group.members if (zone := map.nodes[m.node].zone))
 
 
 @st.composite
 def layouts(draw: st.DrawFn) -> tuple[ShardMap, list[tuple[int, int]]]:
-    """Shards anywhere, of any sizes, on nodes of different weights in some zones."""
+    """Groups anywhere, of any sizes, on nodes of different weights in some zones."""
     nodes = "123456"[: draw(st.integers(2, 6))]
     factor = draw(st.integers(2, min(3, len(nodes))))
     members = st.permutations(nodes).map(lambda order: "".join(order[:factor]))
-    shards = draw(st.lists(members, min_size=1, max_size=8))
+    groups = draw(st.lists(members, min_size=1, max_size=8))
     zones = draw(st.one_of(st.just(""), st.text("abcd ", min_size=len(nodes), max_size=len(nodes))))
-    map = map_of(*shards, nodes=nodes, zones=zones)
+    map = map_of(*groups, nodes=nodes, zones=zones)
     weights = {id: draw(st.sampled_from((1, 1, 2, 3))) for id in map.nodes}
     weighted = {id: replace(node, weight=weights[id]) for id, node in map.nodes.items()}
     size = st.one_of(st.integers(0, 5), st.integers(0, 1000))
-    sizes = draw(st.lists(st.tuples(size, size), min_size=len(shards), max_size=len(shards)))
+    sizes = draw(st.lists(st.tuples(size, size), min_size=len(groups), max_size=len(groups)))
     return replace(map, nodes=weighted), sizes
 
 
@@ -260,8 +260,8 @@ def test_every_plan_ends_and_nothing_is_left_to_do_after_it(
     after = carried_out(map, plan)
     assert planned(after, weighed(after, *sizes)) == {"replicas": [], "primaries": []}
     all_zones = {node.zone for node in map.nodes.values() if node.zone}
-    for shard in after.shards.values():
-        zones = zones_of(shard, after)
+    for group in after.groups.values():
+        zones = zones_of(group, after)
         assert len({*zones}) == len(zones) or {*zones} == all_zones, "none is shared needlessly"
 
 

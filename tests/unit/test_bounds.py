@@ -9,8 +9,9 @@ from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.ranges import ALL_TOKENS
 from bus_kv.protocol.requests import DataRequest, ScanRequest
-from bus_kv.protocol.shard_map import Member, ShardState, to_document
+from bus_kv.protocol.shard_map import GroupState, Member, to_document
 from bus_kv.protocol.sizes import Sizes
 from bus_kv.subjects import Subjects
 from nodes.kv.request import Request
@@ -19,28 +20,28 @@ from nodes.replication.local_log import Environment
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from nodes.server.replica import Replica
-from tests.support.maps import a_map, a_shard
+from tests.support.maps import a_group, a_map
 from tests.support.trio import LATE_NS
 
-SHARD = a_shard(epoch=2, members=(Member("n1", "i"),), state=ShardState.RECOVERING)
+GROUP = a_group(epoch=2, members=(Member("n1", "i"),), state=GroupState.RECOVERING)
 KEYS = 1000
 
 
 class Cold:
-    """A replica that serves a shard of which all is on disk; `asked` are its questions to the disk."""
+    """A replica that serves a group of which all is on disk; `asked` are its questions to the disk."""
 
     def __init__(self, **knobs: Any) -> None:
         self.asked: list[tuple[Any, Any]] = []
-        recovered = Recovered(Mark(1, KEYS, 1, KEYS, KEYS * 1000, ((1, 0),)))
+        recovered = Recovered(Mark(1, KEYS, 1, KEYS, KEYS * 1000, ((1, 0),), ALL_TOKENS))
         environment = Environment(
             lambda query, then: self.asked.append((query, then)), lambda: SECOND_NS
         )
         self.replica = Replica(
-            SHARD, Member("n1", "i"), Knobs(**knobs), Sizes(1 << 17), recovered, environment
+            GROUP, Member("n1", "i"), Knobs(**knobs), Sizes(1 << 17), recovered, environment
         )
-        self.replica.log.open(SHARD, 0)
+        self.replica.log.open(GROUP, 0)
         self.turn()
-        self.replica.log.activate(SHARD)
+        self.replica.log.activate(GROUP)
         self.turn()
 
     def turn(self) -> None:
@@ -78,7 +79,7 @@ def test_requests_that_wait_for_the_disk_are_bounded_in_bytes() -> None:
 def test_requests_that_wait_at_a_gateway_are_bounded_in_bytes() -> None:
     config = NodeConfig("n2", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret")
     node = NodeMachine(config, Knobs(parked_bytes_max=100_000))
-    node.restore_map(to_document(a_map(SHARD)))
+    node.restore_map(to_document(a_map(GROUP)))
     node.now_ns = SECOND_NS
     answers: list[Any] = []
     for i in range(5):
@@ -91,7 +92,7 @@ def test_requests_that_wait_at_a_gateway_are_bounded_in_bytes() -> None:
 
 def page_of(cold: Cold, start: bytes, limit: int) -> list[dict[str, Any]]:
     pages: list[Any] = []
-    request = ScanRequest("default", None, start, None, limit)
+    request = ScanRequest("default", None, start, b"z", limit)
     cold.replica.submit(Request.ask(request, 2, LATE_NS, pages.append))
     return pages
 
@@ -99,7 +100,7 @@ def page_of(cold: Cold, start: bytes, limit: int) -> list[dict[str, Any]]:
 def test_pages_that_their_bytes_end_come_from_what_was_read_ahead_too() -> None:
     cold = Cold()
     rows = [(b"%04d" % i, b"v" * 1000, 1, i + 1, None) for i in range(KEYS)]
-    found, reads, position = list[bytes](), 0, b""
+    found, reads, position = list[bytes](), 0, b"0"
     while position is not None:
         pages = page_of(cold, position, 10_000)
         if not pages:

@@ -1,4 +1,4 @@
-"""What was cut from a replica's log is told to the shard's primary, stands in the log once more, and is announced."""
+"""What was cut from a replica's log is told to the group's primary, stands in the log once more, and is announced."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from bus_kv.protocol.logged import logged_in
 from bus_kv.protocol.sizes import ENTRY_BYTES
 from nodes.storage import log as log_module
 from nodes.storage.log import NodeLog
+from tests.support.maps import PREFIX, WHOLE
 from tests.support.state import State
 from tests.support.trio import Trio
 
@@ -32,14 +33,14 @@ def returning(is_active: bool = True) -> Trio:
     for name in ("n2", "n3"):
         trio[name].promise(2, "t2")
         trio.fsync(name)
-    shard = trio.record("n2", "n1", "n2", "n3", epoch=2)
-    trio.open(shard)
+    group = trio.record("n2", "n1", "n2", "n3", epoch=2)
+    trio.open(group)
     trio.fsync("n2")
     trio.deliver(trio.keep_alive("n2"), "n3")
     trio.fsync("n3")
     trio.answer("n3")
     if is_active:
-        trio.activate(shard)
+        trio.activate(group)
         trio.put("n2", b"new", b"1")
     return trio
 
@@ -64,7 +65,7 @@ def test_what_was_cut_stands_in_every_log_and_is_announced() -> None:
     for name in ("n1", "n2", "n3"):
         assert told_in(trio, name) == [((1, lost.last), b"lost")]
     event = {
-        "shard": "s1", "type": "rolled_back", "node": "n1", "epoch": 2,
+        "group": "g1", "type": "rolled_back", "node": "n1", "epoch": 2,
         "versions": [(1, lost.last)], "count": 1,
     }  # fmt: skip
     assert trio.nodes["n1"].events == [event]
@@ -132,15 +133,17 @@ def test_the_oplog_tells_of_an_operation_that_was_rolled_back_once(
 ) -> None:
     state = State(tmp_path)
     lost = [*logged_in(decode_entry(row.body))]
-    for shard in ("s1", "s2"):
+    for logged in lost:
+        logged.batch.keys = [PREFIX + key for key in logged.batch.keys]
+    for group in ("g1", "g2"):
         for last in (20, 21):  # two replicas have told it
-            state.do(Flush(last, shard, "default", {}, [], Mark(2, last), lost * 2))
-    query = "SELECT shard, epoch, seq, op, key, value, outcome FROM oplog ORDER BY shard"
-    told = [[shard, 1, row.last, "put", b"lost", b"1", "rolled_back"] for shard in ("s1", "s2")]
-    assert state.sql(query, "s1", "s2") == told
+            state.do(Flush(last, group, {}, [], Mark(2, last, ranges=WHOLE), lost * 2))
+    query = "SELECT group_id, epoch, seq, op, key, value, outcome FROM oplog ORDER BY group_id"
+    told = [[group, 1, row.last, "put", b"lost", b"1", "rolled_back"] for group in ("g1", "g2")]
+    assert state.sql(query, "g1", "g2") == told
     state.store.close()
     state = State(tmp_path)
-    assert state.sql(query, "s1", "s2") == told
+    assert state.sql(query, "g1", "g2") == told
     assert state.fetch("SELECT count(*) FROM state.kv_1") == [(0,)]
     state.store.close()
 
@@ -152,31 +155,31 @@ def opened_log(directory: Path) -> tuple[NodeLog, list[Any]]:
 
 
 def cut_all(log: NodeLog, rows: list[EntryRow]) -> None:
-    replica = ReplicaRow("s1", 2, "t2", 0, {})
+    replica = ReplicaRow("g1", 2, "t2", 0, {})
     log.append(Append(1, [*rows], [replica]))
-    log.append(Append(2, [Truncation("s1", 0)], []))
+    log.append(Append(2, [Truncation("g1", 0)], []))
 
 
 def test_the_log_forgets_what_was_told(tmp_path: Path) -> None:
     log, events = opened_log(tmp_path)
-    rows = [EntryRow("s1", seq, 1, b"x" * 10) for seq in (1, 2, 3)]
+    rows = [EntryRow("g1", seq, 1, b"x" * 10) for seq in (1, 2, 3)]
     cut_all(log, rows)
-    log.read(DiscardedRead(3, "s1", 0, 2 * (10 + ENTRY_BYTES)))
+    log.read(DiscardedRead(3, "g1", 0, 2 * (10 + ENTRY_BYTES)))
     log.close()
     first, second = events[-1].rows
     assert (first[1], second[1]) == (rows[0], rows[1])
     log, events = opened_log(tmp_path)
-    assert log.has_discarded("s1")
-    log.read(DiscardedRead(1, "s1", second[0], 20))
+    assert log.has_discarded("g1")
+    log.read(DiscardedRead(1, "g1", second[0], 20))
     log.close()
     [(place, third)] = events[-1].rows
     assert third == rows[2]
     log, events = opened_log(tmp_path)
-    log.read(DiscardedRead(1, "s1", place, 20))
+    log.read(DiscardedRead(1, "g1", place, 20))
     log.close()
     assert events[-1].rows == []
     log, _ = opened_log(tmp_path)
-    assert not log.has_discarded("s1")
+    assert not log.has_discarded("g1")
     log.close()
 
 
@@ -185,7 +188,7 @@ def test_what_was_cut_does_not_grow_for_ever(
 ) -> None:
     monkeypatch.setattr(log_module, "DISCARDED_BYTES_MAX", 25)
     log, events = opened_log(tmp_path)
-    cut_all(log, [EntryRow("s1", seq, 1, b"x" * 10) for seq in (1, 2, 3)])
-    log.read(DiscardedRead(3, "s1", 0, 1000))
+    cut_all(log, [EntryRow("g1", seq, 1, b"x" * 10) for seq in (1, 2, 3)])
+    log.read(DiscardedRead(3, "g1", 0, 1000))
     log.close()
     assert [row.last for _, row in events[-1].rows] == [2, 3]

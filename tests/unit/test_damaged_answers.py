@@ -11,9 +11,9 @@ import pytest
 from bus_kv.core.machine import Publish, Received, Request, Responded, StoreCas, StoreGet
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import FOUND, BatchReply
-from bus_kv.protocol.shard_map import shard_to_document, to_document
+from bus_kv.protocol.shard_map import group_to_document, to_document
 from tests.support.fuzz import Fuzzer
-from tests.unit.test_gateway import SHARD, Gateway
+from tests.unit.test_gateway import GROUP, Gateway
 from tests.unit.test_reconfiguration import Coordinator
 
 FOUND_ONE = BatchReply(bytes([FOUND]), 2, [7], [b"v"], {0: 5}, {}, (2, 7, 3))
@@ -54,14 +54,14 @@ def test_a_gateway_answers_its_client_all_the_same(asked: str) -> None:
 
 def test_a_coordinator_goes_on_with_its_attempts() -> None:
     """The nodes answer its seals, openings and probes with nonsense, and at last with the truth."""
-    attempt = {"shard": "s1", "epoch": 6, "token": "token1"}
+    attempt = {"group": "g1", "epoch": 6, "token": "token1"}
     coordinator, fuzzer = Coordinator(), Fuzzer(7)
     for answer in (
         {"type": "sealed", **attempt, "last": [5, 10]}, {"type": "opened", **attempt, "last": [6, 11]},
         {"type": "refused", "reason": "r", "promised": [6, "t"]},
         {"type": "refused", "reason": "r", "unreached": [6, "token1"]},
-        {"type": "seals", "items": [{"type": "sealed", **attempt, "last": [5, 10]}, {}]},
-        {"type": "remembered", "map": to_document(coordinator.map), "records": [shard_to_document(SHARD)]},
+        {"type": "ranges", "version": 1, "ranges": [b"a", b"b"]}, {"type": "count", "keys": 1},
+        {"type": "remembered", "map": to_document(coordinator.map), "records": [group_to_document(GROUP)]},
     ):  # fmt: skip
         fuzzer.add(str(answer["type"]), cbor2.dumps(answer))
     fuzzer.add("beat", coordinator.beats()["n1"])

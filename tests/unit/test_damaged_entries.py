@@ -11,9 +11,9 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.commands import touch
-from bus_kv.protocol.entry import DISCARDED, WRITE, Entry, Record, decode_entry
+from bus_kv.protocol.entry import DISCARDED, RANGES, WRITE, Entry, Record, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, write_record
-from nodes.storage.state_flush import _operations, _requests
+from nodes.storage.state_flush import _operations, _requests, _txns
 from tests.support.fuzz import Fuzzer
 from tests.support.trio import Trio
 
@@ -29,26 +29,32 @@ ERASED = Batch(
 TOUCHED = Batch(
     bytes([touch.KIND] * 2), [b"b", b"x"], [b"2", None], "client", [11, 12], ttls_ms={0: 5000}
 )
+BUNDLE = Batch(
+    bytes([b.DECIDE, b.PUT] * 2), [b"a"] * 4, [b"1"] * 4, "client", [13, 13, 14, 14], [0, 1] * 2,
+    atomic=True,
+)  # fmt: skip
 DECIDED = (
     (PUTS, bytes([b.CREATED, b.REPLACED, b.CREATED])), (MIXED, bytes([b.DELETED, b.CREATED, 0])),
     (EXPIRED, bytes([b.DELETED])), (ERASED, bytes([0, b.DELETED, 0])),
     (TOUCHED, bytes([b.REPLACED, b.ABSENT])),
+    (BUNDLE, bytes([b.MISSING, b.CREATED, b.UNDONE, b.REFUSED])),
 )  # fmt: skip
 ENTRY = Entry(
-    "s1", 1, 5, 12, (1, 4), 1_700_000_000_000,
+    "g1", 1, 5, 13, (1, 4), 1_700_000_000_000,
     [
         write_record(LoggedBatch(batch, outcomes, b.digests(batch), 1, 5, 0, 10), batch.encode())
         for batch, outcomes in DECIDED
     ],
 )  # fmt: skip
-ROLLED = Entry("s1", 2, 11, 11, (1, 10), 1_700_000_000_000, [Record(DISCARDED, [ENTRY.encode()])])
+ROLLED = Entry("g1", 2, 11, 11, (1, 10), 1_700_000_000_000, [Record(DISCARDED, [ENTRY.encode()])])
+CHANGED = replace(ROLLED, epoch=3, records=[Record(RANGES, [7, [b"a", b"c"], [b"x", b"z"]])])
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_what_is_taken_into_the_log_can_be_applied(seed: int) -> None:
     """Else its node would end when it is committed, and again at every start."""
     fuzzer, refused, replica = Fuzzer(seed), 0, Trio(1).nodes["n1"].replica
-    for entry in (ENTRY, ROLLED):
+    for entry in (ENTRY, ROLLED, CHANGED):
         replica.log.append_received(decode_entry(entry.encode()), entry.encode())
         fuzzer.add(str(entry.epoch), entry.encode())
     for _ in range(3000):
@@ -62,21 +68,23 @@ def test_what_is_taken_into_the_log_can_be_applied(seed: int) -> None:
         replica.store.apply(entry, ())
         written = [record.decided for record in entry.records if record.kind == WRITE]
         told = [record.decided for record in entry.records if record.kind == DISCARDED]
-        _operations([(1, logged) for logged in (*written, *chain(*told))])
-        _requests([(1, logged) for logged in written])
+        _operations([*written, *chain(*told)])
+        _requests(written)
+        _txns(written)
     assert 0 < refused < 3000
 
 
 @pytest.mark.parametrize(
     "entry",
     [
-        replace(ENTRY, first=6, last=12),
+        replace(ENTRY, first=6, last=13),
         replace(ROLLED, last=10, records=[replace(ROLLED.records[0], seqs=0)]),
         replace(ROLLED, records=[Record(DISCARDED, [5])]),
         replace(ROLLED, records=[Record(DISCARDED, [b"no entry"])]),
         replace(ROLLED, records=[Record(9, None)]),
+        replace(ROLLED, records=[Record(RANGES, [7, [b"c", b"a"], []])]),
     ],
-    ids=["a gap", "no position", "no bytes", "no entry in it", "unknown kind"],
+    ids=["a gap", "no position", "no bytes", "no entry in it", "unknown kind", "no range"],
 )
 def test_an_entry_that_does_not_fit_is_refused(entry: Entry) -> None:
     replica = Trio(1).nodes["n1"].replica

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+from bus_kv.protocol.messages import Heartbeat
 from bus_kv.protocol.shard_map import Settings
 from coordinator.machine.detector import QUARANTINE_MAX, Detector
 
@@ -189,19 +189,6 @@ def test_who_is_not_known_or_down_already_is_not_probed() -> None:
     watch.suspect("n1")
     watch.suspect("n9")
     assert watch.probes == []
-
-
-def test_a_node_with_many_replicas_has_more_time() -> None:
-    watch = Watch()
-    reports = [ReplicaReport(f"s{i}", 1, "t", "active", (1, 1), 1, 1, 0, 0, 0) for i in range(1000)]
-    watch.detector.on_heartbeat(Heartbeat("n1", "i", (1, "r"), shards=reports), watch.now_ns)
-    watch.silent |= {"n1", "n2"}
-    watch.suspect("n1")
-    watch.suspect("n2")
-    watch.run(1)
-    assert watch.detector.down == {"n2"}
-    watch.run(2)
-    assert watch.detector.down == {"n1", "n2"}
 
 
 def test_a_detector_that_is_late_reads_what_has_come_before_it_judges() -> None:

@@ -100,8 +100,8 @@ class Hasty:
         self.asked.append(f"join {subject}")
         return subject
 
-    async def drain(self, subscription: str) -> None:
-        self.asked.append(f"leave {subscription}")
+    async def drain(self, *subscriptions: str) -> None:
+        self.asked += [f"leave {subscription}" for subscription in subscriptions]
 
     async def publish(self, *_: Any, headers: None) -> None:
         assert self.driver is not None
@@ -146,7 +146,7 @@ class Recording:
         self.done.append(f"append {append.ticket}")
 
     def read(self, read: LogRead) -> None:
-        self.done.append(f"read {read.shard}")
+        self.done.append(f"read {read.group}")
 
 
 async def test_entries_leave_for_the_others_before_the_own_disk_has_them() -> None:

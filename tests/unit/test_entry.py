@@ -26,7 +26,7 @@ SEQS = st.integers(0, COUNT_MAX - 15)
 TIMES_MS = st.integers(0, TIME_MS_MAX)
 RECORDS = st.lists(
     st.builds(
-        Record, st.integers(1, 9), st.binary(max_size=5) | st.just({"id": "s1", "epoch": 3}),
+        Record, st.integers(1, 9), st.binary(max_size=5) | st.just({"id": "g1", "epoch": 3}),
         st.binary(max_size=20), st.integers(1, 5),
     ),
     min_size=1, max_size=3,
@@ -38,7 +38,7 @@ def test_an_entry_comes_back_from_its_bytes(
     epoch: int, time_ms: int, previous: tuple[int, int], records: list[Record]
 ) -> None:
     last = previous[1] + sum(record.seqs for record in records)
-    entry = Entry("s1", epoch, previous[1] + 1, last, previous, time_ms, records)
+    entry = Entry("g1", epoch, previous[1] + 1, last, previous, time_ms, records)
     assert decode_entry(entry.encode()) == entry
     assert decode_entry(entry.encode()).encode() == entry.encode()
 
@@ -46,7 +46,7 @@ def test_an_entry_comes_back_from_its_bytes(
 def test_an_entry_holds_the_clients_bytes_unchanged() -> None:
     raw = Batch(bytes([PUT]), [b"k"], [b"v"], "c", [1]).encode()
     decided = LoggedBatch(decode_batch(raw), bytes([CREATED]), b"sum.", 1, 2, 5, 1)
-    entry = Entry("s1", 1, 2, 2, (1, 1), 5, [write_record(decided, raw)])
+    entry = Entry("g1", 1, 2, 2, (1, 1), 5, [write_record(decided, raw)])
     assert raw in entry.encode()
     (logged,) = logged_in(decode_entry(entry.encode()))
     assert (logged.outcomes, logged.digests, logged.first) == (bytes([CREATED]), b"sum.", 2)

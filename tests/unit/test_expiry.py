@@ -106,7 +106,7 @@ def test_two_reads_of_versions_differ_if_a_key_came_and_ended_in_between(alone: 
 
 def test_the_key_that_a_transaction_holds_does_not_end(alone: Alone) -> None:
     def order(what: str) -> bytes:
-        return Order(what, ("client", 1), "run", ("default", b"a")).encode()
+        return Order(what, ("client", 1), "run", ("default", b"a"), [("g1", 0)]).encode()
 
     def do(kinds: list[int], values: list[bytes | None], number: int) -> BatchReply:
         count = len(kinds)

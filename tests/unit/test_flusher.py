@@ -13,6 +13,7 @@ from bus_kv.protocol.batch import DELETE, Batch
 from nodes.kv.cache import UNKNOWN, Table
 from nodes.kv.flush import FLUSH_MEMORY_SHARE, Flusher
 from nodes.kv.lifetimes import Lifetimes
+from nodes.kv.ownership import Ownership
 from nodes.kv.records import Committed
 from tests.support.state import State, Writer, puts
 
@@ -33,7 +34,7 @@ class Flushing:
         self.asked: list[tuple[Flush, Any]] = []
         knobs = Knobs(duckdb_memory_mb=MEMORY_MB)
         self.flusher = Flusher(
-            "s1", "default", Mark(), self.table, Lifetimes(9), knobs,
+            "g1", Mark(), self.table, Lifetimes(9), Ownership(Mark()), knobs,
             lambda query, then: self.asked.append((query, then)),
         )  # fmt: skip
         self.versions: dict[int, dict[bytes, tuple[int, int]]] = {0: {}}
@@ -69,7 +70,7 @@ def test_what_is_too_much_for_one_flush_goes_in_several(tmp_path: Path) -> None:
         unflushed = [key for key, (_, seq) in newest if seq > flushing.flusher.mark.last]
         assert all(flushing.table.get(key) is not UNKNOWN for key in unflushed)
         assert isinstance(state.do(flush), Answered), "without a stall"
-        then([], None)
+        then([flush.mark], None)
         rows = state.fetch("SELECT key, epoch, seq FROM state.kv_1")
         assert {key: (e, s) for key, e, s in rows} == flushing.versions[flush.mark.last]
         flushes += 1
@@ -85,7 +86,7 @@ def test_a_key_that_is_deleted_in_several_flushes_is_gone_at_the_end() -> None:
     asked: list[tuple[Flush, Any]] = []
     table, writer = Table(Mark(), 1), Writer()
     flusher = Flusher(
-        "s1", "default", Mark(), table, Lifetimes(9), Knobs(flush_bytes=1),
+        "g1", Mark(), table, Lifetimes(9), Ownership(Mark()), Knobs(flush_bytes=1),
         lambda query, then: asked.append((query, then)),
     )  # fmt: skip
     delete = Batch(bytes([DELETE]), [b"k"])
@@ -99,7 +100,7 @@ def test_a_key_that_is_deleted_in_several_flushes_is_gone_at_the_end() -> None:
         flush, then = asked.pop()
         assert flush.records.keys() == {b"k"}
         disk |= flush.records
-        then([], None)
+        then([flush.mark], None)
     assert disk == {b"k": None}
     assert (table.dirty, table.frozen) == ({}, {})
 
@@ -109,7 +110,7 @@ def test_a_barrier_waits_for_the_last_of_them() -> None:
     flushing.flusher.barrier(lambda: passed.append("passed"))
     while (item := flushing.next_flush()) is not None:
         assert passed == []
-        item[1]([], None)
+        item[1]([item[0].mark], None)
     assert passed == ["passed"]
 
 
@@ -127,7 +128,7 @@ def test_members_flush_in_turn(per_second: int) -> None:
             asked.append((at, then))
 
         table, lifetimes = Table(Mark(), 1 << 20), Lifetimes(9)
-        return Flusher("s1", "default", Mark(), table, lifetimes, knobs, ask, at / 3)
+        return Flusher("g1", Mark(), table, lifetimes, Ownership(Mark()), knobs, ask, at / 3)
 
     flushers = [flusher_of(at) for at in range(3)]
     order: list[int] = []
@@ -139,7 +140,7 @@ def test_members_flush_in_turn(per_second: int) -> None:
         assert len(asked) <= 1, "nobody else at this moment"
         for at, then in asked:
             order.append(at)
-            then([], None)
+            then([Mark(1, seq)], None)
         asked.clear()
     assert len(order) >= 9
     assert order == [(order[0] + n) % 3 for n in range(len(order))]
@@ -153,14 +154,14 @@ def flushed_log(**knobs: int) -> Flusher:
     table = Table(Mark(), 1 << 20)
     asked: list[tuple[Flush, Any]] = []
     flusher = Flusher(
-        "s1", "default", Mark(), table, Lifetimes(9), Knobs(log_keep_bytes=0, **knobs),
+        "g1", Mark(), table, Lifetimes(9), Ownership(Mark()), Knobs(log_keep_bytes=0, **knobs),
         lambda query, then: asked.append((query, then)),
     )  # fmt: skip
     for seq in (1, 2, 3):
         flusher.add(Committed([], [], 10, Mark(1, seq)), 0)
     flusher.end_turn(1 << 62)
-    [(_, then)] = asked
-    then([], None)
+    [(flush, then)] = asked
+    then([flush.mark], None)
     return flusher
 
 
@@ -168,20 +169,20 @@ def test_what_no_checkpoint_has_stays_in_the_log() -> None:
     flusher = flushed_log()
     assert flusher.trim(others_have=3) is None
     flusher.checkpointed = 2
-    assert flusher.trim(others_have=3) == Trim("s1", 2)
+    assert flusher.trim(others_have=3) == Trim("g1", 2)
 
 
 def test_what_another_replica_lacks_stays_in_the_log() -> None:
     flusher = flushed_log()
     flusher.checkpointed = 3
-    assert flusher.trim(others_have=1) == Trim("s1", 1)
+    assert flusher.trim(others_have=1) == Trim("g1", 1)
 
 
 def test_a_very_long_log_is_trimmed_behind_the_flush() -> None:
-    assert flushed_log(log_bytes_max=10).trim(others_have=0) == Trim("s1", 2)
+    assert flushed_log(log_bytes_max=10).trim(others_have=0) == Trim("g1", 2)
 
 
 def test_what_somebody_is_fetching_stays_in_a_very_long_log() -> None:
     assert flushed_log(log_bytes_max=10).trim(others_have=0, is_fetched=True) is None
     flusher = flushed_log(log_bytes_max=10, log_fetched_bytes_max=20)
-    assert flusher.trim(others_have=0, is_fetched=True) == Trim("s1", 1)
+    assert flusher.trim(others_have=0, is_fetched=True) == Trim("g1", 1)

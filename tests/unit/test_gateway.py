@@ -19,10 +19,10 @@ from bus_kv.subjects import Subjects
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from nodes.server.views import health
-from tests.support.maps import a_map, a_shard
+from tests.support.maps import a_group, a_map
 
 MEMBERS = (Member("n1", "i"), Member("n2", "i"), Member("n3", "i"))
-SHARD = a_shard(epoch=2, members=MEMBERS)
+GROUP = a_group(epoch=2, members=MEMBERS)
 PATIENCE_NS = Knobs().suspect_after_ms * MILLISECOND_NS
 
 
@@ -32,7 +32,7 @@ class Gateway:
     def __init__(self) -> None:
         config = NodeConfig("n4", "i", (1, "r"), Subjects(), 1 << 20, b"secret")
         self.node = NodeMachine(config, Knobs())
-        map = a_map(SHARD)
+        map = a_map(GROUP)
         self.node.restore_map(to_document(map))
         self.now_ns = SECOND_NS
         self.answers: list[Any] = []
@@ -116,11 +116,11 @@ def test_a_get_that_only_a_former_primary_has_refused_is_answered_in_time() -> N
     assert [isinstance(answer, BusKVError) for answer in gateway.answers] == [True]
 
 
-def test_a_deleted_shard_is_no_longer_missed() -> None:
+def test_a_deleted_group_is_no_longer_missed() -> None:
     gateway = Gateway()
     gateway.put("quorum")
     gateway.node.step(Responded(gateway.asked[0], None), gateway.now_ns)
-    missed = "shard s1 does not answer: no responders"
+    missed = "group g1 does not answer: no responders"
     assert missed in health(gateway.node, gateway.node.gateway.silent, "", {})["reasons"]
     map = ShardMap(2, 2, "w", {"default": Keyspace()})
     gateway.node.step(Stored(0, 1, to_document(map)), gateway.now_ns)

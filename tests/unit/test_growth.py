@@ -8,40 +8,51 @@ from bus_kv.core.loads import Loads
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import (
+    Group,
     Member,
     Node,
     NodeState,
-    Shard,
     settings_of,
 )  # fmt: skip
 from coordinator.machine.cluster_view import ClusterView
 from coordinator.machine.growth import Growth
 from nodes.kv.asked import SAMPLE_KEYS, Asked
-from tests.support.maps import a_map, a_shard
+from tests.support.maps import a_group, a_map, a_shard
 
 PATIENCE_S = 30
-SHARD = a_shard(epoch=3, token="t", members=(Member("n1", "i"), Member("n2", "i")))
-MAP = a_map(SHARD, nodes=[Node(id, "i", NodeState.UP) for id in ("n1", "n2")])
+GROUP = a_group(epoch=3, token="t", members=(Member("n1", "i"), Member("n2", "i")))
+MAP = a_map(GROUP, nodes=[Node(id, "i", NodeState.UP) for id in ("n1", "n2")])
 
 
 class Primary:
     """Tells what its shard has done so far, every five seconds."""
 
-    def __init__(self, loads: Loads, shard: Shard = SHARD, run: str = "r") -> None:
-        self.loads, self.shard, self.run, self.count = loads, shard, run, 0
+    def __init__(self, loads: Loads, group: Group = GROUP, run: str = "r") -> None:
+        self.loads, self.group, self.run, self.count = loads, group, run, 0
 
     def serve(self, from_s: int, to_s: int, operations_s: int, size: int = 0) -> None:
-        map = replace(MAP, shards={self.shard.id: self.shard})
+        map = replace(MAP, groups={self.group.id: self.group})
         for now_s in range(from_s, to_s, 5):
             report = ReplicaReport(
-                "s1", self.shard.epoch, "t", "active", (3, 1), 1, 1, 9, size, self.count
+                "g1",
+                self.group.epoch,
+                "t",
+                "active",
+                (3, 1),
+                1,
+                1,
+                9,
+                size,
+                self.count,
+                shards={"s1": (9, size, self.count)},
             )
-            beat = Heartbeat(self.shard.primary, "i", (1, self.run), shards=[report])
+            beat = Heartbeat(self.group.primary, "i", (1, self.run), map_version=1, groups=[report])
             self.loads.on_heartbeat(beat, map, now_s * SECOND_NS)
             self.count += 5 * operations_s
 
     def load(self) -> float | None:
-        known = self.loads.of("s1")
+        known = self.loads.of_shard(MAP.shards["s1"])
+        assert known == self.loads.of("g1"), "it is the only shard of its group"
         return known.operations_s if known else None
 
 
@@ -60,7 +71,7 @@ def test_the_load_of_a_shard_is_known_from_the_second_heartbeat_on_and_follows_c
 def test_the_load_of_a_shard_outlasts_a_change_of_its_primary() -> None:
     loads = Loads(window_s=10)
     Primary(loads).serve(0, 60, 100)
-    successor = Primary(loads, replace(SHARD, epoch=4, primary="n2"))
+    successor = Primary(loads, replace(GROUP, epoch=4, primary="n2"))
     successor.count = 10**9  # reads that it has answered as a backup
     successor.serve(60, 65, 300)
     assert successor.load() == pytest.approx(100)
@@ -107,9 +118,9 @@ def test_a_large_shard_is_split_at_once_and_not_while_it_cannot_be() -> None:
     settings = replace(settings_of(MAP, Knobs()), split_mb=1)
     primary.serve(0, 5, 0, size=2 << 20)
     assert growth.outgrown(MAP, settings, 0) == [("s1", False)]
-    learning = replace(MAP, shards={"s1": replace(SHARD, learners=(Member("n3", "i"),))})
-    assert growth.outgrown(learning, settings, 0) == []
-    view.splits["s1"] = None
+    halves = a_map(GROUP, a_shard("s1", b"", b"m"), a_shard("s2", b"m"))
+    assert growth.outgrown(halves, settings, 0) == [], "the halves are not counted yet"
+    view.changes["split", "s1"] = lambda old, _view, _token: old
     assert growth.outgrown(MAP, settings, 0) == [], "it is being split"
 
 
@@ -120,7 +131,7 @@ def middle(*batches: list[bytes]) -> bytes | None:
     asked = Asked()
     for i in range(SAMPLE_KEYS):
         asked.note(batches[i % len(batches)])
-    return asked.middle()
+    return asked.middle(b"", b"\xff")
 
 
 def test_the_load_is_halved_not_the_keys() -> None:
@@ -134,4 +145,4 @@ def test_one_busy_key_cannot_be_halved() -> None:
     assert middle([b"k"]) is None
     assert middle([b"k"], [b"k"], [b"k"], [b"k"], [b"k"], [b"a"], [b"z"]) is None
     assert middle([b"k"], [b"l"]) == b"l"
-    assert Asked().middle() is None
+    assert Asked().middle(b"", b"\xff") is None

@@ -9,7 +9,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from nodes.kv.cache import UNKNOWN, Table
 from nodes.kv.lookup import LOOKUP_KEYS_MAX, UNREACHED, Loader
-from tests.simulator.state import Shard
+from tests.simulator.state import Group
 
 REPLY_BYTES = 1000
 
@@ -18,13 +18,13 @@ class Rig:
     """A loader over a simulated disk that answers when told to."""
 
     def __init__(self, sizes: dict[bytes, int]) -> None:
-        self.disk = Shard()
+        self.disk = Group()
         for seq, (key, size) in enumerate(sizes.items(), 1):
             self.disk.rows[key] = (seq, (b"v" * size, 1, seq, None))
         mark = Mark(1, len(sizes), 0, len(sizes), sum(sizes.values()))
         self.table = Table(mark, cache_bytes_max=1 << 20)
         self.asked: list[tuple[Any, Any]] = []
-        self.loader = Loader("s1", self.table, self.ask, REPLY_BYTES)
+        self.loader = Loader("g1", self.table, self.ask, REPLY_BYTES)
         self.loaded: dict[str, Any] = {}
         self.value_bytes: list[int] = []
         """Of the values of each lookup."""

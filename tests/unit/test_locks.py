@@ -1,4 +1,4 @@
-"""What transactions hold in a shard: junk is refused before it is logged, and a split or a merge loses nothing."""
+"""What transactions hold in a group: junk is refused before it is logged, and a loss takes only the lost holds."""
 
 from __future__ import annotations
 
@@ -11,24 +11,23 @@ from bus_kv.errors import Conflict, MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined
 from bus_kv.protocol.logged import LoggedBatch
+from bus_kv.protocol.ranges import ALL_TOKENS, Ranges
 from bus_kv.protocol.transactions import (
     HOLD,
     SETTLE,
-    Decision,
     Held,
     Hold,
     Order,
     check_orders,
     read_held,
-    union,
-    within,
+    without,
 )  # fmt: skip
 from nodes.kv.locks import Locks
 from nodes.kv.request import Request
 from tests.support.state import puts
 from tests.support.trio import LATE_NS, Trio
 
-ORDER = Order(HOLD, ("client", 1), "run", ("default", b"a"))
+ORDER = Order(HOLD, ("client", 1), "run", ("default", b"a"), [("g1", 0)])
 
 
 def lock(value: bytes | None) -> Batch:
@@ -54,7 +53,7 @@ def test_an_order_that_cannot_be_carried_out_is_refused(batch: Batch) -> None:
 def test_who_crosses_another_transaction_is_told_at_which_of_its_keys() -> None:
     hold = Hold(ORDER, puts([b"m"]).encode())
     locks = Locks(Held([hold]).encode())
-    other = Order(HOLD, ("client", 2), "another run", ("default", b"a"))
+    other = Order(HOLD, ("client", 2), "another run", ("default", b"a"), [("g1", 0)])
     batch = joined(lock(other.encode()), puts([b"k", b"m"]))
     refusal, _ = locks.admit(Request(batch, batch.encode(), 1, 0, lambda _: None), lambda _: False)
     assert isinstance(refusal, Conflict)
@@ -76,20 +75,12 @@ def test_of_two_transactions_that_hold_keys_of_each_other_one_waits(attempt: int
     assert sorted(may_wait) == [False, True]
 
 
-def test_a_split_shares_out_what_is_held_and_a_merge_brings_it_together() -> None:
+def test_a_loss_takes_the_holds_of_its_keys_and_leaves_the_decisions() -> None:
     check_orders(joined(lock(ORDER.encode()), puts([b"m", b"z"])))
-    hold, decision = Hold(ORDER, puts([b"m", b"z"]).encode()), Decision(ORDER, b"a")
-    whole = Held([hold], [decision]).encode()
-    left, right = within(whole, b"", b"n"), within(whole, b"n", None)
-    keys = [
-        [key for hold in read_held(half).holds for key in b.decode_batch(hold.batch).keys]
-        for half in (left, right)
-    ]
-    assert keys == [[b"m"], [b"z"]]
-    assert [[*read_held(half).decisions] for half in (left, right)] == [[decision], []]
-    both = read_held(union(left, right))
-    assert (len(both.holds), len(both.decisions)) == (2, 1)
-    assert within(whole, b"", b"a") == b""
+    whole = Held([Hold(ORDER, puts([b"m", b"z"]).encode())], [ORDER]).encode()
+    left = read_held(without(whole, Ranges([b"a", b"n"])))
+    assert [b.decode_batch(hold.batch).keys for hold in left.holds] == [[b"z"]]
+    assert read_held(without(whole, ALL_TOKENS)) == Held([], [ORDER])
 
 
 def test_a_read_that_does_not_wait_knows_since_when_a_transaction_may_have_written() -> None:
@@ -98,7 +89,7 @@ def test_a_read_that_does_not_wait_knows_since_when_a_transaction_may_have_writt
     locks.commit(LoggedBatch(hold, bytes([b.MISSING, b.CREATED]), b"", 1, 1, 0, 0), 5)
     get_m, get_n = (Batch(bytes([b.GET]), [key]) for key in (b"m", b"n"))
     assert (locks.complete_ns(get_m), locks.complete_ns(get_n)) == (5, NEVER_NS)
-    other = lock(Order(HOLD, ("other", 1), "other", ("default", b"a")).encode())
+    other = lock(Order(HOLD, ("other", 1), "other", ("default", b"a"), [("g1", 0)]).encode())
     locks.commit(
         LoggedBatch(joined(other, puts([b"n"])), bytes([b.MISSING, b.CREATED]), b"", 1, 3, 0, 0), 7
     )

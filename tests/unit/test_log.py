@@ -43,38 +43,38 @@ def test_an_append_of_nothing_is_completed(log: Log) -> None:
     """A seal that comes twice waits for the log and brings nothing new."""
     log.append(1)
     log.until_completed(1)
-    log.append(2, EntryRow("s1", 1, 1, b"x"))
+    log.append(2, EntryRow("g1", 1, 1, b"x"))
     log.append(3)
     log.until_completed(3)
-    assert log.log.end("s1") == 1
+    assert log.log.end("g1") == 1
 
 
 def test_what_may_go_is_deleted_while_more_is_added(log: Log) -> None:
     """A few more at a time: in the end nothing of it is left."""
-    log.append(1, *(EntryRow("s1", i, 1, b"x") for i in range(1, 201)))
+    log.append(1, *(EntryRow("g1", i, 1, b"x") for i in range(1, 201)))
     log.until_completed(1)
-    log.log.trim(Trim("s1", 150))
+    log.log.trim(Trim("g1", 150))
     for ticket in range(2, 100):
-        log.append(ticket, EntryRow("s1", 199 + ticket, 1, b"x"))
+        log.append(ticket, EntryRow("g1", 199 + ticket, 1, b"x"))
         log.until_completed(ticket)
     log.log.close()
     log.log = NodeLog(log.log.path.parent, "n1")
-    assert [row.last for row in log.log.entries("s1")] == [*range(151, 299)]
+    assert [row.last for row in log.log.entries("g1")] == [*range(151, 299)]
 
 
 def test_what_is_deleted_is_not_written_again(log: Log, tmp_path: Path) -> None:
     """As SQLite does by itself where its distributor wants deleted bytes to be overwritten."""
     wal, entry_bytes, count = tmp_path / f"{LOG_NAME}-wal", 32 << 10, 40
     for seq in range(1, count + 1):
-        log.append(seq, EntryRow("s1", seq, 1, bytes(entry_bytes)))
+        log.append(seq, EntryRow("g1", seq, 1, bytes(entry_bytes)))
         log.until_completed(seq)
     before = wal.stat().st_size
     assert before > count * entry_bytes
-    log.log.trim(Trim("s1", count))
+    log.log.trim(Trim("g1", count))
     for seq in range(count + 1, 2 * count + 1):
-        log.append(seq, EntryRow("s1", seq, 1, b"x"))
+        log.append(seq, EntryRow("g1", seq, 1, b"x"))
         log.until_completed(seq)
-    log.log.read(LogRead(0, "s1", (1, 2 * count), 1))  # answered behind the last deletion
+    log.log.read(LogRead(0, "g1", (1, 2 * count), 1))  # answered behind the last deletion
     log.events.get(timeout=DEADLINE_S)
     with sqlite3.connect(tmp_path / LOG_NAME) as reader:
         assert reader.execute("SELECT min(last) FROM entries").fetchone() == (count + 1,)
@@ -107,9 +107,9 @@ def test_the_map_is_remembered_change_by_change(tmp_path: Path) -> None:
 def test_many_small_entries_fit_into_the_message_that_they_are_asked_for(log: Log) -> None:
     """A replica that has missed a megabyte of them would never get it (found by `bus-kv chaos --fault wipe-disk`)."""
     sizes = Sizes(1 << 20)
-    log.append(1, *(EntryRow("s1", i, 1, b"x" * 60) for i in range(1, 20_001)))
+    log.append(1, *(EntryRow("g1", i, 1, b"x" * 60) for i in range(1, 20_001)))
     log.until_completed(1)
-    log.log.read(LogRead(2, "s1", (0, 0), sizes.entry))
+    log.log.read(LogRead(2, "g1", (0, 0), sizes.entry))
     answer = log.events.get(timeout=DEADLINE_S)
     _, rows = answer.rows
     assert len(rows) > 10_000

@@ -10,10 +10,10 @@ from bus_kv.core.machine import Mark
 from bus_kv.errors import OutcomeUnknown
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.entry import Record
-from bus_kv.protocol.shard_map import Shard, ShardState
+from bus_kv.protocol.shard_map import Group, GroupState
 from nodes.replication.local_log import Environment
 from nodes.replication.log import ReplicatedLog
-from tests.support.maps import a_shard, members_of
+from tests.support.maps import a_group, members_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 ADD = 9
 MEMBERS = members_of("n1 n2 n3")
-FIRST = a_shard(members=MEMBERS, state=ShardState.RECOVERING)
+FIRST = a_group(members=MEMBERS, state=GroupState.RECOVERING)
 SECOND = replace(FIRST, epoch=2, token="t2", primary="n2")
 
 
@@ -32,7 +32,7 @@ class Counter:
     total = 0
     is_paused = False
 
-    def accepts(self, opening: Shard) -> bool:
+    def accepts(self, opening: Group) -> bool:
         return True
 
     def read(self, record: Record, epoch: int, first: int, time_ms: int) -> int:
@@ -78,10 +78,10 @@ class Copies:
             for name in names:
                 self.logs[name].settle()
 
-    def lead(self, shard: Shard, *names: str) -> None:
-        self.logs[shard.primary].open(shard, 0)
+    def lead(self, group: Group, *names: str) -> None:
+        self.logs[group.primary].open(group, 0)
         self.run(*names)
-        self.logs[shard.primary].activate(replace(shard, state=ShardState.ACTIVE))
+        self.logs[group.primary].activate(replace(group, state=GroupState.ACTIVE))
 
     def add(self, primary: str, number: int) -> list[Any]:
         """The list gets the answer."""

@@ -134,9 +134,9 @@ def test_what_happens_is_always_told() -> None:
 
 def test_a_forged_timeline_does_not_end_a_process() -> None:
     timeline: dict[str, Any] = {
-        "shard": "s1", "old_primary": "n1", "ended_epoch": 1, "times_ms": {"detecting": 5},
+        "group": "g1", "old_primary": "n1", "ended_epoch": 1, "times_ms": {"detecting": 5},
         "suspected": 7, "state": "completed",
     }  # fmt: skip
-    assert summary(timeline) == "shard s1 has another primary; its timeline cannot be read"
+    assert summary(timeline) == "group g1 has another primary; its timeline cannot be read"
     timeline["suspected"] = None
     assert summary(timeline).endswith("| 0 ms: the last sign of life of n1")

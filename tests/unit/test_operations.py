@@ -14,22 +14,21 @@ from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import decode_operation
 from bus_kv.protocol.shard_map import (
-    LogEnd,
+    Group,
+    GroupState,
     Member,
     Node,
     NodeState,
-    Shard,
-    ShardState,
 )  # fmt: skip
 from coordinator.machine.cluster_view import ClusterView
 from coordinator.machine.operations import Operations, trace_operation
-from tests.support.maps import a_map, a_shard
+from tests.support.maps import a_group, a_map, a_shard
 
 if TYPE_CHECKING:
     from bus_kv.core.machine import Span
 
 
-def shard(id: str, **fields: Any) -> dict[str, Any]:
+def group(id: str, **fields: Any) -> dict[str, Any]:
     base = {"id": id, "state": "active", "primary": "n1", "members": ["n1", "n2"], "learners": []}
     return base | fields
 
@@ -37,30 +36,30 @@ def shard(id: str, **fields: Any) -> dict[str, Any]:
 def test_moves_copies_drains_and_takeovers_are_told_with_their_progress() -> None:
     map = {
         "nodes": [{"id": "n1", "state": "up"}, {"id": "n2", "state": "draining"}],
-        "shards": [
-            shard("calm"), shard("s1", move=["n2", "n3"], learners=["n3"]),
-            shard("s2", learners=["n4"], members=["n1"]), shard("s3", state="recovering"),
-            shard("s4", learners=["n4"], members=["n1"]),
+        "groups": [
+            group("calm"), group("g1", move=["n2", "n3"], learners=["n3"]),
+            group("g2", learners=["n4"], members=["n1"]), group("g3", state="recovering"),
+            group("g4", learners=["n4"], members=["n1"]),
         ],
     }  # fmt: skip
     log = {"commit_seq": 200, "replicas": [{"node": "n3", "last_seq": 50, "copied": 0.0}]}
     snapshot = {"commit_seq": 200, "replicas": [{"node": "n4", "last_seq": 0, "copied": 0.7}]}
-    told = [tuple(operation.values()) for operation in under_way(map, {"s1": log, "s4": snapshot})]
+    told = [tuple(operation.values()) for operation in under_way(map, {"g1": log, "g4": snapshot})]
     assert told == [
-        ("drain-n2", "drain", None, "n2", None, "moving", None, 3),
-        ("move-s1", "move", "s1", "n2", "n3", "copying", 0.25, None),
-        ("copy-s2-n4", "copy", "s2", None, "n4", "copying", None, None),
-        ("takeover-s3", "takeover", "s3", None, "n1", "recovering", None, None),
-        ("copy-s4-n4", "copy", "s4", None, "n4", "copying", 0.7, None),
+        ("drain-n2", "drain", None, None, "n2", None, "moving", None, 3),
+        ("move-g1", "move", "g1", None, "n2", "n3", "copying", 0.25, None),
+        ("copy-g2-n4", "copy", "g2", None, None, "n4", "copying", None, None),
+        ("takeover-g3", "takeover", "g3", None, None, "n1", "recovering", None, None),
+        ("copy-g4-n4", "copy", "g4", None, None, "n4", "copying", 0.7, None),
     ]
 
 
 # ---- from map to map, as a coordinator sees it ----
 
 N1, N2, N3 = (Member(f"n{i}", "i") for i in (1, 2, 3))
-S1 = a_shard("s1", b"", b"m", epoch=3, token="t", members=(N1, N2))
-S2 = replace(S1, id="s2", start=b"m", end=None, epoch=4)
-RECOVERING = ShardState.RECOVERING
+G1 = a_group("g1", epoch=3, token="t", members=(N1, N2))
+G2 = replace(G1, id="g2", epoch=4)
+RECOVERING = GroupState.RECOVERING
 
 
 class Told:
@@ -71,12 +70,12 @@ class Told:
         self.events: list[dict[str, Any]] = []
         self.spans: list[Span] = []
 
-    def take(self, *shards: Shard, **fields: Any) -> list[tuple[str, str]]:
+    def take(self, *groups: Group, **fields: Any) -> list[tuple[str, str]]:
         """(id, phase or outcome) of what is told of this map."""
         self.now_ms += 10
-        map = a_map(*shards, **fields)
+        map = a_map(*groups, **fields)
         now_ns = self.now_ms * MILLISECOND_NS
-        told = [*self.operations.on_map(map, self.view, now_ns, now_ns - 3 * MILLISECOND_NS)]
+        told = [*self.operations.on_map(map, self.view, now_ns)]
         for event in told:
             assert decode_operation(encode_json(event)) == event
             trace_operation(event, Tracer(b"", lambda: 0, self.spans.append))
@@ -91,56 +90,47 @@ class Told:
 
 
 def test_a_move_is_told_and_traced_phase_by_phase() -> None:
-    told, move = Told(), replace(S1, move=("n1", "n3"))
+    told, move = Told(), replace(G1, move=("n1", "n3"))
     joined = replace(move, members=(N1, N2, N3))
-    assert told.take(S1) == []
-    assert told.take(move) == [("move-s1", "copying")]
+    assert told.take(G1) == []
+    assert told.take(move) == [("move-g1", "copying")]
     assert told.take(replace(move, learners=(N3,))) == []
     assert told.operations.count() == {"copy": 0, "drain": 0, "merge": 0, "move": 1, "split": 0}
-    assert told.take(replace(joined, state=RECOVERING)) == [("move-s1", "joining")]
-    assert told.take(replace(joined, primary="n3")) == [("move-s1", "handing over")]
+    assert told.take(replace(joined, state=RECOVERING)) == [("move-g1", "joining")]
+    assert told.take(replace(joined, primary="n3")) == [("move-g1", "handing over")]
     left = replace(joined, primary="n3", members=(N2, N3))
-    assert told.take(left) == [("move-s1", "leaving")]
-    assert told.take(replace(left, move=None)) == [("move-s1", "done")]
+    assert told.take(left) == [("move-g1", "leaving")]
+    assert told.take(replace(left, move=None)) == [("move-g1", "done")]
     assert told.take(replace(left, move=None)) == []
     assert told.traced() == [
-        ("move s1", 50), ("copying", 20), ("joining", 10), ("handing over", 10), ("leaving", 10),
+        ("move g1", 50), ("copying", 20), ("joining", 10), ("handing over", 10), ("leaving", 10),
     ]  # fmt: skip
     assert told.operations.durations["move", "done"].count == 1
-    [known] = told.operations.known("move-s1")
+    [known] = told.operations.known("move-g1")
     assert (known["state"], known["duration_ms"]) == ("done", 50)
 
 
-def test_a_merge_goes_on_until_the_keys_are_served_by_the_other_shard() -> None:
-    told, wish = Told(), replace(S2, heir="s1")
-    assert told.take(S1, wish) == [("merge-s2", "aligning")]
-    frozen = replace(wish, frozen=True, state=RECOVERING)
-    assert told.take(S1, frozen) == [("merge-s2", "freezing")]
-    heir = replace(S1, end=None, state=RECOVERING, absorbs=LogEnd("s2", 4, 9))
-    assert told.take(heir, merged={"s2": "s1"}) == [("merge-s2", "merging")]
-    assert told.take(replace(S1, end=None), merged={"s2": "s1"}) == [("merge-s2", "done")]
-    assert told.traced() == [
-        ("merge s2", 30), ("aligning", 10), ("freezing", 10), ("merging", 10),
-    ]  # fmt: skip
-
-
-def test_a_split_begins_when_the_store_is_asked_to_take_it() -> None:
-    told = Told()
-    assert told.take(S1, replace(S2, state=RECOVERING, origin="s1")) == [("split-s1", "opening")]
-    assert told.take(S1, S2) == [("split-s1", "done")]
-    assert told.traced() == [("split s1", 13), ("recording", 3), ("opening", 10)]
+def test_split_and_merge_last_as_long_as_the_store_needs_to_take_them() -> None:
+    told, whole = Told(), a_map(a_shard())
+    halves = a_map(a_shard("s1", b"", b"m"), a_shard("s2", b"m"))
+    for old, new in ((whole, halves), (halves, replace(whole, merged={"s2": "s1"}))):
+        [event] = told.operations.on_change(old, new, 13 * MILLISECOND_NS, 10 * MILLISECOND_NS)
+        assert decode_operation(encode_json(event)) == event
+        assert (event["state"], event["group"]) == ("done", "g1")
+        trace_operation(event, Tracer(b"", lambda: 0, told.spans.append))
+    assert told.traced() == [("split s1", 3), ("recording", 3), ("merge s2", 3), ("recording", 3)]
 
 
 def test_how_an_operation_has_ended_is_told() -> None:
-    told, move = Told(), replace(S1, move=("n1", "n3"))
+    told, move = Told(), replace(G1, move=("n1", "n3"))
     told.take(move)
-    assert told.take(S1) == [("move-s1", "given_up")]
+    assert told.take(G1) == [("move-g1", "given_up")]
     told.take(move)
-    told.view.changes["cancel", "s1"] = lambda old, _view, _token: old
-    assert told.take(S1) == [("move-s1", "cancelled")]
+    told.view.changes["cancel", "g1"] = lambda old, _view, _token: old
+    assert told.take(G1) == [("move-g1", "cancelled")]
     told.take(move)
-    other = replace(S1, move=("n2", "n3"))
-    assert told.take(other) == [("move-s1", "cancelled"), ("move-s1", "copying")]
+    other = replace(G1, move=("n2", "n3"))
+    assert told.take(other) == [("move-g1", "cancelled"), ("move-g1", "copying")]
     assert told.operations.durations["move", "cancelled"].count == 2
 
 
@@ -149,28 +139,28 @@ def test_how_an_operation_has_ended_is_told() -> None:
 )
 def test_a_drain_ends_with_the_state_of_its_node(state: NodeState, outcome: str) -> None:
     told, node = Told(), Node("n1", "i", NodeState.DRAINING)
-    assert told.take(S1, nodes=[node]) == [("drain-n1", "moving")]
+    assert told.take(G1, nodes=[node]) == [("drain-n1", "moving")]
     assert told.take(nodes=[replace(node, state=state)]) == [("drain-n1", outcome)]
 
 
 def test_progress_is_told_between_maps_and_only_when_there_is_any() -> None:
     told, node = Told(), Node("n1", "i", NodeState.DRAINING)
-    told.take(S1, S2, nodes=[node])
-    fewer = a_map(S1, nodes=[node])
+    told.take(G1, G2, nodes=[node])
+    fewer = a_map(G1, nodes=[node])
     [event] = told.operations.on_tick(fewer, told.view)
     assert event["replicas_left"] == 1
     assert [*told.operations.on_tick(fewer, told.view)] == []
 
 
 def test_another_coordinator_goes_on_with_what_it_has_heard() -> None:
-    first, second, move = Told(), Told(), replace(S1, move=("n1", "n3"))
+    first, second, move = Told(), Told(), replace(G1, move=("n1", "n3"))
     first.take(move)
     for event in first.events:
         second.operations.on_event(event)
     second.now_ms += 1000
     assert second.take(move) == []
-    done = replace(S1, members=(N2, N3), primary="n2")
-    assert second.take(done) == [("move-s1", "done")]
+    done = replace(G1, members=(N2, N3), primary="n2")
+    assert second.take(done) == [("move-g1", "done")]
     assert second.events[-1]["duration_ms"] == 1010
 
 
@@ -186,6 +176,6 @@ def test_another_coordinator_goes_on_with_what_it_has_heard() -> None:
 )
 def test_a_forged_event_is_refused(forged: dict[str, Any]) -> None:
     told = Told()
-    told.take(replace(S1, move=("n1", "n3")))
+    told.take(replace(G1, move=("n1", "n3")))
     with pytest.raises(MalformedRequest):
         decode_operation(encode_json(told.events[0] | forged))

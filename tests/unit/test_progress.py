@@ -22,11 +22,15 @@ class Db:
         self.turns = cycle(self.heard)
 
     async def map(self) -> dict[str, Any]:
-        shards = [
+        groups = [
             {"id": id, "state": "active", "members": ["n1"], "learners": [], "move": ["n1", "n2"]}
-            for id in ("s1", "s2")
+            for id in ("g1", "g2")
         ]
-        return {"nodes": [{"id": id, "state": "up"} for id in self.heard], "shards": shards}
+        return {
+            "nodes": [{"id": id, "state": "up"} for id in self.heard],
+            "groups": groups,
+            "shards": [],
+        }
 
     async def stats(self) -> dict[str, Any]:
         return await self.call("stats", {}, node=next(self.turns, ""))
@@ -35,7 +39,7 @@ class Db:
         assert (verb, fields) == ("stats", {})
         asyncio.get_running_loop().call_soon(self.is_shown.set)
         replicas = [{"node": "n2", "last_seq": 0, "copied": self.heard.get(node, 0)}]
-        return {"shards": [{"id": "s1", "commit_seq": 9, "replicas": replicas}]}
+        return {"groups": [{"id": "g1", "commit_seq": 9, "replicas": replicas}]}
 
     async def work(self) -> str:
         await self.is_shown.wait()
@@ -54,11 +58,11 @@ async def test_what_is_under_way_is_shown_on_a_terminal_only(
     if not shows:
         db.is_shown.set()
 
-    assert await progress.watched(Call(Output(as_json), {}, None), db, db.work(), "s1") == "done"
+    assert await progress.watched(Call(Output(as_json), {}, None), db, db.work(), "g1") == "done"
 
     shown = capsys.readouterr()
-    assert ("move-s1: copying" in shown.err) is shows
-    assert "move-s2" not in shown.err
+    assert ("move-g1: copying" in shown.err) is shows
+    assert "move-g2" not in shown.err
     assert shown.out == ""
 
 

@@ -16,31 +16,31 @@ NOW_MS = 1_700_000_000_000
 
 @pytest.fixture(scope="module")
 def sql() -> Iterator[duckdb.DuckDBPyConnection]:
-    """An oplog of two shards; operation i of each is i seconds before NOW_MS."""
+    """An oplog of two groups; operation i of each is i seconds before NOW_MS."""
     with duckdb.connect() as connection:
         connection.execute(
             "CREATE TABLE oplog (keyspace VARCHAR, shard VARCHAR, epoch BIGINT, seq BIGINT, "
             "time TIMESTAMP_MS, op VARCHAR, key BLOB, value BLOB, request_id VARCHAR, "
-            "txn_id VARCHAR, trace_id VARCHAR, outcome VARCHAR)"
+            "txn_id VARCHAR, trace_id VARCHAR, outcome VARCHAR, group_id VARCHAR)"
         )
-        for shard in ("s1", "o'clock"):
+        for group in ("plain", "o'clock"):
             connection.execute(
-                "INSERT INTO oplog SELECT 'default', ?, 3, 100 - i, "
+                "INSERT INTO oplog SELECT 'default', 's' || i, 3, 100 - i, "
                 f"make_timestamp_ms({NOW_MS} - i * 1000), if(i % 2 = 0, 'put', 'delete'), "
                 "encode('k' || i), encode(repeat('v', 1000)), 'c:1', NULL, NULL, "
-                "if(i = 3, 'rolled_back', 'created') "
+                "if(i = 3, 'rolled_back', 'created'), ? "
                 "FROM range(10) t(i)",
-                [shard],
+                [group],
             )
         yield connection
 
 
 def found(sql: duckdb.DuckDBPyConnection, filters: list[str], **options: Any) -> list[Any]:
-    """(shard, seq) of the operations found."""
+    """(group, seq) of the operations found."""
     settings = {"newest": False, "limit": 100, "whole_values": True, **options}
     rows = sql.execute(select(filters, **settings)).fetchall()
     named = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
-    return [(row["shard"], row["seq"]) for row in named]
+    return [(row["group_id"], row["seq"]) for row in named]
 
 
 @pytest.mark.parametrize(
@@ -58,17 +58,20 @@ def test_a_literal_is_its_value_whatever_it_holds(
 
 
 def test_operations_come_oldest_first_or_newest_first(sql: duckdb.DuckDBPyConnection):
-    expected = [(shard, seq) for seq in range(91, 101) for shard in ("o'clock", "s1")]
+    expected = [(group, seq) for seq in range(91, 101) for group in ("o'clock", "plain")]
     assert found(sql, []) == expected
     assert found(sql, [], newest=True, limit=3) == expected[:-4:-1]
 
 
 def test_operations_are_chosen_by_key_kind_outcome_and_age(sql: duckdb.DuckDBPyConnection):
-    assert found(sql, conditions("k4", None, None, None, NOW_MS)) == [("o'clock", 96), ("s1", 96)]
+    assert found(sql, conditions("k4", None, None, None, NOW_MS)) == [
+        ("o'clock", 96),
+        ("plain", 96),
+    ]
     deletes = found(sql, conditions(None, "delete", None, None, NOW_MS))
     assert {seq for _, seq in deletes} == {99, 97, 95, 93, 91}
     lost = found(sql, conditions(None, None, "rolled_back", None, NOW_MS))
-    assert lost == [("o'clock", 97), ("s1", 97)]
+    assert lost == [("o'clock", 97), ("plain", 97)]
     young = found(sql, conditions(None, "put", None, 2000, NOW_MS))
     assert {seq for _, seq in young} == {100, 98}
     assert found(sql, conditions(None, "put' OR '1'='1", None, None, NOW_MS)) == []
@@ -76,14 +79,14 @@ def test_operations_are_chosen_by_key_kind_outcome_and_age(sql: duckdb.DuckDBPyC
     assert len(found(sql, everything)) == 20
 
 
-def test_after_positions_come_newer_ones_and_shards_that_were_not_known(
+def test_after_positions_come_newer_ones_and_groups_that_were_not_known(
     sql: duckdb.DuckDBPyConnection,
 ):
     assert len(found(sql, after({}))) == 20
-    assert found(sql, after({"s1": 100, "o'clock": 99})) == [("o'clock", 100)]
-    assert found(sql, after({"o'clock": 100})) == [("s1", seq) for seq in range(91, 101)]
-    mixed = [*conditions("k0", None, None, None, NOW_MS), *after({"s1": 99, "o'clock": 100})]
-    assert found(sql, mixed) == [("s1", 100)]
+    assert found(sql, after({"plain": 100, "o'clock": 99})) == [("o'clock", 100)]
+    assert found(sql, after({"o'clock": 100})) == [("plain", seq) for seq in range(91, 101)]
+    mixed = [*conditions("k0", None, None, None, NOW_MS), *after({"plain": 99, "o'clock": 100})]
+    assert found(sql, mixed) == [("plain", 100)]
 
 
 def test_only_the_beginning_of_a_value_is_asked_for_when_it_is_shown(

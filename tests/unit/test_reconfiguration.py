@@ -25,15 +25,15 @@ from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import (
     Configuration,
+    Group,
+    GroupState,
     Keyspace,
     Member,
     Node,
     NodeState,
-    Shard,
     ShardMap,
-    ShardState,
     from_document,
-    shard_to_document,
+    group_to_document,
     to_document,
 )  # fmt: skip
 from bus_kv.subjects import Subjects
@@ -42,6 +42,7 @@ from coordinator.machine import roles as role_changes
 from coordinator.machine.attempt import Attempt
 from coordinator.machine.cluster_view import ClusterView
 from coordinator.machine.coordinator import (
+    REFUSED_NS,
     TELL_WITHIN_NS,
     CoordinatorConfig,
     CoordinatorMachine,
@@ -51,7 +52,7 @@ from nodes.replication.status import Status
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from tests.simulation import test_planted_replication as planted
-from tests.support.maps import a_map, a_shard
+from tests.support.maps import WHOLE, a_group, a_map
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -59,43 +60,43 @@ if TYPE_CHECKING:
 MEMBERS = tuple(Member(f"n{i}", f"i{i}") for i in range(1, 6))
 
 
-def shard_of(members: int = 3, **fields: Any) -> Shard:
-    base = a_shard(epoch=5, members=MEMBERS[:members])
+def group_of(members: int = 3, **fields: Any) -> Group:
+    base = a_group(epoch=5, members=MEMBERS[:members])
     return replace(base, **fields)
 
 
-def map_of(shard: Shard, factor: int = 3, nodes: int = 5) -> ShardMap:
+def map_of(group: Group, nodes: int = 5) -> ShardMap:
     known = [Node(m.node, m.incarnation, NodeState.UP) for m in MEMBERS[:nodes]]
-    return a_map(shard, version=7, keyspace=Keyspace(replication_factor=factor), nodes=known)
+    return a_map(group, version=7, keyspace=Keyspace(replication_factor=group.factor), nodes=known)
 
 
 def beat(
-    node: int, shard: Shard, status: str = "following", seq: int = 10, **fields: Any
+    node: int, group: Group, status: str = "following", seq: int = 10, **fields: Any
 ) -> Heartbeat:
-    values = {"epoch": shard.epoch, "token": shard.token, "last": (shard.epoch, seq), **fields}
+    values = {"epoch": group.epoch, "token": group.token, "last": (group.epoch, seq), **fields}
     report = ReplicaReport(
-        "s1", status=status, commit_seq=seq, flushed=0, keys=0, bytes=0, operations=0, **values
+        "g1", status=status, commit_seq=seq, flushed=0, keys=0, bytes=0, operations=0, **values
     )
-    return Heartbeat(f"n{node}", f"i{node}", (1, "r"), shards=[report])
+    return Heartbeat(f"n{node}", f"i{node}", (1, "r"), groups=[report])
 
 
-def heard_of(shard: Shard, *beats: Heartbeat) -> ClusterView:
-    del shard
+def heard_of(group: Group, *beats: Heartbeat) -> ClusterView:
+    del group
     return ClusterView(beats={b.node: b for b in beats})
 
 
-def all_well(shard: Shard) -> ClusterView:
+def all_well(group: Group) -> ClusterView:
     """Every member says what it should."""
-    names = [int(m.node[1:]) for m in (*shard.members, *shard.learners)]
-    beats = [beat(n, shard, "active" if f"n{n}" == shard.primary else "following") for n in names]
-    return heard_of(shard, *beats)
+    names = [int(m.node[1:]) for m in (*group.members, *group.learners)]
+    beats = [beat(n, group, "active" if f"n{n}" == group.primary else "following") for n in names]
+    return heard_of(group, *beats)
 
 
 # ---- step 1: the record ----
 
 
 def test_an_unfinished_attempt_is_never_what_has_to_be_sealed() -> None:
-    active = shard_of()
+    active = group_of()
     first = role_changes.reconfigured(active, Roles(MEMBERS[1:3], "n2"), 6, "t6")
     second = role_changes.reconfigured(first, Roles(MEMBERS[2:3], "n3"), 7, "t7")
     wanted = Configuration(5, "t5", MEMBERS[:3], "n1")
@@ -105,9 +106,9 @@ def test_an_unfinished_attempt_is_never_what_has_to_be_sealed() -> None:
 
 @pytest.mark.parametrize(("members", "enough"), [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3)])
 def test_as_many_are_sealed_as_no_majority_can_avoid(members: int, enough: int) -> None:
-    shard = role_changes.reconfigured(shard_of(members), Roles(MEMBERS[:members], "n1"), 6, "t6")
-    attempt = Attempt(shard, 0, 0)
-    for i, member in enumerate(shard.members):
+    group = role_changes.reconfigured(group_of(members), Roles(MEMBERS[:members], "n1"), 6, "t6")
+    attempt = Attempt(group, 0, 0)
+    for i, member in enumerate(group.members):
         assert attempt.is_sealed is (i >= enough)
         attempt.on_answer(member, {"type": "sealed", "epoch": 6, "token": "t6", "last": [5, i]})
 
@@ -118,15 +119,15 @@ def test_where_no_majority_is_left_the_former_primary_alone_can_be_sealed(
 ) -> None:
     """Nothing was committed without its disk, and another member may lack what the two that are lost had."""
     member = MEMBERS[survivor]
-    shard = role_changes.reconfigured(shard_of(), Roles((member,), member.node), 6, "t6")
-    attempt = Attempt(shard, 0, 0)
+    group = role_changes.reconfigured(group_of(), Roles((member,), member.node), 6, "t6")
+    attempt = Attempt(group, 0, 0)
     attempt.on_answer(member, {"type": "sealed", "epoch": 6, "token": "t6", "last": (5, 3)})
     assert attempt.is_sealed is is_enough
 
 
 def test_the_new_primary_is_sent_to_the_longest_sealed_log() -> None:
     attempt = Attempt(
-        role_changes.reconfigured(shard_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0
+        role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0
     )
     for member, last in ((MEMBERS[1], (4, 99)), (MEMBERS[2], (5, 3))):
         fields = {"type": "sealed", "epoch": 6, "token": "t6", "last": last}
@@ -138,7 +139,7 @@ def test_the_new_primary_is_sent_to_the_longest_sealed_log() -> None:
 
 def test_answers_of_another_attempt_count_for_nothing() -> None:
     attempt = Attempt(
-        role_changes.reconfigured(shard_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0
+        role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0
     )
     attempt.on_answer(MEMBERS[1], {"type": "sealed", "epoch": 6, "token": "other", "last": [5, 3]})
     attempt.on_answer(MEMBERS[1], {"type": "opened", "epoch": 5, "token": "t5"})
@@ -150,80 +151,80 @@ def test_answers_of_another_attempt_count_for_nothing() -> None:
 
 
 def test_nothing_changes_while_all_is_well() -> None:
-    shard = shard_of()
-    assert next_roles(shard, map_of(shard), all_well(shard)) is None
+    group = group_of()
+    assert next_roles(group, map_of(group), all_well(group)) is None
 
 
 @pytest.mark.parametrize("status", ["restarted", "promised"])
 def test_a_primary_that_cannot_go_on_is_replaced_by_the_longest_log(status: str) -> None:
-    shard = shard_of()
-    beats = [beat(1, shard, status, 10), beat(2, shard, seq=11), beat(3, shard, seq=12)]
-    assert next_roles(shard, map_of(shard), heard_of(shard, *beats)) == Roles(MEMBERS[:3], "n3")
+    group = group_of()
+    beats = [beat(1, group, status, 10), beat(2, group, seq=11), beat(3, group, seq=12)]
+    assert next_roles(group, map_of(group), heard_of(group, *beats)) == Roles(MEMBERS[:3], "n3")
 
 
 def test_a_silent_primary_leaves_and_two_of_three_go_on() -> None:
-    shard = shard_of()
-    heard = all_well(shard)
+    group = group_of()
+    heard = all_well(group)
     heard.down.add("n1")
-    roles = next_roles(shard, map_of(shard), heard)
+    roles = next_roles(group, map_of(group), heard)
     assert roles == Roles(MEMBERS[1:3], "n2")
 
 
 @pytest.mark.parametrize("others", ["down", "empty", "full"])
 def test_a_primary_that_has_lost_all_backups_goes_on_alone(others: str) -> None:
-    shard = shard_of()
-    heard = all_well(shard)
+    group = group_of()
+    heard = all_well(group)
     for node in ("n2", "n3"):
         if others == "empty":
             heard.beats[node] = replace(heard.beats[node], incarnation="new")
         else:
             (heard.down if others == "down" else heard.full).add(node)
-    assert next_roles(shard, map_of(shard, nodes=3), heard) == Roles(MEMBERS[:1], "n1")
+    assert next_roles(group, map_of(group, nodes=3), heard) == Roles(MEMBERS[:1], "n1")
 
 
 def test_one_witness_is_enough_only_when_all_nodes_that_are_up_have_been_heard() -> None:
     """One of them may have seen a newer map, which the store has forgotten (R10)."""
-    shard = shard_of()
-    heard = all_well(shard)
-    heard.beats["n4"] = replace(beat(4, shard), shards=[])
+    group = group_of()
+    heard = all_well(group)
+    heard.beats["n4"] = replace(beat(4, group), groups=[])
     heard.down |= {"n2", "n3", "n5"}
     heard_ns = {"n1": 11, "n4": 9}
     heard.fell_ns, heard.heard_ns = lambda _: 10, lambda node: heard_ns.get(node, 0)
-    map = map_of(shard)
-    assert (next_roles(shard, map, heard), nodes_to_ask(map, heard)) == (None, {"n4"})
+    map = map_of(group)
+    assert (next_roles(group, map, heard), nodes_to_ask(map, heard)) == (None, {"n4"})
     heard_ns["n4"] = 11
-    assert next_roles(shard, map, heard) == Roles(MEMBERS[:1], "n1")
+    assert next_roles(group, map, heard) == Roles(MEMBERS[:1], "n1")
 
 
 def test_without_enough_to_seal_nothing_is_begun() -> None:
     """It could only leave the map under an epoch that nobody can open."""
-    shard = shard_of()
-    heard = all_well(shard)
+    group = group_of()
+    heard = all_well(group)
     heard.down |= {"n1", "n2"}
-    assert next_roles(shard, map_of(shard), heard) is None
+    assert next_roles(group, map_of(group), heard) is None
 
 
 def test_the_survivor_of_two_goes_on_alone() -> None:
-    shard = shard_of(2)
-    heard = all_well(shard)
+    group = group_of(2)
+    heard = all_well(group)
     heard.down.add("n1")
-    assert next_roles(shard, map_of(shard, nodes=2), heard) == Roles(MEMBERS[1:2], "n2")
+    assert next_roles(group, map_of(group, nodes=2), heard) == Roles(MEMBERS[1:2], "n2")
 
 
 def test_another_disk_under_the_same_name_is_another_member() -> None:
-    shard = shard_of()
-    heard = all_well(shard)
+    group = group_of()
+    heard = all_well(group)
     heard.beats["n3"] = replace(heard.beats["n3"], incarnation="new")
-    assert next_roles(shard, map_of(shard), heard) == Roles(MEMBERS[:2], "n1")
+    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[:2], "n1")
 
 
 def test_a_spare_node_becomes_a_learner_and_then_a_member() -> None:
-    shard = shard_of(2)
-    heard = all_well(shard)
-    heard.beats["n4"] = replace(beat(4, shard), shards=[])
-    roles = next_roles(shard, map_of(shard), heard)
+    group = group_of(2)
+    heard = all_well(group)
+    heard.beats["n4"] = replace(beat(4, group), groups=[])
+    roles = next_roles(group, map_of(group), heard)
     assert roles == Roles(MEMBERS[:2], "n1", (MEMBERS[3],))
-    learning = replace(shard, epoch=6, token="t6", learners=roles.learners)
+    learning = replace(group, epoch=6, token="t6", learners=roles.learners)
     assert next_roles(learning, map_of(learning), heard) is None, "not heard of as a learner yet"
     caught_up = all_well(learning)
     roles = next_roles(learning, map_of(learning), caught_up)
@@ -231,202 +232,156 @@ def test_a_spare_node_becomes_a_learner_and_then_a_member() -> None:
 
 
 def test_a_learner_that_lags_stays_one() -> None:
-    shard = shard_of(2, learners=(MEMBERS[3],))
-    heard = all_well(shard)
-    heard.beats["n1"].shards[0].commit_seq = 100_000
-    assert next_roles(shard, map_of(shard), heard) is None
+    group = group_of(2, learners=(MEMBERS[3],))
+    heard = all_well(group)
+    heard.beats["n1"].groups[0].commit_seq = 100_000
+    assert next_roles(group, map_of(group), heard) is None
 
 
 def test_a_member_that_needs_a_snapshot_leaves() -> None:
-    shard = shard_of()
-    heard = all_well(shard)
-    heard.beats["n2"].shards[0].status = "needs_snapshot"
-    assert next_roles(shard, map_of(shard), heard) == Roles((MEMBERS[0], MEMBERS[2]), "n1")
+    group = group_of()
+    heard = all_well(group)
+    heard.beats["n2"].groups[0].status = "needs_snapshot"
+    assert next_roles(group, map_of(group), heard) == Roles((MEMBERS[0], MEMBERS[2]), "n1")
 
 
 def test_the_primary_goes_on_alone_when_one_member_is_lost_and_the_other_needs_a_snapshot() -> None:
     """Both that are there promise; without the change nothing would ever commit (found by a seed)."""
-    shard = shard_of()
-    heard = all_well(shard)
+    group = group_of()
+    heard = all_well(group)
     heard.down.add("n3")
-    heard.beats["n2"].shards[0].status = "needs_snapshot"
-    assert next_roles(shard, map_of(shard), heard) == Roles((MEMBERS[0],), "n1")
+    heard.beats["n2"].groups[0].status = "needs_snapshot"
+    assert next_roles(group, map_of(group), heard) == Roles((MEMBERS[0],), "n1")
 
 
 def test_a_member_that_needs_a_snapshot_is_no_part_of_a_takeover() -> None:
-    """It is sealed, and could never take the opening entry: the shard would not be served again (found by a seed)."""
-    shard = shard_of()
-    heard = all_well(shard)
+    """It is sealed, and could never take the opening entry: the group would not be served again (found by a seed)."""
+    group = group_of()
+    heard = all_well(group)
     heard.down.add("n1")
-    heard.beats["n2"].shards[0].status = "needs_snapshot"
-    heard.beats["n2"].shards[0].last = (1, 1)
-    assert next_roles(shard, map_of(shard), heard) == Roles((MEMBERS[2],), "n3")
+    heard.beats["n2"].groups[0].status = "needs_snapshot"
+    heard.beats["n2"].groups[0].last = (1, 1)
+    assert next_roles(group, map_of(group), heard) == Roles((MEMBERS[2],), "n3")
 
 
 def test_an_attempt_with_a_member_that_needs_a_snapshot_gives_way_to_one_without() -> None:
     """Its primary is sent to open again and again, and W of its members never have the opening entry (a seed found a
-    shard of which one of two needed a snapshot: it was not served again)."""
-    tried = role_changes.reconfigured(shard_of(), Roles(MEMBERS[1:3], "n3"), 6, "t6")
+    group of which one of two needed a snapshot: it was not served again)."""
+    tried = role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n3"), 6, "t6")
     heard = heard_of(tried, beat(2, tried), beat(3, tried, "opening", seq=11))
-    heard.running["s1"] = (6, "t6")
+    heard.running["g1"] = (6, "t6")
     assert next_roles(tried, map_of(tried), heard) is None, "it is under way"
-    heard.beats["n3"].shards[0].status = "needs_snapshot"
+    heard.beats["n3"].groups[0].status = "needs_snapshot"
     assert next_roles(tried, map_of(tried), heard) is None, "n3 said so before it was chosen"
-    heard.beats["n2"].shards[0].status = "needs_snapshot"
+    heard.beats["n2"].groups[0].status = "needs_snapshot"
     assert next_roles(tried, map_of(tried), heard) == Roles((MEMBERS[2],), "n3")
 
 
 def test_a_smaller_replication_factor_lets_a_backup_go() -> None:
-    shard = shard_of()
-    roles = next_roles(shard, map_of(shard, factor=2), all_well(shard))
+    group = group_of(factor=2)
+    roles = next_roles(group, map_of(group), all_well(group))
     assert roles is not None
     assert (len(roles.members), roles.primary) == (2, "n1")
 
 
 def test_a_smaller_replication_factor_keeps_the_member_in_another_zone() -> None:
-    shard = shard_of()
-    map = map_of(shard, factor=2)
+    group = group_of(factor=2)
+    map = map_of(group)
     zones = {id: replace(node, zone="ab"[id == "n3"]) for id, node in map.nodes.items()}
-    roles = next_roles(shard, replace(map, nodes=zones), all_well(shard))
+    roles = next_roles(group, replace(map, nodes=zones), all_well(group))
     assert roles == Roles((MEMBERS[0], MEMBERS[2]), "n1")
 
 
 def test_an_operator_moves_the_primary() -> None:
-    shard = shard_of()
-    heard = all_well(shard)
-    heard.transfers["s1"] = "n3"
-    assert next_roles(shard, map_of(shard), heard) == Roles(MEMBERS[:3], "n3")
+    group = group_of()
+    heard = all_well(group)
+    heard.transfers["g1"] = "n3"
+    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[:3], "n3")
 
 
 def test_one_that_was_down_lately_is_passed_over_as_a_primary() -> None:
-    shard = shard_of()
-    beats = [beat(1, shard, "restarted"), beat(2, shard, seq=12), beat(3, shard, seq=11)]
-    heard = heard_of(shard, *beats)
+    group = group_of()
+    beats = [beat(1, group, "restarted"), beat(2, group, seq=12), beat(3, group, seq=11)]
+    heard = heard_of(group, *beats)
     heard.on_probation |= {"n1", "n2"}
-    assert next_roles(shard, map_of(shard), heard) == Roles(MEMBERS[:3], "n3")
+    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[:3], "n3")
 
 
 def test_where_all_were_down_lately_one_of_them_goes_on() -> None:
-    shard = shard_of()
-    beats = [beat(1, shard, "restarted"), beat(2, shard, seq=12), beat(3, shard, seq=11)]
-    heard = heard_of(shard, *beats)
+    group = group_of()
+    beats = [beat(1, group, "restarted"), beat(2, group, seq=12), beat(3, group, seq=11)]
+    heard = heard_of(group, *beats)
     heard.on_probation |= {"n1", "n2", "n3"}
-    assert next_roles(shard, map_of(shard), heard) == Roles(MEMBERS[:3], "n2")
+    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[:3], "n2")
 
 
 @pytest.mark.parametrize("why", ["held", "not heard since"])
 def test_one_that_may_be_gone_again_is_no_learner(why: str) -> None:
-    shard = shard_of(2)
-    heard = all_well(shard)
-    heard.beats["n4"] = replace(beat(4, shard), shards=[])
+    group = group_of(2)
+    heard = all_well(group)
+    heard.beats["n4"] = replace(beat(4, group), groups=[])
     if why == "held":
         heard.quarantined.add("n4")
     else:
-        heard.since_ns["s1"], heard.heard_ns = 10, lambda node: 9 if node == "n4" else 11
-    assert next_roles(shard, map_of(shard), heard) is None
-    assert nodes_to_ask(map_of(shard), heard) == (set() if why == "held" else {"n4"})
+        heard.since_ns["g1"], heard.heard_ns = 10, lambda node: 9 if node == "n4" else 11
+    assert next_roles(group, map_of(group), heard) is None
+    assert nodes_to_ask(map_of(group), heard) == (set() if why == "held" else {"n4"})
 
 
 def test_learners_and_their_primaries_are_asked() -> None:
-    shard = shard_of(2, learners=(MEMBERS[3],))
-    assert nodes_to_ask(map_of(shard), all_well(shard)) == {"n1", "n4"}
+    group = group_of(2, learners=(MEMBERS[3],))
+    assert nodes_to_ask(map_of(group), all_well(group)) == {"n1", "n4"}
 
 
 def test_the_target_of_a_move_is_asked_if_it_was_not_heard_since_the_epoch_began() -> None:
-    """Moves and merges of empty shards took as long as it was to the next heartbeats."""
-    shard = shard_of(move=("n1", "n4"))
-    heard = all_well(shard)
-    assert nodes_to_ask(map_of(shard), heard) == set()
-    heard.since_ns["s1"], heard.heard_ns = 10, lambda node: 9 if node == "n4" else 11
-    assert nodes_to_ask(map_of(shard), heard) == {"n4"}
-
-
-def test_the_members_of_shards_that_are_merged_are_asked_in_the_same_way() -> None:
-    left = shard_of(end=b"m")
-    map = map_of(left)
-    right = shard_of(id="s2", start=b"m", heir="s1")
-    map = replace(map, shards={"s1": left, "s2": right})
-    heard = all_well(left)
-    heard.since_ns["s2"], heard.heard_ns = 10, lambda node: 9 if node == "n2" else 11
-    assert nodes_to_ask(map, heard) == {"n2"}
+    """Otherwise the move of an empty group would wait for the next heartbeats."""
+    group = group_of(move=("n1", "n4"))
+    heard = all_well(group)
+    assert nodes_to_ask(map_of(group), heard) == set()
+    heard.since_ns["g1"], heard.heard_ns = 10, lambda node: 9 if node == "n4" else 11
+    assert nodes_to_ask(map_of(group), heard) == {"n4"}
 
 
 def test_without_automatic_failover_a_silent_primary_stays_one_until_an_operator_says_so() -> None:
-    shard = shard_of()
-    heard = all_well(shard)
+    group = group_of()
+    heard = all_well(group)
     heard.auto_failover = False
     heard.down.add("n1")
-    assert next_roles(shard, map_of(shard), heard) is None
-    heard.failovers.add("s1")
-    assert next_roles(shard, map_of(shard), heard) == Roles(MEMBERS[1:3], "n2")
+    assert next_roles(group, map_of(group), heard) is None
+    heard.failovers.add("g1")
+    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[1:3], "n2")
 
 
 def test_without_automatic_failover_a_restarted_primary_goes_on_itself() -> None:
-    shard = shard_of()
-    beats = [beat(1, shard, "restarted", 10), beat(2, shard, seq=12), beat(3, shard, seq=11)]
-    heard = heard_of(shard, *beats)
+    group = group_of()
+    beats = [beat(1, group, "restarted", 10), beat(2, group, seq=12), beat(3, group, seq=11)]
+    heard = heard_of(group, *beats)
     heard.auto_failover = False
-    assert next_roles(shard, map_of(shard), heard) == Roles(MEMBERS[:3], "n1")
+    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[:3], "n1")
 
 
-def test_all_shards_of_a_dead_node_change_hands_in_one_change_of_the_map() -> None:
-    base = shard_of()
-    shards = {f"s{i}": replace(base, id=f"s{i}", token=f"t{i}") for i in range(200)}
-    map = replace(map_of(base, nodes=3), shards=shards)
-    reports = [replace(beat(1, base).shards[0], id=id) for id in shards]
-    beats = [replace(beat(n, base), shards=reports) for n in (1, 2, 3)]
+def test_all_groups_of_a_dead_node_change_hands_in_one_change_of_the_map() -> None:
+    base = group_of()
+    groups = {f"g{i}": replace(base, id=f"g{i}", token=f"t{i}") for i in range(200)}
+    map = a_map(*groups.values(), nodes=map_of(base, nodes=3).nodes.values())
+    reports = [replace(beat(1, base).groups[0], id=id) for id in groups]
+    beats = [replace(beat(n, base), groups=reports) for n in (1, 2, 3)]
     heard = heard_of(base, *beats)
     heard.down.add("n1")
     map = replace(map, nodes={**map.nodes, "n1": replace(map.nodes["n1"], state=NodeState.DOWN)})
     tokens = count()
     changed = plan.next_map(map, heard, Knobs(), lambda: f"new{next(tokens)}")
     assert changed.map_version == map.map_version + 1
-    assert {shard.primary for shard in changed.shards.values()} == {"n2"}
-    assert {shard.state for shard in changed.shards.values()} == {ShardState.RECOVERING}
-    assert len({shard.epoch for shard in changed.shards.values()}) == 200
-
-
-def many_of(members: int, *, count: int = 50) -> tuple[ShardMap, ClusterView]:
-    """So many shards under n1, all of them well; one member short where `members` is 2."""
-    base = shard_of(members)
-    shards = {f"s{i}": replace(base, id=f"s{i}", token=f"t{i}") for i in range(count)}
-    beats = [Heartbeat("n3", "i3", (1, "r"))]
-    for n in range(1, members + 1):
-        report = beat(n, base, "active" if n == 1 else "following").shards[0]
-        reports = [replace(report, id=id, token=shard.token) for id, shard in shards.items()]
-        beats.append(replace(beat(n, base), shards=reports))
-    return replace(map_of(base, nodes=3), shards=shards), heard_of(base, *beats)
-
-
-def begun(map: ShardMap, heard: ClusterView) -> int:
-    """How many shards the next map reconfigures."""
-    changed = plan.next_map(map, heard, Knobs(), lambda: "new")
-    return [shard.state for shard in changed.shards.values()].count(ShardState.RECOVERING)
-
-
-def test_shards_that_are_served_take_their_steps_a_few_at_a_time() -> None:
-    """Each stands still for a moment; a dead node's shards do so anyway, and are not made to wait."""
-    map, heard = many_of(2)
-    assert begun(map, heard) == plan.PLANNED_MAX
-    heard.changing = plan.PLANNED_MAX - 1
-    assert begun(map, heard) == 1
-    heard.down.add("n1")
-    assert begun(map, heard) == 50
-
-
-def test_shards_that_cannot_commit_are_not_made_to_wait() -> None:
-    """Of two members the backup is dead: only without it can the primary go on."""
-    map, heard = many_of(2)
-    heard.down.add("n2")
-    heard.changing = plan.PLANNED_MAX
-    assert begun(map, heard) == 50
+    assert {group.primary for group in changed.groups.values()} == {"n2"}
+    assert {group.state for group in changed.groups.values()} == {GroupState.RECOVERING}
+    assert len({group.epoch for group in changed.groups.values()}) == 200
 
 
 # ---- what proves a change of the map ----
 
 
 class Coordinator:
-    """An active coordinator over a map in which n1, the primary of s1, has just restarted or has another status."""
+    """An active coordinator over a map in which n1, the primary of g1, has just restarted or has another status."""
 
     def __init__(
         self, knobs: Knobs | None = None, map: ShardMap | None = None, primary: str = "restarted"
@@ -436,7 +391,7 @@ class Coordinator:
         config = CoordinatorConfig("c1", Subjects("x"), lambda: f"token{next(tokens)}")
         self.machine = CoordinatorMachine(config, knobs or Knobs())
         self.now_ns = SECOND_NS
-        self.map = map or map_of(shard_of(), nodes=3)
+        self.map = map or map_of(group_of(), nodes=3)
         self.machine.start(self.now_ns)
         self.answer(self.take(StoreGet), 0, None)
         cas = self.take(StoreCas)
@@ -449,9 +404,9 @@ class Coordinator:
         """What each node says about itself."""
         beats: dict[str, bytes] = {}
         for node, status in self.statuses.items():
-            heartbeat = beat(node, shard_of(), status)
-            reports = [replace(heartbeat.shards[0], id=id) for id in self.map.shards]
-            beats[f"n{node}"] = replace(heartbeat, shards=reports).encode()
+            heartbeat = beat(node, group_of(), status)
+            reports = [replace(heartbeat.groups[0], id=id) for id in self.map.groups]
+            beats[f"n{node}"] = replace(heartbeat, groups=reports).encode()
         return beats
 
     def beat(self) -> None:
@@ -484,7 +439,7 @@ def seals(effects: list[Any]) -> list[str]:
 def test_nothing_is_sealed_before_the_change_is_known_to_be_made() -> None:
     coordinator = Coordinator()
     cas = coordinator.take(StoreCas)
-    assert cas.document["shards"]["s1"]["state"] == "recovering"
+    assert cas.document["groups"]["g1"]["state"] == "recovering"
     coordinator.step(Stored(cas.correlation, failure="no answer"))
     coordinator.pass_ms(300)
     effects = coordinator.effects()
@@ -506,14 +461,14 @@ def test_a_change_that_another_made_is_not_ones_own() -> None:
 
 
 def test_only_the_attempt_that_opened_becomes_active() -> None:
-    shard = shard_of(state=ShardState.RECOVERING, last_active=Configuration(4, "t4", MEMBERS[:3]))
-    old, heard = map_of(shard), all_well(shard)
-    heard.running = {"s1": (5, "t5")}
-    heard.opened = {"s1": (5, "another")}
+    group = group_of(state=GroupState.RECOVERING, last_active=Configuration(4, "t4", MEMBERS[:3]))
+    old, heard = map_of(group), all_well(group)
+    heard.running = {"g1": (5, "t5")}
+    heard.opened = {"g1": (5, "another")}
     assert plan.next_map(old, heard, Knobs(), lambda: "w") is old
-    heard.opened = {"s1": (5, "t5")}
+    heard.opened = {"g1": (5, "t5")}
     new = plan.next_map(old, heard, Knobs(), lambda: "w")
-    assert new.shards["s1"].state is ShardState.ACTIVE
+    assert new.groups["g1"].state is GroupState.ACTIVE
 
 
 # ---- attempts that come to nothing ----
@@ -532,36 +487,36 @@ def answer_requests(coordinator: Coordinator, effects: list[Any], answers: dict[
 def test_a_primary_that_cannot_get_the_longest_log_makes_way_for_who_has_it() -> None:
     coordinator = Coordinator()
     cas = coordinator.take(StoreCas)
-    record = cas.document["shards"]["s1"]
+    record = cas.document["groups"]["g1"]
     epoch, token, primary = record["epoch"], record["token"], record["primary"]
     assert primary == "n1"
     coordinator.answer(cas, 3, cas.document)
-    sealed = {"type": "sealed", "shard": "s1", "epoch": epoch, "token": token}
+    sealed = {"type": "sealed", "group": "g1", "epoch": epoch, "token": token}
     ends = {"n1": {**sealed, "last": [5, 10]}, "n3": {**sealed, "last": [5, 3000]}}
     answer_requests(coordinator, coordinator.effects(), ends)
     refusal = {"type": "refused", "reason": "trimmed", "unreached": [epoch, token]}
     answer_requests(coordinator, coordinator.effects(), {"n1": refusal})
-    again = coordinator.take(StoreCas).document["shards"]["s1"]
+    again = coordinator.take(StoreCas).document["groups"]["g1"]
     assert (again["epoch"], again["primary"]) == (epoch + 1, "n3")
 
 
-def test_a_seal_that_arrives_after_its_attempt_became_active_does_not_stop_the_shard() -> None:
+def test_a_seal_that_arrives_after_its_attempt_became_active_does_not_stop_the_group() -> None:
     """The store has the change, its answer is late, and a node that has read it is asked to seal once more."""
     coordinator = Coordinator()
     cas = coordinator.take(StoreCas)
     coordinator.answer(cas, 3, cas.document)
     begun = from_document(cas.document)
-    active = replace(begun.shards["s1"], state=ShardState.ACTIVE, last_active=None, attempts=())
+    active = replace(begun.groups["g1"], state=GroupState.ACTIVE, last_active=None, attempts=())
     refusal = {
-        "type": "refused", "reason": "the map has forgotten", "forgotten": shard_to_document(active)
+        "type": "refused", "reason": "the map has forgotten", "forgotten": group_to_document(active)
     }  # fmt: skip
     answer_requests(coordinator, coordinator.effects(), {"n2": refusal})
-    newer = begun.changed(shards={"s1": active}, writer="w")
+    newer = begun.changed(groups={"g1": active}, writer="w")
     coordinator.answer(coordinator.take(StoreGet), 4, to_document(newer))
     for node, status in coordinator.statuses.items():
         heartbeat = beat(node, active, status)
         coordinator.step(Received("heartbeat", heartbeat.node, heartbeat.encode()))
-    assert coordinator.take(StoreCas).document["shards"]["s1"]["epoch"] > active.epoch
+    assert coordinator.take(StoreCas).document["groups"]["g1"]["epoch"] > active.epoch
 
 
 def test_an_operator_s_primary_comes_although_another_epoch_was_about_to_begin() -> None:
@@ -570,27 +525,27 @@ def test_an_operator_s_primary_comes_although_another_epoch_was_about_to_begin()
     order = encode_json({"shard": "s1", "to": "n2"})
     coordinator.step(Received("admin", "transfer", order, "reply"))
     coordinator.answer(cas, 3, cas.document)
-    begun = from_document(cas.document).shards["s1"]
+    begun = from_document(cas.document).groups["g1"]
     assert begun.primary == "n1"
-    attempt = {"shard": "s1", "epoch": begun.epoch, "token": begun.token}
+    attempt = {"group": "g1", "epoch": begun.epoch, "token": begun.token}
     sealed = {"type": "sealed", **attempt, "last": [5, 10]}
     answer_requests(coordinator, coordinator.effects(), {"n1": sealed, "n2": sealed})
-    opened = {"type": "opened", **attempt, "last": [begun.epoch, 11]}
+    opened = {"type": "opened", **attempt}
     answer_requests(coordinator, coordinator.effects(), {"n1": opened})
     cas = coordinator.take(StoreCas)
     coordinator.answer(cas, 4, cas.document)
     for node, status in {1: "active", 2: "following", 3: "following"}.items():
         heartbeat = beat(node, begun, status)
         coordinator.step(Received("heartbeat", heartbeat.node, heartbeat.encode()))
-    assert coordinator.take(StoreCas).document["shards"]["s1"]["primary"] == "n2"
+    assert coordinator.take(StoreCas).document["groups"]["g1"]["primary"] == "n2"
 
 
 def test_a_new_primary_says_at_once_that_the_longest_log_begins_too_far_behind() -> None:
     node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
-    node.membership.new_replica(shard_of()).log.promise(5, "t5")
-    record = role_changes.reconfigured(shard_of(), Roles(MEMBERS[:3], "n2"), 6, "t6")
+    node.membership.new_replica(group_of()).log.promise(5, "t5")
+    record = role_changes.reconfigured(group_of(), Roles(MEMBERS[:3], "n2"), 6, "t6")
     message = {
-        "type": "open", "record": shard_to_document(record), "best": (5, 9), "source": ["n1", "i1"]
+        "type": "open", "record": group_to_document(record), "best": (5, 9), "source": ["n1", "i1"]
     }  # fmt: skip
     node.step(Received("node", "n2", encode_cbor(message), "reply"), SECOND_NS)
     effects = node.take_ready(SECOND_NS).effects
@@ -609,10 +564,10 @@ def test_an_epoch_begins_with_the_right_time_although_the_message_was_late(
         "n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret", clock=lambda: clock_ms
     )  # fmt: skip
     node = NodeMachine(config, Knobs())
-    log = node.membership.new_replica(shard_of()).log
-    record = role_changes.reconfigured(shard_of(), Roles(MEMBERS[:3], "n2"), 6, "t6")
+    log = node.membership.new_replica(group_of()).log
+    record = role_changes.reconfigured(group_of(), Roles(MEMBERS[:3], "n2"), 6, "t6")
     message = {
-        "type": "open", "record": shard_to_document(record), "best": (0, 0), "source": ["n2", "i2"],
+        "type": "open", "record": group_to_document(record), "best": (0, 0), "source": ["n2", "i2"],
         "time": (9000, True),
     }  # fmt: skip
     node.step(Received("node", "n2", encode_cbor(message), "reply"), SECOND_NS)
@@ -636,22 +591,22 @@ def test_the_record_stays_small_for_a_day_without_success(refusal: str | None, m
                 elif isinstance(effect, StoreGet):
                     coordinator.answer(effect, 3 + len(begun), to_document(coordinator.map))
             if refusal:
-                record = coordinator.map.shards["s1"]
+                record = coordinator.map.groups["g1"]
                 answer = {"type": "refused", "reason": refusal, "promised": [record.epoch, "other"]}
                 answer_requests(coordinator, effects, dict.fromkeys(("n1", "n2", "n3"), answer))
         coordinator.pass_ms(60_000)
         coordinator.beat()
-    attempts = coordinator.map.shards["s1"].attempts
+    attempts = coordinator.map.groups["g1"].attempts
     assert len(attempts) == len(begun) - 1
     assert begun[1] - begun[0] <= 60 * SECOND_NS
     assert len(attempts) < most
 
 
 def test_a_primary_that_was_never_active_hears_of_the_next_attempt() -> None:
-    """A shard without a past has nobody to seal, so only the next primary can tell (found by a seed)."""
+    """A group without a past has nobody to seal, so only the next primary can tell (found by a seed)."""
     node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     node.is_running = True
-    first = shard_of(token="t5", state=ShardState.RECOVERING, primary="n2")
+    first = group_of(token="t5", state=GroupState.RECOVERING, primary="n2")
     log = node.membership.new_replica(first).log
     subscribed: set[str] = set()
     log.open(first, 0)
@@ -673,8 +628,8 @@ def test_a_seal_report_covers_what_is_still_on_its_way_to_the_disk() -> None:
     """It will be acknowledged: the answer waits for the disk, and names it."""
     config = NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret")
     node = NodeMachine(config, Knobs())
-    shard = shard_of(token="t5")
-    replica = node.membership.new_replica(shard)
+    group = group_of(token="t5")
+    replica = node.membership.new_replica(group)
     replica.log.promise(5, "t5")
     for _ in range(2):
         ready = node.take_ready(SECOND_NS)
@@ -683,20 +638,20 @@ def test_a_seal_report_covers_what_is_still_on_its_way_to_the_disk() -> None:
     primary = NodeMachine(
         NodeConfig("n1", "i1", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs()
     )
-    opening = primary.membership.new_replica(shard).log
-    opening.open(replace(shard, state=ShardState.RECOVERING), 0)
+    opening = primary.membership.new_replica(group).log
+    opening.open(replace(group, state=GroupState.RECOVERING), 0)
     rows, _ = opening.take_rows()
     message = {
-        "type": "append", "shard": "s1", "epoch": 5, "token": "t5", "from": "n1",
+        "type": "append", "group": "g1", "epoch": 5, "token": "t5", "from": "n1",
         "to": {"n1": "i1", "n2": "i2", "n3": "i3"}, "previous": (0, 0),
         "entries": [row.body for row in rows if hasattr(row, "body")], "commit": 0,
         "round": 0, "fully_replicated": 0, "created": 0, "at": 0, "seen": {},
     }  # fmt: skip
-    node.step(Received("replicate", "s1", encode_cbor(message)), SECOND_NS)
+    node.step(Received("replicate", "g1", encode_cbor(message)), SECOND_NS)
     in_flight = node.take_ready(SECOND_NS).append
     assert in_flight is not None
-    later = role_changes.reconfigured(shard, Roles(MEMBERS[1:3], "n2"), 6, "t6")
-    seal = {"type": "seal", "record": shard_to_document(later), "incarnation": "i2"}
+    later = role_changes.reconfigured(group, Roles(MEMBERS[1:3], "n2"), 6, "t6")
+    seal = {"type": "seal", "record": group_to_document(later), "incarnation": "i2"}
     node.step(Received("node", "n2", encode_cbor(seal), "reply"), SECOND_NS)
     ready = node.take_ready(SECOND_NS)
     assert replies(ready.effects) == []
@@ -704,57 +659,6 @@ def test_a_seal_report_covers_what_is_still_on_its_way_to_the_disk() -> None:
     node.step(AppendCompleted(ready.append.ticket), SECOND_NS)
     (report,) = replies(node.take_ready(SECOND_NS).effects)
     assert (report["type"], report["last"]) == ("sealed", [5, 1])
-
-
-def test_all_shards_of_a_takeover_are_sealed_by_one_message_to_each_member() -> None:
-    shards = {id: shard_of(id=id) for id in ("s1", "s2")}
-    coordinator = Coordinator(map=replace(map_of(shard_of(), nodes=3), shards=shards))
-    cas = coordinator.take(StoreCas)
-    coordinator.answer(cas, 3, cas.document)
-    asked = [effect for effect in coordinator.effects() if isinstance(effect, Request)]
-    bodies = [decode_cbor(request.body) for request in asked]
-    assert [body["type"] for body in bodies] == ["seals"] * 3
-    records = [item["record"] for item in bodies[1]["items"]]
-    assert [record["id"] for record in records] == ["s1", "s2"]
-    sealed = [
-        {
-            "type": "sealed",
-            "shard": r["id"],
-            "epoch": r["epoch"],
-            "token": r["token"],
-            "last": [5, 10],
-        }
-        for r in records
-    ]
-    for request, items in zip(asked[:2], (sealed, [{}, sealed[1]]), strict=True):
-        answer = encode_cbor({"type": "seals", "items": items})
-        coordinator.step(Responded(request.correlation, answer))
-    opened = [effect for effect in coordinator.effects() if isinstance(effect, Request)]
-    assert [decode_cbor(r.body)["record"]["id"] for r in opened] == ["s2"], "s1 has one promise"
-
-
-def test_promises_that_are_asked_for_together_are_told_together_once_they_are_durable() -> None:
-    node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
-    for id in ("s1", "s2"):
-        node.membership.new_replica(shard_of(id=id)).log.promise(5, "t5")
-    later = [
-        role_changes.reconfigured(shard_of(id=id), Roles(MEMBERS[1:3], "n2"), 6, f"t{id}")
-        for id in ("s1", "s2", "s3")
-    ]
-    items = [
-        {"type": "seal", "record": shard_to_document(record), "incarnation": "i2"}
-        for record in later
-    ]
-    message = encode_cbor({"type": "seals", "items": items})
-    node.step(Received("node", "n2", message, "reply"), SECOND_NS)
-    ready = node.take_ready(SECOND_NS)
-    assert replies(ready.effects) == []
-    assert ready.append is not None
-    assert [row.promised_epoch for row in ready.append.replicas] == [6, 6]
-    node.step(AppendCompleted(ready.append.ticket), SECOND_NS)
-    (answer,) = replies(node.take_ready(SECOND_NS).effects)
-    told = [(item["type"], item.get("token")) for item in answer["items"]]
-    assert told == [("sealed", "ts1"), ("sealed", "ts2"), ("refused", None)]
 
 
 def replies(effects: list[Any]) -> list[dict[str, Any]]:
@@ -836,15 +740,33 @@ def test_a_map_that_is_lost_twice_never_has_the_same_version_twice() -> None:
 # ---- deletions ----
 
 
+def orders(effects: list[Any]) -> list[Request]:
+    requests = [effect for effect in effects if isinstance(effect, Request)]
+    return [request for request in requests if decode_cbor(request.body)["type"] == "ranges"]
+
+
 def test_a_shard_whose_primary_is_frozen_is_deleted_by_force() -> None:
-    """Its keys are not counted then."""
+    """Its keys are not counted then. The order is repeated until the log has lost them."""
     coordinator = Coordinator(Knobs(lease_s=60), primary="active")
     order = encode_json({"shard": "s1", "force": True})
     coordinator.step(Received("admin", "delete_shard", order, "reply"))
     assert not any(isinstance(effect, StoreCas) for effect in coordinator.effects())
     coordinator.pass_ms(TELL_WITHIN_NS // MILLISECOND_NS)
+    effects = coordinator.effects()
+    assert orders(effects) == [], "the store may not take the change"
+    (cas,) = [effect for effect in effects if isinstance(effect, StoreCas)]
+    coordinator.answer(cas, 3, cas.document)
+    (first,) = orders(coordinator.effects())
+    assert decode_cbor(first.body)["change"] == [8, [*WHOLE], []]
+    coordinator.pass_ms(Knobs().step_retry_ms)
+    (second,) = orders(coordinator.effects())
+    answer_requests(coordinator, [second], {"n1": {"type": "refused", "reason": "older map"}})
+    assert orders(coordinator.effects()) == []
+    coordinator.pass_ms(REFUSED_NS // MILLISECOND_NS)
+    (third,) = orders(coordinator.effects())
+    answer_requests(coordinator, [third], {"n1": {"type": "ranges", "version": 8, "ranges": []}})
     cas = coordinator.take(StoreCas)
     assert cas.document["shards"] == {}
-    coordinator.answer(cas, 3, cas.document)
+    coordinator.answer(cas, 4, cas.document)
     (reply,) = [e for e in coordinator.effects() if isinstance(e, Publish) and e.subject == "reply"]
     assert json.loads(reply.body) == {"shard": "s1", "keys": None}

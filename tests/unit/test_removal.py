@@ -10,12 +10,11 @@ import pytest
 from bus_kv.core.machine import AppendCompleted, Load, Mark, Truncation
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.shard_map import (
-    Keyspace,
+    Group,
+    GroupState,
     Member,
     Node,
     NodeState,
-    Shard,
-    ShardState,
 )  # fmt: skip
 from bus_kv.subjects import Subjects
 from nodes.kv.store import Recovered
@@ -23,16 +22,16 @@ from nodes.replication.status import Status
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from nodes.server.views import stats
-from tests.support.maps import a_map, a_shard
+from tests.support.maps import a_group, a_map
 
 A, B, C = Member("a", "i"), Member("b", "i"), Member("c", "i")
-WITH = a_shard(epoch=3, members=(A, B, C), primary="a")
+WITH = a_group(epoch=3, members=(A, B, C), primary="a")
 WITHOUT = replace(WITH, epoch=4, token="t4", members=(A, B))
 AFTER_S = 10
 
 
 class Former:
-    """Node c, which has followed epoch 3 of s1 up to seq 9, and reads a map."""
+    """Node c, which has followed epoch 3 of g1 up to seq 9, and reads a map."""
 
     def __init__(self) -> None:
         config = NodeConfig("c", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret")
@@ -44,11 +43,11 @@ class Former:
         self.version = 0
         self.take_ready()
 
-    def read_map(self, shard: Shard, factor: int = 2) -> None:
+    def read_map(self, group: Group, factor: int = 2) -> None:
         self.version += 1
         nodes = [Node(member.node, "i", NodeState.UP) for member in (A, B, C)]
-        keyspace = Keyspace(replication_factor=factor)
-        self.node._adopt(a_map(shard, version=self.version, keyspace=keyspace, nodes=nodes))
+        group = replace(group, factor=factor)
+        self.node._adopt(a_map(group, version=self.version, nodes=nodes))
 
     def pass_s(self, seconds: int) -> Any:
         """The log transaction of the turn that follows, if there is one with entries."""
@@ -62,7 +61,7 @@ class Former:
 
     @property
     def has_copy(self) -> bool:
-        return self.node.replicas["s1"].store.flusher.mark.last == 9
+        return self.node.replicas["g1"].store.flusher.mark.last == 9
 
 
 def test_a_copy_goes_after_a_while_first_the_log_then_the_state() -> None:
@@ -71,14 +70,14 @@ def test_a_copy_goes_after_a_while_first_the_log_then_the_state() -> None:
     assert former.pass_s(AFTER_S - 1) is None
     assert former.has_copy
     append = former.pass_s(1)
-    assert append.entries == [Truncation("s1", 0, keep=False)]
+    assert append.entries == [Truncation("g1", 0, keep=False)]
     (row,) = append.replicas
     assert (row.promised_epoch, row.promised_token, row.base_seq) == (4, "t4", 9), (
         "the promise stays"
     )
     assert loads(former) == [], "not before the log is gone for certain"
     former.node.step(AppendCompleted(append.ticket), former.now_ns)
-    assert [(load.shard, load.table, load.mark) for load in loads(former)] == [("s1", "", None)]
+    assert [(load.group, load.table, load.mark) for load in loads(former)] == [("g1", "", None)]
     assert not former.has_copy
     former.read_map(replace(WITHOUT, epoch=5, token="t5"))
     assert former.pass_s(2 * AFTER_S) is None, "it is empty already"
@@ -90,25 +89,25 @@ def loads(former: Former) -> list[Load]:
 
 
 @pytest.mark.parametrize(
-    ("shard", "factor"),
+    ("group", "factor"),
     [
         (WITH, 2),
         (replace(WITHOUT, learners=(C,)), 2),
         (WITHOUT, 3),
-        (replace(WITHOUT, state=ShardState.RECOVERING), 2),
+        (replace(WITHOUT, state=GroupState.RECOVERING), 2),
     ],
     ids=["a member", "a learner", "a member is missing", "an attempt"],
 )
-def test_a_copy_that_may_be_needed_stays(shard: Shard, factor: int) -> None:
+def test_a_copy_that_may_be_needed_stays(group: Group, factor: int) -> None:
     former = Former()
-    former.read_map(shard, factor)
+    former.read_map(group, factor)
     assert former.pass_s(2 * AFTER_S) is None
     assert former.has_copy
 
 
 def test_a_copy_stays_where_something_newer_than_the_map_is_promised() -> None:
     former = Former()
-    former.node.replicas["s1"].log.promise(5, "t5")
+    former.node.replicas["g1"].log.promise(5, "t5")
     former.read_map(WITHOUT)
     former.pass_s(2 * AFTER_S)
     assert former.has_copy
@@ -123,7 +122,7 @@ def test_who_comes_back_in_time_keeps_its_copy() -> None:
     former.read_map(replace(WITHOUT, epoch=6, token="t6"))
     former.pass_s(1)
     assert former.has_copy
-    assert former.node.replicas["s1"].log.status is not Status.ACTIVE
+    assert former.node.replicas["g1"].log.status is not Status.ACTIVE
 
 
 def test_a_kept_copy_does_not_count_as_a_replica() -> None:

@@ -1,4 +1,4 @@
-"""One replica over a state on disk, against a plain dictionary: writes, reads, scans, flushes, evictions and restarts.
+"""One replica over a state on disk, against a plain dictionary: writes, reads, scans, losses, flushes, restarts.
 
 The disk answers in two steps that other things may come between: it looks, and later it tells. A flush is on disk when
 it looks; so a restart in between finds a mark that nobody was told of.
@@ -9,33 +9,37 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from bus_kv.core.machine import EntryRow, Flush, KeysAfter, Lookup
+from bus_kv.errors import BusKVError, ShardUnavailable, WrongShard
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.commands import touch
+from bus_kv.protocol.messages import RangesChange
+from bus_kv.protocol.ranges import HASH_BYTES, NO_TOKENS, Ranges, token_range
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.shard_map import HASH_BYTES, Member
+from bus_kv.protocol.shard_map import Member
 from bus_kv.protocol.sizes import Sizes
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
 from nodes.replication.local_log import Environment
 from nodes.server.replica import Replica
+from nodes.server.tokens import to_tokens
 from tests.simulator import state
-from tests.support.maps import a_shard
+from tests.support.maps import KEYSPACE, PREFIX, WHOLE, a_group
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.errors import BusKVError
     from bus_kv.protocol.requests import KeyRange
 
 KEYS = st.sampled_from([b"a", b"b", b"c", b"ca", b"cc-hash-k", b"d", b"dd-hash-j", b"\xff"])
-"""Two of them are such as the tokens of the keys k and j."""
+"""Two of them are such as the positions of the keys k and j."""
 FILTERS = st.sampled_from([None, None, (b"", b"k"), (b"k", None), (b"j", b"k")])
 
 
@@ -56,7 +60,7 @@ ALL_BYTES = 1 << 20
 TTL_MS = 200_000
 """Longer than a run lasts without `lifetimes_end`."""
 LATE_NS = 2**62
-SHARD = a_shard(epoch=0, token="t", members=(Member("n1", "i"),))
+GROUP = a_group(epoch=0, token="t", members=(Member("n1", "i"),))
 
 
 class ReplicaMachine(RuleBasedStateMachine):
@@ -66,10 +70,10 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.versions: dict[bytes, b.Version | None] = {}
         self.mortal: set[bytes] = set()
         """Keys with a lifetime."""
-        self.disk = state.Shard()
+        self.disk = state.Group()
         self.log: list[EntryRow] = []
         self.now_ns = 0
-        self.number = 0
+        self.number = self.losses = 0
         self.sent: list[tuple[Batch, BatchReply]] = []
         """Writes with their answers, to be sent again."""
         self.late: list[Batch] = []
@@ -93,6 +97,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             dedup_window_ms=1000 * TTL_MS,
         )
         self.restart()
+        self.change(NO_TOKENS, WHOLE)
 
     @rule()
     def restart(self) -> None:
@@ -103,17 +108,17 @@ class ReplicaMachine(RuleBasedStateMachine):
             lambda query, then: self.asked.append((query, then, None)), lambda: self.now_ns
         )
         own, sizes = Member("n1", "i"), Sizes(1 << 20)
-        self.replica = Replica(SHARD, own, self.knobs, sizes, recovered, environment)
+        self.replica = Replica(GROUP, own, self.knobs, sizes, recovered, environment)
         # Less than a reply takes, so that few and small values fill it.
         self.replica.store.loader.values_bytes_max = self.lookup_bytes
         for row in self.log:
             if row.last > self.disk.mark.last:
                 self.replica.log.replay(row)
         epoch = self.replica.log.last[0] + 1
-        shard = replace(SHARD, epoch=epoch, token=f"t{epoch}")
-        self.replica.log.open(shard, self.now_ns // 1_000_000)
+        group = replace(GROUP, epoch=epoch, token=f"t{epoch}")
+        self.replica.log.open(group, self.now_ns // 1_000_000)
         self.turn()
-        self.replica.log.activate(shard)
+        self.replica.log.activate(group)
         self.turn()
 
     def turn(self) -> None:
@@ -139,7 +144,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         query, then, _ = self.asked[i]
         if isinstance(query, Flush):
             self.disk.apply(query)
-            self.asked[i] = (query, then, [])
+            self.asked[i] = (query, then, [self.disk.mark])
         else:
             self.asked[i] = (query, then, self.disk.answer(query))
 
@@ -160,7 +165,7 @@ class ReplicaMachine(RuleBasedStateMachine):
                 if rows is None:
                     self.disk.apply(query)
                 del self.asked[i]
-                then([], None)
+                then(rows or [self.disk.mark], None)
                 return self.turn()
         return None
 
@@ -196,7 +201,47 @@ class ReplicaMachine(RuleBasedStateMachine):
             self.turn()
             self.wait_for_the_disk()
 
+    # ---- ranges ----
+
+    @rule(
+        start=st.sampled_from([b"", b"b", b"ca"]),
+        end=st.sampled_from([None, b"d"]),
+        is_flushed=st.booleans(),
+    )
+    def lose_and_gain(self, start: bytes, end: bytes | None, is_flushed: bool) -> None:
+        """A shard is deleted and made again, whatever the disk is asked just now."""
+        ranges = Ranges(token_range(PREFIX, start, end))
+        self.losses += 1
+        self.change(ranges, NO_TOKENS)
+        for key in [key for key in self.model if ranges.has(PREFIX + key)]:
+            del self.model[key], self.versions[key]
+            self.mortal.discard(key)
+        self.change(NO_TOKENS, ranges)
+        while is_flushed and self.replica.store.ranges.stale:
+            self.flush_overtakes()
+
+    def change(self, lose: Ranges, gain: Ranges) -> None:
+        self.replica.store.change_ranges(RangesChange(self.losses, lose, gain))
+        self.turn()
+
+    @rule()
+    def some_dead_rows_go(self) -> None:
+        self.disk.delete_dead(self.disk.mark.dead, 1)
+
     # ---- requests ----
+
+    def send(self, request: Request) -> None:
+        """Only a request that meets a loss may be refused."""
+        respond, losses, stale = request.respond, self.losses, self.replica.store.ranges.stale
+
+        def answered(reply: Any) -> None:
+            may_fail = stale or losses != self.losses
+            if not (may_fail and isinstance(reply, WrongShard | ShardUnavailable)):
+                respond(reply)
+
+        request.respond = answered
+        to_tokens(request, "default", {"default": KEYSPACE})
+        self.replica.submit(request)
 
     @rule(key=KEYS, value=st.binary(max_size=4))
     def write_for_a_time(self, key: bytes, value: bytes) -> None:
@@ -360,14 +405,16 @@ class ReplicaMachine(RuleBasedStateMachine):
     @rule(keys=st.lists(KEYS, min_size=1, max_size=6))
     def read_until_all_is_answered(self, keys: list[bytes]) -> None:
         """What a reply leaves out is asked for again."""
+        if self.replica.store.ranges.stale:
+            self.wait_for_the_disk()
         while keys:
             left = self.ask_for(keys)
             self.wait_for_the_disk()
             (keys,) = left
 
     def submit(self, batch: Batch, answered: Any) -> None:
-        epoch = self.replica.log.shard.epoch
-        self.replica.submit(Request(batch, batch.encode(), epoch, LATE_NS, answered))
+        epoch = self.replica.log.group.epoch
+        self.send(Request(batch, batch.encode(), epoch, LATE_NS, answered))
         self.turn()
 
     @rule(
@@ -399,7 +446,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             else:
                 assert rest == [key for key in inside if key >= position]
 
-        self.replica.submit(Request.ask(request, self.replica.log.shard.epoch, LATE_NS, answered))
+        self.send(Request.ask(request, self.replica.log.group.epoch, LATE_NS, answered))
         self.turn()
 
     @rule(limit=st.integers(1, 2), reverse=st.booleans())
@@ -414,9 +461,7 @@ class ReplicaMachine(RuleBasedStateMachine):
                 request = replace(request, end=position)
             elif position:
                 request = replace(request, start=position)
-            self.replica.submit(
-                Request.ask(request, self.replica.log.shard.epoch, LATE_NS, pages.append)
-            )
+            self.send(Request.ask(request, self.replica.log.group.epoch, LATE_NS, pages.append))
             self.turn()
             self.wait_for_the_disk()
             found += [item["key"] for item in pages[-1]["items"]]
@@ -433,7 +478,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             counts.append(page["count"])
 
         counts: list[int] = []
-        self.replica.submit(Request.ask(request, self.replica.log.shard.epoch, LATE_NS, answered))
+        self.send(Request.ask(request, self.replica.log.group.epoch, LATE_NS, answered))
         self.turn()
         self.wait_for_the_disk()
         assert counts == [len(inside)]
@@ -447,7 +492,9 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     @invariant()
     def the_counters_are_right(self) -> None:
-        if hasattr(self, "replica") and self.replica.log.commit_seq == self.replica.log.last[1]:
+        if not hasattr(self, "replica") or self.replica.store.ranges.stale:
+            return  # the flush counts what is lost
+        if self.replica.log.commit_seq == self.replica.log.last[1]:
             sizes = sum(len(key) + len(value) for key, value in self.model.items())
             assert self.replica.store.table.keys == len(self.model)
             assert self.replica.store.table.data_bytes == sizes
@@ -583,17 +630,13 @@ def test_two_copies_of_a_delete_prefix_delete_once() -> None:
     )  # fmt: skip
     answers: list[Any] = []
     for _ in range(2):
-        machine.replica.submit(
-            Request.ask(request, machine.replica.log.shard.epoch, LATE_NS, answers.append)
-        )
+        machine.send(Request.ask(request, machine.replica.log.group.epoch, LATE_NS, answers.append))
         machine.turn()
         answer_lookups(machine)
     machine.wait_for_the_disk()
     machine.model.pop(b"p1", None)
     machine.write([(b"p1", b"new"), (b"p2", b"new")])
-    machine.replica.submit(
-        Request.ask(request, machine.replica.log.shard.epoch, LATE_NS, answers.append)
-    )
+    machine.send(Request.ask(request, machine.replica.log.group.epoch, LATE_NS, answers.append))
     machine.turn()
     machine.wait_for_the_disk()
     machine.read([b"p1", b"p2"])
@@ -622,3 +665,38 @@ def test_what_the_disk_said_of_requests_is_not_used_after_a_second_wait_and_a_fl
     machine.flush_overtakes()
     seqs = [row[5:8] for row in machine.disk.oplog]
     assert len(seqs) == len(set(seqs))
+
+
+@pytest.mark.parametrize("cache_bytes", [1, 1 << 20])
+@pytest.mark.parametrize("is_cold", [False, True])
+def test_nothing_that_was_read_before_a_loss_is_used_after_a_new_gain(
+    cache_bytes: int, is_cold: bool
+) -> None:
+    machine, keys = rig(flush_bytes=1 << 20), [b"a", b"b", b"c", b"ca", b"d"]
+    machine.write([(key, b"old") for key in keys])
+    machine.write_for_a_time(b"c", b"old")
+    machine.flush_overtakes()
+    if is_cold:
+        machine.restart()
+    machine.replica.store.table.cache_bytes_max = cache_bytes
+    machine.read(keys)
+    machine.scan(b"", None, 3, False, False)
+    for _ in machine.asked:
+        machine.look(0)
+    machine.lose_and_gain(b"b", b"d", is_flushed=True)
+    machine.scan_to_the_end(1, reverse=False)
+    machine.read_until_all_is_answered(keys)
+    machine.write([(b"c", b"new")])
+    machine.lifetimes_end(is_restarted=False)
+    machine.scan_to_the_end(1, reverse=True)
+    machine.the_counters_are_right()
+
+
+def test_a_key_that_is_written_twice_with_the_same_end_gets_its_expire() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    machine.lifetimes_end(is_restarted=False)
+    for value in (b"1", b"2"):
+        machine.write_for_a_time(b"a", value)
+    machine.flush_overtakes()
+    machine.lifetimes_end(is_restarted=False)
+    assert machine.replica.store.table.keys == 0

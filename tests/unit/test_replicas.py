@@ -60,7 +60,7 @@ def test_a_node_says_when_what_was_done_after_a_turn_needs_another(
 ) -> None:
     node = NodeMachine(NodeConfig("n1", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     assert not node.settle(SECOND_NS)
-    question = Lookup(0, "s1", [], [b"k"], 1000)
+    question = Lookup(0, "g1", [], [b"k"], 1000)
     monkeypatch.setattr(node.replicas, "settle", lambda: node.ask(question, lambda *_: None))
     assert node.settle(SECOND_NS)
     assert node.take_ready(SECOND_NS).effects == [question]
@@ -77,7 +77,7 @@ def acknowledged(trio: Trio) -> Replicas:
     assert replicas.are_settled
     trio.put("n1", b"k", b"v")
     trio.fsync("n1")
-    assert replicas.get_unmarked("s1") is replica
+    assert replicas.get_unmarked("g1") is replica
     replica.log.commit_soon(replica.log.last[1])
     return replicas
 
@@ -94,7 +94,7 @@ def test_what_was_committed_at_a_glance_is_applied_after_the_turn(trio: Trio) ->
 def test_what_was_left_is_done_before_the_next_glance(trio: Trio) -> None:
     replicas = acknowledged(trio)
     replicas.end_turn()
-    replica = replicas.get_unmarked("s1")
+    replica = replicas.get_unmarked("g1")
     assert replica is not None
     assert replica.is_settled
     assert replicas.take_dirty() == [replica]

@@ -88,7 +88,7 @@ def test_a_put_at_one_is_answered_by_the_own_disk_and_one_at_all_by_every_disk(t
 
 def test_a_primary_answers_nothing_before_it_knows_that_it_is_active() -> None:
     trio = Trio()
-    trio.open(trio.shard)
+    trio.open(trio.group)
     trio.settle()
     assert trio["n1"].is_opened
     assert trio["n1"].commit_seq == 0
@@ -101,10 +101,10 @@ def test_an_entry_of_an_earlier_epoch_is_committed_with_the_opening_entry_only(t
     trio.deliver(trio.messages("n1"), "n2")
     trio.fsync("n1")
     trio.fsync("n2")
-    shard = trio.record("n2", "n1", "n2", "n3", epoch=2)
+    group = trio.record("n2", "n1", "n2", "n3", epoch=2)
     trio["n2"].promise(2, "t2")
     trio["n3"].promise(2, "t2")
-    trio.open(shard)
+    trio.open(group)
     trio.fsync("n2")
     before, (message,) = trio["n2"].commit_seq, trio.messages("n2")
     trio.deliver([{**message, "entries": []}], "n1")
@@ -114,7 +114,7 @@ def test_an_entry_of_an_earlier_epoch_is_committed_with_the_opening_entry_only(t
     assert trio["n2"].progress.match["n1"] == 2, "the old entry is on two of three disks"
     assert trio["n2"].commit_seq == before
     trio.settle()
-    trio.activate(shard)
+    trio.activate(group)
     assert trio["n2"].commit_seq == trio["n2"].last[1]
 
 
@@ -246,9 +246,9 @@ def test_lower_epochs_and_other_tokens_are_refused_for_ever(trio: Trio) -> None:
 
 
 def test_a_promise_is_durable_before_anything_is_acknowledged_under_it(trio: Trio) -> None:
-    shard = trio.record("n2", "n1", "n2", "n3", epoch=2)
+    group = trio.record("n2", "n1", "n2", "n3", epoch=2)
     trio["n2"].promise(2, "t2")
-    trio.open(shard)
+    trio.open(group)
     trio.fsync("n2")
     trio.nodes["n3"].tells.clear()
     trio.deliver(trio.messages("n2"), "n3")
@@ -262,12 +262,12 @@ def test_a_promise_is_durable_before_anything_is_acknowledged_under_it(trio: Tri
 def test_what_a_former_primary_had_alone_is_cut_and_the_rest_matches(trio: Trio) -> None:
     trio.put("n1", b"lost", b"1", "one", client="c", numbers=[1])
     trio.fsync("n1")
-    shard = trio.record("n2", "n2", "n3", epoch=2)
+    group = trio.record("n2", "n2", "n3", epoch=2)
     for name in ("n2", "n3"):
         trio[name].promise(2, "t2")
-    trio.open(shard)
+    trio.open(group)
     trio.settle()
-    trio.activate(shard)
+    trio.activate(group)
     trio.put("n2", b"kept", b"2")
     trio.settle()
     trio.restart("n1")
@@ -325,7 +325,7 @@ def test_a_log_that_lacks_what_is_committed_is_not_followed(trio: Trio) -> None:
     wrong.nodes["n2"].replica.log.step_down("a test")
     rows = wrong.nodes["n2"].log
     message = {
-        "type": "append", "shard": "s1", "epoch": 2, "token": "t2", "from": "n2",
+        "type": "append", "group": "g1", "epoch": 2, "token": "t2", "from": "n2",
         "to": {"n2": "i", "n3": "i"}, "previous": (0, 0), "entries": [row.body for row in rows],
         "commit": 0, "created": 0, "round": 0, "at": 0, "seen": {},
     }  # fmt: skip
@@ -407,15 +407,15 @@ def test_a_new_primary_takes_over_the_longest_sealed_log(trio: Trio) -> None:
         trio.fsync(name)
     trio.answer("n3")
     assert len(done) == 1
-    shard = trio.record("n2", "n2", "n3", epoch=2)
+    group = trio.record("n2", "n2", "n3", epoch=2)
     for name in ("n2", "n3"):
         trio[name].promise(2, "t2")
         trio.fsync(name)
     best = trio["n3"].last
-    trio["n2"].catch_up.start(trio.members[2], best, lambda: trio.open(shard))
+    trio["n2"].catch_up.start(trio.members[2], best, lambda: trio.open(group))
     trio.fetch("n2")
     trio.settle()
-    trio.activate(shard)
+    trio.activate(group)
     got = trio.get("n2", b"k")
     trio.settle()
     assert value_of(got) == b"1"
@@ -426,7 +426,7 @@ def test_a_restarted_primary_does_not_resume(trio: Trio) -> None:
     assert trio["n1"].status is Status.RESTARTED
     assert isinstance(trio.get("n1", b"k", "one")[0], BusKVError)
     with pytest.raises(AssertionError, match="R7"):
-        trio.open(trio.shard)
+        trio.open(trio.group)
 
 
 @pytest.mark.parametrize("primary", ["n1", "n2"])
@@ -439,14 +439,14 @@ def test_a_write_that_was_everywhere_stays_so_when_a_member_is_replaced(primary:
     trio.settle()
     assert trio["n1"].write_status((1, 2)) == "all"
     trio[primary].promise(2, "t2")
-    shard = trio.record(primary, "n1", "n2", epoch=2)  # n3 is lost, its successor has nothing yet
-    trio.open(shard)
+    group = trio.record(primary, "n1", "n2", epoch=2)  # n3 is lost, its successor has nothing yet
+    trio.open(group)
     trio.fsync(primary)
     other = "n2" if primary == "n1" else "n1"
     trio.deliver(trio.keep_alive(primary), other)
     trio.fsync(other)
     trio.answer(other)
-    trio.activate(shard)
+    trio.activate(group)
     trio.put(primary, b"k", b"2")
     trio.settle()
     assert trio[primary].write_status((1, 2)) == "all"
@@ -467,10 +467,10 @@ def test_a_request_is_known_after_a_takeover(trio: Trio) -> None:
     trio.settle()
     for name in ("n2", "n3"):
         trio[name].promise(2, "t2")
-    shard = trio.record("n2", "n2", "n3", epoch=2)
-    trio.open(shard)
+    group = trio.record("n2", "n2", "n3", epoch=2)
+    trio.open(group)
     trio.settle()
-    trio.activate(shard)
+    trio.activate(group)
     again = trio.put("n2", b"k", b"1", client="c", numbers=[7])
     trio.settle()
     assert again[0].versions() == [(1, 2)]
@@ -535,8 +535,8 @@ def test_a_log_that_begins_behind_what_is_asked_for_is_trimmed(
     """Also in a later epoch at a lower seq: "elsewhere" would be asked for ever."""
     replica, answers = trio.nodes["n1"].replica, list[dict[str, Any]]()
     first, records = begins[1] + 1, [Record(OPENING, {})]
-    body = Entry("s1", begins[0], first, first, begins, 0, records).encode()
-    rows = [None, [EntryRow("s1", first, begins[0], body)]]
+    body = Entry("g1", begins[0], first, first, begins, 0, records).encode()
+    rows = [None, [EntryRow("g1", first, begins[0], body)]]
     _answer_fetch(replica, replica.log.promised, (3, 5), answers.append, rows, None)
     assert [answer["type"] for answer in answers] == [expected]
 

@@ -18,6 +18,7 @@ from bus_kv.errors import (
 from bus_kv.knobs import CLIENT_CHARS_MAX, NUMBER_MAX, Knobs
 from bus_kv.protocol.batch import DELETE, GET, PUT
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.requests import (
     DataRequest,
     ReceiptRequest,
@@ -29,12 +30,12 @@ from bus_kv.protocol.requests import (
     parse_request_id,
     prefix_end,
 )  # fmt: skip
-from bus_kv.protocol.shard_map import Member, ShardState, token_of
+from bus_kv.protocol.shard_map import GroupState, Member, to_document
 from bus_kv.protocol.sizes import Sizes
 from bus_kv.subjects import Subjects
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
-from tests.support.maps import a_shard
+from tests.support.maps import a_group, a_map
 
 SIZES = Sizes(1 << 20)
 KEYS = st.binary(min_size=1, max_size=8)
@@ -190,7 +191,7 @@ def test_a_cursor_of_a_hash_keyspace_leaves_the_range_of_keys_as_it_is(
 def test_a_page_that_was_cut_goes_on_with_the_key_that_its_cursor_names(
     policy: str, reverse: bool, key: bytes
 ) -> None:
-    token = token_of(policy, key)
+    token = position_of(policy, key)
     rest = located(policy, (b"", None), reverse=reverse, cursor=cursor_at(key))
     if reverse:
         assert (rest.start, rest.end) == (b"", token + b"\0")
@@ -215,7 +216,8 @@ def test_a_node_that_does_not_serve_a_shard_says_so() -> None:
 def test_a_former_primary_refuses_only_what_is_of_its_epoch_for_good(epoch: int, code: str) -> None:
     """It hears for a moment longer what is for the next one, which may do it (found by a seed)."""
     node = NodeMachine(NodeConfig("n1", "i1", (1, "run"), Subjects(), 1 << 20, b"secret"), Knobs())
-    record = a_shard(members=(Member("n1", "i1"),), state=ShardState.RECOVERING)
+    record = a_group(members=(Member("n1", "i1"),), state=GroupState.RECOVERING)
+    node.restore_map(to_document(a_map(record)))
     replica = node.membership.new_replica(record)
     replica.log.promise(1, "t1")
     replica.log.open(record, 0)
@@ -237,7 +239,8 @@ def test_a_primary_listens_before_it_serves_and_leaves_earlier_epochs_to_their_p
     node.start(0)
     node.on_deadline(Knobs().hello_wait_ms * 1_000_000)
     members = (Member("n1", "i1"),)
-    record = a_shard(epoch=2, members=members, state=ShardState.RECOVERING)
+    record = a_group(epoch=2, members=members, state=GroupState.RECOVERING)
+    node.restore_map(to_document(a_map(record)))
     node.membership.new_replica(record).log.open(record, 0)
     append = node.take_ready(0).append
     assert append is not None

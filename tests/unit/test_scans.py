@@ -61,7 +61,7 @@ def scans_of(disk: Disk, time: Time | None = None) -> Scans:
     """Of a store that has just been started, and knows nothing but its mark."""
     recovered, time = Recovered(Mark(1, 5, 0, len(KEYS), 6 * len(KEYS))), time or Time()
     clock = lambda: time.ns  # noqa: E731
-    store = Store("s1", "default", recovered, Knobs(), Sizes(1 << 20), disk.ask, clock)
+    store = Store("g1", recovered, Knobs(), Sizes(1 << 20), disk.ask, clock)
     return Scans(store, clock)
 
 

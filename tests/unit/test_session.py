@@ -26,44 +26,43 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, decode_batch
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.shard_map import (
+    GroupState,
     Keyspace,
     Node,
     NodeState,
-    Shard,
     ShardMap,
-    ShardState,
     delta,
 )  # fmt: skip
 from bus_kv.routing.router import LATE_NS_MIN
 from bus_kv.subjects import Subjects
-from tests.support.maps import a_map, a_shard, members_of
+from tests.support.maps import a_group, a_map, a_shard, members_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-READ, WRITE = "bkv.shard.s1.read", "bkv.shard.s1.request"
+READ, WRITE = "bkv.shard.s1.read", "g1"
 MEMBERS = members_of("n1 n2 n3")
 
 
 def shard_map(version: int, level: str = "quorum", epoch: int = 3) -> ShardMap:
-    shard = a_shard(epoch=epoch, token="t", members=MEMBERS)
-    return a_map(shard, version=version, keyspace=Keyspace(consistency=level))
+    group = a_group(epoch=epoch, token="t", members=MEMBERS)
+    return a_map(group, version=version, keyspace=Keyspace(consistency=level))
 
 
-def map_of_three(version: int, state: ShardState = ShardState.ACTIVE) -> ShardMap:
-    """Shards a and b under n1, c under n2; since version 8 under epoch 4, and n3."""
+def map_of_three(version: int, state: GroupState = GroupState.ACTIVE) -> ShardMap:
+    """Groups a and b under n1, c under n2, a shard each; since version 8 under epoch 4, and n3."""
     epoch, first = (3, "n1") if version < 8 else (4, "n3")
     served: dict[str, Any] = {"epoch": epoch, "state": state}
     return a_map(
-        a_shard("a", b"", b"b", primary=first, **served),
-        a_shard("b", b"b", b"c", primary=first, **served),
-        a_shard("c", b"c", primary="n2", **served), version=version,
+        *[a_group(id, primary="n2" if id == "c" else first, **served) for id in "abc"],
+        a_shard("a", b"", b"b", group="a"), a_shard("b", b"b", b"c", group="b"),
+        a_shard("c", b"c", group="c"), version=version,
     )  # fmt: skip
 
 
 @dataclass(frozen=True)
 class Asked:
-    """A request to one shard, of a message that may hold several; or any other request."""
+    """A request to one group, which is its subject, of a message that may hold several; or any other."""
 
     correlation: int
     subject: str
@@ -80,7 +79,7 @@ def asked_in(effects: list[Any]) -> list[Asked]:
             asked.append(Asked(effect.correlation, effect.subject, effect.body))
             continue
         for place, fields in enumerate(decode_cbor(effect.body)["requests"]):
-            subject = Subjects().shard_request(fields["shard"])
+            subject = fields["group"]
             asked.append(Asked(effect.correlation, subject, encode_cbor(fields), place))
     return asked
 
@@ -297,15 +296,15 @@ def test_an_answer_that_comes_after_its_write_was_given_up_counts(is_under_way: 
     assert client.session.pending == 0
 
 
-def test_many_shards_of_a_node_are_asked_in_several_messages() -> None:
+def test_many_groups_of_a_node_are_asked_in_several_messages() -> None:
     """Each is an entry in another log: the first ones are answered while the node works on the others."""
     map = shard_map(7)
     ranges = {f"s{i}": (b"%03d" % i, b"%03d" % (i + 1)) for i in range(100)}
     shards = {
-        id: replace(map.shards["s1"], id=id, start=start, end=end)
+        id: replace(map.shards["s1"], id=id, start=start, end=end, group=id)
         for id, (start, end) in ranges.items()
     }
-    client = Client(replace(map, shards=shards))
+    client = Client(a_map(*shards.values(), version=7))
     for i in range(100):
         client.session.write(b.PUT, b"%03d" % i, b"v", i, client.now_ns)
     messages = Counter(request.correlation for request in client.sent())
@@ -444,17 +443,9 @@ def test_a_quick_call_has_many_attempts_to_miss_a_frozen_node() -> None:
 
 def test_a_shard_without_a_primary_is_still_read_at_one() -> None:
     client = Client()
-    recovering = shard_map(8, epoch=4)
-    shard = recovering.shards["s1"]
-    record = {"s1": Shard(**{**_fields(shard), "state": ShardState.RECOVERING})}
-    client.hear(
-        delta(shard_map(7), a_map(*record.values(), version=8, keyspaces=recovering.keyspaces))
-    )
+    recovering = a_map(a_group(epoch=4, state=GroupState.RECOVERING), version=8)
+    client.hear(delta(shard_map(7), recovering))
     assert client.get().subject == READ
-
-
-def _fields(shard: Shard) -> dict[str, Any]:
-    return {name: getattr(shard, name) for name in Shard.__slots__}
 
 
 # ---- the map ----
@@ -569,7 +560,7 @@ def test_calls_of_different_patience_end_each_in_its_time() -> None:
 
 
 def writes(sent: list[Asked]) -> list[Asked]:
-    return [request for request in sent if request.subject.endswith(".request")]
+    return [request for request in sent if request.place is not None]
 
 
 def suspects_of(client: Client) -> list[str]:
@@ -649,15 +640,15 @@ def test_of_a_silent_primary_one_message_at_a_time_is_asked() -> None:
     assert len(writes(client.later(Knobs().client_attempt_ms))) == 1
 
 
-def test_of_a_silent_primary_one_message_at_a_time_is_asked_for_all_its_shards() -> None:
+def test_of_a_silent_primary_one_message_at_a_time_is_asked_for_all_its_groups() -> None:
     client = Client(map_of_three(7))
     (trial,) = client.put_to(b"a")
     client.later(Knobs().suspect_after_ms)
     assert client.put_to(b"b") == [], "it would wait there, too"
-    assert [sent.subject for sent in client.put_to(b"c")] == ["bkv.shard.c.request"]
+    assert [sent.subject for sent in client.put_to(b"c")] == ["c"]
     reply = BatchReply(bytes([b.CREATED]), 3, [42])
     client.answer(trial, {"batch": reply.to_wire()})
-    assert [sent.subject for sent in client.sent()] == ["bkv.shard.b.request"]
+    assert [sent.subject for sent in client.sent()] == ["b"]
 
 
 def test_after_two_failovers_in_a_row_a_silent_primary_is_still_asked() -> None:
@@ -676,16 +667,16 @@ def test_what_waits_for_a_shard_is_not_sent_to_a_primary_that_does_not_serve_yet
     client.put_to(b"a")
     client.later(Knobs().suspect_after_ms)
     client.put_to(b"b")
-    client.hear(delta(map_of_three(7), map_of_three(8, ShardState.RECOVERING)))
+    client.hear(delta(map_of_three(7), map_of_three(8, GroupState.RECOVERING)))
     assert writes(client.sent()) == []
     assert suspects_of(client) == ["bkv.event.suspect.n1"]
-    client.hear(delta(map_of_three(8, ShardState.RECOVERING), map_of_three(9)))
+    client.hear(delta(map_of_three(8, GroupState.RECOVERING), map_of_three(9)))
     assert {sent.subject for sent in client.later(10)} == {
-        "bkv.shard.a.request", "bkv.shard.b.request",
+        "a", "b",
     }  # fmt: skip
 
 
-def test_a_shard_that_cannot_commit_holds_up_no_other_one_of_its_primary() -> None:
+def test_a_group_that_cannot_commit_holds_up_no_other_one_of_its_primary() -> None:
     client = Client(map_of_three(7))
     for _ in range(3):
         client.put_to(b"a")
@@ -695,7 +686,7 @@ def test_a_shard_that_cannot_commit_holds_up_no_other_one_of_its_primary() -> No
     for _ in range(6):
         client.put_to(b"a")
         asked += [sent.subject for sent in writes(client.later(Knobs().suspect_after_ms))]
-    assert "bkv.shard.b.request" in asked
+    assert "b" in asked
 
 
 def test_before_a_keyspace_is_said_to_be_unknown_the_map_is_read() -> None:
@@ -817,3 +808,12 @@ def test_a_piece_of_a_transaction_does_not_go_to_its_shard() -> None:
     client.session.call("txn", fields, "t", client.now_ns)
     [asked] = client.sent()
     assert asked.subject == "bkv.txn"
+
+
+def test_writes_to_shards_of_one_group_are_one_batch_and_receipts_name_their_shards() -> None:
+    client = Client(a_map(a_shard("s1", b"", b"m"), a_shard("s2", b"m"), version=7))
+    for key in (b"z", b"a"):
+        client.session.write(b.PUT, key, b"v", "put", client.now_ns)
+    (request,) = client.sent()
+    client.answer(request, {"batch": BatchReply(bytes([b.CREATED] * 2), 1, 5).to_wire()})
+    assert [(r.shard, r.version) for r in client.outcomes] == [("s2", (1, 5)), ("s1", (1, 6))]

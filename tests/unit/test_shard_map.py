@@ -10,8 +10,10 @@ from hypothesis import strategies as st
 
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import decode_change
+from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.shard_map import (
     Configuration,
+    Group,
     Keyspace,
     Member,
     Node,
@@ -20,28 +22,28 @@ from bus_kv.protocol.shard_map import (
     Shard,
     ShardMap,
     ShardState,
+    Was,
     apply_delta,
     delta,
     from_document,
     from_public,
-    shard_from_document,
-    shard_to_document,
+    stored_map,
     to_document,
-    token_of,
 )  # fmt: skip
+from tests.support.maps import a_group, a_map, a_shard
 
 KEYS = st.binary(min_size=1, max_size=4)
 BOUNDS = KEYS | st.sampled_from([b"base64:x", b"\xff\xfe", b"base64:"])
 
 
-def make_shard(id: str, start: bytes, end: bytes | None, epoch: int) -> Shard:
+def make_group(id: str, epoch: int) -> Group:
     member = Member("n1", "incarnation")
     last = (
         Configuration(epoch - 1, "before", (member, Member("n2", "other"))) if epoch > 1 else None
     )
-    return Shard(
-        id, "default", start, end, epoch, f"token-{epoch}", (member,), "n1", ShardState.ACTIVE,
-        last, ((epoch, "tried"),), (Member("n3", "learner"),),
+    return a_group(
+        id, epoch=epoch, members=(member,), last_active=last, attempts=((epoch, "tried"),),
+        learners=(Member("n3", "learner"),),
     )  # fmt: skip
 
 
@@ -49,14 +51,23 @@ def make_shard(id: str, start: bytes, end: bytes | None, epoch: int) -> Shard:
 def maps(draw: st.DrawFn, policy: str = "range") -> ShardMap:
     """Shards beside each other, some with a gap between."""
     bounds = sorted(draw(st.sets(BOUNDS, min_size=2, max_size=7)))
-    shards = {}
+    groups = {
+        f"g{n}": make_group(f"g{n}", draw(st.integers(1, 3)))
+        for n in range(draw(st.integers(1, 3)))
+    }
+    shards, was = {}, []
     for i, (start, end) in enumerate(zip(bounds, [*bounds[1:], None], strict=True)):
+        group, state = draw(st.sampled_from([*groups])), draw(st.sampled_from(ShardState))
         if draw(st.booleans()):
-            shards[f"s{i}"] = make_shard(f"s{i}", start, end, i + 1)
+            since = 0 if state is ShardState.OK else 1
+            shards[f"s{i}"] = Shard(f"s{i}", "default", start, end, group, state, since)
+        elif state is ShardState.DELETED:
+            was.append(Was("default", 1, policy, start, end, group, 1000))
     nodes = {"n1": Node("n1", "incarnation", NodeState.UP, "zone", 2)}
     version = draw(st.integers(1, 100))
     settings = draw(st.sampled_from([None, Settings(5.0, 3, 3), Settings(0.5, 2, 4, False)]))
-    return ShardMap(version, 9, "writer", {"default": Keyspace(policy)}, shards, nodes, settings)
+    keyspaces = {"default": Keyspace(policy)}
+    return ShardMap(version, 9, "writer", keyspaces, groups, shards, nodes, settings, was=(*was,))
 
 
 def owner(map: ShardMap, token: bytes) -> str | None:
@@ -78,7 +89,7 @@ def test_a_key_belongs_to_the_shard_whose_range_holds_it(map: ShardMap, key: byt
 @given(maps(policy="hash"), KEYS)
 def test_a_hashed_key_lies_behind_its_hash(map: ShardMap, key: bytes) -> None:
     token = hashlib.blake2b(key, digest_size=8).digest() + key
-    assert token_of("hash", key) == token
+    assert position_of("hash", key) == token
     shard = map.shard_of("default", key)
     assert (shard.id if shard else None) == owner(map, token)
 
@@ -86,8 +97,14 @@ def test_a_hashed_key_lies_behind_its_hash(map: ShardMap, key: bytes) -> None:
 @given(maps())
 def test_a_map_comes_back_from_its_document(map: ShardMap) -> None:
     assert from_document(json.loads(json.dumps(to_document(map)))) == map
-    for shard in map.shards.values():
-        assert shard_from_document(json.loads(json.dumps(shard_to_document(shard)))) == shard
+    assert stored_map(to_document(map), known=map) == map
+
+
+@given(maps(), KEYS)
+def test_a_stretch_leads_where_the_shard_does(map: ShardMap, other: bytes) -> None:
+    for key in (other, *[shard.start for shard in map.shards.values()]):
+        shard, stretch = map.shard_of("default", key), map.stretch_of("default", key)
+        assert (stretch and stretch[2:]) == (shard and (shard.group, shard.state is ShardState.OK))
 
 
 @given(maps(), maps(), st.integers(1, 5))
@@ -109,9 +126,12 @@ def test_a_client_follows_a_delta(old: ShardMap, new: ShardMap, keys: list[bytes
     assert followed is not None
     assert (followed.map_version, followed.keyspaces) == (read.map_version, read.keyspaces)
     for key in keys:
-        ways = [map.shard_of("default", key) for map in (followed, read)]
-        told = [way and (way.id, way.epoch, way.primary, way.state) for way in ways]
-        assert told[0] == told[1]
+        told = [
+            [way[name] for name in ("id", "group", "epoch", "primary", "state")]
+            for map in (followed, read)
+            for way in map.public_shards(filter(None, [map.shard_of("default", key)]))
+        ]
+        assert told[:1] == told[1:]
 
 
 def test_a_delta_of_another_history_is_not_applied() -> None:
@@ -125,23 +145,20 @@ def test_a_delta_of_another_history_is_not_applied() -> None:
 
 
 def test_a_delta_names_what_changed_and_nothing_else() -> None:
-    old = ShardMap(
-        7, 2, "", {"default": Keyspace()},
-        {"a": make_shard("a", b"", b"m", 1), "b": make_shard("b", b"m", None, 2)},
-        {"n1": Node("n1", "i", NodeState.UP)},
+    old = a_map(
+        a_shard("a", b"", b"m"), a_shard("b", b"m", group="g2"), version=7,
+        nodes=[Node("n1", "i", NodeState.UP)],
     )  # fmt: skip
-    new = old.changed(shards={"a": replace(old.shards["a"], epoch=3)}, last_epoch=3)
+    new = old.changed(groups=old.groups | {"g1": a_group(epoch=3)}, shards={"a": old.shards["a"]})
     change = delta(old, new)
     assert (change["map_version"], change["previous"]) == (8, 7)
-    assert [s["id"] for s in change["shards"]] == ["a"]
+    assert ([g["id"] for g in change["groups"]], change["shards"]) == (["g1"], [])
     assert (change["removed"], change["nodes"]) == (["b"], [])
 
 
 def test_the_public_map_is_as_promised() -> None:
-    shard = make_shard("s1", b"", b"\xff", 3)
-    map = ShardMap(
-        7, 3, "", {"default": Keyspace()}, {"s1": shard}, {"n1": Node("n1", "i", NodeState.DOWN)}
-    )
+    nodes = [Node("n1", "i", NodeState.DOWN)]
+    map = a_map(make_group("g1", 3), a_shard(end=b"\xff"), version=7, nodes=nodes)
     assert json.loads(encode_json(map.public())) == {
         "map_version": 7,
         "keyspaces": {
@@ -149,7 +166,11 @@ def test_the_public_map_is_as_promised() -> None:
         },
         "shards": [{
             "id": "s1", "keyspace": "default", "start": "", "end_b64": "/w==", "epoch": 3,
-            "state": "active", "primary": "n1", "members": ["n1"], "learners": ["n3"],
+            "state": "active", "primary": "n1", "members": ["n1"], "learners": ["n3"], "group": "g1",
+        }],
+        "groups": [{
+            "id": "g1", "epoch": 3, "state": "active", "primary": "n1", "members": ["n1"],
+            "learners": ["n3"], "replication_factor": 3,
         }],
         "nodes": [
             {"id": "n1", "incarnation": "i", "state": "down", "zone": None, "weight": 1}
@@ -159,9 +180,8 @@ def test_the_public_map_is_as_promised() -> None:
 
 @pytest.mark.parametrize("members", [1, 2, 3, 4, 5])
 def test_a_quorum_is_more_than_half(members: int) -> None:
-    shard = make_shard("s1", b"", None, 1)
-    shard = replace(shard, members=tuple(Member(f"n{i}", "i") for i in range(members)))
-    assert shard.quorum == members // 2 + 1
+    group = a_group(members=tuple(Member(f"n{i}", "i") for i in range(members)))
+    assert group.quorum == members // 2 + 1
 
 
 @pytest.mark.parametrize("junk", [None, [], "x", {}, {"map_version": "x"}, {"map_version": 1}])

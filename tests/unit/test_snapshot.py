@@ -1,4 +1,4 @@
-"""How a learner takes a snapshot, or is formed by a split, while epochs change."""
+"""How a learner takes a snapshot while epochs change."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import pytest
 from bus_kv.core.machine import (
     Answered,
     AppendCompleted,
-    ClientsOf,
     Flush,
     Load,
     Mark,
@@ -20,22 +19,22 @@ from bus_kv.core.machine import (
 )
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.shard_map import Keyspace, Member, ShardMap, shard_to_document
+from bus_kv.protocol.shard_map import Keyspace, Member, ShardMap
 from bus_kv.subjects import Subjects
 from nodes.kv.records import Committed
 from nodes.replication.status import Status
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
-from tests.support.maps import a_shard
+from tests.support.maps import a_group
 from tests.support.trio import Trio
 
 A, B, C = Member("a", "i"), Member("b", "i"), Member("c", "i")
-SHARD = a_shard(members=(A, B), primary="a", learners=(C,))
+GROUP = a_group(members=(A, B), primary="a", learners=(C,))
 CHUNK = b"rows"
 
 
 class Learner:
-    """Node c, a learner of s1, and what it asks other nodes."""
+    """Node c, a learner of g1, and what it asks other nodes."""
 
     def __init__(self, **knobs: int) -> None:
         config = NodeConfig("c", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret")
@@ -44,8 +43,8 @@ class Learner:
         self.node.now_ns = SECOND_NS
         self.calls: list[tuple[str, dict[str, Any], Any]] = []
         self.node.transport.call = self._note_call  # type: ignore[method-assign]
-        self.node.membership.follow(SHARD)
-        self.replica = self.node.replicas["s1"]
+        self.node.membership.follow(GROUP)
+        self.replica = self.node.replicas["g1"]
         self.replica.log.status = Status.FOLLOWING
         assert self.replica.log.is_learner
 
@@ -53,15 +52,15 @@ class Learner:
         self.calls.append((node, fields, then))
 
     def ask_for_snapshot(self) -> Any:
-        self.node.membership.snapshots.start("s1", A)
+        self.node.membership.snapshots.start("g1", A)
         to, fields, then = self.calls.pop()
         assert (to, fields["type"]) == ("a", "snapshot")
         return then
 
     def enter_epoch(self, epoch: int, primary: Member) -> None:
         """Another primary is heard, and the map says that it is ACTIVE."""
-        self.node.replicas["s1"].log.promise(epoch, f"t{epoch}")
-        later = replace(SHARD, epoch=epoch, token=f"t{epoch}", primary=primary.node)
+        self.node.replicas["g1"].log.promise(epoch, f"t{epoch}")
+        later = replace(GROUP, epoch=epoch, token=f"t{epoch}", primary=primary.node)
         self.node.membership.follow(later)
 
 
@@ -75,16 +74,16 @@ def chunk() -> dict[str, Any]:
 def test_a_chunk_that_comes_after_the_epoch_has_changed_changes_nothing() -> None:
     learner = Learner()
     answered = learner.ask_for_snapshot()
-    learner.node.replicas["s1"].log.promise(2, "t2")
+    learner.node.replicas["g1"].log.promise(2, "t2")
     answered(chunk())
-    assert learner.node.replicas["s1"] is learner.replica, "its log is still there"
+    assert learner.node.replicas["g1"] is learner.replica, "its log is still there"
 
 
 def test_in_the_next_epoch_the_new_primary_is_asked() -> None:
     learner = Learner()
     learner.ask_for_snapshot()(chunk())
     learner.enter_epoch(2, B)
-    learner.node.membership.snapshots.start("s1", B)
+    learner.node.membership.snapshots.start("g1", B)
     assert learner.calls[-1][0] == "b"
     assert learner.calls[-1][1]["place"] is None, "from the beginning"
 
@@ -104,7 +103,7 @@ def test_a_learner_begins_anew_after_a_chunk_that_its_disk_refuses() -> None:
     node.step(Answered(loads[0].ticket, failure="a key is there twice"), node.now_ns)
     assert [(load.table, load.mark) for load in loads_in(node)] == [("", None)]
     learner.ask_for_snapshot()
-    assert node.replicas["s1"].log.is_learner
+    assert node.replicas["g1"].log.is_learner
 
 
 def test_a_source_that_has_flushed_nothing_is_followed_from_the_beginning() -> None:
@@ -117,43 +116,11 @@ def test_a_source_that_has_flushed_nothing_is_followed_from_the_beginning() -> N
     node.step(AppendCompleted(append.ticket), node.now_ns)
     [load] = loads_in(node)
     assert (load.table, load.mark) == ("", None)
-    assert node.replicas["s1"].log.base_seq > node.replicas["s1"].log.last[1], "nothing joins it"
+    assert node.replicas["g1"].log.base_seq > node.replicas["g1"].log.last[1], "nothing joins it"
     node.step(Answered(load.ticket), node.now_ns)
     assert loads_in(node) == []
     assert not node.membership.snapshots._transfers
-    assert node.replicas["s1"].log.base_seq == node.replicas["s1"].log.last[1] == 0
-
-
-@pytest.mark.parametrize(("has_begun", "last"), [(False, (1, 7)), (True, (0, 0))])
-def test_the_copy_that_a_split_has_formed_counts_unless_a_snapshot_has_cleared_it(
-    has_begun: bool, last: tuple[int, int]
-) -> None:
-    """The replica followed the log from there, and became a member, with none of its keys on disk."""
-    learner = Learner()
-    node, answered = learner.node, learner.ask_for_snapshot()
-    node.membership.splits.on_formed("s1", Mark(1, 7, 1, 1, 1, ((1, 1),), first=7))
-    if has_begun:
-        answered(chunk())
-        node.membership.snapshots.stop("s1")
-    [query] = [e for e in node.take_ready(node.now_ns).effects if isinstance(e, ClientsOf)]
-    node.step(Answered(query.ticket), node.now_ns)
-    answered(chunk())
-    assert node.replicas["s1"].log.last == last
-    assert loads_in(node) == []
-
-
-@pytest.mark.parametrize(("epoch", "last"), [(2, (3, 7)), (4, (4, 8))])
-def test_a_new_shard_is_not_opened_in_an_epoch_before_that_of_its_split(
-    epoch: int, last: tuple[int, int]
-) -> None:
-    """No other log could be joined to one whose epochs fall, so the split never ended."""
-    learner = Learner()
-    node = learner.node
-    node.membership.replace(learner.replica, Mark(3, 7, 1, 1, 1, ((3, 1),), first=7), (), 7)
-    record = shard_to_document(a_shard(epoch=epoch, members=(C,), primary="c", origin="s0"))
-    body = encode_cbor({"type": "open", "record": record, "best": (0, 0), "source": ("c", "i")})
-    node.step(Received("node", "c", body, "reply"), node.now_ns)
-    assert node.replicas["s1"].log.last == last
+    assert node.replicas["g1"].log.base_seq == node.replicas["g1"].log.last[1] == 0
 
 
 def test_a_late_answer_to_the_former_log_begins_no_other_snapshot() -> None:
@@ -192,23 +159,23 @@ def test_after_a_restart_a_snapshot_is_not_read_before_the_log_has_filled_its_ho
 @pytest.mark.parametrize("type", ["fetch", "snapshot"])
 def test_the_log_stays_for_who_keeps_asking_and_goes_when_he_stops(type: str) -> None:
     node = Learner(log_keep_bytes=0, log_bytes_max=1).node
-    replica = node.replicas["s1"]
+    replica = node.replicas["g1"]
     if type == "snapshot":
         replica.log.status = Status.ACTIVE
     for seq in (1, 2, 3):
         replica.store.flusher.add(Committed([], [], 10, Mark(1, seq)), node.now_ns)
 
     def trims(after_s: int) -> list[Trim]:
-        node.replicas.mark_dirty("s1")
+        node.replicas.mark_dirty("g1")
         effects = node.take_ready(node.now_ns + after_s * SECOND_NS).effects
         for flush in [effect for effect in effects if isinstance(effect, Flush)]:
-            node.step(Answered(flush.ticket), node.now_ns)
+            node.step(Answered(flush.ticket, [flush.mark]), node.now_ns)
         return [effect for effect in effects if isinstance(effect, Trim)]
 
     epoch, token = replica.log.promised
     question = encode_cbor(
         {
-            "type": type, "shard": "s1", "epoch": epoch, "token": token, "incarnation": "i",
+            "type": type, "group": "g1", "epoch": epoch, "token": token, "incarnation": "i",
             "after": (0, 0), "last": None, "place": None,
         }
     )  # fmt: skip
@@ -216,7 +183,7 @@ def test_the_log_stays_for_who_keeps_asking_and_goes_when_he_stops(type: str) ->
         node.step(Received("node", "c", question, "reply"), node.now_ns)
         assert trims(after_s=3) == []
     assert replica.store.flusher.mark.last == 3, "nothing else holds the log"
-    assert trims(after_s=60) == [Trim("s1", 2)]
+    assert trims(after_s=60) == [Trim("g1", 2)]
 
 
 def loads_in(node: NodeMachine) -> list[Load]:

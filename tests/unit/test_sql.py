@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from bus_kv.core.machine import Answered, Sql
+from bus_kv.protocol.ranges import Ranges
 from nodes.storage.sql_check import SqlRefused
-from tests.support.state import State, Writer, puts
+from tests.support.state import S1, State, Writer, puts, tokens
 
 ENDLESS = "SELECT count(*) FROM kv, range(1000000000000) a WHERE a.range * seq = -1"
 UNINTERRUPTIBLE = "SELECT length((string_agg('9', '')::bignum)::varchar) FROM range(3000000)"
@@ -19,22 +20,28 @@ UNCOUNTED = (
 )
 """DuckDB does not count what its function takes: gigabytes at once."""
 FIRST_MS = 1767225600678
+Z, BEHIND_Z = tokens(b"z", b"{")
+OF_G2 = Ranges([Z, BEHIND_Z])
+SHARDS = [
+    S1._replace(end=Z), S1._replace(start=Z, end=BEHIND_Z, shard="s2"),
+    S1._replace(start=BEHIND_Z, shard="s3"),
+]  # fmt: skip
 
 
 @pytest.fixture(scope="module")
 def state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[State]:
-    """Two shards with three keys, written a second apart."""
+    """Two groups with three keys, written a second apart."""
     state = State(tmp_path_factory.mktemp("state"), sql_memory_mb=256)
-    one, other = Writer("s1"), Writer("s2")
-    state.do(one.flush(puts([b"apple"], b"fruit"), time_ms=FIRST_MS + 1000))
-    state.do(one.flush(puts([b"\xff"], b"\x00"), time_ms=FIRST_MS + 2000))
-    state.do(other.flush(puts([b"zebra"], b"animal"), time_ms=FIRST_MS + 1000))
+    one, other = Writer("g1", Ranges(S1[:2]) - OF_G2), Writer("g2", OF_G2)
+    state.do(one.flush(puts(tokens(b"apple"), b"fruit"), time_ms=FIRST_MS + 1000))
+    state.do(one.flush(puts(tokens(b"\xff"), b"\x00"), time_ms=FIRST_MS + 2000))
+    state.do(other.flush(puts(tokens(b"zebra"), b"animal"), time_ms=FIRST_MS + 1000))
     yield state
     state.store.close()
 
 
 def query(text: str, **limits: Any) -> Sql:
-    defaults = {"shards": ["s1", "s2"], "rows_max": 1000, "bytes_max": 1 << 20}
+    defaults = {"groups": ["g1", "g2"], "shards": SHARDS, "rows_max": 1000, "bytes_max": 1 << 20}
     return Sql(**{"ticket": -1, "query": text, "timeout_ms": 20_000, **defaults, **limits})
 
 
@@ -64,7 +71,7 @@ def failure_in(answer: Answered) -> SqlRefused:
         ("FROM kv SELECT count(*) AS n", ["n"], [[3]]),
         ("VALUES (1, 'a'), (2, 'b')", ["col0", "col1"], [[1, "a"], [2, "b"]]),
         ("TABLE kv ORDER BY ALL LIMIT 0", ["keyspace", "shard", "key", "key_text", "value",
-         "value_text", "epoch", "seq", "expires_at"], []),
+         "value_text", "epoch", "seq", "expires_at", "group_id"], []),
         ("WITH a AS (FROM kv), b AS (FROM a) SELECT count(*) AS n FROM b", ["n"], [[3]]),
         ("WITH kv AS (SELECT 1 AS x) SELECT * FROM kv", ["x"], [[1]]),
         ("WITH RECURSIVE r(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM r WHERE i < 3) FROM r",
@@ -74,8 +81,8 @@ def failure_in(answer: Answered) -> SqlRefused:
         ("SELECT * FROM range(2), unnest(['a'])", ["range", "unnest"], [[0, "a"], [1, "a"]]),
         ("SELECT time, seq FROM oplog WHERE key_text = 'apple'", ["time", "seq"],
          [["2026-01-01T00:00:01.678Z", 1]]),
-        ("SELECT shard, row_number() OVER (PARTITION BY shard ORDER BY seq) AS n FROM kv"
-         " QUALIFY n = 2", ["shard", "n"], [["s1", 2]]),
+        ("SELECT shard, row_number() OVER (PARTITION BY group_id ORDER BY seq) AS n FROM kv"
+         " QUALIFY n = 2", ["shard", "n"], [["s3", 2]]),
         ("SELECT [x * 2 FOR x IN [1, 2]] AS a, list_transform([1], lambda x: x + 1) AS b",
          ["a", "b"], [[[2, 4], [2]]]),
         ("SELECT COLUMNS('seq|epoch') FROM kv WHERE key = 'apple'", ["epoch", "seq"], [[3, 1]]),
@@ -133,16 +140,16 @@ def test_explain_and_describe_tell_about_a_query(state: State) -> None:
 
 
 @pytest.mark.parametrize(
-    ("shards", "keys"),
-    [(("s1",), ["apple"]), (("s2",), ["zebra"]), (("s1", "s2"), ["apple", "zebra"]),
-     ((), []), (("s1') OR ('1' = '1",), [])],
+    ("groups", "keys"),
+    [(("g1",), ["apple"]), (("g2",), ["zebra"]), (("g1", "g2"), ["apple", "zebra"]),
+     ((), []), (("g1') OR ('1' = '1",), [])],
 )  # fmt: skip
-def test_only_rows_of_the_shards_asked_for_are_seen(
-    state: State, shards: tuple[str, ...], keys: list[str]
+def test_only_rows_of_the_groups_asked_for_are_seen(
+    state: State, groups: tuple[str, ...], keys: list[str]
 ) -> None:
     for view in ("kv", "oplog"):
         query = f"SELECT key_text FROM {view} WHERE key_text IS NOT NULL ORDER BY 1"
-        assert run(state, query, shards=[*shards])[1] == [[key] for key in keys]
+        assert run(state, query, groups=[*groups])[1] == [[key] for key in keys]
 
 
 # ---- what is refused ----
@@ -312,7 +319,7 @@ def answer_while_flushing(state: State, sql: Sql, writer: Writer) -> tuple[Answe
 
 def test_writes_go_on_while_a_query_runs(tmp_path: Path) -> None:
     state, writer = State(tmp_path), Writer()
-    state.do(writer.flush(puts([b"first"])))
+    state.do(writer.flush(puts(tokens(b"first"))))
     for text in (ENDLESS, UNINTERRUPTIBLE):
         answer, flushes = answer_while_flushing(state, query(text, timeout_ms=2000), writer)
         assert "longer than" in failure_in(answer).message
@@ -324,7 +331,7 @@ def test_a_query_sees_one_state(tmp_path: Path) -> None:
     """A write is seen by the next query, never by half of one."""
     state, writer = State(tmp_path), Writer()
     text = "SELECT (SELECT count(*) FROM kv) = (SELECT max(seq) FROM oplog) AS same"
-    state.do(writer.flush(puts([b"first"])))
+    state.do(writer.flush(puts(tokens(b"first"))))
     flushes = 0
     while flushes < 100:
         answer, more = answer_while_flushing(state, query(text), writer)

@@ -27,14 +27,14 @@ def fill(log: NodeLog, *, first: int, last: int, base_seq: int = 0) -> None:
     log.start(done.put, done.put)
     rows: list[EntryRow | Truncation] = [
         EntryRow(
-            "s1",
+            "g1",
             seq,
             1,
-            Entry("s1", 1, seq, seq, (1, seq - 1), 0, [Record(WRITE, [])]).encode(),
+            Entry("g1", 1, seq, seq, (1, seq - 1), 0, [Record(WRITE, [])]).encode(),
         )
         for seq in range(first, last + 1)
     ]
-    log.append(Append(1, rows, [ReplicaRow("s1", 1, "t", 0, {"created": 1}, base_seq)]))
+    log.append(Append(1, rows, [ReplicaRow("g1", 1, "t", 0, {"created": 1}, base_seq)]))
     assert done.get(timeout=DEADLINE_S) == AppendCompleted(1)
 
 
@@ -53,14 +53,14 @@ def test_a_log_goes_on_from_a_checkpoint_or_not(
     node_log: NodeLog, first: int, last: int, mark: int, expected: bool
 ) -> None:
     fill(node_log, first=first, last=last)
-    assert _goes_on(node_log, {"s1": Mark(1, mark, created=1)}) is expected
+    assert _goes_on(node_log, {"g1": Mark(1, mark, created=1)}) is expected
 
 
-def test_a_log_does_not_go_on_from_a_checkpoint_of_a_deleted_shard_with_the_same_id(
+def test_a_log_does_not_go_on_from_a_checkpoint_of_a_deleted_group_with_the_same_id(
     node_log: NodeLog,
 ) -> None:
     fill(node_log, first=1, last=9)
-    assert not _goes_on(node_log, {"s1": Mark(0, 3)})
+    assert not _goes_on(node_log, {"g1": Mark(0, 3)})
 
 
 @pytest.mark.parametrize(("mark", "expected"), [(7, True), (0, False), (3, False)])
@@ -69,5 +69,5 @@ def test_an_empty_log_behind_a_snapshot_goes_on_from_that_only(
 ) -> None:
     """What the snapshot brought may be in the write-ahead log of the state alone."""
     fill(node_log, first=8, last=7, base_seq=7)
-    marks = {"s1": Mark(1, mark, created=1)} if mark else {}
+    marks = {"g1": Mark(1, mark, created=1)} if mark else {}
     assert _goes_on(node_log, marks) is expected

@@ -1,6 +1,5 @@
 """The state on disk: what is flushed is what every query finds, and what retention leaves."""
 
-import random
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
@@ -25,16 +24,17 @@ from bus_kv.core.machine import (
 )
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.shard_map import HASH_BYTES, token_of
+from bus_kv.protocol.ranges import key_in, position_of, prefix_of
 from nodes.storage import state_file, state_flush, state_queries
 from nodes.storage.state import SQL_QUERIES_MAX, SQL_THREADS
-from tests.support.state import ANSWER_WITHIN_S, RandomWriter, State, Writer, puts
+from tests.support.maps import PREFIX
+from tests.support.state import ANSWER_WITHIN_S, S1, RandomWriter, State, Writer, puts, tokens
 
 MANY_BYTES = 1 << 30
 
 
 def keys(*numbers: int) -> list[bytes]:
-    return [f"key-{number:06}".encode() for number in numbers]
+    return [PREFIX + b"%06d" % number for number in numbers]
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def writer() -> Writer:
 
 def read(state: State, start: bytes = b"", end: bytes | None = None, **fields: Any) -> list[Any]:
     """[(key, value)] of a range."""
-    query = RangeRead(7, "s1", start, end, **{"limit": 1000, "bytes_max": MANY_BYTES, **fields})
+    query = RangeRead(7, "g1", start, end, **{"limit": 1000, "bytes_max": MANY_BYTES, **fields})
     return [row[:2] for row in state.ask(query)]
 
 
@@ -63,14 +63,14 @@ def test_what_is_flushed_is_there(state: State) -> None:
     writer = RandomWriter(seed=1)
     for _ in range(20):
         state.do(writer.next_flush())
-    assert state.contents("s1") == writer.on_disk
+    assert state.contents("g1") == writer.on_disk
 
 
 def test_a_flush_of_many_pieces_is_there(state: State) -> None:
     writer = RandomWriter(seed=4)
     batches = [batch for n in range(700) for batch in writer.next_batches(n)]
     state.do(writer.flush(*batches))
-    assert state.contents("s1") == writer.on_disk
+    assert state.contents("g1") == writer.on_disk
 
 
 def test_it_is_there_after_a_restart(tmp_path: Path) -> None:
@@ -80,8 +80,8 @@ def test_it_is_there_after_a_restart(tmp_path: Path) -> None:
         state.do(writer.next_flush())
         state.store.close()
     state = State(tmp_path)
-    assert state.store.marks() == {"s1": writer.on_disk.mark}
-    assert state.contents("s1") == writer.on_disk
+    assert state.store.marks() == {"g1": writer.on_disk.mark}
+    assert state.contents("g1") == writer.on_disk
     state.store.close()
 
 
@@ -93,7 +93,7 @@ def test_only_applied_operations_are_in_the_oplog(state: State, writer: Writer) 
     state.do(writer.flush((mixed, outcomes), refused))
     rows = state.fetch("SELECT seq, key, number FROM state.oplog ORDER BY seq")
     assert rows == [(1, *keys(1), 10), (2, *keys(5), 14)]
-    assert state.contents("s1") == writer.on_disk
+    assert state.contents("g1") == writer.on_disk
 
 
 def test_what_the_primary_did_by_itself_has_no_client(state: State, writer: Writer) -> None:
@@ -101,65 +101,41 @@ def test_what_the_primary_did_by_itself_has_no_client(state: State, writer: Writ
     state.do(writer.flush((Batch(bytes([b.EXPIRE]), keys(1)), bytes([b.DELETED]))))
     rows = state.sql("SELECT op, client, request_id, outcome FROM oplog ORDER BY seq")
     assert rows == [["put", None, None, "created"], ["expire", None, None, "deleted"]]
-    assert state.contents("s1").requests == []
+    assert state.contents("g1").requests == []
 
 
 def test_a_flush_without_operations_moves_the_mark(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(1))))
     flush = writer.flush()
     flush.mark = Mark(epoch=4, last=2, time_ms=2000, keys=1, data_bytes=11)
-    state.do(flush)
-    assert state.store.marks() == {"s1": flush.mark}
+    assert state.ask(flush) == [flush.mark]
+    assert state.store.marks() == {"g1": flush.mark}
 
 
-def test_shards_are_apart(state: State) -> None:
-    one, other = Writer("s1"), Writer("it's; DROP TABLE kv")
+def test_groups_are_apart(state: State) -> None:
+    one, other = Writer("g1"), Writer("it's; DROP TABLE kv")
     state.do(one.flush(puts(keys(1), b"one")))
     state.do(other.flush(puts(keys(1), b"other")))
-    assert state.records(keys(1), one.shard)[0][1] == b"one"
-    assert state.records(keys(1), other.shard)[0][1] == b"other"
-    rows = state.sql("SELECT shard, value_text FROM kv ORDER BY shard", one.shard, other.shard)
-    assert rows == [[other.shard, "other"], [one.shard, "one"]]
+    assert state.records(keys(1), one.group)[0][1] == b"one"
+    assert state.records(keys(1), other.group)[0][1] == b"other"
+    rows = state.sql("SELECT group_id, value_text FROM kv ORDER BY 1 DESC", one.group, other.group)
+    assert rows == [[other.group, "other"], [one.group, "one"]]
 
 
-def test_flushes_of_many_shards_that_wait_go_to_disk_together(tmp_path: Path) -> None:
-    """The first shards have tables of their own and the others share some; what one has is never another one's."""
-    state, random_ = State(tmp_path), random.Random(5)
-    ids = [f"s{n:02}" for n in range(60)]
-    known: dict[str, dict[bytes, bytes]] = {id: {} for id in ids}
-    writers = {id: Writer(id) for id in ids}
-    for _ in range(3):
-        done_before = state.store.flushes.count
-        for n, id in enumerate(ids):
-            some = [b"%02d/%d" % (n, random_.randrange(8)) for _ in range(4)]
-            gone = random_.choice(some)
-            value = random_.randbytes(5)
-            flush = writers[id].flush(puts(some, value), Batch(bytes([b.DELETE]), [gone]))
-            known[id] |= dict.fromkeys(some, value)
-            del known[id][gone]
-            flush.mark = replace(flush.mark, start=b"%02d" % n, end=b"%02d" % (n + 1))
-            state.store.submit(flush)
-        answers = [state.next_event() for _ in ids]
-        assert [answer.failure for answer in answers] == [None] * len(ids)
-    assert state.store.flushes.count - done_before < len(ids) / 2
-    tables = state.fetch("SELECT count(DISTINCT kv) FROM state.marks")[0][0]
-    assert 16 <= tables < 20
-    for dropped in (ids[3], ids[40]):
-        state.do(Drop(1, dropped))
-        del known[dropped], writers[dropped]
+def test_a_group_that_is_dropped_takes_nothing_of_the_others(tmp_path: Path) -> None:
+    state, writers = State(tmp_path), {f"g{n}": RandomWriter(seed=n) for n in range(3)}
+    for id, writer in writers.items():
+        state.do(replace(writer.next_flush(), group=id))
+    state.do(Drop(1, "g2"))
+    del writers["g2"]
+    writers["g3"] = RandomWriter(seed=3)
+    state.do(replace(writers["g3"].next_flush(), group="g3"))
     state.store.close()
     state = State(tmp_path)
-    for id, expected in known.items():
-        n = int(id[1:])
-        query = RangeRead(7, id, b"%02d" % n, b"%02d" % (n + 1), limit=100, bytes_max=MANY_BYTES)
-        assert {key: value for key, value, *_ in state.ask(query)} == expected
-        logged = state.sql(f"SELECT seq, key FROM oplog WHERE shard = '{id}' ORDER BY seq", id)
-        assert [(seq, key) for seq, key in logged] == [
-            (row[1], row[4]) for row in writers[id].on_disk.oplog
-        ]
-    assert state.sql("SELECT count(*) AS keys FROM kv", *known) == [[sum(map(len, known.values()))]]
+    assert {id: state.contents(id) for id in state.store.marks()} == {
+        id: writer.on_disk for id, writer in writers.items()
+    }
     state.store.close()
-    assert state.failures.empty()
 
 
 def test_a_flush_that_cannot_be_done_ends_the_node(tmp_path: Path, writer: Writer) -> None:
@@ -184,7 +160,7 @@ def test_lookup_finds_what_is_there(state: State, writer: Writer) -> None:
     rows = state.records(wanted)
     assert {key for key, *_ in rows} == set(keys(*range(500, 1000)))
     assert sorted(rows)[0] == (*keys(500), b"v", 3, 501, 5000)
-    reached, *rows = state.ask(Lookup(1, "s1", wanted, [], 1))
+    reached, *rows = state.ask(Lookup(1, "g1", wanted, [], 1))
     assert {key for key, *_ in rows} == set(keys(*range(500, 1000)))
     assert (reached, sorted(rows)[0]) == (0, (*keys(500), Unread(1), 3, 501, 5000))
 
@@ -210,7 +186,7 @@ def test_a_lookup_ends_with_the_value_that_fills_it(
         105: 8,
         10_000: 10,
     }.items():
-        told, *rows = state.ask(Lookup(1, "s1", [], wanted, bytes_max))
+        told, *rows = state.ask(Lookup(1, "g1", [], wanted, bytes_max))
         assert told == reached, bytes_max
         assert {row[0] for row in rows} == {*wanted[:reached]} - {*keys(90, 91)}
         assert all(
@@ -232,7 +208,7 @@ def test_large_values_among_many_small_ones_are_not_read_all_at_once(
     read = _sizes_read(monkeypatch)
     wanted = large
     while wanted:
-        reached, *rows = state.ask(Lookup(1, "s1", large, wanted, 1_000_000))
+        reached, *rows = state.ask(Lookup(1, "g1", large, wanted, 1_000_000))
         assert reached == min(len(wanted), 2)
         assert [row[:2] for row in sorted(rows[40:])] == [
             (key, b"v" * 800_000) for key in wanted[:reached]
@@ -270,7 +246,7 @@ def test_a_lookup_does_not_wait_for_a_page(
         return honest(self, query)
 
     monkeypatch.setattr(state_queries.Reader, "answer", answer)
-    state.store.submit(RangeRead(7, "s1", b"", None, 10, 1000))
+    state.store.submit(RangeRead(7, "g1", b"", None, 10, 1000))
     assert len(state.records(keys(1))) == 1
     is_found.set()
     assert state.next_event().ticket == 7
@@ -280,7 +256,7 @@ def test_a_lookup_tells_how_long_values_are(state: State) -> None:
     writer = RandomWriter(seed=3)
     for _ in range(20):
         state.do(writer.next_flush())
-    _, *rows = state.ask(Lookup(1, "s1", [*writer.on_disk.kv], [], 0))
+    _, *rows = state.ask(Lookup(1, "g1", [*writer.on_disk.kv], [], 0))
     assert {key: len(value) for key, value, *_ in rows} == {
         key: len(record[0]) for key, record in writer.on_disk.kv.items()
     }
@@ -288,7 +264,7 @@ def test_a_lookup_tells_how_long_values_are(state: State) -> None:
 
 def test_heads_and_whole_records_come_together(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(1, 2, 3), b"value")))
-    reached, *rows = state.ask(Lookup(1, "s1", keys(1, 3, 9), keys(1, 2), 1))
+    reached, *rows = state.ask(Lookup(1, "g1", keys(1, 3, 9), keys(1, 2), 1))
     assert reached == 1
     assert [row[:2] for row in sorted(rows[:2])] == [
         (*keys(1), Unread(5)), (*keys(3), Unread(5)),
@@ -301,11 +277,11 @@ def test_heads_and_whole_records_come_together(state: State, writer: Writer) -> 
     KeysAfter(1, "none", 0, 10), Expiring(1, "none", (10, b""), 10),
     HistoryOf(1, "none", b"k", None, 10, MANY_BYTES),
 ])  # fmt: skip
-def test_a_shard_that_was_never_flushed_is_empty(state: State, query: Any) -> None:
+def test_a_group_that_was_never_flushed_is_empty(state: State, query: Any) -> None:
     assert state.ask(query) == []
 
 
-def test_what_is_counted_and_remembered_of_an_unknown_shard(state: State) -> None:
+def test_what_is_counted_and_remembered_of_an_unknown_group(state: State) -> None:
     assert state.ask(RangeCount(1, "none", b"", None)) == [0]
     assert state.ask(RequestsOf(1, "none", "c", 0, 9)) == [-1]
     assert state.ask(Lookup(1, "none", [b"k"], [b"a", b"b"], 1)) == [2]
@@ -323,19 +299,19 @@ def test_ranges(state: State, writer: Writer) -> None:
     ]  # fmt: skip
     assert read(state, present[3], present[4], values=False) == [(present[3], None)]
     assert read(state, present[6], present[3]) == []
-    assert state.ask(RangeCount(1, "s1", present[10], present[20])) == [10]
-    assert state.ask(RangeCount(1, "s1", b"", None)) == [100]
+    assert state.ask(RangeCount(1, "g1", present[10], present[20])) == [10]
+    assert state.ask(RangeCount(1, "g1", b"", None)) == [100]
 
 
 def test_keys_are_found_behind_their_hashes(state: State, writer: Writer) -> None:
-    tokens = sorted(token_of("hash", key) for key in keys(*range(100)))
+    tokens = sorted(prefix_of(2, "hash") + position_of("hash", key) for key in keys(*range(100)))
     state.do(writer.flush(puts(tokens)))
     start, end = keys(10, 20)
-    inside = [token for token in tokens if start <= token[HASH_BYTES:] < end]
+    inside = [token for token in tokens if start <= key_in(token) < end]
     assert [token for token, _ in read(state, keys=(start, end))] == inside
     assert [token for token, _ in read(state, inside[3], keys=(start, end), limit=2)] == inside[3:5]
     assert [t for t, _ in read(state, keys=(start, end), reverse=True)] == inside[::-1]
-    assert state.ask(RangeCount(1, "s1", b"", None, (start, None))) == [90]
+    assert state.ask(RangeCount(1, "g1", b"", None, (start, None))) == [90]
 
 
 def test_a_range_ends_with_the_row_that_fills_it(state: State, writer: Writer) -> None:
@@ -385,9 +361,9 @@ def test_a_row_for_which_there_is_no_memory_is_an_error() -> None:
 def test_expiring_tells_the_earliest_first(state: State, writer: Writer) -> None:
     for number, expires_at in ((1, 300), (2, 100), (3, None), (4, 200), (5, 400)):
         state.do(writer.flush(puts(keys(number)), expires_at=expires_at))
-    first = state.ask(Expiring(1, "s1", (0, b""), 2))
+    first = state.ask(Expiring(1, "g1", (0, b""), 2))
     assert [(row[0], row[1]) for row in first] == [(100, *keys(2)), (200, *keys(4))]
-    rest = state.ask(Expiring(1, "s1", first[-1][:2], 9))
+    rest = state.ask(Expiring(1, "g1", first[-1][:2], 9))
     assert [(row[0], row[1]) for row in rest] == [(300, *keys(1)), (400, *keys(5))]
 
 
@@ -400,7 +376,7 @@ def test_a_walk_misses_no_key_that_was_there(tmp_path: Path, writer: Writer) -> 
     state.do(writer.flush(puts(there)))
     seen: list[bytes] = []
     position = 0
-    while rows := state.ask(KeysAfter(1, "s1", position, 5000)):
+    while rows := state.ask(KeysAfter(1, "g1", position, 5000)):
         ((position, page),) = rows
         seen += page
         # Each flush is followed by a checkpoint.
@@ -408,15 +384,15 @@ def test_a_walk_misses_no_key_that_was_there(tmp_path: Path, writer: Writer) -> 
         deletes = Batch(bytes([b.DELETE]) * 100, there[:100])
         state.do(writer.flush(deletes, puts(there[:100], b"again")))
     assert sorted(seen) == there
-    assert state.contents("s1") == writer.on_disk
+    assert state.contents("g1") == writer.on_disk
     state.store.close()
 
 
 def test_a_walk_that_is_lost_starts_over(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(*range(100)))))
-    ((first, page),) = state.ask(KeysAfter(1, "s1", 0, 60))
-    state.ask(KeysAfter(1, "s1", first, 60))
-    ((_, again),) = state.ask(KeysAfter(1, "s1", first, 60))
+    ((first, page),) = state.ask(KeysAfter(1, "g1", 0, 60))
+    state.ask(KeysAfter(1, "g1", first, 60))
+    ((_, again),) = state.ask(KeysAfter(1, "g1", first, 60))
     assert (len(page), len(again)) == (60, 60)
 
 
@@ -445,13 +421,13 @@ def test_requests_are_found_by_their_numbers(state: State, writer: Writer) -> No
         1000,
         told,
     )
-    assert state.ask(RequestsOf(1, "s1", "c", 7, 9)) == [-1, dense]
-    assert state.ask(RequestsOf(1, "s1", "c", 8, 9)) == [-1]
-    assert sorted(state.ask(RequestsOf(1, "s1", "c", 0, 20))[1:], key=lambda r: r[5]) == [
+    assert state.ask(RequestsOf(1, "g1", "c", 7, 9)) == [-1, dense]
+    assert state.ask(RequestsOf(1, "g1", "c", 8, 9)) == [-1]
+    assert sorted(state.ask(RequestsOf(1, "g1", "c", 0, 20))[1:], key=lambda r: r[5]) == [
         dense, sparse,
     ]  # fmt: skip
-    assert len(state.ask(RequestsOf(1, "s1", "c", 2**64 - 1, 2**64 - 1))) == 2
-    assert sorted(state.store.clients()["s1"]) == [("c", 2**64 - 1), ("other", 5)]
+    assert len(state.ask(RequestsOf(1, "g1", "c", 2**64 - 1, 2**64 - 1))) == 2
+    assert sorted(state.store.clients()["g1"]) == [("c", 2**64 - 1), ("other", 5)]
 
 
 def test_history_is_newest_first(state: State, writer: Writer) -> None:
@@ -461,21 +437,21 @@ def test_history_is_newest_first(state: State, writer: Writer) -> None:
         state.do(writer.flush(batch, time_ms=n))
     writer.epoch = 4
     state.do(writer.flush((Batch(bytes([b.DELETE]), [key]), bytes([b.DELETED])), time_ms=9))
-    rows, client = state.ask(HistoryOf(1, "s1", key, None, 3, MANY_BYTES)), b.shown_client("c")
+    rows, client = state.ask(HistoryOf(1, "g1", key, None, 3, MANY_BYTES)), b.shown_client("c")
     assert rows == [
         (4, 11, "delete", None, 9, None, None), (3, 9, "put", b"4", 4, client, 8),
         (3, 7, "put", b"3", 3, client, 6),
     ]  # fmt: skip
-    older = state.ask(HistoryOf(1, "s1", key, (3, 7), 100, MANY_BYTES))
+    older = state.ask(HistoryOf(1, "g1", key, (3, 7), 100, MANY_BYTES))
     assert [row[1] for row in older] == [5, 3, 1]
-    assert len(state.ask(HistoryOf(1, "s1", key, (3, 7), 100, 2))) == 2
+    assert len(state.ask(HistoryOf(1, "g1", key, (3, 7), 100, 2))) == 2
 
 
-def test_history_is_of_one_shard(state: State, writer: Writer) -> None:
-    state.do(Writer("s0").flush(puts([b"other", b"key"])))
+def test_history_is_of_one_group(state: State, writer: Writer) -> None:
+    state.do(Writer("g0").flush(puts([b"other", b"key"])))
     state.do(writer.flush(puts([b"key"])))
-    for shard, seqs in (("s0", [2]), ("s1", [1])):
-        rows = state.ask(HistoryOf(1, shard, b"key", None, 9, MANY_BYTES))
+    for group, seqs in (("g0", [2]), ("g1", [1])):
+        rows = state.ask(HistoryOf(1, group, b"key", None, 9, MANY_BYTES))
         assert [row[1] for row in rows] == seqs
 
 
@@ -488,7 +464,7 @@ def test_history_is_found_although_another_version_of_duckdb_hashes_keys_otherwi
     def write_and_read() -> list[int]:
         state = State(tmp_path)
         state.do(writer.flush(puts([key])))
-        rows = state.ask(HistoryOf(1, "s1", key, None, 10, MANY_BYTES))
+        rows = state.ask(HistoryOf(1, "g1", key, None, 10, MANY_BYTES))
         state.store.close()
         return [row[1] for row in rows]
 
@@ -505,16 +481,18 @@ def test_history_is_found_although_another_version_of_duckdb_hashes_keys_otherwi
 
 
 def test_the_views_show_data_and_operations(state: State, writer: Writer) -> None:
-    state.do(writer.flush(puts([b"\xff", b"text"], b"v", client="c", numbers=[4, 9]), time_ms=1500))
+    state.do(
+        writer.flush(puts(tokens(b"\xff", b"text"), b"v", client="c", numbers=[4, 9]), time_ms=1500)
+    )
     assert state.sql("FROM kv ORDER BY seq") == [
-        ["default", "s1", b"\xff", None, b"v", "v", 3, 1, None],
-        ["default", "s1", b"text", "text", b"v", "v", 3, 2, None],
+        ["default", "s1", b"\xff", None, b"v", "v", 3, 1, None, "g1"],
+        ["default", "s1", b"text", "text", b"v", "v", 3, 2, None, "g1"],
     ]
     client = b.shown_client("c")
     assert state.sql("FROM oplog ORDER BY seq DESC LIMIT 1") == [
         [
             "default", "s1", 3, 2, "1970-01-01T00:00:01.500Z", "put", b"text", "text", b"v", "v",
-            client, f"{client}:9", None, None, "created",
+            client, f"{client}:9", None, None, "created", "g1",
         ]
     ]  # fmt: skip
 
@@ -526,13 +504,13 @@ def test_the_instance_reaches_no_other_file(state: State, tmp_path: Path) -> Non
 
 
 def sql(query: str) -> Sql:
-    return Sql(1, ["s1"], query, rows_max=10, bytes_max=1000, timeout_ms=60_000)
+    return Sql(1, ["g1"], query, rows_max=10, bytes_max=1000, timeout_ms=60_000, shards=[S1])
 
 
 def test_sql_is_answered_or_refused_with_a_code(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(1, 2))))
     assert state.ask(sql("SELECT key_text FROM kv ORDER BY 1")) == [
-        ["key_text"], [["key-000001"], ["key-000002"]],
+        ["key_text"], [["000001"], ["000002"]],
     ]  # fmt: skip
     assert str(state.do(sql("CHECKPOINT")).failure).startswith("SQL_REFUSED: ")
     assert str(state.do(sql("SELECT nothing FROM kv")).failure).startswith("SQL_FAILED: ")

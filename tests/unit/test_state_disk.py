@@ -71,11 +71,11 @@ def test_a_killed_process_leaves_whole_flushes(tmp_path: Path) -> None:
         copy = tmp_path / f"copy-{round}"
         shutil.copytree(data, copy)
         state = State(copy)
-        mark = state.store.marks().get("s1", Mark())
+        mark = state.store.marks().get("g1", Mark())
         last = mark.last
         assert last >= acknowledged
         if last:
-            assert state.contents("s1") == flushed_until(seed, mark)
+            assert state.contents("g1") == flushed_until(seed, mark)
         state.store.close()
         shutil.rmtree(copy)
     assert last > ROUNDS
@@ -97,12 +97,12 @@ def test_a_killed_process_starts_from_the_last_checkpoint_where_the_log_goes_on(
 
     state = State(data, goes_on=goes_on)
     assert told == [state.store.marks()]
-    mark = told[0]["s1"]
+    mark = told[0]["g1"]
     assert 0 < mark.last < acknowledged
-    assert state.contents("s1") == flushed_until(3, mark)
+    assert state.contents("g1") == flushed_until(3, mark)
     state.store.close()
     state = State(copy, goes_on=lambda _: False)
-    assert state.store.marks()["s1"].last >= acknowledged
+    assert state.store.marks()["g1"].last >= acknowledged
     state.store.close()
 
 
@@ -110,7 +110,7 @@ def test_a_checkpoint_is_told_with_what_it_has(tmp_path: Path) -> None:
     state, writer = State(tmp_path, checkpoint_wal_bytes=1), Writer()
     for key in (b"a", b"b"):
         state.do(writer.flush(puts([key])))
-        state.wait_checkpointed("s1", writer.on_disk.mark.last)
+        state.wait_checkpointed("g1", writer.on_disk.mark.last)
     state.store.close()
 
 
@@ -124,7 +124,7 @@ def test_what_was_flushed_is_checkpointed_once_nothing_more_is(
     state, writer = State(tmp_path, checkpoint_wal_bytes=1 << 30), Writer()
     for round in range(2):
         state.do(writer.flush(puts([b"%d %d" % (round, i) for i in range(100)], bytes(1 << 15))))
-        state.wait_checkpointed("s1", writer.on_disk.mark.last)
+        state.wait_checkpointed("g1", writer.on_disk.mark.last)
     state.store.close()
 
 
@@ -157,7 +157,7 @@ def test_a_checkpoint_that_was_cut_short_in_a_block_is_undone(
     shutil.copytree(before, data, dirs_exist_ok=True)
     tear(data / FILE, (after / FILE).read_bytes())
     state = State(data)
-    assert state.contents("s1") == writer.on_disk
+    assert state.contents("g1") == writer.on_disk
     state.store.close()
     # What was undone was needed.
     (before / f"{FILE}.undo").unlink()
@@ -175,7 +175,7 @@ def test_what_a_checkpoint_overwrites_is_not_put_back_once_it_is_complete(
         state.store.close()
         assert (tmp_path / f"{FILE}.undo").exists()
         state = State(tmp_path)
-        assert state.contents("s1") == writer.on_disk
+        assert state.contents("g1") == writer.on_disk
     state.store.close()
 
 
@@ -192,10 +192,10 @@ def test_a_checkpoint_for_whose_undoing_there_is_no_space_is_put_off(
     monkeypatch.setattr(nodes.storage.state, "IDLE_S", 0.01)
     state, writer = State(tmp_path, checkpoint_wal_bytes=1), Writer()
     state.do(writer.flush(puts([b"a"])))
-    state.wait_checkpointed("s1", writer.on_disk.mark.last)
+    state.wait_checkpointed("g1", writer.on_disk.mark.last)
     monkeypatch.setattr(Undo, "keep", fail)
     state.do(writer.flush(puts([b"b"])))
-    state.wait_checkpointed("s1", writer.on_disk.mark.last)
+    state.wait_checkpointed("g1", writer.on_disk.mark.last)
     state.store.close()
     assert state.failures.empty()
 
@@ -209,7 +209,7 @@ def test_a_disk_that_fails_before_a_checkpoint_ends_the_node(
     state = State(tmp_path, checkpoint_wal_bytes=1)
     state.do(Writer().flush(puts([b"a"])))
     monkeypatch.setattr(Undo, "keep", fail)
-    state.store.submit(Writer("s2").flush(puts([b"b"])))
+    state.store.submit(Writer("g2").flush(puts([b"b"])))
     assert "Input/output error" in str(state.failures.get(timeout=CHILD_WITHIN_S))
     state.store.close()
 
@@ -270,7 +270,7 @@ def test_a_checkpoint_is_made_by_the_store_alone(
     assert (tmp_path / FILE).read_bytes() == before
     assert (tmp_path / f"{FILE}.wal").stat().st_size > 0
     state = State(tmp_path)
-    assert state.contents("s1") == writer.on_disk
+    assert state.contents("g1") == writer.on_disk
     state.store.close()
 
 
@@ -280,7 +280,7 @@ def test_nobody_else_can_open_the_file_of_a_running_node(tmp_path: Path) -> None
     state, writer = State(tmp_path, checkpoint_wal_bytes=1), Writer()
     for key in (b"a", b"b"):
         state.do(writer.flush(puts([key])))
-        state.wait_checkpointed("s1", writer.on_disk.mark.last)
+        state.wait_checkpointed("g1", writer.on_disk.mark.last)
         with start_child(code, tmp_path / FILE) as child:
             output, _ = child.communicate(timeout=CHILD_WITHIN_S)
         assert "Could not set lock" in output
@@ -331,21 +331,21 @@ for n in range(1000):
     if isinstance(event, FlushStalled):
         break
 assert "no space left" in event.reason, event
-assert state.store.marks()["s1"].keys == done
+assert state.store.marks()["g1"].keys == done
 """
 
 GOES_ON = """
-state.store.submit(RangeCount(1, "s1", b"", None))
+state.store.submit(RangeCount(1, "g1", b"", None))
 assert state.next_event().rows == [done]
 resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)
 assert state.next_event() == FlushStalled("")
 assert isinstance(state.next_event(), Answered)
 state.do(writer.flush(puts([b"last"])))
-assert state.contents("s1") == writer.on_disk
+assert state.contents("g1") == writer.on_disk
 assert state.failures.empty()
 state.store.close()
 state = State(Path(args[0]))
-assert state.contents("s1") == writer.on_disk
+assert state.contents("g1") == writer.on_disk
 state.store.close()
 """
 
@@ -394,7 +394,7 @@ def test_after_a_failed_checkpoint_the_file_is_read_anew(
     state.do(writer.flush(puts([b"b"])))
     monkeypatch.undo()
     state.do(writer.flush(puts([b"c"])))
-    assert state.contents("s1") == writer.on_disk
+    assert state.contents("g1") == writer.on_disk
     state.store.close()
     assert state.failures.empty()
 
@@ -404,7 +404,7 @@ def test_a_checkpoint_that_failed_in_a_block_is_undone(
 ) -> None:
     state, writer = State(tmp_path / "data", checkpoint_wal_bytes=1), Writer()
     state.do(writer.flush(puts([b"a"])))
-    state.wait_checkpointed("s1", writer.on_disk.mark.last)
+    state.wait_checkpointed("g1", writer.on_disk.mark.last)
     file, path = state.store._file, tmp_path / "data" / FILE
 
     def fail() -> None:
@@ -422,7 +422,7 @@ def test_a_checkpoint_that_failed_in_a_block_is_undone(
     monkeypatch.setattr(file, "checkpoint", fail)
     state.do(writer.flush(puts([b"b"])))
     state.do(writer.flush(puts([b"c"])))
-    assert state.contents("s1") == writer.on_disk
+    assert state.contents("g1") == writer.on_disk
     state.store.close()
     assert state.failures.empty()
 
@@ -441,7 +441,7 @@ def test_a_flush_that_was_durable_though_it_failed_is_not_done_twice(
 
     monkeypatch.setattr(state.store._writer, "write", write_and_fail)
     state.do(writer.flush(puts([b"b"], client="c", numbers=range(1))))
-    assert state.contents("s1") == writer.on_disk
+    assert state.contents("g1") == writer.on_disk
     state.store.close()
     assert state.failures.empty()
 
@@ -592,7 +592,7 @@ def complaints_of(directory: Path, keys: list[bytes]) -> list[str]:
         state = State(directory)
     except DiskError as error:
         return [str(error)]
-    answer = state.do(Lookup(1, "s1", [], keys, 1 << 40))
+    answer = state.do(Lookup(1, "g1", [], keys, 1 << 40))
     assert answer.failure or len(answer.rows) == 1 + len(keys)
     state.store.close()
     return [str(error) for error in state.failures.queue]

@@ -21,14 +21,14 @@ def test_old_operations_go_by_log_time(tmp_path: Path, writer: Writer) -> None:
     state = State(tmp_path, oplog_keep_s=2)
     state.do(writer.flush(puts(keys(1)), time_ms=1000))
     state.do(writer.flush(puts(keys(2)), time_ms=9000))
-    state.do(Writer("s2").flush(puts(keys(1)), time_ms=9000))
+    state.do(Writer("g2").flush(puts(keys(1)), time_ms=9000))
     state.store.close()
     state = State(tmp_path, oplog_keep_s=2)
     state.do(writer.flush(puts(keys(3)), time_ms=10_500))
     state.store.close()
     state = State(tmp_path)
-    assert [row[4] for row in state.contents("s1").oplog] == keys(2, 3)
-    assert [row[4] for row in state.contents("s2").oplog] == keys(1)
+    assert [row[4] for row in state.contents("g1").oplog] == keys(2, 3)
+    assert [row[4] for row in state.contents("g2").oplog] == keys(1)
     assert len(state.records(keys(1, 2, 3))) == 3
     state.store.close()
 
@@ -42,7 +42,7 @@ def test_old_operations_go_by_size(tmp_path: Path, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(9)), time_ms=9))
     state.store.close()
     state = State(tmp_path)
-    assert [row[4] for row in state.contents("s1").oplog] == keys(4, 5, 9)
+    assert [row[4] for row in state.contents("g1").oplog] == keys(4, 5, 9)
     state.store.close()
 
 
@@ -54,9 +54,9 @@ def test_forgotten_requests_leave_their_greatest_number(tmp_path: Path, writer: 
         state.do(writer.flush(batch, idle, time_ms=time_ms))
         state.store.close()
     state = State(tmp_path)
-    assert state.ask(RequestsOf(1, "s1", "c", 0, 99))[0] == 20
-    assert [row[5] for row in state.ask(RequestsOf(1, "s1", "c", 0, 99))[1:]] == [5]
-    assert sorted(state.store.clients()["s1"]) == [
+    assert state.ask(RequestsOf(1, "g1", "c", 0, 99))[0] == 20
+    assert [row[5] for row in state.ask(RequestsOf(1, "g1", "c", 0, 99))[1:]] == [5]
+    assert sorted(state.store.clients()["g1"]) == [
         ("c", 30), ("idle-10", 10), ("idle-20", 20), ("idle-30", 30),
     ]  # fmt: skip
     state.store.close()
@@ -72,5 +72,5 @@ def test_of_many_clients_the_latest_are_remembered(tmp_path: Path, writer: Write
     state.do(writer.flush(puts(keys(1)), time_ms=1000))
     state.store.close()
     store = open_state(tmp_path)
-    assert sorted(store.clients()["s1"]) == [(f"c{n}", n) for n in range(15, 20)]
+    assert sorted(store.clients()["g1"]) == [(f"c{n}", n) for n in range(15, 20)]
     store.close()

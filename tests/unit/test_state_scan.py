@@ -8,12 +8,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from bus_kv.protocol.shard_map import token_of
+from bus_kv.core.machine import ShardBounds
+from bus_kv.protocol.ranges import Ranges, position_of, prefix_of, token_range
 from nodes.storage import state_scan
 from nodes.storage.sql_worker import conditions
 from nodes.storage.state_scan import Scans
-from nodes.storage.state_schema import ShardTable
-from tests.support.state import State, Writer, puts
+from nodes.storage.state_schema import GroupTable
+from tests.support.state import S1, State, Writer, puts, tokens
 
 SCHEMA = pa.schema(
     {"key": pa.binary(), "seq": pa.int64(), "client": pa.string(), "time": pa.timestamp("us")}
@@ -27,13 +28,6 @@ def state(tmp_path: Path) -> Iterator[State]:
     state.store.close()
 
 
-def read(state: State, view: str, *columns: str, conditions: Any = ()) -> list[list[Any]]:
-    """The rows of shard s1, by piece."""
-    with state.store.cursor() as cursor:
-        scans = Scans(cursor, {"s1": ShardTable(1, "default", 1)}, {})
-        return [rows.to_pylist() for rows in scans.read(view, columns, conditions)]
-
-
 @pytest.mark.parametrize("view", ["kv", "oplog"])
 def test_pieces_hold_everything_once_and_no_more_than_is_allowed(
     state: State, view: str, monkeypatch: pytest.MonkeyPatch
@@ -43,8 +37,10 @@ def test_pieces_hold_everything_once_and_no_more_than_is_allowed(
     for flush in range(20):
         sizes = [5000] if flush % 3 else [10, 20, 30]
         keys = [b"%d-%d" % (flush, i) for i in range(len(sizes))]
-        state.do(writer.flush(*[puts([k], b"v" * n) for k, n in zip(keys, sizes, strict=True)]))
-    pieces = read(state, view, "seq", "value")
+        state.do(
+            writer.flush(*[puts(tokens(k), b"v" * n) for k, n in zip(keys, sizes, strict=True)])
+        )
+    pieces = state.pieces(view, "seq", "value")
     assert max(sum(len(row["value"]) for row in piece) for piece in pieces) <= 15_000
     assert sorted(row["seq"] for piece in pieces for row in piece) == [
         *range(1, writer.on_disk.mark.last + 1)
@@ -52,13 +48,13 @@ def test_pieces_hold_everything_once_and_no_more_than_is_allowed(
 
 
 def test_a_condition_leaves_out_rows(state: State) -> None:
-    state.do(Writer().flush(puts([b"a", b"b", b"c"]), time_ms=1500))
+    state.do(Writer().flush(puts(tokens(b"a", b"b", b"c")), time_ms=1500))
     for view in ("kv", "oplog"):
         for condition in (["key", "==", b"b"], ["key_text", "==", "b"], ["seq", "==", 2]):
-            [[row]] = read(state, view, "key", conditions=[condition])
+            [[row]] = state.pieces(view, "key", conditions=[condition])
             assert row == {"key": b"b"}
     early = [["time", "<", "1970-01-01T00:00:01.500000"]]
-    assert read(state, "oplog", "row", conditions=early) == [[]]
+    assert state.pieces("oplog", "row", conditions=early) == [[]]
 
 
 @pytest.mark.parametrize("view", ["kv", "oplog"])
@@ -66,25 +62,26 @@ def test_a_condition_leaves_out_rows(state: State) -> None:
     ("condition", "found"),
     [
         (["key", "==", b"b"], [b"b"]), (["key_text", "==", "b"], [b"b"]),
-        (["key", ">", b"a"], [b"b", b"c"]), (["key", "==", token_of("hash", b"b")], []),
+        (["key", ">", b"a"], [b"b", b"c"]), (["key", "==", position_of("hash", b"b")], []),
     ],
 )  # fmt: skip
 def test_a_hash_keyspace_is_read_by_its_keys(
     state: State, view: str, condition: list[Any], found: list[bytes]
 ) -> None:
-    state.do(Writer().flush(puts([token_of("hash", key) for key in (b"a", b"b", b"c")])))
-    with state.store.cursor() as cursor:
-        scans = Scans(cursor, {"s1": ShardTable(1, "users", 1)}, {}, hashed=["s1"])
-        [rows] = scans.read(view, ["key"], [(*condition,)])
-    assert sorted(row["key"] for row in rows.to_pylist()) == found
+    prefix = prefix_of(2, "hash")
+    users = ShardBounds(*token_range(prefix), "users", "s1")
+    written = [prefix + position_of("hash", key) for key in (b"a", b"b", b"c")]
+    state.do(Writer(ranges=Ranges(users[:2])).flush(puts(written)))
+    [rows] = state.pieces(view, "key", conditions=[condition], shards=[users])
+    assert sorted(row["key"] for row in rows) == found
 
 
 def test_all_is_read_as_it_was_at_the_beginning(state: State) -> None:
     writer = Writer()
-    state.do(writer.flush(puts([b"before"])))
+    state.do(writer.flush(puts(tokens(b"before"))))
     with state.store.cursor() as cursor:
-        scans = Scans(cursor, {"s1": ShardTable(1, "default", 1)}, {})
-        state.do(writer.flush(puts([b"after"])))
+        scans = Scans(cursor, {"g1": GroupTable(1)}, [S1])
+        state.do(writer.flush(puts(tokens(b"after"))))
         for view in ("kv", "oplog"):
             [rows] = scans.read(view, ["key"], [])
             assert rows.to_pylist() == [{"key": b"before"}]

@@ -10,7 +10,7 @@ import pytest
 from bus_kv.core.machine import ClientsOf, HistoryOf, Load, Mark, SnapshotRead
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.logged import LoggedBatch
-from tests.support.state import RandomWriter, State, Writer, puts
+from tests.support.state import RandomWriter, State, Writer, puts, tokens
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -31,38 +31,42 @@ def source(tmp_path: Path) -> Iterator[State]:
 @pytest.fixture
 def target(tmp_path: Path) -> Iterator[State]:
     state = State(tmp_path / "target")
-    # In every state the shards have other numbers.
-    state.do(Writer("s3").flush(puts([b"first here"])))
+    # In every state the groups have other numbers.
+    state.do(Writer("g3").flush(puts([b"first here"])))
     yield state
     state.store.close()
 
 
 def transfer(
-    source: State, target: State, mark: Mark, between: Callable[[], None] = lambda: None
+    source: State,
+    target: State,
+    mark: Mark,
+    between: Callable[[], None] = lambda: None,
+    chunk_bytes: int = CHUNK_BYTES,
 ) -> int:
-    """Copy shard s1 as it is at `mark`; returns how many chunks it took."""
-    assert target.do(Load(1, "s1", "default", "", b"")).failure is None
+    """Copy group g1 as it is at `mark`; returns how many chunks it took."""
+    assert target.do(Load(1, "g1", "", b"")).failure is None
     place, chunks = None, 0
     while chunks == 0 or place is not None:
-        table, chunk, place = source.ask(SnapshotRead(1, "s1", mark.last, place, CHUNK_BYTES))
-        assert target.do(Load(2, "s1", "default", table, chunk)).failure is None
+        table, chunk, place = source.ask(SnapshotRead(1, "g1", mark.last, place, chunk_bytes))
+        assert target.do(Load(2, "g1", table, chunk)).failure is None
         chunks += 1
         between()
-    assert target.do(Load(3, "s1", "default", "", b"", mark)).failure is None
+    assert target.do(Load(3, "g1", "", b"", mark)).failure is None
     return chunks
 
 
-def test_everything_of_the_shard_is_there_afterwards(source: State, target: State) -> None:
+def test_everything_of_the_group_is_there_afterwards(source: State, target: State) -> None:
     writer = RandomWriter(seed=1)
     for _ in range(20):
         source.do(writer.next_flush())
-    source.do(Writer("s2").flush(puts([b"other"])))
+    source.do(Writer("g2").flush(puts([b"other"])))
     assert transfer(source, target, writer.on_disk.mark) > 10
-    assert target.contents("s1") == writer.on_disk
-    assert target.contents("s2").kv == {}
-    assert list(target.contents("s3").kv) == [b"first here"]
-    assert len(target.contents("s3").oplog) == 1
-    assert sorted(target.ask(ClientsOf(1, "s1"))) == sorted(source.ask(ClientsOf(1, "s1")))
+    assert target.contents("g1") == writer.on_disk
+    assert target.contents("g2").kv == {}
+    assert list(target.contents("g3").kv) == [b"first here"]
+    assert len(target.contents("g3").oplog) == 1
+    assert sorted(target.ask(ClientsOf(1, "g1"))) == sorted(source.ask(ClientsOf(1, "g1")))
 
 
 def test_the_target_finds_operations_whose_keys_the_source_hashed_otherwise(
@@ -73,34 +77,33 @@ def test_the_target_finds_operations_whose_keys_the_source_hashed_otherwise(
     with source.store.cursor() as cursor:
         cursor.execute("UPDATE state.oplog SET key_hash = 1")
     transfer(source, target, writer.on_disk.mark)
-    assert [row[1] for row in target.ask(HistoryOf(1, "s1", b"key", None, 9, 1000))] == [1]
+    assert [row[1] for row in target.ask(HistoryOf(1, "g1", b"key", None, 9, 1000))] == [1]
 
 
 @pytest.mark.parametrize("chunk_bytes", [2000, 2300, 2500, 2700, 3000])
 def test_chunks_may_end_between_what_was_rolled_back_and_what_came_in_its_place(
-    source: State, target: State, chunk_bytes: int, monkeypatch: pytest.MonkeyPatch
+    source: State, target: State, chunk_bytes: int
 ) -> None:
     """They have the same seq."""
-    monkeypatch.setattr("tests.unit.test_state_snapshot.CHUNK_BYTES", chunk_bytes)
     writer = Writer()
     for n in range(30):
-        lost = [LoggedBatch(puts([b"lost"]), bytes([b.CREATED]), b"", 2, n + 1, 1000)]
+        lost = [LoggedBatch(puts(tokens(b"lost")), bytes([b.CREATED]), b"", 2, n + 1, 1000)]
         refused = (puts([b"k"], client=f"r{n}", numbers=range(1)), bytes([b.REFUSED]))
         taken = puts([b"%d" % n], client="c", numbers=range(n, n + 1))
         source.do(replace(writer.flush(refused, taken), rolled_back=lost))
-    transfer(source, target, writer.on_disk.mark)
-    assert target.contents("s1") == source.contents("s1")
-    assert len(target.contents("s1").oplog) == len(target.contents("s1").requests) == 60
+    transfer(source, target, writer.on_disk.mark, chunk_bytes=chunk_bytes)
+    assert target.contents("g1") == source.contents("g1")
+    assert len(target.contents("g1").oplog) == len(target.contents("g1").requests) == 60
 
 
 def test_a_chunk_of_another_format_is_refused(source: State, target: State) -> None:
     source.do(Writer().flush(puts([b"k"])))
     with source.store.cursor() as cursor:
         cursor.execute("ALTER TABLE state.oplog DROP COLUMN outcome")
-    assert target.do(Load(1, "s1", "default", "", b"")).failure is None
+    assert target.do(Load(1, "g1", "", b"")).failure is None
     place: list[Any] | None = ["oplog", 0, 1, None]
-    table, chunk, place = source.ask(SnapshotRead(1, "s1", 1, place, CHUNK_BYTES))
-    refusal = target.do(Load(2, "s1", "default", table, chunk)).failure
+    table, chunk, place = source.ask(SnapshotRead(1, "g1", 1, place, CHUNK_BYTES))
+    refusal = target.do(Load(2, "g1", table, chunk)).failure
     assert refusal is not None
     assert "another release" in refusal
 
@@ -110,7 +113,7 @@ def test_what_was_in_the_target_before_is_gone(source: State, target: State) -> 
     writer = RandomWriter(seed=2)
     source.do(writer.next_flush())
     transfer(source, target, writer.on_disk.mark)
-    assert target.contents("s1") == writer.on_disk
+    assert target.contents("g1") == writer.on_disk
 
 
 def test_flushes_in_between_change_nothing_once_their_log_has_followed(
@@ -131,7 +134,7 @@ def test_flushes_in_between_change_nothing_once_their_log_has_followed(
     transfer(source, target, mark, flush)
     for flush_behind in later:
         target.do(flush_behind)
-    assert target.contents("s1") == writer.on_disk
+    assert target.contents("g1") == writer.on_disk
 
 
 def test_data_that_grows_by_much_in_between_leaves_no_key_out(source: State, target: State) -> None:
@@ -151,21 +154,21 @@ def test_data_that_grows_by_much_in_between_leaves_no_key_out(source: State, tar
     transfer(source, target, mark, grow)
     for flush_behind in later:
         target.do(flush_behind)
-    assert target.contents("s1") == writer.on_disk
+    assert target.contents("g1") == writer.on_disk
 
 
 def test_a_snapshot_that_did_not_end_leaves_nothing(source: State, tmp_path: Path) -> None:
     writer = RandomWriter(seed=4)
     source.do(writer.next_flush())
     half = State(tmp_path / "half")
-    half.do(Load(1, "s1", "default", "", b""))
-    table, chunk, _ = source.ask(SnapshotRead(1, "s1", writer.on_disk.mark.last, None, CHUNK_BYTES))
-    half.do(Load(2, "s1", "default", table, chunk))
-    assert half.contents("s1").kv
+    half.do(Load(1, "g1", "", b""))
+    table, chunk, _ = source.ask(SnapshotRead(1, "g1", writer.on_disk.mark.last, None, CHUNK_BYTES))
+    half.do(Load(2, "g1", table, chunk))
+    assert half.contents("g1").kv
     half.store.close()
     again = State(tmp_path / "half")
-    assert again.contents("s1").kv == {}
-    assert again.store.marks()["s1"] == Mark()
+    assert again.contents("g1").kv == {}
+    assert again.store.marks()["g1"] == Mark()
     again.store.close()
 
 
@@ -176,11 +179,11 @@ def test_a_chunk_that_cannot_be_written_is_refused_and_the_snapshot_begins_anew(
     for _ in range(5):
         source.do(writer.next_flush())
     last = writer.on_disk.mark.last
-    _, chunk, _ = source.ask(SnapshotRead(1, "s1", last, None, CHUNK_BYTES))
-    assert target.do(Load(1, "s1", "default", "", b"")).failure is None
-    assert target.do(Load(2, "s1", "default", "kv", chunk)).failure is None
+    _, chunk, _ = source.ask(SnapshotRead(1, "g1", last, None, CHUNK_BYTES))
+    assert target.do(Load(1, "g1", "", b"")).failure is None
+    assert target.do(Load(2, "g1", "kv", chunk)).failure is None
     for table, bad in (("kv", chunk), ("kv", b"no rows"), ("no table", chunk), ("oplog", chunk)):
-        assert target.do(Load(3, "s1", "default", table, bad)).failure
+        assert target.do(Load(3, "g1", table, bad)).failure
     transfer(source, target, writer.on_disk.mark)
-    assert target.contents("s1") == writer.on_disk
+    assert target.contents("g1") == writer.on_disk
     assert target.failures.empty()

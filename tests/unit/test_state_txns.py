@@ -1,30 +1,27 @@
-"""What the state tells of transactions, wherever the shard goes; and that nothing which a client sends can break it."""
+"""What the state tells of transactions, wherever the group goes; and that nothing which a client sends can break it."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from bus_kv.core.machine import (
     HistoryOf,
-    Load,
     Mark,
     RangeCount,
     RangeRead,
-    SnapshotRead,
-    Split,
+    ShardBounds,
 )
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, shown_client
-from bus_kv.protocol.shard_map import token_of
+from bus_kv.protocol.ranges import Ranges, position_of, prefix_of, token_range
 from bus_kv.protocol.transactions import ABORTED, DECIDED, HOLD, SETTLE, Held, Hold, Order
-from nodes.storage.state_scan import Scans
-from nodes.storage.state_schema import ShardTable
-from tests.support.state import State, Writer, puts
+from tests.support.maps import PREFIX
+from tests.support.state import S1, State, Writer, puts, tokens
+from tests.unit.test_state_snapshot import transfer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,8 +29,8 @@ if TYPE_CHECKING:
 
     from bus_kv.core.machine import Flush
 
-HOME, SHOP = b"a", shown_client("shop")
-ORDER = Order("", ("shop", 7), "run", ("default", HOME), shards=["s1", "s2"], took_ms=12)
+HOME, SHOP = PREFIX + b"a", shown_client("shop")
+ORDER = Order("", ("shop", 7), "run", ("default", b"a"), shards=["s1", "s2"], took_ms=12)
 
 
 @pytest.fixture
@@ -57,14 +54,14 @@ def numbered(number: int, *parts: Batch) -> Batch:
 
 
 def decisions(writer: Writer) -> Flush:
-    """One in this shard, one over two shards, one that this shard refuses, one that another has refused."""
-    decide, refused = one(b.DECIDE, HOME), ORDER._replace(what=ABORTED, refused=b"z")
+    """One in this group, one over two groups, one that this group refuses, one that another has refused."""
+    decide, refused = one(b.DECIDE, HOME), ORDER._replace(what=ABORTED, refused=PREFIX + b"z")
     decided = one(b.LOCK, HOME, ORDER._replace(what=DECIDED).encode())
     done, undone = bytes([b.MISSING]), bytes([b.UNDONE])
     return writer.flush(
-        (numbered(1, decide, puts([b"a"])), done + bytes([b.CREATED])),
-        (numbered(2, decide, decided, puts([b"b"])), done + done + bytes([b.CREATED])),
-        (numbered(3, decide, decided, puts([b"b", b"c"])), undone * 3 + bytes([b.REFUSED])),
+        (numbered(1, decide, puts(tokens(b"a"))), done + bytes([b.CREATED])),
+        (numbered(2, decide, decided, puts(tokens(b"b"))), done + done + bytes([b.CREATED])),
+        (numbered(3, decide, decided, puts(tokens(b"b", b"c"))), undone * 3 + bytes([b.REFUSED])),
         (numbered(4, decide, one(b.ABORT, HOME, refused.encode())), undone + bytes([b.REFUSED])),
     )
 
@@ -75,23 +72,9 @@ TOLD = [
 ]  # fmt: skip
 
 
-S1 = {"s1": ShardTable(1, "default", 1)}
-
-
-def read(
-    state: State, view: str, *columns: str, conditions: Any = (), hashed: Any = (),
-    tables: Any = MappingProxyType(S1),
-) -> list[list[Any]]:  # fmt: skip
-    """The rows of a view."""
-    with state.store.cursor() as cursor:
-        scans = Scans(cursor, tables, state.store.marks(), hashed)
-        pieces = [piece.to_pylist() for piece in scans.read(view, columns, conditions)]
-    return [[*row.values()] for piece in pieces for row in piece]
-
-
-def told(state: State, **others: ShardTable) -> list[Any]:
+def told(state: State, **more: Any) -> list[Any]:
     columns = ("txn_id", "outcome", "participants", "duration_ms", "key_text")
-    return sorted(read(state, "txns", *columns, tables={**S1, **others}))
+    return sorted(state.view("txns", *columns, **more))
 
 
 def test_every_decision_is_told_after_a_restart(tmp_path: Path) -> None:
@@ -103,21 +86,10 @@ def test_every_decision_is_told_after_a_restart(tmp_path: Path) -> None:
     state.store.close()
 
 
-def test_it_is_told_once_after_a_split_and_comes_with_a_snapshot(
-    state: State, tmp_path: Path
-) -> None:
-    flush = decisions(Writer())
-    state.do(replace(flush, mark=replace(flush.mark, end=b"m"), split=Split("s9", b"m", created=9)))
-    assert told(state, s9=ShardTable(2, "default", 1, ((1, flush.mark.last),))) == TOLD
-
-    copy, place, mark = State(tmp_path / "copy"), None, state.store.marks()["s1"]
-    copy.do(Load(1, "s1", "default", "", b""))
-    while True:
-        table, chunk, place = state.ask(SnapshotRead(1, "s1", mark.last, place, 1 << 20))
-        assert copy.do(Load(2, "s1", "default", table, chunk)).failure is None
-        if place is None:
-            break
-    copy.do(Load(3, "s1", "default", "", b"", mark))
+def test_it_comes_with_a_snapshot(state: State, tmp_path: Path) -> None:
+    state.do(decisions(Writer()))
+    copy = State(tmp_path / "copy")
+    transfer(state, copy, state.store.marks()["g1"])
     assert told(copy) == TOLD
     copy.store.close()
 
@@ -125,14 +97,14 @@ def test_it_is_told_once_after_a_split_and_comes_with_a_snapshot(
 def test_it_is_forgotten_with_the_operations_of_its_time(tmp_path: Path) -> None:
     state, writer = State(tmp_path), Writer()
     state.do(decisions(writer))
-    state.do(writer.flush(puts([b"later"]), time_ms=9000))
+    state.do(writer.flush(puts(tokens(b"later")), time_ms=9000))
     state.store.close()
     state = State(tmp_path, oplog_keep_s=2)
     state.do(writer.flush(time_ms=9001))
     state.store.close()
     state = State(tmp_path)
     assert told(state) == []
-    assert len(state.contents("s1").oplog) == 1
+    assert len(state.contents("g1").oplog) == 1
     state.store.close()
 
 
@@ -145,49 +117,87 @@ def test_an_abort_that_any_client_may_send_breaks_nothing(state: State, value: A
 
 def test_what_was_held_is_written_under_the_request_id_of_the_transaction(state: State) -> None:
     settle = one(b.LOCK, b"x", ORDER._replace(what=SETTLE, commit=True).encode())
-    batch = numbered(1, settle, puts([b"x", b"y"]))
+    batch = numbered(1, settle, puts(tokens(b"x", b"y")))
     batch.client = "a node"
     state.do(Writer().flush((batch, bytes([b.MISSING, b.CREATED, b.CREATED]))))
-    [version] = state.ask(HistoryOf(1, "s1", b"y", None, 9, 1000))
+    [version] = state.ask(HistoryOf(1, "g1", PREFIX + b"y", None, 9, 1000))
     assert version[-2:] == (SHOP, 7)
-    assert read(state, "oplog", "txn_id") == [[f"{SHOP}:7"]] * 2
+    assert state.view("oplog", "txn_id") == [[f"{SHOP}:7"]] * 2
     assert told(state) == [], "its home tells it"
 
 
 @pytest.mark.parametrize("policy", ["range", "hash"])
 def test_keys_that_are_held_are_told(state: State, policy: str) -> None:
-    part = joined(puts([token_of(policy, b"x")]), one(b.GET, token_of(policy, b"y")))
+    prefix = prefix_of(2, policy)
+    x, y = (prefix + position_of(policy, key) for key in (b"x", b"y"))
+    part, ranges = joined(puts([x]), one(b.GET, y)), Ranges(token_range(prefix))
     held = Held([Hold(ORDER._replace(what=HOLD), part.encode(), 1500)])
-    flush = replace(Writer().flush(), mark=Mark(3, 1, 2000, held=held.encode()))
+    flush = replace(Writer().flush(), mark=Mark(3, 1, 2000, ranges=ranges, held=held.encode()))
     state.do(flush)
-    hashed = ["s1"] if policy == "hash" else []
+    shards = [ShardBounds(*token_range(prefix), "other", "s1")]
     columns = ("txn_id", "op", "key_text", "participants", "time")
     since = datetime.fromtimestamp(1.5, UTC).replace(tzinfo=None)
     put, get = ([f"{SHOP}:7", *own, "s1,s2", since] for own in (("put", "x"), ("get", "y")))
-    assert read(state, "locks", *columns, hashed=hashed) == [put, get]
+    assert state.view("locks", *columns, shards=shards) == [put, get]
     of_y = [("key", "==", b"y")]
-    assert read(state, "locks", *columns, hashed=hashed, conditions=of_y) == [get]
+    assert state.view("locks", *columns, shards=shards, conditions=of_y) == [get]
 
 
 def test_what_has_ended_at_the_mark_is_in_no_answer_unless_it_is_held(state: State) -> None:
-    writer, held = Writer(), Held([Hold(ORDER._replace(what=HOLD), puts([b"h"]).encode(), 1500)])
-    state.do(writer.flush(puts([b"a", b"h"]), time_ms=1000, expires_at=2000))
-    state.do(writer.flush(puts([b"long"]), time_ms=1000, expires_at=9000))
-    state.do(writer.flush(puts([b"now"]), time_ms=1999))
-    range_read = RangeRead(1, "s1", b"", None, 10, 1000)
+    writer, held = (
+        Writer(),
+        Held([Hold(ORDER._replace(what=HOLD), puts(tokens(b"h")).encode(), 1500)]),
+    )
+    state.do(writer.flush(puts(tokens(b"a", b"h")), time_ms=1000, expires_at=2000))
+    state.do(writer.flush(puts(tokens(b"long")), time_ms=1000, expires_at=9000))
+    state.do(writer.flush(puts(tokens(b"now")), time_ms=1999))
+    range_read = RangeRead(1, "g1", b"", None, 10, 1000)
 
     def found() -> list[bytes]:
-        keys = [row[0] for row in state.ask(range_read)]
-        assert state.ask(RangeCount(1, "s1", b"", None)) == [len(keys)]
+        keys = [row[0].removeprefix(PREFIX) for row in state.ask(range_read)]
+        assert state.ask(RangeCount(1, "g1", b"", None)) == [len(keys)]
         assert [row[0] for row in state.sql("SELECT key FROM kv ORDER BY key")] == keys
         return keys
 
     assert found() == [b"a", b"h", b"long", b"now"]
-    state.do(writer.flush(puts([b"now"]), time_ms=2000))
+    state.do(writer.flush(puts(tokens(b"now")), time_ms=2000))
     assert found() == [b"long", b"now"]
-    flush = writer.flush(puts([b"now"]), time_ms=2001)
+    flush = writer.flush(puts(tokens(b"now")), time_ms=2001)
     state.do(replace(flush, mark=replace(flush.mark, held=held.encode())))
     assert found() == [b"h", b"long", b"now"]
-    flush = writer.flush(puts([b"now"]), time_ms=5)
+    flush = writer.flush(puts(tokens(b"now")), time_ms=5)
     state.do(replace(flush, mark=replace(flush.mark, set_back=((2, 2001),))))
     assert found() == [b"long", b"now"], "log time was set back behind seq 2"
+
+
+def test_the_transactions_of_one_batch_are_told_apart(state: State, tmp_path: Path) -> None:
+    done, undone = [b.MISSING, b.CREATED, b.CREATED], [b.UNDONE, b.UNDONE, b.REFUSED]
+    txns = [
+        (b"za", done),
+        (b"bc", undone),
+        (b"de", [b.REPEATED] * 3),
+        (b"fg", done),
+        (b"hy", undone),
+    ]
+    keys = [tokens(pair[:1], pair[1:]) for pair, _ in txns]
+    batch = joined(*[joined(one(b.DECIDE, own[0]), puts(own)) for own in keys])
+    batch.client, batch.numbers, batch.indexes = "shop", sorted([1, 2, 3, 5, 8] * 3), [0, 1, 2] * 5
+    trace = "a" * 32
+    batch.traces = [(9, 12, f"00-{trace}-{'b' * 16}-01")]
+    state.do(Writer().flush((batch, b"".join(bytes(outcomes) for _, outcomes in txns))))
+    shards = [S1._replace(end=PREFIX + b"m"), S1._replace(start=PREFIX + b"m", shard="s2")]
+    columns = ("txn_id", "seq", "shard", "participants", "outcome", "key", "trace_id")
+    copy = State(tmp_path / "copy")
+    transfer(state, copy, state.store.marks()["g1"], chunk_bytes=1)
+    for each in (state, copy):
+        assert each.view("txns", *columns, shards=shards) == [
+            [f"{SHOP}:1", 1, "s2", "s2,s1", "committed", None, None],
+            [f"{SHOP}:2", 3, "s1", "s1", "aborted", b"c", None],
+            [f"{SHOP}:5", 3, "s1", "s1", "committed", None, trace],
+            [f"{SHOP}:8", 4, "s1", "s1,s2", "aborted", b"y", None],
+        ]
+    copy.store.close()
+    assert sorted(state.view("oplog", "seq", "key", "txn_id", "trace_id")) == [
+        [1, b"z", f"{SHOP}:1", None], [2, b"a", f"{SHOP}:1", None],
+        [3, b"f", f"{SHOP}:5", trace], [4, b"g", f"{SHOP}:5", trace],
+    ]  # fmt: skip

@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
-from bus_kv.core.machine import Split
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.commands import incr, touch
-from bus_kv.protocol.entry import OPENING, Entry, Record, decode_entry
+from bus_kv.protocol.entry import Entry, Record, decode_entry
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.shard_map import LogEnd
 from bus_kv.protocol.sizes import Sizes
 from bus_kv.protocol.transactions import HOLD, SETTLE, Order
 from nodes.kv.erase import erased, erasing
-from nodes.kv.neighbours import NO_NEIGHBOURS, Neighbours
 from nodes.kv.request import Request
 from nodes.kv.scan import Scans
 from nodes.kv.store import Recovered, Store
-from tests.support.maps import a_shard
+from tests.support.trio import EMPTY
 
 
 class Journal:
@@ -42,17 +37,17 @@ class Journal:
 
     def append(self, record: Record, size: int) -> int:
         first, last = self.last[1] + 1, self.last[1] + record.seqs
-        self.entries.append(Entry("s1", 1, first, last, self.last, self.clock_ms, [record]))
+        self.entries.append(Entry("g1", 1, first, last, self.last, self.clock_ms, [record]))
         return first
 
 
 class Alone:
-    def __init__(self, knobs: Knobs | None = None, neighbours: Neighbours = NO_NEIGHBOURS) -> None:
+    def __init__(self, knobs: Knobs | None = None, recovered: Recovered = EMPTY) -> None:
         self.asked: list[Any] = []
         """Questions to the disk, each with what takes the answer."""
         self.store = Store(
-            "s1", "default", Recovered(), knobs or Knobs(), Sizes(1 << 20),
-            lambda *question: self.asked.append(question), lambda: 0, neighbours=neighbours,
+            "g1", recovered, knobs or Knobs(), Sizes(1 << 20),
+            lambda *question: self.asked.append(question), lambda: 0,
         )  # fmt: skip
         self.journal = self.store.journal = Journal()
         self.committed = 0
@@ -345,7 +340,7 @@ def test_a_get_is_not_told_again_what_a_put_of_its_batch_did_later(alone: Alone)
     """The put had to wait for a transaction that has read the key, and the get not."""
 
     def carry(what: str, *reads: bytes) -> None:
-        order = Order(what, ("client", 1), "run", ("default", b"a")).encode()
+        order = Order(what, ("client", 1), "run", ("default", b"a"), [("g1", 0)]).encode()
         kinds, count = bytes([b.LOCK, *[b.GET] * len(reads)]), 1 + len(reads)
         values = [order, *[None] * len(reads)]
         batch = Batch(
@@ -363,22 +358,3 @@ def test_a_get_is_not_told_again_what_a_put_of_its_batch_did_later(alone: Alone)
     carry(SETTLE)
     assert alone.do(both.select([0])).outcomes == bytes([b.REPLACED])
     assert alone.do(both).failures[1]["code"] == "OUTCOME_UNKNOWN"
-
-
-def test_a_merge_does_not_count_keys_that_a_split_has_taken_away_meanwhile() -> None:
-    """They come back with the merged shard, and would be counted twice."""
-    neighbours = Mock(Neighbours)
-    alone = Alone(neighbours=neighbours)
-    alone.put(b"a", b"1")
-    alone.put(b"z", b"1")
-    alone.store.split(Split("s2", b"m", 2))
-    alone.journal.append(Record(OPENING, {}, decided=a_shard(absorbs=LogEnd("s2", 3, 4))), 0)
-    alone.commit()
-    alone.store.end_turn(is_primary=False)
-    split, on_flushed = alone.asked.pop()
-    on_flushed([replace(split.mark, keys=1, data_bytes=2), None], None)
-    *_, on_finished = neighbours.finish.call_args.args
-    on_finished()
-    alone.store.end_turn(is_primary=False)
-    merge, _ = alone.asked.pop()
-    assert (merge.merged, merge.mark.keys, merge.mark.data_bytes) == ("s2", 1, 2)

@@ -19,7 +19,7 @@ def write(*keys: bytes, seq: int = 1) -> Writes:
     return {key: (b"v%d" % seq, 1, seq, None) for key in keys}
 
 
-def test_a_new_shard_knows_that_a_key_is_absent_without_the_disk() -> None:
+def test_a_new_group_knows_that_a_key_is_absent_without_the_disk() -> None:
     table = Table(Mark(), 1 << 20)
     assert table.get(b"a") is None
 

@@ -68,9 +68,9 @@ def test_the_largest_put_fits_with_a_trace() -> None:
 def test_a_message_has_room_for_the_traces_of_its_operations() -> None:
     columns = Columns()
     for i in range(3000):
-        columns.extend(b.PUT, [b"%08d" % i], [b"v" * 250], [i], 0, ONE)
+        columns.extend(b.PUT, [b"%08d" % i], [b"v" * 250], [i], "default", 0, ONE)
     count = columns.fitting(3000, SIZES.batch)
     first, rest = columns.split(count)
     assert 0 < count < 3000
-    assert len(first.batch("client", range(count), "quorum").encode()) <= SIZES.batch
+    assert len(first.batch("quorum").encode()) <= SIZES.batch
     assert rest.traces[0] == (0, 1, ONE)

@@ -29,7 +29,7 @@ class Nodes:
                 "keyspace VARCHAR, shard VARCHAR, op VARCHAR, key BLOB);"
                 "CREATE TABLE oplog (time VARCHAR, keyspace VARCHAR, shard VARCHAR, epoch INT, seq INT, "
                 "op VARCHAR, key BLOB, value BLOB, request_id VARCHAR, txn_id VARCHAR, "
-                "trace_id VARCHAR, outcome VARCHAR)"
+                "trace_id VARCHAR, outcome VARCHAR, group_id VARCHAR)"
             )
 
     async def sql(self, query: str) -> Rows:

@@ -185,3 +185,13 @@ def test_writes_behind_others_that_have_to_wait_are_sent_at_once() -> None:
     )
     batches = [batch_of(asked) for asked in sent(client) if asked.subject != "bkv.batch"]
     assert keys[600:] == [key for batch in batches if batch.kinds[0] == b.PUT for key in batch.keys]
+
+
+def test_an_atomic_batch_of_unknown_outcome_is_ended_before_the_next_write() -> None:
+    client = Client()
+    fields = {"ops": [{"op": "put", "key": b"k", "value": b"late"}], "atomic": True}
+    client.session.call("batch", fields, "batch", client.now_ns)
+    assert len(sent(client)) == 1
+    until_told(client)
+    (asked,) = put(client, b"new")
+    assert batch_of(asked).kinds == bytes([b.ABORT])

@@ -1,0 +1,235 @@
+"""Many shards and keyspaces in one replicated log: what they share, and what stays apart."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from nats.errors import NoRespondersError
+
+import bus_kv
+from bus_kv.client.changes import set_replication_factor
+from bus_kv.errors import PreconditionFailed
+from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.command import run_module
+from tests.support.replicas import NODES, log_of, until_flushed
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+    from bus_kv.client.client import Client
+
+
+@pytest.fixture
+async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def db(cluster: Cluster) -> AsyncIterator[Client]:
+    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+        yield db
+
+
+async def split(cluster: Cluster, at: str) -> str:
+    """The id of the shard that has the keys of s1 from this one on."""
+    return str((await cluster.admin("split", shard="s1", at=at))["new"]["id"])
+
+
+async def lines(cluster: Cluster, command: str) -> list[str]:
+    env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
+    ran = await run_module("bus_kv", *command.split(), env=env)
+    assert ran.code == 0, ran.text + ran.err
+    return ran.text.splitlines()
+
+
+async def table(cluster: Cluster, command: str, column: str) -> dict[str, str]:
+    """Id -> its cell in a column that begins below its heading."""
+    header, *rows = await lines(cluster, command)
+    return {row.split()[0]: row[header.index(column) :].split()[0] for row in rows}
+
+
+async def test_the_subjects_of_shards_follow_split_takeover_and_merge(cluster: Cluster) -> None:
+    async def owners(shard: str) -> list[str]:
+        """The shards that answers name, when this one is asked for keys of both."""
+        epoch = (await cluster.shard())["epoch"]
+        puts = [{"op": "put", "key": key, "value": shard} for key in "az"]
+        subject = f"shard.{shard}"
+        written = await cluster.until_ok(f"{subject}.request", epoch=epoch, ops=puts)
+
+        async def is_read() -> bool:
+            read = await cluster.bus.ok(
+                f"{subject}.read", ops=[{"op": "get", "key": k} for k in "az"]
+            )
+            return [r.get("version") for r in read["results"]] == [
+                r["version"] for r in written["results"]
+            ]
+
+        await until(is_read)
+        return [result["shard"] for result in written["results"]]
+
+    right = await split(cluster, "m")
+    assert await owners(right) == await owners("s1") == ["s1", right]
+    await cluster.lose("n1")
+    await cluster.until_members("n2", "n3")
+    assert await owners(right) == await owners("s1") == ["s1", right]
+    await cluster.admin("merge", left="s1", right=right)
+    await cluster.wait_healthy()
+    assert await owners("s1") == ["s1", "s1"]
+    for channel in ("request", "read"):
+        with pytest.raises(NoRespondersError):
+            await cluster.bus.ask(f"shard.{right}.{channel}")
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_a_transaction_over_shards_and_keyspaces_of_a_group_is_one_entry(
+    cluster: Cluster, db: Client, is_plain: bool
+) -> None:
+    right = await split(cluster, "m")
+    await db.create_keyspace("users", policy="hash")
+    places = [("default", "a"), ("default", "z"), ("users", "a")]
+    entries = len(log_of(cluster, "n1"))
+    if is_plain:
+        ops = [{"op": "put", "keyspace": s, "key": key, "value": s} for s, key in places]
+        results = (await cluster.bus.ok("txn", ops=ops))["results"]
+        assert [result["shard"] for result in results] == ["s1", right, "users-1"]
+        assert all(result["version"] for result in results)
+    else:
+        async with db.transaction() as tx:
+            for keyspace, key in places:
+                tx.put(key, keyspace, keyspace=keyspace)
+
+    for keyspace, key in places:
+        assert (await db.get(key, keyspace=keyspace)).text == keyspace
+    assert len(log_of(cluster, "n1")) == entries + 1
+    told = await db.sql("SELECT shard, group_id FROM oplog WHERE txn_id IS NOT NULL")
+    assert sorted(told.rows) == sorted([shard, "g1"] for shard in ("s1", right, "users-1"))
+
+
+@pytest.mark.parametrize("has_gap", [False, True])
+async def test_delete_prefix_reaches_the_second_shard_of_a_group_once(
+    cluster: Cluster, db: Client, has_gap: bool
+) -> None:
+    """Both shards share a window of request ids: finding nothing in the first is not the result of the second."""
+    await split(cluster, "p/m")
+    if has_gap:
+        await db.delete_shard(await split(cluster, "p/g"))
+    await db.put_many(dict.fromkeys(["p/x", "p/y", "q"], "1"))
+    request: dict[str, Any] = {
+        "ops": [{"op": "delete_prefix", "prefix": "p/"}],
+        "request_id": "tidy:1",
+    }
+    (first,) = (await cluster.bus.ok("batch", **request))["results"]
+    assert (first["deleted"], first["more"]) == (2, False)
+
+    await db.put_many(dict.fromkeys(["p/a", "p/x"], "2"))
+    (again,) = (await cluster.bus.ok("batch", **request))["results"]
+    assert (again["deleted"], again["version"]) == (2, first["version"])
+    assert [entry.key async for entry in db.scan()] == [b"p/a", b"p/x", b"q"]
+
+
+@pytest.mark.parametrize("deleted", ["shard", "keyspace"])
+async def test_what_is_created_again_is_empty_and_takes_no_late_copy(
+    cluster: Cluster, db: Client, deleted: str
+) -> None:
+    """H8. A second group is wanted meanwhile, and it would not know the request."""
+    await db.create_keyspace("fruit")
+    await db.put("apple", "of the neighbour")
+    await db.put("flushed", "old", keyspace="fruit")
+    await until_flushed(cluster, *NODES)
+    request: dict[str, Any] = {
+        "keyspace": "fruit",
+        "key": "apple",
+        "value": "old",
+        "request_id": "shop:1",
+    }
+    first = await cluster.bus.ok("put", **request)
+    await db.admin("config", {"groups": 2})
+    if deleted == "shard":
+        await db.delete_shard("fruit-1", force=True)
+        await db.create_shard("again", keyspace="fruit")
+    else:
+        await db.delete_keyspace("fruit", force=True)
+        await db.create_keyspace("fruit")
+
+    async def check() -> None:
+        assert (await cluster.bus.ok("put", **request))["version"] == first["version"]
+        assert await db.count(keyspace="fruit") == 0
+        for key in ("apple", "flushed"):
+            assert not (await db.get(key, keyspace="fruit")).found
+            assert [past async for past in db.history(key, keyspace="fruit")] == []
+        for view in ("kv", "oplog"):
+            assert (await db.sql(f"SELECT value_text FROM {view}")).rows == [["of the neighbour"]]
+
+    await check()
+    for node in NODES:
+        cluster.restart(node)
+    await cluster.wait_healthy()
+    await check()
+
+
+async def test_more_groups_are_for_new_shards_and_have_other_primaries(
+    cluster: Cluster, db: Client
+) -> None:
+    await db.create_keyspace("old", split_at=["m"])
+    assert await lines(cluster, "config set groups 3") == ["groups of the cluster is 3"]
+    await lines(cluster, "keyspaces create new --policy hash --shards 6")
+    assert sorted((await table(cluster, "groups list", "primary")).values()) == [*NODES]
+    await lines(cluster, "keyspaces create apart --split-at m --group own")
+
+    groups = await table(cluster, "shards list", "group")
+    spread = [groups.pop(f"new-{i}") for i in range(1, 7)]
+    assert spread[::2] == spread[1::2]
+    assert sorted(spread[::2]) == ["g1", "g2", "g3"]
+    assert groups == {"s1": "g1", "old-1": "g1", "old-2": "g1", "apart-1": "own", "apart-2": "own"}
+    assert await table(cluster, "groups list", "shards") == {
+        "g1": "5",
+        "g2": "2",
+        "g3": "2",
+        "own": "2",
+    }
+    with pytest.raises(PreconditionFailed, match="group"):
+        await db.admin("merge", {"left": "new-2", "right": "new-3"})
+
+
+async def test_a_group_keeps_the_members_that_any_of_its_keyspaces_asks_for(
+    cluster: Cluster, db: Client
+) -> None:
+    await db.create_keyspace("safe", replication_factor=2, group="g1")
+    await set_replication_factor(db, 1)
+    assert len((await cluster.shard("safe-1"))["members"]) == 2
+
+
+async def test_a_hundred_keyspaces_share_a_log_and_no_key(cluster: Cluster, db: Client) -> None:
+    names = [f"tenant{i}" for i in range(100)]
+    await asyncio.gather(*map(db.create_keyspace, names))
+    await asyncio.gather(*(db.put("k", name, keyspace=name) for name in names))
+    assert [group["id"] for group in (await db.map())["groups"]] == ["g1"]
+    await db.delete_keyspace(names.pop(50), force=True)
+    await cluster.lose("n1")
+    await cluster.until_members("n2", "n3")
+    for name in names:
+        assert [entry.text async for entry in db.scan(keyspace=name)] == [name]
+    rows = (await db.sql("SELECT keyspace, value_text FROM kv")).rows
+    assert sorted(rows) == sorted([name, name] for name in names)
+
+
+async def test_five_thousand_shards_are_served_and_shown(cluster: Cluster, db: Client) -> None:
+    (created,) = await lines(cluster, "keyspaces create customers --policy hash --shards 5000")
+    assert created.endswith("and 4,990 more")
+    await db.put_many([(str(i), "1") for i in range(10_000)], keyspace="customers")
+    await cluster.admin("transfer", shard="customers-4000", to="n2")
+    assert await db.count(keyspace="customers") == 10_000
+
+    async def are_counted() -> bool:
+        return sum(shard["keys"] or 0 for shard in (await db.stats())["shards"]) == 10_000
+
+    await until(are_counted)
+    for command in ("status", "doctor", "groups list", "keyspaces list", "operations list"):
+        assert len(await lines(cluster, command)) < 10
+    assert [*(await table(cluster, "shards list", "primary")).values()] == ["n2"] * 5001
+    for verb in ("map", "stats"):
+        assert len((await cluster.bus.ok(verb))["shards"]) == 5001

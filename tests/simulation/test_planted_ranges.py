@@ -1,0 +1,189 @@
+"""Broken rules of creating, deleting, splitting and merging shards (R11, H1–H9), caught by seeds or by stories."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from bus_kv.protocol.messages import checked_change
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges
+from bus_kv.protocol.shard_map import ShardState
+from coordinator.machine import admin, coordinator, hand_over, layout, plan, split
+from nodes.kv.cache import Table
+from nodes.kv.locks import Locks
+from nodes.kv.ownership import Ownership
+from nodes.kv.store import Store
+from tests.simulation import test_ranges as stories
+from tests.simulation import test_transaction_kills as kills
+from tests.simulation.test_seeds import run_with
+from tests.simulator import run, shape, state
+from tests.simulator.world import SECOND_NS, Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.protocol.shard_map import Group, Member, ShardMap
+    from coordinator.machine.cluster_view import ClusterView
+
+
+def late_orders_are_obeyed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A log does not compare the version of an order with that of its last one."""
+    monkeypatch.setattr(Ownership, "version", 0)
+
+
+def old_records_under_a_new_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An order has deleted shards of earlier reads, and the version of the newest."""
+    before: dict[tuple[str, Member], Ranges] = {}
+
+    def order_for(group: Group, map: ShardMap) -> dict[str, Any]:
+        order = hand_over.order_for(group, map)
+        version, lose, gain = checked_change(order["change"])
+        own = group.id, group.members[0]  # of one run
+        lose = before[own] = before.get(own, NO_TOKENS) | lose
+        return {**order, "change": [version, [*(lose - gain)], [*gain]]}
+
+    monkeypatch.setattr(coordinator, "order_for", order_for)
+
+
+def refused_from_the_commit_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A group takes keys until their loss is committed."""
+    append = Ownership.append
+    monkeypatch.setattr(
+        Ownership, "append", lambda self, change: append(self, change._replace(lose=NO_TOKENS))
+    )
+
+
+def the_map_decides(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A group takes whatever a router sends it by its map."""
+    monkeypatch.setattr(Store, "_serves", lambda self, batch: True)
+
+
+def free_before_it_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A deleted shard leaves the map at once."""
+
+    def with_ends(map: ShardMap, view: ClusterView) -> ShardMap:
+        deleted = [shard for shard in map.changing if shard.state is ShardState.DELETED]
+        return hand_over.with_ends(hand_over.without_records(deleted, map, view), view)
+
+    monkeypatch.setattr(plan, "with_ends", with_ends)
+
+
+def ok_before_it_is_gained(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A shard that is created again is OK at once."""
+
+    def with_ends(map: ShardMap, view: ClusterView) -> ShardMap:
+        new = [shard for shard in map.changing if map.was and shard.state is ShardState.NEW]
+        served = {s.id: replace(s, state=ShardState.OK, since=0) for s in new}
+        return hand_over.with_ends(replace(map, shards=map.shards | served) if new else map, view)
+
+    monkeypatch.setattr(plan, "with_ends", with_ends)
+
+
+def deleted_rows_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The disk keeps what a lost range had."""
+    apply = state.Group.apply
+
+    def keep(self: state.Group, flush: Any) -> None:
+        apply(self, flush)
+        self.mark = replace(self.mark, dead=NO_TOKENS)
+
+    monkeypatch.setattr(state.Group, "apply", keep)
+
+
+def deleted_records_stay_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Memory keeps what a lost range had."""
+    monkeypatch.setattr(Table, "forget", lambda self, lost: None)
+
+
+def lost_keys_stay_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transaction is settled with keys that its group has lost since."""
+    for name in ("lose", "lose_at_end"):
+        monkeypatch.setattr(Locks, name, lambda self, lost: None)
+
+
+def created_again_in_any_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Placement does not ask which group had a deleted range."""
+    monkeypatch.setattr(layout, "_bound_group", lambda new, keyspace, was: new.group)
+
+
+def group_leaves_with_its_last_shard(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is not kept for the requests that it remembers."""
+
+    def without_unused(map: ShardMap, view: ClusterView) -> ShardMap:
+        was = tuple(known for known in map.was if map.shards_of(known.group))
+        return hand_over.without_unused(map if was == map.was else replace(map, was=was), view)
+
+    monkeypatch.setattr(plan, "without_unused", without_unused)
+
+
+def any_neighbours_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A merge does not look at the group and the state of the right shard."""
+
+    def with_merge(left: str, right: str, map: ShardMap) -> ShardMap:
+        if right in map.shards:
+            alike = replace(map.shards[right], group=map.shards[left].group, state=ShardState.OK)
+            map = replace(map, shards={**map.shards, right: alike})
+        return split.with_merge(left, right, map)
+
+    monkeypatch.setattr(admin, "with_merge", with_merge)
+
+
+@pytest.mark.parametrize(
+    ("plant", "promise"),
+    [
+        (old_records_under_a_new_version, "R11"),
+        (refused_from_the_commit_only, "R11"),
+        (the_map_decides, "R11"),
+        (free_before_it_is_lost, "R11"),
+        (ok_before_it_is_gained, "R11"),
+        (deleted_rows_stay, "flush|linearizability"),
+        (deleted_records_stay_cached, "the log says|are counted|linearizability"),
+        (created_again_in_any_group, "H8|exactly once"),
+    ],
+)
+def test_a_planted_bug_is_caught(
+    plant: Callable[[pytest.MonkeyPatch], None], promise: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shape, "DELETING_RUNS", 1)
+    monkeypatch.setattr(run, "LIVENESS_NS", 20 * SECOND_NS)
+    plant(monkeypatch)
+    with pytest.raises(Violation, match=promise):
+        run_with(plant)
+
+
+@pytest.mark.parametrize(
+    "story",
+    [
+        stories.test_shards_of_two_groups_are_not_merged,
+        stories.test_a_shard_is_not_merged_while_it_is_deleted,
+    ],
+)
+def test_a_wrong_merge_is_caught(
+    story: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    any_neighbours_are_merged(monkeypatch)
+    with pytest.raises(Violation, match="R11"):
+        story()
+
+
+def test_a_hold_that_outlasts_its_range_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    lost_keys_stay_held(monkeypatch)
+    with pytest.raises(AssertionError, match=r"R11|not as told"):
+        kills.test_a_held_key_is_deleted()
+
+
+def test_a_late_order_that_is_obeyed_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    late_orders_are_obeyed(monkeypatch)
+    with pytest.raises(Violation, match="H2"):
+        stories.test_a_late_order_does_not_delete_a_range_that_was_created_again()
+
+
+@pytest.mark.parametrize("plant", [created_again_in_any_group, group_leaves_with_its_last_shard])
+def test_another_group_applies_a_late_copy_again(
+    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match="applied twice"):
+        stories.test_a_late_copy_is_not_applied_to_a_range_that_was_created_again("shard", "g2")

@@ -1,0 +1,58 @@
+"""An operator deletes shards that clients use, or their whole keyspace, and creates them again."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from tests.simulator.world import MILLISECOND_NS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tests.simulator.cluster import Cluster
+
+PAUSE_MS = 400
+"""Between two deletions, at most."""
+AGAIN_MS = (10, 40, 100, 200, 600)
+"""The operator asks for the range again within each of these times, whether it is gone by then or not."""
+
+
+class Deletions:
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._random = cluster, cluster.world.random("deletions")
+        self._keyspace = cluster.shape.doomed
+        self.has_ended = not self._keyspace
+
+    def begin(self) -> None:
+        if not self.has_ended:
+            self._within(PAUSE_MS, self._next)
+
+    def _next(self) -> None:
+        self.delete()
+        self.begin()
+
+    def delete(self) -> None:
+        if self.has_ended:
+            return
+        random, keyspace = self._random, self._keyspace
+        shards = self._cluster.map().ordered(keyspace)
+        if keyspace != "default" and (not shards or random.random() < 0.5):
+            self._order("delete_keyspace", keyspace=keyspace, force=True)
+            self._again("create_keyspace", policy=self._cluster.store.keyspaces[keyspace].policy)
+        elif shards:
+            shard = random.choice(shards)
+            self._order("delete_shard", shard=shard.id, force=random.random() < 0.9)
+            id = random.choice([shard.id, f"r{random.getrandbits(16)}"])
+            self._again("create_shard", shard=id, start=shard.start, end=shard.end)
+
+    def _again(self, verb: str, **fields: Any) -> None:
+        for latest_ms in AGAIN_MS:
+            self._within(latest_ms, partial(self._order, verb, keyspace=self._keyspace, **fields))
+
+    def _within(self, latest_ms: int, action: Callable[[], None]) -> None:
+        self._cluster.world.after(self._random.randint(0, latest_ms * MILLISECOND_NS), action)
+
+    def _order(self, verb: str, **fields: Any) -> None:
+        if not self.has_ended:
+            self._cluster.order(self._random.choice(self._cluster.nodes), verb, **fields)
