@@ -291,8 +291,7 @@ def check_order_of_calls(log: list[Logged], history: list[Call]) -> None:
             ended_ns = call.returned_ns or 0
             known = (ended_ns, by_value[call.value], call)
             uncertain.setdefault((call.client, call.key), []).append(known)
-    # The workload's copy of a call may leave while the client still holds the call itself back.
-    for call in [call for call in history if not call.copied]:
+    for call in [call for call in history if not call.is_overtaken]:
         at = by_version.get(call.version) if call.version and call.kind != "get" else None
         for ended_ns, earlier_at, earlier in uncertain.get((call.client, call.key), ()):
             if at is not None and ended_ns < call.invoked_ns and at < earlier_at:

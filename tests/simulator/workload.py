@@ -70,6 +70,8 @@ class Call:
     identity: tuple[str, int, int] | None = None
     """(client, number, index), where the client names its requests itself."""
     client: str = ""
+    is_overtaken: bool = False
+    """The workload has sent a copy while the client still held the call back behind an unfinished write."""
     has_left: bool = False
     """The caller has gone before it was told the outcome."""
     keyspace: str = "default"
@@ -255,7 +257,14 @@ class Workload:
             latest_ms = self._random.choice(LATE_MS) // self._cluster.shape.haste
             delay_ns = self._random.randint(0, latest_ms) * MILLISECOND_NS
             subject, body = self._cluster.subjects.verb(verb), encode_cbor(fields)
-            send = partial(self._cluster.bus.publish, self._process, subject, body)
+
+            def send() -> None:
+                unfinished = self._session._unfinished.keys
+                is_held = any(call.key in unfinished.get(call.keyspace, ()) for call in calls)
+                for call in calls:
+                    call.is_overtaken = is_held and call.outcome == "open"
+                self._cluster.bus.publish(self._process, subject, body)
+
             self._world.after(delay_ns, send)
 
     def _ask(self, verb: str, fields: dict[str, Any], token: Any) -> None:
