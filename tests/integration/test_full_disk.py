@@ -117,7 +117,7 @@ async def test_a_member_with_space_takes_over_from_a_primary_without(
         assert await cluster.primary() != "n1"
         epoch = (await cluster.shard())["epoch"]
         await _until_health(cluster, "degraded", says="node n1 cannot write its log")
-        assert "this node cannot write its log" in cluster.log("n1")
+        await cluster.until_logged("n1", "this node cannot write its log")
         await recorder.until_more(1000)
         assert (await cluster.shard())["epoch"] == epoch
         filler.unlink()

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.cluster import Cluster, cluster_on
 
 
 def messages(cluster: Cluster, name: str) -> list[str]:
@@ -17,11 +17,8 @@ async def test_logs_tell_roles_members_and_takeovers(nats_url: str, tmp_path: Pa
         cluster.kill(primary)
         await cluster.until_ok("put", key="a", value="1")
         successor = await cluster.primary()
-
-        async def is_told() -> bool:
-            return any("took over" in text for text in messages(cluster, "c1"))
-
-        await until(is_told)
+        await cluster.until_logged("c1", "took over")
+        await cluster.until_logged(successor, "this node is the primary")
         said, epoch = messages(cluster, "c1"), (await cluster.shard())["epoch"]
         assert "the active coordinator is this one" in said
         assert f"node {primary} is down" in said

@@ -97,7 +97,7 @@ async def test_a_deleted_bucket_is_made_again_from_what_the_nodes_remember(
         cluster.restart("c1")
     after = await until_version(cluster, before["map_version"] + 1)
     assert after["shards"] == before["shards"]
-    assert "the shard map is restored from version" in cluster.log("c1")
+    await cluster.until_logged("c1", "the shard map is restored from version")
     await cluster.admin("failover", shard="s1")
     assert (await cluster.until_ok("get", key="a"))["value"] == "1"
 

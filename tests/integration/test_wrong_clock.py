@@ -29,7 +29,7 @@ async def test_a_node_that_starts_weeks_ahead_lets_nothing_expire(
 
         await until(is_told)
         await cluster.until_members("n1", "n2", "n3")
-        assert "this node has a clock that is 40.0 days ahead" in cluster.log("n2")
+        await cluster.until_logged("n2", "this node has a clock that is 40.0 days ahead")
         await cluster.lose("n1")
         await cluster.until_members("n2", "n3")
         assert await cluster.primary() == "n3"

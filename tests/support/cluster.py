@@ -215,6 +215,14 @@ class Cluster:
         """What a process has written since its last start."""
         return self._log_path(name).read_bytes()[self._logs_read[name] :].decode()
 
+    async def until_logged(self, name: str, text: str) -> None:
+        """Others can see what a process has done before it has written the line about it."""
+
+        async def is_logged() -> bool:
+            return text in self.log(name)
+
+        await until(is_logged)
+
     def is_running(self, name: str) -> bool:
         return self._processes[name].poll() is None
 
@@ -309,6 +317,24 @@ class Cluster:
 
         await until(agree)
 
+    async def wait_formed(self) -> None:
+        """Return when the cluster is healthy and each group has all members that it can have.
+
+        A node that comes after the first layout joins in a new epoch. That takes a seq, and for a moment nobody
+        listens on the subjects of the shards.
+        """
+        nodes = sum(self._is_node(name) for name in self._processes)
+
+        async def have_joined() -> bool:
+            return all(
+                g["state"] == "active" and len(g["members"]) >= min(g["replication_factor"], nodes)
+                for g in (await self.bus.ok("map"))["groups"]
+            )
+
+        await self.wait_healthy()
+        await until(have_joined)
+        await self.wait_healthy()
+
     def _is_node(self, name: str) -> bool:
         return "-mnodes" in self._arguments[name] and self.is_running(name)
 
@@ -379,7 +405,7 @@ async def cluster_on(
             cluster.start_node(f"n{i + 1}")
         if nodes:
             cluster.start_coordinator()
-            await cluster.wait_healthy()
+            await cluster.wait_formed()
         for i, (start, end) in (
             enumerate(itertools.pairwise(["", *groups_at, None]), 1) if groups_at else ()
         ):
