@@ -45,6 +45,16 @@ async def come_back_empty(cluster: Cluster, before: dict[str, str], *nodes: str)
     await until(are_known)
 
 
+async def until_survivor(cluster: Cluster, node: str) -> None:
+    """Return when a node that was started again offers the best copy. The map may call it up before that."""
+
+    async def is_planned() -> bool:
+        groups = (await cluster.bus.ok("admin.recover"))["groups"]
+        return [copy["node"] for group in groups for copy in group["copies"][:1]] == [node]
+
+    await until(is_planned)
+
+
 async def test_two_machines_are_gone_for_good_and_the_third_has_all_the_data(
     cluster: Cluster,
 ) -> None:
@@ -95,6 +105,7 @@ async def test_a_disk_that_comes_back_takes_over_the_new_history(cluster: Cluste
     cluster.restart("n3")
     cluster.restart("c1")
     await come_back_empty(cluster, before, "n1", "n2")
+    await until_survivor(cluster, "n3")
     plan = await cluster.admin("recover")
     reply = await cluster.admin("recover", plan=plan["plan"], lost=["n1", "n2"])
     assert reply["recovered"][0]["node"] == "n3"
@@ -140,11 +151,7 @@ async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) 
     cluster.kill("n2")
     cluster.restart("n3")
     await come_back_empty(cluster, before, "n1", "n2")
-
-    async def is_back() -> bool:
-        return "n3" in await disks(cluster)
-
-    await until(is_back)
+    await until_survivor(cluster, "n3")
     ran = await bus_kv(cluster, "recover", stdin=b"y\n")
     assert ran.code == 0, ran.err
     assert "group g1 serves again: node n3" in ran.text
