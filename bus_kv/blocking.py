@@ -234,11 +234,12 @@ class DistributedKVDB:
         return str(self._live.run(self._db.admin("split", fields))["new"]["id"])
 
     def merge_shards(self, shard_id: str, right_id: str) -> None:
-        """Give all keys of the shard `right_id` to its left neighbour `shard_id`.
+        """Give all keys of the shard `right_id` to its left neighbour `shard_id`, in whatever group that is."""
+        self._change(changes.merge, shard_id, right_id)
 
-        Raises PreconditionFailed if they are in two groups.
-        """
-        self._live.run(self._db.admin("merge", {"left": shard_id, "right": right_id}))
+    def move_shard(self, shard_id: str, group_id: str) -> None:
+        """Move a shard to another group. An unused id makes a group on the same nodes."""
+        self._change(changes.move_shard, shard_id, group_id)
 
     def migrate_shard(self, shard_id: str, target_node: str) -> None:
         """Make a node the primary of a shard, and so of all shards of its group. If it has no replica, that of the
@@ -249,7 +250,7 @@ class DistributedKVDB:
         self._change(changes.migrate, shard_id, target_node)
 
     def rebalance_shards(self) -> None:
-        """Spread replicas and primaries evenly over the nodes."""
+        """Spread shards, replicas and primaries evenly over the nodes."""
         self._change(changes.rebalance)
 
     def get_shard_for_key(self, key: Text) -> str:
@@ -268,8 +269,7 @@ class DistributedKVDB:
             self._live.run(self._db.admin("transfer", {"shard": shard_id, "to": node_id}))
 
     def set_replication_factor(self, count: int) -> None:
-        """How many replicas each shard has, as far as there are nodes; more if another keyspace of its group asks for
-        more."""
+        """How many replicas each shard has, as far as there are nodes."""
         self._change(changes.set_replication_factor, count)
 
     def set_consistency_level(self, level: str) -> None:

@@ -41,6 +41,8 @@ class Knobs:
     replication_factor: int = 3
     groups: int = 0
     """The setting `groups` of a fresh cluster."""
+    auto_balance: int = 1
+    """0: in a fresh cluster the setting `auto_balance` is off."""
     heartbeat_interval_s: float = 5.0
     """This and the next two begin in the map of a fresh cluster; there `bus-kv config set` changes them."""
     heartbeat_misses_max: int = 3
@@ -56,7 +58,9 @@ class Knobs:
     load_window_s: float = 10.0
     """The load of a shard is the mean of about so long."""
     split_load_s: float = 30.0
-    """A shard is split that has had more than `split_load` for so long."""
+    """A shard is split that has had more than `split_load` for so long, and a primary is relieved that was busy."""
+    tidy_after_s: float = 600.0
+    """Shards merge that were small and quiet for so long, and a group leaves that was not needed."""
     balance_bytes_min: int = 64 << 20
     """Nodes whose groups differ by fewer bytes are even."""
     balance_load_min: int = 500

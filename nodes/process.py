@@ -14,6 +14,7 @@ import bus_kv
 from bus_kv.core.machine import AppendCompleted, Halt, Mark
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.entry import decode_entry
+from bus_kv.protocol.ranges import is_part
 from bus_kv.protocol.requests import VERBS
 from bus_kv.protocol.sizes import MAX_PAYLOAD_BYTES_MIN
 from bus_kv.runtime.clock import Clock, system_ms
@@ -24,10 +25,12 @@ from bus_kv.runtime.otlp import Source
 from bus_kv.runtime.process import ProcessError, unless_stopped
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import QUEUE, Subjects
+from nodes.cpu import CpuMeter
 from nodes.kv.store import Recovered
 from nodes.metrics import readings
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
+from nodes.server.parts import lacks_part
 from nodes.storage.log import DiskError, NodeLog
 from nodes.storage.state import StateStore, set_aside
 from nodes.storage.state_file import STATE_NAME
@@ -80,6 +83,7 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
         for row in node_log.replicas():
             # Before the state is set aside: it may be whole, and all that there is.
             _check_start(node_log, row.group, Mark(), row.base_seq)
+            _check_parts(node_log, row.group, {})
         aside = set_aside(options.data)
         log.warning("the state is built again; the former one is %s", aside or "not there")
     knobs = options.knobs
@@ -103,6 +107,8 @@ def _goes_on(node_log: NodeLog, marks: dict[str, Mark]) -> bool:
             return False
         if end and (last > end or _start_of(node_log, row.group, last) != last):
             return False
+        if lacks_part(node_log.entries(row.group, after=last), marks):
+            return False
     return True
 
 
@@ -121,6 +127,16 @@ def _check_start(node_log: NodeLog, group: str, mark: Mark, base_seq: int = 0) -
             f"the log {node_log.path} has group {group} after seq {start} only, and {had}: what is "
             f"between is in neither; put the right {STATE_NAME} beside it (one that was set aside "
             f"is called {STATE_NAME}.<n>.damaged), or move the data directory away and start the "
+            "node with an empty one"
+        )
+
+
+def _check_parts(node_log: NodeLog, group: str, marks: dict[str, Mark]) -> None:
+    """The rows of a shard that has moved are in the state alone. Raises DiskError."""
+    if lacks_part(node_log.entries(group, after=marks.get(group, Mark()).last), marks):
+        raise DiskError(
+            f"group {group} has taken over shards whose data is not in its log {node_log.path}; "
+            f"put the right {STATE_NAME} beside it, or move the data directory away and start the "
             "node with an empty one"
         )
 
@@ -163,7 +179,7 @@ class NodeProcess:
         config = NodeConfig(
             options.id, self._log.incarnation, run,
             self._subjects, self._bus.max_payload_bytes, secrets.token_bytes(32),
-            bus_kv.__version__, options.zone, options.weight, system_ms,
+            bus_kv.__version__, options.zone, options.weight, system_ms, CpuMeter().read,
         )  # fmt: skip
         self._machine = NodeMachine(config, options.knobs)
         self._restore()
@@ -197,12 +213,14 @@ class NodeProcess:
         try:
             self._state.keep_only({row.group for row in self._log.replicas()})
             marks, clients = self._state.marks(), self._state.clients()
+            self._machine.parts.update({n: m for n, m in marks.items() if is_part(n) and m.last})
             document = self._log.map()
             if document is not None:
                 self._machine.restore_map(document)
             for row in self._log.replicas():
                 mark = marks.get(row.group, Mark())
                 self._restore_replica(row, Recovered(mark, clients.get(row.group, ())))
+                _check_parts(self._log, row.group, marks)
         except (MalformedRequest, AssertionError, KeyError, TypeError, ValueError) as error:
             raise ProcessError(
                 f"the log {self._log.path} is damaged ({error}); restore the file from a backup, "

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import bus_kv
 from bus_kv.bench import cpu
 from bus_kv.bench.measure import Timing
-from bus_kv.bench.workloads import Workload, load, run
+from bus_kv.bench.workloads import FIXED_LAYOUT, Workload, load, run
 from bus_kv.local.cluster import ClusterError, LocalCluster
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ async def measure_profile(
     """
     note(f"starting a private cluster of {nodes} node(s) in {folder}")
     async with (
-        LocalCluster(folder, nodes=nodes) as cluster,
+        LocalCluster(folder, nodes=nodes, knobs=FIXED_LAYOUT) as cluster,
         bus_kv.connect(options=cluster.connection) as db,
     ):
         data = plan.data("bench/")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import bus_kv
 from bus_kv.bench.measure import Spread, compared, in_turn
-from bus_kv.bench.workloads import load, run
+from bus_kv.bench.workloads import FIXED_LAYOUT, load, run
 from bus_kv.local.cluster import LocalCluster
 
 if TYPE_CHECKING:
@@ -25,10 +25,16 @@ async def measure_flush(
 ) -> list[dict[str, Any]]:
     """One node of each kind on one nats-server. Raises ClusterError."""
     data = plan.data("bench/")
-    async with LocalCluster(folder / "flush", nodes=1, root="flush") as flushing:
+    async with LocalCluster(
+        folder / "flush", nodes=1, root="flush", knobs=FIXED_LAYOUT
+    ) as flushing:
         connection = replace(flushing.connection, root="never")
         never = LocalCluster(
-            folder / "never", nodes=1, connection=connection, root="never", knobs=NEVER
+            folder / "never",
+            nodes=1,
+            connection=connection,
+            root="never",
+            knobs=FIXED_LAYOUT | NEVER,
         )
         async with (
             never,

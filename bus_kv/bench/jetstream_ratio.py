@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import bus_kv
 from bus_kv.bench import cpu
 from bus_kv.bench.measure import Result, compared, in_turn
-from bus_kv.bench.workloads import MANY, MANY_CALLERS_MAX, Workload, load, run_on
+from bus_kv.bench.workloads import FIXED_LAYOUT, MANY, MANY_CALLERS_MAX, Workload, load, run_on
 from bus_kv.knobs import Knobs
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.local.processes import Guard
@@ -74,7 +74,9 @@ async def measure_jetstream(
         for theirs in options:
             await create_bucket(theirs, _BUCKET, REPLICAS)
         # Only now: with a bucket of three replicas there, our own can have as many.
-        cluster = LocalCluster(folder / "ours", nodes=nodes, connection=options[0])
+        cluster = LocalCluster(
+            folder / "ours", nodes=nodes, connection=options[0], knobs=FIXED_LAYOUT
+        )
         await stack.enter_async_context(cluster)
         pids = [*cluster.pids.values(), *usual.pids.values()]
         comparison = _Comparison(plan, options[0], pids, note, is_plain)

@@ -99,6 +99,26 @@ async def _compare(many: Round, one: Round, plan: Plan) -> dict[str, Any]:
     return {"callers": plan.callers, "unit": "keys/s", **named}
 
 
+async def measure_doubled(
+    folder: Path, plan: Plan, nodes: int, note: Callable[[str], None]
+) -> list[dict[str, Any]]:
+    """Twice the nodes in two groups beside `nodes` in one. Raises ClusterError."""
+    data, rows = plan.data("bench/"), []
+    note(f"measuring {2 * nodes} nodes in two groups beside {nodes} in one")
+    async with (
+        private_cluster(folder / MANY, 2 * nodes) as (_, large),
+        private_cluster(folder / ONE, nodes) as (_, small),
+    ):
+        for db, groups in ((large, 2), (small, 1)):
+            picked = await _loaded(db, await _groups(db, groups, data), data)
+        used = {node for group in (await large.map())["groups"] for node in group["members"]}
+        for workload in plan.workloads:
+            many, one = (_round(db, workload, picked, data.value, plan) for db in (large, small))
+            head = {"count": len(used), "of": "nodes in two groups", "name": str(workload)}
+            rows.append(head | await _compare(many, one, plan))
+    return rows
+
+
 # ---- without load ----
 
 _IDLE_FIGURES = ("created, s", "idle CPU of a node, % of a core", "writable after kill -9, s")

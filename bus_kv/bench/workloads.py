@@ -22,6 +22,8 @@ MANY = 1000
 """Keys of one put_many, and of one scan."""
 MANY_CALLERS_MAX = 8
 """Calls of so many keys that are under way at once."""
+FIXED_LAYOUT = {"groups": 1, "auto_balance": 0, "split_load_s": 10**6}
+"""Knobs of a cluster in which nothing moves while it is measured."""
 _SEED = 1
 
 
@@ -31,6 +33,7 @@ class Workload(StrEnum):
     GET = "get"
     PUT_MANY = "put_many"
     SCAN = "scan"
+    MOVE = "move"
 
     @property
     def is_many(self) -> bool:
@@ -110,11 +113,12 @@ async def measure_all(
 
 @asynccontextmanager
 async def private_cluster(folder: Path, nodes: int) -> AsyncIterator[tuple[LocalCluster, Client]]:
-    """A cluster that keeps all shards in one group, and a client of it. Raises ClusterError."""
+    """A cluster that keeps its shards as they are, in one group, and a client of it. Raises ClusterError."""
     async with (
-        LocalCluster(folder, nodes=nodes, knobs={"groups": 1}) as cluster,
+        LocalCluster(folder, nodes=nodes, knobs=FIXED_LAYOUT) as cluster,
         bus_kv.connect(options=cluster.connection) as db,
     ):
+        await db.admin("config", {"split_mb": 0})
         yield cluster, db
 
 

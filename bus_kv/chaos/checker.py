@@ -115,13 +115,14 @@ def _check_ages(calls: list[Call]) -> Iterable[str]:
     writes = [c for c in calls if c.is_acknowledged_write and c.level in LEVELS_THAT_LAST]
     writes.sort(key=_returned_ns, reverse=True)
     newest: dict[bytes, Call] = {}
-    """Key -> the write with the greatest seq of those that had been acknowledged; a split goes on with the seqs."""
+    """Key -> the write with the greatest version of those that had been acknowledged."""
     for known_ns, read in sorted(_known_since(calls), key=lambda known: known[0]):
         while writes and _returned_ns(writes[-1]) < known_ns:
             write = writes.pop()
-            newest[write.key] = max(write, newest.get(write.key, write), key=_seq)
+            newest[write.key] = max(write, newest.get(write.key, write), key=_version)
         assert read.state is not None
-        if read.key in newest and _seq(newest[read.key]) > read.state[1]:
+        seen = min(read.state[:2], read.version or read.state[:2])
+        if read.key in newest and _version(newest[read.key]) > seen:
             yield f"age: [{read}] tells {read.state}, and lacks [{newest[read.key]}]"
 
 
@@ -136,9 +137,9 @@ def _returned_ns(call: Call) -> int:
     return call.returned_ns
 
 
-def _seq(call: Call) -> int:
+def _version(call: Call) -> Version:
     assert call.version is not None
-    return call.version[1]
+    return call.version
 
 
 def _check_atomic(calls: list[Call]) -> Iterable[str]:
@@ -314,7 +315,7 @@ def check_order(calls: list[Call], log: list[Logged]) -> list[str]:
 def check_told_alike(evidence: Evidence) -> list[str]:
     """Values and histories are what the log makes them."""
     by_key: defaultdict[bytes, list[tuple[Version, bytes | None]]] = defaultdict(list)
-    for row in sorted(evidence.log, key=lambda row: row.version[1]):
+    for row in sorted(evidence.log, key=lambda row: row.version):
         by_key[row.key].append((row.version, row.value))
     wrong = []
     for key, told in evidence.final.items():

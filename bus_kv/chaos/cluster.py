@@ -16,6 +16,7 @@ from bus_kv.chaos.history import group_of, hot_key
 from bus_kv.chaos.link import Link
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import COORDINATOR, ClusterError, LocalCluster
+from bus_kv.local.map_events import MapEvents
 from bus_kv.protocol.shard_map import (
     Group,
     GroupState,
@@ -42,8 +43,7 @@ if TYPE_CHECKING:
 COORDINATORS = (COORDINATOR, "c2")
 FAILURES = (BusKVError, NatsServerError, TimeoutError)
 """What can go wrong once a cluster runs: a finding, not the end of the run."""
-FIRST_GROUP = "g1"
-"""A fresh cluster has one; of several this is the one whose primary is harmed."""
+WHOLE_DEADLINE_S = 180.0
 _POLL_S = 0.05
 _ASK_S = 2.0
 _LEADER_DEADLINE_S = 20.0
@@ -94,6 +94,7 @@ class ChaosCluster(LocalCluster):
         self._shards, self._groups = shards, groups
         self._bus = NatsBus(self.connection)
         self.links: dict[str, Link] = {}
+        self.events = MapEvents()
 
     # ---- life ----
 
@@ -105,6 +106,7 @@ class ChaosCluster(LocalCluster):
             await self.children[COORDINATORS[1]].start()
             self._bus = NatsBus(self.connection)
             await self._bus.open()
+            await self.events.listen(self._bus, self.connection.root)
         except BaseException:
             await self.stop()
             raise
@@ -185,8 +187,8 @@ class ChaosCluster(LocalCluster):
         return [server.name for server in self._servers]
 
     async def primary(self, db: Client) -> str:
-        groups = (await db.map())["groups"]
-        return str(next(group["primary"] for group in groups if group["id"] == FIRST_GROUP))
+        """Of the first shard."""
+        return str((await db.map())["shards"][0]["primary"])
 
     async def active_coordinator(self) -> str:
         """Raises ClusterError when none has become active in time."""
@@ -212,7 +214,7 @@ class ChaosCluster(LocalCluster):
     # ---- how it is ----
 
     async def wait_whole(self, db: Client, deadline_s: float) -> None:
-        """Return when the map has every node up and a member of every group, and every group served.
+        """Return when the map has every node up, every group complete and served, and nothing on its way.
 
         Raises ClusterError with what is missing, and with the processes that have ended, when that takes too long.
         """
@@ -241,6 +243,7 @@ class ChaosCluster(LocalCluster):
             or "move" in group
         ]
         missing += [f"shard {s['id']} is {s['change']}" for s in map["shards"] if "change" in s][:1]
+        missing += [f"shard {s['id']} moves to {s['to']}" for s in map["shards"] if "to" in s][:1]
         missing += [f"{n['id']} is {n['state']}" for n in map["nodes"] if n["state"] != "up"]
         return "; ".join(missing if map["groups"] else ["no group"])
 

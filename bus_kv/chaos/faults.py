@@ -10,7 +10,8 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import bus_kv
-from bus_kv.chaos.cluster import COORDINATORS, ChaosCluster, order
+from bus_kv.chaos.cluster import COORDINATORS, WHOLE_DEADLINE_S, ChaosCluster, order
+from bus_kv.chaos.moves import any_victims, killed_in_hand_over, killed_while_reshaping
 from bus_kv.client.changes import move
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import ClusterError
@@ -43,6 +44,10 @@ class Fault:
     """Needs a link before every node."""
     servers: int = 1
     nodes: int = 3
+    moves_shards: bool = False
+    """Some move before each strike, too, to tell how long their keys wait."""
+    groups: int = 1
+    """At least; 0: their number follows that of the nodes."""
     outlasted: bool = True
     """Writes can be accepted again while it lasts."""
     may_be_short: bool = False
@@ -99,6 +104,7 @@ def _crowded(choose: Choose) -> Choose:
 
     async def crowd(cluster: ChaosCluster, db: Client, rng: random.Random) -> list[str]:
         await order(db, "config", {"auto_balance": False})
+        await cluster.wait_whole(db, WHOLE_DEADLINE_S)
         leader = await cluster.primary(db)
         empty = next(node for node in cluster.node_ids if node != leader)
         for group in (await db.map())["groups"]:
@@ -300,6 +306,8 @@ FAULTS: dict[str, Fault] = {
             replace(fault, choose=_crowded(fault.choose))
             for fault in _also_with_kills("rebalance", _killed_while_rebalancing, nodes=4)
         ),
+        Fault("hand-over", any_victims, killed_in_hand_over, moves_shards=True, groups=2),
+        Fault("reshape", any_victims, killed_while_reshaping, moves_shards=True, groups=0),
         Fault("pause-primary", _primary, _paused, may_be_short=True),
         Fault("pause-backup", _backup, _paused, may_be_short=True),
         Fault("cut-primary", _primary, _cut(), links=True, may_be_short=True),

@@ -217,7 +217,7 @@ class Load:
         return [self._call(rng, what, name, level, key, value)]
 
     def _delete_prefix(self, rng: random.Random, name: str) -> list[Call]:
-        """Of up to ten keys that one group has."""
+        """Of up to ten keys that one group had at first."""
         key = rng.choice(self._keys)
         prefix = key[:-1]
         keys = [other for other in self._keys if other.startswith(prefix)]
@@ -229,7 +229,7 @@ class Load:
         ]
 
     def _batch(self, rng: random.Random, name: str, level: str, value: str) -> list[Call]:
-        """Each key is written once at most, and may be read as well. An atomic batch lies in any shards of a group."""
+        """Each key is written once at most, and may be read as well. An atomic batch keeps to one initial group."""
         is_atomic = rng.random() < 0.5
         group = self._group_of[rng.choice(self._keys)]
         keys = [key for key in self._keys if not is_atomic or self._group_of[key] == group]

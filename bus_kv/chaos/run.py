@@ -6,17 +6,19 @@ import asyncio
 import json
 import random
 from bisect import bisect_left
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
+from math import inf
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any
 
 import bus_kv
 from bus_kv.chaos.checker import Verdict, check, check_linearizable
-from bus_kv.chaos.cluster import FAILURES, ChaosCluster, order, server_processes
+from bus_kv.chaos.cluster import FAILURES, WHOLE_DEADLINE_S, ChaosCluster, order, server_processes
 from bus_kv.chaos.cycles import check_transactions
 from bus_kv.chaos.history import Call, Evidence, Logged, Outcome
 from bus_kv.chaos.load import PLAIN_CLIENTS, Load
+from bus_kv.chaos.moves import SHARDS_MIN, move_calmly
 from bus_kv.chaos.transactions import TransactionLoad
 from bus_kv.client.changes import move
 from bus_kv.local.cluster import ClusterError
@@ -29,12 +31,12 @@ if TYPE_CHECKING:
     from bus_kv.chaos.cycles import Transaction
     from bus_kv.chaos.faults import Fault
     from bus_kv.client.client import Client
+    from bus_kv.local.map_events import SeenHandOver
 
 PROGRESS_DEADLINE_S = 120.0
 """A share of the operations takes no longer, unless the cluster stands still."""
 ACCEPTED_DEADLINE_S = 90.0
 """After this long without writes that are accepted a fault counts as a violation, though nothing is lost."""
-WHOLE_DEADLINE_S = 180.0
 _SHORT_SHARE = 0.3
 """The share of strikes that end before the cluster is sure to detect them, of faults that may be short."""
 _SHORT_S_MAX = 1.5
@@ -94,6 +96,7 @@ class Report:
     verdict: Verdict | None = None
     """None until it was judged: a run that was interrupted never is."""
     transactions: list[Transaction] = field(default_factory=list)
+    hand_overs: dict[int, SeenHandOver] = field(default_factory=dict)
 
     def count(self, *outcomes: Outcome) -> int:
         return sum(call.outcome in outcomes for call in self.calls)
@@ -103,6 +106,36 @@ class Report:
         """Ascending; of the strikes that lasted."""
         lasting = [i for i in self.injections if not i.is_short]
         return sorted(i.accepted_s for i in lasting if i.accepted_s is not None)
+
+    def hand_over_waits(self) -> dict[str, dict[str, Any]]:
+        """The longest write to the keys of each hand-over, and to other keys at the same time. A hand-over is calm if
+        it overlaps with no strike. Plain clients pause after a refusal as they like, so they do not count."""
+        writes = [
+            (c.invoked_ns, c.returned_ns, c.key) for c in self.calls
+            if c.is_write and c.level == "quorum" and c.number is None and c.returned_ns
+        ]  # fmt: skip
+        strikes = [(i.began_ns, i.whole_ns or inf) for i in self.injections]
+        waits: dict[str, list[list[float]]] = {"calm": [], "disturbed": []}
+        for seen in self.hand_overs.values():
+            end_ns = seen.ended_ns or inf
+            met = [
+                (a, z, seen.has(key)) for a, z, key in writes if a < end_ns and z > seen.began_ns
+            ]
+            last_ns = max([end_ns, *(z for _, z, _ in met)])
+            is_disturbed = any(a < last_ns and z > seen.began_ns for a, z in strikes)
+            waits["disturbed" if is_disturbed else "calm"].append([
+                _seconds(max([z - a for a, z, moves in met if moves is wanted], default=0))
+                for wanted in (True, False)
+            ])  # fmt: skip
+        return {
+            name: {
+                "count": len(pairs),
+                "wait_s_p50": percentile(sorted(own for own, _ in pairs), 50),
+                "wait_s_max": max((own for own, _ in pairs), default=None),
+                "others_s_max": max((others for _, others in pairs), default=None),
+            }
+            for name, pairs in waits.items()
+        }
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -118,6 +151,7 @@ class Report:
                 (i.standstill_s for i in self.injections if i.standstill_s is not None),
                 default=None,
             ),
+            "hand_overs": self.hand_over_waits(),
             "judged": self.verdict is not None,
             "lost": self.verdict.lost if self.verdict else None,
             "violations": self.verdict.violations if self.verdict else [],
@@ -140,6 +174,10 @@ class Trial:
         self, folder: Path, fault: Fault, plan: Plan, note: Callable[[str], None],
         servers: Sequence[Server] = (),
     ) -> None:  # fmt: skip
+        shards = max(plan.shards, SHARDS_MIN if fault.moves_shards else 1)
+        groups = max(plan.groups, fault.groups)
+        knobs = {"groups": groups, **plan.knobs} if fault.groups else plan.knobs
+        plan = replace(plan, keys=max(plan.keys, shards), shards=shards, groups=groups, knobs=knobs)
         self._folder, self._fault, self._plan, self._note = folder, fault, plan, note
         self._servers = servers or server_processes(folder, fault.servers)
         self._random = random.Random(f"{plan.seed}/{fault.name}")
@@ -169,6 +207,7 @@ class Trial:
             self._folder, servers=self._servers, links=self._fault.links, nodes=self._fault.nodes,
             shards=self._plan.shards, groups=self._plan.groups, knobs=self._plan.knobs,
         )  # fmt: skip
+        self.report.hand_overs = cluster.events.hand_overs
         async with cluster, bus_kv.connect(options=cluster.connection) as db:
             try:
                 await cluster.wait_whole(db, WHOLE_DEADLINE_S)
@@ -192,6 +231,8 @@ class Trial:
                 self._note(f"  {self._fault.name} {i + 1}/{self._plan.times}: whole again")
             missing = self._plan.operations - len(self._load.calls)
             await self._until_more(max(missing, 1))
+            await order(db, "config", {"auto_balance": False})
+            await cluster.wait_whole(db, WHOLE_DEADLINE_S)
         if self._plan.transactions:
             await self._transactions.look_last(db)
         return await gather_evidence(db, self._load.keys, cluster.node_ids)
@@ -201,6 +242,11 @@ class Trial:
         injection = Injection([], self._random.randint(share // 2, share), self._is_short())
         hold_s = self._random.uniform(0.05, _SHORT_S_MAX if injection.is_short else _HOLD_S_MAX)
         await self._until_more(injection.after_operations)
+        if self._fault.moves_shards:
+            # Under full load a write waits for the CPU longer than for a hand-over.
+            self._load.is_slow = True
+            await move_calmly(db, self._random)
+            self._load.is_slow = False
         injection.targets = await self._fault.choose(cluster, db, self._random)
         self.report.injections.append(injection)
         injection.began_ns = monotonic_ns()
@@ -284,16 +330,16 @@ async def gather_evidence(db: Client, keys: list[bytes], nodes: list[str]) -> Ev
         versions = [(past.version, past.value) async for past in db.history(key)]
         evidence.histories[key] = versions[::-1]
     # One node after the other serves all groups, so that a query reads its copy of each.
-    await order(db, "config", {"auto_balance": False})
     for node in nodes:
-        groups = (await db.map())["groups"]
+        map = await db.map()
+        used = {shard["group"] for shard in map["shards"]}
+        groups = [group for group in map["groups"] if group["id"] in used]
         absent = [group for group in groups if node not in group["members"]]
         await asyncio.gather(*(move(db, g["id"], g["primary"], node) for g in absent))
         transfers = [{"shard": group["id"], "to": node} for group in groups]
         await asyncio.gather(*(order(db, "transfer", fields) for fields in transfers))
         evidence.copies[node] = tuple((await db.sql(_COPY)).rows[0])
     evidence.log = await _read_log(db)
-    await order(db, "config", {"auto_balance": True})
     return evidence
 
 

@@ -89,28 +89,41 @@ async def shards_transfer(
 async def shards_move(
     call: Call,
     shard: ShardOrGroup,
-    source: Annotated[
-        str, typer.Option("--from", metavar="NODE", help="a member", show_default=False)
-    ],
+    group: Annotated[
+        str | None, typer.Option(metavar="ID", help="to this group; an unused id makes a new one")
+    ] = None,
+    source: Annotated[str | None, typer.Option("--from", metavar="NODE", help="a member")] = None,
     to: Annotated[
-        str, typer.Option(metavar="NODE", help="a node without a replica of it", show_default=False)
-    ],
+        str | None, typer.Option(metavar="NODE", help="a node without a replica of it")
+    ] = None,
 ) -> int:
-    """Move a replica of a shard's whole group to another node.
+    """Move a shard to another group, or a replica of its whole group to another node.
 
-    The new node copies the data, becomes a member, and the old one leaves. Clients go on meanwhile.
-    The move also goes on if the command is stopped; bus-kv operations list shows it.
+    With --group the shard's keys wait for a moment. Its data is copied only to nodes that lack it.
+    Automatic balance leaves the shard there for ten minutes; with auto_balance off it stays for good.
 
+    With --from and --to the new node copies the group's data, becomes a member, and the old one leaves.
+
+    Clients go on meanwhile. The command returns when the move is done. The move also goes on if the
+    command is stopped; bus-kv operations list shows it.
+
+    - `bus-kv shards move s2 --group g2`
     - `bus-kv shards move s1 --from n1 --to n4`
     """
+    if (bool(group), bool(source), bool(to)) not in ((True, False, False), (False, True, True)):
+        raise typer.BadParameter("name either --group, or both --from and --to")
 
     async def work(db: Client) -> dict[str, Any]:
-        group = (await with_group(db, shard)).get("group", shard)
-        return await watched(call, db, move(db, shard, source, to), group)
+        if group:
+            return await watched(call, db, db.move_shard(shard, group), group)
+        own = (await with_group(db, shard)).get("group", shard)
+        return await watched(call, db, move(db, shard, source or "", to or ""), own)
 
     reply = await ask(call.options, work)
     if call.out.as_json:
         call.out.document(reply)
+    elif group:
+        call.out.line(f"shard {shard} is in group {group}, on {', '.join(reply['members'])}")
     else:
         call.out.line(f"a replica of {whole_group(reply)} has moved from {source} to {to}")
     return OK
@@ -259,20 +272,21 @@ async def config_set(
     """Change a setting of a keyspace or of the cluster, while it runs.
 
     - consistency (one, quorum, all): the default of requests; running clients follow
-    - replication_factor (1 to 7): a group has as many members as the greatest factor of its keyspaces;
-      they change one by one, as bus-kv groups list shows
+    - replication_factor (1 to 7): members change one by one, as bus-kv groups list shows; a keyspace
+      that shares its group moves to a group of the new factor
     - heartbeat_interval_s (whole cluster): the interval between heartbeats of a node
     - heartbeat_misses_max (whole cluster): a node is down after this many missing heartbeats
     - heartbeat_good_min (whole cluster): a node is preferred again after this many heartbeats in a row
     - auto_failover (on or off, whole cluster): when off, only bus-kv failover run replaces a primary
-    - auto_balance (on or off, whole cluster): when off, replicas and primaries move only by bus-kv
-      shards move and transfer
+    - auto_balance (on or off, whole cluster): when off, shards, replicas and primaries move only on your
+      orders, for a drain, or for a replication factor
     - split_mb (whole cluster): a shard with more megabytes of keys and values is split in the middle;
-      0, the default: only by bus-kv shards split
+      256 by default; 0: never
     - split_load (whole cluster): a shard that answers more operations per second for half a minute is
-      split in the middle of its load, unless most of that is for one key; 0, the default: never
-    - groups (whole cluster): new keyspaces are spread over so many groups, each with a primary of its
-      own; shards that exist stay where they are; 0, the default: nodes / replication factor, rounded up
+      split in the middle of its load, unless most of that is for one key; 5000 by default; 0: never.
+      Shards that were split automatically merge again below a quarter of both limits
+    - groups (whole cluster): shards are spread over so many groups, each with a primary of its own;
+      0, the default: nodes / replication factor, rounded up
 
     - `bus-kv config set consistency one`
     - `bus-kv config set replication_factor 5 --keyspace default`

@@ -5,34 +5,38 @@ from __future__ import annotations
 import contextlib
 import secrets
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from bus_kv.bench.measure import Timing
-from bus_kv.bench.workloads import Distribution, Plan, Workload, measure_all
+from bus_kv.bench.workloads import FIXED_LAYOUT, Distribution, Plan, Workload, measure_all
 from bus_kv.cli.command import Call, CommandFailed, ask, command, file_failure, stop_on_sigterm
 from bus_kv.protocol.shard_map import GROUPS_MAX
 from bus_kv.runtime.interpreter import is_optimized
 from bus_kv.runtime.process import OK, USAGE
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
     from bus_kv.runtime.connection import ConnectOptions
 
 
 _FLUSH, _JETSTREAM, _PLAIN, _PROFILE = "--flush", "--jetstream", "--plain", "--profile"
 _SHARDS, _TRANSACTIONS = "--shards, --keyspaces or --groups", "--transactions"
-_IDLE = "--idle-shards"
-_EVERY: list[Workload] = [workload for workload in Workload if workload is not Workload.ALL]
+_IDLE, _DOUBLED, _MOVE, _FAR = "--idle-shards", "--doubled", "move", "--other-nodes"
+_EVERY = [Workload.PUT, Workload.GET, Workload.PUT_MANY, Workload.SCAN]
 _POSSIBLE = {
     _JETSTREAM: [Workload.PUT, Workload.GET, Workload.PUT_MANY],
     _PLAIN: [Workload.PUT, Workload.GET],
     _SHARDS: [Workload.PUT, Workload.GET],
     _TRANSACTIONS: [Workload.PUT],
     _IDLE: [Workload.PUT],
+    _DOUBLED: [Workload.PUT, Workload.GET],
+    _MOVE: [Workload.MOVE],
+    _FAR: [Workload.MOVE],
 }
 """Workloads that can be measured; a bucket of JetStream has no scan, and transactions are compared with puts."""
 _USUAL = {_PROFILE: [Workload.PUT, Workload.PUT_MANY]}
@@ -90,6 +94,12 @@ async def bench(
     idle_shards: Annotated[
         int, typer.Option(min=0, max=5000, help="tell what so many shards cost without load")
     ] = 0,
+    doubled: Annotated[
+        bool, typer.Option("--doubled", help="compare twice the nodes in two groups with one group")
+    ] = False,
+    other_nodes: Annotated[
+        bool, typer.Option("--other-nodes", help="with move: to a group on other nodes")
+    ] = False,
     transactions: Annotated[
         bool, typer.Option("--transactions", help="compare transactions over shards with puts")
     ] = False,
@@ -115,6 +125,9 @@ async def bench(
       the time from kill -9 of the primary until every shard has taken a write; beside one shard.
     - --transactions compares two puts in a transaction with a put: in two shards of one group, and in
       two groups.
+    - move gives a shard with all keys to another group on the same nodes, once a round. It compares
+      steady writes meanwhile with those of the --seconds before. With --other-nodes there are twice
+      the nodes, and the shard moves once.
 
     - `bus-kv bench`
     - `bus-kv bench put --callers 64 --value-bytes 1000`
@@ -125,10 +138,14 @@ async def bench(
     - `bus-kv bench --shards 16 --shards 1000 --keyspaces 100 --groups 3`
     - `bus-kv bench --idle-shards 5000 --seconds 10 --rounds 3`
     - `bus-kv bench --transactions`
+    - `bus-kv bench --doubled`
+    - `bus-kv bench move`
+    - `bus-kv bench move --other-nodes --keys 1000000`
     """
     flags = {_FLUSH: flush, _JETSTREAM: jetstream, _PLAIN: plain, _PROFILE: profile}
     flags |= {_SHARDS: bool(shards or keyspaces or groups), _IDLE: idle_shards > 0}
-    mode = _mode(call, {**flags, _TRANSACTIONS: transactions})
+    flags |= {_MOVE: workload is Workload.MOVE and not other_nodes, _FAR: other_nodes}
+    mode = _mode(call, {**flags, _DOUBLED: doubled, _TRANSACTIONS: transactions})
     chosen = _workloads(workload, mode)
     plan = Plan(
         chosen, callers, keys, value_bytes, distribution, Timing(warmup, seconds), rounds,
@@ -207,6 +224,22 @@ async def _bench_shards(call: Call, plan: Plan, folder: Path, nodes: int) -> Non
     _show_comparison(call, plan, "shards", rows)
 
 
+async def _bench_doubled(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
+    from bus_kv.bench.shard_ratio import measure_doubled
+
+    rows = await measure_doubled(folder, plan, nodes, call.out.note)
+    _show_comparison(call, plan, "doubled", rows)
+
+
+async def _bench_move(
+    call: Call, plan: Plan, folder: Path, nodes: int, is_far: bool = False
+) -> None:
+    from bus_kv.bench.move_ratio import measure_moves
+
+    rows = await measure_moves(folder, plan, nodes, call.out.note, is_far=is_far)
+    _show_comparison(call, plan, "move", rows)
+
+
 async def _bench_idle(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
     from bus_kv.bench.shard_ratio import measure_idle
 
@@ -275,7 +308,9 @@ async def _cluster(call: Call, folder: Path, nodes: int) -> AsyncIterator[Connec
         yield call.options
         return
     call.out.note(f"starting a private cluster of {nodes} node(s) in {folder}")
-    async with LocalCluster(folder, nodes=nodes, root=call.options.root) as cluster:
+    async with LocalCluster(
+        folder, nodes=nodes, root=call.options.root, knobs=FIXED_LAYOUT
+    ) as cluster:
         yield cluster.connection
 
 
@@ -320,8 +355,9 @@ def _row(result: dict[str, Any]) -> list[Any]:
     return [result["callers"], round(result["operations_per_s"]), *result["latency_ms"].values()]
 
 
-_BENCHES = {
+_BENCHES: dict[str, Callable[[Call, Plan, Path, int], Awaitable[None]]] = {
     "": _bench, _FLUSH: _bench_flush, _JETSTREAM: _bench_jetstream, _PLAIN: _bench_plain,
     _PROFILE: _bench_profile, _SHARDS: _bench_shards, _TRANSACTIONS: _bench_transactions,
-    _IDLE: _bench_idle,
+    _IDLE: _bench_idle, _DOUBLED: _bench_doubled, _MOVE: _bench_move,
+    _FAR: partial(_bench_move, is_far=True),
 }  # fmt: skip

@@ -48,9 +48,10 @@ def bound_text(bound: bytes | None, policy: str) -> str | None:
     return bound[:HASH_BYTES].hex()
 
 
-def ids_text(ids: list[str]) -> str:
-    """The first few of what may be thousands."""
-    more = f" and {len(ids) - _IDS_MAX:,} more" if len(ids) > _IDS_MAX else ""
+def ids_text(ids: list[str], count: int | None = None) -> str:
+    """The first few of what may be thousands: of `count`, if `ids` are not all."""
+    count = count or len(ids)
+    more = f" and {count - _IDS_MAX:,} more" if count > _IDS_MAX else ""
     return ", ".join(ids[:_IDS_MAX]) + more
 
 

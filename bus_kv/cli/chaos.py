@@ -82,6 +82,9 @@ async def chaos(
     "accepted" is the time from the strike until every shard accepts writes again. "standstill" is the
     longest time without an accepted write. After a violation the exit code is 1, and the cluster's
     data are kept beside the history. The report of an interrupted run has its measurements only.
+    If shards have moved between groups, a second table counts the hand-overs: calm ones, which it
+    orders under light load, and those that a strike has disturbed. It shows the longest write to the
+    keys of each, and to other keys.
 
     Faults: kill-primary, kill-backup, kill-coordinator, kill-primary-and-coordinator, kill-all,
     kill-in-turn (kill -9; the last: both backups, then the primary, which stays away longest) ·
@@ -92,13 +95,16 @@ async def chaos(
     split-and-kill-primary, split-and-kill-coordinator, merge-and-kill-primary,
     merge-and-kill-coordinator, move-and-kill-primary, move-and-kill-coordinator,
     drain-and-kill-primary, drain-and-kill-coordinator, rebalance-and-kill-primary,
-    rebalance-and-kill-coordinator · wipe-disk (killed, and back without data) ·
+    rebalance-and-kill-coordinator · hand-over (shards move between groups, and a node or the
+    coordinator is killed in the middle), reshape (the same while a node joins, another is drained and
+    removed, and the cluster grows); both have 8 shards at least · wipe-disk (killed, and back without data) ·
     slow-disk (every fsync takes 100 ms more; needs strace).
 
     - `bus-kv chaos --fault kill-primary --times 50`
     - `bus-kv chaos --fault kill-primary --times 10 --shards 200`
     - `bus-kv chaos --operations 5000 --times 1 --knob heartbeat_interval_s=0.5`
     - `bus-kv chaos --fault split-and-kill-primary --shards 16 --groups 2 --transactions`
+    - `bus-kv chaos --fault reshape --transactions --times 10`
     - `bus-kv chaos --seed 7 --report seven.json`
     """
     from bus_kv.chaos.elle import elle_lines
@@ -195,6 +201,15 @@ def _tell(call: Call, document: dict[str, Any], path: Path) -> None:
         for f in document["faults"]
     ]  # fmt: skip
     call.out.table([*names, *times, "lost", "violations"], rows)
+    rows = [
+        [f["fault"], name, *waits.values()]
+        for f in document["faults"] for name, waits in f["hand_overs"].items() if waits["count"]
+    ]  # fmt: skip
+    if rows:
+        call.out.line()
+        call.out.table(
+            ["fault", "hand-overs", "count", "wait p50 s", "max", "other keys max"], rows
+        )
     for fault in document["faults"]:
         for text in fault["violations"][:_VIOLATIONS_SHOWN_MAX]:
             call.out.line(f"{fault['fault']}: {text}")

@@ -126,7 +126,7 @@ async def shards_list(call: Call) -> int:
     Epoch, primary and members are those of the shard's group: see bus-kv groups list. Keys, bytes and
     load are estimates, some seconds old. Load is the number of operations per second that the primary
     answers, over some ten seconds. Hot shards have more than twice the average load, or more than the
-    setting split_load.
+    setting split_load. A shard on its way to another group shows both: g1->g2.
 
     - `bus-kv shards list`
     - `bus-kv shards list --json`
@@ -152,7 +152,8 @@ async def shards_list(call: Call) -> int:
 def _shard_row(shard: dict[str, Any], policy: str) -> list[Any]:
     bounds = [bound_text(shard[name], policy) for name in ("start", "end")]
     hot = "hot" if shard["hot"] else None
-    return [shard["id"], shard["keyspace"], *bounds, shard["group"], *_cells(shard), hot]
+    way = "->".join(filter(None, [shard["group"], shard.get("to") or shard.get("taker")]))
+    return [shard["id"], shard["keyspace"], *bounds, way, *_cells(shard), hot]
 
 
 async def groups_list(call: Call) -> int:

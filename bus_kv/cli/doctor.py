@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from bus_kv.cli.cells import ids_text
 from bus_kv.cli.command import Call, CommandFailed, ask, command, is_confirmed
 from bus_kv.client.calls import NoCoordinator
 from bus_kv.errors import BusKVError, OutcomeUnknown
@@ -82,6 +83,7 @@ async def _examine(db: Client) -> list[Finding]:
         await _serving(db, health),
         _members(stats),
         _zones(stats),
+        *_moves(await db.map()),
     ]
 
 
@@ -152,6 +154,13 @@ def _members(stats: dict[str, Any]) -> Finding:
     found = f"too few in {len(short)} of {stats['total_groups']} groups: {names}"
     advice = "they come back while nodes are up: see bus-kv groups list"
     return Finding("members", False, found, advice)
+
+
+def _moves(map: dict[str, Any]) -> list[Finding]:
+    moving = [shard["id"] for shard in map["shards"] if "to" in shard]
+    found = f"on the way to another group: {ids_text(moving)}"
+    advice = "that needs a coordinator, and the members of both groups: see bus-kv operations list"
+    return [Finding("moves", True, found, advice)] if moving else []
 
 
 def _zones(stats: dict[str, Any]) -> Finding:

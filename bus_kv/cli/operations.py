@@ -6,6 +6,7 @@ import sys
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from bus_kv.cli.admin import ShardOrGroup, whole_group
 from bus_kv.cli.cells import time_text
@@ -20,8 +21,14 @@ if TYPE_CHECKING:
 BAR_CHARS = 20
 
 
+class _ListByDefault(TyperGroup):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        is_bare = not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names)
+        return super().parse_args(ctx, ["list", *args] if is_bare else args)
+
+
 def register(app: typer.Typer) -> None:
-    operations = typer.Typer(no_args_is_help=True, help="What is under way in the cluster.")
+    operations = typer.Typer(cls=_ListByDefault, help="What is under way in the cluster.")
     command(operations, "list")(operations_list)
     command(operations, "show")(operations_show)
     command(operations, "cancel")(operations_cancel)
@@ -32,7 +39,8 @@ async def operations_list(call: Call) -> int:
     """List moves, copies, drains and takeovers that are under way.
 
     A move or a copy brings a replica of a group to another node; progress is the part of the log that
-    is there. A drain ends when the node has no replicas left.
+    is there. The kind "shards" brings shards from one group to another.
+    A drain ends when the node has no replicas left.
     During a takeover a group has no primary. As they happen: nats sub 'bkv.event.operation.>'
 
     - `bus-kv operations list`
@@ -91,7 +99,9 @@ def _story(operation: dict[str, Any]) -> Iterator[str]:
 
 
 async def operations_cancel(call: Call, shard: ShardOrGroup) -> int:
-    """Cancel the move of a shard's whole group. What was done already stays, and loses no data.
+    """Cancel the move of a shard to another group, or of a replica of its group to another node.
+
+    What was done already stays, and loses no data. A hand-over that has begun is finished.
 
     - `bus-kv operations cancel g1`
     """

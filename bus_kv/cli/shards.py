@@ -7,9 +7,10 @@ from typing import Annotated, Any
 import typer
 
 from bus_kv.cli.admin import Keyspace, ShardId, tell_shard
+from bus_kv.cli.cells import ids_text
 from bus_kv.cli.command import Call, ask
 from bus_kv.cli.progress import watched
-from bus_kv.client.changes import rebalance
+from bus_kv.client.changes import merge, rebalance
 from bus_kv.runtime.process import OK
 
 Force = Annotated[bool, typer.Option("--force", help="also if there are keys: they are deleted")]
@@ -17,6 +18,17 @@ InGroup = Annotated[
     str | None,
     typer.Option(metavar="ID", help="in this group, which is made if there is none of this id"),
 ]
+
+
+_STEPS = {
+    "split": "split shard {shard}",
+    "group": "make group {group} on {ids}",
+    "shards": "move {ids} from group {from} to {to}",
+    "replica": "move a replica of {group} from {from} to {to}",
+    "primary": "move the primary of {group} from {from} to {to}",
+    "factor": "change the replication factor of {group} from {from} to {to}",
+    "count": "wait for the sizes of the shards of {group}; more steps may follow",
+}
 
 
 async def shards_create(
@@ -54,11 +66,12 @@ async def shards_merge(
 ) -> int:
     """Merge two neighbouring shards. The left one keeps its name and gets all keys of the right one.
 
-    Both have to be in one group. Only the map changes, and clients go on meanwhile.
+    In one group only the map changes. Else the right one first moves to the group of the left one.
+    Clients go on meanwhile.
 
     - `bus-kv shards merge s1 s2`
     """
-    reply = await ask(call.options, lambda db: db.admin("merge", {"left": left, "right": right}))
+    reply = await ask(call.options, lambda db: watched(call, db, merge(db, left, right)))
     if call.out.as_json:
         call.out.document(reply["shard"])
     else:
@@ -94,9 +107,10 @@ async def shards_rebalance(
         bool, typer.Option("--wait", help="return when nothing moves any more")
     ] = False,
 ) -> int:
-    """Spread replicas, primaries, bytes and load evenly over the nodes, now.
+    """Spread shards, replicas, primaries, bytes and load evenly over the nodes, now.
 
-    Groups move as a whole. With auto_balance on, which is the default, this happens by itself.
+    It prints the steps: the bytes that change their group or node, and those that are copied between
+    nodes. With auto_balance on, which is the default, this happens by itself.
 
     - `bus-kv shards rebalance --dry-run`
     - `bus-kv shards rebalance --wait`
@@ -112,11 +126,22 @@ async def shards_rebalance(
     )
     if call.out.as_json:
         call.out.document(moves)
-    elif not any(moves.values()):
+    elif not moves["steps"]:
         call.out.line("replicas, bytes and load are even: nothing moves")
     else:
-        columns = ["group", "from", "to", "bytes"]
-        rows = [["replica", *(move[name] for name in columns)] for move in moves["replicas"]]
-        rows += [["primary", *(move.get(name) for name in columns)] for move in moves["primaries"]]
-        call.out.table(["moves", *columns], rows)
+        steps = moves["steps"]
+        rows = [
+            [i, _step_text(step), step["bytes"], step["copied"]] for i, step in enumerate(steps, 1)
+        ]
+        call.out.table(["step", "what", "bytes", "copied"], rows)
+        state = "done" if waits else "begun: see bus-kv operations list"
+        call.out.line(
+            f"{len(steps)} step(s), {moves['copied']:,} bytes to copy; "
+            f"{'nothing was changed' if dry_run else state}"
+        )
     return OK
+
+
+def _step_text(step: dict[str, Any]) -> str:
+    ids = ids_text(step.get("shards") or step.get("members", []), step.get("count"))
+    return _STEPS[step["kind"]].format(ids=ids, **step)

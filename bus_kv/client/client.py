@@ -23,6 +23,7 @@ from bus_kv.client.arguments import (
     check_strategy,
     check_whole,
 )
+from bus_kv.client.changes import move_shard
 from bus_kv.client.key_locks import KeyLocks
 from bus_kv.client.metrics import ClientMetrics
 from bus_kv.client.pages import count_pages, pages, range_fields
@@ -726,6 +727,13 @@ class Client:
 
         `keys` in the reply is the number of keys deleted; None if the shard was not served and could not tell."""
         return await self.admin("delete_shard", {"shard": shard, "force": force})
+
+    async def move_shard(self, shard: str, group: str) -> dict[str, Any]:
+        """Move a shard to another group; returns it once it is there. An unused id makes a group on the same nodes.
+
+        Clients go on meanwhile. To other nodes the data is copied first, so the call has no deadline; the move goes on
+        if the caller stops waiting. Raises ShardUnavailable if an operator cancels it."""
+        return await move_shard(self, shard, group)
 
     def leave_transaction(
         self, keyspace: str, operations: list[dict[str, Any]], request_id: str

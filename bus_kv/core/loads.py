@@ -38,15 +38,22 @@ class Loads:
         self._by_shard: dict[str, dict[str, Load]] = {}
         """By group. The empty id stands for all shards that its primary has never told of."""
         self._shards: dict[str, dict[str, Shard]] = {}
-        """By group: the shards of the map when these were told."""
+        """By group: its shards in the map when these were told."""
+        self._created: dict[str, int] = {}
 
     def of(self, group: str) -> Load | None:
         """None until its primary has been heard."""
         return self._by_group.get(group)
 
+    def current(self, group: str, map: ShardMap) -> Load | None:
+        """None until its primary has counted the shards that this map gives it."""
+        told = self._shards.get(group)
+        is_current = told is not None and [*told.values()] == map.shards_of(group)
+        return self.of(group) if is_current else None
+
     def of_shard(self, shard: Shard) -> Load | None:
         """None until the primary has counted it with its present bounds."""
-        if self._shards.get(shard.group, {}).get(shard.id) != shard:
+        if not _is_same(self._shards.get(shard.group, {}).get(shard.id), shard):
             return None
         loads = self._by_shard[shard.group]
         return loads.get(shard.id, loads[""])
@@ -55,18 +62,32 @@ class Loads:
         for report in beat.groups:
             group = map.groups.get(report.id)
             if group is not None and _leads(beat, report, group):
+                if self._created.get(group.id) != group.created:
+                    self._forget(group.id)  # a deleted one had the same id
+                    self._created[group.id] = group.created
                 load, counter = (
                     self._by_group.setdefault(group.id, Load()),
                     (beat.run, report.epoch),
                 )
                 self._take(load, (report.keys, report.bytes, report.operations), counter, now_ns)
                 if report.shards is not None and beat.map_version >= map.map_version:
-                    self._shards[group.id] = map.shards
+                    self._follow(group.id, map)
                     self._take_shards(group.id, report.shards, counter, now_ns)
         if len(self._by_group) > len(map.groups):
             for id in [id for id in self._by_group if id not in map.groups]:
-                for known in (self._by_group, self._by_shard, self._shards):
-                    known.pop(id, None)
+                self._forget(id)
+
+    def _forget(self, group: str) -> None:
+        for known in (self._by_group, self._by_shard, self._shards, self._created):
+            known.pop(group, None)
+
+    def _follow(self, group: str, map: ShardMap) -> None:
+        """A shard with other bounds, or from another group, is measured anew."""
+        if self.current(group, map) is not None:
+            return
+        before, loads = self._shards.get(group, {}), self._by_shard.setdefault(group, {"": Load()})
+        now = self._shards[group] = {shard.id: shard for shard in map.shards_of(group)}
+        loads |= {id: Load() for id, shard in now.items() if not _is_same(before.get(id), shard)}
 
     def _take_shards(
         self,
@@ -75,7 +96,7 @@ class Loads:
         counter: tuple[Run, int],
         now_ns: int,
     ) -> None:
-        before = self._by_shard.get(group) or {"": Load()}
+        before = self._by_shard[group]
         loads = self._by_shard[group] = {
             id: before.get(id) or replace(before[""]) for id in ("", *told)
         }
@@ -96,6 +117,10 @@ class Loads:
         else:
             load.operations = load.seconds = 0
         load.counter, load.count, load.at_ns = counter, count, now_ns
+
+
+def _is_same(told: Shard | None, shard: Shard) -> bool:
+    return told is not None and (told.start, told.end) == (shard.start, shard.end)
 
 
 def _leads(beat: Heartbeat, report: ReplicaReport, group: Group) -> bool:

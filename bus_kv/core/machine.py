@@ -15,10 +15,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
-from bus_kv.protocol.ranges import NO_TOKENS, Ranges
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from bus_kv.protocol.logged import LoggedBatch
     from bus_kv.protocol.shapes import TraceContext
@@ -214,6 +214,26 @@ class Trim:
     last: int
 
 
+class Ended(NamedTuple):
+    """Records of these tokens from before this epoch have seen this log time. What had ended by then stays ended."""
+
+    epoch: int
+    time_ms: int
+    ranges: Ranges
+
+
+class Inherited(NamedTuple):
+    """An epoch of another group, which has come with a part: its writes between `first` and `end` are committed."""
+
+    epoch: int
+    first: int
+    end: int
+    is_over: bool
+    """No later write of the epoch is committed."""
+    gained_seq: int
+    """Where the own log has gained the part."""
+
+
 @dataclass(frozen=True, slots=True)
 class Mark:
     """Up to where the state of a group holds its log: (epoch, seq) and time of the last entry; what it amounts to."""
@@ -234,18 +254,26 @@ class Mark:
     """The group's first epoch. A deleted group that had the same id has another one."""
     held: bytes = b""
     """What transactions hold in the group, and what it has decided: see protocol/transactions.py."""
-    set_back: tuple[tuple[int, int], ...] = ()
-    """(seq, log time) of every place behind which log time was set back, until it has caught up: what was written up to
-    there and had ended by that time stays ended."""
-    dead: Ranges = NO_TOKENS
-    """Lost tokens whose rows the state is still deleting. The state sets this; no query finds these rows."""
+    set_back: tuple[Ended, ...] = ()
+    """Where log time has gone back, by a new epoch or by a hand-over, until it has caught up."""
+    handed: HandOver = NO_HAND_OVER
+    """The last one in the log, as giver or as taker."""
+    inherited: tuple[Inherited, ...] = ()
     whole_seq: int = 0
     """The state stems from a snapshot, and may lack rows until its mark has reached this seq. 0: it lacks none."""
 
 
-def pairs_of(pairs: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
-    """A lineage, or `Mark.set_back`, as it was before it was encoded."""
-    return tuple([(first, second) for first, second in pairs])
+def mark_of(fields: Mapping[str, Any]) -> Mark:
+    """A mark from its fields by name, in which a codec has made lists of all tuples."""
+    number, giver, taker, bounds, epoch = fields["handed"]
+    typed = {
+        "lineage": tuple(map(tuple, fields["lineage"])),
+        "ranges": Ranges(fields["ranges"]),
+        "set_back": tuple([Ended(e, ms, Ranges(own)) for e, ms, own in fields["set_back"]]),
+        "handed": HandOver(number, giver, taker, Ranges(bounds), epoch),
+        "inherited": tuple(map(Inherited._make, fields["inherited"])),
+    }
+    return Mark(**{**fields, **typed})
 
 
 class ShardBounds(NamedTuple):
@@ -260,7 +288,7 @@ class ShardBounds(NamedTuple):
 @dataclass(slots=True)
 class Flush:
     """Bring committed operations of one group into the state, all of them with the mark in one transaction ->
-    [the mark as the state has it now]. Dead rows within the ranges of the mark are deleted first."""
+    [the mark as the state has it now]. A range that is gained from nobody begins empty."""
 
     ticket: int
     group: str
@@ -271,8 +299,17 @@ class Flush:
     rolled_back: list[LoggedBatch] = field(default_factory=list)
     """What was taken out of some replica's log; of these versions, what the oplog has already is left out."""
     lost: Ranges = NO_TOKENS
-    """The last entry has taken these tokens from the group. Their records and history are dead, and the state takes
-    their keys and bytes off the mark."""
+    """The last entry has taken these tokens from the group. No query of the group finds their records and history any
+    more, and the state takes their keys and bytes off the mark."""
+    gives: bool = False
+    """What is lost becomes the part `mark.handed.part`, with all requests that the group knows -> [mark, mark of the
+    part]. The latter is `mark` with the ranges of the hand-over, their keys and bytes, and nothing held. The state
+    keeps a part like a group that is never flushed: its name stands for `group` in SnapshotRead, Load and Drop."""
+    takes: bool = False
+    """The last entry has gained the part `mark.handed.part`. Its records, history and requests are the group's from now
+    on, its keys and bytes are added to the mark, and the part is gone -> [mark, `ClientsOf` the part]."""
+    is_urgent: bool = False
+    """Keys wait for a hand-over, or are about to: upkeep of the state has time."""
     recount: bool = False
     """The state counts keys and bytes of the mark anew."""
     size: int = 0
@@ -424,12 +461,12 @@ class DiscardedRead:
 
 @dataclass(slots=True)
 class SnapshotRead:
-    """A chunk of a group's state as it was at seq `last` -> [table, chunk, place of the next chunk or None at the end].
-    `place` None begins; what was written after `last` may be left out."""
+    """A chunk of a group's state as it was at the position `last` -> [table, chunk, place of the next chunk or None at
+    the end]. `place` None begins. Greater versions are left out; what has come with a part has lower epochs."""
 
     ticket: int
     group: str
-    last: int
+    last: tuple[int, int]
     place: Any
     bytes_max: int
 
@@ -481,11 +518,13 @@ class Load:
     table: str
     chunk: bytes
     mark: Mark | None = None
+    ranges: Ranges = NO_TOKENS
+    """At the beginning: the tokens that the chunks may have."""
 
 
 @dataclass(slots=True)
 class Drop:
-    """Take a deleted group out of the state."""
+    """Take a deleted group out of the state, or a part."""
 
     ticket: int
     group: str

@@ -8,6 +8,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 FIELDS = ("id", "kind", "group", "shard", "from", "to", "phase", "progress", "replicas_left")
+SHARDS_PHASES = ("waiting", "handing over", "copying", "arriving")
+"""The last two are those in a carrier."""
 
 
 def under_way(map: dict[str, Any], reports: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -18,6 +20,37 @@ def under_way(map: dict[str, Any], reports: dict[str, Any]) -> Iterator[dict[str
             yield operation_of("drain", node["id"], "moving", source=node["id"], replicas_left=left)
     for group in map["groups"]:
         yield from _of_group(group, reports.get(group["id"], {}))
+    yield from _of_shards(map, reports)
+
+
+def _of_shards(map: dict[str, Any], reports: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """One for all shards with the same way. It tells of those that have come farthest."""
+    groups = {group["id"]: group for group in map["groups"]}
+    ways: dict[tuple[str, str], tuple[int, dict[str, Any]]] = {}
+    for shard in map.get("shards", ()):
+        taker = shard.get("taker")
+        if target := shard.get("to") or taker:
+            way = groups[shard["group"]].get("carries")
+            is_carried = bool(way) and way[1] == target
+            source, step = way[0] if is_carried else shard["group"], 2 * is_carried + bool(taker)
+            if (source, target) not in ways or step > ways[source, target][0]:
+                ways[source, target] = step, shard
+    for (source, target), (step, shard) in sorted(ways.items()):
+        id, phase, progress = shard["group"], SHARDS_PHASES[step], None
+        if phase == "copying" and target in groups:
+            progress = _carried(groups[id], groups.get(source), groups[target], reports.get(id, {}))
+        told = operation_of("shards", f"{source}-{target}", phase, id, source, target, progress)
+        yield {**told, "shard": shard["id"]}
+
+
+def _carried(
+    carrier: dict[str, Any], source: dict[str, Any] | None, target: dict[str, Any],
+    report: dict[str, Any],
+) -> float:  # fmt: skip
+    """How much the target's nodes have of what they lacked."""
+    new = [node for node in target["members"] if not source or node not in source["members"]]
+    parts = [1 if node in carrier["members"] else _progress(report, node) or 0 for node in new]
+    return round(sum(parts) / len(parts), 3) if parts else 1.0
 
 
 def _of_group(group: dict[str, Any], report: dict[str, Any]) -> Iterator[dict[str, Any]]:

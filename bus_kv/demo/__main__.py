@@ -2,8 +2,8 @@
 
 Loads the Unicode character database, reads all of it back, scans a block, overwrites and deletes,
 then kills the primary in the middle of a stream of writes and proves that nothing acknowledged is
-lost. It asks two questions in SQL and tells the history of a key. At last it splits the shard and
-adds a node, while writes go on. What the cluster must hold is kept beside it in a dict; every
+lost. It asks two questions in SQL and tells the history of a key. At last a node joins, and the
+cluster grows by itself while writes go on. What it must hold is kept beside it in a dict; every
 difference ends the demo with exit code 1.
 """
 
@@ -26,7 +26,8 @@ import bus_kv
 from bus_kv.bench.workloads import in_parts
 from bus_kv.cli.command import CommandFailed, run, stop_on_sigterm
 from bus_kv.cli.output import Output, print_table
-from bus_kv.client.changes import move
+from bus_kv.client.changes import POLL_S
+from bus_kv.core.operations import under_way
 from bus_kv.demo.unicode_data import key_of, named_characters, record
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import LocalCluster
@@ -304,21 +305,13 @@ async def _kill_and_restart(cluster: LocalCluster, primary: str, stream: _Stream
 
 
 async def _grow(demo: Demo) -> None:
-    """Split the shard, and move a replica to a node that joins."""
-    say("\nThe cluster grows while writes go on")
+    """Start a node, and watch: nothing is ordered."""
+    say("\nOne more node is started; the cluster grows by itself while writes go on")
     stream, stop = _Stream(), asyncio.Event()
     async with asyncio.timeout(_GROWTH_DEADLINE_S), asyncio.TaskGroup() as group:
         for code_point in demo.code_points[:: len(demo.code_points) // _GROWTH_WRITERS]:
             group.create_task(_write_until(demo, stream, code_point, stop))
-        started = perf_counter()
-        split = await demo.db.admin("split", {"shard": "s1"})
-        seconds, first = perf_counter() - started, split["new"]["start"].decode()
-        say(
-            f"  the shard is split in {seconds:.2f} s: keys from {first} on are shard {split['new']['id']}"
-        )
-        node = await demo.cluster.add_node()
-        await move(demo.db, "s1", await _primary(demo), node)
-        say(f"  {node} has joined and has a replica, {perf_counter() - started:.2f} s later")
+        await _watch_growth(demo, await demo.cluster.add_node())
         stop.set()
     slowest_s = max(stream.durations_s)
     say(f"  {stream.acknowledged:,} writes meanwhile; the slowest took {slowest_s:.2f} s")
@@ -328,6 +321,28 @@ async def _grow(demo: Demo) -> None:
         for s in shards
     ]
     print_table(["shard", "first key", "group", "primary", "members"], rows)
+
+
+async def _watch_growth(demo: Demo, node: str) -> None:
+    """Tell each new layout, until the node has its part and nothing moves."""
+    started, told = perf_counter(), ""
+    while True:
+        map = await demo.db.map()
+        layout = "; ".join(_group_text(group, map["shards"]) for group in map["groups"])
+        if layout != told:
+            say(f"  {perf_counter() - started:5.2f} s  {layout}")
+        told = layout
+        own = [s for s in map["shards"] if node in s["members"]]
+        if own and not any(under_way(map, {})):
+            led = [s["id"] for s in own if s["primary"] == node]
+            return say(f"  {node} holds its part" + (f" and leads {', '.join(led)}" if led else ""))
+        await asyncio.sleep(POLL_S)
+
+
+def _group_text(group: dict[str, Any], shards: list[dict[str, Any]]) -> str:
+    own = " ".join(s["id"] for s in shards if s["group"] == group["id"]) or "no shard"
+    copying = "".join(f", {node} copies" for node in group["learners"])
+    return f"{group['id']} has {own} on {' '.join(sorted(group['members']))}{copying}"
 
 
 async def _write_until(demo: Demo, stream: _Stream, code_point: int, stop: asyncio.Event) -> None:

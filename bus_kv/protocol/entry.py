@@ -75,6 +75,8 @@ def decode_entry(body: bytes) -> Entry:
         Record(kind, header, own, seqs)
         for (kind, seqs, header), own in zip(records, fields["bodies"], strict=True)
     ]
+    if len(made) > 1 and any([record.kind == RANGES for record in made]):
+        raise MalformedRequest("a change of ranges has an entry to itself")
     seqs = [record.seqs for record in made]
     if 0 in seqs or (first, last) != (previous[1] + 1, previous[1] + sum(seqs)):
         raise MalformedRequest("the records do not follow the entry before them")

@@ -17,7 +17,7 @@ from msgspec import Meta
 
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.codec import decode_body, decode_cbor, encode_cbor
-from bus_kv.protocol.ranges import Ranges
+from bus_kv.protocol.ranges import NO_HAND_OVER, HandOver, Ranges
 from bus_kv.protocol.shapes import (
     Count,
     Difference,
@@ -98,6 +98,10 @@ class Heartbeat:
     trouble: str = ""
     """Why the node cannot write; empty: it can."""
     groups: list[ReplicaReport] = field(default_factory=list)
+    cpu: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    """The part of one core that the thread which serves requests has used lately."""
+    idle_cores: Annotated[float, Meta(ge=0, le=10**6)] = 0.0
+    """Of its machine, in that time; 0 when that is not known."""
     _by_id: dict[str, ReplicaReport] | None = field(
         default=None, init=False, compare=False, repr=False
     )
@@ -179,12 +183,14 @@ class _RolledBack(_Replica):
 
 class _Snapshot(_Replica):
     incarnation: Text
-    last: Count | None
+    part: Text
+    """Empty: the group itself is asked for."""
+    last: Position | None
     place: _Place | None
 
 
 _Place: TypeAlias = tuple[
-    Literal["kv", "oplog", "oplog_parts", "traces", "txns", "requests", "clients"], Count,
+    Literal["kv", "oplog", "traces", "txns", "requests", "clients"], Count,
     Annotated[int, Meta(gt=0, le=2**31)], list[Any] | None,
 ]  # fmt: skip
 """Where a chunk of a snapshot begins: see nodes/storage/state_snapshot.py."""
@@ -195,7 +201,8 @@ _Piece = TypedDict("_Piece", {"type": str, "number": Count, "from": Count})
 
 class _Sql(TypedDict):
     type: str
-    groups: Annotated[list[Id], Meta(min_length=1)]
+    groups: Annotated[dict[Id, Count], Meta(min_length=1)]
+    """Each with `ShardMap.handed`."""
     query: str
     trace: NotRequired[TraceContext]
 
@@ -317,6 +324,12 @@ class RangesChange(NamedTuple):
     version: int
     lose: Ranges
     gain: Ranges
+    hand_over: HandOver = NO_HAND_OVER
+    """Without one, lost tokens are deleted and gained ones begin empty. With one, the change is its loss or its
+    gain."""
+
+
+_HandOver: TypeAlias = tuple[Count, Text, Text, list[bytes], Count]
 
 
 class _ChangeRanges(TypedDict):
@@ -334,6 +347,21 @@ class _Ranges(TypedDict):
     type: str
     version: Count
     ranges: list[bytes]
+    handed: _HandOver
+    """The last one in its log."""
+
+
+class _HasPart(TypedDict):
+    """The node answers as soon as the part is on its disk, or its copy of the taker has gained it (H4). It refuses
+    after half a second."""
+
+    type: str
+    number: Count
+
+
+class _HadPart(TypedDict):
+    type: str
+    handed: _HandOver
 
 
 class _CountOf(TypedDict):
@@ -367,16 +395,19 @@ class _Mark(TypedDict):
     lineage: list[Position]
     ranges: list[bytes]
     ranges_version: Count
-    dead: list[bytes]
     whole_seq: Count
     created: Count
     held: bytes
-    set_back: list[tuple[Count, TimeMs]]
+    set_back: list[tuple[Count, TimeMs, list[bytes]]]
+    handed: _HandOver
+    inherited: list[tuple[Count, Count, Count, bool, Count]]
 
 
 class _Chunk(TypedDict):
     type: str
     mark: _Mark
+    parts: list[Text]
+    """That the group has given, and that the source still has."""
     table: str
     chunk: bytes
     checksum: Count
@@ -405,7 +436,7 @@ QUESTIONS: Shapes = {
     "active": _Active, "fetch": _Fetch, "rolled_back": _RolledBack, "snapshot": _Snapshot,
     "told": _Items, "remembered": _Plain, "sql": _Sql,
     "piece": _Piece, "middle": _MiddleOf, "copies": _Plain, "ranges": _ChangeRanges,
-    "count": _CountOf,
+    "count": _CountOf, "part": _HasPart,
 }  # fmt: skip
 """What comes to a node's inbox."""
 APPEND: Shapes = {"append": _Append}
@@ -415,7 +446,7 @@ TOLD: Shapes = {
 """What replicas tell each other, several in one message."""
 ANSWERS: Shapes = {
     "here": _Hello, "sealed": _Sealed, "opened": _Replica, "refused": _Refused, "ranges": _Ranges,
-    "count": _Count,
+    "count": _Count, "part": _HadPart,
     "remembered": _Remembered, "copies": _Copies, "entries": _Entries, "elsewhere": _Elsewhere, "trimmed": _Plain,
     "noted": _Noted, "middle": _Middle, "chunk": _Chunk, "large": _Large, "piece": _Part,
 }  # fmt: skip
@@ -458,10 +489,19 @@ def checked_ranges(bounds: list[bytes]) -> Ranges:
     return ranges
 
 
+def checked_hand_over(fields: Any) -> HandOver:
+    """Raises MalformedRequest."""
+    number, giver, taker, bounds, epoch = shaped([fields], list[_HandOver])[0]
+    return HandOver(number, giver, taker, checked_ranges(bounds), epoch)
+
+
 def checked_change(fields: Any) -> RangesChange:
-    """Read [version, lose, gain]. Raises MalformedRequest."""
-    version, lose, gain = shaped(fields, tuple[Count, list[bytes], list[bytes]])
-    change = RangesChange(version, checked_ranges(lose), checked_ranges(gain))
+    """Read a RangesChange that was encoded. Raises MalformedRequest."""
+    version, lose, gain, told = shaped(fields, tuple[Count, list[bytes], list[bytes], Any])
+    handed = checked_hand_over(told)
+    change = RangesChange(version, checked_ranges(lose), checked_ranges(gain), handed)
+    if handed.number and not (handed.ranges and {change.lose, change.gain} == {handed.ranges, ()}):
+        raise MalformedRequest("a hand-over loses its ranges or gains them, and nothing else")
     if change.lose & change.gain:
         raise MalformedRequest("a range is lost and gained at once")
     return change
@@ -498,7 +538,7 @@ class _Change(TypedDict):
 
 SpanMs: TypeAlias = Annotated[int, Meta(gt=0, lt=10**13)]
 """Other times do not fit into a span."""
-OperationKind: TypeAlias = Literal["copy", "drain", "merge", "move", "split"]
+OperationKind: TypeAlias = Literal["copy", "drain", "merge", "move", "shards", "split"]
 
 _Operation = TypedDict(
     "_Operation",

@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from hashlib import blake2b
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -105,3 +105,28 @@ class Ranges(tuple[bytes, ...]):
 
 NO_TOKENS = Ranges()
 ALL_TOKENS = Ranges([NO_KEYSPACE, b"\xff" * PREFIX_BYTES])
+
+
+class HandOver(NamedTuple):
+    """Tokens go from one group to another with all that belongs to them. A group has one hand-over at a time, so their
+    numbers ascend in its log."""
+
+    number: int = 0
+    giver: str = ""
+    taker: str = ""
+    ranges: Ranges = NO_TOKENS
+    epoch: int = 0
+    """Of the loss in the giver's log; 0 in the order to lose."""
+
+    @property
+    def part(self) -> str:
+        """The name under which the state keeps the rows between loss and gain. No group has such an id."""
+        return f"{self.number}/{self.epoch}"
+
+
+NO_HAND_OVER = HandOver()
+
+
+def is_part(name: str) -> bool:
+    """Whether a name in the state is that of a part, and not the id of a group."""
+    return "/" in name

@@ -50,6 +50,8 @@ class ShardState(StrEnum):
     """The log of its group may not have gained the range yet."""
     DELETED = "deleted"
     """The log of its group may not have lost the range yet."""
+    MOVING = "moving"
+    """The log of its group may have lost the range, and that of its taker may have gained it."""
 
 
 class NodeState(StrEnum):
@@ -112,6 +114,8 @@ class Group:
     the map was restored (R10)."""
     recovered: Count = 0
     """The epoch for which an operator has had one copy opened, as no other could be. 0: never."""
+    carries: tuple[Id, Id] | None = None
+    """(from, to): it is there only to take shards from one group to another one that has other members."""
 
     def member(self, node: str) -> Member | None:
         return next((m for m in self.members if m.node == node), None)
@@ -145,7 +149,15 @@ class Shard:
     group: Id
     state: ShardState = ShardState.OK
     since: Count = 0
-    """The version of the map that has made it NEW or DELETED."""
+    """The version of the map that has given it a state other than OK."""
+    taker: Text = ""
+    """While it is MOVING: the group that gets it."""
+    number: Count = 0
+    """Of that hand-over. Shards that move together share it."""
+    to: Text = ""
+    """The group in which it is wanted. The way there may take two hand-overs."""
+    is_auto: bool = False
+    """An automatic split has made its lower bound, so an automatic merge may remove that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,13 +229,13 @@ class Settings:
     auto_failover: bool = True
     """False: another node becomes primary only when an operator says so."""
     auto_balance: bool = True
-    """False: replicas and primaries move only when an operator says so."""
-    split_mb: Annotated[int, Meta(ge=0, le=10**9)] = 0
+    """False: shards, replicas and primaries move only when an operator says so."""
+    split_mb: Annotated[int, Meta(ge=0, le=10**9)] = 256
     """A shard with more megabytes of keys and values is split in the middle; 0: only when an operator says so."""
-    split_load: Annotated[int, Meta(ge=0, le=10**9)] = 0
+    split_load: Annotated[int, Meta(ge=0, le=10**9)] = 5000
     """A shard that answers more operations per second for some time is split; 0: only when an operator says so."""
     groups: Annotated[int, Meta(ge=0, le=GROUPS_MAX)] = 0
-    """New shards are spread over so many groups of each replication factor; 0: nodes / factor, rounded up."""
+    """Shards are spread over so many groups of each replication factor; 0: as many as the nodes need."""
 
 
 class _Shards(dict[str, Shard]):
@@ -264,6 +276,22 @@ class _Shards(dict[str, Shard]):
         return [shard for shard in self.values() if shard.state is not ShardState.OK]
 
     @cached_property
+    def moving(self) -> dict[str, list[Shard]]:
+        moving: dict[str, list[Shard]] = {}
+        for shard in self.changing:
+            for group in (shard.group, shard.taker) if shard.taker else ():
+                moving.setdefault(group, []).append(shard)
+        return moving
+
+    @cached_property
+    def ways(self) -> dict[tuple[str, str], list[Shard]]:
+        ways: dict[tuple[str, str], list[Shard]] = {}
+        for shard in self.values():
+            if shard.to:
+                ways.setdefault((shard.group, shard.to), []).append(shard)
+        return dict(sorted(ways.items()))
+
+    @cached_property
     def document(self) -> dict[str, Any]:
         return {id: _shard_to_document(shard) for id, shard in self.items()}
 
@@ -300,6 +328,16 @@ class ShardMap:
     def changing(self) -> list[Shard]:
         """The shards that are not OK."""
         return self._index.changing
+
+    @property
+    def moving(self) -> dict[str, list[Shard]]:
+        """Giver, and taker -> the shards of its hand-over."""
+        return self._index.moving
+
+    @property
+    def ways(self) -> dict[tuple[str, str], list[Shard]]:
+        """(group, to) -> the shards that are wanted there."""
+        return self._index.ways
 
     def ordered(self, keyspace: str) -> list[Shard]:
         """The keyspace's shards in order of their ranges."""
@@ -349,6 +387,12 @@ class ShardMap:
         """By keyspace and range."""
         return self._index.by_group.get(group, [])
 
+    def handed(self, group: str) -> int:
+        """This map has the outcome of the group's hand-overs up to this number. A log with a later one has other keys
+        than the map says."""
+        numbers = [s.number for s in self.changing if s.number and group in (s.group, s.taker)]
+        return min(numbers) - 1 if numbers else self.last_epoch
+
     def has_deleted(self, group: str, epoch: int) -> bool:
         """Whether a copy of a group that has promised this epoch is worth nothing, as the group is deleted.
 
@@ -394,6 +438,7 @@ class ShardMap:
                 "id": s.id, "keyspace": s.keyspace, "start": s.start, "end": s.end,
                 **roles[s.group], "group": s.group,
                 **({} if s.state is ShardState.OK else {"state": "frozen", "change": str(s.state)}),
+                **({"taker": s.taker, "to": s.to} if s.taker or s.to else {}),
             }
             for s in shards
         ]  # fmt: skip
@@ -441,7 +486,8 @@ def _checked(map: ShardMap) -> ShardMap:
         if group.id != id or not group.member(group.primary):
             raise ValueError(f"group {id!r} does not fit into the map")
     index = map._index
-    if index.ordered.keys() - map.keyspaces.keys() or index.by_group.keys() - map.groups.keys():
+    named = index.by_group.keys() | index.moving.keys()
+    if index.ordered.keys() - map.keyspaces.keys() or named - map.groups.keys():
         raise ValueError("a shard names a keyspace or a group that the map lacks")
     return map
 
@@ -450,7 +496,7 @@ def settings_of(map: ShardMap, knobs: Knobs) -> Settings:
     """The map's, or those with which a fresh cluster begins."""
     return map.settings or Settings(
         knobs.heartbeat_interval_s, knobs.heartbeat_misses_max, knobs.heartbeat_good_min,
-        groups=knobs.groups,
+        auto_balance=bool(knobs.auto_balance), groups=knobs.groups,
     )  # fmt: skip
 
 
@@ -464,6 +510,7 @@ def public_node(node: Node) -> dict[str, Any]:
 
 def public_group(group: Group) -> dict[str, Any]:
     rare = {"move": group.move and [*group.move], "recovered": group.recovered}
+    rare["carries"] = group.carries and [*group.carries]
     return {
         "id": group.id, **_roles(group), "replication_factor": group.factor,
         **{name: value for name, value in rare.items() if value},
@@ -503,8 +550,7 @@ def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
     """
     shards = new.public_shards(changed_records(old.shards, new.shards).values())
     for shard in shards:
-        if since := new.shards[shard["id"]].since:
-            shard["since"] = since
+        shard |= _rare(new.shards[shard["id"]])
     return {
         "map_version": new.map_version,
         "previous": old.map_version,
@@ -624,8 +670,14 @@ def group_from_document(document: dict[str, Any]) -> Group:
     return _read(document, Group)
 
 
+def _rare(shard: Shard) -> dict[str, Any]:
+    """Those of its fields that most shards lack."""
+    names = ("since", "taker", "number", "to", "is_auto")
+    return {name: value for name in names if (value := getattr(shard, name))}
+
+
 def _shard_to_document(shard: Shard) -> dict[str, Any]:
-    rare = {} if shard.state is ShardState.OK else {"state": str(shard.state), "since": shard.since}
+    rare = _rare(shard) | ({} if shard.state is ShardState.OK else {"state": str(shard.state)})
     return {
         "keyspace": shard.keyspace, "start": _text(shard.start), "end": _text(shard.end),
         "group": shard.group, **rare,

@@ -82,6 +82,8 @@ class Order(NamedTuple):
     trace: TraceContext | None = None
     pieces: Count = 1
     """So many holds it has, about: the more, the longer it may take."""
+    handed: Count | None = None
+    """Of a question that names no key: `ShardMap.handed` of the group that is asked."""
 
     def traces(self, count: int) -> Traces:
         """Of a batch of so many operations."""

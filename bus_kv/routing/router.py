@@ -63,7 +63,7 @@ LOOK_NS = 100 * MILLISECOND_NS
 """What waits for a group to be served has the map read this often, in case a change was not heard."""
 _PAUSE_NS = 30 * MILLISECOND_NS
 _HELD_NS = 4 * MILLISECOND_NS
-"""A transaction holds a key for about as long."""
+"""A transaction holds a key for about as long. A hand-over takes some times as long."""
 
 
 def pause_ns(attempts: int, knobs: Knobs) -> int:
@@ -399,7 +399,7 @@ class Router(ABC):
 
     def _pieces(self, part: Part, map: ShardMap) -> list[tuple[str | None, Part]]:
         """A part by groups; None: no group has these keys. What may be refused goes alone, so that it holds up nothing
-        else: each transaction of a bundle, and the keys of a shard that is being created or deleted."""
+        else: each transaction of a bundle, and the keys of a shard that is being created, deleted or moved."""
         if part.only_group:
             return [(part.only_group, part)]
         if part.question is not None:
@@ -411,13 +411,9 @@ class Router(ABC):
         if not batch.consistency and part.keyspace in map.keyspaces:
             batch.consistency = map.keyspaces[part.keyspace].consistency
             part.at_one = part.anywhere = part.is_read and batch.consistency == "one"
-        apart: dict[tuple[str | None, str, Shard | None], list[int]] = {}
+        apart: dict[tuple[str | None, Any], list[int]] = {}
         for i, (keyspace, key) in enumerate(zip(part.keyspaces, batch.keys, strict=True)):
-            shard = map.shard_of(keyspace, key)
-            if shard is not None and shard.state is ShardState.OK and not part.by_shard:
-                apart.setdefault((shard.group, "", None), []).append(i)
-            else:
-                apart.setdefault((shard.group if shard else None, keyspace, shard), []).append(i)
+            apart.setdefault(_way(part, keyspace, map.shard_of(keyspace, key)), []).append(i)
         ids = [id for id, *_ in apart]
         if batch.atomic or len(ids) == 1:
             return [(ids[0] if len({*ids}) == 1 else None, part)]
@@ -435,8 +431,12 @@ class Router(ABC):
         return self._enqueue(part, group, now_ns)
 
     def _no_route(self, part: Part, now_ns: int) -> None:
-        """There is no such keyspace, or no shard owns the key, unless the map is old."""
+        """There is no such keyspace, or no shard owns the key, unless the map is old. Or a move has parted the keys
+        of an atomic batch."""
         assert self.map is not None
+        batch = None if part.only_group else part.batch
+        if batch is not None and all(map(self.map.shard_of, part.keyspaces, batch.keys)):
+            return self._finish(part, WrongShard("its keys lie in several groups; send it again"))
         if self.map.keyspaces and (part.attempts or self._is_gateway):
             names = [part.keyspace] if part.batch is None else part.keyspaces
             unknown = [name for name in names if name and name not in self.map.keyspaces]
@@ -583,10 +583,11 @@ class Router(ABC):
         part.anywhere = part.at_one
         part.by_shard = isinstance(failure, WrongShard) and part.attempts > 1
         part.note(failure)
-        is_held = isinstance(failure, Conflict)
+        is_brief = isinstance(failure, Conflict | WrongShard)
         longer = min(part.attempts - 1, 5)
-        at_ns = now_ns + (_HELD_NS << longer if is_held else pause_ns(part.attempts, self._knobs))
+        at_ns = now_ns + (_HELD_NS << longer if is_brief else pause_ns(part.attempts, self._knobs))
         may_help = failure.retriable and not (self._is_gateway and isinstance(failure, Overloaded))
+        may_help &= not (part.only_group and isinstance(failure, WrongShard))
         late = bisect_right(part.deadlines_ns, at_ns) if may_help else len(part.tokens)
         if late == len(part.tokens):
             return self._finish(part, failure)
@@ -722,6 +723,19 @@ class Router(ABC):
         for lane in self._lanes.values():
             waiting, lane.waiting = lane.waiting, Columns()
             self._tell(waiting.tokens, [failure] * len(waiting))
+
+
+def _way(part: Part, keyspace: str, shard: Shard | None) -> tuple[str | None, Any]:
+    """The group to ask for a key of this shard, and what the keys have in common that travel with it.
+
+    Only the logs know how far a hand-over is. So giver and taker are asked in turn, until the map tells its end.
+    """
+    if shard is None:
+        return None, keyspace
+    if shard.state is ShardState.MOVING:
+        is_atomic = part.batch is not None and part.batch.atomic
+        return shard.taker if part.attempts % 2 and not is_atomic else shard.group, shard.number
+    return shard.group, shard.id if part.by_shard or shard.state is not ShardState.OK else None
 
 
 def shard_of(key: bytes, keyspace: str, map: ShardMap) -> Shard:

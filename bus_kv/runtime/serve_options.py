@@ -90,6 +90,6 @@ def knobs_of(arguments: argparse.Namespace) -> Knobs:
             changes[name] = types[name](value)
         except ValueError:
             raise ValueError(f"knob {name} takes a number, not {value!r}") from None
-        if not 0 < changes[name] < float("inf"):
+        if not 0 < changes[name] < float("inf") and text != "auto_balance=0":
             raise ValueError(f"knob {name} is a number greater than 0, not {value}")
     return replace(defaults, **changes)  # type: ignore[arg-type]  # converted to each field's type

@@ -3,10 +3,11 @@
 failover    {"shard"}                                  another member becomes primary; the old one leaves for now
 transfer    {"shard", "to"}                            this member becomes primary
 move        {"shard", "from", "to"}                    a replica moves to another node; answered when it is under way
+            {"shard", "group"}                         the shard moves to another group; the same
 split       {"shard", "at"?}                           the keys from this one on, or the upper half, go to a new shard
             {"shard", "by_load": true}                 about half of the load goes to a new shard
 merge       {"left", "right"}                          the left shard takes over all keys of its right neighbour
-cancel      {"shard"}                                  no replica moves any more
+cancel      {"shard"}                                  no replica moves any more, nor the shard (of a group: any)
 drain       {"node"}, undrain {"node"}                 its replicas move to other nodes; it may have some again
 config      {"keyspace", "consistency"?, "replication_factor"?}   the keyspace's settings, as they are then;
             {"heartbeat_interval_s"?, "heartbeat_misses_max"?, "heartbeat_good_min"?, "auto_failover"?,
@@ -20,7 +21,7 @@ delete_keyspace  {"keyspace", "force"?}                with all its shards; `for
                                                        how many, or null where a shard was not served
 create_shard  {"shard", "keyspace"?, "start"?, "end"?}   for a range that no shard owns; no bounds with policy hash
 delete_shard  {"shard", "force"?}                      its keys are in no shard then; the same
-rebalance   {"dry_run"?}                               replicas and primaries that move for an even load, now also
+rebalance   {"dry_run"?}                               the steps towards an even load, which are now taken also
                                                        where auto_balance is off; answered at once
 failovers   {"shard"?}                                 the timelines of the last takeovers, the newest first
 operations  {"id"?}                                    moves, merges, splits, copies and drains: under way, or ended
@@ -34,8 +35,8 @@ check       {}                                         the map's version, whethe
                                                        which groups were recovered in which epoch
 
 failover, transfer, move, cancel and failovers are about a whole group: "shard" is its id, or that of one of its shards.
-delete_shard takes the id of a group that has stopped, too. create_keyspace and create_shard take a "group": an unused
-id makes one.
+delete_shard takes the id of a group that has stopped, too. In create_keyspace, create_shard and move an unused id as
+"group" makes one.
 """
 
 from __future__ import annotations
@@ -80,13 +81,15 @@ from coordinator.machine.deletion import (
     Deletion,
     same_shard,
     why_needed,
-    without_move,
     without_node,
 )  # fmt: skip
+from coordinator.machine.group_count import end_wait
 from coordinator.machine.layout import with_keyspace, with_shard
+from coordinator.machine.portion import placed_by
 from coordinator.machine.rebalance import planned
 from coordinator.machine.recover import Recovery, is_stopped
-from coordinator.machine.split import is_inside, with_merge, with_split
+from coordinator.machine.split import is_inside, with_split
+from coordinator.machine.wishes import Merge, destination, with_wish, without_wishes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -122,7 +125,7 @@ _FIELDS = {
     "failover": {"shard"}, "transfer": {"shard", "to"},
     "config": {"keyspace", "consistency", "replication_factor", *CLUSTER_SETTINGS},
     "create_keyspace": {"keyspace", "consistency", "replication_factor", "split_at", "policy", "shards", "group"},
-    "move": {"shard", "from", "to"}, "drain": {"node"}, "undrain": {"node"},
+    "move": {"shard", "from", "to", "group"}, "drain": {"node"}, "undrain": {"node"},
     "rebalance": {"dry_run"}, "remove_node": {"node"}, "delete_keyspace": {"keyspace", "force"},
     "create_shard": {"shard", "keyspace", "start", "end", "group"}, "delete_shard": {"shard", "force"},
     "split": {"shard", "at", "by_load"}, "merge": {"left", "right"}, "cancel": {"shard"},
@@ -192,7 +195,9 @@ class Admin:
             "cancel": self._cancel, "recover": self._recover, "restore": self._restore,
             "check": self._check, "failovers": self._tell, "operations": self._tell_operations,
         }  # fmt: skip
-        return begin[verb](fields, map)
+        look = begin[verb](fields, map)
+        self._view.patience.bar("move", placed_by(verb, fields, map), self._knobs.tidy_after_s)
+        return look
 
     def _want(self, wishes: dict[Any, Any], key: Any, wish: Any) -> None:
         """Until the request that begins now is answered."""
@@ -240,7 +245,21 @@ class Admin:
         self._want(self._view.transfers, group.id, to)
         return partial(_served, fields["shard"], group.id, lambda new: new.primary == to)
 
+    def _move_shard(self, fields: dict[str, Any], map: ShardMap) -> Look:
+        id, target = _shard(fields, map).id, _group_id(fields)
+        if target is None or fields.keys() & {"from", "to"}:
+            raise MalformedRequest("move takes a group for a shard, or from and to for a replica")
+
+        def look(map: ShardMap) -> dict[str, Any] | None:
+            shard = _shard(fields, map)
+            done = {"id": id, "group": shard.group, "to": target}
+            return done if destination(shard) == target else None
+
+        return self._change("move", id, partial(with_wish, id, target), look)
+
     def _move(self, fields: dict[str, Any], map: ShardMap) -> Look:
+        if "group" in fields:
+            return self._move_shard(fields, map)
         group, move = _group(fields, map), (fields.get("from"), fields.get("to"))
         if group.member(str(move[0])) is None:
             members = ", ".join(member.node for member in group.members)
@@ -317,18 +336,16 @@ class Admin:
             return partial(_merged, left, gone)  # repeated
         right = _shard(fields, map, "right").id
         return self._change(
-            "merge", right, _plain(with_merge, left, right), partial(_merged, left, right)
+            "merge", right, Merge(left, right).change, partial(_merged, left, right)
         )
 
     def _cancel(self, fields: dict[str, Any], map: ShardMap) -> Look:
-        group = _group(fields, map).id
-
-        def look(map: ShardMap) -> dict[str, Any] | None:
-            now = map.groups.get(group)
-            done = {"id": fields["shard"], "shard": fields["shard"], "group": group}
-            return None if now is not None and now.move else done
-
-        return self._change("cancel", group, _plain(without_move, group), look)
+        group, id = _group(fields, map).id, fields["shard"]
+        done = {"id": id, "shard": id, "group": group}
+        return self._change(
+            "cancel", group, _plain(without_wishes, id),
+            lambda new: done if without_wishes(id, new) is new else None,
+        )  # fmt: skip
 
     def _drain(self, fields: dict[str, Any], map: ShardMap) -> Look:
         node = _node(fields, map)
@@ -358,9 +375,12 @@ class Admin:
 
     def _rebalance(self, fields: dict[str, Any], map: ShardMap) -> Look:
         is_dry = _flag(fields, "dry_run")
-        moves = planned(map, self._view)
-        self._view.is_balancing |= not is_dry and any(moves.values())
-        return lambda _: moves
+        # A client that waits repeats its order often, and needs no whole plan each time.
+        is_repeated = self._view.is_balancing and not is_dry
+        plan = planned(map, self._view, 1) if is_repeated else planned(map, self._view)
+        if not is_dry:
+            self._view.is_balancing, self._view.level_version = bool(plan["steps"]), None
+        return lambda _: plan
 
     def _remove_node(self, fields: dict[str, Any], map: ShardMap) -> Look:
         node = _node(fields, map)
@@ -423,7 +443,7 @@ class Admin:
 
     def _delete(self, verb: str, about: str, deletion: Deletion, done: dict[str, Any]) -> Look:
         return self._change(
-            verb, about, _plain(deletion.change),
+            verb, about, lambda old, _view, token: deletion.change(old, token),
             lambda new: {**done, "keys": deletion.keys} if deletion.is_done(new) else None,
         )  # fmt: skip
 
@@ -439,6 +459,8 @@ class Admin:
         def look(new: ShardMap) -> dict[str, Any] | None:
             name, cluster = _keyspace(fields, new), asdict(settings_of(new, self._knobs))
             is_so = change(new) is new
+            if is_so and "groups" in fields:
+                end_wait(new, self._view)
             return {"keyspace": name, **new.keyspaces[name].public(), **cluster} if is_so else None
 
         change(map)  # refuses wrong values

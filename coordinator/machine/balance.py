@@ -1,4 +1,4 @@
-"""Which replica moves to which node, and which member leads: one step at a time towards an even load.
+"""Planners for groups on nodes: which replica moves to which node, and which member leads.
 
 A move is a wish in the group's record, so it survives coordinators, and is cancelled by taking it away. `next_roles`
 carries it out: the new node learns, becomes a member, takes over if the old one leads, and the old one leaves.
@@ -13,73 +13,62 @@ from typing import TYPE_CHECKING
 from bus_kv.protocol.shard_map import GroupState, NodeState
 from coordinator.machine.exchange import exchange
 from coordinator.machine.placement import preference, replica_counts, sharing_a_zone, zones_of
-from coordinator.machine.roles import Roles, fittest
+from coordinator.machine.roles import fittest
+from coordinator.machine.steps import Count, Lead, MoveReplica
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
     from bus_kv.protocol.shard_map import Group, Node, ShardMap
     from coordinator.machine.cluster_view import ClusterView
-    from coordinator.machine.exchange import Step
+    from coordinator.machine.steps import Step
 
 MOVES_MAX = 2
 """Replicas that move at a time: each is copied over the network and through two disks."""
 
 
-def next_moves(map: ShardMap, view: ClusterView) -> dict[str, Group]:
-    """Groups whose wish changes; none when all is as it should be."""
-    over = {
+def ended_moves(map: ShardMap, view: ClusterView) -> dict[str, Group]:
+    """Groups without their wish, where that is done or cannot be."""
+    return {
         id: replace(group, move=None) for id, group in map.groups.items()
         if group.move and _is_over(group, map, view)
     }  # fmt: skip
+
+
+def drain(map: ShardMap, view: ClusterView) -> list[Step]:
+    """One replica leaves a node that is drained."""
     moving = sum(group.move is not None for group in map.groups.values())
-    if over or moving >= MOVES_MAX:
-        return over
+    if moving >= MOVES_MAX or not any(_is_leaving(id, map) for id in map.nodes):
+        return []
     load = replica_counts(map.groups.values())
-    if any(node.state is NodeState.DRAINING for node in map.nodes.values()):
-        for id, group in sorted(map.groups.items()):
-            for member in (*group.members, *group.learners):
-                if group.move or not _is_leaving(member.node, map):
-                    continue
-                target = _target(group, member.node, map, view, load)
-                if target is not None:
-                    return {id: replace(group, move=(member.node, target.id))}
-    if moving or not view.balances or not is_calm(map, view):
-        return {}
-    return _spread(map, view, load) or _even_out(map, view, load) or _even_out_bytes(map, view)
-
-
-def next_leaders(map: ShardMap, view: ClusterView) -> dict[str, Roles]:
-    """The new roles of a group whose primary leads too many; if none does, of one or two groups for an even load."""
-    led = Counter(group.primary for group in map.groups.values())
-    if max(led.values(), default=0) < 2 or not view.balances or not is_calm(map, view):
-        return {}
-    able = {
-        id: [m.node for m in fittest(group.members, view) if not _is_leaving(m.node, map)]
-        for id, group in sorted(map.groups.items())
-    }  # fmt: skip
-    steps = _even_out_primaries(able, led, map) or _even_out_load(able, map, view)
-    groups = {id: (map.groups[id], to) for id, _, to in steps}
-    return {id: Roles(group.members, to, group.learners) for id, (group, to) in groups.items()}
-
-
-def _even_out_primaries(
-    able: Mapping[str, Sequence[str]], led: Counter[str], map: ShardMap
-) -> list[Step]:
-    """A primary hands over to a member that leads no more than it afterwards."""
-    for id, members in able.items():
-        primary = map.groups[id].primary
-        rest = (led[primary] - 1) / map.nodes[primary].weight
-        levels = [((led[node] + 1) / map.nodes[node].weight, node) for node in members]
-        level, least = min(levels, default=(0, ""))
-        if least and level <= rest:
-            return [(id, primary, least)]
+    for id, group in sorted(map.groups.items()):
+        for member in () if group.move or id in map.moving else (*group.members, *group.learners):
+            if _is_leaving(member.node, map) and (
+                to := _target(group, member.node, map, view, load)
+            ):
+                return [MoveReplica(id, member.node, to.id)]
     return []
 
 
-def _even_out_load(
-    able: Mapping[str, Sequence[str]], map: ShardMap, view: ClusterView
-) -> list[Step]:
+def even_primaries(map: ShardMap, view: ClusterView) -> list[Step]:
+    """A primary hands over to a member that leads no more than it afterwards, if possible one with few replicas."""
+    led = Counter(group.primary for group in map.groups.values())
+    if max(led.values(), default=0) < 2:
+        return []
+    load = replica_counts(map.groups.values())
+    for group in sorted(map.groups.values(), key=lambda group: (-group.created, group.id)):
+        rest = (led[group.primary] - 1) / map.nodes[group.primary].weight
+        levels = [((led[n] + 1) / map.nodes[n].weight, load[n], n) for n in _able(group, map, view)]
+        level, _, least = min(levels, default=(0, 0, ""))
+        if least and level <= rest:
+            return [Lead(group.id, least)]
+    return []
+
+
+def _able(group: Group, map: ShardMap, view: ClusterView) -> list[str]:
+    """The members that may lead."""
+    return [m.node for m in fittest(group.members, view) if not _is_leaving(m.node, map)]
+
+
+def even_node_load(map: ShardMap, view: ClusterView) -> list[Step]:
     """One primary hands over, or two change places, from a node whose groups have much to do to one with less."""
     weights = {id: node.weight for id, node in map.nodes.items() if node.state is NodeState.UP}
     holds: dict[str, dict[str, float]] = {node: {} for node in weights}
@@ -89,8 +78,11 @@ def _even_out_load(
             return []
         if group.primary in holds:
             holds[group.primary][id] = load.operations_s
-    least = view.balance_load_min
-    return exchange(holds, weights, least, lambda id, _, to: to in able.get(id, ()))
+    if max([len(led) for led in holds.values()], default=0) < 2:
+        return []
+    able = {id: _able(group, map, view) for id, group in map.groups.items()}
+    swaps = exchange(holds, weights, view.balance_load_min, lambda id, _, to: to in able[id])
+    return [Lead(id, to) for id, _, to in swaps]
 
 
 def _is_over(group: Group, map: ShardMap, view: ClusterView) -> bool:
@@ -111,12 +103,12 @@ def _is_leaving(node: str, map: ShardMap) -> bool:
     return node in map.nodes and map.nodes[node].state is NodeState.DRAINING
 
 
-def _spread(map: ShardMap, view: ClusterView, load: Counter[str]) -> dict[str, Group]:
+def spread_over_zones(map: ShardMap, view: ClusterView) -> list[Step]:
     """One replica moves out of a zone where its group has another one to a zone where it has none.
 
     The other steps make no more replicas share a zone, so a series of steps ends.
     """
-    unfit = _unfit(view)
+    unfit, load = _unfit(view), replica_counts(map.groups.values())
     able = [
         node for id, node in map.nodes.items()
         if node.state is NodeState.UP and node.zone and id not in unfit
@@ -130,35 +122,39 @@ def _spread(map: ShardMap, view: ClusterView, load: Counter[str]) -> dict[str, G
         target = next((node.id for node in able if node.zone not in zones), None)
         if target is not None:
             source = max(sharing, key=lambda node: (node != group.primary, load[node], node))
-            return {id: replace(group, move=(source, target))}
-    return {}
+            return [MoveReplica(id, source, target)]
+    return []
 
 
-def _even_out(map: ShardMap, view: ClusterView, load: Counter[str]) -> dict[str, Group]:
-    """One replica more moves from a full node to one that has no more than it afterwards."""
+def even_replicas(map: ShardMap, view: ClusterView) -> list[Step]:
+    """One replica moves from a full node to one that has no more than it afterwards. The youngest group goes first: it
+    was made for new nodes."""
+    load = replica_counts(map.groups.values())
     up = [node for node in map.nodes.values() if node.state is NodeState.UP]
     for full in sorted(up, key=lambda node: (-load[node.id] / node.weight, node.id)):
         rest = (load[full.id] - 1) / full.weight
         emptier = {node.id for node in up if (load[node.id] + 1) / node.weight <= rest}
         if not emptier:
-            return {}
-        for group in sorted(map.groups.values(), key=lambda s: (s.primary == full.id, s.id)):
+            return []
+        for group in sorted(
+            map.groups.values(), key=lambda s: (-s.created, s.primary == full.id, s.id)
+        ):
             target = _target(group, full.id, map, view, load) if group.member(full.id) else None
             if target is None or target.id not in emptier:
                 continue
             if _keeps_zones(group, full.id, target.id, map):
-                return {group.id: replace(group, move=(full.id, target.id))}
-    return {}
+                return [MoveReplica(group.id, full.id, target.id)]
+    return []
 
 
-def _even_out_bytes(map: ShardMap, view: ClusterView) -> dict[str, Group]:
+def even_node_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
     """One replica moves, or two change places, from a node with many bytes to one with few."""
     weights = {id: node.weight for id, node in map.nodes.items() if node.state is NodeState.UP}
     holds: dict[str, dict[str, float]] = {node: {} for node in weights}
     for id, group in map.groups.items():
         load = view.loads.of(id)
         if load is None:
-            return {}
+            return []
         for member in group.members:
             if member.node in holds:
                 holds[member.node][id] = load.bytes
@@ -169,8 +165,9 @@ def _even_out_bytes(map: ShardMap, view: ClusterView) -> dict[str, Group]:
         is_free = target not in unfit and group.member(target) is None
         return is_free and _keeps_zones(group, source, target, map)
 
-    steps = exchange(holds, weights, view.balance_bytes_min, can)
-    return {id: replace(map.groups[id], move=(source, to)) for id, source, to in steps}
+    swaps = exchange(holds, weights, view.balance_bytes_min, can)
+    late = [id for id in map.groups if swaps and view.loads.current(id, map) is None]
+    return [Count(late[0])] if late else [MoveReplica(*swap) for swap in swaps]
 
 
 def _keeps_zones(group: Group, source: str, target: str, map: ShardMap) -> bool:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import Knobs
 from coordinator.machine.clocks import Clocks
+from coordinator.machine.passage import Passage, key_of
+from coordinator.machine.patience import Patience
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.protocol.messages import Heartbeat, ReplicaReport
-    from bus_kv.protocol.ranges import Ranges
+    from bus_kv.protocol.ranges import HandOver, Ranges
     from bus_kv.protocol.shard_map import (
         Group,
         Keyspace,
@@ -41,6 +43,18 @@ class NewShard:
     start: bytes
     end: bytes | None
     group: str | None = None
+
+
+class Confirmed(NamedTuple):
+    """A log's answer to an order about its ranges."""
+
+    history: tuple[Any, ...]
+    """See hand_over.py."""
+    version: int
+    """Of the order."""
+    ranges: Ranges
+    handed: HandOver
+    """The last one in the log."""
 
 
 @dataclass(slots=True)
@@ -81,15 +95,22 @@ class ClusterView:
     auto_failover: bool = True
     """False: another node becomes primary only when an operator says so."""
     auto_balance: bool = True
-    """False: replicas and primaries move only when an operator says so."""
+    """False: shards, replicas and primaries move only when an operator says so."""
     is_balancing: bool = False
     """An operator has said so: until the load is even."""
+    patience: Patience = field(default_factory=Patience)
+    has_room: bool = True
+    """The map is small enough for automatic splits."""
+    level_version: int | None = None
+    """Of the map for which the last tick has found nothing to balance. Heartbeats do not make the planners run then."""
     layout_due: bool = False
     """The wait for more nodes is over."""
     opened: dict[str, tuple[int, str]] = field(default_factory=dict)
     """Group -> attempt of this coordinator whose opening entry is durable."""
-    confirmed: dict[str, tuple[tuple[Any, ...], int, Ranges]] = field(default_factory=dict)
-    """Group -> its history (hand_over.py), the version of the last order that its log has committed, its ranges."""
+    confirmed: dict[str, Confirmed] = field(default_factory=dict)
+    """Group -> the last answer of its log."""
+    passages: dict[tuple[Any, ...], Passage] = field(default_factory=dict)
+    """The hand-overs that this coordinator is driving, by `key_of`."""
     running: dict[str, tuple[int, str]] = field(default_factory=dict)
     """Group -> attempt that this coordinator is driving."""
     epoch_floor: int = 0
@@ -124,6 +145,10 @@ class ClusterView:
         """Whether a node has seen a newer map, or a replica knows more than this one (R10)."""
         versions = [beat.map_version for beat in self.beats.values()]
         return max(versions, default=0) > map.map_version or bool(self.forgotten)
+
+    def passage(self, group: str, map: ShardMap) -> Passage | None:
+        """What is known of the hand-over that a group takes part in."""
+        return self.passages.get(key_of(map.moving[group][0], map)) if group in map.moving else None
 
     def remember(self, map: ShardMap) -> None:
         """Keep this map if it is the newest that a node knows (R10)."""

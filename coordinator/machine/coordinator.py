@@ -43,6 +43,7 @@ from bus_kv.protocol.messages import (
     HEARTBEAT_REQUEST,
     PROBE,
     checked_group,
+    checked_hand_over,
     decode,
     decode_heartbeat,
     decode_operation,
@@ -52,6 +53,7 @@ from bus_kv.protocol.messages import (
 from bus_kv.protocol.shard_map import (
     GroupState,
     ShardMap,
+    ShardState,
     delta,
     from_document,
     group_to_document,
@@ -62,15 +64,21 @@ from bus_kv.protocol.shard_map import (
 from bus_kv.protocol.sizes import Sizes
 from coordinator.machine.admin import ABOUT_THE_STORE, WAIT_NS, Admin
 from coordinator.machine.attempt import Attempt, refused_with
-from coordinator.machine.balance import is_calm
 from coordinator.machine.clocks import Clocks
-from coordinator.machine.cluster_view import ClusterView
+from coordinator.machine.cluster_view import ClusterView, Confirmed
 from coordinator.machine.detector import Detector
 from coordinator.machine.failovers import Failovers, trace
 from coordinator.machine.growth import Growth
-from coordinator.machine.hand_over import history_of, order_for, told_ranges, waiting_groups
+from coordinator.machine.hand_over import (
+    REFUSED_NS,
+    history_of,
+    order_for,
+    told_ranges,
+    waiting_groups,
+)
 from coordinator.machine.lease import Lease
 from coordinator.machine.operations import Operations, trace_operation
+from coordinator.machine.passages import Passages
 from coordinator.machine.plan import next_map
 from coordinator.machine.roles import nodes_to_ask
 
@@ -83,8 +91,6 @@ if TYPE_CHECKING:
     from bus_kv.subjects import Subjects
 
 MAP_KEY = "map"
-REFUSED_NS = 50 * MILLISECOND_NS
-"""An order that a primary has refused is repeated after this: the map may still be on its way there."""
 NOT_UNDERSTOOD = (KeyError, TypeError, ValueError, AttributeError)
 ADMIN_MAX = 256
 ANSWERS_MAX = 10_000
@@ -118,6 +124,8 @@ class CoordinatorMachine:
         self._revision = 0
         self._map_is_old = False
         """A node has seen a newer one, or it is some time ago that it was read."""
+        self._unheard = 0, 0
+        """A version of the map that no node had, and when."""
         self._looked_for = 0
         """The newest version for which the map was read again because a node has seen it."""
         self._read_ns = 0
@@ -134,7 +142,7 @@ class CoordinatorMachine:
             down_ns=lambda node: self.now_ns - self._detector.fell_ns(node), loads=Loads(knobs.load_window_s),
             balance_bytes_min=knobs.balance_bytes_min, balance_load_min=knobs.balance_load_min,
         )  # fmt: skip
-        self._growth = Growth(self._view, knobs.split_load_s)
+        self._growth = Growth(self._view, knobs, config.max_payload_bytes)
         self._replaced: dict[str, tuple[str, Run]] = {}
         """Node -> the disk that it had before, or when it left the map, and its last life there."""
         self.failovers = Failovers(config.id)
@@ -144,6 +152,9 @@ class CoordinatorMachine:
         """Attempts that cannot succeed, and until when the next one waits."""
         self._ordered: dict[str, tuple[int, int]] = {}
         """Group -> the version of the last order about its ranges, and when that is to be repeated."""
+        self._passages = Passages(
+            self._view, self._ask, lambda: self.now_ns, knobs.step_retry_ms * MILLISECOND_NS
+        )
         self._store_pending = 0
         self._asked_ns = 0
         """When the store was asked last."""
@@ -309,6 +320,7 @@ class CoordinatorMachine:
             self._first_node_ns = self._first_node_ns or self.now_ns
         if self.lease.active and self.map is not None:
             self._announce_again(beat)
+            self._announce_unheard(self.map)
             self._view.loads.on_heartbeat(beat, self.map, self.now_ns)
             if beat.map_version > max(self.map.map_version, self._looked_for):
                 # Once: a store that has forgotten this version does not find it again by being asked.
@@ -335,6 +347,21 @@ class CoordinatorMachine:
         if beat is not None:
             self._replaced[node] = (beat.incarnation, beat.run)
         self._detector.forget(node)
+
+    def _announce_unheard(self, map: ShardMap) -> None:
+        """Nodes learn of a newer map from each other. None may have it: its coordinator has died, or the bus has lost
+        the event."""
+        view = self._view
+        if any(
+            b.map_version >= map.map_version and b.node not in view.down
+            for b in view.beats.values()
+        ):
+            return
+        version, since_ns = self._unheard
+        if version != map.map_version or since_ns + SECOND_NS <= self.now_ns:
+            self._unheard = map.map_version, self.now_ns
+            if version == map.map_version:
+                self._announce(map, map)
 
     def _announce_again(self, beat: Heartbeat) -> None:
         """A primary that has opened and does not know that its record is ACTIVE is told once more."""
@@ -369,7 +396,7 @@ class CoordinatorMachine:
         if self.map is not None:
             self._tell_operations(self.operations.on_tick(self.map, self._view))
         self._ask_for_maps()
-        self._split_outgrown()
+        self._growth.on_tick(self.map, self.now_ns)
 
     # ---- nodes ----
 
@@ -552,13 +579,6 @@ class CoordinatorMachine:
                 self._ask(node, {"type": "remembered"}, self._on_remembered)
                 self._ask_for_beat(node)
 
-    def _split_outgrown(self) -> None:
-        """Order the split of shards that have outgrown the settings, as an operator would."""
-        settings = self._detector.settings
-        for id, by_load in self._growth.outgrown(self.map, settings, self.now_ns):
-            order = encode_cbor({"shard": id, "by_load": by_load})
-            self._admin.on_request("split", order, self.map, self.now_ns, lambda _: None)
-
     def _on_remembered(self, fields: dict[str, Any]) -> None:
         try:
             map = from_document(fields["map"])
@@ -602,9 +622,6 @@ class CoordinatorMachine:
             self._ask_store(
                 StoreCas(self._next_correlation(), MAP_KEY, self._revision, self._document)
             )
-        elif self._view.is_balancing:
-            is_moving = any(group.move for group in self.map.groups.values())
-            self._view.is_balancing = is_moving or not is_calm(self.map, self._view)
         return None
 
     def _read_map(self) -> None:
@@ -639,6 +656,15 @@ class CoordinatorMachine:
             return self._take_map(self._wanted)
         self._take_map(stored_map(stored.document, self.map))
 
+    def _hear_anew(self, map: ShardMap) -> None:
+        """Heartbeats without a map have not told how large the groups are. And a node that the map lacks may have been
+        removed since it was heard: it joins only if it answers."""
+        for node, beat in sorted(self._view.beats.items()):
+            if node not in map.nodes and 0 < beat.map_version <= map.map_version:
+                del self._view.beats[node]
+                self._detector.forget(node)
+            self._ask_for_beat(node)
+
     def _take_map(self, map: ShardMap) -> None:
         """The store holds this map: drop attempts that it does not bear out, begin those that it proves to be ours."""
         old, wanted, self._wanted = self.map, self._wanted, None
@@ -649,9 +675,8 @@ class CoordinatorMachine:
         if old is None or old.map_version != map.map_version:
             self._timers.start("ask", self.now_ns)
             self._tell_operations(self.operations.on_map(map, self._view, self.now_ns))
-        # Heartbeats without a map have not told how large the groups are.
-        for node in sorted(self._view.beats) if old is None else ():
-            self._ask_for_beat(node)
+        if old is None:
+            self._hear_anew(map)
         self._answer_about_store()
         self._note_beginnings(old or ShardMap(), map)
         self._tell_completed(map, self._attempts)
@@ -730,6 +755,7 @@ class CoordinatorMachine:
             )  # it follows no older map, so listeners read the store
         self._effects.append(Publish(self.config.subjects.map_event, body))
         self._effects += notes_of(_changes(old, new))
+        self._effects += _emptied(old, new)
         for id, node in sorted(new.nodes.items()):
             before = old.nodes.get(id)
             known = before and (before.state, before.clock_ahead_ms)
@@ -746,6 +772,8 @@ class CoordinatorMachine:
     def _order_ranges(self) -> None:
         """Tell the primaries which ranges to lose and to gain, until the map says that they have."""
         map, ordered, self._ordered = self.map, self._ordered, {}
+        if (due_ns := self._passages.drive(map)) < NEVER_NS:
+            self._timers.start("orders", due_ns)
         if map is None or self._view.is_behind(map):
             return
         for group in waiting_groups(map):
@@ -757,12 +785,16 @@ class CoordinatorMachine:
                 )
             self._ordered[group.id] = map.map_version, again_ns
         if self._ordered:
-            self._timers.start("orders", min([ns for _, ns in self._ordered.values()]))
+            self._timers.start("orders", min(due_ns, *[ns for _, ns in self._ordered.values()]))
 
     def _on_ranges(self, group: Group, map: ShardMap, fields: dict[str, Any]) -> None:
         if fields["type"] == "ranges":
-            ranges = told_ranges(fields["ranges"])
-            self._view.confirmed[group.id] = history_of(group, map), map.map_version, ranges
+            ranges, handed = told_ranges(fields["ranges"]), checked_hand_over(fields["handed"])
+            told_ranges([*handed.ranges])
+            if handed.number > map.last_epoch + EPOCHS_AHEAD_MAX:
+                raise MalformedRequest(f"no map can have given hand-over {handed.number}")
+            answer = Confirmed(history_of(group, map), map.map_version, ranges, handed)
+            self._view.confirmed[group.id] = answer
         elif group.id in self._ordered:
             self._ordered[group.id] = self._ordered[group.id][0], self.now_ns + REFUSED_NS
 
@@ -854,6 +886,14 @@ class CoordinatorMachine:
         report = self._view.report(group.id, primary) if primary else None
         if report is not None:
             report.epoch, report.token, report.status = group.epoch, group.token, "opened"
+
+
+def _emptied(old: ShardMap, new: ShardMap) -> list[Warn]:
+    moving = {shard.id for shard in old.changing if shard.taker}
+    return [
+        Warn(f"shard {s.id} begins empty: it was moving, and only lost disks had its records")
+        for s in new.changing if s.id in moving and s.state is ShardState.NEW
+    ]  # fmt: skip
 
 
 def _changes(old: ShardMap, new: ShardMap) -> list[str]:

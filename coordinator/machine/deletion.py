@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.shard_map import NodeState, ShardState
-from coordinator.machine.hand_over import without_records
+from coordinator.machine.groups import with_group
+from coordinator.machine.hand_over import AT_REST, with_shards, without_records
 from coordinator.machine.recover import is_stopped
+from coordinator.machine.roles import Roles
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -87,6 +89,17 @@ def same_shard(shard: Shard, map: ShardMap) -> list[Shard]:
     return [now] if now else []
 
 
+def _without_group(id: str, map: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+    """The map without a group that is given up. If it was a taker, an empty group with its id gains the part instead:
+    these keys are not given up."""
+    map = without_records(map.shards_of(id), map, view)
+    map = with_shards([shard for shard in map.shards.values() if shard.to == id], map, to="")
+    if id not in map.moving:
+        return replace(map, groups={name: g for name, g in map.groups.items() if name != id})
+    giver = map.groups[map.moving[id][0].group]
+    return with_group(id, Roles(giver.members, giver.primary), giver.factor, map, view, token)
+
+
 class Deletion:
     """Deletes shards, after their primaries have counted their keys: heartbeats have estimates only."""
 
@@ -98,11 +111,20 @@ class Deletion:
         self._what, self._find, self._is_forced = what, find, is_forced
         self._view, self._keyspace = view, keyspace
         self._ranges = map.ranges_of(find(map))
-        self._groups = [group] if group else sorted({shard.group for shard in find(map)})
+        self._group = group
+        self._count(map)
+
+    def _places(self, map: ShardMap) -> set[tuple[str, str, int, str]]:
+        return {(shard.group, shard.taker, shard.number, shard.id) for shard in self._find(map)}
+
+    def _count(self, map: ShardMap) -> None:
+        self._counted = self._places(map)
+        ids = {self._group, *[id for place in self._counted for id in place[:2]]}
+        self._groups = sorted(ids & map.groups.keys())
         self._counts: dict[str, dict[str, Any] | None] = {}
         for id in self._groups:
             question = {"type": "count", "group": id, "ranges": [*self._ranges]}
-            view.ask(map.groups[id].primary, question, partial(self._counts.__setitem__, id))
+            self._view.ask(map.groups[id].primary, question, partial(self._counts.__setitem__, id))
 
     @property
     def keys(self) -> int | None:
@@ -110,15 +132,19 @@ class Deletion:
         counts = [count["keys"] for count in self._counts.values() if count is not None]
         return sum(counts) if len(counts) == len(self._groups) else None
 
-    def change(self, map: ShardMap) -> ShardMap:
+    def change(self, map: ShardMap, token: Callable[[], str]) -> ShardMap:
         """Raises PreconditionFailed, ShardUnavailable."""
-        if len(self._counts) < len(self._groups):
+        shards = [shard for shard in self._find(map) if shard.state is not ShardState.DELETED]
+        if shards and self._places(map) != self._counted:
+            self._count(map)  # no group counts the keys that are between two logs
+        if len(self._counts) < len(self._groups) or self._has_to_wait(shards, map):
             return map
-        if shards := [shard for shard in self._find(map) if shard.state is not ShardState.DELETED]:
+        if shards:
             self._check(shards, map)
-            since = map.map_version + 1
-            deleted = {s.id: replace(s, state=ShardState.DELETED, since=since) for s in shards}
-            map = replace(map, shards={**map.shards, **deleted})
+            # The taker may have gained a range whose giver is given up.
+            shards = [replace(shard, group=shard.taker or shard.group) for shard in shards]
+            deleted = {"state": ShardState.DELETED, "since": map.map_version + 1, "to": ""}
+            map = with_shards(shards, map, **AT_REST | deleted)
         keyspace = map.keyspaces.get(self._keyspace)
         if keyspace is not None and not keyspace.is_deleted:
             map = replace(
@@ -126,9 +152,24 @@ class Deletion:
             )
         for id in self._given_up(map):
             if all(shard.state is ShardState.DELETED for shard in map.shards_of(id)):
-                map = without_records(map.shards_of(id), map, self._view)
-                map = replace(map, groups={name: g for name, g in map.groups.items() if name != id})
+                map = _without_group(id, map, self._view, token)
         return map
+
+    def _has_to_wait(self, shards: list[Shard], map: ShardMap) -> bool:
+        """A hand-over ends first, unless its giver leaves the map with these shards. Raises ShardUnavailable."""
+        ids = {shard.id for shard in shards}
+        leaving = [
+            id for id in self._given_up(map)
+            if all(s.id in ids or s.state is ShardState.DELETED for s in map.shards_of(id))
+        ]  # fmt: skip
+        moving = [shard for shard in shards if shard.taker and shard.group not in leaving]
+        for id in sorted({id for shard in moving for id in (shard.group, shard.taker)}):
+            if is_stopped(map.groups[id], self._view):
+                raise ShardUnavailable(
+                    f"{self._what} is in a hand-over with group {id}, which has stopped: start its nodes, "
+                    f"see `bus-kv recover`, or give it up (bus-kv shards delete {id} --force)"
+                )
+        return bool(moving)
 
     def is_done(self, map: ShardMap) -> bool:
         """The shard of a group that has stopped stays DELETED until that is recovered, or loses its last shard."""
@@ -137,7 +178,7 @@ class Deletion:
         if len(self._counts) < len(self._groups) or is_named:
             return False
         is_left = all(s.state is ShardState.DELETED and s.group in stopped for s in shards)
-        return is_left and self.change(map) is map
+        return is_left and self.change(map, str) is map
 
     def _given_up(self, map: ShardMap) -> list[str]:
         """Groups that have not answered and cannot go on: their logs may never lose a range."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    Step: TypeAlias = tuple[str, str, str]
+    Swap: TypeAlias = tuple[str, str, str]
     """Group, from, to."""
     Can: TypeAlias = Callable[[str, str, str], bool]
 
@@ -18,9 +18,13 @@ WORTH = 1 / 8
 """Of their difference: an exchange takes at least so much off the fuller one. Half of it makes both even."""
 
 
+def is_uneven(more: float, less: float, least: float) -> bool:
+    return more - less >= least and more > UNEVEN * less
+
+
 def exchange(
     holds: Mapping[str, Mapping[str, float]], weights: Mapping[str, int], least: float, can: Can
-) -> list[Step]:
+) -> list[Swap]:
     """The next steps towards an even load: one group changes its node, or two change with each other.
 
     `holds` has the size of each group of each node. Nodes that differ by less than `least` are even. An exchange leaves
@@ -32,7 +36,7 @@ def exchange(
     for full in reversed(nodes):
         for spare in nodes:
             gap = levels[full] - levels[spare]
-            if gap < least or levels[full] <= UNEVEN * levels[spare]:
+            if not is_uneven(levels[full], levels[spare], least):
                 break
             top, steps = _best(full, spare, holds, weights, can)
             if top <= levels[full] - WORTH * gap:
@@ -43,7 +47,7 @@ def exchange(
 def _best(
     full: str, spare: str, holds: Mapping[str, Mapping[str, float]], weights: Mapping[str, int],
     can: Can,
-) -> tuple[float, list[Step]]:  # fmt: skip
+) -> tuple[float, list[Swap]]:  # fmt: skip
     """What the fuller of two nodes has after the best exchange, and the steps of it."""
     has, lacks = sum(holds[full].values()), sum(holds[spare].values())
     ideal = (has * weights[spare] - lacks * weights[full]) / (weights[full] + weights[spare])

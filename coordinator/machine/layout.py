@@ -12,7 +12,6 @@ from bus_kv.errors import PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.shard_map import (
     GROUPS_MAX,
     Group,
-    GroupState,
     Keyspace,
     Member,
     NodeState,
@@ -21,9 +20,10 @@ from bus_kv.protocol.shard_map import (
     settings_of,
 )  # fmt: skip
 from coordinator.machine.cluster_view import NewKeyspace, NewShard
-from coordinator.machine.placement import preference, replica_counts
+from coordinator.machine.groups import with_group
+from coordinator.machine.placement import preference, replica_counts, unused_ids
 from coordinator.machine.recover import is_stopped
-from coordinator.machine.roles import fittest, next_epoch
+from coordinator.machine.roles import Roles, fittest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -111,9 +111,11 @@ def with_shard(
             f"{owners[0].id})"
         )
     others = [s for s in old.stretches(new.keyspace) if not is_stopped(old.groups[s.group], view)]
+    factor = keyspace.replication_factor
+    others = [s for s in others if _suits(old.groups[s.group], factor)]
     near = [s for s in others if s.start < new.start][-1:] or others
     was = [former for former in old.was if former.keyspace == new.keyspace]
-    best = near[0].group if near else _best_groups(keyspace.replication_factor, old, view)[0]
+    best = near[0].group if near else _best_groups(factor, old, view)[0]
     group = _bound_group(new, keyspace, was) or best
     return _added([(new, group)], keyspace, old, view, token)
 
@@ -156,19 +158,32 @@ def _bound_group(new: NewShard, keyspace: Keyspace, was: list[Was]) -> str | Non
     return min(groups, default=None)
 
 
+def _suits(group: Group, factor: int) -> bool:
+    return group.factor == factor and not group.carries
+
+
+def _check_choice(id: str | None, factor: int, map: ShardMap) -> None:
+    """Raises PreconditionFailed when a new shard could not stay in the group that an operator has named."""
+    group = map.groups.get(id or "")
+    if group and (group.carries or (group.factor != factor and map.shards_of(group.id))):
+        why = "only carries shards" if group.carries else f"has replication factor {group.factor}"
+        raise PreconditionFailed(
+            f"group {id} {why}: name one with factor {factor} (see `bus-kv groups list`), or an unused id"
+        )
+
+
 def _best_groups(factor: int, map: ShardMap, view: ClusterView) -> list[str]:
     """As many as there should be of this factor: first ids for those that are missing, then the emptiest."""
     nodes = sum([node.state in (NodeState.UP, NodeState.DOWN) for node in map.nodes.values()])
     wanted = (map.settings.groups if map.settings else 0) or max(-(-nodes // factor), 1)
-    there = [id for id, g in map.groups.items() if g.factor == factor and not is_stopped(g, view)]
+    there = [id for id, g in map.groups.items() if _suits(g, factor) and not is_stopped(g, view)]
     there = sorted(there, key=lambda id: map.groups[id].created)[:wanted]
 
     def size(id: str) -> tuple[int, int]:
         load = view.loads.of(id)
         return (load.bytes >> 20 if load else 0), len(map.shards_of(id))
 
-    free = (id for number in count(1) if (id := f"g{number}") not in map.groups)
-    return [*islice(free, wanted - len(there)), *sorted(there, key=size)]
+    return [*islice(unused_ids(map), wanted - len(there)), *sorted(there, key=size)]
 
 
 def _added(
@@ -177,6 +192,7 @@ def _added(
 ) -> ShardMap:  # fmt: skip
     """With the groups that are missing, each led by the member that leads the fewest."""
     _check_running([group for _, group in new], map, view)
+    _check_choice(new[0][0].group, keyspace.replication_factor, map)
     for id in dict.fromkeys([group for _, group in new if group not in map.groups]):
         members = _place(keyspace.replication_factor, map.nodes, map.groups)
         if not members:
@@ -189,12 +205,8 @@ def _added(
             raise PreconditionFailed(
                 "the nodes have too many groups: name one of `bus-kv groups list`"
             )
-        epoch = next_epoch(map, view)
-        group = Group(
-            id, epoch, token(), members, primary.node, GroupState.RECOVERING, created=epoch,
-            factor=keyspace.replication_factor,
-        )  # fmt: skip
-        map = replace(map, groups={**map.groups, id: group}, last_epoch=epoch)
+        roles = Roles(members, primary.node)
+        map = with_group(id, roles, keyspace.replication_factor, map, view, token)
     shards = {
         s.id: Shard(s.id, s.keyspace, s.start, s.end, group, ShardState.NEW, map.map_version + 1)
         for s, group in new

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 KINDS: tuple[str, ...] = get_args(OperationKind)
 """Takeovers have events of their own: see failovers.py."""
-TRACED = ("merge", "move", "split")
+TRACED = ("merge", "move", "shards", "split")
 OPERATIONS_MAX = 10_000
 """More than a map has room for."""
 ENDED_MAX = 100
@@ -93,7 +93,9 @@ class Operations:
                 yield self._end(known, _outcome(known, map, view), now_ms)
         for id, now in found.items():
             before = self._under_way.get(id)
-            if before is None or before["phase"] != now["phase"]:
+            if before is None or any(
+                before[name] != now[name] for name in ("phase", "group", "shard")
+            ):
                 times = {**before["times_ms"]} if before else {}
                 times.setdefault(now["phase"], now_ms)
                 yield self._tell(
@@ -122,7 +124,10 @@ def _found(map: ShardMap, view: ClusterView) -> dict[str, dict[str, Any]]:
     reports = {group.id: _report(group, view) for group in map.groups.values() if group.learners}
     groups = [public_group(group) for _, group in sorted(map.groups.items())]
     nodes = [public_node(node) for _, node in sorted(map.nodes.items())]
-    operations = under_way({"groups": groups, "nodes": nodes}, reports)
+    firsts = [shards[0] for shards in (*map.moving.values(), *map.ways.values())]
+    operations = under_way(
+        {"groups": groups, "nodes": nodes, "shards": map.public_shards(firsts)}, reports
+    )
     return {operation["id"]: operation for operation in operations if operation["kind"] in KINDS}
 
 
@@ -143,7 +148,9 @@ def _outcome(operation: Operation, map: ShardMap, view: ClusterView) -> str:
     """How it has ended, by the first map that does not show it."""
     id, source, target = operation["group"] or "", operation["from"] or "", operation["to"] or ""
     group, node = map.groups.get(id), map.nodes.get(source)
+    shard = map.shards.get(map.merged.get(operation["shard"]) or operation["shard"])
     is_done = {
+        "shards": shard and shard.group == target,
         "copy": group and group.member(target),
         "drain": node and node.state is NodeState.DRAINED,
         "move": group and group.member(target) and not group.member(source),

@@ -3,12 +3,31 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import count
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from bus_kv.protocol.shard_map import Group, Member, Node
+    from bus_kv.protocol.shard_map import Group, Member, Node, ShardMap
+
+
+def unused_ids(map: ShardMap) -> Iterator[str]:
+    """For new groups."""
+    return (id for number in count(1) if (id := f"g{number}") not in map.groups)
+
+
+def by_factor(map: ShardMap) -> dict[int, list[Group]]:
+    """The groups in which shards live, the oldest first."""
+    groups: dict[int, list[Group]] = {}
+    for group in sorted(map.groups.values(), key=lambda group: (group.created, group.id)):
+        if map.shards_of(group.id) and not group.carries:
+            groups.setdefault(group.factor, []).append(group)
+    return groups
+
+
+def nodes_of(group: Group) -> set[str]:
+    return {member.node for member in group.members}
 
 
 def replica_counts(groups: Iterable[Group]) -> Counter[str]:

@@ -10,10 +10,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from bus_kv.protocol.shard_map import GroupState, Node, NodeState, ShardMap, ShardState
-from coordinator.machine.balance import next_leaders, next_moves
+from coordinator.machine.balance import ended_moves
+from coordinator.machine.factors import with_factors
+from coordinator.machine.following import following_logs
 from coordinator.machine.hand_over import with_ends, without_unused
 from coordinator.machine.layout import first_layout
-from coordinator.machine.roles import Roles, next_epoch, next_roles, reconfigured
+from coordinator.machine.planners import with_balance
+from coordinator.machine.roles import Roles, next_roles, reconfigured
+from coordinator.machine.travel import with_travel
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,17 +44,24 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, token: Callable[[],
         map = first_layout(old, view, knobs, token)
     for change in [*view.changes.values()] if old.keyspaces else ():
         map = change(map, view, token)
-        if old.groups.keys() - map.groups.keys():
+        if _identities(old) - _identities(map):
             break  # a deletion has ended without a log, and is answered before its ranges are given again
-    map = without_unused(with_ends(map, view), view)
+    map = with_factors(map)
+    if map.groups == old.groups:
+        map = with_balance(map, view, token)
+    map = without_unused(with_ends(following_logs(with_travel(map, view, token), view), view), view)
     return old if map is old else map.changed(writer=token())
+
+
+def _identities(map: ShardMap) -> set[tuple[str, int]]:
+    return {(id, group.created) for id, group in map.groups.items()}
 
 
 def _with_roles(old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
     map = replace(old, nodes=_nodes(old, view))
     groups = _groups(map, view, token)
     if groups == old.groups:
-        groups = _moved(map, view, token)
+        groups = _moved(map, view)
     if groups == old.groups and map.nodes == old.nodes:
         return old
     last_epoch = max([old.last_epoch, *(group.epoch for group in groups.values())])
@@ -72,19 +83,13 @@ def _groups(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> dict[
     return groups
 
 
-def _moved(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> dict[str, Group]:
-    """The groups with what is to move, or with other primaries."""
+def _moved(map: ShardMap, view: ClusterView) -> dict[str, Group]:
+    """The groups with the moves that operators want, or without those that are over."""
     ordered = {
         id: replace(map.groups[id], move=move) for id, move in sorted(view.moves.items())
         if id in map.groups and map.groups[id].move != move
     }  # fmt: skip
-    moves = ordered or next_moves(map, view)
-    leaders = {} if moves else next_leaders(map, view)
-    led = {
-        id: reconfigured(map.groups[id], roles, epoch, token())
-        for epoch, (id, roles) in enumerate(leaders.items(), next_epoch(map, view))
-    }
-    return {**map.groups, **moves, **led}
+    return {**map.groups, **(ordered or ended_moves(map, view))}
 
 
 def _to_restore(view: ClusterView, old: ShardMap) -> ShardMap | None:

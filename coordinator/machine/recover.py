@@ -145,7 +145,9 @@ class Recovery:
             {"group": id, "epoch": group.epoch, "node": copy["node"], "last": copy["last"]}
             for id, (planned, copy) in self._accepted.items()
             if (group := map.groups.get(id)) and group.recovered > planned
-            and group.served_epoch >= group.recovered and not group.reconcile
+            and group.served_epoch >= group.recovered
+            # A restored map may wait for the groups that are left.
+            and (not group.reconcile or (group.reconcile == "log" and self._left))
         ]  # fmt: skip
         is_done = self._accepted and len(done) == len(self._accepted)
         return {"recovered": done, "left": self._left} if is_done else None

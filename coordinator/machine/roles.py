@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.messages import ReplicaReport
     from bus_kv.protocol.shard_map import Group, ShardMap
     from coordinator.machine.cluster_view import ClusterView
+    from coordinator.machine.passage import Passage
 
     Members = tuple[Member, ...]
 
@@ -73,8 +74,45 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         return None
     if view.keeps_wrong_time(group):
         return Roles(group.members, group.primary, group.learners)
+    if group.id in map.moving:
+        return _during_hand_over(group, map, view)
     move = _move(group, map, view) if group.move else None
     return move or _grow(group, map, view) or _shrink(group, map) or _transfer(group, view)
+
+
+def _during_hand_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """No replica moves, and the taker gets only members that will have the part. A learner of the giver copies it."""
+    giver, passage = map.groups[map.moving[group.id][0].group], view.passage(group.id, map)
+    if group.id == giver.id:
+        return _grow(group, map, view) or _transfer(group, view)
+    if passage is None or passage.is_gained:
+        return None
+    if passage.needs_epoch(giver, group):
+        return Roles(group.members, group.primary, group.learners)
+    if passage.loss is None:
+        return _grow(group, map, view, giver.members) or _transfer(group, view)
+    has_told = all(member in passage.parts for member in group.members)
+    is_stuck = passage.is_overdue and has_told and not passage.may_gain(group)
+    return _to_the_part(group, passage, view) if is_stuck else None
+
+
+def _to_the_part(taker: Group, passage: Passage, view: ClusterView) -> Roles | None:
+    """H4: the members that have the part lead, and are a majority. If there are none, a node that has it joins."""
+    if holders := passage.holders(taker):
+        primary = taker.primary if passage.part_for(taker) else fittest(holders, view)[0].node
+        others = [member for member in taker.members if member not in holders]
+        return Roles((*holders, *others[: len(holders) - 1]), primary, taker.learners)
+    able = [m for m, part in passage.parts.items() if part and view.hears(m)]
+    if not able or any(member in taker.learners for member in able):
+        return _promote(taker, view, able)
+    return Roles(taker.members, taker.primary, (fittest(able, view)[0],))
+
+
+def awaits_shards(group: Group, map: ShardMap) -> bool:
+    """Whether it is empty, and on the nodes of shards that are bound for it. With more members they would need a
+    carrier."""
+    givers = [map.groups[giver] for giver, to in map.ways if to == group.id]
+    return not map.shards_of(group.id) and any({*g.members} == {*group.members} for g in givers)
 
 
 def _start_again(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
@@ -94,12 +132,14 @@ def _start_again(group: Group, map: ShardMap, view: ClusterView) -> Roles | None
         return None
     if last_active(group) is not None:
         return _take_over(group, map, view)
-    return _begin(group, map, view)
+    roles = _begin(group, map, view)
+    # Nodes that are not heard yet would not do better in another epoch.
+    return None if driven and roles == Roles(group.members, group.primary) else roles
 
 
 def _begin(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     """A group that never was active has acknowledged nothing, so any nodes that are up may have it."""
-    count = group.factor
+    count = len(group.members) if awaits_shards(group, map) else group.factor
     up = [node for _, node in sorted(map.nodes.items()) if node.state is NodeState.UP]
     up.sort(key=lambda node: group.member(node.id) is None)
     members = tuple(Member(node.id, node.incarnation) for node in up[:count])
@@ -260,14 +300,20 @@ def _move(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     return None if is_done else Roles(left, group.primary, learners)
 
 
-def _grow(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
-    """A learner that has caught up becomes a member; where replicas are missing, a spare node becomes a learner."""
+def _promote(group: Group, view: ClusterView, among: Sequence[Member]) -> Roles | None:
+    """A learner that has caught up becomes a member."""
     for learner in group.learners:
-        if _has_caught_up(group, learner, view):
+        if learner in among and _has_caught_up(group, learner, view):
             learners = tuple(m for m in group.learners if m != learner)
             return Roles((*group.members, learner), group.primary, learners)
-    wanted = group.factor
-    if len(group.members) + len(group.learners) >= wanted:
+    return None
+
+
+def _grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> Roles | None:
+    """A learner becomes a member; where replicas are missing, a spare node learns. One of `only`, if that has any."""
+    if promoted := _promote(group, view, only or group.learners):
+        return promoted
+    if len(group.members) + len(group.learners) >= group.factor or awaits_shards(group, map):
         return None
     spares = [
         _member(map, id) for id, node in sorted(map.nodes.items()) if node.state is NodeState.UP
@@ -276,8 +322,11 @@ def _grow(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     spares = [m for m in spares if m.node not in used and view.hears(m)]
     # One that may have died when this epoch began has to be heard again: a learner costs an epoch.
     spares = [m for m in spares if m.node not in view.quarantined and view.is_fresh(group.id, m)]
+    spares = [m for m in spares if m in only or not only]
     if not spares:
         return None
+    if group.carries and (target := map.groups.get(group.carries[1])):
+        spares = [m for m in spares if m in target.members] or spares
     load, zones = replica_counts(map.groups.values()), zones_of(used, map.nodes)
 
     def rank(member: Member) -> tuple[bool, bool, float, str]:

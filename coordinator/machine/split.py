@@ -22,7 +22,7 @@ def with_split(id: str, at: bytes, map: ShardMap) -> ShardMap:
     if shard is None or shard.state is not ShardState.OK or not is_inside(shard, at):
         return map
     name, number = next_name(shard.keyspace, map)
-    halves = {id: replace(shard, end=at), name: replace(shard, id=name, start=at)}
+    halves = {id: replace(shard, end=at), name: replace(shard, id=name, start=at, is_auto=False)}
     return replace(map, shards={**map.shards, **halves}, last_epoch=number)
 
 
@@ -36,12 +36,7 @@ def with_merge(left: str, right: str, map: ShardMap) -> ShardMap:
         raise PreconditionFailed(
             f"shard {right} does not begin where {left} ends; see `bus-kv shards list`"
         )
-    if heir.group != gone.group:
-        raise PreconditionFailed(
-            f"shard {left} is in group {heir.group} and {right} in {gone.group}: only shards of one group "
-            "can be merged; see `bus-kv shards list`"
-        )
-    if (heir.state, gone.state) != (ShardState.OK, ShardState.OK):
+    if heir.group != gone.group or (heir.state, gone.state) != (ShardState.OK, ShardState.OK):
         return map
     shards = {**map.shards, left: replace(heir, end=gone.end)}
     del shards[right]

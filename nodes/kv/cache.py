@@ -11,13 +11,12 @@ are the only copies beside the log, and are not bounded here but by the flusher.
 
 from __future__ import annotations
 
-from itertools import compress
-from operator import not_
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sortedcontainers import SortedList
 
 from bus_kv.protocol.batch import DELETED
+from bus_kv.protocol.ranges import NO_TOKENS
 from nodes.kv.key_filter import KeyFilter
 from nodes.kv.key_order import KEY_BYTES, KeyOrder
 
@@ -36,6 +35,8 @@ Writes: TypeAlias = dict[bytes, Record | None]
 UNKNOWN: Any = object()
 """Not in memory, and perhaps on disk."""
 
+FORGOTTEN_KEYS = 1000
+"""Looked at in one step after a loss. That takes about a millisecond."""
 RECORD_BYTES = 300
 """What a record takes in memory beside its key and value."""
 
@@ -64,6 +65,12 @@ class Table:
         self.filter = KeyFilter(2 * mark.keys, complete=mark.last == 0)
         self.next_filter: KeyFilter | None = None
         """The one that is being built from the keys on disk."""
+        self.unfiltered = NO_TOKENS
+        """Tokens that have come with a part since `filter` was built."""
+        self.lost = NO_TOKENS
+        """Tokens of which cache and order may still have lost keys. No request has them."""
+        self._unchecked: list[bytes] = []
+        """Keys in the cache that may be among these."""
         self.cache_bytes_max = cache_bytes_max
         self.order: KeyOrder | None = KeyOrder(complete=mark.last == 0)
         """All keys in order; None when they are too many for memory."""
@@ -77,6 +84,11 @@ class Table:
     def cache_bytes(self) -> int:
         return self._young_bytes + self._old_bytes
 
+    @property
+    def sizes(self) -> tuple[int, int]:
+        """(keys, bytes). A backup may delete keys of a part before it has counted them."""
+        return max(self.keys, 0), max(self.data_bytes, 0)
+
     def get(self, key: bytes) -> Any:
         """The key's record, None when it surely is absent, UNKNOWN when the disk has to be asked."""
         record = self.young.get(key, UNKNOWN)
@@ -87,7 +99,8 @@ class Table:
                 record = layer[key]
                 self.learn({key: record})
                 return record
-        return UNKNOWN if self.filter.may_hold(key) else None
+        is_unfiltered = self.unfiltered and self.unfiltered.has(key)
+        return UNKNOWN if is_unfiltered or self.filter.may_hold(key) else None
 
     def apply(
         self, writes: Writes, logged: Sequence[LoggedBatch], keys: int, data_bytes: int
@@ -191,13 +204,42 @@ class Table:
         return flushed
 
     def forget(self, lost: Ranges) -> None:
-        """A flush has ended at the loss of these tokens. What `dirty` has of them was written after a new gain."""
-        self.young, self._young_bytes = _without(self.young, self._young_bytes, lost)
-        self.old, self._old_bytes = _without(self.old, self._old_bytes, lost)
-        if self.order is not None and (self.order.complete or self.next_filter is None):
-            self.order.replace(lost, [k for k, r in self.dirty.items() if r and lost.has(k)])
-        else:
-            self.order = None  # keys that are on their way from disk may be lost ones
+        """A flush has ended at the loss of these tokens. Memory forgets them in steps, so other keys do not wait."""
+        self.lost |= lost
+        self._unchecked = [*self.young, *self.old]
+        if self.order is not None and not self.order.complete:
+            self._learn_keys_anew()  # keys that are on their way from disk may be lost ones
+
+    def forget_some(self) -> None:
+        """The next step."""
+        keys = [*filter(self.lost.has, self._unchecked[-FORGOTTEN_KEYS:])]
+        del self._unchecked[-FORGOTTEN_KEYS:]
+        self.evict(keys)
+        self._old_bytes -= _pop(self.old, [key for key in keys if key in self.old])
+        is_left = self.order is not None and self.order.remove_some(self.lost, FORGOTTEN_KEYS)
+        if not (is_left or self._unchecked):
+            self.lost = NO_TOKENS
+
+    def forget_now(self, owned: Ranges) -> None:
+        """All steps at once, if the group has gained lost tokens again. What is not flushed of them was written
+        since."""
+        if self.lost and self.lost & owned:
+            self._learn_keys_anew()
+            order, self.order = self.order, None
+            while self.lost:
+                self.forget_some()
+            self.order = order
+
+    def gain(self, ranges: Ranges) -> None:
+        """The disk has keys of these tokens that memory has never seen."""
+        self.unfiltered |= ranges
+        self._learn_keys_anew()
+
+    def _learn_keys_anew(self) -> None:
+        """Have `FilterBuilder` begin another pass over the keys on disk."""
+        self.next_filter = None
+        self.order = KeyOrder(complete=False, unflushed=self.frozen | self.dirty)
+        self._order_unflushed()
 
     def _order_unflushed(self) -> None:
         self._order, self._ordered = SortedList(), set()
@@ -225,19 +267,9 @@ class Table:
         return self.dirty[key] if key in self.dirty else self.frozen[key]
 
 
-def _without(layer: Writes, size: int, lost: Ranges) -> tuple[Writes, int]:
-    """What is left of a layer of the cache, and its bytes. Requests wait meanwhile, so the smaller part is handled."""
-    low, high, is_one = lost[0], lost[-1], len(lost) == 2
-    is_lost = [low <= key < high and (is_one or lost.has(key)) for key in layer]
-    if 2 * sum(is_lost) < len(layer):
-        return layer, size - _pop(layer, [*compress(layer, is_lost)])
-    kept = dict(compress(layer.items(), map(not_, is_lost)))
-    return kept, _cached_bytes(kept)
-
-
 def _pop(layer: Writes, keys: list[bytes]) -> int:
     """Returns the bytes that they took."""
-    return _cached_bytes({key: layer.pop(key) for key in keys})
+    return _cached_bytes({key: layer.pop(key) for key in dict.fromkeys(keys)})
 
 
 def _cached_bytes(records: Writes) -> int:

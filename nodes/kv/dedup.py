@@ -22,7 +22,7 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.knobs import NUMBER_MAX
-from bus_kv.protocol.batch import REPEATED
+from bus_kv.protocol.batch import ERASE, REPEATED
 from bus_kv.protocol.logged import applied_count, told_values
 
 if TYPE_CHECKING:
@@ -99,6 +99,10 @@ class Judged(NamedTuple):
         """Of an operation that was applied; of any other, the one that the next to be applied took."""
         return self.run.first + applied_count(self.run.outcomes[: self.at])
 
+    @property
+    def version(self) -> tuple[int, int]:
+        return self.run.epoch, self.seq
+
 
 def run_of(logged: LoggedBatch) -> Run:
     batch = logged.batch
@@ -160,7 +164,7 @@ class DiskRuns:
         Where too many overlap, the last ones count as forgotten. Those of a client whose numbers grow do not."""
         self.floor, self.flushes = floor, flushes
         self._runs = Runs()
-        for run in sorted(runs, key=lambda run: run.first):
+        for run in sorted(runs, key=lambda run: (run.numbers[0], run.epoch, run.first)):
             if len(self._runs.singles) > SINGLE_MAX:
                 self.floor = NUMBER_MAX
                 break
@@ -180,19 +184,25 @@ class DedupWindow:
     def __init__(self, knobs: Knobs, clients: Sequence[tuple[str, int]], time_ms: int) -> None:
         """`clients` are those whose runs are on disk, with their newest numbers."""
         self._knobs = knobs
-        self._clients = {
-            id: _Client(newest=newest, on_disk=newest, time_ms=time_ms) for id, newest in clients
-        }
+        self._clients: dict[str, _Client] = {}
         """In order of their last write."""
         self._by_age: deque[tuple[str, Run]] = deque()
         self._told_bytes = self._singles = 0
+        self.add_stored(clients, time_ms)
+
+    def add_stored(self, clients: Sequence[tuple[str, int]], time_ms: int) -> None:
+        """The disk has runs of these clients, up to these numbers."""
+        for id, newest in clients:
+            client = self._clients[id] = self._clients.pop(id, _Client())
+            client.newest, client.on_disk = max(client.newest, newest), max(client.on_disk, newest)
+            client.time_ms = time_ms
 
     def needs_disk(self, batch: Batch) -> bool:
         """Whether memory cannot tell if all of the batch is new."""
         client = self._clients.get(batch.client)
         if client is None or batch.numbers[0] > client.on_disk:
             return False
-        identities = map(batch.identity, range(len(batch)))
+        identities = _identities(batch)
         return any(n <= client.on_disk and not client.find(n, i) for n, i in identities)
 
     def seen(self, batch: Batch, disk: DiskRuns | None) -> dict[int, Judged | None]:
@@ -202,8 +212,7 @@ class DedupWindow:
         if client is None or batch.numbers[0] > client.newest:
             return {}
         seen: dict[int, Judged | None] = {}
-        for i in range(len(batch)):
-            number, index = batch.identity(i)
+        for i, (number, index) in enumerate(_identities(batch)):
             found = client.find(number, index) or (disk and disk.find(number, index))
             if found or (disk is not None and number <= disk.floor):
                 seen[i] = found or None
@@ -257,6 +266,13 @@ class DedupWindow:
             if client.growing or client.singles or client.time_ms >= before_ms:
                 return
             del self._clients[id]
+
+
+def _identities(batch: Batch) -> Iterable[tuple[int, int]]:
+    """A delete_prefix that finds nothing now may have deleted something when it came first."""
+    if batch.kinds == bytes([ERASE]):
+        return [batch.identity(0), (batch.numbers[0], 1)]
+    return map(batch.identity, range(len(batch)))
 
 
 def _first_number(run: Run) -> int:

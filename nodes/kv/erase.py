@@ -33,8 +33,14 @@ def erasing(request: ScanRequest, page: dict[str, Any]) -> Batch:
     )  # fmt: skip
 
 
-def erased(request: ScanRequest, reply: BatchReply | BusKVError) -> dict[str, Any] | BusKVError:
-    """{"deleted", "version" of the last of them, "next": where more keys of the range are, or None}"""
+def erased(
+    request: ScanRequest, reply: BatchReply | BusKVError, may_be_gained: bool
+) -> dict[str, Any] | BusKVError:
+    """{"deleted", "version" of the last of them, "next": where more keys of the range are, or None}
+
+    `may_be_gained`: there are keys now, and a hand-over may have brought them. If this request has found none before,
+    here or in the giver, they are `skipped`: it may be a late copy.
+    """
     if isinstance(reply, BusKVError):
         return reply
     if reply.failures:
@@ -45,4 +51,5 @@ def erased(request: ScanRequest, reply: BatchReply | BusKVError) -> dict[str, An
         "deleted": reply.outcomes.count(b.DELETED),
         "version": [*versions[-1]] if versions else None,
         "next": request.start if has_more else None,
+        **({"skipped": True} if may_be_gained and len(reply.outcomes) == 1 else {}),
     }

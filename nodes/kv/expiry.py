@@ -62,7 +62,7 @@ class Expiry:
             ends_ms, key, seq, epoch, value_bytes = ending
             if record is UNKNOWN:  # then it is the one on disk
                 record = (Unread(value_bytes), epoch, seq, ends_ms)
-            if record is None or record[2] != seq or not store.ranges.committed.has(key):
+            if record is None or record[1:3] != (epoch, seq) or not store.ranges.committed.has(key):
                 continue
             if store.locks.end.holds_key(key) or not store.ranges.served.has(key):  # (R11)
                 held.append(ending)

@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.machine import KeysAfter
+from bus_kv.protocol.ranges import NO_TOKENS
 from nodes.kv.key_filter import KeyFilter
 
 if TYPE_CHECKING:
@@ -18,7 +19,7 @@ RETRY_NS = 1_000_000_000
 
 
 class FilterBuilder:
-    """Builds a table's filter from the keys on disk, step by step: after a start, and when it has become too small.
+    """Builds a table's filter from the keys on disk, step by step: after a start or a gain, and when it is too small.
 
     Keys that are written meanwhile enter both filters, so the new one lacks nothing when it takes over.
     """
@@ -33,7 +34,8 @@ class FilterBuilder:
         too_small = table.keys > table.filter.keys_max
         if now_ns < self._not_before_ns or table.next_filter is not None:
             return
-        if too_small or not table.filter.complete:
+        is_unordered = table.order is not None and not table.order.complete
+        if too_small or is_unordered or table.unfiltered or not table.filter.complete:
             table.next_filter = KeyFilter(4 * table.keys, complete=False)
             table.next_filter.add([*table.dirty, *table.frozen])
             self._step(table.next_filter, 0)
@@ -43,6 +45,8 @@ class FilterBuilder:
         self._ask(query, partial(self._on_keys, filter))
 
     def _on_keys(self, filter: KeyFilter, rows: list[Any], failure: str | None) -> None:
+        if filter is not self._table.next_filter:
+            return  # the ranges have changed, and another pass begins
         if failure is not None:
             self._table.next_filter = None
             self._not_before_ns = self._now_ns + RETRY_NS
@@ -55,3 +59,4 @@ class FilterBuilder:
             filter.complete = True
             self._table.all_keys_learned()
             self._table.filter, self._table.next_filter = filter, None
+            self._table.unfiltered = NO_TOKENS

@@ -41,9 +41,11 @@ class Flusher:
     def __init__(
         self, group: str, mark: Mark, table: Table, lifetimes: Lifetimes, ranges: Ownership,
         knobs: Knobs, ask: Callable[[Any, Any], None], phase: float = 0.0,
+        on_handed: Callable[[Flush, Any], None] = lambda _flush, _told: None,
     ) -> None:  # fmt: skip
         """`phase` is the part of an interval after which this node flushes, so that members do not flush at the same
-        time: W of them are enough to acknowledge a write."""
+        time: W of them are enough to acknowledge a write. `on_handed` gets what the state tells of a part."""
+        self._on_handed, self._is_urgent = on_handed, False
         self.mark = mark
         """Up to where the disk has it all."""
         self.checkpointed = 0
@@ -85,8 +87,17 @@ class Flusher:
         self._kept.append((committed.end.last, entry_bytes))
         if self._since_ns is None:
             self._since_ns = now_ns
-        if committed.ends_flush:
-            self.barrier(lambda: None)  # until then the range cannot be served again
+        if committed.lost or committed.gives:
+            self.hurry()  # until then no group can serve the range
+
+    def hurry(self, then: Callable[[], None] = lambda: None) -> None:
+        """A barrier for a change of ranges."""
+        self._is_urgent = bool(self._waiting)
+        self.barrier(then)
+
+    @property
+    def is_awaited(self) -> bool:
+        return bool(self._barriers)
 
     def barrier(self, then: Callable[[], None]) -> None:
         """Call when everything committed until now is on disk."""
@@ -148,8 +159,10 @@ class Flusher:
             0, self._group, records, batches,
             replace(end, whole_seq=whole_seq) if end.last < whole_seq else end,
             [logged for entry in taken for logged in entry.discarded], taken[-1].lost,
+            taken[-1].gives, taken[-1].takes, self._is_urgent,
             recount=0 < whole_seq <= end.last, size=flushed_bytes,
         )  # fmt: skip
+        self._is_urgent &= bool(self._waiting)
         self._ask(flush, partial(self._on_flushed, flush))
 
     def _take(self) -> tuple[list[Committed], int]:
@@ -169,15 +182,18 @@ class Flusher:
         assert failure is None, "a flush is tried until it is done"
         self._busy = False
         self.mark = mark = rows[0]
-        if flush.lost or flush.recount:
+        if flush.lost or flush.takes or flush.recount:
             self._lose(flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes)
         self.bytes -= flush.size
         records = self._table.flushed()
-        self._lifetimes.flushed(mark.last, records)
+        self._lifetimes.flushed((mark.epoch, mark.last), records)
         self._spent.add(records)
         if flush.lost:
             self._table.forget(flush.lost)
             self._lifetimes.lose(flush.lost)
+        if flush.gives or flush.takes:
+            self._on_handed(flush, rows[1])
+        self._table.forget_now(self._ranges.committed)
         self._ranges.flushed(mark)
         reached = [then for last, then in self._barriers if last <= mark.last]
         self._barriers = [(last, then) for last, then in self._barriers if last > mark.last]
@@ -185,7 +201,7 @@ class Flusher:
             then()
 
     def _lose(self, keys: int, data_bytes: int) -> None:
-        """The state has so many keys less; what was committed since had counted them."""
+        """The state has so many keys less, or more, than what was committed since has counted."""
         self._table.keys -= keys
         self._table.data_bytes -= data_bytes
         for committed in self._waiting:

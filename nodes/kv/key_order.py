@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from sortedcontainers import SortedList
@@ -9,7 +10,7 @@ from sortedcontainers import SortedList
 from bus_kv.protocol.batch import APPLIED, CREATED, DELETED
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
     from bus_kv.protocol.logged import LoggedBatch
     from bus_kv.protocol.ranges import Ranges
@@ -21,12 +22,14 @@ _PENDING_MAX = 4096
 
 
 class KeyOrder:
-    def __init__(self, complete: bool) -> None:
-        """Not `complete`: the keys on disk follow by `learn`, up to `finish`."""
+    def __init__(self, complete: bool, unflushed: Mapping[bytes, object] | None = None) -> None:
+        """Not `complete`: the keys on disk follow by `learn`, up to `finish`. `unflushed` has the records that
+        the disk lacks, None for a deleted one."""
+        written = (unflushed or {}).items()
         self.complete = complete
         self._sorted: SortedList[bytes] = SortedList()
-        self._pending: dict[bytes, None] = {}
-        self._gone: set[bytes] = set()
+        self._pending = {key: None for key, record in written if record is not None}
+        self._gone = {key for key, record in written if record is None}
         """Deleted while the keys on disk are being learned: those were read before it."""
 
     def __len__(self) -> int:
@@ -50,15 +53,16 @@ class KeyOrder:
 
     def learn(self, keys: Iterable[bytes]) -> None:
         """Keys that are on disk."""
-        known = self._pending.keys() | self._gone
-        self._sorted.update([k for k in keys if k not in known and k not in self._sorted])
+        new = [key for key in keys if key not in self._pending and key not in self._gone]
+        self._sorted.update([key for key in new if key not in self._sorted])
 
-    def replace(self, ranges: Ranges, keys: Iterable[bytes]) -> None:
-        """These are all keys that the ranges have."""
-        self._sort()
-        for start, end in ranges.pairs:
-            del self._sorted[self._sorted.bisect_left(start) : self._sorted.bisect_left(end)]
-        self._sorted.update(keys)
+    def remove_some(self, ranges: Ranges, count: int) -> bool:
+        """Remove up to `count` keys of these ranges. Returns whether there were any."""
+        found = (key for pair in ranges.pairs for key in self.range(*pair, reverse=False))
+        keys = [*islice(found, count)]
+        for key in keys:
+            self._sorted.remove(key)
+        return bool(keys)
 
     def finish(self) -> None:
         self.complete = True

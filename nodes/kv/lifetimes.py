@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from bus_kv.core.machine import Ended
     from bus_kv.protocol.ranges import Ranges
     from nodes.kv.cache import Writes
     from nodes.kv.lookup import Known
@@ -27,12 +28,13 @@ RETRY_MS = 200
 NEVER_MS = 2**62
 
 
-def has_ended(record: Known, time_ms: int, set_back: Sequence[tuple[int, int]]) -> bool:
+def has_ended(key: bytes, record: Known, time_ms: int, set_back: Sequence[Ended]) -> bool:
     """Whether the lifetime of a record is over at this log time. What had ended before log time was set back stays
     ended."""
-    _, _, seq, ends_ms = record
+    _, epoch, _, ends_ms = record
     return ends_ms is not None and (
-        ends_ms <= time_ms or any([seq <= last and ends_ms <= ms for last, ms in set_back])
+        ends_ms <= time_ms
+        or any([epoch < p.epoch and ends_ms <= p.time_ms and p.ranges.has(key) for p in set_back])
     )
 
 
@@ -45,7 +47,7 @@ class Lifetimes:
         self.forget()
 
     def forget(self) -> None:
-        """The epoch is over."""
+        """The epoch is over, or the disk has gained records."""
         self.is_begun = False
         self._written: list[Ending] = []
         """Not on disk yet: all of them, in a heap."""
@@ -118,8 +120,8 @@ class Lifetimes:
             heappush(self._written, ending)
         self._held, self._retry_ms = [], NEVER_MS
 
-    def flushed(self, last: int, records: Writes) -> None:
-        """What was written up to the seq `last` is on disk; `records` have taken the place of others there."""
+    def flushed(self, last: tuple[int, int], records: Writes) -> None:
+        """What was written up to the position `last` is on disk; `records` have taken the place of others there."""
         if self._held:
             self._try_held()
         first: list[Ending] = []
@@ -128,9 +130,9 @@ class Lifetimes:
             first.append(heappop(self._written))
             if len(first) == first_max:  # later writes of this key with the same end still follow
                 self.reach = first[-1][:2]
-        self._written = [ending for ending in [*first, *self._written] if ending[2] > last]
+        self._written = [e for e in [*first, *self._written] if (e[3], e[2]) > last]
         heapify(self._written)
-        stored = sorted([*self._stored, *[ending for ending in first if ending[2] <= last]])
+        stored = sorted([*self._stored, *[e for e in first if (e[3], e[2]) <= last]])
         stored = [e for e in stored if e[:2] <= self.reach and _is_newest(e, records)]
         if len(stored) > 2 * self.ahead:
             del stored[self.ahead :]
@@ -162,4 +164,4 @@ def _is_newest(ending: Ending, records: Writes) -> bool:
     if ending[1] not in records:
         return True
     record = records[ending[1]]
-    return record is not None and record[2] == ending[2]
+    return record is not None and record[2] == ending[2] and record[1] == ending[3]

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.errors import Conflict
+from bus_kv.errors import Conflict, WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol import transactions as t
 from bus_kv.protocol.batch import Batch, decode_batch, joined
 from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.ranges import NO_TOKENS
 from bus_kv.protocol.sizes import READ_BYTES, UNANSWERED_BYTES
 from nodes.kv.repeats import held_by_another
 from nodes.kv.write import heads, read_reply, version_reply
@@ -44,9 +45,11 @@ class Locks:
         self.committed, self.end = Held(*t.read_held(encoded)), Held(*t.read_held(encoded))
         self._begun_ns: dict[str, int] = {}
         """Run -> a time at which its transaction was not committed."""
+        self.closed = NO_TOKENS
+        """Tokens that are about to be handed over. They get no new holds and decisions."""
 
     def __bool__(self) -> bool:
-        return bool(self.end or self.committed)
+        return bool(self.end or self.committed or self.closed)
 
     @property
     def encoded(self) -> bytes:
@@ -64,6 +67,8 @@ class Locks:
         be done if it settles a transaction. What waits comes again and again, so the disk is not asked about it.
         `is_known`: whether a batch was judged before."""
         batch = request.batch
+        if self.closed and self._enters_closed(batch):
+            return WrongShard("a shard is moving to another group; send it again"), request
         if batch.kinds[0] == b.LOCK:
             order = t.order_of(batch, 0)
             blocked = self.end.blocked(batch, order.run) if order.what == t.HOLD else []
@@ -78,6 +83,13 @@ class Locks:
         is_holding = batch.kinds[1:2] == bytes([b.LOCK])
         run = t.order_of(batch, 1).run if is_holding else ""
         return self._refusal(batch, blocked, run), request
+
+    def _enters_closed(self, batch: Batch) -> bool:
+        if batch.kinds[:2] == bytes([b.DECIDE, b.LOCK]):
+            is_new = (batch.client, batch.numbers[0]) not in self.end.decisions
+            return is_new and self.closed.has(batch.keys[0])
+        is_hold = batch.kinds[0] == b.LOCK and t.order_of(batch, 0).what == t.HOLD
+        return is_hold and any(map(self.closed.has, batch.keys))
 
     def _refusal(self, batch: Batch, blocked: Sequence[int], run: str) -> BusKVError:
         """Two transactions that hold keys of each other must not wait both: a run waits only for those of higher rank.

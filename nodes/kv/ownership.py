@@ -1,7 +1,7 @@
 """Which tokens a group has. Its log decides that, never the map (R11).
 
 A gain counts from its commit, a loss from its append. A range that is gained again is not served before memory and disk
-have forgotten what it had, so it begins empty.
+have forgotten what it had, so it begins empty. A part is not served before the disk has given its rows to the group.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 class Ownership:
     def __init__(self, mark: Mark) -> None:
         self.committed, self.committed_version = mark.ranges, mark.ranges_version
+        self.handed = mark.handed
+        """The last committed hand-over."""
         self.served = mark.ranges
         """The tokens that requests may have."""
         self.losses = 0
@@ -26,8 +28,20 @@ class Ownership:
         self._appended: list[RangesChange] = []
         """By this primary, and not committed."""
         self._unflushed: list[tuple[int, Ranges]] = []
-        """Committed losses behind the mark, with their seqs."""
-        self._dead = mark.dead
+        """Committed losses, and gains of parts, behind the mark, with their seqs."""
+
+    @property
+    def end(self) -> Ranges:
+        """At the end of the primary's log."""
+        ranges = self.committed
+        for change in self._appended:
+            ranges = (ranges - change.lose) | change.gain
+        return ranges
+
+    @property
+    def last_number(self) -> int:
+        """Of the last hand-over in the primary's log."""
+        return max([self.handed.number, *[change.hand_over.number for change in self._appended]])
 
     @property
     def version(self) -> int:
@@ -36,15 +50,15 @@ class Ownership:
 
     @property
     def stale(self) -> Ranges:
-        """Lost tokens of which memory or disk may still have records."""
-        stale = self._dead
+        """Tokens of which memory or disk may still have lost records, or lack gained ones."""
+        stale = NO_TOKENS
         for _, lost in self._unflushed:
             stale |= lost
         return stale
 
     @property
-    def is_losing(self) -> bool:
-        """Whether a committed loss is not flushed yet. Memory has its records until then, and counts them."""
+    def is_changing(self) -> bool:
+        """Whether any are stale."""
         return bool(self._unflushed)
 
     def append(self, change: RangesChange) -> None:
@@ -57,8 +71,10 @@ class Ownership:
         lost = change.lose & self.committed
         self.committed = (self.committed - lost) | change.gain
         self.committed_version = change.version
-        if lost:
-            self._unflushed.append((seq, lost))
+        if change.hand_over.number:
+            self.handed = change.hand_over
+        if stale := lost | change.hand_over.ranges:
+            self._unflushed.append((seq, stale))
         self._update()
         return lost
 
@@ -67,9 +83,8 @@ class Ownership:
         self._update()
 
     def flushed(self, mark: Mark) -> None:
-        if self._unflushed or self._dead != mark.dead:
+        if self._unflushed:
             self._unflushed = [(seq, lost) for seq, lost in self._unflushed if seq > mark.last]
-            self._dead = mark.dead
             self._update()
 
     def _update(self) -> None:

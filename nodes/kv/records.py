@@ -15,7 +15,7 @@ from bus_kv.protocol.shapes import shaped
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.protocol.entry import Record
+    from bus_kv.protocol.entry import Entry, Record
     from bus_kv.protocol.logged import LoggedBatch
     from bus_kv.protocol.shard_map import Group
 
@@ -35,8 +35,14 @@ class Committed:
     change: RangesChange | None = None
     lost: Ranges = NO_TOKENS
     """The tokens that the change has taken from the group."""
-    ends_flush: bool = False
-    """The state has to delete rows here: those of a loss, or what is left of a range that is gained again."""
+    gives: bool = False
+    takes: bool = False
+    """The change is the loss of a hand-over, or its gain."""
+
+    @property
+    def ends_flush(self) -> bool:
+        """Rows of the state change their owner here."""
+        return bool(self.lost) or self.gives or self.takes
 
 
 class RecordKind(NamedTuple):
@@ -68,7 +74,17 @@ def _read_change(record: Record, _epoch: int, _first: int, _time_ms: int) -> Ran
 
 
 def _commit_change(committed: Committed, record: Record) -> None:
-    committed.change = record.decided
+    committed.change = change = record.decided
+    if change.hand_over.number:
+        committed.gives, committed.takes = bool(change.lose), bool(change.gain)
+
+
+def part_gained_by(entry: Entry) -> str:
+    """Its name; empty if the entry is no gain of a hand-over. Raises MalformedRequest."""
+    if entry.records[0].kind != RANGES:
+        return ""
+    change = checked_change(entry.records[0].header)
+    return change.hand_over.part if change.gain and change.hand_over.number else ""
 
 
 RECORDS = {

@@ -14,12 +14,13 @@ from bus_kv.protocol import batch as b
 from nodes.kv.dedup import Judged
 
 
-def deleted_before(judged: Judged | None, digests: bytes) -> b.BatchReply | None:
+def deleted_before(seen: dict[int, Judged | None], digests: bytes) -> b.BatchReply | None:
     """The first result of a delete_prefix, if this is the same one. It finds other keys each time it comes, so only its
-    ERASE is compared."""
+    ERASE is compared. After a hand-over a group may know several results. The one with deletions counts."""
+    judged = seen.get(0)
     if judged is None or judged.digest != digests[:4]:
         return None
-    run = judged.run
+    run = (seen.get(1) or judged).run
     seqs = [Judged(run, at).seq if o in b.APPLIED else 0 for at, o in enumerate(run.outcomes)]
     return b.BatchReply(run.outcomes, run.epoch, seqs)
 

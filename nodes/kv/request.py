@@ -29,6 +29,8 @@ class Request:
     """A page or the state of a write is asked for; the batch is empty then."""
     told_count: int | None = None
     """Only so many operations have been asked for: the others were held before."""
+    handed: int | None = None
+    """It is about all keys that the group has by its sender's map: see `ShardMap.handed`."""
 
     @property
     def is_read(self) -> bool:

@@ -173,7 +173,7 @@ class Scans:
             pages = int(AHEAD_ROWS / share) // request.limit
             count, bytes_max = max(pages, 1) * request.limit + 1, int(AHEAD_BYTES / share)
         else:
-            mean_bytes = table.data_bytes // max(table.keys, 1) + ITEM_BYTES
+            mean_bytes = table.sizes[1] // max(table.keys, 1) + ITEM_BYTES
             # One more than the page has, to know whether the range goes on.
             count = min(request.limit, self._page_bytes // mean_bytes + 1) + 1
             bytes_max = 0

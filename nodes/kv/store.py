@@ -15,7 +15,7 @@ from functools import partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-from bus_kv.core.machine import Mark
+from bus_kv.core.machine import Ended, Flush, Mark
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.protocol import batch as b
@@ -29,11 +29,12 @@ from nodes.kv.cache import UNKNOWN, Table
 from nodes.kv.dedup import DedupWindow, DiskRuns, run_of
 from nodes.kv.filter_builder import FilterBuilder
 from nodes.kv.flush import Flusher
+from nodes.kv.inheritance import ended_in, with_epochs_of
 from nodes.kv.lifetimes import NEVER_MS, Lifetimes, has_ended
 from nodes.kv.locks import Locks
 from nodes.kv.lookup import Loader
 from nodes.kv.ownership import Ownership
-from nodes.kv.records import RECORDS, Committed
+from nodes.kv.records import RECORDS, Committed, part_gained_by
 from nodes.kv.repeats import outside
 from nodes.kv.write import (
     Decision,
@@ -58,6 +59,10 @@ if TYPE_CHECKING:
 
     Then: TypeAlias = Callable[[BatchReply, bool], None]
     """Called with the reply, and whether the journal has grown for it."""
+
+
+FORGET_PAUSE_NS = 3_000_000
+"""Between two steps in which memory forgets lost keys."""
 
 
 class Journal(Protocol):
@@ -92,6 +97,8 @@ class Recovered:
     mark: Mark = field(default_factory=Mark)
     clients: Sequence[tuple[str, int]] = ()
     """Clients whose requests are there, with their newest number."""
+    parts: dict[str, Mark] = field(default_factory=dict)
+    """`Context.parts`, which all stores of a node share."""
 
 
 @dataclass(slots=True)
@@ -120,8 +127,18 @@ class Store:
         self.lifetimes = Lifetimes(knobs.lifetimes_ahead)
         self.ranges = Ownership(mark)
         self.flusher = Flusher(
-            group, mark, self.table, self.lifetimes, self.ranges, knobs, ask, phase
+            group,
+            mark,
+            self.table,
+            self.lifetimes,
+            self.ranges,
+            knobs,
+            self._flush,
+            phase,
+            self._on_handed,
         )
+        self._parts, self.inherited = recovered.parts, mark.inherited
+        self._forget_ns = 0
         self.loader = Loader(group, self.table, ask, sizes.entry)
         self.asked = Asked()
         self.operations = 0
@@ -155,7 +172,7 @@ class Store:
         refusal = None
         if self.locks or request.batch.kinds[0] == b.LOCK:
             refusal, request = self.locks.admit(request, partial(self._dedup.seen, disk=disk))
-        if refusal is not None or not self._serves(request.batch):  # with the keys that it settles
+        if refusal is not None or not self._serves(request):  # with the keys that it settles
             return request.respond(refusal or outside(self.group))
         batch, again = request.batch, partial(self._resume, request, then)
         if request.is_read and len(self._parked) > self.knobs.calls_max:
@@ -303,7 +320,7 @@ class Store:
     def has_ended(self, key: bytes, record: Known) -> bool:
         """Whether a committed record is absent, because log time has reached its end. The key that a transaction holds
         stays as it is until that is settled."""
-        is_over = has_ended(record, self._time_ms, self._set_back)
+        is_over = has_ended(key, record, self._time_ms, self._set_back)
         return is_over and not self.locks.committed.holds_key(key)
 
     def _read(self, batch: Batch, records: list[Known | None]) -> BatchReply:
@@ -336,7 +353,7 @@ class Store:
             return records
         ended = {
             key: record for key, record in zip(keys, records, strict=True)
-            if record is not None and has_ended(record, time_ms, self._set_back)
+            if record is not None and has_ended(key, record, time_ms, self._set_back)
             and not held.holds_key(key)
         }  # fmt: skip
         if not ended:
@@ -401,6 +418,11 @@ class Store:
             self._trace("replicate", decided.trace)
         return decided
 
+    def is_ready_for(self, entry: Entry) -> bool:
+        """A gain enters the log only where its part is (H5). Raises MalformedRequest."""
+        name = part_gained_by(entry)
+        return not name or name in self._parts
+
     def apply(self, entry: Entry, lineage: Sequence[tuple[int, int]]) -> None:
         """Make a committed entry visible, and have it brought to disk."""
         self._follow_time(entry)
@@ -426,7 +448,7 @@ class Store:
         committed.end = Mark(
             entry.epoch, entry.last, entry.time_ms, table.keys, table.data_bytes, tuple(lineage),
             ranges.committed, ranges.committed_version, self._created, self.locks.encoded,
-            self._set_back,
+            self._set_back, ranges.handed, self.inherited,
         )  # fmt: skip
         self.flusher.add(committed, self._clock())
 
@@ -434,9 +456,9 @@ class Store:
         """What has ended stays ended, also if the entry sets log time back."""
         before_ms, self._time_ms = self._time_ms, entry.time_ms
         if entry.time_ms < before_ms:
-            self._set_back = (*self._set_back, (entry.first - 1, before_ms))
+            self._set_back = (*self._set_back, Ended(entry.epoch, before_ms, self.ranges.committed))
         elif self._set_back:
-            self._set_back = tuple([past for past in self._set_back if past[1] > entry.time_ms])
+            self._set_back = tuple([p for p in self._set_back if p.time_ms > entry.time_ms])
 
     def _apply(self, batches: list[LoggedBatch], entry: Entry) -> None:
         """The batches of one entry, all at once."""
@@ -452,7 +474,7 @@ class Store:
                 self._deleted = entry.epoch, entry.last
             keys += logged.outcomes.count(b.CREATED) - deleted
             data_bytes += logged.data_bytes
-        if self.ranges.is_losing:  # a key that was gained again does not replace its lost record
+        if self.ranges.is_changing:  # a key that was gained again does not replace its lost record
             self.table.evict(writes)
         self.table.apply(writes, batches, keys, data_bytes)
 
@@ -481,9 +503,11 @@ class Store:
 
     # ---- the group's ranges ----
 
-    def _serves(self, batch: Batch) -> bool:
-        """Whether the log has all keys of a batch (R11)."""
-        served = self.ranges.served
+    def _serves(self, request: Request) -> bool:
+        """Whether the log has all keys of a request (R11)."""
+        served, batch = self.ranges.served, request.batch
+        if request.handed is not None and request.handed < self.ranges.last_number:
+            return False
         return served.has_all(batch.keys) or all(
             served.has(key) or key.startswith(NO_KEYSPACE) for key in batch.keys
         )
@@ -492,21 +516,42 @@ class Store:
         """Put a loss and a gain at the end of the log. Nothing behind it writes a lost key, nor settles a hold of
         one."""
         assert change.version >= self.ranges.version, "H2: an older order is refused"
-        record = Record(RANGES, [change.version, [*change.lose], [*change.gain]], decided=change)
-        self.journal.append(record, sum(map(len, (*change.lose, *change.gain))))
+        record = Record(RANGES, [*change], decided=change)
+        self.journal.append(record, 2 * sum(map(len, (*change.lose, *change.gain))))
         self._is_written_now = False
         self.ranges.append(change)
         self.locks.lose_at_end(change.lose)
 
     def _commit_change(self, committed: Committed, change: RangesChange, entry: Entry) -> None:
         committed.lost = self.ranges.commit(change, entry.last)
-        committed.ends_flush = bool(committed.lost or change.gain & self.ranges.stale)
+        self.table.forget_now(change.gain)
+        if committed.takes:
+            part = self._parts[change.hand_over.part]
+            self._set_back = (*self._set_back, *ended_in(part))
+            self.inherited = with_epochs_of(part, self.inherited, entry.last)
+            self._deleted = entry.epoch, entry.last
         if committed.lost:
             self.locks.lose(committed.lost)
             self._deleted = entry.epoch, entry.last
             # Their lookups would bring lost records back into the cache.
-            lost = [park for park, r in self._parked.items() if not self._serves(r.batch)]
-            self._fail_parked(lost, "a shard was deleted")
+            lost = [park for park, r in self._parked.items() if not self._serves(r)]
+            for request in filter(None, map(self._unpark, lost)):
+                request.respond(outside(self.group))
+
+    def _flush(self, flush: Flush, then: Callable[[list[Any], str | None], None]) -> None:
+        if flush.takes:  # from here on no snapshot may read the part
+            del self._parts[flush.mark.handed.part]
+        self.ask(flush, then)
+
+    def _on_handed(self, flush: Flush, told: Any) -> None:
+        """The state has made a part, and tells its mark; or it has taken one over, and tells its clients."""
+        handed = flush.mark.handed
+        if flush.gives:
+            self._parts[handed.part] = told
+        else:
+            self._dedup.add_stored(told, self._time_ms)
+            self.table.gain(handed.ranges)
+            self.lifetimes.forget()
 
     # ---- the turn ----
 
@@ -520,6 +565,10 @@ class Store:
         now_ns = self._clock()
         self._is_written_now = False
         self.loader.take_wanted()
+        ranges = self.ranges
+        is_gaining = ranges.is_changing and ranges.stale & ranges.committed
+        if is_primary and is_gaining and not self.flusher.is_awaited:
+            self.flusher.hurry()  # keys wait for a part; backups have time
         self.flusher.end_turn(now_ns)
         if is_primary:
             self._filter_builder.build_if_needed(now_ns)
@@ -532,11 +581,15 @@ class Store:
 
     def next_deadline_ns(self) -> int:
         parked_ns = min([r.deadline_ns for r in self._parked.values()], default=NEVER_NS)
-        return min(parked_ns, self.flusher.next_ns())
+        forget_ns = self._forget_ns if self.table.lost else NEVER_NS
+        return min(parked_ns, self.flusher.next_ns(), forget_ns)
 
     def on_deadline(self, now_ns: int) -> None:
         late = [park for park, request in self._parked.items() if request.deadline_ns <= now_ns]
         self._fail_parked(late, "its disk does not answer")
+        if self.table.lost and self._forget_ns <= now_ns:
+            self.table.forget_some()
+            self._forget_ns = now_ns + FORGET_PAUSE_NS
 
 
 def _with_repeats(keys: list[bytes], outcomes: bytes) -> bytes:

@@ -104,7 +104,7 @@ class Judge:
         if batch.has_commands:
             values = [*batch.values] or [None] * len(batch)
             self.batch = replace(batch, values=values, ttls_ms={**batch.ttls_ms})
-        if batch.kinds[0] == b.ERASE and (reply := deleted_before(self.seen.get(0), digests)):
+        if batch.kinds[0] == b.ERASE and (reply := deleted_before(self.seen, digests)):
             return Decision({}, bytes(self.logged), 0, reply)
         if batch.is_bundle:
             self._decide_bundle()
@@ -237,7 +237,7 @@ class Judge:
                 ),
             )
         elif judged.outcome in b.APPLIED:
-            self.result(i, (judged.run.epoch, judged.seq), judged.outcome)
+            self.result(i, judged.version, judged.outcome)
             if judged.told is not None:
                 self.told[i] = judged.told
         elif judged.outcome == b.FOUND and not is_abort:
@@ -252,12 +252,12 @@ class Judge:
         for j in reversed(range(i)):
             own = self.seen.get(j) if batch.keys[j] == batch.keys[i] else None
             # A put before it may have waited for a transaction, and the get not.
-            if own is not None and own.outcome in b.APPLIED and own.seq < judged.seq:
+            if own is not None and own.outcome in b.APPLIED and own.version < judged.version:
                 if batch.kinds[j] != b.PUT:
                     break  # not all that a command has made is kept either
                 put = put_record(batch, j, own.run.epoch, own.seq, own.run.time_ms)
                 return self.found(i, put)
-        if record is not None and record[2] < judged.seq:
+        if record is not None and record[1:3] < judged.version:
             return self.found(i, record)
         changed = OutcomeUnknown(
             "the batch was done; what this get found then is not kept, and the key has changed: read it again",

@@ -21,6 +21,12 @@ if TYPE_CHECKING:
     from nodes.replication.tail import Position
 
 
+BLOCKED_PAUSE_NS, BLOCKED_NS_MAX = 100 * MILLISECOND_NS, 2000 * MILLISECOND_NS
+"""An entry that cannot be applied here is tried again after a pause. In the end a snapshot has to lead past it."""
+SHORT_LOG = 1000
+"""A learner with fewer operations has little to lose, and does not wait."""
+
+
 @dataclass(slots=True)
 class Source:
     member: Member
@@ -105,6 +111,11 @@ class CatchUp:
         if has_all if source.goal is None else log.last >= source.goal:
             self._source = None
             source.reached()
+        elif log.blocked_ns:
+            self._again_ns = log.now_ns + BLOCKED_PAUSE_NS
+            is_new = log.is_learner and log.last[1] < SHORT_LOG
+            if is_new or log.now_ns - log.blocked_ns > BLOCKED_NS_MAX:
+                self.end(source.member)
         elif answer["entries"]:
             self._ask(end or log.last)
 

@@ -154,6 +154,8 @@ class Follower:
             if at == len(held) or held[at].end != previous:
                 if entry.previous != (held[at - 1].end if at else log.tail.base):
                     raise MalformedRequest("an entry begins within what is committed")
+                if not log.may_append(entry):
+                    return entry.previous
                 if at < len(held):
                     log.truncate(at)
                 log.append_received(entry, body)

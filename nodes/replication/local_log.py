@@ -37,6 +37,9 @@ class StateMachine(Protocol):
         """What a record of another node says, kept in `record.decided`. Raises MalformedRequest when it could not be
         applied here."""
 
+    def is_ready_for(self, entry: Entry) -> bool:
+        """False: the entry needs something that this node may get later. Raises MalformedRequest."""
+
     def apply(self, entry: Entry, lineage: Sequence[Position]) -> None:
         """An entry is committed. `lineage` has the place of every opening entry up to here. A state machine that
         stores the entry stores the lineage, too."""
@@ -87,6 +90,8 @@ class LocalLog:
         the end of the primary's log, as soon as that is heard."""
         self.needs_snapshot = False
         """No log reaches back to where this one ends, and a member must not throw its own away: only as a learner."""
+        self.blocked_ns = 0
+        """Since when the state machine is not ready for the next entry; 0: it is."""
         self.tail = Tail((applied.epoch, applied.last))
         self.commit_seq = applied.last
         self._committed_seq = applied.last
@@ -161,6 +166,14 @@ class LocalLog:
         )  # fmt: skip
 
     # ---- entries of another log ----
+
+    def may_append(self, entry: Entry) -> bool:
+        """Raises MalformedRequest."""
+        is_ready = self._machine.is_ready_for(entry)
+        if is_ready and self.blocked_ns:
+            self.needs_snapshot = False  # what it has waited for has come after all
+        self.blocked_ns = 0 if is_ready else self.blocked_ns or self.now_ns
+        return is_ready
 
     def append_received(self, entry: Entry, body: bytes) -> None:
         """Put an entry of the primary at the end of the log, the bytes as they came. Raises MalformedRequest."""

@@ -18,11 +18,12 @@ from bus_kv.errors import (
     ValueTooLarge,
     WrongShard,
 )  # fmt: skip
-from bus_kv.protocol.batch import DECIDE, KIND_NAMES, LOCK, Batch, BatchReply, check_batch
+from bus_kv.protocol.batch import ABORT, DECIDE, KIND_NAMES, LOCK, Batch, BatchReply, check_batch
 from bus_kv.protocol.codec import Codec, codec_of, decode_body, decode_cbor, encode_body
 from bus_kv.protocol.messages import failure_headers
 from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest
 from bus_kv.protocol.transactions import check_orders, order_of
+from nodes.server.recovered import check_given
 from nodes.server.tokens import to_tokens
 
 if TYPE_CHECKING:
@@ -75,6 +76,8 @@ class Admission:
                 raise NotPrimary(f"group {group} is not served here; read the map")
             to_tokens(request, keyspace, self._node.map.keyspaces)
             self._check_size(request.raw)
+            if replica.log.group.recovered:
+                check_given(replica.log.group, request.batch, self._node.map)
             if not request.is_read and self._node.stalled:
                 raise self._node.cannot_write()
             if request.question is not None:
@@ -90,6 +93,8 @@ class Admission:
         check_batch(request.batch, self._node.sizes)
         if LOCK in request.batch.kinds:
             check_orders(request.batch)
+        if request.batch.kinds == bytes([DECIDE, ABORT]) and any(request.batch.values[1:]):
+            request.handed = order_of(request.batch, 1).handed
         if request.epoch is None:
             _read_at_one(request.batch)
 

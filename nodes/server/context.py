@@ -58,6 +58,8 @@ class NodeConfig:
     weight: int = 1
     clock: Callable[[], int] = lambda: 0
     """What the system's clock says, in milliseconds: for heartbeats, and for the time at which an epoch begins."""
+    cpu: Callable[[], tuple[float, float]] = lambda: (0, 0)
+    """`Heartbeat.cpu` and `Heartbeat.idle_cores`."""
 
 
 class Part(Protocol):
@@ -104,6 +106,8 @@ class Context:
         """Newest heartbeat of each node."""
         self.loads = Loads(knobs.load_window_s)
         self.replicas = Replicas()
+        self.parts: dict[str, Mark] = {}
+        """By name: rows on disk that one group has lost and another one is to gain."""
         self.dropped = Dropped()
         self.endpoints: dict[str, Endpoint] = {}
         self.operations: defaultdict[tuple[str, str, str], Durations] = defaultdict(Durations)

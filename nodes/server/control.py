@@ -28,16 +28,18 @@ from bus_kv.protocol.shard_map import (
 )
 from nodes.replication.status import LEADING
 from nodes.server.presence import heartbeat_of
+from nodes.server.recovered import MissedHandOvers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.core.machine import Received
-    from bus_kv.protocol.messages import Shapes
+    from bus_kv.protocol.messages import RangesChange, Shapes
     from bus_kv.protocol.shard_map import Group
     from nodes.replication.tail import Position
     from nodes.server.context import Context
     from nodes.server.membership import Membership
+    from nodes.server.parts import Parts
     from nodes.server.replica import Replica
     from nodes.server.sql import SqlGateway
     from nodes.server.transport import Transport
@@ -51,17 +53,18 @@ MESSAGE_MS_MAX = 500
 class Control:
     def __init__(
         self, node: Context, transport: Transport, membership: Membership,
-        sql: SqlGateway, beat: Callable[[], None],
+        sql: SqlGateway, parts: Parts, beat: Callable[[], None],
     ) -> None:  # fmt: skip
         self._node, self._membership, self._sql, self._beat = node, membership, sql, beat
-        self._transport = transport
+        self._transport, self._parts = transport, parts
+        self._missed = MissedHandOvers(node)
         self._handlers: dict[str, Callable[[dict[str, Any], Reply], None]] = {
             "hello": self._on_hello, "seal": self._on_seal, "ranges": self._on_ranges,
             "open": self._on_open, "active": self._on_active, "fetch": self._on_fetch,
             "rolled_back": self._on_rolled_back, "snapshot": membership.snapshots.on_question,
             "told": self._on_told, "remembered": self._on_remembered, "sql": self._on_sql,
             "piece": transport.on_piece_wanted, "middle": self._on_middle, "copies": self._on_copies,
-            "count": self._on_count,
+            "count": self._on_count, "part": parts.on_question,
         }  # fmt: skip
 
     def on_message(self, message: Received) -> None:
@@ -214,7 +217,7 @@ class Control:
         own_ms = self._node.config.clock()
         return own_ms if told_ms < own_ms <= told_ms + MESSAGE_MS_MAX else told_ms
 
-    def _on_ranges(self, fields: dict[str, Any], reply: Reply) -> None:
+    def _on_ranges(self, fields: dict[str, Any], reply: Reply, is_prepared: bool = False) -> None:
         """Lose and gain ranges. Orders may come late, twice and from several coordinators (H2)."""
         change, replica = checked_change(fields["change"]), self._node.serving(fields["group"])
         if replica is None or replica.log.group.begun != fields["created"]:
@@ -227,11 +230,37 @@ class Control:
             self._node.fetch_map()
             return reply({"type": "refused", "reason": "this node has an older map"})
 
-        def answer(failure: BusKVError | None) -> None:
-            done = {"type": "ranges", "version": change.version, "ranges": [*ranges.committed]}
-            reply(done if failure is None else {"type": "refused", "reason": failure.message})
-
+        handed, answer = change.hand_over, partial(_answer_ranges, replica, change.version, reply)
+        if 0 < handed.number <= ranges.last_number:
+            return replica.when_changed(answer)
+        if obstacle := self._obstacle_to(change, replica):
+            return reply({"type": "refused", "reason": obstacle})
+        is_loss = handed.number and change.lose
+        if is_loss and not is_prepared:
+            then = partial(self._on_prepared, fields, reply)
+            return self._parts.prepare_loss(replica, handed, then)
+        if is_loss:
+            change = change._replace(hand_over=handed._replace(epoch=replica.log.epoch))
         return replica.change_ranges(change, answer)
+
+    def _on_prepared(self, fields: dict[str, Any], reply: Reply, obstacle: str) -> None:
+        if obstacle:
+            return reply({"type": "refused", "reason": obstacle})
+        return self._on_ranges(fields, reply, is_prepared=True)
+
+    def _obstacle_to(self, change: RangesChange, replica: Replica) -> str:
+        """Why an order cannot be logged now; empty: it can."""
+        handed = change.hand_over
+        if not self._missed.prepare(replica, change):
+            return "the records of a recovered copy are being saved"
+        if not handed.number:
+            return ""
+        is_own = replica.id == (handed.giver if change.lose else handed.taker)
+        if not is_own or handed.number > self._node.map.last_epoch:
+            return "no map has ordered this hand-over"
+        if change.lose - replica.store.ranges.end and replica.log.group.recovered < handed.number:
+            return "the log does not have the range"
+        return self._parts.obstacle_to_gain(replica, handed) if change.gain else ""
 
     def _on_count(self, fields: dict[str, Any], reply: Reply) -> None:
         """How many keys shards have that are to be deleted."""
@@ -361,6 +390,17 @@ class Control:
         if group.id in self._node.replicas:
             self._membership.follow(group)
         self._node.fetch_map()
+
+
+def _answer_ranges(
+    replica: Replica, version: int, reply: Reply, failure: BusKVError | None
+) -> None:
+    if failure is not None:
+        return reply({"type": "refused", "reason": failure.message})
+    own = replica.store.ranges
+    return reply(
+        {"type": "ranges", "version": version, "ranges": [*own.committed], "handed": own.handed}
+    )
 
 
 def _copy(replica: Replica) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from bus_kv.errors import (
     Overloaded,
     PreconditionFailed,
     ShardUnavailable,
+    WrongShard,
 )  # fmt: skip
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, split_batch
@@ -123,7 +124,14 @@ class Gateway(Router):
         batch.traces = [(0, len(batch), trace)] if trace else []
 
         end = partial(self._answer, call)
-        if not judge(self, request, id, end, now_ns):
+
+        def on_judged(result: Result) -> None:
+            has_time = self._node.now_ns - now_ns < self.timeout_ns // 2
+            if isinstance(result, WrongShard) and has_time:  # a move has parted its keys
+                return self.carry_out(request, id, end)
+            return end(result)
+
+        if not judge(self, request, id, on_judged, now_ns):
             self.carry_out(request, id, end)
 
     def _start_batch(self, request: DataRequest, call: Call, now_ns: int) -> None:
@@ -217,7 +225,9 @@ class Gateway(Router):
         deadline_ns = node.now_ns + (part.give_up_ns - node.now_ns) * 4 // 5
         if isinstance(part.question, Page):
             page = part.question
-            return ReplicaRequest.ask(page.part, part.epoch, deadline_ns, answered, page.trace)
+            request = ReplicaRequest.ask(page.part, part.epoch, deadline_ns, answered, page.trace)
+            request.handed = page.handed
+            return request
         assert part.batch is not None
         epoch = None if part.anywhere else part.epoch
         return ReplicaRequest(part.batch, b"", epoch, deadline_ns, answered)

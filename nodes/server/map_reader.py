@@ -33,15 +33,17 @@ class MapReader(TimedPart):
         self._known_version = 0
         """The version that the store is being checked for."""
         self._checkers: list[Callable[[str], None]] = []
+        self._is_wanted = False
+        """Since the last question, whose answer may be too old for that."""
 
     def fetch(self) -> None:
         """Soon, and not again before the answer or its timeout."""
-        now_ns = self._node.now_ns
+        now_ns, self._is_wanted = self._node.now_ns, True
         self._timers.start_once("fetch", max(self._fetched_ns + FETCH_PAUSE_NS, now_ns))
 
     def fetch_now(self) -> None:
         """Ask the store; an earlier question that has no answer by now is forgotten."""
-        self._fetched_ns = self._node.now_ns
+        self._fetched_ns, self._is_wanted = self._node.now_ns, False
         self._ask("fetch", self._node.knobs.store_timeout_ms * MILLISECOND_NS)
 
     def read(self, answer: Answer) -> None:
@@ -89,6 +91,8 @@ class MapReader(TimedPart):
                 answer(result)
         elif failure is not None:
             self._timers.start("fetch", self._node.now_ns + SECOND_NS)
+        elif self._is_wanted:
+            self.fetch()
 
     def _trouble(self, failure: str | None, version: int) -> str:
         """What is wrong with the store; empty: nothing."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -51,7 +52,7 @@ class Membership:
 
     def new_replica(self, group: Group, recovered: Recovered | None = None) -> Replica:
         node, transport = self._node, self._transport
-        recovered = recovered or Recovered()
+        recovered = replace(recovered or Recovered(), parts=node.parts)
 
         def marking_dirty(then: Callable[..., None]) -> Callable[..., None]:
             """The turn looks at the replica when an answer comes."""

@@ -46,6 +46,7 @@ from nodes.server.control import Control
 from nodes.server.gateway import Gateway
 from nodes.server.map_reader import MapReader
 from nodes.server.membership import Membership
+from nodes.server.parts import Parts
 from nodes.server.presence import Presence
 from nodes.server.roles import Roles
 from nodes.server.shard_requests import ShardRequests
@@ -90,12 +91,15 @@ class NodeMachine(Context):
         self.gateway.carry_out = self._transactions.start
         self._uploads = Uploads(self)
         self._shard_requests = ShardRequests(self, self.admission)
-        self._control = Control(self, self.transport, self.membership, self.sql, self.beat)
+        self._hand_overs = Parts(self)
+        self._control = Control(
+            self, self.transport, self.membership, self.sql, self._hand_overs, self.beat
+        )
         self.express = self._control.express
         self._parts: list[Part] = [
             self._presence, self._map_reader, self.gateway, self.sql, self.membership.snapshots,
             self.membership.removal, self.admission, self.replicas, self.suspicions, self._transactions,
-            self._uploads, self._subscriptions,
+            self._uploads, self._subscriptions, self._hand_overs,
         ]  # fmt: skip
         self._roles = Roles()
         self._appended: deque[tuple[int, list[Replica], list[Callable[[], None]]]] = deque()
@@ -216,6 +220,7 @@ class NodeMachine(Context):
             self.replicas.checked(replica)
         self.replicas.end_turn()
         self._subscriptions.end_turn()
+        self._hand_overs.end_turn()
         append = None
         is_new_map = self.map is not self._handed_map
         if entries or rows or self._after_rows or is_new_map:
@@ -345,6 +350,7 @@ class NodeMachine(Context):
         self._adopt(map)
         self._presence.on_stored(map)
         self.membership.deletion.on_stored(map)
+        self._hand_overs.on_stored(map)
         self._map_reader.on_answer(stored.correlation, stored.failure, map.map_version)
 
     def _on_delta(self, message: Received) -> None:
@@ -371,6 +377,7 @@ class NodeMachine(Context):
             self.membership.follow_all(groups.values())
             self._presence.on_map(map)
             self.membership.deletion.on_map(map)
+            self._hand_overs.on_map(old, map)
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
         self._warn_of_clock(old)

@@ -20,6 +20,7 @@ class _ScanPage(TypedDict):
     items: NotRequired[list[dict[str, Any]]]
     count: NotRequired[Count]
     deleted: NotRequired[Count]
+    skipped: NotRequired[bool]
     version: NotRequired[Position | None]
 
 
@@ -34,8 +35,8 @@ class _State(TypedDict):
 
 
 class Page:
-    """As a router's question. A scan goes from stretch to stretch. A delete_prefix goes from group to group, the oldest
-    first, because a group judges its request_id once."""
+    """As a router's question. A scan goes from stretch to stretch. A delete_prefix goes from group to group, because a
+    group judges its request_id once. So does a receipt, until a group knows its epoch."""
 
     def __init__(self, request: ShardRequest, trace: str = "") -> None:
         self.request, self.trace = request, trace
@@ -45,7 +46,13 @@ class Page:
         """Where a scan goes on behind that; None: nowhere."""
         self._groups: list[str] = []
         self._empty: set[str] = set()
-        """The groups that a delete_prefix is still for, and those that had nothing to delete."""
+        """The groups that it is still for, and those that had nothing to delete or to tell."""
+        self.handed: int | None = None
+        self._stretches: list[Stretch] = []
+        self._is_skipped = False
+        """Of a delete_prefix: the map that it follows, and whether a group has left keys for the next request."""
+        self._is_lost = False
+        """A forced recovery may have lost the whole epoch of a receipt."""
 
     @property
     def request_id(self) -> str | None:
@@ -55,10 +62,7 @@ class Page:
     def group_in(self, map: ShardMap) -> str | None:
         request = self.request
         if isinstance(request, ReceiptRequest):
-            shard = map.shards.get(request.shard) or map.shards.get(
-                map.merged.get(request.shard, "")
-            )
-            return shard.group if shard else None
+            return self._group_for_receipt(request, map)
         if isinstance(request, HistoryRequest):
             shard = map.shard_of(request.keyspace, request.key)
             return shard.group if shard else None
@@ -66,19 +70,44 @@ class Page:
         if request.erase is not None:
             # A group whose shard is deleted may have judged this request before (H8).
             was = [w for w in map.was if w.keyspace == request.keyspace and _overlap(w, request)]
-            named = {stretch.group for stretch in found} | {known.group for known in was}
-            groups = (named & map.groups.keys()) - self._empty
-            self._groups = sorted(groups, key=lambda id: (map.groups[id].created, id))
-            return self._groups[0] if groups else None
+            if found != self._stretches:  # keys may have moved to a group that had none
+                self._stretches, self._empty = found, set()
+            # In the order of keys: wherever they move, a repeat meets only groups that know the request.
+            places = [(s.start, s.group) for s in found] + [(w.start, w.group) for w in was]
+            group = self._next_of([id for _, id in sorted(places)], map)
+            self.handed = map.handed(group) if group else None
+            return group
         if not found:
             return None
         stretch = found[-1 if request.reverse else 0]
         self.part, self._beyond = within(request, stretch.start, stretch.end)
         return stretch.group
 
+    def _group_for_receipt(self, request: ReceiptRequest, map: ShardMap) -> str | None:
+        shard = map.shards.get(request.shard) or map.shards.get(map.merged.get(request.shard, ""))
+        if shard is None:
+            return None
+        group = map.groups[shard.group]
+        self._is_lost = group.created <= request.version[0] < group.recovered
+        return self._next_of([group.id, *sorted(map.groups)], map) or group.id
+
+    def _next_of(self, ids: list[str], map: ShardMap) -> str | None:
+        left = map.groups.keys() - self._empty
+        self._groups = [id for id in dict.fromkeys(ids) if id in left]
+        return self._groups[0] if self._groups else None
+
+    def _goes_on(self) -> bool:
+        """The group has nothing. Returns whether another one is left to be asked."""
+        self._empty.update(self._groups[:1])
+        return len(self._groups) > 1
+
     def fields(self) -> dict[str, Any]:
         request = self.part
-        fields = {request.verb: request.to_wire(), "consistency": request.consistency}
+        fields: dict[str, Any] = {
+            request.verb: request.to_wire(),
+            "consistency": request.consistency,
+        }
+        fields |= {} if self.handed is None else {"handed": self.handed}
         return fields | {"trace": self.trace} if self.trace else fields
 
     def read(self, fields: dict[str, Any]) -> dict[str, Any]:
@@ -94,13 +123,10 @@ class Page:
         return page
 
     def result(self, answer: dict[str, Any] | BusKVError) -> dict[str, Any] | BusKVError | None:
-        """What to tell the client; None: nothing was there to delete, and the next group is to be asked."""
+        """What to tell the client; None: the next group is to be asked."""
         request = self.request
         if isinstance(request, ReceiptRequest):
-            if isinstance(answer, NoShard):
-                gone = f"there is no shard {request.shard!r}; see `bus-kv shards list`"
-                return ShardUnknown(gone)
-            return answer
+            return self._state(request, answer)
         if isinstance(request, HistoryRequest):
             if isinstance(answer, dict):
                 position = answer.pop("next")
@@ -117,10 +143,22 @@ class Page:
             position = self._beyond if position is None else position
             answer["cursor"] = None if position is None else make_cursor(request, position)
             return answer
-        if not answer["deleted"] and position is None and self._groups[1:]:
-            self._empty.add(self._groups[0])
+        self._is_skipped |= answer.pop("skipped", False)
+        if not answer["deleted"] and position is None and self._goes_on():
             return None
-        return {"results": [{**answer, "more": position is not None or len(self._groups) > 1}]}
+        has_more = position is not None or len(self._groups) > 1 or self._is_skipped
+        return {"results": [{**answer, "more": has_more}]}
+
+    def _state(
+        self, request: ReceiptRequest, answer: dict[str, Any] | BusKVError
+    ) -> dict[str, Any] | BusKVError | None:
+        if isinstance(answer, NoShard):
+            return ShardUnknown(f"there is no shard {request.shard!r}; see `bus-kv shards list`")
+        if answer != {"state": "unknown"}:
+            return answer
+        if self._goes_on():
+            return None
+        return {"state": "rolled_back"} if self._is_lost else answer
 
 
 def within(

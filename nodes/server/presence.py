@@ -192,11 +192,12 @@ class Presence(TimedPart):
 
 def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
     config = node.config
+    cpu, idle_cores = config.cpu()
     return Heartbeat(
         config.id, config.incarnation, config.run, zone=config.zone, weight=config.weight,
         version=config.version, value_bytes_max=node.sizes.value,
         map_version=node.map.map_version, clock_ms=config.clock(), trouble=node.trouble,
-        groups=[_report(replica, node.map) for replica in replicas],
+        groups=[_report(replica, node.map) for replica in replicas], cpu=cpu, idle_cores=idle_cores,
     )  # fmt: skip
 
 
@@ -205,7 +206,7 @@ def _report(replica: Replica, map: ShardMap) -> ReplicaReport:
     return ReplicaReport(
         replica.log.group.id, *replica.log.promised,
         "needs_snapshot" if replica.log.needs_snapshot else str(replica.log.status), replica.log.last,
-        replica.log.commit_seq, replica.store.flusher.mark.last, table.keys, table.data_bytes, replica.store.operations,
+        replica.log.commit_seq, replica.store.flusher.mark.last, *table.sizes, replica.store.operations,
         replica.log.clock_ms if replica.log.is_active else 0, replica.copied,
         replica.shard_sizes.report(map) if replica.log.is_active else None,
     )  # fmt: skip

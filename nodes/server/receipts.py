@@ -13,14 +13,28 @@ if TYPE_CHECKING:
     from bus_kv.errors import BusKVError
     from bus_kv.protocol.requests import ReceiptRequest
     from nodes.kv.request import Request
+    from nodes.kv.store import Store
     from nodes.replication.log import ReplicatedLog
 
 
-def answer_receipt(log: ReplicatedLog, request: Request, question: ReceiptRequest) -> None:
+def answer_receipt(
+    log: ReplicatedLog, store: Store, request: Request, question: ReceiptRequest
+) -> None:
     """{"state": "primary" | "quorum" | "all" | "rolled_back" | "unknown"} of a write."""
 
     def tell(confirmed: BusKVError | None) -> None:
-        request.respond(confirmed or {"state": log.write_status(question.version)})
+        request.respond(confirmed or {"state": _state(log, store, question.version)})
 
     level = question.consistency or "quorum"
     log.confirm(level, request.deadline_ns, tell, None, log.commit_seq)
+
+
+def _state(log: ReplicatedLog, store: Store, version: tuple[int, int]) -> str:
+    """A group answers for its own epochs, and for those that have come with a part."""
+    epoch, seq = version
+    if any([own == epoch for own, _ in log.lineage]):
+        return log.write_status(version)
+    past = next((past for past in store.inherited if past.epoch == epoch), None)
+    if past is not None and past.first < seq < past.end:
+        return "all" if past.gained_seq <= log.fully_replicated_seq else "quorum"
+    return "rolled_back" if past is not None and past.is_over else "unknown"

@@ -173,7 +173,7 @@ class Replica:
             if self.log.waiting_count > self._knobs.calls_max:
                 return request.respond(Overloaded(f"group {self.id} has too many requests"))
             self.store.operations += 1
-            return answer_receipt(self.log, request, question)
+            return answer_receipt(self.log, self.store, request, question)
         store, level = self.store, question.consistency or "quorum"
         respond = partial(self._confirm, request, level, store.ranges.losses)
         if isinstance(question, HistoryRequest):
@@ -199,7 +199,7 @@ class Replica:
         since the page was begun."""
         refusal = self.not_serving(request.epoch)
         if refusal is None and losses != self.store.ranges.losses:
-            refusal = self.store.unavailable("a shard was deleted")
+            refusal = self.store.unavailable("a shard was moved or deleted")
         if refusal is not None or isinstance(page, BusKVError):
             return request.respond(refusal or page)
         # The disk may take its time; the others may not.
@@ -229,7 +229,8 @@ class Replica:
             return self._erasing.append(partial(self._find, request, question, rest))
         batch = erasing(question, {**page, "next": rest[0][0]} if rest else page)
         batch.traces = [(0, len(batch), request.trace)] if request.trace else []
-        answer = partial(_answer_erased, question, request.respond)
+        may_be_gained = len(batch) > 1 and bool(self.store.inherited)
+        answer = partial(_answer_erased, question, may_be_gained, request.respond)
         deletion = replace(request, batch=batch, raw=batch.encode(), respond=answer, question=None)
         return self.submit(deletion)
 
@@ -239,20 +240,28 @@ class Replica:
         self, change: RangesChange, then: Callable[[BusKVError | None], None]
     ) -> None:
         """Log a loss and a gain, as the active primary. `then` is called when both are in effect, or with a failure."""
+        self.store.change_ranges(change)
+        self.when_changed(then)
+
+    def when_changed(self, then: Callable[[BusKVError | None], None]) -> None:
+        """Call when the changes of ranges that the log has are committed, what they gain is served, and what they
+        give is a part."""
 
         def on_commit(failure: BusKVError | None) -> None:
             if failure is not None:
                 return then(failure)
+            if self.log.progress is not None:
+                self.log.progress.keep_alive()  # the other replicas flush once they know
             return self._soon.append(when_served)  # answers come before entries are applied
 
         def when_served() -> None:
-            if change.gain & self.store.ranges.stale:
+            ranges = self.store.ranges
+            if ranges.stale & (ranges.committed | ranges.handed.ranges):
                 return self.store.flusher.barrier(partial(then, None))
             return then(None)
 
-        self.store.change_ranges(change)
         deadline_ns = self.log.now_ns + self._knobs.answer_within_ms * MILLISECOND_NS
-        self.log.when("quorum", deadline_ns, on_commit, None)
+        self.log.confirm("quorum", deadline_ns, on_commit, None, self.log.last[1])
 
     # ---- the turn ----
 
@@ -321,9 +330,9 @@ def _answer_all(
 
 
 def _answer_erased(
-    request: ScanRequest, respond: RespondPage, reply: BatchReply | BusKVError
+    request: ScanRequest, may_be_gained: bool, respond: RespondPage, reply: BatchReply | BusKVError
 ) -> None:
-    respond(erased(request, reply))
+    respond(erased(request, reply, may_be_gained))
 
 
 def _note_not_met(reply: BatchReply, reason: str) -> None:

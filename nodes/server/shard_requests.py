@@ -33,7 +33,7 @@ from bus_kv.protocol.requests import (
     parse_shard_scan,
     result_of,
 )  # fmt: skip
-from bus_kv.protocol.shapes import TraceContext, shaped
+from bus_kv.protocol.shapes import Count, TraceContext, shaped
 from bus_kv.protocol.tracing import context_in
 from bus_kv.subjects import is_id
 from nodes.kv.request import Request
@@ -63,6 +63,7 @@ _FIELDS = {
     "keyspace",
     "atomic",
     "trace",
+    "handed",
 }
 
 
@@ -150,6 +151,7 @@ class ShardRequests:
             if shard is not None and isinstance(page, ScanRequest):
                 page, _ = within(page, shard.start, shard.end)
             request = Request.ask(page, fields["epoch"], page_ns, answer, _trace(fields))
+            request.handed = shaped(fields.get("handed", node.map.handed(group)), Count)
         elif "batch" in fields:
             raw = fields["batch"]
             if type(raw) is not bytes:

@@ -39,7 +39,7 @@ class ShardSizes:
         self._divide_operations()
         table, sizes = self._store.table, self._sizes
         if not self._needs_count:
-            sizes = {id: (table.keys, table.data_bytes) for *_, id in self._bounds[:1]}
+            sizes = {id: table.sizes for *_, id in self._bounds[:1]}
         if sizes is None:
             return None
         return {
@@ -51,7 +51,7 @@ class ShardSizes:
         """`tell` is called when shards with new bounds have their numbers."""
         self._follow(map)
         flusher = self._store.flusher
-        if not self._needs_count or self._next_ns == NEVER_NS:
+        if not self._needs_count or self._next_ns == NEVER_NS or self._store.group in map.moving:
             return
         if self._sizes is None:
             self._next_ns = NEVER_NS

@@ -5,24 +5,28 @@ flushes go on: what was written after the mark is left out of them, and comes wi
 primary keeps for its learners. So the state of the learner is whole when the last chunk is written with the mark, and
 not a moment before: a node that dies in between begins anew, with nothing.
 
+The parts that the group has given and the source still has are copied in the same way, before the last mark. If the
+group gives or takes a part while its own chunks are read, everything begins anew.
+
 Only a learner throws its own log away: a member may have acknowledged what stands there. A member that needs a snapshot
 says so, is taken out of the configuration, and comes back as a learner (R8).
 """
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
-from bus_kv.core.machine import ClientsOf, Load, Mark, SnapshotRead, pairs_of
+from bus_kv.core.machine import ClientsOf, Drop, Load, Mark, SnapshotRead, mark_of
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.messages import checked_ranges
+from bus_kv.protocol.ranges import is_part
 from nodes.server.context import TimedPart
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from bus_kv.protocol.shard_map import Member
     from nodes.server.context import Context, Replace
@@ -41,6 +45,10 @@ class _Transfer:
     whole_seq: int = 0
     """Where the source was when a chunk was read, at most: behind it the copy is whole."""
     mark: Mark | None = None
+    part: str = ""
+    """That is copied now; empty: the group itself."""
+    parts: list[str] = field(default_factory=list)
+    """Those that follow."""
     place: Any = None
     """Of the next chunk; opaque to the learner."""
     asked: int = 0
@@ -81,7 +89,8 @@ class Snapshots(TimedPart):
         fields = {
             "type": "snapshot", "group": group, "epoch": replica.log.promised[0],
             "token": replica.log.promised[1], "incarnation": transfer.source.incarnation,
-            "last": transfer.mark.last if transfer.mark else None, "place": transfer.place,
+            "last": transfer.mark and (transfer.mark.epoch, transfer.mark.last),
+            "part": transfer.part, "place": transfer.place,
         }  # fmt: skip
         answered = partial(self._on_answer, group, transfer, transfer.asked)
         self._transport.call(transfer.source.node, fields, answered)
@@ -101,6 +110,9 @@ class Snapshots(TimedPart):
             clear = Load(0, group, "", b"")
             self._node.ask(clear, lambda _rows, _failure: None)
 
+        if transfer.part:
+            self._node.ask(Drop(0, transfer.part), lambda _rows, _failure: None)
+
     def _forget(self, group: str) -> _Transfer:
         self._timers.stop(group)
         return self._transfers.pop(group)
@@ -110,27 +122,40 @@ class Snapshots(TimedPart):
     ) -> None:
         if self._transfers.get(group) is not transfer or transfer.asked != asked:
             return
-        if answer["type"] != "chunk" or crc32(answer["chunk"]) != answer["checksum"]:
+        is_gone = answer["type"] == "trimmed" and bool(transfer.part)
+        is_chunk = answer["type"] == "chunk" and crc32(answer["chunk"]) == answer["checksum"]
+        if not (is_gone or is_chunk):
             return  # refused or damaged: asked again when the timer says so
         if not self._goes_on(group, transfer):
             return self._drop(group)
+        if is_chunk:
+            checked_ranges(answer["mark"]["ranges"])
         self._timers.stop(group)
         transfer.asked += 1
-        transfer.whole_seq = max(transfer.whole_seq, answer["mark"]["whole_seq"])
-        if transfer.mark is None:
-            mark = Mark(**answer["mark"])
-            transfer.mark = replace(
-                mark,
-                lineage=pairs_of(mark.lineage),
-                ranges=checked_ranges([*mark.ranges]),
-                dead=checked_ranges([*mark.dead]),
-                set_back=pairs_of(mark.set_back),
-            )
-            self._begin(group, transfer, answer)
-        else:
-            self._load(group, transfer, answer)
+        if is_gone:  # its gain is committed, so the taker's snapshots have it
+            return self._write(transfer, [Drop(0, transfer.part)], self._next_part)
+        return self._on_chunk(transfer, mark_of(answer["mark"]), answer)
 
-    def _begin(self, group: str, transfer: _Transfer, answer: dict[str, Any]) -> None:
+    def _on_chunk(self, transfer: _Transfer, mark: Mark, answer: dict[str, Any]) -> None:
+        name = transfer.part or transfer.replica.id
+        loads = [Load(0, name, "", b"", ranges=mark.ranges)] if transfer.place is None else []
+        loads += [Load(0, name, answer["table"], answer["chunk"])] if mark.last else []
+        transfer.place = answer["place"] if mark.last else None
+        then = partial(self._pause, len(answer["chunk"])) if transfer.place else self._next_part
+        if transfer.part and not transfer.place:
+            loads.append(Load(0, name, "", b"", mark))
+            then = partial(self._on_part, mark)
+        write = partial(self._write, transfer, loads, then)
+        if transfer.part:
+            return write()
+        transfer.whole_seq = max(transfer.whole_seq, mark.whole_seq)
+        if transfer.mark is None:
+            transfer.mark, transfer.parts = mark, [*filter(is_part, answer["parts"])]
+            return self._begin(transfer, write)
+        transfer.replica.copied = _part_before(transfer.place)
+        return self._drop(name) if _spans_hand_over(transfer.mark, mark) else write()
+
+    def _begin(self, transfer: _Transfer, then: Callable[[], None]) -> None:
         """Throw away what is here, durably, before the first chunk is written."""
         assert transfer.mark is not None
         assert transfer.replica.log.is_learner, "R8: only a learner throws its log away"
@@ -139,49 +164,47 @@ class Snapshots(TimedPart):
         old = transfer.replica.log
         begin = max(transfer.mark.last, old.commit_seq, old.base_seq, 1)
         transfer.replica = self._replace(transfer.replica, Mark(), (), begin)
-        self._node.when_durable(
-            lambda: self._write(group, transfer, Load(0, group, "", b""), answer)
-        )
-
-    def _load(self, group: str, transfer: _Transfer, answer: dict[str, Any]) -> None:
-        load = Load(0, group, answer["table"], answer["chunk"])
-        self._write(group, transfer, load, None)
-        transfer.place = answer["place"]
-        transfer.replica.copied = _part_before(answer["place"])
+        self._node.when_durable(then)
 
     def _write(
-        self, group: str, transfer: _Transfer, load: Load, behind: dict[str, Any] | None
-    ) -> None:
-        self._node.ask(load, partial(self._on_written, group, transfer, load, behind))
-
-    def _on_written(
-        self, group: str, transfer: _Transfer, load: Load, behind: dict[str, Any] | None,
-        rows: list[Any], failure: str | None,
+        self, transfer: _Transfer, loads: Sequence[Load | Drop], then: Callable[[_Transfer], None],
+        _rows: Sequence[Any] = (), failure: str | None = None,
     ) -> None:  # fmt: skip
-        """Go on with the chunk that waited behind, or ask for the next, or come to the end."""
-        del rows
-        if self._transfers.get(group) is not transfer:
-            return
+        """One after the other, while the transfer goes on."""
+        if self._transfers.get(transfer.replica.id) is not transfer:
+            return None
         if failure is not None:
             # Unreadable here, whatever its checksum says. Begins anew when the log is asked for again.
-            return self._drop(group)
-        if load.mark is not None:
-            query = ClientsOf(0, group)
-            return self._node.ask(query, partial(self._on_clients, group, transfer))
+            return self._drop(transfer.replica.id)
+        if not loads:
+            return then(transfer)
+        return self._node.ask(loads[0], partial(self._write, transfer, loads[1:], then))
+
+    def _pause(self, chunk_bytes: int, transfer: _Transfer) -> None:
+        """A snapshot is limited in speed, because clients use the node meanwhile."""
+        pause_ns = chunk_bytes * SECOND_NS // self._node.knobs.snapshot_bytes_per_s
+        self._timers.start(transfer.replica.id, self._node.now_ns + pause_ns)
+
+    def _on_part(self, mark: Mark, transfer: _Transfer) -> None:
+        self._node.parts[transfer.part] = mark
+        self._next_part(transfer)
+
+    def _next_part(self, transfer: _Transfer) -> None:
+        """After the last one the mark of the group makes the snapshot count."""
+        group, transfer.place = transfer.replica.id, None
+        lacking = [name for name in transfer.parts if name not in self._node.parts]
+        transfer.part, *transfer.parts = lacking or [""]
+        if transfer.part:
+            return self._ask(group)
         assert transfer.mark is not None
-        if behind is not None and not transfer.mark.last:
-            # Nothing was flushed at the source: its log has all there is.
+        if not transfer.mark.last:  # nothing was flushed at the source: its log has all there is
             return self._end(group, transfer, [])
-        if behind is not None:
-            return self._load(group, transfer, behind)
-        if transfer.place is None:
-            transfer.mark = replace(transfer.mark, whole_seq=transfer.whole_seq)
-            end = Load(0, group, "", b"", transfer.mark)
-            return self._write(group, transfer, end, None)
-        # A snapshot is limited in speed, because clients use the node meanwhile.
-        pause_ns = len(load.chunk) * SECOND_NS // self._node.knobs.snapshot_bytes_per_s
-        self._timers.start(group, self._node.now_ns + pause_ns)
-        return None
+        transfer.mark = replace(transfer.mark, whole_seq=transfer.whole_seq)
+        return self._write(transfer, [Load(0, group, "", b"", transfer.mark)], self._read_clients)
+
+    def _read_clients(self, transfer: _Transfer) -> None:
+        group = transfer.replica.id
+        self._node.ask(ClientsOf(0, group), partial(self._on_clients, group, transfer))
 
     def _on_clients(
         self, group: str, transfer: _Transfer, rows: list[Any], failure: str | None
@@ -215,11 +238,37 @@ class Snapshots(TimedPart):
         ):
             return reply({"type": "refused", "reason": "this replica is not the primary"})
         replica.note_fetch()
-        mark = replica.store.flusher.mark
-        last = mark.last if fields["last"] is None else fields["last"]
-        place = fields["place"]
-        query = SnapshotRead(0, replica.log.group.id, last, place, self._node.sizes.entry)
-        return self._node.ask(query, partial(_answer_chunk, replica, mark, reply))
+        part = fields["part"]
+        mark = self._node.parts.get(part) if part else replica.store.flusher.mark
+        if mark is None:
+            return reply({"type": "trimmed"})
+        last = fields["last"] or (mark.epoch, mark.last)
+        query = SnapshotRead(0, part or replica.id, last, fields["place"], self._node.sizes.entry)
+        return self._node.ask(query, partial(self._answer_chunk, replica, part, mark, reply))
+
+    def _answer_chunk(
+        self, replica: Replica, part: str, mark: Mark, reply: Reply, rows: list[Any],
+        failure: str | None,
+    ) -> None:  # fmt: skip
+        parts = self._node.parts
+        if part and part not in parts:
+            return reply({"type": "trimmed"})
+        if not part and mark.handed != replica.store.ranges.handed:
+            failure = "a hand-over is under way"
+        if failure is not None:
+            return reply({"type": "refused", "reason": failure})
+        table, chunk, place = rows
+        if (
+            not part
+        ):  # what was flushed while the chunk was read may have replaced or lost some of its rows
+            mark = replace(mark, whole_seq=replica.store.applied)
+        return reply(
+            {
+                "type": "chunk", "mark": asdict(mark), "table": table, "chunk": chunk,
+                "checksum": crc32(chunk), "place": place,
+                "parts": [name for name in parts if parts[name].handed.giver == replica.id],
+            }
+        )  # fmt: skip
 
     # ---- deadlines ----
 
@@ -235,17 +284,6 @@ def _part_before(place: Any) -> float:
     return min(begin + part / parts / 2, 1.0)
 
 
-def _answer_chunk(
-    replica: Replica, mark: Mark, reply: Reply, rows: list[Any], failure: str | None
-) -> None:
-    if failure is not None:
-        return reply({"type": "refused", "reason": failure})
-    table, chunk, place = rows
-    # What was flushed while the chunk was read may have replaced or lost some of its rows.
-    mark = replace(mark, whole_seq=replica.store.applied)
-    return reply(
-        {
-            "type": "chunk", "mark": asdict(mark), "table": table, "chunk": chunk,
-            "checksum": crc32(chunk), "place": place,
-        }
-    )  # fmt: skip
+def _spans_hand_over(first: Mark, later: Mark) -> bool:
+    """Then the chunks would lack rows of a part that the learner has to form, or have some that it has yet to gain."""
+    return first.handed != later.handed

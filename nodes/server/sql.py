@@ -64,9 +64,9 @@ class SqlGateway(TimedPart):
 
     def start(self, request: SqlRequest, answer: Answer, trace: str = "") -> None:
         node = self._node
-        by_primary: dict[str, list[str]] = {}
+        by_primary: dict[str, dict[str, int]] = {}
         for group in node.map.groups.values():
-            by_primary.setdefault(group.primary, []).append(group.id)
+            by_primary.setdefault(group.primary, {})[group.id] = node.map.handed(group.id)
         if not by_primary:
             return answer(ShardUnavailable("no shard is laid out yet; send it again in a moment"))
         if len(self._calls) >= node.knobs.calls_max:
@@ -85,8 +85,11 @@ class SqlGateway(TimedPart):
                 self._asked[node.request_node(primary, encode_cbor(fields))] = id
         return None
 
-    def answer_for(self, groups: list[str], query: str, respond: Answer, trace: str = "") -> None:
-        """Run a query over own groups."""
+    def answer_for(
+        self, handed: dict[str, int], query: str, respond: Answer, trace: str = ""
+    ) -> None:
+        """Run a query over own groups, each with `ShardMap.handed` of the gateway."""
+        groups = [*handed]
         if trace:
             tracer = self._node.tracer
             attributes = {"db.operation.name": "sql", "bus_kv.group": groups}
@@ -119,13 +122,24 @@ class SqlGateway(TimedPart):
                     0, groups, query, knobs.sql_rows_max, node.sizes.page, knobs.sql_timeout_ms,
                     sorted(bounds),
                 )  # fmt: skip
-                node.ask(sql, partial(_on_rows, respond))
+                known = {id: min(number, node.map.handed(id)) for id, number in handed.items()}
+                node.ask(sql, partial(_on_rows, partial(self._unless_moved, known, respond)))
 
         for replica in replicas:
             assert replica is not None
             told = partial(confirmed, replica)
             replica.log.confirm("quorum", deadline_ns, told, None, replica.log.commit_seq)
         return None
+
+    def _unless_moved(
+        self, handed: dict[str, int], respond: Answer, result: dict[str, Any] | BusKVError
+    ) -> None:
+        """Rows of a shard that has moved meanwhile may be in the answers of both groups, or of none."""
+        for group, number in handed.items():
+            replica = self._node.replicas.get(group)
+            if replica is None or replica.store.ranges.handed.number > number:
+                result = ShardUnavailable("a shard is moving to another group; send it again")
+        respond(result)
 
     def on_response(self, correlation: int, body: bytes | None) -> bool:
         """Another node's answer; False when it is not (or no longer) for this."""

@@ -23,12 +23,13 @@ from bus_kv.errors import (
     RequestError,
     ShardUnavailable,
     ValueTooLarge,
+    WrongShard,
 )
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, split_batch
-from bus_kv.protocol.ranges import NO_KEYSPACE
-from bus_kv.protocol.shard_map import NodeState
+from bus_kv.protocol.ranges import NO_KEYSPACE, position_of
+from bus_kv.protocol.shard_map import NodeState, ShardState
 from bus_kv.protocol.sizes import operation_bytes
 from bus_kv.protocol.transactions import (
     ABORTED,
@@ -83,7 +84,7 @@ NO_KEY = b"-"
 FORGET, AGAIN = "forget/", "again/"
 """Timers beside those of groups, whose ids have no such sign."""
 AGAIN_NS = 50 * MILLISECOND_NS
-"""A group that could not settle is told again after this."""
+"""A group that could not settle is told again after this. So long an attempt that has met a move pauses."""
 FORGET_NS = 20 * MILLISECOND_NS
 FORGOTTEN_MAX = 256
 """Settled decisions are forgotten together, so many at once."""
@@ -100,6 +101,9 @@ class _Run:
     fingerprint: bytes
     answer: Answer
     since_ns: int
+    """Of the first attempt."""
+    again: Callable[[], None]
+    """Begins the next one."""
     own: Sequence[int] = ()
     """Operations of the home group."""
     held: list[list[list[int]]] = field(default_factory=list)
@@ -141,26 +145,30 @@ class Transactions(TimedPart):
         """Runs of which groups are being told."""
         self._later: list[tuple[_Settling, Callable[[], None]]] = []
         """What groups are to be told again."""
+        self._paused: list[_Run] = []
+        """Attempts that a move has ended."""
         self._settled: list[Order] = []
         """Decisions that their homes may forget soon."""
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._runs)
+        return bool(self._runs or self._paused)
 
     # ---- for a client ----
 
     def start(self, request: DataRequest, txn: tuple[str, int], answer: Answer) -> None:
         answer = partial(_answer_client, request, answer)
-        begin = partial(self._begin, request, txn, answer)
+        begin = partial(self._begin, request, txn, answer, self._node.now_ns)
         if {*request.batch.kinds} <= {b.GET, b.CHECK}:
             self._read_only.start(request, answer, begin)
         else:
             begin()
 
-    def _begin(self, request: DataRequest, txn: tuple[str, int], answer: Answer) -> None:
+    def _begin(
+        self, request: DataRequest, txn: tuple[str, int], answer: Answer, since_ns: int
+    ) -> None:
         try:
-            run = self._plan(request, txn, answer)
+            run = self._plan(request, txn, answer, since_ns)
         except BusKVError as refusal:
             return answer(refusal)
         self._runs[run.id] = run
@@ -169,7 +177,9 @@ class Transactions(TimedPart):
             self._hold(run, group, pieces)
         return None if run.held else self._decide(run)
 
-    def _plan(self, request: DataRequest, txn: tuple[str, int], answer: Answer) -> _Run:
+    def _plan(
+        self, request: DataRequest, txn: tuple[str, int], answer: Answer, since_ns: int
+    ) -> _Run:
         """What each group has to do. Raises KeyspaceUnknown, NoShard, ValueTooLarge."""
         batch, map = request.batch, self._node.map
         batch.keyspaces = request.keyspaces or [request.keyspace] * len(batch)
@@ -181,7 +191,8 @@ class Transactions(TimedPart):
             parts.setdefault(shard.group, []).append(i)
         client, number = self._node.request_ids.next()
         id = f"{self._node.config.id}/{client}:{number}"
-        run = _Run(id, txn, home, batch, fingerprint(request), answer, self._node.now_ns)
+        again = partial(self._begin, request, txn, answer, since_ns)
+        run = _Run(id, txn, home, batch, fingerprint(request), answer, since_ns, again)
         pieces = {group: self._cut(batch, positions) for group, positions in parts.items()}
         if len(pieces[first.group]) == 1:
             run.own = sorted(pieces.pop(first.group)[0])
@@ -282,14 +293,30 @@ class Transactions(TimedPart):
             # Load is no judgement. Only this attempt ends, so the client can send the same request again.
             self._end(run, run.refusal)
             return self._settle(run, commit=False)
+        if isinstance(run.refusal, WrongShard | NoShard):
+            return self._begin_again(run)
         order = run.order(ABORTED, refused=run.refused, took_ms=self._took_ms(run))
         return self._ask(order, partial(self._on_aborted, run))
+
+    def _begin_again(self, run: _Run) -> None:
+        """A key is not where this attempt has planned it, and the attempt is not decided. Its holds go at once, because
+        a move may wait for them."""
+        node = self._node
+        node.fetch_map()
+        if node.now_ns + AGAIN_NS < run.since_ns + node.answer_within_ns:
+            self._paused.append(self._runs.pop(run.id))
+            self._timers.start_once(AGAIN, node.now_ns + AGAIN_NS)
+        else:
+            self._end(run, WrongShard("a shard of the transaction is changing; send it again"))
+        self._settle(run, commit=False)
 
     def _took_ms(self, run: _Run) -> int:
         return (self._node.now_ns - run.since_ns) // MILLISECOND_NS
 
     def _on_aborted(self, run: _Run, winner: str | None, failure: BusKVError | None) -> None:
         refusal = run.refusal
+        if isinstance(failure, WrongShard | NoShard):
+            return self._begin_again(run)
         if failure is not None:
             self._end(run, failure)
         elif isinstance(refusal, RequestError):
@@ -304,6 +331,7 @@ class Transactions(TimedPart):
             self._end(run, Conflict(f"a group could not take part: {refusal.message}"))
         if failure is None:  # else it may be committed: every group with a hold of it will ask
             self._settle(run, commit=winner == run.id)
+        return None
 
     def _end(self, run: _Run, result: Result) -> None:
         self._runs.pop(run.id, None)
@@ -321,13 +349,37 @@ class Transactions(TimedPart):
                 return then(bytes(first.get("value") or b"").decode(), None)
             return then(None, None if isinstance(failure, PreconditionFailed) else failure)
 
-        # The decisions of a deleted shard stay with its group (T5).
-        stretch = self._node.map.stretch_of(*order.home)
-        is_served = stretch is not None and stretch.is_ok and stretch.group == order.groups[0][0]
-        home = order.home if is_served else None
+        group, home = self._judge_of(order)
+        if home is None:
+            order = order._replace(handed=self._node.map.handed(group[0]))
         batch = joined(_one(b.DECIDE, home), _one(b.ABORT, home, order.encode()))
         batch.traces = order.traces(2)
-        self._send(order.groups[0], batch, on_results, order.txn)
+        self._send(group, batch, on_results, order.txn)
+
+    def _judge_of(self, order: Order) -> tuple[GroupId, Place | None]:
+        """The group that knows the request_id of a transaction, and the home key unless that is deleted (T5).
+
+        The id goes where the home key goes, and stays where it is deleted. The key does not move while a decision is
+        unsettled. But once `was` has ended, a deleted key may be created anywhere.
+        """
+        map, (name, key) = self._node.map, order.home
+        shard = map.shard_of(name, key)
+        former = [
+            was.group for was in map.was
+            if was.keyspace == name and was.group in map.groups
+            and was.start <= (at := position_of(was.policy, key)) and (not was.end or at < was.end)
+        ]  # fmt: skip
+        former.sort(key=lambda id: id != order.groups[0][0])
+        id = shard.group if shard else next(iter(former), "")
+        is_old = order.took_ms > self._node.knobs.dedup_window_ms * 0.9
+        if not id or not self._exists(order.groups[0]) or (is_old and id != order.groups[0][0]):
+            return order.groups[0], None
+        is_served = shard is not None and shard.state in (ShardState.OK, ShardState.MOVING)
+        return (id, map.groups[id].created), order.home if is_served else None
+
+    def _exists(self, group: GroupId) -> bool:
+        known = self._node.map.groups.get(group[0])
+        return known is not None and known.created == group[1]
 
     def _settle(self, run: _Run, *, commit: bool) -> None:
         self._settle_all(run.order(SETTLE, commit=commit))
@@ -358,7 +410,10 @@ class Transactions(TimedPart):
         settling.has_failed |= failure is not None and not isinstance(failure, NoShard)
         return self._done(settling)
 
-    def _settle_again(self) -> None:
+    def _try_again(self) -> None:
+        paused, self._paused = self._paused, []
+        for run in paused:
+            run.again()
         later, self._later = self._later, []
         for settling, again in later:
             again()
@@ -394,7 +449,7 @@ class Transactions(TimedPart):
         """Have a group execute an atomic batch, as a request of this node if it has no id. NO_SHARD: the group is
         deleted."""
         (name, created), map = group, self._node.map
-        if name not in map.groups or map.groups[name].created != created:
+        if not self._exists(group):
             failure: BusKVError = NoShard(f"the shards of group {name} are deleted")
             if created > map.last_epoch:
                 self._node.fetch_map()
@@ -418,7 +473,7 @@ class Transactions(TimedPart):
     def on_deadline(self, now_ns: int) -> None:
         for group in self._timers.pop_due(now_ns):
             if group in (FORGET, AGAIN):
-                self._forget() if group == FORGET else self._settle_again()
+                self._forget() if group == FORGET else self._try_again()
                 continue
             replica = self._node.serving(group)
             before_ns = self._seen_ns.pop(group, {})
@@ -469,7 +524,7 @@ class Transactions(TimedPart):
 
         def on_decision(winner: str | None, failure: BusKVError | None) -> None:
             is_orphan = isinstance(failure, NoShard | KeyspaceUnknown)
-            if is_orphan and order.took_ms < ORPHAN_MS:
+            if is_orphan and (order.took_ms < ORPHAN_MS or self._exists(order.groups[0])):
                 return
             if failure is None or not failure.retriable:  # what is forgotten has long been settled
                 settle_one(order._replace(what=SETTLE, commit=winner == order.run))

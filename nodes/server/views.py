@@ -191,7 +191,7 @@ def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -
 
 
 def _shard_stats(node: Context, beats: dict[str, Heartbeat]) -> list[dict[str, Any]]:
-    """The estimates of the primaries. A shard is hot above `split_load`, or above what HOT says where that is off."""
+    """The estimates of the primaries. A shard is hot above `split_load`, or above what HOT says."""
     shards: list[dict[str, Any]] = []
     for group in node.map.groups.values():
         primary = group.member(group.primary)
@@ -208,7 +208,8 @@ def _shard_stats(node: Context, beats: dict[str, Heartbeat]) -> list[dict[str, A
                 }
             )  # fmt: skip
     mean = sum([shard["load"] or 0 for shard in shards]) / max(len(shards), 1)
-    busy = settings_of(node.map, node.knobs).split_load or max(HOT * mean, HOT_MIN)
+    busy = max(HOT * mean, HOT_MIN)
+    busy = min(settings_of(node.map, node.knobs).split_load or busy, busy)
     return [{**shard, "hot": (shard["load"] or 0) > busy} for shard in shards]
 
 

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
-FORMAT_VERSION = 6
+FORMAT_VERSION = 7
 LOG_NAME = "log.sqlite"
 LOCK_NAME = "LOCK"
 STALL_RETRY_S = 0.2

@@ -35,6 +35,7 @@ from bus_kv.core.machine import (
     Sql,
 )  # fmt: skip
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.threads import NamedThread
 from nodes.storage.log import STALL_RETRY_S, DiskError, DiskFull
@@ -51,8 +52,7 @@ from nodes.storage.state_file import (
     set_aside,
 )
 from nodes.storage.state_flush import FlushWriter
-from nodes.storage.state_queries import Reader, clients_of
-from nodes.storage.state_ranges import in_the_way
+from nodes.storage.state_queries import NoPart, Reader, clients_of
 from nodes.storage.state_retention import Retention
 from nodes.storage.state_scan import Scans
 
@@ -94,6 +94,10 @@ CHECKPOINT_RETRY_S = 1.0
 DELETION_PAUSE = 2
 """The next slice of dead rows is deleted after so many times the duration of the last one."""
 DELETION_RETRY_S = 2.0
+URGENT_S = 1.0
+"""Upkeep waits so long after an urgent flush: the next step of the hand-over is about to come."""
+PUT_OFF_MAX_S = 10.0
+"""Hand-overs may follow one another for ever. After so long upkeep has one turn."""
 FREED_AT_ONCE = 256
 """Operations of a flush that is done; it takes some 50 us."""
 FREEING_PAUSE_S = 0.0005
@@ -165,7 +169,11 @@ class StateStore:
         """Of operations, since the last checkpoint."""
         self._retention_due_ns = 0
         self._deletion_due_ns = 0
-        self._writer = FlushWriter(self._file.cursor(), self._file.expect)
+        self._urgent_until_ns = 0
+        self._looked_after_ns = self._clock.now_ns()
+        self._taken_clients: dict[str, list[Any]] = {}
+        """Of the part that was taken last, for a flush that is tried again."""
+        self._writer = FlushWriter(self._file)
         self._lookup_reader, self._page_reader = Reader(self._file), Reader(self._file)
         self._flushes: _Inbox[Flush | Load | Drop] = _Inbox(FLUSHES_MAX)
         self._lookups: _Inbox[PointQuery] = _Inbox(QUERIES_MAX)
@@ -186,14 +194,15 @@ class StateStore:
     # ---- what was there ----
 
     def marks(self) -> dict[str, Mark]:
-        """Up to where each group is on disk."""
+        """Up to where each group and part is on disk."""
         return dict(self._file.known)
 
     def keep_only(self, groups: set[str]) -> None:
-        """Drop what deleted groups have left, before `start`. Raises DiskError."""
+        """Drop what deleted groups have left, before `start`. Parts stay. Raises DiskError."""
         try:
-            for group in sorted(self._file.tables.keys() - groups):
-                self._file.drop_group(group)
+            for group in sorted(self._file.known.keys() - groups):
+                if not is_part(group):
+                    self._file.drop(group)
         except duckdb.Error as error:
             raise explain(self.path, error) from None
 
@@ -201,7 +210,8 @@ class StateStore:
         """Per group, the greatest request number that is known of each client. Raises DiskError."""
         try:
             with self._file.cursor() as cursor:
-                return {id: clients_of(cursor, table) for id, table in self._file.tables.items()}
+                holdings = self._file.holdings.items()
+                return {id: clients_of(cursor, own) for id, own in holdings if not is_part(id)}
         except duckdb.Error as error:
             raise explain(self.path, error) from None
 
@@ -220,6 +230,7 @@ class StateStore:
     def submit(self, effect: Flush | Load | Drop | Query) -> None:
         """Never blocks; the answer is an event, which for a flush comes when it is on disk."""
         if isinstance(effect, Flush | Load | Drop):
+            self._note_urgency(effect)
             taken = self._flushes.offer(effect)
         elif isinstance(effect, Sql):
             taken = self._sqls.offer((self._clock.now_ns(), effect))
@@ -279,6 +290,8 @@ class StateStore:
             return Answered(query.ticket, read(query))
         except SqlRefused as refused:
             return Answered(query.ticket, failure=f"{refused.code}: {refused.message}")
+        except NoPart as error:
+            reason = str(error)
         except duckdb.Error as error:
             if is_corruption(error):
                 self._on_failure(explain(self.path, error))
@@ -289,10 +302,9 @@ class StateStore:
         return Answered(query.ticket, failure=f"the state on disk cannot answer: {reason}")
 
     def _run_sql(self, waited_ns: int, query: Sql) -> list[Any]:
-        tables = {id: table for id, table in self._file.tables.items() if id in query.groups}
         # Closing the cursor ends its transaction.
         with self._file.cursor() as cursor:
-            scans = Scans(cursor, tables, query.shards)
+            scans = Scans(cursor, query.groups, query.shards)
             return self._sql_runner.run(query, waited_ns, scans)
 
     # ---- flushes ----
@@ -306,6 +318,7 @@ class StateStore:
                     answer = self._write_until_done(effect)
                     self.flushes.add(self._clock.now_ns() - began_ns)
                     self._rests_ns = self._clock.now_ns() + int(CHECKPOINT_REST_S * SECOND_NS)
+                    self._note_urgency(effect)
                     self._on_event(answer)
                     self._let_go(effect)
                 self._look_after()
@@ -319,17 +332,26 @@ class StateStore:
             log.exception("the state failed")
             self._on_failure(DiskError(f"the state {self.path} failed: {error!r}"))
 
+    def _note_urgency(self, effect: Flush | Load | Drop) -> None:
+        if isinstance(effect, Flush) and (effect.is_urgent or effect.gives or effect.takes):
+            self._urgent_until_ns = self._clock.now_ns() + int(URGENT_S * SECOND_NS)
+
+    @property
+    def _is_urgent(self) -> bool:
+        return self._clock.now_ns() < self._urgent_until_ns
+
     def _idle_s(self) -> float:
         """How long to wait for a flush."""
-        if not any(mark.dead for mark in self._file.known.values()):
+        if not any(self._file.layout.dead.values()):
             return IDLE_S
-        return min(max(self._deletion_due_ns - self._clock.now_ns(), 0) / SECOND_NS, IDLE_S)
+        due_ns = max(self._deletion_due_ns, self._urgent_until_ns)
+        return min(max(due_ns - self._clock.now_ns(), 0) / SECOND_NS, IDLE_S)
 
     def _write_until_done(self, effect: Flush | Load | Drop) -> Answered:
         """A failure is why a chunk of a snapshot cannot be written: another node has sent it, so it spoils nothing
         here."""
         told, done, failure = "", False, None
-        is_chunk = isinstance(effect, Load) and bool(effect.table)
+        is_chunk = isinstance(effect, Load) and bool(effect.table or effect.mark)
         rows: list[Any] = []
         while not done:
             try:
@@ -358,44 +380,71 @@ class StateStore:
         return Answered(effect.ticket, rows, failure)
 
     def _write(self, effect: Flush | Load | Drop) -> list[Any]:
-        file = self._file
-        if isinstance(effect, Drop):
-            file.drop_group(effect.group)
-            return []
-        if effect.group not in file.tables:
-            file.add_group(effect.group)
-            self._checkpoint()  # a new table is not left to the replay of the file's log
         if isinstance(effect, Flush):
-            return [self._flush(effect)]
-        if effect.table or effect.mark is not None:
-            self._writer.load(effect, file.tables[effect.group])
-            if effect.mark is not None:
-                file.known = {**file.known, effect.group: effect.mark}
+            return self._flush(effect)
+        if isinstance(effect, Drop):
+            self._file.drop(effect.group)
         else:
-            file.clear(effect.group)
+            self._load(effect)
         return []
 
-    def _flush(self, flush: Flush) -> Mark:
-        file, group = self._file, flush.group
-        mark = file.known.get(group, Mark())
-        if mark.last >= flush.mark.last:
-            return mark  # what failed may have been durable before
-        while ranges := in_the_way(flush, mark.dead):
+    def _load(self, load: Load) -> None:
+        mark = self._file.known.get(load.group)
+        if not load.table and load.mark is None:
+            self._file.clear(load.group)
+            self._gain(load.group, load.ranges)
+        elif mark is None or (mark.last and mark != load.mark):
+            raise ValueError("its snapshot is not under way any more")
+        elif load.mark is not None:
+            self._writer.end_load(load.group, load.mark)
+        elif load.chunk:
+            self._writer.load(load)
+
+    def _flush(self, flush: Flush) -> list[Any]:
+        file, group, part = self._file, flush.group, flush.mark.handed.part
+        if group not in file.known:
+            file.clear(group)
+        if file.known[group].last < flush.mark.last:  # else it has failed, but was durable before
+            self._prepare(flush)
+            self._flushed_bytes += self._writer.write(flush)
+        if flush.takes:
+            return [file.known[group], self._taken_clients[part]]
+        return [file.known[group], file.known[part]] if flush.gives else [file.known[group]]
+
+    def _prepare(self, flush: Flush) -> None:
+        file, handed = self._file, flush.mark.handed
+        ranges, own = flush.mark.ranges | flush.lost, file.layout.owners[flush.group].ranges
+        if flush.takes:
+            assert file.known.get(handed.part, Mark()).last, (
+                "H5: a replica gains a part that it has"
+            )
+            ranges -= handed.ranges
+            with file.cursor() as cursor:
+                self._taken_clients = {handed.part: clients_of(cursor, file.holdings[handed.part])}
+        if ranges != own:
+            self._gain(flush.group, ranges - own)
+
+    def _gain(self, name: str, ranges: Ranges) -> None:
+        """Find room for ranges that begin empty. Readers know of it before rows are written there."""
+        if not ranges:
+            return
+        file = self._file
+        space = file.layout.space_for(name, ranges, self._is_urgent)
+        while in_the_way := file.layout.dead.get(space, NO_TOKENS) & ranges:
             if self._closing.is_set():
                 raise _Closed
-            file.delete_dead(group, ranges)
-            mark = file.known[group]
-        mark, written_bytes = self._writer.write(flush, file.tables[group], mark.dead)
-        self._flushed_bytes += written_bytes
-        file.known = {**file.known, group: mark}
-        return mark
+            file.delete_dead(space, in_the_way)
+        is_new = space not in file.layout.dead
+        file.gain(name, space, ranges)
+        if is_new:
+            self._checkpoint()  # a new table is not left to the replay of the file's log
 
     def _let_go(self, effect: Flush | Load | Drop) -> None:
         """Bit by bit, with pauses: freeing all of it in one go would keep the interpreter from as many turns."""
         freed = 0
         while isinstance(effect, Flush) and effect.batches and not self._closing.is_set():
             freed += len(effect.batches.pop().batch)
-            if freed >= FREED_AT_ONCE:
+            if freed >= FREED_AT_ONCE and not (self._flushes and self._is_urgent):
                 freed = 0
                 time.sleep(FREEING_PAUSE_S)
 
@@ -432,6 +481,10 @@ class StateStore:
 
     def _look_after(self) -> None:
         now_ns = self._clock.now_ns()
+        can_wait = now_ns < self._looked_after_ns + PUT_OFF_MAX_S * SECOND_NS
+        if self._is_urgent and can_wait and self._file.wal_bytes() < 2 * self._checkpoint_wal_bytes:
+            return
+        self._looked_after_ns = now_ns
         if now_ns >= self._retention_due_ns:
             self._retention_due_ns = now_ns + int(RETENTION_INTERVAL_S * SECOND_NS)
             self._keep_only()
@@ -447,13 +500,15 @@ class StateStore:
             self._checkpoint()
 
     def _delete_dead(self) -> None:
-        """One slice, if a group has dead rows."""
-        known, began_ns = self._file.known, self._clock.now_ns()
-        group = next((id for id, mark in known.items() if mark.dead), None)
-        if group is None:
+        """One slice of a space that has dead rows, and all spaces without owners."""
+        layout, began_ns = self._file.layout, self._clock.now_ns()
+        spaces = [space for space in layout.dead if space not in layout.owned]
+        spaces += [space for space in layout.owned if layout.dead[space]][:1]
+        if not spaces:
             return
         try:
-            self._file.delete_dead(group, known[group].dead)
+            for space in spaces:
+                self._file.delete_dead(space, layout.dead[space])
             pause_ns = DELETION_PAUSE * (self._clock.now_ns() - began_ns)
         except duckdb.Error as error:
             log.warning("rows of deleted shards are not taken out for now: %s", first_line(error))
@@ -463,7 +518,7 @@ class StateStore:
 
     def _keep_only(self) -> None:
         try:
-            self._file.do(self._retention.apply)
+            self._retention.apply(self._file)
         except duckdb.Error as error:
             log.warning("old operations are not taken out for now: %s", first_line(error))
             self._overcome(error)
@@ -494,8 +549,8 @@ class StateStore:
             log.debug("checkpoint of %d bytes took %d ms; flushes waited", wal_bytes, took_ms)
             self._checkpoint_due_ns = ended_ns + self._checkpoint_interval_ns
             self._checkpoint_again_ns = ended_ns + CHECKPOINT_PAUSE * (ended_ns - began_ns)
-            marks = self._file.known
-            self._on_event(Checkpointed({group: mark.last for group, mark in marks.items()}))
+            marks = self._file.known.items()
+            self._on_event(Checkpointed({id: mark.last for id, mark in marks if not is_part(id)}))
             return
         self._checkpoint_not_before_ns = self._clock.now_ns() + int(CHECKPOINT_RETRY_S * SECOND_NS)
 

@@ -16,18 +16,19 @@ import contextlib
 import os
 import shutil
 import threading
-from dataclasses import fields, replace
+from dataclasses import dataclass, field, fields
+from itertools import count
 from typing import TYPE_CHECKING, TypeVar
 
 import cbor2
 import duckdb
 
-from bus_kv.core.machine import Mark, pairs_of
-from bus_kv.protocol.ranges import Ranges
+from bus_kv.core.machine import Mark, mark_of
+from bus_kv.protocol.ranges import Ranges, is_part
 from nodes.storage.log import DiskError, DiskFull, sync_directory
-from nodes.storage.state_ranges import delete_slice
-from nodes.storage.state_schema import KV_COLUMNS, SAMPLE_HASH, SCHEMA, GroupTable
-from nodes.storage.state_snapshot import clear_group
+from nodes.storage.state_layout import Holding, Layout, decode_layout
+from nodes.storage.state_ranges import delete_slice, delete_space
+from nodes.storage.state_schema import KV_COLUMNS, SAMPLE_HASH, SCHEMA
 from nodes.storage.state_undo import (
     BLOCK_BYTES,
     UNDO_SUFFIX,
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
 
     GoesOn: TypeAlias = Callable[[dict[str, Mark]], bool]
 
-FORMAT_VERSION = 10
+FORMAT_VERSION = 11
 STATE_NAME = "state.duckdb"
 TEMPORARY_NAME = "state.tmp"
 TEMPORARY_SIZE_MAX = "4GB"
@@ -69,6 +70,14 @@ class Invalidated(DiskError):
     """DuckDB has given this attachment of the file up; the file itself may be whole."""
 
 
+@dataclass(frozen=True, slots=True)
+class Change:
+    """What a transaction leaves: the layout, and the marks that are new. An owner that is gone loses its mark."""
+
+    layout: Layout
+    marks: dict[str, Mark] = field(default_factory=dict)
+
+
 class StateFile:
     """Cursors may be asked for by any thread; everything else is for one thread."""
 
@@ -78,11 +87,16 @@ class StateFile:
         """`goes_on` tells whether the node's log goes on from these marks."""
         self.path = directory / STATE_NAME
         self._guard = threading.Lock()
-        self.tables: dict[str, GroupTable] = {}
+        self.layout = Layout()
+        self.holdings: dict[str, Holding] = {}
+        """For any thread. A holding is replaced before another owner writes within its reach, or rows are purged there.
+        So what was read is right if the holding is the same object afterwards."""
+        self._doubtful: list[str] = []
+        """Owners that the last transaction was to clear or remove. It may be durable although it has failed."""
         self.known: dict[str, Mark] = {}
         """Marks of what was told to be flushed."""
-        self.longest: dict[str, int] = {}
-        """Per group, a length that none of its values exceeds."""
+        self.longest: dict[int, int] = {}
+        """Per space, a length that none of its values exceeds."""
         self.is_hashed = False
         """The oplog's key_hash is what this version of DuckDB computes."""
         try:
@@ -99,9 +113,11 @@ class StateFile:
             raise explain(self.path, error) from None
         try:
             self._check(incarnation)
-            self.tables, self.known = self._read_tables(), self.marks()
+            self._recall()
             self._drop_unfinished()
-            self.longest = {group: self._longest(table) for group, table in self.tables.items()}
+            self.longest = {space: self._longest(space) for space in self.layout.owned}
+            last_lot = self._instance.execute("SELECT max(lot) FROM state.lots").fetchall()[0][0]
+            self.lots = count((last_lot or 0) + 1)
         except duckdb.Error as error:
             self.close()
             raise explain(self.path, error) from None
@@ -167,78 +183,82 @@ class StateFile:
 
     def _drop_unfinished(self) -> None:
         """A snapshot that did not come to its end is nothing."""
-        for group, mark in self.known.items():
+        for name, mark in self.known.items():
             if not mark.last:
-                self.clear(group)
+                (self.drop if is_part(name) else self.clear)(name)
 
-    def _read_tables(self) -> dict[str, GroupTable]:
-        rows = self._instance.execute("SELECT group_id, number FROM state.marks").fetchall()
-        return {group: GroupTable(number) for group, number in rows}
-
-    def _longest(self, table: GroupTable) -> int:
-        query = f"SELECT coalesce(max(value_bytes), 0) FROM state.{table.name}"
+    def _longest(self, space: int) -> int:
+        query = f"SELECT coalesce(max(value_bytes), 0) FROM state.kv_{space}"
         return int(self._instance.execute(query).fetchall()[0][0])
 
-    def expect(self, group: str, longest: int) -> None:
+    def expect(self, space: int, longest: int) -> None:
         """Values up to this length are about to be written."""
-        self.longest[group] = max(self.longest.get(group, 0), longest)
+        self.longest[space] = max(self.longest[space], longest)
 
     def cursor(self) -> DuckDBPyConnection:
         """A connection of its own to the instance, for one thread."""
         with self._guard:
             return self._instance.cursor()
 
-    def marks(self) -> dict[str, Mark]:
-        return read_marks(self._instance)
+    def change(
+        self, work: Callable[[DuckDBPyConnection], Change], db: DuckDBPyConnection | None = None
+    ) -> None:
+        """Do the work and store what it leaves, in one transaction. Raises duckdb.Error."""
+        change = transaction(db or self._instance, lambda db: self._store(db, work(db)))
+        marks = {**self.known, **change.marks}
+        self._publish(change.layout, {name: marks[name] for name in change.layout.owners})
 
-    def add_group(self, group: str) -> None:
-        """Make its kv table, and a mark that says that nothing is flushed. Raises duckdb.Error."""
-        table = GroupTable(max([other.number for other in self.tables.values()], default=0) + 1)
+    def _store(self, db: DuckDBPyConnection, change: Change) -> Change:
+        gone = [name for name in self.known if name not in change.layout.owners]
+        self._doubtful = gone + [name for name, mark in change.marks.items() if not mark.last]
+        for name in gone:
+            db.execute("DELETE FROM state.marks WHERE name = ?", [name])
+        for name, mark in change.marks.items():
+            if name in self.known:
+                db.execute("UPDATE state.marks SET mark = ? WHERE name = ?", [_encoded(mark), name])
+            else:
+                db.execute("INSERT INTO state.marks VALUES (?, ?)", [name, _encoded(mark)])
+        if change.layout != self.layout:
+            db.execute("UPDATE state.layout SET layout = ?", [change.layout.encode()])
+        return change
 
-        def create(db: DuckDBPyConnection) -> None:
-            db.execute(f"CREATE TABLE state.{table.name} ({KV_COLUMNS})")
-            row = [group, table.number, _encoded(Mark())]
-            db.execute("INSERT INTO state.marks VALUES (?, ?, 0, ?)", row)
+    def _publish(self, layout: Layout, marks: dict[str, Mark]) -> None:
+        if layout != self.layout:
+            old, new = self.holdings, {name: layout.holding(name) for name in layout.owners}
+            self.holdings = {n: old[n] if old.get(n) == now else now for n, now in new.items()}
+            self.layout = layout
+        self.known, self._doubtful = marks, []
 
-        transaction(self._instance, create)
-        self.tables = {**self.tables, group: table}
+    def clear(self, name: str) -> None:
+        """The owner is there and has nothing, and its mark says so. Raises duckdb.Error."""
+        self.change(lambda _: Change(self.layout.cleared(name), {name: Mark()}))
 
-    def clear(self, group: str) -> None:
-        """Nothing of the group is left, and its mark says so. Raises duckdb.Error."""
+    def drop(self, name: str) -> None:
+        """The owner is not known any more. Raises duckdb.Error."""
+        self.change(lambda _: Change(self.layout.dropped(name)))
 
-        def work(db: DuckDBPyConnection) -> None:
-            clear_group(db, self.tables[group])
-            set_mark(db, group, Mark())
+    def gain(self, name: str, space: int, ranges: Ranges) -> None:
+        """Give an owner ranges that are free in a space, which is made if it is new. Raises duckdb.Error."""
 
-        # First: it may be durable although DuckDB reports a failure.
-        self.known = {**self.known, group: Mark()}
-        transaction(self._instance, work)
+        def work(db: DuckDBPyConnection) -> Change:
+            if space not in self.layout.dead:
+                db.execute(f"CREATE TABLE state.kv_{space} ({KV_COLUMNS})")
+                self.longest[space] = 0
+            return Change(self.layout.gained(name, space, ranges))
 
-    def delete_dead(self, group: str, ranges: Ranges) -> None:
-        """Delete a slice of these dead ranges. With the last one they leave the mark. Raises duckdb.Error."""
+        self.change(work)
 
-        def work(db: DuckDBPyConnection) -> Mark:
-            mark = self.known[group]
-            if delete_slice(db, self.tables[group], ranges):
-                mark = replace(mark, dead=mark.dead - ranges)
-                set_mark(db, group, mark)
-            return mark
+    def delete_dead(self, space: int, ranges: Ranges) -> None:
+        """Delete a slice of these dead ranges, or all of a space without owners. Raises duckdb.Error."""
 
-        self.known = {**self.known, group: transaction(self._instance, work)}
+        def work(db: DuckDBPyConnection) -> Change:
+            if space not in self.layout.owned:
+                delete_space(db, space)
+            elif not delete_slice(db, space, ranges):
+                return Change(self.layout)
+            return Change(self.layout.purged(space, ranges))
 
-    def drop_group(self, group: str) -> None:
-        """Nothing of it is left, nor is it known. Raises duckdb.Error."""
-        if group not in self.tables:
-            return
-        self.clear(group)
-        self.known = {id: mark for id, mark in self.known.items() if id != group}
-
-        def drop(db: DuckDBPyConnection) -> None:
-            db.execute(f"DROP TABLE state.{self.tables[group].name}")
-            db.execute("DELETE FROM state.marks WHERE group_id = ?", [group])
-
-        transaction(self._instance, drop)
-        self.tables = {id: table for id, table in self.tables.items() if id != group}
+        self.change(work)
 
     def wal_bytes(self) -> int:
         try:
@@ -266,16 +286,15 @@ class StateFile:
             self._instance.execute("DETACH state")
         undo_unfinished(self.path)
         self._instance.execute(self._attach_statement)
-        self.tables = self._read_tables()
         self._recall()
 
     def _recall(self) -> None:
         """Take the marks on disk for known: what failed may have been durable before. Raises DiskError."""
-        marks = self.marks()
+        marks = read_marks(self._instance)
         for group, mark in self.known.items():
-            if group not in marks or marks[group].last < mark.last:
+            if group not in self._doubtful and marks.get(group, Mark()).last < mark.last:
                 raise damaged(self.path, f"group {group} has lost what was flushed")
-        self.known = marks
+        self._publish(read_layout(self._instance), marks)
 
     def close(self) -> None:
         with self._guard:
@@ -294,26 +313,16 @@ def _clear(directory: Path) -> None:
 
 
 def read_marks(db: DuckDBPyConnection) -> dict[str, Mark]:
-    rows = db.execute("SELECT group_id, mark FROM state.marks ORDER BY number").fetchall()
-    return {group: _decoded(mark) for group, mark in rows}
+    rows = db.execute("SELECT name, mark FROM state.marks ORDER BY name").fetchall()
+    return {name: mark_of(cbor2.loads(mark)) for name, mark in rows}
 
 
-def set_mark(db: DuckDBPyConnection, group: str, mark: Mark) -> None:
-    """Up to where a group is on disk from now on."""
-    update = "UPDATE state.marks SET time_ms = ?, mark = ? WHERE group_id = ?"
-    db.execute(update, [mark.time_ms, _encoded(mark), group])
+def read_layout(db: DuckDBPyConnection) -> Layout:
+    return decode_layout(db.execute("SELECT layout FROM state.layout").fetchall()[0][0])
 
 
 def _encoded(mark: Mark) -> bytes:
     return cbor2.dumps({field.name: getattr(mark, field.name) for field in fields(mark)})
-
-
-def _decoded(encoded: bytes) -> Mark:
-    mark = Mark(**cbor2.loads(encoded))
-    return replace(
-        mark, lineage=pairs_of(mark.lineage), set_back=pairs_of(mark.set_back),
-        ranges=Ranges(mark.ranges), dead=Ranges(mark.dead),
-    )  # fmt: skip
 
 
 def _last_checkpoint_suffices(directory: Path, goes_on: GoesOn) -> bool:
@@ -354,6 +363,7 @@ def _create(directory: Path, incarnation: str) -> None:
     with duckdb.connect(":memory:") as db:
         db.execute(f"ATTACH {quoted(str(new))} AS state")
         db.execute(SCHEMA)
+        db.execute("INSERT INTO state.layout VALUES (?)", [Layout().encode()])
         db.execute(
             "INSERT INTO state.meta VALUES ('format_version', ?), ('incarnation', ?), "
             f"('key_hash', {SAMPLE_HASH})", [str(FORMAT_VERSION), incarnation],

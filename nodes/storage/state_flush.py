@@ -10,6 +10,7 @@ current, as Python variables are out of reach of a locked instance.
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
@@ -21,24 +22,23 @@ from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.logged import applied_count, told_values
 from bus_kv.protocol.tracing import select_traces, split_context
 from bus_kv.protocol.transactions import order_of
-from nodes.storage.state_file import set_mark, transaction
-from nodes.storage.state_ranges import mark_after, within
-from nodes.storage.state_schema import ROLLED_BACK, key_hash
-from nodes.storage.state_snapshot import largest_in_chunk, write_chunk
+from nodes.storage.state_file import Change, transaction
+from nodes.storage.state_layout import records_in
+from nodes.storage.state_ranges import SIZES, place_among, within
+from nodes.storage.state_schema import HISTORY, OPERATION_BYTES, ROLLED_BACK, key_hash
+from nodes.storage.state_snapshot import rows_in
 from nodes.storage.state_txns import decided_in
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Iterable, Sequence
 
     from duckdb import DuckDBPyConnection
 
     from bus_kv.core.machine import Flush, Load, Mark
     from bus_kv.protocol.logged import LoggedBatch
-    from bus_kv.protocol.ranges import Ranges
-    from nodes.storage.state_schema import GroupTable
+    from nodes.storage.state_file import StateFile
+    from nodes.storage.state_layout import Holding, Segment
 
-OPERATION_BYTES = 64
-"""What an operation takes in the oplog beside its key and value."""
 PIECE_ROWS = 4096
 """Operations whose columns are built at once: some 300 us, in which the event loop can do nothing."""
 PIECE_TXNS = 512
@@ -52,7 +52,15 @@ def _run(value: Any) -> Any:
 
 _NEWEST = pa.schema({"seq": pa.int64()})
 _DELETED = pa.schema({"key": pa.binary()})
-_TRACES = pa.schema({"epoch": pa.int64(), "seq": pa.int64(), "trace_id": pa.string()})
+_TRACES = pa.schema(
+    {
+        "epoch": pa.int64(),
+        "seq": pa.int64(),
+        "time_ms": pa.int64(),
+        "key": pa.binary(),
+        "trace_id": pa.string(),
+    }
+)
 _TXNS = pa.schema(
     {
         "epoch": pa.int64(), "seq": pa.int64(), "place": pa.int32(), "time_ms": pa.int64(),
@@ -90,31 +98,31 @@ epoch, {_SEQ}, time_ms, op, key, {key_hash("key")}, value, client,
 first_number + if(is_txn, 0, place - begin)::UBIGINT, is_txn
 """
 _UPSERT = f"""
-INSERT INTO state.kv_{{number}}
+INSERT INTO state.kv_{{space}}
 SELECT key, value, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
-WHERE {_SEQ} IN (FROM newest)
+WHERE {_SEQ} IN (FROM newest) AND {{is_own}}
 ON CONFLICT (key) DO UPDATE SET
     value = excluded.value, value_bytes = excluded.value_bytes, epoch = excluded.epoch,
     seq = excluded.seq, expires_at = excluded.expires_at
 """
-_DELETE = "DELETE FROM state.kv_{number} USING deleted WHERE kv_{number}.key = deleted.key"
-_LOG = f"INSERT INTO state.oplog SELECT {{number}}, {_LOGGED}, outcome FROM operations"
+_DELETE = """
+DELETE FROM state.kv_{space} USING (FROM deleted WHERE {is_own}) AS own WHERE kv_{space}.key = own.key
+"""
+_LOG = f"""
+INSERT INTO state.oplog SELECT {{space}}, {{lot}}, {_LOGGED}, outcome FROM operations WHERE {{is_own}}
+"""
 _LOG_ROLLED_BACK = f"""
-INSERT INTO state.oplog SELECT {{number}}, {_LOGGED}, {ROLLED_BACK} FROM rolled_back AS told
+INSERT INTO state.oplog SELECT {{space}}, {{lot}}, {_LOGGED}, {ROLLED_BACK} FROM rolled_back AS told
 WHERE {{is_own}} AND NOT EXISTS (
     SELECT 1 FROM state.oplog
-    WHERE oplog.group_number = {{number}} AND oplog.epoch = told.epoch AND oplog.seq = {_SEQ}
+    WHERE oplog.space = {{space}} AND oplog.epoch = told.epoch AND oplog.seq = {_SEQ}
 )
 """
-"""Several replicas may have had it, and each tells it. A range that was lost since has no history."""
-_LOG_PARTS = f"""
-INSERT INTO state.oplog_parts
-SELECT ?, ?, ?, sum(bytes)::BIGINT FROM (
-    SELECT {OPERATION_BYTES} + octet_length(key) + coalesce(octet_length(value), 0) AS bytes FROM operations
-    UNION ALL SELECT {OPERATION_BYTES} + octet_length(key) * (1 + len(tokens)) FROM txns
-)
+"""Several replicas may have had it, and each tells it."""
+_APPEND = "INSERT INTO state.{name} SELECT {space}, {lot}, * FROM {name} WHERE {is_own}"
+_LOT = """
+INSERT INTO state.lots SELECT {space}, {lot}, {head}, count(*), sum(bytes), 1 FROM ({rows}) HAVING count(*) > 0
 """
-"""What a flush has added to the oplog."""
 
 
 class _Source:
@@ -137,19 +145,18 @@ class _Source:
 class FlushWriter:
     """Writes flushes over a cursor of its own."""
 
-    def __init__(self, cursor: DuckDBPyConnection, expect: Callable[[str, int], None]) -> None:
-        """`expect` is told, before values are written, of which group and how long they are at most."""
-        self._cursor, self._expect = cursor, expect
+    def __init__(self, file: StateFile) -> None:
+        self._file, self._cursor = file, file.cursor()
         self._sources = {
             "newest": _Source(_NEWEST), "deleted": _Source(_DELETED),
             "operations": _Source(_OPERATIONS), "requests": _Source(_REQUESTS),
             "rolled_back": _Source(_OPERATIONS), "traces": _Source(_TRACES), "txns": _Source(_TXNS),
         }  # fmt: skip
         for name, source in self._sources.items():
-            cursor.register(name, source)
+            self._cursor.register(name, source)
 
-    def write(self, flush: Flush, table: GroupTable, dead: Ranges) -> tuple[Mark, int]:
-        """All of it or nothing. Returns the new mark, and the bytes of the operations. Raises duckdb.Error."""
+    def write(self, flush: Flush) -> int:
+        """All of it or nothing. Returns the bytes of the operations. Raises duckdb.Error."""
         done, records = flush.batches, flush.records
         undone = {(logged.epoch, logged.first): logged for logged in flush.rolled_back}.values()
         newest = [record[2] for record in records.values() if record is not None]
@@ -159,50 +166,137 @@ class FlushWriter:
             "operations": _operations(done), "requests": _requests(done), "txns": _txns(done),
             "rolled_back": _operations(undone), "traces": _traces([*done, *undone]),
         }  # fmt: skip
-        self._expect(flush.group, _longest(rows["operations"]["value"]))
+        holding = self._file.holdings[flush.group]
+        for segment in holding.segments:
+            self._file.expect(segment.space, _longest(rows["operations"]["value"]))
         for name, source in self._sources.items():
             source.rows = rows[name]
 
-        def write(db: DuckDBPyConnection) -> Mark:
-            self._write(db, table.number, flush.mark)
-            mark = mark_after(db, table, flush, dead)
-            set_mark(db, flush.group, mark)
-            return mark
-
         try:
-            return transaction(self._cursor, write), _bytes(rows["operations"])
+            self._file.change(lambda _: self._write(flush, holding), self._cursor)
+            return _bytes(rows["operations"])
         finally:
             for source in self._sources.values():
                 source.clear()
 
-    def _write(self, db: DuckDBPyConnection, number: int, mark: Mark) -> None:
-        counts = {name: source.rows.num_rows for name, source in self._sources.items()}
-        if counts["rolled_back"]:
-            db.execute(_LOG_ROLLED_BACK.format(number=number, is_own=within(mark.ranges)))
-        if counts["newest"]:
-            written = db.execute(_UPSERT.format(number=number)).fetchall()[0][0]
-            assert written == counts["newest"], "F1: the records are the newest of the operations"
-        if counts["deleted"]:
-            db.execute(_DELETE.format(number=number))
-        if counts["operations"]:
-            db.execute(_LOG.format(number=number))
-        if counts["operations"] or counts["txns"]:
-            db.execute(_LOG_PARTS, [number, mark.last, mark.time_ms])
-        for name in ("txns", "traces", "requests"):
-            if counts[name]:
-                db.execute(f"INSERT INTO state.{name} SELECT {number}, * FROM {name}")
+    def _write(self, flush: Flush, holding: Holding) -> Change:
+        written = 0
+        for segment in holding.segments:
+            where = {"space": segment.space, "is_own": _is_own(segment)}
+            written += self._run("newest", _UPSERT.format(**where))
+            self._run("deleted", _DELETE.format(**where))
+            self._write_history(flush, holding.number, segment)
+        newest = self._sources["newest"].rows.num_rows
+        assert written == newest, "F1, R11: the records are the newest operations, of own keys"
+        self._run(
+            "requests", f"INSERT INTO state.requests SELECT {holding.number}, * FROM requests"
+        )
+        return self._change(flush, records_in(holding.segments))
 
-    def load(self, load: Load, table: GroupTable) -> None:
-        """Write a chunk of a snapshot, or the mark that ends it. Raises duckdb.Error."""
-        if load.mark is not None:
-            return set_mark(self._cursor, load.group, load.mark)
-        self._expect(load.group, largest_in_chunk(load))
-        return write_chunk(self._cursor, load, table)
+    def _run(self, source: str, statement: str) -> int:
+        """Unless its source is empty. Returns how many rows it has changed."""
+        if not self._sources[source].rows.num_rows:
+            return 0
+        return int(self._cursor.execute(statement).fetchall()[0][0])
+
+    def _write_history(self, flush: Flush, number: int, segment: Segment) -> None:
+        lot = {"space": segment.space, "lot": next(self._file.lots)}
+        is_own, sizes, mark = _is_own(segment), [], flush.mark
+        if flush.rolled_back:  # a range that was lost since has no history
+            ranges = self._file.layout.owners[flush.group].spaces[segment.space]
+            is_own = f"{place_among(ranges)} % 2 = 1"
+        for name, table, statement in (
+            ("rolled_back", "oplog", _LOG_ROLLED_BACK), ("operations", "oplog", _LOG),
+            ("txns", "txns", _APPEND), ("traces", "traces", _APPEND),
+        ):  # fmt: skip
+            own = _is_own(segment) if name == "operations" else is_own
+            if self._run(name, statement.format(name=name, is_own=own, **lot)):
+                sizes.append(f"SELECT {HISTORY[table]} AS bytes FROM {name} WHERE {own}")
+        if sizes:
+            head = f"{number}, false, {mark.epoch}, {mark.last}, {mark.time_ms}"
+            self._cursor.execute(_LOT.format(head=head, rows=" UNION ALL ".join(sizes), **lot))
+
+    def _change(self, flush: Flush, records: str | None) -> Change:
+        """What a flush leaves once its rows are written."""
+        layout, group, mark, marks = self._file.layout, flush.group, flush.mark, {}
+        part = mark.handed.part
+        if flush.recount:
+            mark = self._counted(mark, records, "true")
+        if flush.lost or flush.gives:
+            lost = self._counted(mark, records, within(flush.lost))
+            mark = _plus(mark, -lost.keys, -lost.data_bytes)
+            if flush.gives:
+                marks[part] = replace(lost, ranges=mark.handed.ranges, held=b"")
+                layout = layout.given(group, flush.lost, part, (mark.epoch, mark.last))
+            else:
+                layout = layout.lost(group, flush.lost)
+        if flush.takes:
+            taken = self._file.known[part]
+            mark = _plus(mark, taken.keys, taken.data_bytes)
+            layout = layout.taken(group, part, (taken.epoch, taken.last))
+        return Change(layout, {group: mark, **marks})
+
+    def _counted(self, mark: Mark, records: str | None, condition: str) -> Mark:
+        statement = f"SELECT {SIZES} FROM {records} WHERE {condition}"
+        keys, data_bytes = self._cursor.execute(statement).fetchall()[0] if records else (0, 0)
+        return replace(mark, keys=keys, data_bytes=data_bytes)
+
+    def load(self, load: Load) -> None:
+        """Write a chunk of a snapshot, all of it or nothing. Raises as `rows_in` does."""
+        holding = self._file.holdings[load.group]
+        rows, longest = rows_in(self._cursor, load, holding)
+        for segment in holding.segments:
+            self._file.expect(segment.space, longest)
+        # Not within the transaction: what is aborted can only be rolled back.
+        self._cursor.register("chunk", rows)
+        try:
+            transaction(self._cursor, lambda db: self._load(db, load.table, rows, holding))
+        finally:
+            self._cursor.unregister("chunk")
+
+    def _load(self, db: DuckDBPyConnection, name: str, rows: Any, holding: Holding) -> None:
+        if name in ("requests", "clients"):
+            db.execute(f"INSERT INTO state.{name} SELECT {holding.number}, * FROM chunk")
+            return
+        (segment,) = holding.segments
+        own = f"FROM chunk WHERE {_is_own(segment)}"
+        if name == "kv":
+            if db.execute(f"INSERT INTO {segment.table} {own}").fetchall()[0][0] < rows.num_rows:
+                raise ValueError("it has keys outside the ranges of its snapshot")
+            return
+        lot = next(self._file.lots)
+        local = f"{segment.space} AS space, {lot} AS lot"
+        if name == "oplog":
+            local += f", {key_hash('key')} AS key_hash"
+        db.execute(f"INSERT INTO state.{name} BY NAME SELECT {local}, * {own}")
+        head = f"{holding.number}, true, max(epoch), {int(rows['seq'][-1].as_py())}, max(time_ms)"
+        sizes = f"SELECT epoch, time_ms, {HISTORY[name]} AS bytes {own}"
+        db.execute(_LOT.format(space=segment.space, lot=lot, head=head, rows=sizes))
+
+    def end_load(self, name: str, mark: Mark) -> None:
+        """The snapshot is whole. Raises duckdb.Error."""
+
+        def work(db: DuckDBPyConnection) -> Change:
+            # History from before log time was set back would be kept until that time comes again.
+            update = "UPDATE state.lots SET time_ms = $1 WHERE owner = $2 AND time_ms > $1"
+            db.execute(update, [mark.time_ms, self._file.holdings[name].number])
+            return Change(self._file.layout, {name: mark})
+
+        self._file.change(work)
 
     def close(self) -> None:
         for name in self._sources:
             self._cursor.unregister(name)
         self._cursor.close()
+
+
+def _is_own(segment: Segment) -> str:
+    """The condition for rows of an Arrow table. DuckDB cannot push this form down to Arrow."""
+    return "true" if segment.is_alone else f"{place_among(segment.reach)} % 2 = 1"
+
+
+def _plus(mark: Mark, keys: int, data_bytes: int) -> Mark:
+    return replace(mark, keys=mark.keys + keys, data_bytes=mark.data_bytes + data_bytes)
 
 
 def _bytes(operations: Any) -> int:
@@ -317,13 +411,16 @@ def _places(count: int) -> Any:
 
 def _traces(batches: Iterable[LoggedBatch]) -> Any:
     """The applied operations of sampled requests."""
-    rows: list[tuple[int, int, str]] = []
+    rows: list[tuple[Any, ...]] = []
     for logged in batches:
         if logged.batch.traces:
             applied = [i for i, outcome in enumerate(logged.outcomes) if outcome in APPLIED]
             for first, end, context in select_traces(logged.batch.traces, applied):
-                seqs = range(logged.first + first, logged.first + end)
-                rows += [(logged.epoch, seq, split_context(context)[0]) for seq in seqs]
+                keys, trace_id = logged.batch.keys, split_context(context)[0]
+                rows += [
+                    (logged.epoch, logged.first + i, logged.time_ms, keys[applied[i]], trace_id)
+                    for i in range(first, end)
+                ]
     return _rows(_TRACES, rows)
 
 

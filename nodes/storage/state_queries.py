@@ -31,10 +31,11 @@ from bus_kv.core.machine import (
     Unread,
 )
 from bus_kv.knobs import NUMBER_MAX
-from bus_kv.protocol.ranges import PREFIX_BYTES, keyspace_in, token_range
-from nodes.storage.state_ranges import SIZES, alive, place_among
+from bus_kv.protocol.ranges import PREFIX_BYTES, is_part, keyspace_in, token_range
+from nodes.storage.state_layout import NOTHING, Holding, records_in
+from nodes.storage.state_ranges import SIZES, place_among
 from nodes.storage.state_schema import OP_NAME, ROLLED_BACK, USER_KEY, in_range, key_hash
-from nodes.storage.state_snapshot import read_chunk
+from nodes.storage.state_snapshot import ChunkReader
 from nodes.storage.state_txns import present
 
 if TYPE_CHECKING:
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
 
     from bus_kv.core.machine import PointQuery
     from nodes.storage.state_file import StateFile
-    from nodes.storage.state_schema import GroupTable
 
     Row: TypeAlias = tuple[Any, ...]
 
@@ -84,15 +84,17 @@ class _Walk:
     position: int = 0
 
 
-def clients_of(db: DuckDBPyConnection, table: GroupTable | None) -> list[Row]:
+class NoPart(Exception):
+    """A part is asked for that has been taken or dropped, or is not whole yet."""
+
+
+def clients_of(db: DuckDBPyConnection, holding: Holding) -> list[Row]:
     """Clients whose requests are known, with the newest number of each. Raises duckdb.Error."""
-    if table is None:
-        return []
     return db.execute(
         f"""
         SELECT client, max(number) FROM (
-            SELECT client, last AS number FROM state.requests WHERE {table.own_rows}
-            UNION ALL SELECT client, floor FROM state.clients WHERE {table.own_rows}
+            SELECT client, last AS number FROM state.requests WHERE {holding.own_requests}
+            UNION ALL SELECT client, floor FROM state.clients WHERE {holding.own_floors}
         ) GROUP BY client
         """
     ).fetchall()
@@ -102,50 +104,64 @@ def clients_of(db: DuckDBPyConnection, table: GroupTable | None) -> list[Row]:
 class Reader:
     file: StateFile
     _cursor: DuckDBPyConnection = field(init=False)
+    _chunks: ChunkReader = field(init=False)
+    _holding: Holding = NOTHING
+    """Of the group whose query is being answered."""
     _walks: dict[str, _Walk] = field(default_factory=dict)
     _positions: count[int] = field(default_factory=lambda: count(1))
 
     def __post_init__(self) -> None:
         self._cursor = self.file.cursor()
+        self._chunks = ChunkReader(self._cursor)
 
     def answer(self, query: PointQuery) -> list[Any]:
-        """Rows as the query's class says. Raises duckdb.Error."""
+        """Rows as the query's class says. It is read again if the group's holding has changed meanwhile. Raises
+        duckdb.Error and NoPart."""
+        while True:
+            self._holding = self.file.holdings.get(query.group, NOTHING)
+            try:
+                rows = self._answer(query)
+            except duckdb.Error:
+                if self._holding is self.file.holdings.get(query.group, NOTHING):
+                    raise
+            else:
+                if self._holding is self.file.holdings.get(query.group, NOTHING):
+                    return rows
+
+    def _answer(self, query: PointQuery) -> list[Any]:
         answers: dict[type, Callable[[Any], list[Any]]] = {
             Lookup: self._lookup, RangeRead: self._range, RangeCount: self._count,
             KeysAfter: self._keys_after, Expiring: self._expiring, RequestsOf: self._requests_of,
             HistoryOf: self._history_of, SnapshotRead: self._chunk, MiddleKey: self._middle,
             SaveRecords: self._save, RangeSizes: self._sizes,
-            ClientsOf: lambda asked: clients_of(self._cursor, self.file.tables.get(asked.group)),
+            ClientsOf: lambda _: clients_of(self._cursor, self._holding),
         }  # fmt: skip
         return answers[type(query)](query)
 
     def _chunk(self, query: SnapshotRead) -> list[Any]:
         mark = self.file.known.get(query.group, Mark())
-        return read_chunk(self._cursor, self.file.tables.get(query.group), mark, query)
+        if is_part(query.group) and not (mark.last and self._holding.number):
+            raise NoPart(f"it has no part {query.group}; begin the snapshot anew")
+        return self._chunks.read(self._holding, mark, query)
 
     def _fetch(self, statement: str, parameters: list[Any]) -> list[Row]:
         return self._cursor.execute(statement, parameters).fetchall()
 
-    def _table(self, group: str) -> str | None:
-        table = self.file.tables.get(group)
-        return f"state.{table.name}" if table else None
-
     # ---- records ----
 
     def _lookup(self, query: Lookup) -> list[Any]:
-        table = self._table(query.group)
-        if table is None:
+        if not self._holding.segments:
             return [len(query.whole)]
         rows: list[Row] = []
         for at in range(0, len(query.heads), LOOKUP_CHUNK_KEYS):
-            heads = self._of_keys(table, "value_bytes", query.heads[at : at + LOOKUP_CHUNK_KEYS])
+            heads = self._of_keys("value_bytes", query.heads[at : at + LOOKUP_CHUNK_KEYS])
             rows += [(key, Unread(value_bytes), *rest) for key, value_bytes, *rest in heads]
         reached, room = 0, query.bytes_max
         pace = room // (self._mean_bytes(query.group) + 1) + 1
         while reached < len(query.whole) and room > 0:
             piece = query.whole[reached : reached + min(pace, LOOKUP_CHUNK_KEYS)]
-            keys = self._readable(query.group, table, piece, room)
-            found = {row[0]: row for row in self._of_keys(table, "value", keys)}
+            keys = self._readable(piece, room)
+            found = {row[0]: row for row in self._of_keys("value", keys)}
             for row in map(found.get, keys):
                 reached += 1
                 if row is not None:
@@ -156,24 +172,29 @@ class Reader:
             pace *= 2
         return [reached, *rows]
 
-    def _readable(self, group: str, table: str, keys: list[bytes], room: int) -> list[bytes]:
+    def _readable(self, keys: list[bytes], room: int) -> list[bytes]:
         """The first of these keys: as many as have values that can be read at once, or come to `room`."""
-        if len(keys) * self.file.longest[group] <= PIECE_BYTES:
+        longest = max([self.file.longest[segment.space] for segment in self._holding.segments])
+        if len(keys) * longest <= PIECE_BYTES:
             return keys
-        sizes = {row[0]: row[1] for row in self._of_keys(table, "value_bytes", keys)}
+        sizes = {row[0]: row[1] for row in self._of_keys("value_bytes", keys)}
         for i, key in enumerate(keys):
             room -= sizes.get(key, 0)
             if room <= 0:
                 return keys[: i + 1]
         return keys
 
-    def _of_keys(self, table: str, value: str, keys: list[bytes]) -> list[Row]:
+    def _of_keys(self, value: str, keys: list[bytes]) -> list[Row]:
         """Records of these keys, with this column for the value: a length costs next to nothing."""
-        return self._fetch(
-            f"SELECT key, {value}, epoch, seq, expires_at FROM {table} "
-            f"WHERE key IN ({','.join('?' * len(keys))})",
-            keys,
-        )
+        rows: list[Row] = []
+        for segment in self._holding.segments:
+            if own := keys if segment.is_alone else [*filter(segment.reach.has, keys)]:
+                rows += self._fetch(
+                    f"SELECT key, {value}, epoch, seq, expires_at FROM {segment.table} "
+                    f"WHERE key IN ({','.join('?' * len(own))})",
+                    own,
+                )
+        return rows
 
     def _mean_bytes(self, group: str) -> int:
         """Of a key and its value."""
@@ -181,7 +202,7 @@ class Reader:
         return mark.data_bytes // max(mark.keys, 1)
 
     def _range(self, query: RangeRead) -> list[Row]:
-        table = self._table(query.group)
+        table = records_in(self._holding.between(query.start, query.end))
         if table is None:
             return []
         mean_bytes = self._mean_bytes(query.group) if query.values else 0
@@ -198,7 +219,8 @@ class Reader:
     ) -> list[Row]:
         """The table is not in order of keys, so this looks at all of them, and at the values of those that it takes.
 
-        DuckDB picks few rows in passing, but would sort all for many; so for these the last key is found first.
+        DuckDB picks few rows in passing, but would sort all for many, and read all values of several tables. Then the
+        last key is found first.
         """
         beyond, order, first = ("<", "DESC", "max") if query.reverse else (">", "ASC", "min")
         conditions, keys = self._asked(query)
@@ -207,7 +229,7 @@ class Reader:
             keys.append(after[0])
         value = "value" if query.values else "NULL"
         with self._snapshot():
-            if rows_max > TOP_ROWS_MAX:
+            if rows_max > TOP_ROWS_MAX or len(self._holding.between(query.start, query.end)) > 1:
                 last = self._fetch(
                     f"SELECT {first}(key, {rows_max})[-1] FROM {table} "
                     f"WHERE {' AND '.join(conditions)}",
@@ -233,7 +255,7 @@ class Reader:
                 self._cursor.execute("ROLLBACK")
 
     def _count(self, query: RangeCount) -> list[int]:
-        table = self._table(query.group)
+        table = records_in(self._holding.between(query.start, query.end))
         if table is None:
             return [0]
         conditions, keys = self._asked(query)
@@ -241,10 +263,10 @@ class Reader:
         return [self._fetch(f"SELECT count(*) FROM {table} WHERE {where}", keys)[0][0]]
 
     def _expiring(self, query: Expiring) -> list[Row]:
-        table = self._table(query.group)
+        table = records_in(self._holding.segments)
         if table is None:
             return []
-        conditions = [self._alive(query.group), "expires_at >= ?", "(expires_at > ? OR key > ?)"]
+        conditions = ["expires_at >= ?", "(expires_at > ? OR key > ?)"]
         parameters = [query.after[0], *query.after]
         with self._snapshot():
             # As with the keys of a range, the last of them is found first: DuckDB would sort many more.
@@ -272,23 +294,17 @@ class Reader:
         has_not_ended, held = present(mark)
         return [*conditions, has_not_ended, *wanted[0]], [*keys, *held, *wanted[1]]
 
-    def _alive(self, group: str) -> str:
-        return alive(self.file.known.get(group, Mark()))
-
     def _sizes(self, query: RangeSizes) -> list[Row]:
-        table, sizes = self._table(query.group), {}
+        table, sizes = records_in(self._holding.segments), {}
         if table is not None:
             place = place_among([bound for pair in query.ranges for bound in pair])
-            rows = self._fetch(
-                f"SELECT {place}, {SIZES} FROM {table} WHERE {self._alive(query.group)} GROUP BY 1",
-                [],
-            )
+            rows = self._fetch(f"SELECT {place}, {SIZES} FROM {table} GROUP BY 1", [])
             sizes = {row[0]: row[1:] for row in rows}
         return [sizes.get(2 * i + 1, (0, 0)) for i in range(len(query.ranges))]
 
     def _middle(self, query: MiddleKey) -> list[bytes]:
         """Of a sample, which is all of them when they are few."""
-        table = self._table(query.group)
+        table = records_in(self._holding.between(query.start, query.end))
         if table is None:
             return []
         conditions, keys = in_range(query.start, query.end)
@@ -304,10 +320,10 @@ class Reader:
 
     def _save(self, query: SaveRecords) -> list[str]:
         """A file that is there already is written anew."""
-        table, mark = self._table(query.group), self.file.known.get(query.group, Mark())
+        table, mark = records_in(self._holding.segments), self.file.known.get(query.group, Mark())
         if table is None or not mark.last:
             return []
-        paths, records = [], f"FROM {table} WHERE {alive(mark)}"
+        paths, records = [], f"FROM {table}"
         for (prefix,) in self._fetch(
             f"SELECT DISTINCT key[:{PREFIX_BYTES}] {records} ORDER BY 1", []
         ):
@@ -315,7 +331,7 @@ class Reader:
             name = f"{query.group}-{query.keyspaces.get(prefix, number)}-{mark.epoch}-{mark.last}"
             paths.append(self.file.path.with_name(f"{name}.parquet"))
             columns = f"{USER_KEY[policy]} AS key, value, epoch, seq, expires_at"
-            statement = f"SELECT {columns} FROM ({records} AND key >= ? AND key < ?)"
+            statement = f"SELECT {columns} FROM ({records} WHERE key >= ? AND key < ?)"
             self._write_file(paths[-1], statement, [*token_range(prefix)])
         return [*map(str, paths)]
 
@@ -340,7 +356,7 @@ class Reader:
         its part whenever that is read, whatever is flushed or checkpointed in between. A position names what follows; a
         walk that is lost starts over, and keys are told again.
         """
-        table = self._table(query.group)
+        table = records_in(self._holding.segments)
         if table is None:
             return []
         walk = self._walks.get(query.group)
@@ -348,7 +364,7 @@ class Reader:
             keys = self.file.known.get(query.group, Mark()).keys
             walk = self._walks[query.group] = _Walk(keys // PART_KEYS + 1)
         while walk.offset >= len(walk.keys) and walk.part < walk.parts:
-            walk.keys = self._part(query.group, table, walk.part, walk.parts)
+            walk.keys = self._part(table, walk.part, walk.parts)
             walk.part, walk.offset = walk.part + 1, 0
         page = walk.keys[walk.offset : walk.offset + query.count].to_pylist()
         if not page:
@@ -358,10 +374,9 @@ class Reader:
         walk.position = next(self._positions)
         return [(walk.position, page)]
 
-    def _part(self, group: str, table: str, part: int, parts: int) -> Any:
+    def _part(self, table: str, part: int, parts: int) -> Any:
         """An Arrow column: a tenth of what the keys would take as objects."""
-        where = f"{self._alive(group)} AND hash(key) % {parts} = {part}"
-        statement = f"SELECT key FROM {table} WHERE {where}"
+        statement = f"SELECT key FROM {table} WHERE hash(key) % {parts} = {part}"
         table_of_keys: Any = self._cursor.sql(statement).to_arrow_table()
         return table_of_keys.column(0)
 
@@ -377,18 +392,17 @@ class Reader:
 
     def _requests_of(self, query: RequestsOf) -> list[Any]:
         """In one snapshot: what leaves the one table has entered the other."""
-        table = self.file.tables.get(query.group)
-        if table is None:
-            return [-1]
+        holding = self._holding
+        once = "DISTINCT ON (epoch, first_seq)" if holding.sources else ""
         with self._snapshot():
             floors = self._fetch(
-                f"SELECT max(floor) FROM state.clients WHERE {table.own_rows} AND client = ?",
+                f"SELECT max(floor) FROM state.clients WHERE {holding.own_floors} AND client = ?",
                 [query.client],
             )
             rows = self._fetch(
-                "SELECT numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, told "
+                f"SELECT {once} numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, told "
                 "FROM state.requests WHERE last >= ? AND first <= ? AND client = ? "
-                f"AND {table.own_rows} LIMIT {REQUESTS_MAX + 1}",
+                f"AND {holding.own_requests} LIMIT {REQUESTS_MAX + 1}",
                 [query.first, query.last, query.client],
             )
         if len(rows) > REQUESTS_MAX:
@@ -397,12 +411,12 @@ class Reader:
         return [-1 if floor is None else floor, *map(_run, rows)]
 
     def _history_of(self, query: HistoryOf) -> list[Row]:
-        table = self.file.tables.get(query.group)
-        if table is None:
+        spaces = [s.space for s in self._holding.segments if s.reach.has(query.key)]
+        if not spaces:
             return []
 
         def piece(after: Row | None, rows_max: int) -> list[Row]:
-            conditions = ["key = ?", table.own_rows, f"outcome <> {ROLLED_BACK}"]
+            conditions = ["key = ?", f"space = {spaces[0]}", f"outcome <> {ROLLED_BACK}"]
             parameters: list[Any] = [query.key]
             if self.file.is_hashed:
                 conditions.append(f"key_hash = {key_hash('?::BLOB')}")

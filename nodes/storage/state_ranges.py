@@ -3,24 +3,22 @@
 There may be thousands of bounds. A statement finds the place of each row among them by binary search, so it passes over
 its table once. Bounds are written as hex digits: DuckDB takes many parameters much more slowly than one long text.
 
-A flush that loses ranges only notes them in the mark as dead. Their rows are deleted later, a slice at a time.
+A flush that loses ranges only notes them in the layout as dead. Their rows are deleted later, a slice at a time.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from bus_kv.protocol.ranges import PREFIX_BYTES
+from nodes.storage.state_schema import HISTORY
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from duckdb import DuckDBPyConnection
 
-    from bus_kv.core.machine import Flush, Mark
     from bus_kv.protocol.ranges import Ranges
-    from nodes.storage.state_schema import GroupTable
 
 COMPARED_BOUNDS_MAX = 64
 """Up to here a search is written out as comparisons. That is faster, but each of them takes memory of its own."""
@@ -69,39 +67,40 @@ def within(ranges: Ranges) -> str:
     return f"({outer} AND {place_among(ranges[1:-1])} % 2 = 0)"
 
 
-def alive(mark: Mark) -> str:
-    """The condition for rows of a kv table or of the oplog that are not dead."""
-    return f"NOT {within(mark.dead)}"
+def up_to(last: tuple[int, int], seq: str = "seq") -> str:
+    """The condition that a row's version is not above this one."""
+    return f"(epoch < {last[0]} OR epoch = {last[0]} AND {seq} <= {last[1]})"
 
 
-def in_the_way(flush: Flush, dead: Ranges) -> Ranges:
-    """Dead ranges whose rows have to be gone before a flush is written."""
-    if not dead:
-        return dead
-    regained = dead & (flush.mark.ranges | flush.lost)
-    # The records have every key that the batches have changed.
-    return dead if any(map((dead - regained).has, flush.records)) else regained
+def between(first: tuple[int, int], last: tuple[int, int], seq: str = "seq") -> str:
+    """The condition for the versions from one to another, in a form by which DuckDB skips row groups."""
+    epochs = f"epoch BETWEEN {first[0]} AND {last[0]}"
+    if first[0] == last[0]:
+        return f"{epochs} AND {seq} BETWEEN {first[1]} AND {last[1]}"
+    return f"{epochs} AND (epoch > {first[0]} OR {seq} >= {first[1]}) AND {up_to(last, seq)}"
 
 
-def mark_after(db: DuckDBPyConnection, table: GroupTable, flush: Flush, dead: Ranges) -> Mark:
-    """The mark of a flush whose rows are written; `dead` is of the mark before. Raises duckdb.Error."""
-    mark = replace(flush.mark, dead=dead | flush.lost)
-    sizes = f"SELECT {SIZES} FROM state.{table.name} WHERE "
-    if flush.recount:
-        keys, data_bytes = db.execute(sizes + alive(mark)).fetchall()[0]
-        return replace(mark, keys=keys, data_bytes=data_bytes)
-    if flush.lost:
-        keys, data_bytes = db.execute(sizes + within(flush.lost)).fetchall()[0]
-        return replace(mark, keys=mark.keys - keys, data_bytes=mark.data_bytes - data_bytes)
-    return mark
-
-
-def delete_slice(db: DuckDBPyConnection, table: GroupTable, ranges: Ranges) -> bool:
-    """Delete some records and operations of these ranges. Returns whether none is left. Raises duckdb.Error."""
-    room = SLICE_ROWS
-    for name, own in ((table.name, "true"), ("oplog", table.own_rows)):
+def delete_slice(db: DuckDBPyConnection, space: int, ranges: Ranges) -> bool:
+    """Delete some records and history of these ranges. Returns whether none is left. Raises duckdb.Error."""
+    room, here = SLICE_ROWS, f"space = {space}"
+    for name, own in {f"kv_{space}": "true", **dict.fromkeys(HISTORY, here)}.items():
         some = f"SELECT rowid FROM state.{name} WHERE {own} AND {within(ranges)} LIMIT {room}"
         room -= db.execute(f"DELETE FROM state.{name} WHERE rowid IN ({some})").fetchall()[0][0]
         if not room:
             return False
+    # What is gone must not make retention by size take out other rows.
+    rows = " UNION ALL ".join([f"SELECT lot FROM state.{name} WHERE {here}" for name in HISTORY])
+    kept = f"(SELECT lot, count(*) AS kept FROM ({rows}) GROUP BY lot)"
+    db.execute(f"DELETE FROM state.lots WHERE {here} AND lot NOT IN (SELECT lot FROM {kept})")
+    db.execute(
+        f"UPDATE state.lots SET share = kept / written FROM {kept} AS counted "
+        "WHERE counted.lot = lots.lot AND share <> kept / written"
+    )
     return True
+
+
+def delete_space(db: DuckDBPyConnection, space: int) -> None:
+    """Raises duckdb.Error."""
+    db.execute(f"DROP TABLE state.kv_{space}")
+    for name in (*HISTORY, "lots"):
+        db.execute(f"DELETE FROM state.{name} WHERE space = {space}")

@@ -5,49 +5,49 @@ Ages are told by log time, so a node that slept forgets nothing that its groups 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING
+
+from nodes.storage.state_file import Change
+from nodes.storage.state_schema import HISTORY
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
-_DROPPED_PARTS = """
-SELECT group_number, max(last) AS last, max(time_ms) AS time_ms FROM (
-    SELECT group_number, last, time_ms,
-        sum(bytes) OVER (ORDER BY time_ms DESC, group_number, last DESC) AS bytes_to_here
-    FROM state.oplog_parts
-) WHERE time_ms < (SELECT max(time_ms) FROM state.marks) - $keep_ms OR bytes_to_here > $keep_bytes
-GROUP BY group_number
+    from nodes.storage.state_file import StateFile
+    from nodes.storage.state_layout import Layout
+
+THINNED_MAX = 16
+"""Former owners whose requests are searched for copies in one pass. Flushes wait for it."""
+_DROPPED_LOTS = """
+SELECT lot FROM (
+    SELECT lot, if(is_loaded, -lot, owner) AS series, time_ms < $oldest_ms
+        OR sum(bytes * share) OVER (ORDER BY time_ms DESC, lot DESC) > $keep_bytes AS is_due
+    FROM state.lots
+) QUALIFY bool_or(is_due) OVER (PARTITION BY series ORDER BY lot DESC)
 """
-_DROP = """
-DELETE FROM state.{table} USING ({dropped}) AS dropped
-WHERE {table}.group_number = dropped.group_number AND {table}.{position} <= dropped.last
-"""
-_OWNED = "marks.number = requests.group_number"
-_REMEMBER_FLOORS = f"""
-INSERT INTO state.clients
-SELECT group_number, client, max(requests.last), max(requests.time_ms)
-FROM state.requests JOIN state.marks ON {_OWNED}
-WHERE requests.time_ms < marks.time_ms - $window_ms
-GROUP BY group_number, client
-ON CONFLICT (group_number, client) DO UPDATE SET
+"""A flush takes the earlier ones of its group with it: log time may have been set back since."""
+_RAISE_FLOORS = """
+INSERT INTO state.clients {}
+ON CONFLICT (owner, client) DO UPDATE SET
     floor = greatest(floor, excluded.floor), time_ms = greatest(time_ms, excluded.time_ms)
 """
-_FORGET_REQUESTS = f"""
-DELETE FROM state.requests USING state.marks
-WHERE {_OWNED} AND requests.time_ms < marks.time_ms - $window_ms
+_IS_KNOWN = """
+source = requests.owner AND (requests.epoch < last_epoch OR requests.epoch = last_epoch AND first_seq <= last_seq)
 """
 _FORGET_CLIENTS = """
 DELETE FROM state.clients USING (
-    SELECT group_number, client,
-        row_number() OVER (PARTITION BY group_number ORDER BY time_ms DESC, client) AS place
+    SELECT owner, client, row_number() OVER (PARTITION BY owner ORDER BY time_ms DESC, client) AS place
     FROM state.clients
 ) AS aged
-WHERE aged.group_number = clients.group_number AND aged.client = clients.client AND aged.place > $clients_max
+WHERE aged.owner = clients.owner AND aged.client = clients.client
+    AND (aged.place > ? OR NOT list_contains(?::BIGINT[], aged.owner))
 """
+_NO_END = (2**63 - 1, 0)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Retention:
     oplog_keep_s: float
     oplog_keep_bytes: int
@@ -55,14 +55,85 @@ class Retention:
     dedup_window_ms: int
     clients_max: int
     """Clients per group whose greatest forgotten request number is remembered, the latest ones."""
+    _thinned: set[int] = field(default_factory=set)
+    """Former owners among whose requests copies were looked for."""
 
-    def apply(self, db: DuckDBPyConnection) -> None:
-        """Take out what is no longer to be kept, within a transaction of the caller's. Raises duckdb.Error."""
-        kept = {"keep_ms": int(self.oplog_keep_s * 1000), "keep_bytes": self.oplog_keep_bytes}
-        kept_in = {"oplog": "seq", "traces": "seq", "txns": "seq", "oplog_parts": "last"}
-        for table, position in kept_in.items():
-            db.execute(_DROP.format(table=table, position=position, dropped=_DROPPED_PARTS), kept)
-        window = {"window_ms": self.dedup_window_ms}
-        db.execute(_REMEMBER_FLOORS, window)
-        db.execute(_FORGET_REQUESTS, window)
-        db.execute(_FORGET_CLIENTS, {"clients_max": self.clients_max})
+    def apply(self, file: StateFile) -> None:
+        """Take out what is no longer to be kept. Raises duckdb.Error."""
+        # By itself: no reader may still refer to the floors of another owner when they rise.
+        file.change(partial(_copy_floors, file.layout))
+        file.change(partial(self._forget, file))
+        owners = file.layout.owners.values()
+        former = {n for owner in owners for n in owner.sources} - {o.number for o in owners}
+        for number in sorted(former - self._thinned, reverse=True)[:THINNED_MAX]:
+            file.do(partial(_forget_copies, file, number))
+            self._thinned.add(number)
+        self._thinned &= former
+
+    def _forget(self, file: StateFile, db: DuckDBPyConnection) -> Change:
+        self._forget_history(db, max([mark.time_ms for mark in file.known.values()], default=0))
+        layout = self._forget_requests(file, db)
+        db.execute(_FORGET_CLIENTS, [self.clients_max, [o.number for o in layout.owners.values()]])
+        return Change(layout)
+
+    def _forget_history(self, db: DuckDBPyConnection, now_ms: int) -> None:
+        oldest_ms = now_ms - int(self.oplog_keep_s * 1000)
+        kept = {"oldest_ms": oldest_ms, "keep_bytes": self.oplog_keep_bytes}
+        for table in (*HISTORY, "lots"):
+            db.execute(f"DELETE FROM state.{table} WHERE lot IN ({_DROPPED_LOTS})", kept)
+        for table in HISTORY:  # a chunk of a snapshot has rows of any age
+            db.execute(f"DELETE FROM state.{table} WHERE time_ms < {oldest_ms}")
+
+    def _forget_requests(self, file: StateFile, db: DuckDBPyConnection) -> Layout:
+        """A request stays while it is in the window of an owner that knows it. Then it raises the floor of each."""
+        layout = file.layout
+        rows = [
+            (owner.number, source, *last, file.known[name].time_ms - self.dedup_window_ms)
+            for name, owner in layout.owners.items()
+            for source, last in {**owner.sources, owner.number: _NO_END}.items()
+        ] or [(0, 0, 0, 0, 0)]
+        values = ", ".join(map(str, rows))
+        known = f"(VALUES {values}) AS known(knower, source, last_epoch, last_seq, oldest_ms)"
+        is_old = (
+            f"time_ms < {max(row[-1] for row in rows)} "
+            f"AND NOT EXISTS (FROM {known} WHERE {_IS_KNOWN} AND time_ms >= oldest_ms)"
+        )
+        floors = (
+            "SELECT knower, client, max(last), max(time_ms) "
+            f"FROM (FROM state.requests WHERE {is_old}) AS requests JOIN {known} ON {_IS_KNOWN} GROUP BY ALL"
+        )
+        db.execute(_RAISE_FLOORS.format(floors))
+        db.execute(f"DELETE FROM state.requests WHERE {is_old}")
+        db.execute(f"DELETE FROM state.requests WHERE owner NOT IN (SELECT source FROM {known})")
+        used = db.execute(
+            f"SELECT DISTINCT knower, source FROM state.requests JOIN {known} ON {_IS_KNOWN} "
+            "WHERE knower <> source"
+        ).fetchall()
+        for name, owner in layout.owners.items():
+            sources = {n: last for n, last in owner.sources.items() if (owner.number, n) in used}
+            layout = layout.with_owner(name, replace(owner, sources=sources))
+        return layout
+
+
+def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> Change:
+    """In one statement, so that nobody gets what its giver has taken later."""
+    pairs = [(owner.number, n) for owner in layout.owners.values() for n in owner.floors]
+    if pairs:
+        floors = (
+            "SELECT heir, client, max(floor), max(time_ms) FROM state.clients "
+            f"JOIN (VALUES {', '.join(map(str, pairs))}) AS heirs(heir, owner) USING (owner) GROUP BY ALL"
+        )
+        db.execute(_RAISE_FLOORS.format(floors))
+    owners = {name: replace(owner, floors=()) for name, owner in layout.owners.items()}
+    return Change(replace(layout, owners=owners))
+
+
+def _forget_copies(file: StateFile, number: int, db: DuckDBPyConnection) -> None:
+    """Delete the requests of a former owner that all its heirs know from elsewhere: each snapshot brings them again."""
+    elsewhere = [
+        "EXISTS (FROM state.requests AS other WHERE other.epoch = requests.epoch "
+        f"AND other.first_seq = requests.first_seq AND owner <> {number} AND {heir.own_requests})"
+        for heir in file.holdings.values()
+        if number in heir.sources
+    ]
+    db.execute(f"DELETE FROM state.requests WHERE owner = {number} AND {' AND '.join(elsewhere)}")

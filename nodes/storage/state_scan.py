@@ -14,19 +14,19 @@ import operator
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import Mark, ShardBounds
+from bus_kv.core.machine import ShardBounds
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, position_of
-from nodes.storage.state_file import ROW_GROUP_ROWS, quoted, read_marks
+from nodes.storage.state_file import ROW_GROUP_ROWS, quoted, read_layout, read_marks
 from nodes.storage.state_ranges import blob, place_among, places_among, within
 from nodes.storage.state_schema import COUNTED, USER_KEY, VIEWS
 from nodes.storage.state_txns import HELD, held_in, present
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from duckdb import DuckDBPyConnection
 
-    from nodes.storage.state_schema import GroupTable
+    from nodes.storage.state_layout import Segment
 
     Condition = tuple[str, str, Any]
     """A column, a comparison, a constant."""
@@ -53,16 +53,13 @@ class Scans:
     """All that one query reads, as it stands in one moment. Every method raises duckdb.Error."""
 
     def __init__(
-        self,
-        db: DuckDBPyConnection,
-        tables: Mapping[str, GroupTable],
-        shards: Sequence[ShardBounds],
+        self, db: DuckDBPyConnection, groups: Sequence[str], shards: Sequence[ShardBounds]
     ) -> None:
-        """`tables` are those of the groups that the query is about."""
-        self._db, self._tables, self._shards = db, tables, shards
+        self._db, self._shards = db, shards
         db.execute("BEGIN TRANSACTION READ ONLY")
         # The moment is that of the first read.
-        self._marks = read_marks(db)
+        self._marks, self._layout = read_marks(db), read_layout(db)
+        self._groups = [name for name in self._layout.owners if name in groups]
 
     def read(
         self, view: str, columns: Sequence[str], conditions: Sequence[Condition]
@@ -71,21 +68,23 @@ class Scans:
         unknown = [sign for _, sign, _ in conditions if sign not in COMPARISONS]
         if unknown:
             raise KeyError(unknown[0])
-        for group in self._tables:
-            yield from self._read_group(group, view, columns, conditions)
+        for group in self._groups:
+            for segment in self._layout.holding(group).segments:
+                yield from self._read_segment(group, segment, view, columns, conditions)
 
-    def _read_group(
-        self, group: str, view: str, columns: Sequence[str], conditions: Sequence[Condition]
-    ) -> Iterator[Any]:
-        table, mark = self._tables[group], self._marks.get(group, Mark())
+    def _read_segment(
+        self, group: str, segment: Segment, view: str, columns: Sequence[str],
+        conditions: Sequence[Condition],
+    ) -> Iterator[Any]:  # fmt: skip
+        mark, ranges = self._marks[group], self._layout.owners[group].spaces[segment.space]
         own = _clipped(self._shards, mark.ranges)
-        shards = _wanted(own, group, view, conditions)
+        shards = _wanted(_clipped(own, ranges), group, view, conditions)
         if not shards:
             return
         names, known = _expressions(group, view, shards, own), COUNTED | VIEWS[view]
         listed = [f"CAST({known[c][1].format(**names)} AS {known[c][0]}) AS {c}" for c in columns]
-        source, parameters = f"state.{table.name if view == 'kv' else view}", []
-        chosen = [_shown(view, shards, mark)]
+        source, parameters = segment.table if view == "kv" else f"state.{view}", []
+        chosen = [_shown(view, shards, segment, ranges)]
         if view == "locks":
             source, parameters = HELD, held_in(mark.held)
         elif view == "kv":
@@ -97,34 +96,32 @@ class Scans:
                 chosen.append(f"({expression.format(**names)}) {sign} CAST(? AS {type})")
                 parameters.append(constant)
         statement = f"SELECT {', '.join(listed)} FROM {source} WHERE {' AND '.join(chosen)} AND "
-        for piece in self._pieces(view, table, columns, shards):
+        for piece in self._pieces(view, segment, columns, shards):
             rows: Any = self._db.sql(statement + piece, params=parameters)
             yield rows.to_arrow_table()
 
     def _pieces(
-        self, view: str, table: GroupTable, columns: Sequence[str], shards: Sequence[ShardBounds]
+        self, view: str, segment: Segment, columns: Sequence[str], shards: Sequence[ShardBounds]
     ) -> Iterator[str]:
-        """Conditions that divide the rows of the group."""
+        """Conditions that divide the rows of its space."""
         if view in ("oplog", "txns"):
-            return self._parts_of_oplog(table)
+            return self._parts_of_oplog(segment.space)
         if view == "locks" or _are_few_keys(shards):
             return iter(["true"])
-        return self._parts_of_kv(table, has_values=not {"value", "value_text"}.isdisjoint(columns))
+        return self._parts_of_kv(
+            segment.table, has_values=not {"value", "value_text"}.isdisjoint(columns)
+        )
 
-    def _parts_of_oplog(self, table: GroupTable) -> Iterator[str]:
+    def _parts_of_oplog(self, space: int) -> Iterator[str]:
         """Some flushes each: how much they hold is known."""
-        lasts = self._db.execute(
-            f"SELECT max(last) FROM (SELECT last, sum(bytes) OVER (ORDER BY last) // {PIECE_BYTES} "
-            f"AS part FROM state.oplog_parts WHERE {table.own_rows}) GROUP BY part ORDER BY part",
+        lots = self._db.execute(
+            f"SELECT min(lot), max(lot) FROM (SELECT lot, sum(bytes) OVER (ORDER BY lot) // {PIECE_BYTES} "
+            f"AS part FROM state.lots WHERE space = {space}) GROUP BY part ORDER BY part",
         ).fetchall()
-        rows, after = table.own_rows, "true"
-        for (last,) in lasts[:-1]:
-            yield f"{rows} AND {after} AND seq <= {last}"
-            after = f"seq > {last}"
-        yield f"{rows} AND {after}"
+        for first, last in lots:
+            yield f"space = {space} AND lot BETWEEN {first} AND {last}"
 
-    def _parts_of_kv(self, table: GroupTable, has_values: bool) -> Iterator[str]:
-        source = f"state.{table.name}"
+    def _parts_of_kv(self, source: str, has_values: bool) -> Iterator[str]:
         last = self._db.execute(f"SELECT max(rowid) FROM {source}").fetchall()[0][0]
         start, rows = 0, FIRST_ROWS
         while last is not None and start <= last:
@@ -177,13 +174,13 @@ def _are_few_keys(shards: Sequence[ShardBounds]) -> bool:
     return len(shards) <= INDEXED_KEYS_MAX and all(s.end == s.start + b"\0" for s in shards)
 
 
-def _shown(view: str, shards: Sequence[ShardBounds], mark: Mark) -> str:
+def _shown(view: str, shards: Sequence[ShardBounds], segment: Segment, own: Ranges) -> str:
     """The condition for the rows of these shards."""
     if _are_few_keys(shards):  # the index knows the rows
         return f"key IN ({', '.join([blob(shard.start) for shard in shards])})"
     ranges = Ranges.of([shard[:2] for shard in shards])
-    is_all = view in ("kv", "oplog") and ranges == mark.ranges and not mark.dead
-    return "true" if is_all else within(ranges)
+    is_all = view in ("kv", "oplog") and ranges == own
+    return segment.own_keys if is_all else within(ranges)
 
 
 def _expressions(

@@ -6,7 +6,6 @@ which takes longer than writing them does, and those for text many times as long
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.protocol.batch import CREATED, DELETED, KIND_NAMES, REPLACED
@@ -23,9 +22,11 @@ OUTCOME_NAMES = {
 
 SCHEMA = """
 CREATE TABLE state.meta (name VARCHAR, value VARCHAR);
-CREATE TABLE state.marks (group_id VARCHAR, number INTEGER, time_ms BIGINT, mark BLOB);
+CREATE TABLE state.marks (name VARCHAR, mark BLOB);
+CREATE TABLE state.layout (layout BLOB);
 CREATE TABLE state.oplog (
-    group_number INTEGER USING COMPRESSION RLE,
+    space INTEGER USING COMPRESSION RLE,
+    lot BIGINT USING COMPRESSION RLE,
     epoch BIGINT USING COMPRESSION RLE,
     seq BIGINT USING COMPRESSION BITPACKING,
     time_ms BIGINT USING COMPRESSION RLE,
@@ -38,10 +39,16 @@ CREATE TABLE state.oplog (
     is_txn BOOLEAN USING COMPRESSION RLE,
     outcome UTINYINT USING COMPRESSION BITPACKING
 );
-CREATE TABLE state.oplog_parts (group_number INTEGER, last BIGINT, time_ms BIGINT, bytes BIGINT);
-CREATE TABLE state.traces (group_number INTEGER, epoch BIGINT, seq BIGINT, trace_id VARCHAR);
+CREATE TABLE state.lots (
+    space INTEGER, lot BIGINT, owner BIGINT, is_loaded BOOLEAN, epoch BIGINT, seq BIGINT,
+    time_ms BIGINT, written BIGINT, bytes BIGINT, share DOUBLE
+);
+CREATE TABLE state.traces (
+    space INTEGER, lot BIGINT, epoch BIGINT, seq BIGINT, time_ms BIGINT, key BLOB, trace_id VARCHAR
+);
 CREATE TABLE state.txns (
-    group_number INTEGER USING COMPRESSION RLE, epoch BIGINT USING COMPRESSION RLE,
+    space INTEGER USING COMPRESSION RLE, lot BIGINT USING COMPRESSION RLE,
+    epoch BIGINT USING COMPRESSION RLE,
     seq BIGINT USING COMPRESSION BITPACKING, place INTEGER USING COMPRESSION BITPACKING,
     time_ms BIGINT USING COMPRESSION RLE, client VARCHAR USING COMPRESSION DICT_FSST,
     number UBIGINT USING COMPRESSION BITPACKING, is_committed BOOLEAN,
@@ -49,19 +56,31 @@ CREATE TABLE state.txns (
     participants VARCHAR, took_ms BIGINT, refused BLOB, trace_id VARCHAR
 );
 CREATE TABLE state.requests (
-    group_number INTEGER USING COMPRESSION RLE, client VARCHAR USING COMPRESSION DICT_FSST,
+    owner BIGINT USING COMPRESSION RLE, client VARCHAR USING COMPRESSION DICT_FSST,
     first UBIGINT, last UBIGINT, numbers BLOB USING COMPRESSION UNCOMPRESSED,
     indexes BLOB USING COMPRESSION UNCOMPRESSED, outcomes BLOB USING COMPRESSION UNCOMPRESSED,
     digests BLOB USING COMPRESSION UNCOMPRESSED,
     epoch BIGINT, first_seq BIGINT, time_ms BIGINT, told BLOB USING COMPRESSION UNCOMPRESSED
 );
 CREATE TABLE state.clients (
-    group_number INTEGER, client VARCHAR, floor UBIGINT, time_ms BIGINT,
-    PRIMARY KEY (group_number, client)
+    owner BIGINT, client VARCHAR, floor UBIGINT, time_ms BIGINT,
+    PRIMARY KEY (owner, client)
 );
 """
-"""What is appended in bulk and read by scans has no index to pay for. A group's number is the one in its marks.
-Every column `key` has tokens. For `txns` see `decided_in`."""
+"""What is appended in bulk and read by scans has no index to pay for. For spaces and owners see state_layout.py.
+Every column `key` has tokens. For `txns` see `decided_in`.
+
+A *lot* is the history that one flush or chunk has added to a space. `lots` has its greatest version and time, how many
+rows were `written` with how many bytes, and the `share` of them that has not been deleted as dead."""
+
+OPERATION_BYTES = 64
+"""What an operation takes in the oplog beside its key and value."""
+HISTORY = {
+    "oplog": f"{OPERATION_BYTES} + octet_length(key) + coalesce(octet_length(value), 0)",
+    "traces": f"{OPERATION_BYTES} + octet_length(key)",
+    "txns": f"{OPERATION_BYTES} + octet_length(key) * (1 + len(tokens))",
+}
+"""The tables whose rows follow their keys, and the bytes of a row."""
 
 KV_COLUMNS = """
     key BLOB PRIMARY KEY USING COMPRESSION UNCOMPRESSED,
@@ -86,7 +105,7 @@ _KEY_AND_VALUE = {
 }  # fmt: skip
 _TRACE_ID = """
 (SELECT max(trace_id) FROM state.traces AS told
-WHERE (told.group_number, told.epoch, told.seq) = (oplog.group_number, oplog.epoch, oplog.seq))
+WHERE (told.space, told.epoch, told.seq) = (oplog.space, oplog.epoch, oplog.seq))
 """
 """Few writes are traced: a column of the oplog would make every flush a twentieth dearer."""
 _SHARD = {"keyspace": ("VARCHAR", "{keyspace}"), "shard": ("VARCHAR", "{shard}")}
@@ -132,23 +151,6 @@ def key_hash(key: str) -> str:
 
 
 SAMPLE_HASH = key_hash("'bus_kv'::BLOB")
-
-
-@dataclass(frozen=True, slots=True)
-class GroupTable:
-    """Where the rows of a group are."""
-
-    number: int
-
-    @property
-    def name(self) -> str:
-        """Of its kv table."""
-        return f"kv_{self.number}"
-
-    @property
-    def own_rows(self) -> str:
-        """The condition for its rows in the tables that all groups share."""
-        return f"group_number = {self.number}"
 
 
 def in_range(start: bytes, end: bytes | None, key: str = "key") -> tuple[list[str], list[Any]]:

@@ -1,153 +1,178 @@
-"""Snapshots of one group's state: read in chunks on one node, written on another.
+"""Snapshots of what a group or a part has: read in chunks on one node, written on another.
 
-A chunk is an Arrow table of rows as they stand in the state, in IPC form. The places of chunks follow the tables, and
-within a table the parts of a fixed division and the order in a part, so a lost chunk is read again wherever flushes
-have got to by then.
+A chunk is an Arrow table in IPC form, of rows without the columns that only one file understands. Each table is read in
+stretches: records by the hash of their keys, the others by version. A stretch may cost a pass over its table, so it
+fills many chunks, and its rest is kept for the next question. A place tells where to go on without that, so a lost
+chunk is read again wherever flushes have got to by then.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nodes.storage.state_ranges import alive
-from nodes.storage.state_schema import key_hash
+from nodes.storage.state_layout import records_in
+from nodes.storage.state_ranges import between, up_to
+from nodes.storage.state_schema import HISTORY, OPERATION_BYTES
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
     from bus_kv.core.machine import Load, Mark, SnapshotRead
-    from nodes.storage.state_schema import GroupTable
+    from nodes.storage.state_layout import Holding, Position
 
-PART_BYTES = 3 << 18
-"""Of keys and values in a part, on average: a part is read at once, and most fit into one chunk."""
-PART_SEQS = 20_000
-"""Seqs of operations, transactions or requests in a part at most."""
-TABLES = ("kv", "oplog", "oplog_parts", "traces", "txns", "requests", "clients")
+STRETCH_BYTES = 8 << 20
+STRETCH_SEQS = 1024
+STRETCH_RUNS = 32
+"""A stretch of requests has so many runs of STRETCH_SEQS seqs."""
+RESTS_MAX = 4
+"""Snapshots that are read at once and at full speed."""
 _ORDER = {
-    "kv": ("key",), "oplog": ("seq", "epoch"), "oplog_parts": ("last", "time_ms"),
-    "traces": ("seq", "epoch"), "txns": ("seq", "place"), "requests": ("first_seq", "epoch"),
-    "clients": ("client",),
+    "kv": ("key",), "oplog": ("epoch", "seq"), "traces": ("epoch", "seq"),
+    "txns": ("epoch", "seq", "place"), "requests": ("epoch", "first_seq"), "clients": ("client",),
 }  # fmt: skip
-"""No two rows of a group have the same: what was rolled back has the seq of what came in its place."""
-_SEQ = {
-    "kv": "seq",
-    "oplog": "seq",
-    "oplog_parts": "last",
-    "traces": "seq",
-    "txns": "seq",
-    "requests": "first_seq",
-}
+"""Floors come behind requests: what leaves the one table meanwhile has entered the other."""
+TABLES = tuple(_ORDER)
+_LOCAL = ("space", "lot", "owner", "key_hash")
+_SENT = f"COLUMNS(lambda name: name NOT IN {_LOCAL})"
+_LAST_PLACE = 2**31 - 1
 
 
-def read_chunk(
-    db: DuckDBPyConnection, table: GroupTable | None, mark: Mark, query: SnapshotRead
-) -> list[Any]:
-    """[table, chunk, next place]. Raises duckdb.Error.
-
-    A place is [table, part, parts, what the chunk before ended with]: the division is made once for each table, because
-    the data may grow while its chunks are read.
-    """
-    name, part, parts, after = query.place or _first_place("kv", mark, query.last)
-    if table is None:
-        return [name, b"", None]
-    rows = _rows(db, table, mark, query.last, (name, part, parts, after))
-    chunk, taken = _fitting(rows, query.bytes_max)
-    if taken < rows.num_rows:
-        reached = rows.slice(taken - 1, 1).select(_ORDER[name]).to_pylist()[0]
-        return [name, chunk, [name, part, parts, [*reached.values()]]]
-    if part + 1 < parts:
-        return [name, chunk, [name, part + 1, parts, None]]
-    following = TABLES[TABLES.index(name) + 1 :]
-    return [name, chunk, _first_place(following[0], mark, query.last) if following else None]
+class _Place(NamedTuple):
+    table: str
+    stretch: int
+    stretches: int
+    """Fixed when a table begins, as the data may grow. Only records are divided by it; otherwise it tells progress."""
+    after: list[Any] | None
+    """In the order of the table."""
 
 
-def _first_place(name: str, mark: Mark, last: int) -> list[Any]:
-    parts = 1
+class ChunkReader:
+    """For one thread. Every method raises duckdb.Error."""
+
+    def __init__(self, db: DuckDBPyConnection) -> None:
+        self._db = db
+        self._rests: dict[str, tuple[Holding, Any, _Place | None]] = {}
+
+    def read(self, holding: Holding, mark: Mark, query: SnapshotRead) -> list[Any]:
+        """[table, chunk, next place]."""
+        stretches = (mark.data_bytes + OPERATION_BYTES * mark.keys) // STRETCH_BYTES + 1
+        place = _Place(*query.place) if query.place else _Place("kv", 0, max(stretches, 1), None)
+        if not holding.number:
+            return [place.table, b"", None]
+        read_by, rows, following = self._rests.pop(_asked(query, place), (None, None, None))
+        if read_by is not holding:
+            rows, following = self._stretch(holding, query.last, place)
+        chunk, taken = _fitting(rows, query.bytes_max) if rows else (b"", 0)
+        if rows and taken < rows.num_rows:
+            reached = rows.slice(taken - 1, 1).select(_ORDER[place.table]).to_pylist()[0]
+            place = place._replace(after=[*reached.values()])
+            self._rests[_asked(query, place)] = (holding, rows.slice(taken), following)
+            if len(self._rests) > RESTS_MAX:
+                del self._rests[next(iter(self._rests))]
+            following = place
+        return [place.table, chunk, following and [*following]]
+
+    def _stretch(
+        self, holding: Holding, last: Position, place: _Place
+    ) -> tuple[Any, _Place | None]:
+        """The rows from a place to the end of its stretch, and the place behind them."""
+        name, stretch, stretches, after = place
+        following, wanted = None, "true"
+        if name == "kv":
+            wanted = f"hash(key) % {stretches} = {stretch} AND {up_to(last)}"
+            if stretch + 1 < stretches:
+                following = _Place(name, stretch + 1, stretches, None)
+        elif name != "clients":
+            first = (int(after[0]), int(after[1])) if after else (0, 0)
+            end = self._end(holding, name, first, last)
+            wanted = between(first, end or last, _ORDER[name][1])
+            if end:
+                behind = [*end, _LAST_PLACE][: len(_ORDER[name])]
+                following = _Place(name, min(stretch + 1, stretches - 1), stretches, behind)
+        order, rows = ", ".join(_ORDER[name]), None
+        if after is not None:
+            wanted += f" AND ({order}) > ({', '.join('?' * len(after))})"
+        if source := rows_of(holding, name):
+            once = f"DISTINCT ON ({order})" if name == "requests" and holding.sources else ""
+            statement = f"SELECT {once} {_SENT} FROM {source} WHERE {wanted} ORDER BY {order}"
+            rows = self._db.sql(statement, params=after or []).to_arrow_table()
+        return rows, following or self._next_table(holding, name)
+
+    def _end(self, holding: Holding, name: str, first: Position, last: Position) -> Position | None:
+        """Of the stretch behind `first`. None: it is the last one."""
+        behind = (first[0], first[1] + 1)
+        if name == "requests":
+            statement = (
+                f"SELECT epoch, max(first_seq) FROM {rows_of(holding, name)} "
+                f"WHERE {between(behind, last, 'first_seq')} GROUP BY epoch, first_seq // {STRETCH_SEQS} "
+                f"ORDER BY ALL LIMIT 1 OFFSET {STRETCH_RUNS - 1}"
+            )
+        elif self._db.execute(f"SELECT 1 FROM state.{name} LIMIT 1").fetchall():
+            statement = (
+                f"SELECT epoch, seq FROM {_lots(holding)} WHERE {between(behind, last)} "
+                f"QUALIFY sum(bytes) OVER (ORDER BY epoch, seq) >= {STRETCH_BYTES} ORDER BY ALL LIMIT 1"
+            )
+        else:
+            return None
+        return next(iter(self._db.execute(statement).fetchall()), None)
+
+    def _next_table(self, holding: Holding, name: str) -> _Place | None:
+        if name == TABLES[-1]:
+            return None
+        following, size = TABLES[TABLES.index(name) + 1], 0
+        if following == "oplog":
+            size = self._db.execute(f"SELECT sum(bytes) FROM {_lots(holding)}").fetchall()[0][0]
+        return _Place(following, 0, (size or 0) // STRETCH_BYTES + 1, None)
+
+
+def rows_of(holding: Holding, name: str) -> str | None:
+    """A relation with what an owner has of one of TABLES. None: it has no space."""
     if name == "kv":
-        parts = mark.data_bytes // PART_BYTES + 1
-    elif name == "txns":
-        parts = last // PART_SEQS + 1
-    elif name in ("oplog", "requests"):
-        # As large as the records are now, its values are taken to have been before.
-        written_bytes = last * mark.data_bytes // max(mark.keys, 1)
-        parts = max(last // PART_SEQS, written_bytes // PART_BYTES) + 1
-    return [name, 0, parts, None]
+        return records_in(holding.segments)
+    if name in HISTORY:
+        selects = [f"FROM state.{name} WHERE {s.own_history}" for s in holding.segments]
+        return f"({' UNION ALL '.join(selects)})" if selects else None
+    if name == "requests":
+        return f"(FROM state.requests WHERE {holding.own_requests})"
+    return (
+        "(SELECT client, max(floor) AS floor, max(time_ms) AS time_ms FROM state.clients "
+        f"WHERE {holding.own_floors} GROUP BY client)"
+    )
 
 
-def _rows(
-    db: DuckDBPyConnection, table: GroupTable, mark: Mark, last: int,
-    place: tuple[str, int, int, Any],
-) -> Any:  # fmt: skip
-    name, part, parts, after = place
-    conditions = [f"hash(key) % {parts} = {part}" if name == "kv" else table.own_rows]
-    parameters = []
-    if name in ("kv", "oplog"):
-        conditions.append(alive(mark))
-    if name in ("oplog", "txns", "requests"):
-        seqs = last // parts + 1
-        first = part * seqs
-        conditions.append(f"{_SEQ[name]} >= {first} AND {_SEQ[name]} < {first + seqs}")
-    if name in _SEQ:
-        conditions.append(f"{_SEQ[name]} <= ?")
-        parameters.append(last)
-    order = ", ".join(_ORDER[name])
-    if after is not None:
-        conditions.append(f"({order}) > ({', '.join('?' * len(after))})")
-        parameters += after
-    source = f"state.{table.name if name == 'kv' else name}"
-    statement = f"SELECT * FROM {source} WHERE {' AND '.join(conditions)} ORDER BY {order}"
-    rows: Any = db.sql(statement, params=parameters).to_arrow_table()
-    return rows
+def _lots(holding: Holding) -> str:
+    spaces = [segment.space for segment in holding.segments]
+    return f"(FROM state.lots WHERE list_contains({spaces}::INTEGER[], space))"
+
+
+def _asked(query: SnapshotRead, place: _Place) -> str:
+    return repr([query.group, *query.last, *place])
 
 
 def _fitting(rows: Any, bytes_max: int) -> tuple[bytes, int]:
-    """As many rows as fit; one always goes."""
-    count = rows.num_rows
+    """About as many rows as fit; one always goes."""
+    count, size = rows.num_rows, rows.nbytes
     while True:
+        if size > bytes_max:
+            count = max(1, int(0.95 * count * bytes_max / size))
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, rows.schema) as writer:
             writer.write_table(rows.slice(0, count))
-        chunk = sink.getvalue().to_pybytes()
-        if len(chunk) <= bytes_max or count <= 1:
-            return chunk, count
-        count = max(1, min(count // 2, count * bytes_max // len(chunk)))
+        size = sink.tell()
+        if size <= bytes_max or count == 1:
+            return sink.getvalue().to_pybytes(), count
 
 
-def clear_group(db: DuckDBPyConnection, table: GroupTable) -> None:
-    db.execute(f"DELETE FROM state.{table.name}")
-    for name in TABLES[1:]:
-        db.execute(f"DELETE FROM state.{name} WHERE {table.own_rows}")
-
-
-def largest_in_chunk(load: Load) -> int:
-    """Bytes of the largest value in a chunk."""
-    if load.table != "kv" or not load.chunk:
-        return 0
-    sizes = pa.ipc.open_stream(load.chunk).read_all()["value_bytes"]
-    return max(sizes.to_pylist(), default=0)
-
-
-def write_chunk(db: DuckDBPyConnection, load: Load, table: GroupTable) -> None:
-    """All of it or nothing. Raises duckdb.Error, pyarrow's errors or ValueError when it is no chunk."""
-    if load.table not in TABLES:
-        raise ValueError(f"a snapshot has no table {load.table!r}")
-    if not load.chunk:
-        return  # of a group of which the source has written nothing
+def rows_in(db: DuckDBPyConnection, load: Load, holding: Holding) -> tuple[Any, int]:
+    """The rows of a chunk, and the length of its longest record. Raises duckdb.Error; pyarrow's errors or ValueError
+    when it is no chunk."""
+    source = rows_of(holding, load.table) if load.table in TABLES else None
+    if source is None:
+        raise ValueError(f"this snapshot has no table {load.table!r}")
     rows = pa.ipc.open_stream(load.chunk).read_all()
-    target = table.name if load.table == "kv" else load.table
-    described = db.execute(f"SELECT * FROM state.{target} LIMIT 0").description or []
-    if rows.column_names != [column[0] for column in described]:
+    if rows.column_names != db.sql(f"SELECT {_SENT} FROM {source}").columns:
         raise ValueError("the source has another format: it runs another release than this node")
-    # Not within the transaction: what is aborted can only be rolled back.
-    db.register("chunk", rows)
-    try:
-        # Its number is another one in every state.
-        own = [f"{table.number} AS group_number"] if load.table != "kv" else []
-        if load.table == "oplog":
-            own.append(f"{key_hash('key')} AS key_hash")  # the source may compute another one
-        chosen = f"* REPLACE ({', '.join(own)})" if own else "*"
-        db.execute(f"INSERT INTO state.{target} SELECT {chosen} FROM chunk")
-    finally:
-        db.unregister("chunk")
+    return rows, (pc.max(rows["value_bytes"]).as_py() or 0) if load.table == "kv" else 0

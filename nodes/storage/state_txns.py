@@ -21,6 +21,7 @@ from bus_kv.protocol.logged import seqs_taken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
 from bus_kv.protocol.tracing import split_context
 from bus_kv.protocol.transactions import Order, order_of, read_held
+from nodes.storage.state_ranges import within
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -104,7 +105,10 @@ def present(mark: Mark) -> tuple[str, list[Any]]:
     """The condition for the records that have not ended at the mark, and its parameters. Those that a
     transaction holds do not end."""
     ended = [f"expires_at <= {mark.time_ms}"]
-    ended += [f"(seq <= {last} AND expires_at <= {time_ms})" for last, time_ms in mark.set_back]
+    ended += [
+        f"(epoch < {epoch} AND expires_at <= {time_ms} AND {within(ranges)})"
+        for epoch, time_ms, ranges in mark.set_back
+    ]
     has_not, held = f"({' OR '.join(ended)}) IS NOT TRUE", held_in(mark.held)[0]
     if not held:
         return has_not, []

@@ -15,7 +15,7 @@ Command: TypeAlias = Callable[..., Coroutine[Any, Any, Ran]]
 
 @pytest.fixture
 async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=3, groups=1) as cluster:
         yield cluster
 
 
@@ -97,8 +97,8 @@ async def test_config_shows_and_sets_the_default_of_requests(
     assert shown == {
         "keyspace": "default", "policy": "range", "consistency": "quorum", "replication_factor": 3,
         "heartbeat_interval_s": 0.5, "heartbeat_misses_max": 3, "heartbeat_good_min": 3,
-        "auto_failover": True, "auto_balance": True, "split_mb": 0,
-        "split_load": 0, "groups": 0,
+        "auto_failover": True, "auto_balance": True, "split_mb": 256,
+        "split_load": 5000, "groups": 1,
     }  # fmt: skip
     ran = await bus_kv("config", "set", "consistency", "one", "--keyspace", "default")
     assert ran.text == "consistency of keyspace default is one\n"

@@ -72,6 +72,34 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(
         )  # primaries still change places to share the load
 
 
+async def test_a_fourth_node_gets_half_of_one_shard_and_leads_it_while_clients_write(
+    nats_url: str, tmp_path: Path
+) -> None:
+    async with (
+        cluster_on(nats_url, tmp_path, nodes=3) as cluster,
+        bus_kv.connect(nats_url, root=cluster.root) as db,
+    ):
+        await db.create_keyspace("spread")
+        written = {f"{i % 10}/old/{i}": "x" * 1000 for i in range(2000)}
+        await db.put_many([*written.items()], keyspace="spread")
+        stop = asyncio.Event()
+        writers = [asyncio.create_task(write(db, written, stop)) for _ in range(2)]
+
+        async def has_grown() -> bool:
+            groups = (await db.map())["groups"]
+            led = [g["id"] for g in groups if g["primary"] == "n4" and "move" not in g]
+            return len(groups) == 2 and led != []
+
+        cluster.start_node("n4")
+        await until(has_grown)
+        stop.set()
+        await asyncio.gather(*writers)
+        assert {e.key.decode(): e.text async for e in db.scan(keyspace="spread")} == written
+        shards = [s for s in (await db.map())["shards"] if s["keyspace"] == "spread"]
+        bound = min(shard["start"] for shard in shards if shard["group"] == "g2")
+        assert b"3" < bound < b"7"
+
+
 async def test_rebalance_spreads_the_load_where_it_is_not_automatic(
     nats_url: str, tmp_path: Path
 ) -> None:
@@ -90,13 +118,31 @@ async def test_rebalance_spreads_the_load_where_it_is_not_automatic(
             return moves
 
         planned = await rebalance("--dry-run")
-        assert {move["to"] for move in planned["replicas"]} == {"n4"}
+        assert {step["to"] for step in planned["steps"] if step["kind"] == "replica"} == {"n4"}
         assert await rebalance("--dry-run") == planned, "nothing has moved"
         assert await rebalance("--wait") == planned
         groups = (await cluster.bus.ok("map"))["groups"]
         counts = Counter(node for group in groups for node in group["members"])
         assert max(counts.values()) - min(counts.values()) <= 1
-        assert await rebalance("--dry-run") == {"replicas": [], "primaries": []}
+        assert await rebalance("--dry-run") == {"steps": [], "bytes": 0, "copied": 0}
+
+
+async def test_rebalance_follows_the_setting_groups(nats_url: str, tmp_path: Path) -> None:
+    async with (
+        cluster_on(nats_url, tmp_path, nodes=1, auto_balance=0) as cluster,
+        bus_kv.connect(nats_url, root=cluster.root) as db,
+    ):
+        await db.put_many([(f"{i:03}", "x") for i in range(100)])
+
+        async def is_planned() -> bool:
+            return bool((await db.admin("rebalance", {"dry_run": True}))["bytes"])
+
+        for count in (2, 1):
+            await db.admin("config", {"groups": count})
+            await until(is_planned)
+            await rebalance(db)
+            assert len((await db.map())["groups"]) == count
+            assert [int(e.key) async for e in db.scan()] == [*range(100)]
 
 
 async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Path) -> None:
@@ -137,7 +183,7 @@ async def test_rebalance_gives_each_node_as_many_bytes(nats_url: str, tmp_path: 
 
         async def is_planned() -> bool:
             plan = await db.admin("rebalance", {"dry_run": True})
-            return sorted(move["bytes"] for move in plan["replicas"]) == [0, 100_001]
+            return "more" not in plan and sorted(s["copied"] for s in plan["steps"]) == [0, 100_001]
 
         await until(is_planned)
         await rebalance(db)

@@ -33,6 +33,7 @@ def test_a_change_is_in_effect_when_the_call_returns() -> None:
         db.set_consistency_level("all")
         assert db.put("k1", "one").consistency == "all"
 
+        db.admin("config", {"auto_balance": False})
         db.set_replication_factor(1)
         source = db.select_node_for_key("k1")
         (target,) = {"node1", "node2"} - {source}
@@ -46,6 +47,8 @@ def test_a_change_is_in_effect_when_the_call_returns() -> None:
         upper = db.split_shard("s1", "k5")
         assert [db.get_shard_for_key(key) for key in ("k4", "k5")] == ["s1", upper]
         db.rebalance_shards()
+        db.move_shard(upper, "apart")
+        assert db.map()["shards"][-1]["group"] == "apart"
         db.delete_shard(upper, force=True)
         with pytest.raises(NoShard):
             db.get("k5")

@@ -93,6 +93,14 @@ async def test_transactions_are_serializable_while_a_primary_is_killed(tmp_path:
         assert checked == f"{history}\ttrue"
 
 
+async def test_moves_joins_drains_and_kills_together_break_no_promise(tmp_path: Path):
+    ran = await chaos(tmp_path, "--fault", "reshape", "--transactions", *SHORT)
+    (report,) = json.loads((tmp_path / "chaos-report.json").read_text())["faults"]
+    assert (report["lost"], report["violations"]) == (0, [])
+    assert report["hand_overs"]["disturbed"]["count"] > 0
+    assert "hand-overs" in ran.text
+
+
 async def test_jetstream_may_lose_its_leader(tmp_path: Path) -> None:
     """Servers in containers where Docker runs and has an image of them, processes elsewhere."""
     plan = Plan(operations=2000, times=1, keys=16, shards=1, seed=1, knobs={"lease_s": 1})

@@ -390,6 +390,7 @@ LAYOUTS = ["shards", "shards by splits", "keyspaces", "groups"]
         ("--shards 4 --keyspaces 3 --groups 2 --nodes 1", "shards", "of", LAYOUTS * 2),
         ("--transactions --nodes 1", "transactions", "groups", [1, 2] * 4),
         ("--idle-shards 50", "idle", "shards", [50] * 3),
+        ("put --doubled --nodes 1", "doubled", "count", [2]),
     ],
 )
 async def test_bench_tells_what_shards_and_transactions_cost(
@@ -403,6 +404,18 @@ async def test_bench_tells_what_shards_and_transactions_cost(
     rows = ran.document()[table]
     assert sorted(row[column] for row in rows) == sorted(expected)
     assert rows[-1]["ratio"] > 0 if table == "idle" else all(r["ratio"]["min"] > 0 for r in rows)
+
+
+async def test_bench_tells_what_a_move_costs(nats_binary: Path, tmp_path: Path):
+    ran = await run_module(
+        *("bus_kv", *BENCH, "move", "--nodes=1", "--rounds=2", "--json", "--data", str(tmp_path)),
+        env={"NATS_SERVER": str(nats_binary)},
+    )
+    assert ran.code == 0, ran.text + ran.err
+    figures = {row["name"]: row["meanwhile"] for row in ran.document()["move"]}
+    assert figures["longest write of the shard, ms"]["min"] > 0
+    assert figures["whole move, ms"]["min"] > 0
+    assert figures["bytes copied between nodes"]["max"] == 0
 
 
 async def test_bench_compares_with_jetstream(nats_binary: Path, tmp_path: Path):

@@ -17,5 +17,6 @@ async def test_the_demo_proves_that_nothing_is_lost(tmp_path: Path):
     assert "😀" in ran.text
     assert "largest categories" in ran.text
     assert "put at version" in ran.text
-    assert "n4 has joined and has a replica" in ran.text
+    assert "g2 has s" in ran.text
+    assert "n4 holds its part" in ran.text
     assert [*tmp_path.iterdir()] == []

@@ -37,7 +37,9 @@ async def alone(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 @asynccontextmanager
 async def alone_on(nats_url: str, tmp_path: Path, **knobs: Any) -> AsyncIterator[Cluster]:
     """Shard s1 is on n1 alone; n2 and n3 are there to be asked."""
-    async with cluster_on(nats_url, tmp_path, nodes=0, replication_factor=1, **knobs) as cluster:
+    async with cluster_on(
+        nats_url, tmp_path, nodes=0, replication_factor=1, groups=1, **knobs
+    ) as cluster:
         cluster.start_coordinator()
         cluster.start_node("n1")
         await cluster.wait_healthy()

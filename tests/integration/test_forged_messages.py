@@ -139,7 +139,7 @@ async def test_an_epoch_that_no_map_can_have_given_is_refused(
     }  # fmt: skip
     await nats.publish(subjects.group_replicate("g1"), cbor2.dumps(append))
     record = {
-        "id": "g1", "factor": 3, "reconcile": "", "recovered": 0, "epoch": epoch, "token": "t",
+        "id": "g1", "factor": 3, "reconcile": "", "recovered": 0, "carries": None, "epoch": epoch, "token": "t",
         "members": members, "primary": "n1", "state": "recovering", "learners": [], "attempts": [], "move": None,
         "last_active": {"epoch": shard["epoch"], "token": "t", "members": members}, "created": 0,
     }  # fmt: skip
@@ -167,7 +167,7 @@ async def test_a_record_under_another_token_is_not_believed(
     beats = {node: await heartbeat_of(cluster, node) for node in shard["members"]}
     other = next(node for node in beats if node != shard["primary"])
     record = {
-        "id": "g1", "factor": 3, "reconcile": "", "recovered": 0, "epoch": shard["epoch"],
+        "id": "g1", "factor": 3, "reconcile": "", "recovered": 0, "carries": None, "epoch": shard["epoch"],
         "token": "t", "primary": other, "state": "active", "learners": [], "attempts": [], "move": None,
         "members": [{"node": n, "incarnation": b["incarnation"]} for n, b in beats.items()],
         "last_active": None, "created": 0,
@@ -181,7 +181,9 @@ async def test_a_record_under_another_token_is_not_believed(
 
 CONTROL: list[Any] = [
     {}, {"type": []}, {"type": "seal"}, {"type": "told", "items": {}}, {"type": "told", "items": [[]]},
-    {"type": "ranges", "group": "g1", "created": 1, "change": [1, [b"b", b"a"], []]},
+    {"type": "ranges", "group": "g1", "created": 1, "change": [1, [b"b", b"a"], [], [0, "", "", [], 0]]},
+    {"type": "ranges", "group": "g1", "created": 1, "change": [1, [], [], [9, "g1", "g2", [b"a", b"b"], 0]]},
+    {"type": "part"}, {"type": "part", "number": -1},
     {"type": "count", "group": "g1", "ranges": [b"a"]}, {"type": "middle", "group": "g1"},
     {"type": "told", "items": [{"type": "matched"}]}, {"type": "told", "items": [{"type": "here", "group": {}}]},
     {"type": "fetch", "group": "g1", "epoch": "1", "token": 1, "incarnation": 1, "after": 5},

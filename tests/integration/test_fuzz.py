@@ -32,7 +32,7 @@ KEPT = {f"~kept/{i:03}": f"value {i}" for i in range(200)}
 
 
 async def test_damaged_messages_change_nothing(nats_url: str, tmp_path: Path) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster:
         fuzzer = Fuzzer(SEED)
         async with bus_kv.connect(nats_url, root=cluster.root) as db:
             await db.put_many([*KEPT.items()])

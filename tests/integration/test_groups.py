@@ -10,7 +10,6 @@ from nats.errors import NoRespondersError
 
 import bus_kv
 from bus_kv.client.changes import set_replication_factor
-from bus_kv.errors import PreconditionFailed
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.command import run_module
 from tests.support.replicas import NODES, log_of, until_flushed
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster:
         yield cluster
 
 
@@ -191,16 +190,16 @@ async def test_more_groups_are_for_new_shards_and_have_other_primaries(
         "g3": "2",
         "own": "2",
     }
-    with pytest.raises(PreconditionFailed, match="group"):
-        await db.admin("merge", {"left": "new-2", "right": "new-3"})
 
 
-async def test_a_group_keeps_the_members_that_any_of_its_keyspaces_asks_for(
+async def test_keyspaces_of_one_group_part_when_their_factors_differ(
     cluster: Cluster, db: Client
 ) -> None:
-    await db.create_keyspace("safe", replication_factor=2, group="g1")
+    await db.create_keyspace("safe", group="g1")
+    await db.put("k", "v")
     await set_replication_factor(db, 1)
-    assert len((await cluster.shard("safe-1"))["members"]) == 2
+    assert [len((await cluster.shard(id))["members"]) for id in ("s1", "safe-1")] == [1, 3]
+    assert (await db.get("k")).text == "v"
 
 
 async def test_a_hundred_keyspaces_share_a_log_and_no_key(cluster: Cluster, db: Client) -> None:

@@ -56,7 +56,7 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(
     nats_url: str, tmp_path: Path
 ) -> None:
     async with (
-        cluster_on(nats_url, tmp_path, nodes=3, groups=2) as cluster,
+        cluster_on(nats_url, tmp_path, nodes=3, groups=2, auto_balance=0) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         created = await db.create_keyspace(USERS, policy="hash", shards=4)

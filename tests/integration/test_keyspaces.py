@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 import pytest
 
 import bus_kv
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest
-from tests.support.cluster import cluster_on
+from tests.integration.test_balance import write
+from tests.support.cluster import cluster_on, until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -49,3 +51,33 @@ async def test_a_keyspace_is_separate_and_its_shards_are_spread(
         assert [entry.text for entry in await db.get_many(keys, keyspace="fruit")] == ["fruit"] * 3
         assert await db.delete_prefix("p", keyspace="fruit") == 1
         assert (await db.get("apple")).text == "a company"
+
+
+async def test_a_keyspace_changes_its_factor_alone_while_clients_write(
+    nats_url: str, tmp_path: Path
+) -> None:
+    async with (
+        cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster,
+        bus_kv.connect(nats_url, root=cluster.root) as db,
+    ):
+        await db.create_keyspace("spread", split_at=["5"])
+        written, stop = {"0/old": "1", "9/old": "2"}, asyncio.Event()
+        await db.put_many([*written.items()], keyspace="spread")
+        writer = asyncio.create_task(write(db, written, stop))
+
+        async def set_factor(keyspace: str, factor: int, members: list[int]) -> None:
+            async def is_so() -> bool:
+                return [len(shard["members"]) for shard in (await db.map())["shards"]] == members
+
+            await db.admin("config", {"keyspace": keyspace, "replication_factor": factor})
+            await until(is_so)
+
+        await set_factor("spread", 2, [3, 2, 2])
+        await db.create_keyspace("valued")
+        await db.put("key", "kept", keyspace="valued")
+        cluster.start_node("n4")
+        await set_factor("valued", 4, [3, 2, 2, 4])
+        stop.set()
+        await writer
+        assert {e.key.decode(): e.text async for e in db.scan(keyspace="spread")} == written
+        assert (await db.get("key", keyspace="valued")).text == "kept"

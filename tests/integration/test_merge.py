@@ -8,15 +8,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 import bus_kv
-from bus_kv.client.changes import migrate
+from bus_kv.client.changes import merge, migrate
 from bus_kv.errors import PreconditionFailed
 from tests.integration.test_split import write
 from tests.support.cluster import cluster_on
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-    from bus_kv.client.client import Client
 
 
 async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path: Path) -> None:
@@ -33,6 +31,7 @@ async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path
         writers = [asyncio.create_task(write(db, str(i), written, stop)) for i in range(8)]
         outside = {m for s in (await db.map())["shards"] for m in s["members"]}
         spare = ({"n1", "n2", "n3", "n4"} - outside).pop()
+        await db.move_shard(right, "g2")
         await migrate(db, right, spare)
         await merge(db, "s1", right)
         await merge(db, "s1", last)
@@ -59,10 +58,6 @@ async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path
             cluster.start_node(node)
         await cluster.wait_healthy()
         await check()
-
-
-async def merge(db: Client, left: str, right: str) -> None:
-    await db.admin("merge", {"left": left, "right": right})
 
 
 async def test_a_receipt_of_a_merged_shard_is_still_answered(nats_url: str, tmp_path: Path) -> None:

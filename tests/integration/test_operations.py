@@ -25,7 +25,7 @@ async def test_operations_are_told_and_traced(
         for name, value in collector.environment().items():
             monkeypatch.setenv(name, value)
         async with (
-            cluster_on(nats_url, tmp_path, nodes=4) as cluster,
+            cluster_on(nats_url, tmp_path, nodes=4, auto_balance=0) as cluster,
             bus_kv.connect(nats_url, root=cluster.root) as db,
         ):
             events: dict[str, list[dict[str, Any]]] = defaultdict(list)
@@ -63,7 +63,6 @@ async def test_operations_are_told_and_traced(
                 assert ran.code == 0, ran.out
                 return ran.document()
 
-            await db.admin("config", {"auto_balance": False})
             shard = await cluster.shard()
             spare = ({"n1", "n2", "n3", "n4"} - {*shard["members"]}).pop()
 

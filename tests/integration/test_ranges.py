@@ -20,7 +20,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 async def ranged(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Bus]:
     """Shard `low` is [b, m) on n1 and `high` is [m, \\xff) on n2: a map that was written by hand."""
     folder = tmp_path_factory.mktemp("ranged")
-    async with cluster_on(nats_url, folder, nodes=0) as cluster:
+    async with cluster_on(nats_url, folder, nodes=0, auto_balance=0) as cluster:
         cluster.start_node("n1", "--weight=2")
         cluster.start_node("n2", "--zone=z")
         await _write_map(cluster, ("low", "n1", "b", "m"), ("high", "n2", "m", "base64:/w=="))
@@ -48,7 +48,7 @@ async def _write_map(cluster: Cluster, *shards: tuple[str, str, str, str]) -> No
         },
         "groups": {
             f"g{i}": {
-                "id": f"g{i}", "epoch": i, "factor": 1, "reconcile": "", "recovered": 0,
+                "id": f"g{i}", "epoch": i, "factor": 1, "reconcile": "", "recovered": 0, "carries": None,
                 "token": id, "members": [{"node": node, "incarnation": heard[node]}],
                 "primary": node, "state": "recovering", "last_active": None, "attempts": [],
                 "learners": [], "move": None, "created": 0,

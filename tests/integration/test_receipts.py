@@ -161,7 +161,9 @@ async def test_any_node_answers_reads_at_one_from_its_own_replica(cluster: Clust
 async def test_a_node_without_a_replica_has_another_one_answer(
     nats_url: str, tmp_path: Path
 ) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=2, replication_factor=1) as cluster:
+    async with cluster_on(
+        nats_url, tmp_path, nodes=2, replication_factor=1, auto_balance=0
+    ) as cluster:
         await cluster.bus.ok("put", key="k", value="v")
         primary = await cluster.primary()
         for _ in range(ENOUGH_TO_MEET_EVERY_NODE):

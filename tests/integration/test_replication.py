@@ -29,7 +29,7 @@ from tests.support.replicas import (
 @pytest.fixture
 async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
     """Three members that notice it soon when one is gone."""
-    async with cluster_on(nats_url, tmp_path, nodes=3, **QUICK) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=3, groups=1, **QUICK) as cluster:
         yield cluster
 
 

@@ -80,19 +80,28 @@ async def test_a_shard_is_split_while_clients_write(nats_url: str, tmp_path: Pat
         await check()
 
 
-async def test_a_shard_that_has_outgrown_its_size_is_split(nats_url: str, tmp_path: Path) -> None:
+async def test_a_shard_that_has_outgrown_its_size_is_split_and_merged_when_it_has_shrunk(
+    nats_url: str, tmp_path: Path
+) -> None:
     async with (
-        cluster_on(nats_url, tmp_path, nodes=1) as cluster,
+        cluster_on(nats_url, tmp_path, nodes=1, tidy_after_s=0.5, load_window_s=1) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
-        await db.admin("config", {"split_mb": 1})
         await db.put_many([(f"{i:04}", "x" * 10_000) for i in range(250)])
+        await db.admin("config", {"split_mb": 1})
 
         async def are_small() -> bool:
             shards = (await db.map())["shards"]
             return len(shards) >= 4 and {shard["state"] for shard in shards} == {"active"}
 
         await until(are_small)
+        assert [int(e.key) async for e in db.scan()] == [*range(250)]
+
+        async def is_one() -> bool:
+            return [shard["id"] for shard in (await db.map())["shards"]] == ["s1"]
+
+        await db.put_many([(f"{i:04}", "x") for i in range(250)])
+        await until(is_one)
         assert [int(e.key) async for e in db.scan()] == [*range(250)]
 
 

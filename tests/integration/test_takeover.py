@@ -45,7 +45,9 @@ async def patient(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 async def test_a_copy_that_is_not_needed_is_wiped_and_its_node_can_come_back(
     nats_url: str, tmp_path: Path
 ) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3, remove_after_s=0.2, **QUICK) as cluster:
+    async with cluster_on(
+        nats_url, tmp_path, nodes=3, groups=1, remove_after_s=0.2, **QUICK
+    ) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)
         await recorder.until_more(200)
         await cluster.admin("config", replication_factor=2)
@@ -120,7 +122,7 @@ async def test_of_two_members_the_survivor_goes_on_alone(nats_url: str, tmp_path
 async def test_a_spare_node_fills_in_for_a_dead_one(
     nats_url: str, tmp_path: Path, lost: str
 ) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=4, **QUICK) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=4, groups=1, **QUICK) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)
         await recorder.until_more(200)
         shard = await cluster.shard()
@@ -388,7 +390,7 @@ async def test_a_member_that_was_replaced_while_it_was_frozen_answers_no_reads(
     nats_url: str, tmp_path: Path
 ) -> None:
     """At ONE any replica answers; this one would not hear of anything new any more."""
-    async with cluster_on(nats_url, tmp_path, nodes=4, **QUICK) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=4, groups=1, **QUICK) as cluster:
         await cluster.bus.ok("put", key="a", value="1", consistency="all")
         shard = await cluster.shard()
         frozen = next(m for m in shard["members"] if m != shard["primary"])

@@ -10,7 +10,7 @@ import pytest
 from bus_kv.protocol.messages import checked_change
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from bus_kv.protocol.shard_map import ShardState
-from coordinator.machine import admin, coordinator, hand_over, layout, plan, split
+from coordinator.machine import coordinator, hand_over, layout, plan, split, wishes
 from nodes.kv.cache import Table
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import Ownership
@@ -39,10 +39,10 @@ def old_records_under_a_new_version(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def order_for(group: Group, map: ShardMap) -> dict[str, Any]:
         order = hand_over.order_for(group, map)
-        version, lose, gain = checked_change(order["change"])
+        version, lose, gain, handed = checked_change(order["change"])
         own = group.id, group.members[0]  # of one run
         lose = before[own] = before.get(own, NO_TOKENS) | lose
-        return {**order, "change": [version, [*(lose - gain)], [*gain]]}
+        return {**order, "change": [version, [*(lose - gain)], [*gain], handed]}
 
     monkeypatch.setattr(coordinator, "order_for", order_for)
 
@@ -82,14 +82,14 @@ def ok_before_it_is_gained(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def deleted_rows_stay(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disk keeps what a lost range had."""
-    apply = state.Group.apply
+    """The disk keeps what a deleted range had, in a group without hand-overs."""
+    erase = state.Group.erase
 
-    def keep(self: state.Group, flush: Any) -> None:
-        apply(self, flush)
-        self.mark = replace(self.mark, dead=NO_TOKENS)
+    def keep(self: state.Group, ranges: Ranges) -> None:
+        if self.mark.handed.number or not self.mark.last:
+            erase(self, ranges)
 
-    monkeypatch.setattr(state.Group, "apply", keep)
+    monkeypatch.setattr(state.Group, "erase", keep)
 
 
 def deleted_records_stay_cached(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,7 +127,7 @@ def any_neighbours_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
             map = replace(map, shards={**map.shards, right: alike})
         return split.with_merge(left, right, map)
 
-    monkeypatch.setattr(admin, "with_merge", with_merge)
+    monkeypatch.setattr(wishes, "with_merge", with_merge)
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ def any_neighbours_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (old_records_under_a_new_version, "R11"),
         (refused_from_the_commit_only, "R11"),
-        (the_map_decides, "R11"),
+        (the_map_decides, "R11|over rows of the taker"),
         (free_before_it_is_lost, "R11"),
         (ok_before_it_is_gained, "R11"),
         (deleted_rows_stay, "flush|linearizability"),
@@ -156,7 +156,7 @@ def test_a_planted_bug_is_caught(
 @pytest.mark.parametrize(
     "story",
     [
-        stories.test_shards_of_two_groups_are_not_merged,
+        stories.test_shards_of_two_groups_are_merged_with_their_keys,
         stories.test_a_shard_is_not_merged_while_it_is_deleted,
     ],
 )

@@ -11,6 +11,7 @@ from nodes.kv.locks import Held, Locks
 from nodes.kv.write import Judge
 from nodes.server.read_only import ReadOnlyTransactions
 from nodes.server.transactions import Transactions
+from tests.simulation import test_transaction_kills as kills
 from tests.simulation.test_seeds import run_with
 from tests.simulator import run, transactions
 from tests.simulator.world import SECOND_NS, Violation
@@ -118,7 +119,6 @@ def decided_twice(monkeypatch: pytest.MonkeyPatch) -> None:
         (only_home_does_its_part, "transaction"),
         (holds_lost_in_a_restart, "liveness|transaction|is not in the log"),
         (reads_are_not_checked, "transactions: "),
-        (reads_are_not_held, "transactions: "),
         (versions_read_once, "transactions: "),
         (done_before_it_is_decided, "definite|transaction"),
         (decided_twice, "R6|exactly once|transaction"),
@@ -131,3 +131,9 @@ def test_a_planted_bug_is_caught(
     plant(monkeypatch)
     with pytest.raises(Violation, match=promise):
         run_with(plant)
+
+
+def test_a_read_that_is_not_held_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    reads_are_not_held(monkeypatch)
+    with pytest.raises(AssertionError, match="write skew"):
+        kills.test_two_transactions_do_not_both_write_what_the_other_has_read()

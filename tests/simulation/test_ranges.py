@@ -8,6 +8,7 @@ import pytest
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.ranges import NO_HAND_OVER
 from tests.simulation.test_transaction_kills import Stage
 from tests.simulator.run import check_groups
 from tests.simulator.shape import Layout
@@ -92,13 +93,14 @@ def test_a_late_copy_of_delete_prefix_does_not_go_on_to_the_next_group() -> None
     assert value(stage) == b"new"
 
 
-def test_shards_of_two_groups_are_not_merged() -> None:
-    stage = stage_with("g2")
+def test_shards_of_two_groups_are_merged_with_their_keys() -> None:
+    stage = stage_with("g2", flush_interval_ms=100)
     stage.ask("put", **OLD)
     stage.cluster.order(stage.client, "merge", left="s2", right="s3")
     stage.world.run_until(stage.world.now_ns + SECOND_NS)
     check_groups(stage.cluster)
     assert value(stage) == b"old"
+    assert "s3" not in stage.cluster.map().shards
 
 
 def test_a_shard_is_not_merged_while_it_is_deleted() -> None:
@@ -117,7 +119,7 @@ def test_a_late_order_does_not_delete_a_range_that_was_created_again() -> None:
     delete_and_create(stage, "shard")
     stage.ask("put", keyspace="k", key="pz", value="new")
     group = cluster.map().groups["g1"]
-    change = [old.map_version + 1, [*old.tokens_of(old.shards["s3"])], []]
+    change = [old.map_version + 1, [*old.tokens_of(old.shards["s3"])], [], NO_HAND_OVER]
     order = encode_cbor({"type": "ranges", "group": "g1", "created": group.begun, "change": change})
     inbox = cluster.subjects.node_inbox(group.primary)
     cluster.bus.publish(cluster.coordinators[0], inbox, order, "_INBOX.c1.0.0")

@@ -13,10 +13,9 @@ from bus_kv.client.session import Session
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from nodes.replication.log import ReplicatedLog
-from tests.simulator import checkers
 from tests.simulator.cluster import Cluster
-from tests.simulator.disk import LogEnd
 from tests.simulator.faults import Faults
+from tests.simulator.logs import Logs
 from tests.simulator.run import LIVENESS_NS
 from tests.simulator.shape import Shape, draw_shape
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS, START_NS, Violation, World
@@ -156,10 +155,7 @@ def _differ(before: Told, after: Told) -> bool:
 
 
 def check_last(seed: int, cluster: Cluster, told: list[Told]) -> None:
-    primary = cluster.replica(cluster.map().groups["g1"].primary, "g1")
-    assert primary is not None
-    rows = cluster.log(LogEnd("g1", *primary.log.tail.base))
-    log = {op.version for op in checkers.read_log(rows)}
+    log = {op.version for op in Logs(cluster).log}
     for one in told:
         if one.state not in (*COMMITTED, "rolled_back") or (
             (one.state in COMMITTED) is not (one.version in log)

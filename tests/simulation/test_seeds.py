@@ -197,7 +197,7 @@ def expiry_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         store,
         "has_ended",
-        lambda record, time_ms, back: has_ended(record, time_ms + early_ms, back),
+        lambda key, record, time_ms, back: has_ended(key, record, time_ms + early_ms, back),
     )
 
 
@@ -268,16 +268,16 @@ def unfinished_writes_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 FIRST = {
-    "all_is_every_reachable_member": 2, "any_single_member_is_sealed": 68, "backup_acknowledges_before_fsync": 2,
-    "batch_results_taken_at_their_word": 6, "condition_ignored": 2, "created_again_in_any_group": 4,
-    "cut_below_commit_seq": 46, "decided_twice": 2, "dedup_lost_at_takeover": 3, "dedup_lost_in_a_snapshot": 6,
-    "dedup_not_shared_while_uncommitted": 2, "deleted_records_stay_cached": 7, "deleted_rows_stay": 2,
-    "expiry_too_early": 2, "freshness_taken_from_the_arrival": 13, "holds_keep_nobody_out": 2,
-    "holds_lost_in_a_restart": 50, "loaded_records_replace_newer_ones": 13, "ok_before_it_is_gained": 3,
-    "old_records_under_a_new_version": 44, "only_home_does_its_part": 2, "reads_are_not_checked": 2,
-    "reads_are_not_held": 165, "reads_by_the_clock": 11, "refusals_forgotten": 5, "refused_from_the_commit_only": 13,
-    "requests_on_disk_not_asked": 3, "the_map_decides": 9, "unfinished_writes_forgotten": 7, "versions_read_once": 32,
-    "written_without_an_expiration": 100,
+    "all_is_every_reachable_member": 6, "any_single_member_is_sealed": 47, "batch_results_taken_at_their_word": 14,
+    "condition_ignored": 2, "created_again_in_any_group": 14, "cut_below_commit_seq": 16, "decided_twice": 2,
+    "dedup_lost_at_takeover": 3, "dedup_lost_in_a_snapshot": 6, "dedup_not_shared_while_uncommitted": 2,
+    "deleted_records_stay_cached": 5, "deleted_rows_stay": 2, "done_before_it_is_decided": 2, "expiry_too_early": 4,
+    "freshness_taken_from_the_arrival": 15, "holds_keep_nobody_out": 8, "holds_lost_in_a_restart": 11,
+    "loaded_records_replace_newer_ones": 14, "ok_before_it_is_gained": 4, "old_records_under_a_new_version": 44,
+    "only_home_does_its_part": 2, "reads_are_not_checked": 2, "reads_by_the_clock": 5,
+    "refusals_forgotten": 2, "refused_from_the_commit_only": 13, "requests_on_disk_not_asked": 4,
+    "the_map_decides": 3, "unfinished_writes_forgotten": 11, "versions_read_once": 20,
+    "written_without_an_expiration": 16,
 }  # fmt: skip
 """Planted bugs that few seeds catch -> where to begin with them, to save time."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 import cbor2
 import pytest
@@ -140,3 +140,27 @@ def test_a_replica_catches_up_although_the_server_carries_less_than_an_entry_has
     replica = cluster.replica("n3", "g1")
     assert replica is not None
     assert replica.store.table.data_bytes == len("apple") + 500_000
+
+
+def test_a_standby_does_not_bring_back_a_removed_node_that_it_has_heard_before() -> None:
+    """The node is killed before it can say goodbye."""
+    knobs = Knobs(layout_wait_s=0.5, lease_s=1.0, auto_balance=0)
+    cluster = Cluster(World(1), Shape(4, 2, 0, 0.0, 0.0, 0.0, SECOND_NS, knobs))
+    cluster.start()
+
+    def wait(seconds: int) -> None:
+        cluster.world.run_until(cluster.world.now_ns + seconds * SECOND_NS)
+
+    wait(6)
+    (spare,) = [n for n in cluster.nodes if not cluster.map().groups["g1"].member(n.name)]
+    spare.crash()
+    for verb in ("drain", "remove_node"):
+        cluster.order(
+            cluster.nodes[0] if spare.name != "n1" else cluster.nodes[1], verb, node=spare.name
+        )
+        wait(1)
+    assert spare.name not in cluster.map().nodes
+    (active,) = [c for c in cluster.coordinators if cast("Any", c.machine).lease.active]
+    active.crash()
+    wait(5)
+    assert spare.name not in cluster.map().nodes, "it is back"

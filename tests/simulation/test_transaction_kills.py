@@ -211,6 +211,17 @@ def test_a_transaction_that_a_slow_node_carries_out_is_not_ended_by_others() -> 
     assert stage.outcomes[token]["committed"]
 
 
+def test_two_transactions_do_not_both_write_what_the_other_has_read() -> None:
+    stage, tokens = Stage(), []
+    carrier = stage.begin("carrier").name
+    for read, written in (KEYS, KEYS[::-1]):
+        put = {"op": "put", "key": written, "value": "1"}
+        fields = {"reads": [{"key": read, "version": None}], "ops": [put]}
+        tokens.append(stage.send("txn", fields, only=carrier))
+    stage.until(lambda: stage.outcomes.keys() >= {*tokens}, "both outcomes")
+    assert any(isinstance(stage.outcomes[token], Conflict) for token in tokens), "write skew"
+
+
 def test_a_request_that_is_forgotten_is_not_said_to_have_failed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -242,7 +253,7 @@ def test_a_shard_is_split_between_the_keys_of_a_transaction() -> None:
 
 
 def test_a_held_key_is_deleted() -> None:
-    """Its shard is deleted at every quarter of a millisecond of a transaction. The other keys stay atomic, and the new
+    """Its shard is deleted at every half of a millisecond of a transaction. The other keys stay atomic, and the new
     shard in its place is empty and free."""
     stage = Stage()
     cluster, client = stage.cluster, stage.begin("client")
@@ -251,7 +262,7 @@ def test_a_held_key_is_deleted() -> None:
     shard, committed = cluster.shard_of(b"z"), set()
     for i in range(60):
         cluster.order(client, "delete_shard", shard=shard, force=True)
-        stage.world.run_until(stage.world.now_ns + i * MILLISECOND_NS // 4)
+        stage.world.run_until(stage.world.now_ns + i * MILLISECOND_NS // 2)
         told = stage.ask("txn", ops=[{"op": "put", "key": key, "value": f"{i}"} for key in "anz"])
         committed.add(isinstance(told, dict))
         stage.until(lambda: shard not in cluster.map().shards, "the deletion")
@@ -260,7 +271,7 @@ def test_a_held_key_is_deleted() -> None:
         found = [stage.ask("get", key=key).get("value") == b"%d" % i for key in "anz"]
         assert found == [isinstance(told, dict)] * 2 + [False], f"{i}: not as told: {told}"
     assert committed == {True, False}
-    assert any(op.dropped for replay in check_groups(cluster) for op in replay.log)
+    assert any(op.dropped for op in check_groups(cluster).log)
 
 
 @pytest.mark.parametrize("is_committed", [True, False])

@@ -6,20 +6,12 @@ linearizability per key, each in about linear time (versions make the order know
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from itertools import combinations, repeat
+from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.protocol import batch as b
-from bus_kv.protocol.entry import OPENING, RANGES, decode_entry
-from bus_kv.protocol.logged import logged_in
-from bus_kv.protocol.messages import checked_change
-from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, key_in
-from bus_kv.protocol.transactions import read_held, without
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
 from nodes.kv.cache import RECORD_BYTES, UNKNOWN
-from nodes.kv.locks import Held
-from nodes.kv.write import logged_writes
 from nodes.replication.status import Status
 from tests.simulator.world import MILLISECOND_NS, Violation
 
@@ -27,120 +19,15 @@ CLOCKS_MS_MAX = 20_000
 """How far log time may lag behind the world: clocks are off by seconds, the last writes are some time ago."""
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from bus_kv.core.machine import EntryRow
-    from bus_kv.protocol.entry import Entry
-    from bus_kv.protocol.logged import LoggedBatch
     from nodes.kv.cache import Record, Table
     from nodes.server.node import NodeMachine
     from nodes.server.replica import Replica
+    from tests.simulator.logs import Logged, Replay
     from tests.simulator.state import Group
     from tests.simulator.workload import Call
-
-
-@dataclass(frozen=True, slots=True)
-class Logged:
-    """One applied operation as the log has it; `value` None is a delete, an expiry or a loss."""
-
-    version: tuple[int, int]
-    key: bytes
-    value: bytes | None
-    identity: tuple[str, int, int] | None
-    expires_at: int | None
-    time_ms: int
-    is_expiry: bool = False
-    is_loss: bool = False
-    """The group has lost the key's range here. That is no operation of the oplog."""
-    dropped: tuple[bytes | None, ...] = ()
-    """Of a loss: the values that a transaction was about to write to the key."""
-
-
-class Replay:
-    """Follows the log of a group. Raises Violation when it is not whole, or has keys outside its ranges (R11)."""
-
-    def __init__(self, rows: list[EntryRow], committed_ns: Callable[[EntryRow], int]) -> None:
-        self.log: list[Logged] = []
-        self.ranges = self.ever = self.lost = NO_TOKENS
-        """What the group has at the end, and what it has had and lost at any time."""
-        self.losses = 0
-        self.ended: dict[tuple[int, int], int] = {}
-        """Version of a record -> when the entry was committed by which log time had reached its end. The key that a
-        transaction holds stays as it is until that is settled. Version of a loss -> when that was committed."""
-        self._mortal: dict[bytes, tuple[tuple[int, int], int]] = {}
-        self._held = Held()
-        self._ranges_version = 0
-        previous, time_ms = (0, 0), 0
-        for row in rows:
-            entry = decode_entry(row.body)
-            may_go_back = entry.records[0].kind == OPENING
-            if entry.previous != previous or (entry.time_ms < time_ms and not may_go_back):
-                raise Violation(f"R2/R5: entry {entry.first} does not follow {previous}")
-            previous, time_ms = (entry.epoch, entry.last), entry.time_ms
-            self._follow(entry, committed_ns(row))
-
-    def _follow(self, entry: Entry, committed_ns: int) -> None:
-        if entry.records[0].kind == RANGES:
-            self._change_ranges(entry, committed_ns)
-        for told in logged_in(entry):
-            for operation in _applied(told):
-                if not self.ranges.has(operation.key):
-                    raise Violation(f"R11: {operation} is outside the ranges of {entry.group}")
-                self.log.append(operation)
-            self._end_lifetimes(told, committed_ns)
-            self._held.follow(told)
-        for key, (version, expires_at) in self._mortal.items():
-            if expires_at <= entry.time_ms and not self._held.holds_key(key):
-                self.ended.setdefault(version, committed_ns)
-
-    def _change_ranges(self, entry: Entry, committed_ns: int) -> None:
-        change, version = checked_change(entry.records[0].header), (entry.epoch, entry.first)
-        if change.version < self._ranges_version:
-            raise Violation(f"H2: {entry.group} obeys {change} after map {self._ranges_version}")
-        lost = change.lose & self.ranges
-        self.ranges, self.ever = (self.ranges - lost) | change.gain, self.ever | change.gain
-        self._ranges_version, self.ended[version] = change.version, committed_ns
-        self.lost |= lost
-        self.losses += bool(lost)
-        parts = [part for _, part in self._held.holds.values()]
-        held = [pair for part in parts for pair in zip(part.keys, part.values, strict=False)]
-        for key in filter(lost.has, sorted({op.key for op in self.log} | dict(held).keys())):
-            dropped = tuple(value for own, value in held if own == key)
-            self.log.append(
-                Logged(version, key, None, None, None, 0, is_loss=True, dropped=dropped)
-            )
-            self._mortal.pop(key, None)
-        self._held = Held(*read_held(without(self._held.encode(), lost)))
-
-    def _end_lifetimes(self, told: LoggedBatch, committed_ns: int) -> None:
-        for key, record in logged_writes(told).items():
-            if key in self._mortal:
-                version, expires_at = self._mortal.pop(key)
-                has_ended = expires_at <= told.time_ms and not self._held.holds_key(key)
-                if told.batch.kinds[0] == b.EXPIRE:
-                    self.ended.setdefault(version, committed_ns)
-                elif has_ended or version in self.ended:
-                    raise Violation(f"R5: {key!r} was written, and {version} has no EXPIRE")
-            if record is not None and record[3] is not None:
-                self._mortal[key] = (record[1], record[2]), record[3]
-
-
-def _applied(told: LoggedBatch) -> Iterator[Logged]:
-    batch = told.batch
-    places = [i for i, outcome in enumerate(told.outcomes) if outcome in b.APPLIED]
-    for seq, i in enumerate(places, told.first):
-        identity = (batch.client, *batch.identity(i)) if batch.client else None
-        value, ttl_ms = batch.values[i] if batch.values else None, batch.ttls_ms.get(i)
-        expires_at = None if ttl_ms is None else told.time_ms + ttl_ms
-        yield Logged(
-            (told.epoch, seq), batch.keys[i], value, identity, expires_at, told.time_ms,
-            is_expiry=batch.kinds[i] == b.EXPIRE,
-        )  # fmt: skip
-
-
-def read_log(rows: list[EntryRow]) -> list[Logged]:
-    """All applied operations, in order."""
-    return Replay(rows, lambda _: 0).log
 
 
 def check_same(log: list[EntryRow], own: list[EntryRow], replica: Replica) -> None:
@@ -153,13 +40,6 @@ def check_same(log: list[EntryRow], own: list[EntryRow], replica: Replica) -> No
             )
     if max((row.last for row in own), default=replica.log.base_seq) < replica.log.commit_seq:
         raise Violation(f"R2: {replica.log.node} has less than it has committed")
-
-
-def check_one_owner(ever: dict[str, Ranges]) -> None:
-    """No two groups have had a token. A run is shorter than requests are remembered, so not even in turn (H8)."""
-    for one, other in combinations(ever, 2):
-        if both := ever[one] & ever[other]:
-            raise Violation(f"H8: {one} and {other} have both had {both}")
 
 
 def check_exactly_once(log: list[Logged]) -> None:
@@ -246,25 +126,37 @@ def check_gone(log: list[Logged], history: list[Call]) -> None:
     for call in history:
         for loss in losses:
             is_about = call.key == loss.key and call.version and call.version < loss.version
-            if is_about and call.state is not None and loss.version[1] <= call.state[1]:
+            if is_about and call.state is not None and loss.version <= call.state[:2]:
                 raise Violation(f"H3: {call} has found what was deleted at {loss.version}")
 
 
-def check_ages(history: list[Call]) -> None:
-    """A get at ONE sees all that was acknowledged in its group before its `age_ms`, wherever it was answered."""
+def check_receipts(log: list[Logged], history: list[Call]) -> None:
+    """What a receipt has told of a write is true, whichever group has its key by then."""
+    versions = {operation.version for operation in log}
+    for call in history:
+        wrong = ("rolled_back",) if call.version in versions else ("quorum", "all")
+        if call.version is not None and call.fate in wrong:
+            raise Violation(f"receipt: the log contradicts {call}")
+
+
+def check_ages(history: list[Call], groups: dict[int, Replay]) -> None:
+    """A get at ONE sees all that was acknowledged before its `age_ms`, of its key and in the group that has answered.
+    `groups` are by epoch."""
     written = [
         c for c in history if c.kind != "get" and c.level not in ("one", "late") and c.version
     ]  # fmt: skip
     for call in history:
         if call.state is None:
             continue
-        _, seq, age_ms = call.state
+        epoch, seq, age_ms = call.state
         known_ns = call.invoked_ns - age_ms * MILLISECOND_NS
         for write in written:
             assert write.version is not None
             assert write.returned_ns is not None
-            if write.returned_ns < known_ns and write.version[1] > seq:
-                raise Violation(f"age: {call} was answered without {write}")
+            if write.returned_ns < known_ns and write.version > (epoch, seq):
+                is_near = groups.get(write.version[0]) is groups.get(epoch)
+                if is_near or write.key == call.key:
+                    raise Violation(f"age: {call} was answered without {write}")
 
 
 def check_judged_once(log: list[Logged], history: list[Call]) -> None:
@@ -304,9 +196,7 @@ def check_expired(log: list[Logged], history: list[Call], now_ms: int) -> None:
     invoked_ms = {call.value: call.invoked_ns // 1_000_000 for call in history}
     for operation in log:
         before = state.get(operation.key)
-        if operation.is_expiry and (
-            before is None or before.expires_at is None or before.expires_at > operation.time_ms
-        ):
+        if operation.is_expiry and (before is None or before.expires_at is None):
             raise Violation(f"R5: {operation} expired {before}")
         if operation.is_expiry and before is not None and before.expires_at is not None:
             lifetime_ms = before.expires_at - before.time_ms
@@ -460,22 +350,21 @@ def check_state(log: list[Logged], state: Group, whole_seq: int) -> None:
 
     A snapshot that no flush has followed may lack what was written again or lost up to `whole_seq` while it was read.
     """
-    flushed = [operation for operation in log if operation.version[1] <= state.mark.last]
-    again = {op.key for op in log if state.mark.last < op.version[1] <= whole_seq}
-    rows = {key: record for key, (_, record) in state.rows.items() if not state.mark.dead.has(key)}
+    flushed = [operation for operation in log if operation.seq <= state.mark.last]
+    again = {op.key for op in log if state.mark.last < op.seq <= whole_seq}
+    rows = {key: record for key, (_, record) in state.rows.items()}
     expected = replayed(flushed)
     lacking = {key for key in expected.keys() & again if key not in rows}
     if rows != {key: record for key, record in expected.items() if key not in lacking}:
         raise Violation("flush: the state is not what the log says up to its mark")
     lost = {
-        op.key: op.version for op in log
-        if op.is_loss and op.version[1] <= max(state.mark.last, whole_seq)
-    }  # fmt: skip
-    unsure = {key for key, (_, seq) in lost.items() if seq > state.mark.last}
-    oplog = [
-        row[:2] for row in state.oplog if not (row[3] in unsure or state.mark.dead.has(row[3]))
-    ]
-    if oplog != [op.version for op in flushed if op.version > lost.get(op.key, (0, 0))]:
+        op.key: i
+        for i, op in enumerate(log)
+        if op.is_loss and op.seq <= max(state.mark.last, whole_seq)
+    }
+    unsure = {key for key, i in lost.items() if i >= len(flushed)}
+    oplog = [row[:2] for row in state.oplog if row[3] not in unsure]
+    if oplog != [op.version for i, op in enumerate(flushed) if i > lost.get(op.key, -1)]:
         raise Violation("flush: the oplog does not hold every flushed operation once, in order")
     if state.rolled_back.keys() & {operation.version for operation in log}:
         raise Violation("flush: the oplog tells of a committed operation that it was rolled back")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from typing import TYPE_CHECKING, Any
 
 import cbor2
@@ -12,7 +12,7 @@ from bus_kv.client.session import Session
 from bus_kv.core.machine import Publish, Truncation
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.entry import decode_entry
-from bus_kv.protocol.ranges import position_of
+from bus_kv.protocol.ranges import Ranges, position_of, token_range
 from bus_kv.protocol.shard_map import (
     Group,
     GroupState,
@@ -27,8 +27,9 @@ from bus_kv.protocol.shard_map import (
     to_document,
 )  # fmt: skip
 from bus_kv.subjects import QUEUE, Subjects
-from coordinator.machine.balance import next_leaders, next_moves
 from coordinator.machine.coordinator import CoordinatorConfig, CoordinatorMachine
+from coordinator.machine.plan import next_map
+from coordinator.machine.planners import next_steps
 from nodes.kv.store import Recovered
 from nodes.replication.status import Status
 from nodes.server.context import NodeConfig
@@ -67,6 +68,9 @@ class Cluster:
         """(group, `Group.begun`, seq) of the end of a committed entry -> its epoch."""
         self._reached: dict[str, list[tuple[tuple[int, int], int]]] = {}
         """Group -> up to where its log was committed, and since when."""
+        self.ends: dict[tuple[str, int], tuple[int, int]] = {}
+        """(group, `Group.created`) -> up to where its log is committed, also if it has left the map."""
+        self.on_turn: Callable[[Process, Ready], None] = lambda *_: None
         self._map = ("", ShardMap())
         self.lost_disks: list[Disk] = []
         self.shared = 0
@@ -84,14 +88,18 @@ class Cluster:
             self.store.begin("map", to_document(self._first_map()))
         for process in self.coordinators:
             self.start_coordinator(process)
-        for process in self.nodes:
+        for process in self._founders:
             self.start_node(process)
+
+    @property
+    def _founders(self) -> list[Process]:
+        return self.nodes[: len(self.nodes) - self.shape.joining]
 
     def _first_map(self) -> ShardMap:
         """Its groups are RECOVERING and its shards NEW, so a coordinator opens them and gives them their ranges."""
         random, layouts = self.world.random("layout"), self.shape.layouts
         factor = self.shape.knobs.replication_factor
-        owners = [Member(node.name, node.disk.incarnation) for node in self.nodes if node.disk]
+        owners = [Member(node.name, node.disk.incarnation) for node in self._founders if node.disk]
         groups: dict[str, Group] = {}
         for i, id in enumerate(sorted({id for layout in layouts for id in layout.groups}), 1):
             members = tuple(random.sample(owners, min(factor, len(owners))))
@@ -176,6 +184,7 @@ class Cluster:
     def look(self, process: Process, ready: Ready) -> None:
         """After a node's turn: at most one primary per epoch (R7), and what is committed stays (R3)."""
         assert isinstance(process.machine, NodeMachine)
+        self.on_turn(process, ready)
         self._see_batched(process, ready)
         rows = ready.append.entries if ready.append else ()
         cuts = [row for row in rows if isinstance(row, Truncation)]
@@ -224,9 +233,9 @@ class Cluster:
             raise Violation(
                 f"R3: {process.name} has committed seq {seq} of epoch {epoch}, another had {known}"
             )
-        reached = self._reached.setdefault(group.id, [((0, 0), 0)])
-        if (epoch, seq) > reached[-1][0]:
-            reached.append(((epoch, seq), self.world.now_ns))
+        if (epoch, seq) > self.ends.get((group.id, group.created), (0, 0)):
+            self.ends[group.id, group.created] = epoch, seq
+            insort(self._reached.setdefault(group.id, []), ((epoch, seq), self.world.now_ns))
 
     def committed_ns(self, row: EntryRow) -> int:
         """When it was first known that an entry is committed."""
@@ -267,7 +276,7 @@ class Cluster:
 
     @property
     def is_serving(self) -> bool:
-        """Every group of the map has its primary ACTIVE, and no shard is being created or deleted."""
+        """Every group of the map has its primary ACTIVE, and no shard is being created, deleted or handed over."""
         known = self.map()
         groups = known.groups.values()
         return bool(groups) and not known.changing and all(map(self._serves, groups))
@@ -279,11 +288,31 @@ class Cluster:
         machines = [coordinator.machine for coordinator in self.coordinators]
         if any(isinstance(m, CoordinatorMachine) and m.has_orders for m in machines):
             return False
-        is_calm = self.is_serving and not self.store.late and all(map(self._is_level, machines))
-        return is_calm and all(map(self._is_settled, self.map().groups.values()))
+        map = self.map()
+        if self.store.late or not self.is_serving or any(s.to for s in map.shards.values()):
+            return False
+        if any(n.state in (NodeState.DRAINING, NodeState.DRAINED) for n in map.nodes.values()):
+            return False  # the operator takes that back
+        is_whole = all(self._is_settled(group) for group in map.groups.values())
+        return is_whole and all(self._is_level(m) for m in machines)
+
+    @property
+    def parts(self) -> list[tuple[str, str]]:
+        """(node, name) of the parts on the disks of running nodes. One does not count that goes with a copy which
+        its group has dismissed: that is kept for a while."""
+        disks = {node.name: node.disk for node in self.nodes if node.disk and node.alive}
+        return [
+            (node, name) for node, disk in disks.items() for name, mark in disk.state.parts.items()
+            if not self._is_dismissed(node, mark.handed.taker)
+        ]  # fmt: skip
+
+    def _is_dismissed(self, node: str, id: str) -> bool:
+        group, copy = self.map().groups.get(id), self.replica(node, id)
+        is_kept = self.shape.knobs.remove_after_s > 1 and copy is not None
+        return is_kept and group is not None and group.member(node) is None
 
     def _is_level(self, machine: Any) -> bool:
-        """No coordinator that leads is about to move a replica or a primary."""
+        """No coordinator that leads is about to move a shard, a replica or a primary."""
         if not isinstance(machine, CoordinatorMachine) or not machine.lease.active:
             return True
         map, view = self.map(), machine._view
@@ -292,8 +321,12 @@ class Cluster:
             return False
         if view.on_probation:
             # Else something may move once it is over.
-            return len(map.groups) < 2 and not self.shape.zones
-        return self._is_idle(view) and not (next_moves(map, view) or next_leaders(map, view))
+            return len(map.groups) < 2 and not self.shape.zones and self._has_no_plan(view)
+        return self._is_idle(view) and self._has_no_plan(view)
+
+    def _has_no_plan(self, view: ClusterView) -> bool:
+        map = self.map()
+        return not next_steps(map, view) and next_map(map, view, self.shape.knobs, str) is map
 
     def _is_idle(self, view: ClusterView) -> bool:
         """The coordinator knows that nothing more is asked for: while the load fades away it may still move. Where any
@@ -306,7 +339,7 @@ class Cluster:
             load, primary = view.loads.of(group.id), self.replica(group.primary, group.id)
             if load is None or primary is None or load.count != primary.store.operations:
                 return False
-            if primary.store.ranges.is_losing or load.bytes != primary.store.table.data_bytes:
+            if primary.store.ranges.is_changing or load.bytes != primary.store.table.data_bytes:
                 return False  # a deletion changes the size without any operation
             rate = unknown if load.operations_s is None else load.operations_s
             if rate >= view.balance_load_min:
@@ -320,7 +353,9 @@ class Cluster:
         ends = {(r.log.last, r.log.commit_seq) if r else None for r in replicas}
         is_busy = any([r and (r.store.locks or _is_counting(r)) for r in replicas])
         is_whole = len(group.members) == wanted and not group.learners and len(ends) == 1
-        is_whole = is_whole and group.move is None and not (is_busy or group.reconcile)
+        is_whole = (
+            is_whole and group.move is None and not (is_busy or group.reconcile or group.carries)
+        )
         return is_whole and self._keeps_time(group)
 
     def _keeps_time(self, group: Group) -> bool:
@@ -356,6 +391,12 @@ class Cluster:
     def token_of(self, key: bytes, keyspace: str = "default") -> bytes:
         """What logs and disks have in the place of a key."""
         return self.store.keyspaces[keyspace].token_of(key)
+
+    @property
+    def used_tokens(self) -> Ranges:
+        """Of the keyspaces that clients use."""
+        prefixes = [self.store.keyspaces[name].prefix for name in self.shape.keyspaces]
+        return Ranges.of(token_range(prefix, b"", None) for prefix in prefixes)
 
     @property
     def disks(self) -> list[Disk]:
@@ -403,6 +444,9 @@ def _restore(machine: NodeMachine, disk: Disk) -> None:
     """What a node takes up from its disk at start."""
     if disk.map is not None:
         machine.restore_map(disk.map)
+    if disk.lacks_part(disk.state.marks):
+        raise Violation(f"H7: {machine.config.id} cannot start: its log gains a part that is gone")
+    machine.parts.update(disk.state.parts)
     for row in disk.replicas.values():
         state = disk.state.group(row.group)
         replica = machine.membership.restore(row, Recovered(state.mark, [*state.clients.items()]))
@@ -416,7 +460,7 @@ def _restore(machine: NodeMachine, disk: Disk) -> None:
 def _is_counting(replica: Replica) -> bool:
     """Its numbers of keys and bytes are right only when a loss is flushed, and when a snapshot is whole on disk."""
     mark = replica.store.flusher.mark
-    return replica.store.ranges.is_losing or mark.last < mark.whole_seq
+    return replica.store.ranges.is_changing or mark.last < mark.whole_seq
 
 
 def _is_about_several(body: bytes) -> bool:
@@ -429,4 +473,5 @@ def _is_about_several(body: bytes) -> bool:
 def _holds(disk: Disk, epoch: int, seq: int) -> bool:
     marks = [group.mark for group in disk.state.groups.values()]
     opened = [[began for began, first in m.lineage if first <= seq <= m.last] for m in marks]
+    opened += [[i.epoch] for m in marks for i in m.inherited if i.first <= seq <= i.end]
     return disk.ends.get(epoch, 0) >= seq or any(epochs[-1:] == [epoch] for epochs in opened)

@@ -4,18 +4,33 @@ from __future__ import annotations
 
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
+from coordinator.machine.deletion import Deletion
+from tests.simulator import spare
 from tests.simulator.world import MILLISECOND_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.protocol.shard_map import ShardMap
     from tests.simulator.cluster import Cluster
 
 PAUSE_MS = 400
 """Between two deletions, at most."""
 AGAIN_MS = (10, 40, 100, 200, 600)
 """The operator asks for the range again within each of these times, whether it is gone by then or not."""
+
+
+def _given_up(self: Deletion, map: ShardMap, honest: Any = Deletion._given_up) -> list[str]:
+    used = {was.group for was in map.was if was.keyspace != spare.NAME}
+    used |= {shard.group for shard in map.shards.values() if shard.keyspace != spare.NAME}
+    return [id for id in honest(self, map) if id not in used]
+
+
+without_giving_up = patch.object(Deletion, "_given_up", _given_up)
+"""A forced deletion gives up a group whose members are down just then, with the requests and decisions that it
+remembers. This operator does that only to groups that no client uses."""
 
 
 class Deletions:

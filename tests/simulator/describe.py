@@ -11,6 +11,7 @@ from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, decode_entry
 
 if TYPE_CHECKING:
     from bus_kv.core.machine import Append
+    from bus_kv.protocol.shard_map import ShardMap
 
 
 def describe_message(subject: str, body: bytes) -> str:
@@ -54,18 +55,32 @@ def _what(subject: str, fields: dict[str, Any]) -> str:
     if "code" in fields:
         return f"{fields['code']}: {fields['message']}"
     if subject.endswith("event.map"):
-        states = [
-            f"{s['id']} {s['state']} epoch {s['epoch']} primary {s['primary']} members "
-            f"{' '.join(s['members'])}" + (f" learner {' '.join(s['learners'])}" if s["learners"] else "")
-            for s in fields["groups"]
-        ]  # fmt: skip
-        states += [f"{s['id']} {s.get('change', 'ok')} in {s['group']}" for s in fields["shards"]]
+        states = [*map(_group, fields["groups"])]
+        states += map(_shard, fields["shards"])
         states += [f"{id} is gone" for id in fields["removed"] + fields["removed_groups"]]
         nodes = [f"{node['id']} {node['state']}" for node in fields["nodes"]]
         return f"map {fields['map_version']}: {'; '.join(states + nodes)}"
     if "event.failover" in subject or "event.operation" in subject:
         return str(fields.get("state", f"{fields.get('node')} cuts its log"))
     return kind or ""
+
+
+def describe_map(known: ShardMap) -> str:
+    """Its groups, and the shards that are under way."""
+    fields = known.public()
+    shards = [shard for shard in fields["shards"] if "change" in shard or "to" in shard]
+    return "; ".join([*map(_group, fields["groups"]), *map(_shard, shards)])
+
+
+def _group(fields: dict[str, Any]) -> str:
+    learners = f" learner {' '.join(fields['learners'])}" if fields["learners"] else ""
+    roles = f"primary {fields['primary']} members {' '.join(fields['members'])}{learners}"
+    return f"{fields['id']} {fields['state']} epoch {fields['epoch']} {roles}"
+
+
+def _shard(fields: dict[str, Any]) -> str:
+    way = "".join(f", {name} {fields[name]}" for name in ("taker", "to") if fields.get(name))
+    return f"{fields['id']} {fields.get('change', 'ok')} in {fields['group']}{way}"
 
 
 def _append(fields: dict[str, Any]) -> str:
@@ -94,8 +109,9 @@ def _text(key: bytes) -> str:
 
 
 def _change(change: Any) -> str:
-    version, lose, gain = change
-    return f"by map {version} lose {[*lose]}, gain {[*gain]}"
+    version, lose, gain, (number, giver, taker, *_) = change
+    handed = f" (hand-over {number} from {giver} to {taker})" if number else ""
+    return f"by map {version} lose {[*lose]}, gain {[*gain]}{handed}"
 
 
 def _ranges(fields: dict[str, Any]) -> str:
@@ -137,6 +153,7 @@ _DESCRIBE: dict[Any, Any] = {
     "told": _told,
     "seal": _seal,
     "ranges": _ranges,
+    "part": lambda f: f"it has part {f['handed'][0]}" if "handed" in f else f"part {f['number']}?",
     "sealed": lambda f: f"sealed epoch {f['epoch']}, the log ends at {_place(f['last'])}",
     "open": lambda f: f"open epoch {f['record']['epoch']}, longest log {_place(f['best'])} at {f['source'][0]}",
     "opened": lambda f: f"epoch {f['epoch']} is open",

@@ -13,21 +13,23 @@ from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.ranges import Ranges, prefix_of, token_range
 from coordinator.machine import recover
 from coordinator.machine.roles import last_active
 from tests.simulator import spare
-from tests.simulator.checkers import read_log
 from tests.simulator.disk import LogEnd
+from tests.simulator.logs import read_log
 from tests.simulator.world import SECOND_NS, Violation
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from bus_kv.core.machine import Publish
-    from tests.simulator.checkers import Logged
     from tests.simulator.cluster import Cluster
     from tests.simulator.deletions import Deletions
     from tests.simulator.faults import Faults
+    from tests.simulator.logs import Logged
+    from tests.simulator.process import Process
     from tests.simulator.shape import Shape
     from tests.simulator.transactions import Transactions
     from tests.simulator.workload import Call, Workload
@@ -61,11 +63,11 @@ class Disaster:
         self, clients: Sequence[Workload | Transactions], history: list[Call], deletions: Deletions
     ) -> None:
         """Lose nodes under these clients, which then stop. Nothing that they were told is certain any more."""
-        # The worst moment: the survivor lags, and ranges are being deleted and created.
+        # The worst moment: the survivor lags, and ranges are being deleted, created and moved.
         random, faults = self._random, self._faults
         survivor = random.choice(self._cluster.nodes)
         survivor.cut_in = random.random() < 0.5
-        random.choice([faults.split, faults.merge])(survivor)
+        random.choice([faults.split, faults.merge, faults.move, faults.move])(survivor)
         deletions.delete()
         self._world.run_until(self._world.now_ns + random.randint(0, LAG_NS_MAX))
         self._lose_nodes(survivor.name)
@@ -106,14 +108,16 @@ class Disaster:
                     self._survived += [
                         LogEnd(group.id, *logs[n].tail.base) for n in logs if n in spared
                     ]
-        for process in cluster.nodes:
-            if process.name not in spared:
-                assert process.disk is not None
-                self._lost.add(process.disk.incarnation)
-                if self._random.random() < WIPED_NODES:
-                    self._faults.replace_disk(process)
-                else:
-                    self._faults.take_away(process)
+        self.lose([node for node in cluster.nodes if node.name not in spared])
+
+    def lose(self, nodes: Sequence[Process]) -> None:
+        for process in nodes:
+            assert process.disk is not None
+            self._lost.add(process.disk.incarnation)
+            if self._random.random() < WIPED_NODES:
+                self._faults.replace_disk(process)
+            else:
+                self._faults.take_away(process)
 
     def recover(self) -> None:
         """Ask for the plan again and again, and carry it out."""
@@ -148,11 +152,13 @@ class Disaster:
         self._ask("recover", plan=plan["plan"], lost=plan["lost"])
 
     def check(self, log: list[Logged]) -> None:
-        """What a surviving member had committed is not lost."""
+        """What a surviving member had committed is not lost, unless an operator has deleted it."""
         kept = {operation.version for operation in log}
+        was = self._cluster.map().was
+        deleted = Ranges.of(token_range(prefix_of(w.number, w.policy), w.start, w.end) for w in was)
         for end in self._survived:
             for operation in read_log(self._cluster.log(end)):
-                if operation.version not in kept:
+                if operation.version not in kept and not deleted.has(operation.key):
                     raise Violation(f"recovery: {operation} is lost, although a survivor had it")
 
     def _ask(self, verb: str, **fields: Any) -> None:

@@ -16,6 +16,8 @@ from bus_kv.core.machine import (
     Truncation,
 )  # fmt: skip
 from bus_kv.protocol.entry import decode_entry
+from bus_kv.protocol.ranges import is_part
+from nodes.server.parts import lacks_part
 from tests.simulator.describe import describe_append
 from tests.simulator.state import State
 from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
@@ -164,7 +166,7 @@ class Disk:
 
     def goes_on(self, marks: dict[str, Mark]) -> bool:
         """Whether the log has everything behind these marks."""
-        if marks.keys() - self.replicas.keys():
+        if not all(map(is_part, marks.keys() - self.replicas.keys())):
             return False
         for row in self.replicas.values():
             mark, entries = marks.get(row.group, Mark()), self.entries.get(row.group, [])
@@ -176,7 +178,12 @@ class Disk:
             start = decode_entry(behind[0].body).previous[1] if behind else end
             if last != start:
                 return False
-        return True
+        return not self.lacks_part(marks)
+
+    def lacks_part(self, marks: dict[str, Mark]) -> bool:
+        """Whether the log behind these marks gains a part that is not among them."""
+        rows = [row for own in self.entries.values() for row in own]
+        return lacks_part([r for r in rows if r.last > marks.get(r.group, Mark()).last], marks)
 
     def crash(self) -> None:
         """The process died: what was under way is on disk as a prefix, possibly empty, possibly whole."""

@@ -6,17 +6,26 @@ from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.protocol.shard_map import GroupState, Member, from_document
+from bus_kv.core.machine import Flush
+from bus_kv.protocol.shard_map import GroupState, Member, NodeState, from_document
 from coordinator.machine.roles import last_active
 from nodes.server.node import NodeMachine
 from tests.simulator.disk import Disk
 from tests.simulator.shape import KEYS
-from tests.simulator.world import SECOND_NS
+from tests.simulator.state import HEALED_QUERY_NS
+from tests.simulator.world import MILLISECOND_NS, SECOND_NS
 
 if TYPE_CHECKING:
+    from bus_kv.core.machine import Ready
     from bus_kv.protocol.shard_map import Group, ShardMap
     from tests.simulator.cluster import Cluster
     from tests.simulator.process import Process
+
+
+AIM_NS = 15 * MILLISECOND_NS
+"""A fault that is aimed at a step of a hand-over follows it within this time."""
+NEW_GROUPS = ("g1", "g2", "g3")
+"""Ids that an operator gives. They may have been in use before."""
 
 
 class Faults:
@@ -33,23 +42,40 @@ class Faults:
     def begin(self) -> None:
         self._bus.loss, self._bus.slowness = self._shape.loss, self._shape.slowness
         self._store.lost_answers = self._shape.lost_answers
+        self._cluster.on_turn = self._aim
         self._next()
+        self._move_later()
+        for node in self._cluster.nodes:
+            if not node.life:
+                join_ns = self._random.randint(0, self._shape.safety_ns // 2)
+                self._world.after(join_ns, partial(self._restart, node))
 
     def _next(self) -> None:
         delay_ns = int(self._random.expovariate(1.0) * self._shape.fault_interval_ns)
         self._world.after(delay_ns, self._fault)
 
     def _fault(self) -> None:
+        if not self._healed:
+            self._strike(self._victim())
+            self._next()
+
+    def _aim(self, process: Process, ready: Ready) -> None:
+        """A node flushes before LOSS, behind it and behind GAIN."""
+        is_step = any([type(effect) is Flush and effect.is_urgent for effect in ready.effects])
+        if is_step and self._random.random() < self._shape.aim:
+            victim = self._random.choice([process, self._victim()])
+            self._world.after(self._random.randint(0, AIM_NS), partial(self._strike, victim))
+
+    def _strike(self, victim: Process) -> None:
         if self._healed:
             return
         kinds = {
             "crash": self.crash, "pause": self._pause, "cut": self._cut,
             "store": self._store_down, "full": self._disk_full, "operate": self._operate,
             "loss": self.lose_disk, "forget": self._forget, "wipe": self._wipe,
-            "split": self.split, "merge": self.merge,
+            "split": self.split, "merge": self.merge, "drain": self._drain,
         }  # fmt: skip
-        kinds[self._random.choice(self._shape.kinds)](self._victim())
-        self._next()
+        kinds[self._random.choice(self._shape.kinds)](victim)
 
     def _victim(self) -> Process:
         """Mostly a primary: faults elsewhere teach less."""
@@ -174,7 +200,7 @@ class Faults:
             self._store.wipe("map")
 
     def _has_same_ranges(self, count: int) -> bool:
-        """Whether no range was created or deleted in so many changes. No seal would tell of that."""
+        """Whether no range was created, deleted or moved in so many changes. No seal would tell of that."""
         documents = [self._store.before("map", back) for back in range(count + 1)]
         return not any(document and from_document(document).changing for document in documents)
 
@@ -211,14 +237,17 @@ class Faults:
     # ---- operators ----
 
     def _operate(self, process: Process) -> None:
-        """An operator has a primary replaced or moved, or changes the replication factor."""
+        """An operator has a primary replaced, a primary or a replica moved, or changes a replication factor."""
         node = self._random.choice(self._cluster.nodes).name
         map = self._cluster.map()
         id = self._random.choice([*map.groups, *map.shards] or ["s1"])
+        factor = self._random.choice([1, 2, 3, 3, 5])
+        keyspace = self._random.choice(self._shape.keyspaces)
         orders: list[tuple[str, dict[str, Any]]] = [
             ("failover", {"shard": id}),
             ("transfer", {"shard": id, "to": node}),
-            ("config", {"replication_factor": self._random.choice([1, 2, 3, 3, 5])}),
+            ("config", {"replication_factor": factor, "keyspace": keyspace}),
+            ("move", {"shard": id, "from": process.name, "to": node}),
         ]
         if self._store.has_forgotten and not self._store.was_wiped:
             orders.append(("restore", {}))
@@ -236,10 +265,40 @@ class Faults:
     def merge(self, process: Process) -> None:
         """An operator has two neighbours merged. Sometimes they are in two groups."""
         pairs = [*pairwise(self._cluster.map().ordered(self._random.choice(self._shape.keyspaces)))]
-        pairs += [(left, right) for left, right in pairs if left.group == right.group] * 3
         if pairs:
             left, right = self._random.choice(pairs)
             self._cluster.order(process, "merge", left=left.id, right=right.id)
+
+    def move(self, process: Process) -> None:
+        """An operator has a shard moved, mostly to a group that there is, or thinks better of it."""
+        map, random = self._cluster.map(), self._random
+        if not map.shards:
+            return
+        shard = random.choice([*map.shards.values()])
+        others = [id for id in map.groups if id != shard.group]
+        if shard.to and random.random() < 0.3:
+            self._cluster.order(process, "cancel", shard=shard.id)
+        else:
+            group = random.choice(others if others and random.random() < 0.8 else NEW_GROUPS)
+            self._cluster.order(process, "move", shard=shard.id, group=group)
+
+    def _move_later(self) -> None:
+        if self._shape.moves_ms and not self._healed:
+            self.move(self._random.choice(self._cluster.nodes))
+            longest_ns = max(self._shape.moves_ms * MILLISECOND_NS, self._shape.safety_ns // 10)
+            self._world.after(self._random.randint(0, longest_ns), self._move_later)
+
+    def _drain(self, process: Process) -> None:
+        node = self._random.choice(self._cluster.nodes).name
+        self._cluster.order(process, "drain", node=node)
+        self._world.after(self._duration_ns(5), partial(self._undrain, node))
+
+    def _undrain(self, node: str) -> None:
+        """Again and again: either order may be lost, or late."""
+        known = self._cluster.map().nodes.get(node)
+        if known is not None and known.state in (NodeState.DRAINING, NodeState.DRAINED):
+            self._cluster.order(self._cluster.peers[node], "undrain", node=node)
+        self._world.after(SECOND_NS // self._shape.haste, partial(self._undrain, node))
 
     # ---- the end ----
 
@@ -253,6 +312,7 @@ class Faults:
             self._mend(process, process.life)
             if process.disk is not None:
                 process.disk.full_until_ns = 0
+                process.disk.state.query_ns = HEALED_QUERY_NS
             process.resume()
             self._restart(process)
         if self._store.has_forgotten:

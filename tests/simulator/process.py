@@ -164,7 +164,7 @@ class Process:
             assert self.disk is not None
             self.disk.append(ready.append)
         for effect in ready.effects:
-            if not isinstance(effect, Warn | Note):
+            if not isinstance(effect, Note):
                 self._perform(effect)
         self.after_turn(ready)
         for request in self.inbox.take_late(self.now_ns):

@@ -2,28 +2,32 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
+from unittest.mock import patch
 
 from bus_kv.chaos.cycles import check_transactions
 from bus_kv.chaos.history import Outcome
+from coordinator.machine import admin, passage
+from nodes.replication import catch_up
 from nodes.replication.status import Status
+from nodes.server import parts
 from tests.simulator import checkers
-from tests.simulator.checkers import Replay
 from tests.simulator.cluster import Cluster
-from tests.simulator.deletions import Deletions
+from tests.simulator.deletions import Deletions, without_giving_up
+from tests.simulator.describe import describe_map
 from tests.simulator.disaster import Disaster, for_disaster, without_waiting
-from tests.simulator.disk import LogEnd
 from tests.simulator.faults import Faults
-from tests.simulator.shape import KEYS, draw_shape
+from tests.simulator.logs import Logs
+from tests.simulator.shape import KEYS, Shape, draw_shape
 from tests.simulator.spare import Spare
 from tests.simulator.transactions import Transactions
 from tests.simulator.workload import Call, Workload
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS, START_NS, Violation, World
 
 if TYPE_CHECKING:
-    from bus_kv.core.machine import EntryRow
-    from tests.simulator.checkers import Logged
+    from tests.simulator.logs import Logged, Replay
 
 CALM_NS = SECOND_NS // 2
 """How long clients go on when everything has healed."""
@@ -31,6 +35,11 @@ STABLE_NS = 2 * SECOND_NS
 LOOK_NS = 10 * MILLISECOND_NS
 """To ask after every event whether the cluster has settled would take a third of a run."""
 LIVENESS_NS = 120 * SECOND_NS
+WAITS = (
+    (admin, "WAIT_NS"), (passage, "ALL_MEMBERS_NS"), (passage, "OVERDUE_NS"), (parts, "ASKED_NS"),
+    (catch_up, "BLOCKED_NS_MAX"),
+)  # fmt: skip
+"""Those that are no knobs, and shrink with the haste of a run all the same."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +53,9 @@ class Result:
     """Epochs that were seen serving: how much the run had to go through."""
     shared: int
     """Messages and log transactions that served several groups at once."""
-    losses: int
-    """Entries by which a group has lost ranges."""
+    deletions: int
+    """Entries by which a group has lost ranges to nobody."""
+    hand_overs: int
     merges: int
     """Shards that were merged into another one."""
     forgot: bool
@@ -57,17 +67,21 @@ class Result:
 def run(seed: int, trace: bool = False, has_disaster: bool = False) -> Result:
     """Raises Violation, with the seed in its message."""
     world = World(seed, trace)
+    shape = for_disaster(draw_shape(world)) if has_disaster else draw_shape(world)
     try:
-        with without_waiting:
-            return _run(world, has_disaster)
+        with without_waiting, without_giving_up, ExitStack() as hasty:
+            for module, name in WAITS:
+                hasty.enter_context(
+                    patch.object(module, name, getattr(module, name) // shape.haste)
+                )
+            return _run(world, shape, has_disaster)
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)
         replay = f"make sim SEED={seed}" + (" ARGS=--disaster" if has_disaster else "")
         raise Violation(f"seed {seed}: {reason}\n  replay: {replay}") from error
 
 
-def _run(world: World, has_disaster: bool) -> Result:
-    shape = for_disaster(draw_shape(world)) if has_disaster else draw_shape(world)
+def _run(world: World, shape: Shape, has_disaster: bool) -> Result:
     cluster = Cluster(world, shape)
     faults = Faults(cluster)
     history: list[Call] = []
@@ -96,70 +110,78 @@ def _run(world: World, has_disaster: bool) -> Result:
     world.run_until(world.now_ns + CALM_NS // shape.haste)
     for client in clients:
         client.stopped = True
-    end_ns = world.now_ns + LIVENESS_NS
-    world.run_until(end_ns, done=lambda: all(node.alive for node in cluster.nodes))
-    while world.now_ns < end_ns and (any(c.open for c in clients) or not cluster.is_settled):
-        world.run_until(world.now_ns + LOOK_NS)
-    if not cluster.is_settled:
-        raise Violation(f"liveness: groups are not whole after healing: {cluster.map().public()}")
-    epochs = cluster.epochs()
-    world.run_until(world.now_ns + STABLE_NS // shape.haste)
-    if cluster.epochs() != epochs:
+    # Balance may wait for another heartbeat, or for its patience to end.
+    if not any(
+        _comes_to_rest(cluster, clients) for _ in range(10 if shape.knobs.auto_balance else 1)
+    ):
         raise Violation("liveness: epochs change although nothing fails")
     if still_open := sum(c.open for c in clients):
         raise Violation(f"liveness: {still_open} calls have no outcome")
-    replays = check_groups(cluster)
-    everywhere = [operation for replay in replays for operation in replay.log]
-    _check_calls(cluster, replays, everywhere, history)
+    logs = check_groups(cluster)
+    _check_calls(cluster, logs, history)
     if has_disaster:
-        disaster.check(everywhere)
+        disaster.check(logs.log)
     else:
-        _check_transactions(cluster, transactions, everywhere)
+        _check_transactions(cluster, transactions, logs.log)
     acknowledged = sum(c.outcome == "ok" and c.kind != "get" for c in history)
     return Result(
         world.seed, world.digest, world.events, len(history), acknowledged, len(cluster.active),
-        cluster.shared, sum(replay.losses for replay in replays), len(cluster.map().merged),
-        cluster.store.has_forgotten, sum(group.recovered > 0 for group in cluster.map().groups.values()),
+        cluster.shared, logs.deletions, logs.hand_overs, len(cluster.map().merged),
+        cluster.store.has_forgotten, len(cluster.store.recovered),
     )  # fmt: skip
 
 
-def check_groups(cluster: Cluster) -> list[Replay]:
+def _comes_to_rest(cluster: Cluster, clients: list[Workload | Transactions]) -> bool:
+    """Wait until all calls and moves have ended. Returns whether it stays so."""
+    world = cluster.world
+    end_ns = world.now_ns + LIVENESS_NS
+    world.run_until(end_ns, done=lambda: all(node.alive for node in cluster.nodes))
+    while world.now_ns < end_ns and (
+        any(c.open for c in clients) or not cluster.is_settled or cluster.parts
+    ):
+        world.run_until(world.now_ns + LOOK_NS)
+    if cluster.parts or not cluster.is_settled:
+        left = f"{describe_map(cluster.map())}; parts {cluster.parts}"
+        raise Violation(f"liveness: not at rest after healing: {left}")
+    before = cluster.epochs(), cluster.map().shards
+    world.run_until(world.now_ns + STABLE_NS // cluster.shape.haste)
+    return (cluster.epochs(), cluster.map().shards) == before
+
+
+def check_groups(cluster: Cluster) -> Logs:
     """Check the log of every group against the map, and its members against the log."""
-    map, entries = cluster.map(), cluster.entries()
-    replays: dict[str, Replay] = {}
+    map, logs = cluster.map(), Logs(cluster)
     for group in map.groups.values():
         replica = cluster.replica(group.primary, group.id)
         if replica is None or replica.log.status is not Status.ACTIVE:
             raise Violation(f"liveness: group {group.id} is not served after healing")
-        rows = cluster.log(LogEnd(group.id, *replica.log.tail.base), entries)
-        replay = replays[group.id] = Replay(rows, cluster.committed_ns)
+        replay = logs.groups[group.id, group.created]
         shards = map.shards_of(group.id)
         if replay.ranges != map.ranges_of(shards):
             raise Violation(f"R11: the log of {group.id} has {replay.ranges}, the map {shards}")
         for member in group.members:
-            _check_member(cluster, member.node, group.id, rows, replay)
-    checkers.check_exactly_once([op for replay in replays.values() for op in replay.log])
-    checkers.check_one_owner({id: replay.ever for id, replay in replays.items()})
-    return [*replays.values()]
+            _check_member(cluster, member.node, group.id, replay)
+        if not (shards or any(was.group == group.id for was in map.was)):
+            raise Violation(f"H9: group {group.id} is left without any use")
+    if any(h.ranges & cluster.used_tokens for h in logs.parts) and not cluster.store.recovered:
+        raise Violation(f"H6: nobody has gained {[*logs.parts]}")
+    checkers.check_exactly_once(logs.log)
+    return logs
 
 
-def _check_calls(
-    cluster: Cluster, replays: list[Replay], log: list[Logged], calls: list[Call]
-) -> None:
+def _check_calls(cluster: Cluster, logs: Logs, calls: list[Call]) -> None:
+    log = logs.log
     history = [replace(call, key=cluster.token_of(call.key, call.keyspace)) for call in calls]
     # A gateway skips what its map has no shard for. It may not have heard yet that a range was created again.
-    history = [
-        c for c in history if not (c.is_left_out and any(r.lost.has(c.key) for r in replays))
-    ]
-    ended = {version: ns for replay in replays for version, ns in replay.ended.items()}
+    history = [c for c in history if not (c.is_left_out and logs.deleted.has(c.key))]
     checkers.check_judged_once(log, history)
     checkers.check_order_of_calls(log, history)
     checkers.find_elsewhere(log, history)
     checkers.check_durability(log, history)
-    checkers.check_linearizable(log, history, ended)
+    checkers.check_linearizable(log, history, logs.ended)
     checkers.check_gone(log, history)
-    for replay in replays:
-        checkers.check_ages([call for call in history if replay.ever.has(call.key)])
+    checkers.check_ages(history, logs.by_epoch)
+    checkers.check_receipts(log, history)
     checkers.check_expired(log, history, cluster.world.now_ns // MILLISECOND_NS)
     checkers.check_atomic(log, history)
     checkers.check_erased(log, history)
@@ -176,15 +198,13 @@ def _check_transactions(cluster: Cluster, transactions: Transactions, log: list[
         raise Violation(f"transactions: {wrong[0]}")
 
 
-def _check_member(
-    cluster: Cluster, node: str, group: str, rows: list[EntryRow], replay: Replay
-) -> None:
+def _check_member(cluster: Cluster, node: str, group: str, replay: Replay) -> None:
     """Log, state and memory of one member against the primary's log."""
     disk, copy = cluster.peers[node].disk, cluster.replica(node, group)
     assert disk is not None
     assert copy is not None
-    checkers.check_same(rows, disk.entries.get(group, []), copy)
+    checkers.check_same(replay.rows, disk.entries.get(group, []), copy)
     state = disk.state.group(group)
-    committed = [op for op in replay.log if op.version[1] <= copy.log.commit_seq]
+    committed = [op for op in replay.log if op.seq <= copy.log.commit_seq]
     checkers.check_state(committed, state, copy.log.whole_seq)
     checkers.check_table(committed, copy.store.table, state, replay.ranges)

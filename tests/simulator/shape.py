@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 KEYS = [f"k{i}".encode() for i in range(6)]
 KINDS = (
     "crash", "crash", "pause", "pause", "cut", "store", "full", "operate", "operate", "loss", "forget",
-    "wipe", "split", "split", "merge", "merge",
+    "wipe", "split", "split", "merge", "merge", "drain",
 )  # fmt: skip
 SAFETY_NS = {1: 6 * SECOND_NS, 3: 3 * SECOND_NS, 10: 3 * SECOND_NS // 2}
 """How long faults last in a long run, by its haste."""
@@ -36,12 +36,20 @@ GROUPS = (1, 2, 2, 2, 3, 3)
 DELETING_RUNS = 0.5
 """Part of the runs in which an operator deletes ranges that clients use."""
 
-KEPT = "kept"
-"""In these runs an unused keyspace has a shard in every group. Else a forced deletion would give up a group whose
-members are down just then, with the requests and decisions that it remembers."""
+MOVES_MS = (0, 100, 100, 300)
+"""Between two moves that an operator orders, at most; 0: a run without any."""
 
-LEVELLED_RUNS = 0.3
-"""Part of the runs in which replicas and primaries also move for a small difference of bytes or load."""
+AIMS = (0.0, 0.03, 0.1, 0.3)
+"""Chance of a further fault whenever a node takes a step of a hand-over."""
+
+JOINING_RUNS = 0.25
+"""Part of the runs in which the last node joins later."""
+
+BALANCED_RUNS = 0.5
+"""Part of the runs with automatic balance."""
+
+LEVELLED_RUNS = 0.5
+"""Part of the balanced runs in which the least difference of bytes or load moves something."""
 
 ZONES = (0, 0, 2, 3)
 """In how many the nodes of a run are."""
@@ -82,13 +90,15 @@ class Shape:
     """A node whose clock is wrong by weeks, in most of its lives."""
     zones: int = 0
     """In which the nodes are, in turn; 0: they have none."""
+    moves_ms: int = 0
+    aim: float = 0.0
+    joining: int = 0
+    """So many nodes start only while there are faults."""
 
     @property
     def keyspaces(self) -> list[str]:
         """Those that clients use."""
-        return [layout.keyspace for layout in self.layouts if layout.keyspace != KEPT] or [
-            "default"
-        ]
+        return [layout.keyspace for layout in self.layouts] or ["default"]
 
 
 def draw_shape(world: World) -> Shape:
@@ -97,7 +107,11 @@ def draw_shape(world: World) -> Shape:
     haste = random.choice([1, 3, 10] if is_long else [3, 10])
     nodes = random.choice([1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 5, 7])
     off = f"n{world.random('off').randint(1, 4 * nodes)}"
+    moves = world.random("moves")
     shape = Shape(
+        moves_ms=moves.choice(MOVES_MS),
+        aim=moves.choice(AIMS),
+        joining=int(nodes > 2 and moves.random() < JOINING_RUNS),
         nodes=nodes,
         off=off if nodes > 1 else "",  # two clocks alone cannot tell which is wrong
         zones=world.random("zones").choice(ZONES),
@@ -115,9 +129,7 @@ def draw_shape(world: World) -> Shape:
     )
     if not shape.layouts or random.random() >= DELETING_RUNS:
         return shape
-    groups = sorted({*shape.layouts[0].groups})
-    layouts = [*shape.layouts, Layout(KEPT, KEYS[1 : len(groups)], groups)]
-    return replace(shape, layouts=layouts, doomed=random.choice(shape.keyspaces))
+    return replace(shape, doomed=random.choice(shape.keyspaces))
 
 
 def _layouts(random: Random) -> list[Layout]:
@@ -140,9 +152,14 @@ def _layouts(random: Random) -> list[Layout]:
 
 def _balance(random: Random, haste: int) -> dict[str, Any]:
     """In some runs the least difference of bytes or load between nodes counts."""
+    if random.random() >= BALANCED_RUNS:
+        return {"auto_balance": 0}
     if random.random() >= LEVELLED_RUNS:
-        return {}
-    return {"balance_bytes_min": 1, "balance_load_min": 1, "load_window_s": 1 / haste}
+        return {"tidy_after_s": random.choice([0.1, 600.0])}
+    return {
+        "balance_bytes_min": 1, "balance_load_min": 1, "load_window_s": 1 / haste,
+        "tidy_after_s": random.choice([5 / haste, 600.0]),  # longer than a split takes
+    }  # fmt: skip
 
 
 def _knobs(random: Random, haste: int) -> Knobs:

@@ -29,14 +29,20 @@ from bus_kv.core.machine import (
 )  # fmt: skip
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import decode_batch
-from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges, keyspace_in
+from bus_kv.protocol.ranges import (
+    ALL_TOKENS,
+    HASH_BYTES,
+    PREFIX_BYTES,
+    Ranges,
+    is_part,
+    keyspace_in,
+)
 from bus_kv.protocol.transactions import read_held
 from nodes.kv.dedup import Run, run_of
-from nodes.kv.lifetimes import has_ended
 from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from bus_kv.core.machine import Query
     from nodes.kv.cache import Record
@@ -44,18 +50,19 @@ if TYPE_CHECKING:
     from tests.simulator.world import World
 
 FLUSH_NS = (300 * MICROSECOND_NS, 40 * MILLISECOND_NS)
+URGENT_NS = (300 * MICROSECOND_NS, 10 * MILLISECOND_NS)
 QUERY_NS = (50 * MICROSECOND_NS, 6 * MILLISECOND_NS)
-SLICE_NS = (MILLISECOND_NS, 300 * MILLISECOND_NS)
-"""Between two slices of dead rows."""
+HEALED_QUERY_NS = (50 * MICROSECOND_NS, MILLISECOND_NS)
+"""Two queries fit into the shortest attempt of a request."""
 
 
 class Group:
-    """What the state holds of one group."""
+    """What the state holds of one group, or of a part."""
 
     def __init__(self) -> None:
         self.mark = Mark()
         self.rows: dict[bytes, tuple[int, Record]] = {}
-        """Key -> (position in the table, record). Dead rows are among them."""
+        """Key -> (position in the table, record)."""
         self.positions = 0
         self.oplog: list[tuple[Any, ...]] = []
         """(epoch, seq, kind, key, value, client, number, index, time_ms) of every applied operation, in order."""
@@ -63,36 +70,73 @@ class Group:
         """(epoch, seq) -> key of every operation that the log says was rolled back."""
         self.requests: list[tuple[str, Run]] = []
         self.clients: dict[str, int] = {}
+        self._loading = ALL_TOKENS
 
-    @property
-    def alive(self) -> dict[bytes, tuple[int, Record]]:
-        """The rows that are not dead."""
-        dead = self.mark.dead
-        return {k: row for k, row in self.rows.items() if not dead.has(k)} if dead else self.rows
-
-    def apply(self, flush: Flush) -> None:
-        had = flush.mark.ranges | flush.lost
-        if not had.has_all([*flush.records]):
+    def apply(self, flush: Flush, part: Group | None = None) -> list[Any]:
+        """Returns the answer. `part` is filled by a flush that gives, and emptied by one that takes."""
+        if not (flush.mark.ranges | flush.lost).has_all([*flush.records]):
             raise Violation(f"R11: group {flush.group} has written a key that it does not have")
-        if regained := self.mark.dead & had:
-            self.delete_dead(regained, len(self.rows))
         self._write(flush)
-        self.mark = mark = replace(flush.mark, dead=self.mark.dead | flush.lost)
+        self.mark = flush.mark
+        more: list[Any] = []
+        if flush.gives:
+            more = [self._give(part or Group())]
+        if flush.takes:
+            more = [self._take(part or Group())]
+        if flush.lost:
+            self._count(-1, *self._sizes(flush.lost))
+            self.erase(flush.lost)
         if flush.recount:
-            keys, size = self._sizes(ALL_TOKENS - mark.dead)
-            self.mark = replace(mark, keys=keys, data_bytes=size)
-        elif flush.lost:
-            keys, size = self._sizes(flush.lost)
-            self.mark = replace(mark, keys=mark.keys - keys, data_bytes=mark.data_bytes - size)
+            keys, size = self._sizes(ALL_TOKENS)
+            self.mark = replace(self.mark, keys=keys, data_bytes=size)
+        return [self.mark, *more]
 
-    def delete_dead(self, ranges: Ranges, rows_max: int) -> None:
-        """With the last records of these ranges their history goes, and they leave the mark."""
-        keys = [*filter(ranges.has, self.rows)]
-        for key in keys[:rows_max]:
-            del self.rows[key]
-        if len(keys) <= rows_max:
-            self.oplog = [row for row in self.oplog if not ranges.has(row[3])]
-            self.mark = replace(self.mark, dead=self.mark.dead - ranges)
+    def _give(self, part: Group) -> Mark:
+        ranges = self.mark.handed.ranges
+        part.clear()
+        part._add(self)
+        part.erase(ALL_TOKENS - ranges)
+        keys, size = self._sizes(ranges)
+        part.mark = replace(self.mark, ranges=ranges, keys=keys, data_bytes=size, held=b"")
+        return part.mark
+
+    def _take(self, part: Group) -> list[tuple[str, int]]:
+        if not part.mark.last:
+            raise Violation(f"H5: {self.mark.handed} is gained without its part")
+        if any(map(part.mark.ranges.has, self.rows)):
+            raise Violation(f"H5: {self.mark.handed} is gained over rows of the taker")
+        self._add(part)
+        self._count(1, part.mark.keys, part.mark.data_bytes)
+        clients = [*part.clients.items()]
+        part.clear()
+        return clients
+
+    def _add(self, other: Group) -> None:
+        self._add_rows(other.rows.items())
+        self.oplog += other.oplog
+        self.rolled_back |= other.rolled_back
+        self._add_requests(other.requests)
+
+    def _add_rows(self, rows: Iterable[tuple[bytes, tuple[int, Record]]]) -> None:
+        for key, (_, record) in rows:
+            self.positions += 1
+            self.rows[key] = (self.positions, record)
+
+    def _add_requests(self, requests: list[tuple[str, Run]]) -> None:
+        """A part that comes back brings some that the group knows."""
+        known = {(run.epoch, run.first) for _, run in self.requests}
+        self.requests += [(c, run) for c, run in requests if (run.epoch, run.first) not in known]
+        for client, run in requests:
+            self.clients[client] = max(self.clients.get(client, -1), run.numbers[-1])
+
+    def _count(self, sign: int, keys: int, size: int) -> None:
+        keys, size = self.mark.keys + sign * keys, self.mark.data_bytes + sign * size
+        self.mark = replace(self.mark, keys=keys, data_bytes=size)
+
+    def erase(self, ranges: Ranges) -> None:
+        """Records and history."""
+        self.rows = {key: row for key, row in self.rows.items() if not ranges.has(key)}
+        self.oplog = [row for row in self.oplog if not ranges.has(row[3])]
 
     def _sizes(self, ranges: Ranges) -> tuple[int, int]:
         keys = [*filter(ranges.has, self.rows)]
@@ -127,23 +171,22 @@ class Group:
                     seq += 1
 
     def answer(self, query: Query) -> list[Any]:
-        """As in the real state, a query that names its tokens finds dead rows too."""
         answers: dict[type, Callable[[Any], list[Any]]] = {
             Lookup: self._lookup, RangeRead: self._range, KeysAfter: self._keys_after,
             Expiring: self._expiring, RequestsOf: self._requests_of, SaveRecords: self._save,
             MiddleKey: self._middle, SnapshotRead: self._chunk, ClientsOf: self._chunk,
             RangeCount: lambda asked: [len(self._asked(asked))],
-            RangeSizes: lambda asked: [self._sizes(Ranges(r) - self.mark.dead) for r in asked.ranges],
+            RangeSizes: lambda asked: [self._sizes(Ranges(r)) for r in asked.ranges],
         }  # fmt: skip
         return answers[type(query)](query)
 
     def _expiring(self, query: Expiring) -> list[Any]:
-        records = [(key, record) for key, (_, record) in self.alive.items() if record[3]]
+        records = [(key, record) for key, (_, record) in self.rows.items() if record[3]]
         ends = [(ends, k, seq, epoch, len(v)) for k, (v, epoch, seq, ends) in records]
         return sorted(e for e in ends if e[:2] > query.after)[: query.limit]
 
     def _save(self, query: SaveRecords) -> list[str]:
-        prefixes = sorted({key[:PREFIX_BYTES] for key in self.alive})
+        prefixes = sorted({key[:PREFIX_BYTES] for key in self.rows})
         names = [query.keyspaces.get(prefix, keyspace_in(prefix)[0]) for prefix in prefixes]
         return [f"{query.group}-{name}.parquet" for name in names]
 
@@ -159,7 +202,7 @@ class Group:
         return [-1, *runs]
 
     def _keys_after(self, query: KeysAfter) -> list[Any]:
-        order = sorted((position, key) for key, (position, _) in self.alive.items())
+        order = sorted((position, key) for key, (position, _) in self.rows.items())
         page = [item for item in order if item[0] > query.after][: query.count]
         return [(page[-1][0], [key for _, key in page])] if page else []
 
@@ -182,30 +225,29 @@ class Group:
         """Two keys a chunk, then the rest; what was written after `last` is left out."""
         if isinstance(query, ClientsOf):
             return [*self.clients.items()]
-        after, keys = query.place[3][0] if query.place else b"", sorted(self.alive)
+        after, keys = query.place[3][0] if query.place else b"", sorted(self.rows)
         page = [key for key in keys if key > after][:2]
+        last = tuple(query.last)
         if page:
-            rows = [(key, self.rows[key]) for key in page if self.rows[key][1][2] <= query.last]
+            rows = [(key, self.rows[key]) for key in page if self.rows[key][1][1:3] <= last]
             return ["rows", pickle.dumps(rows), ["kv", 0, 1, [page[-1]]]]
-        oplog = [
-            row for row in self.oplog if row[1] <= query.last and not self.mark.dead.has(row[3])
-        ]
-        requests = [(client, run) for client, run in self.requests if run.first <= query.last]
+        oplog = [row for row in self.oplog if row[:2] <= last]
+        requests = [(c, run) for c, run in self.requests if (run.epoch, run.first) <= last]
         return ["rest", pickle.dumps((oplog, requests, self.rolled_back)), None]
 
     def load(self, load: Load) -> None:
         if load.mark is not None:
             self.mark = load.mark
         elif load.table == "rows":
-            for key, (_, record) in pickle.loads(load.chunk):
-                self.positions += 1
-                self.rows[key] = (self.positions, record)
+            self._add_rows(pickle.loads(load.chunk))
+            if not self._loading.has_all([*self.rows]):
+                raise Violation(f"a snapshot of {load.group} has keys outside its ranges")
         elif load.table == "rest":
-            self.oplog, self.requests, self.rolled_back = pickle.loads(load.chunk)
-            for client, run in self.requests:
-                self.clients[client] = max(self.clients.get(client, -1), run[0][-1])
+            self.oplog, requests, self.rolled_back = pickle.loads(load.chunk)
+            self._add_requests(requests)
         else:
             self.clear()
+            self._loading = load.ranges
 
     def clear(self) -> None:
         self.__init__()  # type: ignore[misc]
@@ -217,14 +259,16 @@ class Group:
         held = {
             key for hold in read_held(self.mark.held).holds for key in decode_batch(hold.batch).keys
         }
-        keys = [
-            key for key in self._keys(query.start, query.end)
-            if key in held or not has_ended(self.rows[key][1], self.mark.time_ms, self.mark.set_back)
-        ]  # fmt: skip
+        keys = [k for k in self._keys(query.start, query.end) if k in held or self._lives(k)]
         if query.keys is None:
             return keys
         (start, end), at = query.keys, PREFIX_BYTES + HASH_BYTES
         return [k for k in keys if start <= k[at:] and (end is None or k[at:] < end)]
+
+    def _lives(self, key: bytes) -> bool:
+        _, epoch, _, ends_ms = self.rows[key][1]
+        seen = [e.time_ms for e in self.mark.set_back if epoch < e.epoch and e.ranges.has(key)]
+        return ends_ms is None or ends_ms > max([self.mark.time_ms, *seen])
 
     def _range(self, query: RangeRead) -> list[Any]:
         keys = self._asked(query)
@@ -248,17 +292,25 @@ class State:
         self._notify: Callable[[Any], None] = lambda _: None
         self._flushes: list[Flush | Load | Drop] = []
         self._life = 0
-        self._is_deleting = False
+        self.query_ns = QUERY_NS
+        self._is_written = False
+        """The first of the flushes, which is not told yet."""
         self._checkpoint = pickle.dumps(self.groups)
 
     def open(self, notify: Callable[[Any], None]) -> None:
         self._notify = notify
         self._life += 1
-        self._is_deleting = False
-        self._delete_later()
 
     def group(self, id: str) -> Group:
-        return self.groups.setdefault(id, Group())
+        return self.groups.get(id) or self.groups.setdefault(id, Group())
+
+    @property
+    def marks(self) -> dict[str, Mark]:
+        return _marks(self.groups)
+
+    @property
+    def parts(self) -> dict[str, Mark]:
+        return {name: mark for name, mark in self.marks.items() if is_part(name)}
 
     def submit(self, effect: Flush | Load | Drop | Query) -> None:
         life = self._life
@@ -267,25 +319,31 @@ class State:
             if len(self._flushes) == 1:
                 self._begin_flush()
             return
-        look_ns = self._random.randint(*QUERY_NS)
-        tell_ns = look_ns + self._random.randint(*QUERY_NS)
-        group = self.group(effect.group)  # type: ignore[union-attr]  # no SQL here
+        look_ns = self._random.randint(*self.query_ns)
+        tell_ns = look_ns + self._random.randint(*self.query_ns)
+        name = effect.group  # type: ignore[union-attr]  # no SQL here
 
         def look() -> None:
-            if life == self._life:
-                rows = group.answer(effect)
-                self._world.after(tell_ns - look_ns, lambda: self._tell(life, effect.ticket, rows))
+            if life != self._life:
+                return
+            if is_part(name) and name not in self.parts:
+                answer = Answered(effect.ticket, failure="no such part")
+            else:
+                failure = "unreadable just now" if self._random.random() < 0.002 else None
+                answer = Answered(effect.ticket, self.group(name).answer(effect), failure)
+            self._world.after(tell_ns - look_ns, lambda: self._tell(life, answer))
 
         self._world.after(look_ns, look)
 
-    def _tell(self, life: int, ticket: int, rows: list[Any]) -> None:
+    def _tell(self, life: int, answer: Answered) -> None:
         if life == self._life:
-            failure = "unreadable just now" if self._random.random() < 0.002 else None
-            self._notify(Answered(ticket, rows, failure))
+            self._notify(answer)
 
     def _begin_flush(self) -> None:
         life = self._life
-        self._world.after(self._random.randint(*FLUSH_NS), lambda: self._commit(life))
+        is_urgent = any(isinstance(flush, Flush) and flush.is_urgent for flush in self._flushes)
+        delay_ns = self._random.randint(*(URGENT_NS if is_urgent else FLUSH_NS))
+        self._world.after(delay_ns, lambda: self._commit(life))
 
     def _commit(self, life: int) -> None:
         """The transaction is durable; its completion is told a little later, flushes and queries in between see it."""
@@ -298,18 +356,16 @@ class State:
         effect = self._flushes[0]
         is_chunk = isinstance(effect, Load) and bool(effect.table)
         failure = "refused" if is_chunk and self._random.random() < 0.02 else None
-        if failure is None:
-            self._write(effect)
-        rows = [self.group(effect.group).mark] if isinstance(effect, Flush) else []
-        answer = Answered(effect.ticket, rows, failure)
+        answer = Answered(effect.ticket, [] if failure else self._write(effect), failure)
+        self._is_written = True
         self._world.after(self._random.randint(*QUERY_NS), lambda: self._complete(life, answer))
 
     def _complete(self, life: int, answer: Answered) -> None:
         if life == self._life:
             self._notify(FlushStalled(""))
             self._flushes.pop(0)
+            self._is_written = False
             self._notify(answer)
-            self._delete_later()
             if self._random.random() < 0.2:
                 self._checkpoint = pickle.dumps(self.groups)
                 lasts = {id: group.mark.last for id, group in self.groups.items()}
@@ -317,44 +373,31 @@ class State:
             if self._flushes:
                 self._begin_flush()
 
-    def _delete_later(self) -> None:
-        if not self._is_deleting and any(group.mark.dead for group in self.groups.values()):
-            self._is_deleting, life = True, self._life
-            self._world.after(self._random.randint(*SLICE_NS), lambda: self._delete_slice(life))
-
-    def _delete_slice(self, life: int) -> None:
-        if life != self._life:
-            return
-        for group in self.groups.values():
-            if group.mark.dead and self._world.now_ns >= self._disk.full_until_ns:
-                group.delete_dead(group.mark.dead, self._random.randint(0, len(group.rows)))
-        self._is_deleting = False
-        self._delete_later()
-
     def crash(self) -> None:
         """A flush under way is there, or not; what came after the last checkpoint may come from the log again."""
         self._life += 1
-        if self._flushes and self._world.now_ns >= self._disk.full_until_ns:
-            flush = self._flushes[0]
-            is_there = not isinstance(flush, Drop) and (
-                flush.mark is not None and self.group(flush.group).mark.last == flush.mark.last
-            )
-            if not is_there and self._random.random() < 0.5:
-                self._write(flush)
-        self._flushes = []
+        has_room = self._world.now_ns >= self._disk.full_until_ns
+        if self._flushes and has_room and not self._is_written and self._random.random() < 0.5:
+            self._write(self._flushes[0])
+        self._flushes, self._is_written = [], False
         checkpoint: dict[str, Group] = pickle.loads(self._checkpoint)
-        marks = {id: group.mark for id, group in checkpoint.items() if group.mark.last}
-        if self._random.random() < 0.5 and self._disk.goes_on(marks):
+        if self._random.random() < 0.5 and self._disk.goes_on(_marks(checkpoint)):
             self.groups = checkpoint
         for id, group in self.groups.items():
-            if not group.mark.last or id not in self._disk.replicas:
+            if not (group.mark.last and (is_part(id) or id in self._disk.replicas)):
                 group.clear()  # a snapshot that did not come to its end, or of a deleted group
 
-    def _write(self, effect: Flush | Load | Drop) -> None:
+    def _write(self, effect: Flush | Load | Drop) -> list[Any]:
         group = self.group(effect.group)
         if isinstance(effect, Flush):
-            group.apply(effect)
-        elif isinstance(effect, Drop):
+            part = self.group(effect.mark.handed.part) if effect.gives or effect.takes else None
+            return group.apply(effect, part)
+        if isinstance(effect, Drop):
             group.clear()
         else:
             group.load(effect)
+        return []
+
+
+def _marks(groups: dict[str, Group]) -> dict[str, Mark]:
+    return {name: group.mark for name, group in groups.items() if group.mark.last}

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.machine import StoreCas, Stored, StoreGet
 from bus_kv.protocol.shard_map import Keyspace
-from tests.simulator.world import MILLISECOND_NS, SECOND_NS
+from tests.simulator.world import MILLISECOND_NS, SECOND_NS, Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -39,6 +39,8 @@ class Store:
         """The smallest replication factor that the map ever had."""
         self.keyspaces = {"default": Keyspace()}
         """Each as the map had it last, also deleted ones."""
+        self.recovered: set[int] = set()
+        """The epochs in which groups were recovered by force."""
         self.active: set[tuple[str, int, str]] = set()
         """Every (group, epoch, token) that the map ever held as ACTIVE."""
 
@@ -120,7 +122,12 @@ class Store:
         for name, keyspace in effect.document.get("keyspaces", {}).items():
             self.keyspaces[name] = Keyspace(**keyspace)
             self.factor_min = min(self.factor_min, keyspace["replication_factor"])
+        for shard in effect.document.get("shards", {}).values():
+            if {shard["group"], shard.get("taker", shard["group"])} - {*effect.document["groups"]}:
+                raise Violation(f"H9: a group of {shard} has left the map")
         for group in effect.document.get("groups", {}).values():
+            if group.get("recovered"):
+                self.recovered.add(group["recovered"])
             if group["state"] == "active":
                 self.active.add((group["id"], group["epoch"], group["token"]))
         self._world.note("store", f"{effect.key} = revision {self._revision}", text.encode())

@@ -36,6 +36,7 @@ CLOSED_CLIENTS = 0.4
 CLOSE_MS = (500, 4000)
 """Part of these clients that are closed, and after how long; another one takes the place of each."""
 CLOSED = "closed"
+ASKED_RECEIPTS = 0.1
 
 
 LIFETIME_MS = (5, 2000)
@@ -79,6 +80,8 @@ class Call:
     """It stands for a key that a scan or a delete_prefix has not found."""
     deleted: int | None = None
     """How many keys a delete_prefix has told of."""
+    fate: str = ""
+    """What its receipt has told later."""
 
     @property
     def argument(self) -> bytes | None:
@@ -94,6 +97,13 @@ class Sweep:
     gets: list[Call]
     erase: Call | None = None
     items: list[dict[str, Any]] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Inquiry:
+    """What became of this write?"""
+
+    call: Call
 
 
 @dataclass(slots=True)
@@ -442,6 +452,8 @@ class Workload:
                 self._world.after(0, partial(self._on_closed, outcome))
             elif isinstance(token, Sweep):
                 self._sweep_done(token, outcome)
+            elif isinstance(token, Inquiry):
+                token.call.fate = outcome["state"] if isinstance(outcome, dict) else ""
             elif isinstance(token, Twins):
                 self._twin_done(token, outcome)
             elif isinstance(token, BatchTwins):
@@ -507,9 +519,21 @@ class Workload:
         elif found and not is_told:
             call.outcome = "indefinite"
 
+    def _inquire_later(self, call: Call, receipt: Receipt) -> None:
+        def ask() -> None:
+            if not (self.stopped or self._is_closed):
+                self._ask(
+                    "receipt", {"shard": receipt.shard, "version": receipt.version}, Inquiry(call)
+                )
+
+        if receipt.version is not None and self._random.random() < ASKED_RECEIPTS:
+            self._world.after(self._random.randint(0, 300) * MILLISECOND_NS, ask)
+
     def _check_all(self, call: Call) -> None:
         """ALL is answered only when every member has it, and there are as many as there should be (R4)."""
-        wanted = min(self._cluster.store.factor_min, len(self._cluster.map().nodes))
+        shape = self._cluster.shape  # a primary may not know yet that a node has joined
+        founders = min(len(self._cluster.map().nodes), shape.nodes - shape.joining)
+        wanted = min(self._cluster.store.factor_min, founders)
         if call.version is None:
             return
         holders = self._cluster.holders(call.version)
@@ -532,6 +556,7 @@ class Workload:
             case Receipt():
                 call.outcome, call.version, call.found = "ok", outcome.version, outcome.found
                 call.read = outcome.text.encode() if isinstance(outcome, Count) else None
+                self._inquire_later(call, outcome)
             case dict():
                 self._record_reply(call, outcome)
         if call.level == "all" and call.kind != "get" and isinstance(outcome, Receipt):

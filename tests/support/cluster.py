@@ -29,8 +29,14 @@ if TYPE_CHECKING:
 
     from nats.aio.client import Client as NatsClient
 
-KNOBS = {"heartbeat_interval_s": 0.5, "layout_wait_s": 0.2, "lease_s": 1, "step_retry_ms": 200}
-"""Shorter waits than the defaults, so that whole stories take seconds."""
+KNOBS = {
+    "heartbeat_interval_s": 0.5,
+    "layout_wait_s": 0.2,
+    "lease_s": 1,
+    "step_retry_ms": 200,
+    "split_load_s": 3600,
+}
+"""Shorter waits than the defaults, so that whole stories take seconds. Load alone changes no layout."""
 POLL_S = 0.02
 
 
@@ -393,9 +399,10 @@ async def cluster_on(
     """A healthy cluster of `nodes` nodes n1, n2 … and a coordinator c1, under a root of its own.
 
     With no nodes nothing is started. At each key of `groups_at` a shard begins in a group of its own: s2 in g2, …
+    These stay where they are.
     """
     if groups_at:
-        knobs["starts_empty"] = 1
+        knobs = {"starts_empty": 1, "auto_balance": 0, **knobs}
     root = root or f"t{secrets.token_hex(4)}"
     # Laid out when all have come: so the primary of s1 is n1.
     cluster = Cluster(url, root, folder, {"layout_wait_s": 0.2 if nodes < 3 else 10, **knobs})

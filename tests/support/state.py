@@ -12,9 +12,11 @@ from bus_kv.core.machine import Answered, Checkpointed, Flush, Lookup, Mark, Sha
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
-from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges
+from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, is_part
 from nodes.storage.state import StateStore
+from nodes.storage.state_layout import NOTHING
 from nodes.storage.state_scan import Scans
+from nodes.storage.state_snapshot import rows_of
 from tests.support.maps import PREFIX, WHOLE
 
 ANSWER_WITHIN_S = 120.0
@@ -94,7 +96,7 @@ class State:
     ) -> list[list[Any]]:
         """What the process of a query is sent."""
         with self.store.cursor() as cursor:
-            scans = Scans(cursor, self.store._file.tables, shards)
+            scans = Scans(cursor, [id for id in self.store.marks() if not is_part(id)], shards)
             return [rows.to_pylist() for rows in scans.read(view, columns, conditions)]
 
     def view(self, view: str, *columns: str, **more: Any) -> list[list[Any]]:
@@ -103,25 +105,21 @@ class State:
 
     def contents(self, group: str) -> "Contents":
         """All that is there of a group."""
-        numbers = self.fetch(f"SELECT number FROM state.marks WHERE group_id = '{group}'")
-        kv = "SELECT key, value, epoch, seq, expires_at FROM state.kv_{}"
-        oplog = (
-            "SELECT oplog.epoch, seq, oplog.time_ms, op, key, value, client, oplog.number, "
-            "outcome FROM state.oplog JOIN state.marks "
-            "ON marks.number = group_number WHERE group_id = '{}' ORDER BY oplog.epoch, seq"
-        )
-        requests = (
-            "SELECT client, requests.first, requests.last, outcomes, requests.epoch, first_seq, requests.time_ms "
-            "FROM state.requests JOIN state.marks ON marks.number = group_number "
-            "WHERE group_id = '{}' ORDER BY first_seq"
-        )
-        rows = self.fetch(kv.format(numbers[0][0])) if numbers else []
+        holding = self.store._file.holdings.get(group, NOTHING)
+
+        def read(table: str, columns: str, order: str) -> list[Any]:
+            source = rows_of(holding, table)
+            return self.fetch(f"SELECT {columns} FROM {source} ORDER BY {order}") if source else []
+
+        rows = read("kv", "key, value, epoch, seq, expires_at", "key")
+        oplog = "epoch, seq, time_ms, op, key, value, client, number, outcome"
+        requests = "client, first, last, outcomes, epoch, first_seq, time_ms"
         assert len(dict.fromkeys(key for key, *_ in rows)) == len(rows)
         return Contents(
             self.store.marks().get(group, Mark()),
             {key: tuple(record) for key, *record in rows},
-            self.fetch(oplog.format(group)),
-            self.fetch(requests.format(group)),
+            read("oplog", oplog, "epoch, seq"),
+            read("requests", requests, "epoch, first_seq"),
         )
 
 
@@ -185,14 +183,20 @@ class Writer:
         self._tickets += 1
         return Flush(self._tickets, self.group, written, logged, mark)
 
-    def change(self, *batches: Batch, lose: Ranges = NO_TOKENS, gain: Ranges = NO_TOKENS) -> Flush:
+    def change(
+        self,
+        *batches: Batch,
+        lose: Ranges = NO_TOKENS,
+        gain: Ranges = NO_TOKENS,
+        time_ms: int = 1000,
+    ) -> Flush:
         """The flush of these batches and of a change of the ranges behind them."""
-        flush, on_disk = self.flush(*batches), self.on_disk
+        flush, on_disk = self.flush(*batches, time_ms=time_ms), self.on_disk
         self.ranges = (self.ranges - lose) | gain
         on_disk.mark = mark = replace(flush.mark, last=flush.mark.last + 1, ranges=self.ranges)
         on_disk.kv = {key: record for key, record in on_disk.kv.items() if not lose.has(key)}
         on_disk.oplog = [row for row in on_disk.oplog if not lose.has(row[4])]
-        self.flush()  # it counts what is left
+        self.flush(time_ms=time_ms)  # it counts what is left
         return replace(flush, mark=mark, lost=lose)
 
     def _log(self, batch: Batch, i: int, outcome: int, seq: int, time_ms: int) -> None:

@@ -20,13 +20,16 @@ from bus_kv.protocol.shard_map import (
     Member,
     Node,
     NodeState,
+    Settings,
     ShardMap,
     stored_map,
     to_document,
 )  # fmt: skip
-from coordinator.machine.balance import next_leaders, next_moves
+from coordinator.machine import rebalance
+from coordinator.machine.balance import ended_moves
 from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.rebalance import STEPS_MAX, planned
+from coordinator.machine.planners import next_steps
+from coordinator.machine.steps import Lead, MoveReplica
 from tests.support.maps import a_group, a_map, members_of
 
 
@@ -46,7 +49,12 @@ def map_of(*groups: str, nodes: str, zones: str = "") -> ShardMap:
     }  # fmt: skip
     factor = len(groups[0])
     keyspace = Keyspace(replication_factor=factor)
-    return a_map(*records.values(), keyspace=keyspace, nodes=known.values())
+    return a_map(
+        *records.values(),
+        keyspace=keyspace,
+        nodes=known.values(),
+        settings=Settings(5, 3, 3, groups=len(groups)),
+    )
 
 
 def view_of(map: ShardMap) -> ClusterView:
@@ -54,7 +62,20 @@ def view_of(map: ShardMap) -> ClusterView:
 
 
 def moves(map: ShardMap) -> dict[str, tuple[str, str] | None]:
-    return {id: group.move for id, group in next_moves(map, view_of(map)).items()}
+    view = view_of(map)
+    steps = [step for step in next_steps(map, view) if isinstance(step, MoveReplica)]
+    ended = {id: group.move for id, group in ended_moves(map, view).items()}
+    return ended or {step.group: (step.source, step.target) for step in steps}
+
+
+def planned(map: ShardMap, view: ClusterView) -> dict[str, Any]:
+    """The whole plan, and its steps by kind."""
+    plan = rebalance.planned(map, view)
+    assert "more" not in plan
+    kinds = {"replicas": "replica", "primaries": "primary"}
+    return plan | {
+        name: [s for s in plan["steps"] if s["kind"] == kind] for name, kind in kinds.items()
+    }
 
 
 def draining(map: ShardMap, id: str) -> ShardMap:
@@ -89,7 +110,7 @@ def test_replicas_move_to_zones_that_were_added() -> None:
     assert [zones_of(group, after) for group in after.groups.values()] == [["a", "b", "c"]] * 2
     by_order = view_of(map)
     by_order.auto_balance = False
-    assert next_moves(map, by_order) == {}
+    assert next_steps(map, by_order) == []
 
 
 def test_a_replica_returns_to_the_zone_of_a_node_that_was_drained() -> None:
@@ -106,16 +127,16 @@ def test_a_replica_stays_where_no_other_zone_is_known_to_have_a_fit_node() -> No
     map = map_of("12", nodes="123", zones="aab")
     view = view_of(map)
     view.full.add("n3")
-    assert next_moves(map, view) == {}
+    assert next_steps(map, view) == []
 
 
 def test_a_primary_hands_over_to_a_member_that_leads_two_groups_fewer() -> None:
     map = map_of("12", "12", "21", "12", nodes="12")
     view = view_of(map)
-    assert {id: roles.primary for id, roles in next_leaders(map, view).items()} == {"g1": "n2"}
-    assert next_leaders(map_of("12", "12", "21", nodes="12"), view) == {}
+    assert next_steps(map, view) == [Lead("g1", "n2")]
+    assert next_steps(map_of("12", "12", "21", nodes="12"), view) == []
     view.down.add("n2")
-    assert next_leaders(map, view) == {}, "nothing moves while a member is missing"
+    assert next_steps(map, view) == [], "nothing moves while a member is missing"
 
 
 def test_a_move_ends_when_its_node_is_down() -> None:
@@ -144,7 +165,7 @@ def test_a_plan_ends_with_an_even_load_and_names_every_step() -> None:
     map = map_of("12", "12", "12", "12", "21", "12", nodes="1234")
     view = view_of(map)
     view.auto_balance = False
-    assert next_moves(map, view) == {}
+    assert next_steps(map, view) == []
     moves = planned(map, view)
     replicas = Counter(member.node for group in map.groups.values() for member in group.members)
     for move in moves["replicas"]:
@@ -153,7 +174,7 @@ def test_a_plan_ends_with_an_even_load_and_names_every_step() -> None:
     assert replicas == dict.fromkeys(("n1", "n2", "n3", "n4"), 3)
     assert len(moves["replicas"]) == 6
     view.is_balancing = True
-    assert next_moves(map, view), "it does so although it is not automatic"
+    assert next_steps(map, view), "it does so although it is not automatic"
 
 
 def weighed(map: ShardMap, *sizes: tuple[int, int]) -> ClusterView:
@@ -166,11 +187,12 @@ def weighed(map: ShardMap, *sizes: tuple[int, int]) -> ClusterView:
                 ReplicaReport(
                     group.id, group.epoch, group.token, "active", (1, 1), 1, 1, 1,
                     bytes=megabytes << 20, operations=at_s * 1000 * load,
+                    shards={map.shards_of(group.id)[0].id: (1, megabytes << 20, at_s * 1000 * load)},
                 )
                 for group, (megabytes, load) in zip(map.groups.values(), sizes, strict=True)
                 if group.primary == node
             ]  # fmt: skip
-            beat = Heartbeat(node, "i", (1, "r"), groups=led)
+            beat = Heartbeat(node, "i", (1, "r"), map_version=1, groups=led)
             view.loads.on_heartbeat(beat, map, at_s * SECOND_NS)
     return view
 
@@ -214,9 +236,9 @@ def test_nodes_that_differ_by_little_stay_as_they_are() -> None:
     map = map_of("12", "12", "34", "34", nodes="1234")
     view = weighed(map, (9, 9), (9, 9), (1, 1), (1, 1))
     view.balance_bytes_min, view.balance_load_min = 100 << 20, 100_000
-    assert next_moves(map, view) == {}
+    assert planned(map, view)["replicas"] == []
     view = weighed(map, (120, 0), (100, 0), (90, 0), (90, 0))
-    assert next_moves(map, view) == {}
+    assert planned(map, view)["replicas"] == []
 
 
 def test_primaries_change_places_where_one_node_leads_the_busy_ones() -> None:
@@ -256,9 +278,8 @@ def test_every_plan_ends_and_nothing_is_left_to_do_after_it(
 ) -> None:
     map, sizes = drawn
     plan = planned(map, weighed(map, *sizes))
-    assert max(len(plan["replicas"]), len(plan["primaries"])) < STEPS_MAX
     after = carried_out(map, plan)
-    assert planned(after, weighed(after, *sizes)) == {"replicas": [], "primaries": []}
+    assert planned(after, weighed(after, *sizes))["steps"] == []
     all_zones = {node.zone for node in map.nodes.values() if node.zone}
     for group in after.groups.values():
         zones = zones_of(group, after)

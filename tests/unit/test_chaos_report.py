@@ -16,6 +16,7 @@ from bus_kv.chaos.history import Call, Kind, Outcome
 from bus_kv.chaos.link import Link
 from bus_kv.chaos.run import Injection, Report, Trial, percentile
 from bus_kv.cli.app import app
+from bus_kv.local.map_events import MapEvents
 
 
 @pytest.fixture
@@ -58,6 +59,26 @@ def test_times_are_of_the_strikes_that_lasted(tmp_path: Path):
     )
     (fault,) = json.loads(ran.stdout)["faults"]
     assert fault["accepted_s"] == {"p50": 1.5, "p99": 1.5, "max": 1.5}
+
+
+def test_waits_in_hand_overs_that_a_strike_has_met_are_told_apart():
+    events, ms = MapEvents(), 1_000_000
+    for at_ms, number in ((100, 7), (150, 0), (1000, 8), (3000, 0)):
+        shard = {"id": "s2", "start": b"m", "end": None, "number": number}
+        events.take({"groups": [], "removed": [], "shards": [shard]}, at_ms * ms)
+    writes = [
+        (b"x", 0, 99),
+        (b"x", 110, 170),
+        (b"a", 110, 115),
+        (b"x", 200, 900),
+        (b"x", 1010, 3010),
+    ]
+    calls = [Call("c", Kind.PUT, key, a * ms, returned_ns=z * ms) for key, a, z in writes]
+    strike = Injection(["n1"], 0, False, began_ns=1020 * ms, whole_ns=2000 * ms)
+    assert Report("", calls, [strike], hand_overs=events.hand_overs).to_json()["hand_overs"] == {
+        "calm": {"count": 1, "wait_s_p50": 0.06, "wait_s_max": 0.06, "others_s_max": 0.005},
+        "disturbed": {"count": 1, "wait_s_p50": 2.0, "wait_s_max": 2.0, "others_s_max": 0.0},
+    }
 
 
 def test_percentiles_are_by_nearest_rank():

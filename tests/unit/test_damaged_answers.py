@@ -60,7 +60,8 @@ def test_a_coordinator_goes_on_with_its_attempts() -> None:
         {"type": "sealed", **attempt, "last": [5, 10]}, {"type": "opened", **attempt, "last": [6, 11]},
         {"type": "refused", "reason": "r", "promised": [6, "t"]},
         {"type": "refused", "reason": "r", "unreached": [6, "token1"]},
-        {"type": "ranges", "version": 1, "ranges": [b"a", b"b"]}, {"type": "count", "keys": 1},
+        {"type": "ranges", "version": 1, "ranges": [b"a", b"b"], "handed": [0, "", "", [], 0]},
+        {"type": "count", "keys": 1},
         {"type": "remembered", "map": to_document(coordinator.map), "records": [group_to_document(GROUP)]},
     ):  # fmt: skip
         fuzzer.add(str(answer["type"]), cbor2.dumps(answer))

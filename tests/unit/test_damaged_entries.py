@@ -47,7 +47,9 @@ ENTRY = Entry(
     ],
 )  # fmt: skip
 ROLLED = Entry("g1", 2, 11, 11, (1, 10), 1_700_000_000_000, [Record(DISCARDED, [ENTRY.encode()])])
-CHANGED = replace(ROLLED, epoch=3, records=[Record(RANGES, [7, [b"a", b"c"], [b"x", b"z"]])])
+CHANGED = replace(
+    ROLLED, epoch=3, records=[Record(RANGES, [7, [b"a", b"c"], [b"x", b"z"], [0, "", "", [], 0]])]
+)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -82,7 +84,7 @@ def test_what_is_taken_into_the_log_can_be_applied(seed: int) -> None:
         replace(ROLLED, records=[Record(DISCARDED, [5])]),
         replace(ROLLED, records=[Record(DISCARDED, [b"no entry"])]),
         replace(ROLLED, records=[Record(9, None)]),
-        replace(ROLLED, records=[Record(RANGES, [7, [b"c", b"a"], []])]),
+        replace(ROLLED, records=[Record(RANGES, [7, [b"c", b"a"], [], [0, "", "", [], 0]])]),
     ],
     ids=["a gap", "no position", "no bytes", "no entry in it", "unknown kind", "no range"],
 )

@@ -2,7 +2,12 @@
 
 from typing import Any
 
-from bus_kv.cli.doctor import _nodes
+from bus_kv.cli.doctor import _moves, _nodes
+
+
+def test_shards_that_move_are_no_problem_and_are_named() -> None:
+    (finding,) = _moves({"shards": [{"id": "s1"}, {"id": "s2", "taker": "", "to": "g2"}]})
+    assert (finding.ok, finding.found) == (True, "on the way to another group: s2")
 
 
 def test_a_drained_node_is_no_problem_and_is_named() -> None:

@@ -26,7 +26,7 @@ SEQS = st.integers(0, COUNT_MAX - 15)
 TIMES_MS = st.integers(0, TIME_MS_MAX)
 RECORDS = st.lists(
     st.builds(
-        Record, st.integers(1, 9), st.binary(max_size=5) | st.just({"id": "g1", "epoch": 3}),
+        Record, st.sampled_from([1, 2, 3, 9]), st.binary(max_size=5) | st.just({"id": "g1", "epoch": 3}),
         st.binary(max_size=20), st.integers(1, 5),
     ),
     min_size=1, max_size=3,

@@ -134,7 +134,7 @@ def test_what_had_ended_does_not_come_back_when_log_time_is_set_back(alone: Alon
     alone.journal.clock_ms = 1050
     alone.put(b"other", b"")
     alone.commit()
-    alone.journal.clock_ms = 5
+    alone.journal.epoch, alone.journal.clock_ms = 2, 5
     alone.put(b"new", b"", ttls_ms={0: 100})
     alone.commit()
     assert found(alone) == 0

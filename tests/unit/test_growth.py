@@ -5,21 +5,21 @@ from dataclasses import replace
 import pytest
 
 from bus_kv.core.loads import Loads
-from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import (
     Group,
     Member,
     Node,
     NodeState,
-    settings_of,
 )  # fmt: skip
-from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.growth import Growth
+from coordinator.machine.split import with_split
 from nodes.kv.asked import SAMPLE_KEYS, Asked
+from tests.support.balancing import KNOBS, World
 from tests.support.maps import a_group, a_map, a_shard
 
-PATIENCE_S = 30
+MB = 1 << 20
 GROUP = a_group(epoch=3, token="t", members=(Member("n1", "i"), Member("n2", "i")))
 MAP = a_map(GROUP, nodes=[Node(id, "i", NodeState.UP) for id in ("n1", "n2")])
 
@@ -87,41 +87,62 @@ def test_a_primary_that_starts_again_counts_from_zero() -> None:
     assert again.load() == pytest.approx(100)
 
 
-def grown() -> tuple[Growth, Primary, ClusterView]:
-    view = ClusterView(loads=Loads(window_s=10))
-    return Growth(view, PATIENCE_S), Primary(view.loads), view
+def test_numbers_do_not_count_for_other_bounds_or_another_group() -> None:
+    loads = Loads(window_s=10)
+    Primary(loads).serve(0, 60, 100)
+    halves = a_map(GROUP, a_shard("s1", b"", b"m"), a_shard("s2", b"m"))
+    assert loads.current("g1", MAP)
+    assert loads.current("g1", halves) is None
+    assert loads.of_shard(halves.shards["s1"]) is loads.of_shard(a_shard(group="g2")) is None
+
+
+def one_group(max_payload_bytes: int = MB) -> World:
+    world = World(max_payload_bytes)
+    world.configure(auto_balance=False)
+    return world
 
 
 def test_a_shard_is_split_for_its_load_only_when_that_lasts() -> None:
-    growth, primary, _ = grown()
-    settings = replace(settings_of(MAP, Knobs()), split_load=500)
-    split_s = []
-    for now_s in range(0, 200, 5):
-        is_busy = 20 <= now_s < 40 or now_s >= 80  # a burst, and later for good
-        primary.serve(now_s, now_s + 5, 1000 if is_busy else 10)
-        if growth.outgrown(MAP, settings, now_s * SECOND_NS) == [("s1", True)]:
-            split_s.append(now_s)
-    first, second, *_ = split_s
-    assert first >= 80 + PATIENCE_S
-    assert second >= first + 2 * PATIENCE_S, "what was just split is left alone for a while"
+    world = one_group()
+    world.put(range(100), 1, rate=60)
+    assert not world.run(KNOBS.split_load_s), "a burst"
+    world.put(range(100), 1)
+    assert not world.run(100)
+    world.put(range(100), 1, rate=150)
+    assert not world.run(KNOBS.split_load_s)
+    assert world.run(10)
+    assert not world.run(2 * KNOBS.split_load_s), "what was just split is left alone for a while"
+    world.settle(2 * KNOBS.tidy_after_s)
+    assert len(world.map.shards) == 4
 
 
-def test_no_shard_is_split_for_its_load_unless_the_setting_says_so() -> None:
-    growth, primary, _ = grown()
-    primary.serve(0, 100, 10**6)
-    for now_s in (100, 200):
-        assert growth.outgrown(MAP, settings_of(MAP, Knobs()), now_s * SECOND_NS) == []
+def test_no_shard_is_split_where_the_settings_are_off() -> None:
+    world = one_group()
+    world.configure(split_mb=0, split_load=0)
+    world.put(range(100), 100 * MB, rate=10_000)
+    assert not world.run(200)
 
 
-def test_a_large_shard_is_split_at_once_and_not_while_it_cannot_be() -> None:
-    growth, primary, view = grown()
-    settings = replace(settings_of(MAP, Knobs()), split_mb=1)
-    primary.serve(0, 5, 0, size=2 << 20)
-    assert growth.outgrown(MAP, settings, 0) == [("s1", False)]
-    halves = a_map(GROUP, a_shard("s1", b"", b"m"), a_shard("s2", b"m"))
-    assert growth.outgrown(halves, settings, 0) == [], "the halves are not counted yet"
-    view.changes["split", "s1"] = lambda old, _view, _token: old
-    assert growth.outgrown(MAP, settings, 0) == [], "it is being split"
+def test_a_large_shard_is_split_at_once_and_merged_long_after_it_has_shrunk() -> None:
+    world = one_group()
+    world.put(range(100), 3 * MB)
+    assert world.run(10)
+    world.put(range(100), MB)
+    assert not world.run(2 * KNOBS.tidy_after_s), "not small enough"
+    world.map = with_split(world.map.ordered("default")[1].id, b"00080", world.map)
+    named = world.map.ordered("default")[2].id
+    world.put(range(100), 1)
+    assert not world.run(KNOBS.tidy_after_s)
+    world.settle(2 * KNOBS.tidy_after_s)
+    assert [*world.map.shards] == ["s1", named], "an operator's bound stays"
+
+
+def test_automatic_splits_leave_room_in_the_map() -> None:
+    world = one_group(max_payload_bytes=20_000)
+    world.put(range(1000), 200 * MB)
+    world.settle()
+    assert len(world.map.shards) > 20
+    assert len(encode_cbor(world.map.public())) < 10_000
 
 
 # ---- where ----

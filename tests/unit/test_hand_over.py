@@ -12,7 +12,7 @@ from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.messages import Heartbeat
-from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, prefix_of, token_range
+from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, HandOver, Ranges, prefix_of, token_range
 from bus_kv.protocol.shard_map import (
     Group,
     Node,
@@ -23,7 +23,7 @@ from bus_kv.protocol.shard_map import (
     to_document,
 )
 from coordinator.machine.admin import Admin
-from coordinator.machine.cluster_view import ClusterView
+from coordinator.machine.cluster_view import ClusterView, Confirmed
 from coordinator.machine.failovers import Failovers
 from coordinator.machine.hand_over import history_of, order_for, told_ranges, waiting_groups
 from coordinator.machine.operations import Operations
@@ -43,6 +43,7 @@ class Cluster:
         nodes = [Node(f"n{i}", "i", NodeState.UP) for i in (1, 2, 3)]
         self.map = map = a_map(*records or [a_shard()], nodes=nodes)
         self.logs = {id: map.ranges_of(map.shards_of(id)) for id in map.groups}
+        self.handed: dict[str, HandOver] = {}
         self.keys = 0
         beats = {node.id: Heartbeat(node.id, "i", (1, "r")) for node in nodes}
         self.view = ClusterView(beats, auto_balance=False, ask=self._count)
@@ -71,10 +72,11 @@ class Cluster:
     def obey(self, *only: str) -> None:
         for group in waiting_groups(self.map):
             if group.primary not in self.view.down and (group.id in only or not only):
-                version, lose, gain = order_for(group, self.map)["change"]
+                version, lose, gain, _ = order_for(group, self.map)["change"]
                 ranges = (self.logs.get(group.id, NO_TOKENS) - Ranges(lose)) | Ranges(gain)
                 self.logs[group.id] = ranges
-                self.view.confirmed[group.id] = history_of(group, self.map), version, ranges
+                history, handed = history_of(group, self.map), self.handed.get(group.id, HandOver())
+                self.view.confirmed[group.id] = Confirmed(history, version, ranges, handed)
 
     def settle(self) -> None:
         for _ in range(6):
@@ -261,10 +263,18 @@ def test_a_group_leaves_when_it_has_forgotten_the_requests_of_its_last_shard() -
 @pytest.mark.parametrize("group", ["g1", "g2"])
 def test_a_group_wants_as_many_members_as_its_keyspaces_need(group: str) -> None:
     cluster = Cluster()
-    cluster.do("create_keyspace", keyspace="k", replication_factor=5, group=group)
-    assert cluster.map.groups[group].factor == 5
+    cluster.do("create_keyspace", keyspace="k", group=group)
+    cluster.do("config", keyspace="k", replication_factor=5)
+    (shard,) = cluster.map.ordered("k")
+    assert (shard.to or shard.group) == "g2"
+    assert {id: g.factor for id, g in cluster.map.groups.items()} == {"g1": 3, "g2": 5}
+
+
+def test_a_group_without_shards_needs_no_more_members_than_any_keyspace() -> None:
+    cluster = Cluster()
+    cluster.do("create_keyspace", keyspace="k", replication_factor=5)
     cluster.do("delete_keyspace", keyspace="k")
-    assert cluster.map.groups[group].factor == 3
+    assert cluster.map.groups["g2"].factor == 3
 
 
 def stopped() -> Cluster:
@@ -314,11 +324,6 @@ def test_the_id_of_a_merged_shard_can_be_given_again() -> None:
     assert cluster.map.merged == {}
 
 
-def test_shards_of_two_groups_are_not_merged() -> None:
-    with pytest.raises(BusKVError, match="only shards of one group"):
-        Cluster(LEFT, APART).do("merge", left="s1", right="s2")
-
-
 def test_a_split_whose_key_has_left_the_shard_is_refused_without_waiting() -> None:
     cluster = Cluster()
     cluster.ask("split", shard="s1", at="m")
@@ -347,7 +352,7 @@ def test_a_restored_map_takes_nothing_from_a_log() -> None:
 
 
 @pytest.mark.parametrize("first", ["g1", "g2"])
-@pytest.mark.parametrize("state", ShardState)
+@pytest.mark.parametrize("state", [ShardState.OK, ShardState.NEW, ShardState.DELETED])
 def test_a_restored_map_has_each_key_once(state: ShardState, first: str) -> None:
     """It is from before the range was deleted in g1 and created in g2."""
     cluster = Cluster(a_group("g2"), LEFT, replace(RIGHT, state=state))

@@ -38,6 +38,9 @@ class Counter:
     def read(self, record: Record, epoch: int, first: int, time_ms: int) -> int:
         return int(record.header) if record.kind == ADD else 0
 
+    def is_ready_for(self, entry: Entry) -> bool:
+        return True
+
     def apply(self, entry: Entry, lineage: Sequence[tuple[int, int]]) -> None:
         self.total += sum(record.header for record in entry.records if record.kind == ADD)
 

@@ -95,7 +95,14 @@ def test_a_move_is_told_and_traced_phase_by_phase() -> None:
     assert told.take(G1) == []
     assert told.take(move) == [("move-g1", "copying")]
     assert told.take(replace(move, learners=(N3,))) == []
-    assert told.operations.count() == {"copy": 0, "drain": 0, "merge": 0, "move": 1, "split": 0}
+    assert told.operations.count() == {
+        "copy": 0,
+        "drain": 0,
+        "merge": 0,
+        "move": 1,
+        "shards": 0,
+        "split": 0,
+    }
     assert told.take(replace(joined, state=RECOVERING)) == [("move-g1", "joining")]
     assert told.take(replace(joined, primary="n3")) == [("move-g1", "handing over")]
     left = replace(joined, primary="n3", members=(N2, N3))

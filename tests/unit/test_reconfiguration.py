@@ -42,11 +42,11 @@ from coordinator.machine import roles as role_changes
 from coordinator.machine.attempt import Attempt
 from coordinator.machine.cluster_view import ClusterView
 from coordinator.machine.coordinator import (
-    REFUSED_NS,
     TELL_WITHIN_NS,
     CoordinatorConfig,
     CoordinatorMachine,
 )  # fmt: skip
+from coordinator.machine.hand_over import REFUSED_NS
 from coordinator.machine.roles import Roles, next_roles, nodes_to_ask
 from nodes.replication.status import Status
 from nodes.server.context import NodeConfig
@@ -757,14 +757,17 @@ def test_a_shard_whose_primary_is_frozen_is_deleted_by_force() -> None:
     (cas,) = [effect for effect in effects if isinstance(effect, StoreCas)]
     coordinator.answer(cas, 3, cas.document)
     (first,) = orders(coordinator.effects())
-    assert decode_cbor(first.body)["change"] == [8, [*WHOLE], []]
+    none = [0, "", "", [], 0]
+    assert decode_cbor(first.body)["change"] == [8, [*WHOLE], [], none]
     coordinator.pass_ms(Knobs().step_retry_ms)
     (second,) = orders(coordinator.effects())
     answer_requests(coordinator, [second], {"n1": {"type": "refused", "reason": "older map"}})
     assert orders(coordinator.effects()) == []
     coordinator.pass_ms(REFUSED_NS // MILLISECOND_NS)
     (third,) = orders(coordinator.effects())
-    answer_requests(coordinator, [third], {"n1": {"type": "ranges", "version": 8, "ranges": []}})
+    answer_requests(
+        coordinator, [third], {"n1": {"type": "ranges", "version": 8, "ranges": [], "handed": none}}
+    )
     cas = coordinator.take(StoreCas)
     assert cas.document["shards"] == {}
     coordinator.answer(cas, 4, cas.document)

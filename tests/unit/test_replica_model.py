@@ -224,10 +224,6 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.replica.store.change_ranges(RangesChange(self.losses, lose, gain))
         self.turn()
 
-    @rule()
-    def some_dead_rows_go(self) -> None:
-        self.disk.delete_dead(self.disk.mark.dead, 1)
-
     # ---- requests ----
 
     def send(self, request: Request) -> None:

@@ -67,7 +67,7 @@ class Learner:
 def chunk() -> dict[str, Any]:
     return {
         "type": "chunk", "mark": asdict(Mark(1, 10, 1, 1, 1, ((1, 1),))), "table": "kv",
-        "chunk": CHUNK, "checksum": crc32(CHUNK), "place": ["kv", 1, 2, None],
+        "chunk": CHUNK, "checksum": crc32(CHUNK), "place": ["kv", 1, 2, None], "parts": [],
     }  # fmt: skip
 
 
@@ -176,7 +176,7 @@ def test_the_log_stays_for_who_keeps_asking_and_goes_when_he_stops(type: str) ->
     question = encode_cbor(
         {
             "type": type, "group": "g1", "epoch": epoch, "token": token, "incarnation": "i",
-            "after": (0, 0), "last": None, "place": None,
+            "after": (0, 0), "last": None, "place": None, "part": "",
         }
     )  # fmt: skip
     for _ in range(10):

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from bus_kv.core.machine import Append, AppendCompleted, EntryRow, Mark, ReplicaRow, Truncation
-from bus_kv.protocol.entry import WRITE, Entry, Record
+from bus_kv.protocol.entry import RANGES, WRITE, Entry, Record
+from bus_kv.protocol.ranges import ALL_TOKENS, HandOver
 from nodes.process import _goes_on
 from nodes.storage.log import NodeLog
 from tests.support.command import DEADLINE_S
@@ -21,7 +22,9 @@ def node_log(tmp_path: Path) -> Iterator[NodeLog]:
     log.close()
 
 
-def fill(log: NodeLog, *, first: int, last: int, base_seq: int = 0) -> None:
+def fill(
+    log: NodeLog, *, first: int, last: int, base_seq: int = 0, record: Record | None = None
+) -> None:
     """A replica whose log has the entries `first` … `last`, of one operation each."""
     done: queue.Queue[Any] = queue.Queue()
     log.start(done.put, done.put)
@@ -30,7 +33,7 @@ def fill(log: NodeLog, *, first: int, last: int, base_seq: int = 0) -> None:
             "g1",
             seq,
             1,
-            Entry("g1", 1, seq, seq, (1, seq - 1), 0, [Record(WRITE, [])]).encode(),
+            Entry("g1", 1, seq, seq, (1, seq - 1), 0, [record or Record(WRITE, [])]).encode(),
         )
         for seq in range(first, last + 1)
     ]
@@ -71,3 +74,14 @@ def test_an_empty_log_behind_a_snapshot_goes_on_from_that_only(
     fill(node_log, first=8, last=7, base_seq=7)
     marks = {"g1": Mark(1, mark, created=1)} if mark else {}
     assert _goes_on(node_log, marks) is expected
+
+
+def test_a_log_with_a_gain_goes_on_only_from_a_checkpoint_that_has_the_rows(
+    node_log: NodeLog,
+) -> None:
+    handed = HandOver(5, "g2", "g1", ALL_TOKENS, 1)
+    fill(node_log, first=4, last=4, record=Record(RANGES, [1, [], ALL_TOKENS, handed]))
+    before = {"g1": Mark(1, 3, created=1)}
+    assert not _goes_on(node_log, before)
+    assert _goes_on(node_log, before | {handed.part: Mark(1, 9)})
+    assert _goes_on(node_log, {"g1": Mark(1, 4, created=1)})

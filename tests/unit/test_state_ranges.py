@@ -44,7 +44,7 @@ def lose(state: State, lost: Ranges) -> Writer:
     first = puts(tokens(*KEYS[:120]), client="c", numbers=range(120))
     state.do(writer.flush(first, expires_at=9000))
     told = state.ask(writer.change(puts(tokens(*KEYS[120:])), lose=lost))
-    assert told == [replace(writer.on_disk.mark, keys=100, data_bytes=400, dead=lost)]
+    assert told == [replace(writer.on_disk.mark, keys=100, data_bytes=400)]
     return writer
 
 
@@ -63,13 +63,14 @@ def test_dead_rows_are_in_no_answer(state: State, lost: Ranges) -> None:
     assert tokens(*saved_in(path)) == left
     flush = writer.flush(puts(left[:1]))
     miscounted = replace(flush, mark=replace(flush.mark, keys=7, data_bytes=7), recount=True)
-    assert state.ask(miscounted) == [replace(flush.mark, dead=lost)]
-    assert len(state.contents("g1").kv) == 200, "the dead rows were there all the time"
+    assert state.ask(miscounted) == [flush.mark]
+    assert len(state.fetch("FROM state.kv_1")) == 200, "the dead rows were there all the time"
 
 
 def test_a_range_that_is_gained_again_begins_empty(state: State) -> None:
     writer, part = lose(state, ONE_RANGE), Ranges(tokens(b"050", b"100"))
-    assert state.ask(writer.change(gain=part))[0].dead == ONE_RANGE - part
+    state.do(writer.change(gain=part))
+    assert state.store._file.layout.dead == {1: ONE_RANGE - part}
     assert state.records(tokens(*KEYS[50:100])) == []
     state.do(writer.flush(puts(tokens(b"060"), b"new")))
     state.do(writer.change(gain=ONE_RANGE))
@@ -86,11 +87,11 @@ def test_dead_rows_leave_the_disk_despite_a_restart_and_a_full_disk(
     dead: queue.Queue[Ranges] = queue.Queue()
     honest, failures = StateFile.delete_dead, [duckdb.IOException("No space left on device")]
 
-    def delete_dead(file: StateFile, group: str, ranges: Ranges) -> None:
+    def delete_dead(file: StateFile, space: int, ranges: Ranges) -> None:
         if failures:
             raise failures.pop()
-        honest(file, group, ranges)
-        dead.put(file.marks()[group].dead)
+        honest(file, space, ranges)
+        dead.put(file.layout.dead[space])
 
     monkeypatch.setattr(StateFile, "delete_dead", delete_dead)
     monkeypatch.setattr("nodes.storage.state.DELETION_RETRY_S", 0.0)

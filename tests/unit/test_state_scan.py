@@ -13,7 +13,6 @@ from bus_kv.protocol.ranges import Ranges, position_of, prefix_of, token_range
 from nodes.storage import state_scan
 from nodes.storage.sql_worker import conditions
 from nodes.storage.state_scan import Scans
-from nodes.storage.state_schema import GroupTable
 from tests.support.state import S1, State, Writer, puts, tokens
 
 SCHEMA = pa.schema(
@@ -80,7 +79,7 @@ def test_all_is_read_as_it_was_at_the_beginning(state: State) -> None:
     writer = Writer()
     state.do(writer.flush(puts(tokens(b"before"))))
     with state.store.cursor() as cursor:
-        scans = Scans(cursor, {"g1": GroupTable(1)}, [S1])
+        scans = Scans(cursor, ["g1"], [S1])
         state.do(writer.flush(puts(tokens(b"after"))))
         for view in ("kv", "oplog"):
             [rows] = scans.read(view, ["key"], [])

@@ -10,6 +10,8 @@ import pytest
 from bus_kv.core.machine import ClientsOf, HistoryOf, Load, Mark, SnapshotRead
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.logged import LoggedBatch
+from nodes.storage import state_snapshot
+from tests.support.maps import WHOLE
 from tests.support.state import RandomWriter, State, Writer, puts, tokens
 
 if TYPE_CHECKING:
@@ -22,7 +24,8 @@ CHUNK_BYTES = 4000
 
 
 @pytest.fixture
-def source(tmp_path: Path) -> Iterator[State]:
+def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[State]:
+    monkeypatch.setattr(state_snapshot, "STRETCH_BYTES", 100_000)
     state = State(tmp_path / "source")
     yield state
     state.store.close()
@@ -43,16 +46,17 @@ def transfer(
     mark: Mark,
     between: Callable[[], None] = lambda: None,
     chunk_bytes: int = CHUNK_BYTES,
+    name: str = "g1",
 ) -> int:
-    """Copy group g1 as it is at `mark`; returns how many chunks it took."""
-    assert target.do(Load(1, "g1", "", b"")).failure is None
-    place, chunks = None, 0
+    """Copy a group or a part as it is at `mark`; returns how many chunks it took."""
+    target.ask(Load(1, name, "", b"", ranges=mark.ranges))
+    place, chunks, last = None, 0, (mark.epoch, mark.last)
     while chunks == 0 or place is not None:
-        table, chunk, place = source.ask(SnapshotRead(1, "g1", mark.last, place, chunk_bytes))
-        assert target.do(Load(2, "g1", table, chunk)).failure is None
+        table, chunk, place = source.ask(SnapshotRead(1, name, last, place, chunk_bytes))
+        target.ask(Load(2, name, table, chunk))
         chunks += 1
         between()
-    assert target.do(Load(3, "g1", "", b"", mark)).failure is None
+    target.ask(Load(3, name, "", b"", mark))
     return chunks
 
 
@@ -100,9 +104,9 @@ def test_a_chunk_of_another_format_is_refused(source: State, target: State) -> N
     source.do(Writer().flush(puts([b"k"])))
     with source.store.cursor() as cursor:
         cursor.execute("ALTER TABLE state.oplog DROP COLUMN outcome")
-    assert target.do(Load(1, "g1", "", b"")).failure is None
+    assert target.do(Load(1, "g1", "", b"", ranges=WHOLE)).failure is None
     place: list[Any] | None = ["oplog", 0, 1, None]
-    table, chunk, place = source.ask(SnapshotRead(1, "g1", 1, place, CHUNK_BYTES))
+    table, chunk, place = source.ask(SnapshotRead(1, "g1", (3, 1), place, CHUNK_BYTES))
     refusal = target.do(Load(2, "g1", table, chunk)).failure
     assert refusal is not None
     assert "another release" in refusal
@@ -161,8 +165,10 @@ def test_a_snapshot_that_did_not_end_leaves_nothing(source: State, tmp_path: Pat
     writer = RandomWriter(seed=4)
     source.do(writer.next_flush())
     half = State(tmp_path / "half")
-    half.do(Load(1, "g1", "", b""))
-    table, chunk, _ = source.ask(SnapshotRead(1, "g1", writer.on_disk.mark.last, None, CHUNK_BYTES))
+    half.do(Load(1, "g1", "", b"", ranges=WHOLE))
+    table, chunk, _ = source.ask(
+        SnapshotRead(1, "g1", (3, writer.on_disk.mark.last), None, CHUNK_BYTES)
+    )
     half.do(Load(2, "g1", table, chunk))
     assert half.contents("g1").kv
     half.store.close()
@@ -178,9 +184,9 @@ def test_a_chunk_that_cannot_be_written_is_refused_and_the_snapshot_begins_anew(
     writer = RandomWriter(seed=2)
     for _ in range(5):
         source.do(writer.next_flush())
-    last = writer.on_disk.mark.last
+    last = (3, writer.on_disk.mark.last)
     _, chunk, _ = source.ask(SnapshotRead(1, "g1", last, None, CHUNK_BYTES))
-    assert target.do(Load(1, "g1", "", b"")).failure is None
+    assert target.do(Load(1, "g1", "", b"", ranges=WHOLE)).failure is None
     assert target.do(Load(2, "g1", "kv", chunk)).failure is None
     for table, bad in (("kv", chunk), ("kv", b"no rows"), ("no table", chunk), ("oplog", chunk)):
         assert target.do(Load(3, "g1", table, bad)).failure

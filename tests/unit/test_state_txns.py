@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.core.machine import (
+    Ended,
     HistoryOf,
     Mark,
     RangeCount,
@@ -17,9 +18,9 @@ from bus_kv.core.machine import (
 )
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, shown_client
-from bus_kv.protocol.ranges import Ranges, position_of, prefix_of, token_range
+from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, position_of, prefix_of, token_range
 from bus_kv.protocol.transactions import ABORTED, DECIDED, HOLD, SETTLE, Held, Hold, Order
-from tests.support.maps import PREFIX
+from tests.support.maps import PREFIX, WHOLE
 from tests.support.state import S1, State, Writer, puts, tokens
 from tests.unit.test_state_snapshot import transfer
 
@@ -165,9 +166,21 @@ def test_what_has_ended_at_the_mark_is_in_no_answer_unless_it_is_held(state: Sta
     flush = writer.flush(puts(tokens(b"now")), time_ms=2001)
     state.do(replace(flush, mark=replace(flush.mark, held=held.encode())))
     assert found() == [b"h", b"long", b"now"]
-    flush = writer.flush(puts(tokens(b"now")), time_ms=5)
-    state.do(replace(flush, mark=replace(flush.mark, set_back=((2, 2001),))))
-    assert found() == [b"long", b"now"], "log time was set back behind seq 2"
+    writer.epoch = 4
+    for ranges, back in ((WHOLE, []), (Ranges(tokens(b"b", b"z")), [b"a"])):
+        flush = writer.flush(puts(tokens(b"now")), time_ms=5, expires_at=9)
+        state.do(replace(flush, mark=replace(flush.mark, set_back=(Ended(4, 2001, ranges),))))
+        assert found() == [*back, b"long", b"now"], "log time was set back in these ranges"
+
+
+def test_decisions_follow_their_home_key(state: State) -> None:
+    giver, home = Writer(), Ranges(tokens(b"a", b"b"))
+    handed = HandOver(5, "g1", "g2", home, 3)
+    state.do(decisions(giver))
+    loss, gain = giver.change(lose=home), Writer("g2", NO_TOKENS).change(gain=home)
+    state.ask(replace(loss, mark=replace(loss.mark, handed=handed), gives=True))
+    state.ask(replace(gain, mark=replace(gain.mark, handed=handed), takes=True))
+    assert state.view("txns", "group_id") == [["g2"]] * len(TOLD)
 
 
 def test_the_transactions_of_one_batch_are_told_apart(state: State, tmp_path: Path) -> None:

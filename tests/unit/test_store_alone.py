@@ -30,14 +30,16 @@ class Journal:
 
     @property
     def last(self) -> tuple[int, int]:
-        return (1, self.entries[-1].last) if self.entries else (0, 0)
+        return (self.entries[-1].epoch, self.entries[-1].last) if self.entries else (0, 0)
 
     def ns_at(self, time_ms: int) -> int:
         return time_ms * 1_000_000
 
     def append(self, record: Record, size: int) -> int:
         first, last = self.last[1] + 1, self.last[1] + record.seqs
-        self.entries.append(Entry("g1", 1, first, last, self.last, self.clock_ms, [record]))
+        self.entries.append(
+            Entry("g1", self.epoch, first, last, self.last, self.clock_ms, [record])
+        )
         return first
 
 
@@ -71,7 +73,7 @@ class Alone:
     def delete_prefix(self, request: ScanRequest) -> Any:
         pages: list[Any] = []
         Scans(self.store, lambda: 0).scan(request, pages.append)
-        return erased(request, self.do(erasing(request, pages[0])))
+        return erased(request, self.do(erasing(request, pages[0])), may_be_gained=False)
 
     def commit(self) -> None:
         for entry in self.journal.entries[self.committed :]:

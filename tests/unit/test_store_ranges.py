@@ -106,7 +106,7 @@ def test_a_range_that_is_gained_again_is_empty_and_knows_its_requests(
         owner.flush()
     owner.change(gain=UPPER)
     owner.commit()
-    assert owner.refuses(Z), "the disk still has it"
+    assert owner.refuses(Z) is not is_flushed, "not while the disk has it"
     owner.flush()
     with owner.store.having({Z: None}):
         assert owner.put(Z, b"1", 2).versions() == [(1, 3)]

@@ -1,0 +1,143 @@
+"""What a move of a shard costs steady writers, beside the time before it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from itertools import cycle, pairwise
+from time import monotonic_ns
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.bench.measure import Result, Spread, compared
+from bus_kv.bench.workloads import load_into, private_cluster
+from bus_kv.local.map_events import MapEvents
+from bus_kv.runtime.nats_bus import NatsBus
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+    from pathlib import Path
+
+    from bus_kv.bench.workloads import Data, Plan
+    from bus_kv.client.client import Client
+
+    Window = tuple[int, int]
+    Figures = dict[str, tuple[float, float | None]]
+    """Name -> the figure of a move, and that of the time before it if there is one."""
+
+_MOVING, _SHARD = "moving", "moving-1"
+_GROUPS = ("g1", "g2")
+"""Each has a keyspace of its name that stays."""
+_WRITERS = 8
+"""Of each keyspace."""
+_PAUSE_S = 0.01
+_AFTER_S = 0.5
+"""Nodes clear up after a move, and that counts as a part of it."""
+
+
+async def measure_moves(
+    folder: Path, plan: Plan, nodes: int, note: Callable[[str], None], *, is_far: bool
+) -> list[dict[str, Any]]:
+    """To and fro between two groups on the same nodes; if `is_far`, once to a group on other nodes.
+
+    Raises ClusterError."""
+    data, events, rounds = plan.data("bench/"), MapEvents(), []
+    size = len(data.keys) * (len(data.keys[0]) + len(data.value))
+    async with private_cluster(folder, 2 * nodes if is_far else nodes) as (cluster, db):
+        await _lay_out(db, is_far)
+        note(f"loading {plan.keys:,} keys")
+        await load_into(db, _MOVING, data.keys, data.value)
+        bus = NatsBus(cluster.connection)
+        await bus.open()
+        try:
+            await events.listen(bus, cluster.connection.root)
+            for i in range(1 if is_far else plan.rounds):
+                giver, taker = _GROUPS[i % 2], _GROUPS[1 - i % 2]
+                note(f"moving them from {giver} to {taker}")
+                events.learners.clear()
+                rounds.append(await _round(db, plan, data, giver, taker))
+                rounds[-1]["bytes copied between nodes"] = size * len(events.learners), None
+        finally:
+            await bus.close()
+    names = dict.fromkeys(name for figures in rounds for name in figures)
+    return [_row(name, [figures[name] for figures in rounds if name in figures]) for name in names]
+
+
+async def _lay_out(db: Client, is_far: bool) -> None:
+    """A group that is made with a keyspace goes to the emptiest nodes. One made by a move has the giver's members."""
+    first, second = _GROUPS
+    await db.create_keyspace(_MOVING, group=first)
+    await db.create_keyspace(first, group=first)
+    (shard,) = (await db.create_keyspace(second, group=second if is_far else first))["shards"]
+    if not is_far:
+        await db.move_shard(shard, second)
+
+
+async def _round(db: Client, plan: Plan, data: Data, giver: str, taker: str) -> Figures:
+    async with _writing(db, data) as writes:
+        await asyncio.sleep(plan.timing.warmup_s)
+        warm_ns = monotonic_ns()
+        await asyncio.sleep(plan.timing.seconds)
+        ordered_ns = monotonic_ns()
+        await db.move_shard(_SHARD, taker)
+        await asyncio.sleep(_AFTER_S)
+    windows = (ordered_ns, monotonic_ns()), (warm_ns, ordered_ns)
+
+    def latencies_ms(percentile: float, *keyspaces: str) -> tuple[float, float | None]:
+        own = [write for keyspace in keyspaces for write in writes[keyspace]]
+        meanwhile, before = (_latency_ms(own, window, percentile) for window in windows)
+        return meanwhile, before or None
+
+    return {
+        "longest write of the shard, ms": latencies_ms(100, _MOVING),
+        "longest other write of the giver, ms": latencies_ms(100, giver),
+        "longest write of the taker, ms": latencies_ms(100, taker),
+        "p99 of other writes, ms": latencies_ms(99, giver, taker),
+        **await _phases(db),
+    }
+
+
+@asynccontextmanager
+async def _writing(db: Client, data: Data) -> AsyncIterator[dict[str, list[Window]]]:
+    """Keyspace -> when each write began and ended."""
+    writes: dict[str, list[Window]] = {keyspace: [] for keyspace in (_MOVING, *_GROUPS)}
+    keys, stop = cycle(data.picked), asyncio.Event()
+
+    async def write(keyspace: str) -> None:
+        while not stop.is_set():
+            began_ns = monotonic_ns()
+            await db.put(next(keys), data.value, keyspace=keyspace)
+            writes[keyspace].append((began_ns, monotonic_ns()))
+            await asyncio.sleep(_PAUSE_S)
+
+    writers = asyncio.gather(*map(write, [*writes] * _WRITERS))
+    try:
+        yield writes
+    finally:
+        stop.set()
+        await writers
+
+
+def _latency_ms(writes: list[Window], window: Window, percentile: float) -> float:
+    """Of the writes that ended in the window; 0 if none did."""
+    took_ns = sorted(end - begin for begin, end in writes if window[0] <= end <= window[1])
+    return Result(_WRITERS, len(took_ns), 0, took_ns or [0]).latency_ms(percentile)
+
+
+async def _phases(db: Client) -> Figures:
+    """Of the last move, as the coordinator has timed them."""
+    told = (await db.admin("operations", {}))["operations"]
+    move = next(o for o in told if o["kind"] == "shards" and o["duration_ms"] is not None)
+    begins = sorted(move["times_ms"].items(), key=lambda phase: phase[1])
+    figures: Figures = {"whole move, ms": (move["duration_ms"], None)}
+    for (phase, at_ms), (_, end_ms) in pairwise(
+        [*begins, ("", begins[0][1] + move["duration_ms"])]
+    ):
+        figures[f"phase {phase}, ms"] = end_ms - at_ms, None
+    return figures
+
+
+def _row(name: str, rounds: list[tuple[float, float | None]]) -> dict[str, Any]:
+    pairs = [(meanwhile, before) for meanwhile, before in rounds if before]
+    _, before, ratio = compared(pairs) if pairs else (None, None, None)
+    meanwhile = Spread.of([figure for figure, _ in rounds])
+    return {"name": name, "meanwhile": meanwhile, "before": before, "ratio": ratio}

@@ -1,0 +1,370 @@
+"""A shard moves to another group, and one thing goes wrong at one exact moment (H1–H9)."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from bus_kv.core.timers import NEVER_NS
+from bus_kv.protocol.codec import decode_body
+from tests.simulation.test_transaction_kills import NOISE, Stage
+from tests.simulator.disaster import Disaster, without_waiting
+from tests.simulator.faults import Faults
+from tests.simulator.run import check_groups
+from tests.simulator.shape import Layout
+from tests.simulator.state import Group
+from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tests.simulator.process import Process
+
+    Filter = Callable[[str, dict[str, Any]], bool]
+    """Gets the receiver and the fields of a message."""
+
+FIRST = {"key": "p", "value": "first", "request_id": "someone:1"}
+SHORT_LOG: dict[str, Any] = {"flush_interval_ms": 1, "log_keep_bytes": 0, "log_bytes_max": 0}
+
+
+class Move(Stage):
+    """Group g1 has the shards s1 and s2, g2 has s3. Their keys are "a", "p" and "z"."""
+
+    def __init__(self, **knobs: Any) -> None:
+        layouts = [Layout("default", [b"m", b"t"], ["g1", "g1", "g2"])]
+        usual = {"auto_balance": 0, "keepalive_idle_ms": 1000, "flush_interval_ms": 500}
+        super().__init__(layouts, **(usual | knobs))
+        self.is_lost: Filter | None = None
+        self._deliver = self.cluster.bus._deliver
+        self.cluster.bus._deliver = self._filter  # type: ignore[method-assign]
+        self.faults = Faults(self.cluster)
+        self.connect()
+        self.first = self.ask("put", **FIRST)["version"]
+
+    def _filter(self, sender: str, process: Process, life: int, event: Any) -> None:
+        if not (
+            self.is_lost and event.body and self.is_lost(process.name, decode_body(event.body)[1])
+        ):
+            self._deliver(sender, process, life, event)
+
+    def order(self, group: str = "g2", shard: str = "s2") -> None:
+        self.cluster.order(self.client, "move", shard=shard, group=group)
+
+    def rest(self, ms: int) -> None:
+        self.world.run_until(self.world.now_ns + ms * MILLISECOND_NS)
+
+    def is_in(self, group: str, shard: str = "s2") -> bool:
+        return self.cluster.map().shards[shard].group == group
+
+    def end(self, group: str = "g2", shard: str = "s2") -> None:
+        """No more messages are lost. The shard arrives, and all replicas are what the logs say."""
+        self.is_lost = None
+        self.until(lambda: self.is_in(group, shard), "the end of the move")
+        self.rest(100)
+        self.until(lambda: self.cluster.is_settled, "a cluster at rest")
+        check_groups(self.cluster)
+        self.until(lambda: not self.cluster.parts, "the end of all parts")
+
+    def value(self, key: str = "p") -> Any:
+        return self.ask("get", key=key).get("value")
+
+    def lead(self, node: str) -> None:
+        """It becomes the primary of both groups."""
+        cluster = self.cluster
+        for id in cluster.map().groups:
+            cluster.order(self.client, "transfer", shard=id, to=node)
+        self.until(
+            lambda: all(g.primary == node for g in cluster.map().groups.values()), "transfers"
+        )
+        self.until(lambda: cluster.is_settled, "the new epochs")
+
+    def trim(self) -> None:
+        """Write until no log of g1 has its present end. A learner then needs a snapshot."""
+        cluster = self.cluster
+        last = self.ask("put", key="a", value="")["version"][1]
+        logs = [node.disk.entries for node in cluster.nodes if node.disk]
+        for i in range(500):
+            if all(row.last > last for log in logs for row in log["g1"]):
+                return
+            self.ask("put", key=f"a{i % 20}", value="")
+            self.rest(50)
+        pytest.fail("the logs are not trimmed")
+
+    def is_member(self, node: Process) -> bool:
+        """Of all groups, with the disk that it has now."""
+        assert node.disk is not None
+        members = [group.member(node.name) for group in self.cluster.map().groups.values()]
+        is_active = all(group.state == "active" for group in self.cluster.map().groups.values())
+        return is_active and all(m and m.incarnation == node.disk.incarnation for m in members)
+
+
+def orders(_receiver: str, fields: dict[str, Any]) -> bool:
+    return fields.get("type") == "ranges"
+
+
+def news_of_the_loss(_receiver: str, fields: dict[str, Any]) -> bool:
+    """Without it the coordinator orders no gain."""
+    return fields.get("type") in ("ranges", "part") and "handed" in fields
+
+
+def entries_of(group: str, *nodes: str) -> Filter:
+    return lambda to, f: to in nodes and f.get("type") == "append" and f["group"] == group
+
+
+def test_a_shard_moves_to_and_fro_with_its_requests_and_receipts() -> None:
+    stage = Move()
+    versions = [stage.first]
+    for group in ("g2", "g1", "g3", "g1"):
+        stage.order(group)
+        stage.end(group)
+        versions.append(stage.ask("put", key="p", value=group)["version"])
+        assert stage.ask("put", **FIRST)["version"] == stage.first, "applied twice"
+        assert stage.value() == group.encode()
+    assert versions == sorted(versions)
+    assert "g3" not in stage.cluster.map().groups
+    assert {stage.ask("receipt", shard="s2", version=v)["state"] for v in versions} == {"all"}
+
+
+def test_writes_go_on_while_their_shard_moves() -> None:
+    stage, sent = Move(), []
+    stage.order()
+    for _ in range(500):
+        sent.append(stage.send("incr", {"key": "q"}))
+        stage.world.run_until(stage.world.now_ns + 200 * MICROSECOND_NS)
+    assert stage.is_in("g2")
+    stage.until(lambda: stage.outcomes.keys() >= {*sent}, "all outcomes")
+    stage.end()
+    assert stage.value("q") == b"500"
+
+
+def test_nothing_is_gained_while_the_loss_is_not_committed() -> None:
+    """All members have it in their logs, and the primary does not hear of that."""
+    stage = Move()
+    stage.is_lost = lambda _, f: any(item.get("group") == "g1" for item in f.get("items", ()))
+    stage.order()
+    stage.rest(300)
+    stage.end()
+    assert stage.value() == b"first"
+
+
+@pytest.mark.parametrize(("slow", "ms"), [(["n3"], 1800), (["n2", "n3"], 300)])
+def test_members_that_get_the_part_late_gain_it_late(slow: list[str], ms: int) -> None:
+    """They do not hear that the loss is committed. A majority does not wait for them for long."""
+    stage = Move(flush_interval_ms=10)
+    stage.lead("n1")
+    stage.is_lost = lambda to, f: entries_of("g1", *slow)(to, f) and not f["entries"]
+    stage.order()
+    stage.rest(ms)
+    has_arrived = stage.is_in("g2")
+    stage.end()
+    assert has_arrived == (len(slow) == 1)
+    stage.lead("n3")
+    assert stage.value() == b"first"
+
+
+def test_a_replica_whose_part_comes_after_all_needs_no_snapshot() -> None:
+    """As a learner it would never become a member."""
+    stage = Move()
+    stage.lead("n1")
+    stage.is_lost = entries_of("g1", "n3")
+    stage.order()
+    stage.until(lambda: stage.is_in("g2"), "the gain")
+    stage.cluster.coordinators[0].crash()  # it would begin another epoch
+    copy = stage.cluster.replica("n3", "g2")
+    assert copy is not None
+    stage.until(lambda: copy.log.needs_snapshot, "the end of its patience")
+    stage.is_lost = None
+    stage.until(lambda: bool(copy.store.ranges.handed.number), "its own gain")
+    assert not copy.log.needs_snapshot
+
+
+def test_a_member_keeps_the_part_until_it_has_taken_it() -> None:
+    """It has the gain in its log, and restarts after the end of the move."""
+    stage = Move()
+    stage.lead("n1")
+    stage.is_lost = lambda to, f: entries_of("g2", "n3")(to, f) and not f["entries"]
+    stage.order()
+    stage.rest(2500)
+    assert stage.is_in("g2")
+    stage.cluster.peers["n3"].crash()
+    stage.cluster.start_node(stage.cluster.peers["n3"])
+    stage.end()
+
+
+def test_a_part_outlasts_all_disks_on_which_it_was_made() -> None:
+    stage = Move(**SHORT_LOG)
+    stage.is_lost = news_of_the_loss
+    stage.order()
+    stage.until(lambda: len(stage.cluster.parts) == 3, "the parts")
+    for node in stage.cluster.nodes:
+        stage.trim()
+        stage.faults.replace_disk(node)
+        stage.until(partial(stage.is_member, node), "the new member")
+    stage.end()
+    assert stage.value() == b"first"
+
+
+def test_a_range_is_lost_while_a_learner_copies_its_group() -> None:
+    stage = Move(snapshot_bytes_per_s=200, **SHORT_LOG)
+    node = stage.cluster.peers["n3"]
+    stage.ask("batch", ops=[{"op": "put", "key": f"b{i}", "value": ""} for i in range(10)])
+    stage.is_lost = orders
+    stage.order()
+    stage.trim()
+    stage.faults.replace_disk(node)
+    stage.until(lambda: bool(node.disk and node.disk.state.group("g1").rows), "the first chunk")
+    stage.is_lost = news_of_the_loss
+    stage.until(lambda: bool(stage.cluster.parts), "the loss")
+    assert not stage.is_member(node)
+    stage.until(partial(stage.is_member, node), "the new member")
+    stage.end()
+
+
+def test_a_group_leaves_when_its_last_shard_has_arrived() -> None:
+    stage = Move()
+    stage.ask("put", key="z", value="last")
+    stage.order("g1", "s3")
+    stage.end("g1", "s3")
+    stage.until(lambda: not any("g2" in d.replicas for d in stage.cluster.disks), "its removal")
+    assert stage.value("z") == b"last"
+
+
+def test_a_shard_gets_another_target_between_loss_and_gain() -> None:
+    stage = Move()
+    stage.is_lost = news_of_the_loss
+    stage.order()
+    stage.until(lambda: bool(stage.cluster.parts), "the loss")
+    stage.order("g3")
+    stage.rest(1000)
+    stage.end("g3")
+    assert stage.value() == b"first"
+
+
+@pytest.mark.parametrize("shard", ["s2", "s3"])
+def test_a_shard_moves_while_a_committed_transaction_is_not_settled(shard: str) -> None:
+    """The node that carries it out stands still. Its home is in s2, its hold in s3."""
+    stage = Move()
+    cluster = stage.cluster
+    stage.order("g2", "s1")  # so both groups stay
+    stage.end("g2", "s1")
+    cluster.order(stage.client, "split", shard="s2", at="r")
+    stage.lead("n1")
+    home = cluster.replica("n1", "g1")
+    assert home is not None
+    stage.is_lost = lambda to, f: to == "n3" and "type" not in f and bool(home.store.locks)
+    stage.send("txn", {"ops": [{"op": "put", "key": k, "value": "both"} for k in "pz"]}, only="n3")
+    stage.until(lambda: bool(home.store.locks.committed.decisions), "the decision")
+    stage.order("g3", shard)
+    stage.rest(200)
+    stage.faults.crash(cluster.peers["n3"])
+    stage.end("g3", shard)
+    assert [stage.value(key) for key in "pz"] == [b"both", b"both"], "half of a transaction"
+
+
+def recover_from_n3(stage: Move) -> None:
+    """The other nodes die, and return when an operator has given their disks up."""
+    cluster = stage.cluster
+    disaster = Disaster(cluster, stage.faults)
+    with without_waiting:
+        disaster.lose(cluster.nodes[:2])
+        stage.is_lost = None
+        disaster.recover()
+        stage.until(lambda: len(cluster.store.recovered) == 2 and cluster.is_serving, "recovery")
+    stage.end()
+
+
+def test_a_recovered_taker_that_has_missed_the_gain_takes_its_part() -> None:
+    stage = Move()
+    stage.lead("n1")
+    stage.is_lost = entries_of("g2", "n3")
+    stage.order()
+    stage.until(lambda: stage.is_in("g2") and len(stage.cluster.parts) == 1, "the gain")
+    recover_from_n3(stage)
+    assert stage.value() == b"first"
+
+
+def test_a_recovered_giver_that_has_missed_the_loss_saves_its_records(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """They are the last copy of the shard."""
+    saved: list[bytes] = []
+
+    def save(self: Group, _query: Any) -> list[str]:
+        saved.extend(record[0] for _, record in self.rows.values())
+        return ["a file"]
+
+    monkeypatch.setattr(Group, "_save", save)
+    stage = Move()
+    stage.lead("n1")
+    stage.is_lost = entries_of("g1", "n3")
+    stage.order()
+    stage.until(lambda: stage.is_in("g2"), "the gain")
+    recover_from_n3(stage)
+    assert b"first" in saved
+
+
+def test_a_recovered_giver_that_has_missed_the_loss_takes_no_writes_of_the_shard() -> None:
+    """They would not be in the part that the taker gains."""
+    stage = Move()
+    cluster, disaster = stage.cluster, Disaster(stage.cluster, stage.faults)
+    stage.lead("n1")
+    stage.is_lost = lambda to, f: entries_of("g1", "n3")(to, f) or news_of_the_loss(to, f)
+    stage.order()
+    stage.until(lambda: len(cluster.parts) == 2, "the loss")
+    with without_waiting:
+        disaster.lose(cluster.nodes[:2])
+        stage.is_lost = orders
+        disaster.recover()
+        stage.until(lambda: len(cluster.store.recovered) == 2, "recovery")
+    assert stage.ask("put", key="a", value="served")["version"]
+    assert stage.ask("put", key="p", value="lost").code == "WRONG_SHARD"
+
+
+def kill_at(name: str, factor: int, step: int) -> bool:
+    """Returns whether the move has so many steps: changes of a log or of the map, and on the short way also
+    messages."""
+    stage = Move(replication_factor=factor)
+    cluster, victim, steps = stage.cluster, stage.cluster.peers[name], [0]
+    if factor == 1:
+        cluster.order(stage.client, "move", shard="g2", to="n2", **{"from": "n1"})
+        stage.until(lambda: cluster.map().groups["g2"].primary == "n2" and cluster.is_settled, "n2")
+    assert len({group.primary for group in cluster.map().groups.values()}) == 2
+
+    def count(who: str, what: str) -> None:
+        is_lasting = who == "store" or what.startswith("durable: entry")
+        if (factor > 1 or is_lasting) and not any(word in what for word in NOISE):
+            steps[0] += 1
+            if steps[0] == step:
+                stage.last_line = f"{victim.name} killed after step {step}, {who} {what}"
+                stage.world.at(stage.world.now_ns, partial(stage.faults.crash, victim))
+
+    stage.order()
+    stage.world.run_until(NEVER_NS, done=lambda: bool(cluster.map().ways))
+    stage.world.tell = count
+    sent = stage.send("incr", {"key": "q", "request_id": "someone:2"})
+    stage.until(lambda: steps[0] >= step or stage.is_in("g2"), "an end")
+    stage.world.tell = None
+    stage.until(lambda: victim.alive and sent in stage.outcomes, stage.last_line)
+    if (name, factor) == ("n2", 1):  # a move is given up when its target stops
+        stage.until(lambda: cluster.is_settled, stage.last_line)
+        stage.order()
+    stage.end()
+    version = cluster.map().map_version
+    stage.until(lambda: stage.ask("map", cached=True)["map_version"] >= version, stage.last_line)
+    assert stage.ask("incr", key="q", request_id="someone:2")["value"] == b"1", stage.last_line
+    assert [stage.value(), stage.value("q")] == [b"first", b"1"], stage.last_line
+    return steps[0] >= step
+
+
+@pytest.mark.parametrize(
+    ("victim", "factor"),
+    [("n1", 3), ("n2", 3), ("n3", 3), ("c1", 3), ("n1", 1), ("n2", 1), ("c1", 1)],
+)
+def test_a_move_survives_a_kill_at_any_step(victim: str, factor: int) -> None:
+    """With one replica each the groups are on different nodes, so the shard travels in a carrier."""
+    step = 1
+    while kill_at(victim, factor, step):
+        step += 1
+    assert step > 15

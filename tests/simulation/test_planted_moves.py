@@ -1,0 +1,179 @@
+"""Broken rules of hand-overs (H1–H9). Each one makes a story fail that passes in test_moves.py."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from bus_kv.core.machine import Flush, Mark
+from bus_kv.protocol.entry import RANGES
+from bus_kv.protocol.messages import checked_change
+from coordinator.machine import hand_over, passage, travel
+from nodes.kv.records import part_gained_by
+from nodes.kv.store import Store
+from nodes.server import snapshot
+from nodes.server.control import Control
+from nodes.server.parts import Parts
+from tests.simulation import test_moves as stories
+from tests.simulation.test_planted_ranges import refused_from_the_commit_only, the_map_decides
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.protocol.entry import Entry
+    from bus_kv.protocol.messages import RangesChange
+    from bus_kv.protocol.ranges import Ranges
+    from bus_kv.protocol.shard_map import ShardMap
+    from nodes.server.replica import Replica
+
+
+def part_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replica makes the part when the loss enters its log."""
+    change_ranges, is_ready_for = Store.change_ranges, Store.is_ready_for
+
+    def give(self: Store, change: RangesChange) -> None:
+        if change.lose:
+            mark = replace(self.flusher.mark, handed=change.hand_over)
+            flush = Flush(0, self.group, {}, [], mark, gives=True)
+            self.ask(flush, lambda rows, _: self._on_handed(flush, rows[1]))
+
+    def as_primary(self: Store, change: RangesChange) -> None:
+        change_ranges(self, change)
+        give(self, change)
+
+    def as_backup(self: Store, entry: Entry) -> bool:
+        if entry.records[0].kind == RANGES:
+            self.flusher.hurry(partial(give, self, checked_change(entry.records[0].header)))
+        return is_ready_for(self, entry)
+
+    monkeypatch.setattr(Store, "change_ranges", as_primary)
+    monkeypatch.setattr(Store, "is_ready_for", as_backup)
+
+
+def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A backup logs a gain, and takes a part that it lacks for empty."""
+
+    def is_ready_for(self: Store, entry: Entry) -> bool:
+        if name := part_gained_by(entry):
+            handed = checked_change(entry.records[0].header).hand_over
+            self._parts.setdefault(name, Mark(lineage=((1, 1),), handed=handed))
+        return True
+
+    monkeypatch.setattr(Store, "is_ready_for", is_ready_for)
+
+
+def gain_with_one_part(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The same, and the coordinator waits for the primary's part only."""
+    gain_without_the_part(monkeypatch)
+    monkeypatch.setattr(passage.Passage, "may_gain", passage.Passage.part_for)
+
+
+def parts_dropped_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node drops a part as soon as the map says that the move has ended."""
+    monkeypatch.setattr(Parts, "_is_needed", lambda *_: False)
+
+
+def snapshots_without_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "is_part", lambda name: False)
+
+
+def snapshot_spans_a_hand_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "_spans_hand_over", lambda *_: False)
+
+
+def giver_leaves_too_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A group leaves the map while its last range is still to come from it."""
+
+    def named_groups(map: ShardMap) -> set[str]:
+        return {shard.taker or shard.group for shard in map.shards.values()}
+
+    monkeypatch.setattr(hand_over, "named_groups", named_groups)
+
+
+def request_ids_stay_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    on_handed = Store._on_handed
+
+    def without_clients(self: Store, flush: Flush, told: Any) -> None:
+        on_handed(self, flush, [] if flush.takes else told)
+
+    monkeypatch.setattr(Store, "_on_handed", without_clients)
+
+
+def gain_in_an_older_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There are two guards: the coordinator opens an epoch first, and the primary refuses."""
+    monkeypatch.setattr(passage, "is_epoch_above", lambda *_: True)
+    monkeypatch.setattr(Parts, "obstacle_to_gain", lambda *_: "")
+
+
+def ended_before_the_gain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The map gives a shard to its taker once the giver has lost it."""
+    monkeypatch.setattr(hand_over, "has_arrived", lambda known: known.loss is not None)
+
+
+def moved_on_while_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There are two guards: the coordinator waits for the end, and a primary does not lose what it lacks."""
+
+    def is_free(_group: Any, map: ShardMap) -> bool:
+        return all(shard.to != shard.taker for shard in map.changing)
+
+    monkeypatch.setattr(travel, "is_free", is_free)
+    monkeypatch.setattr(Control, "_obstacle_to", lambda *_: "")
+
+
+def loss_does_not_wait_for_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+    _wait_only_for("decisions", monkeypatch)
+
+
+def loss_does_not_wait_for_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
+    _wait_only_for("holds", monkeypatch)
+
+
+def _wait_only_for(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def has_transactions(_self: Parts, replica: Replica, _ranges: Ranges) -> bool:
+        return bool(getattr(replica.store.locks.end, what))
+
+    monkeypatch.setattr(Parts, "_has_transactions", has_transactions)
+
+
+to_and_fro = stories.test_a_shard_moves_to_and_fro_with_its_requests_and_receipts
+late_part = stories.test_members_that_get_the_part_late_gain_it_late
+unsettled = stories.test_a_shard_moves_while_a_committed_transaction_is_not_settled
+CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str]] = {
+    refused_from_the_commit_only: (stories.test_writes_go_on_while_their_shard_moves, "R11"),
+    the_map_decides: (stories.test_writes_go_on_while_their_shard_moves, "R11"),
+    part_before_the_commit: (stories.test_nothing_is_gained_while_the_loss_is_not_committed, "H3"),
+    gain_without_the_part: (partial(late_part, ["n3"], 1800), "H5"),
+    gain_with_one_part: (partial(late_part, ["n2", "n3"], 300), "H5"),
+    parts_dropped_at_the_end: (stories.test_a_member_keeps_the_part_until_it_has_taken_it, "H7"),
+    snapshots_without_parts: (
+        stories.test_a_part_outlasts_all_disks_on_which_it_was_made,
+        "never come: the end of the move",
+    ),
+    snapshot_spans_a_hand_over: (
+        stories.test_a_range_is_lost_while_a_learner_copies_its_group,
+        "not what the log says",
+    ),
+    giver_leaves_too_soon: (stories.test_a_group_leaves_when_its_last_shard_has_arrived, "H9"),
+    request_ids_stay_behind: (to_and_fro, "applied twice"),
+    gain_in_an_older_epoch: (to_and_fro, "versions do not grow"),
+    ended_before_the_gain: (partial(late_part, ["n3"], 1800), "R11"),
+    moved_on_while_under_way: (
+        stories.test_a_shard_gets_another_target_between_loss_and_gain,
+        "R11",
+    ),
+    loss_does_not_wait_for_holds: (partial(unsettled, "s3"), "half of a transaction"),
+    loss_does_not_wait_for_decisions: (partial(unsettled, "s2"), "half of a transaction"),
+}
+
+
+@pytest.mark.parametrize("plant", CAUGHT)
+def test_a_planted_bug_is_caught(
+    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    story, promise = CAUGHT[plant]
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match=promise):
+        story()
