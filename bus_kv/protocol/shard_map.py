@@ -108,7 +108,7 @@ class Group:
     created: Count = 0
     """Its first epoch. A copy that has promised less is of a deleted group that had the same id."""
     factor: Factor = 3
-    """How many members it should have: the greatest replication factor of the keyspaces in it."""
+    """How many members it should have: the replication factor of the keyspaces in it."""
     reconcile: Literal["", "map", "log"] = ""
     """Map and log may disagree about its ranges, and this one is right: the map after a forced recovery, the log after
     the map was restored (R10)."""
