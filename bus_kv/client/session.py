@@ -315,6 +315,7 @@ class Session(Router):
         if part.is_read or batch is None or not (self._unfinished.keys or part.is_one_request):
             return part
         if batch.kinds[0] == b.ABORT:
+            self._unfinished.aim(batch, part.keyspace, self.map.keyspaces if self.map else {})
             return part
         left = [i for i, token in enumerate(part.tokens) if self._is_left(token)]
         if left:

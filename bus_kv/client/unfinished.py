@@ -162,6 +162,14 @@ class Unfinished:
         self._ending.update(wanted)
         return wanted
 
+    def aim(self, aborts: Batch, keyspace: str, known: Mapping[str, Keyspace]) -> None:
+        """Give the ABORT of each transaction its home key. That depends on the policy of the keyspace, which may not
+        have been known when the transaction was given up."""
+        for i, key in enumerate(aborts.keys if keyspace in known else ()):
+            places = self.writes.get(Write(aborts.client, keyspace, *aborts.identity(i), key), [])
+            if len(places) > 1:
+                _, aborts.keys[i] = home_of([(name, own or b"") for name, own in places], known)
+
     def answer_to(self, write: Write, now_ns: int) -> Whole:
         return Whole(partial(self._on_ended, write), now_ns, 1)
 

@@ -9,6 +9,8 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, decode_batch
 from bus_kv.protocol.codec import decode_cbor
+from bus_kv.protocol.shard_map import Keyspace
+from tests.support.maps import a_map, a_shard
 from tests.unit.test_session import Asked, Client
 
 ABORTED = {"code": "PRECONDITION_FAILED", "message": "it was given up", "retry": False}
@@ -195,3 +197,16 @@ def test_an_atomic_batch_of_unknown_outcome_is_ended_before_the_next_write() -> 
     until_told(client)
     (asked,) = put(client, b"new")
     assert batch_of(asked).kinds == bytes([b.ABORT])
+
+
+def test_a_transaction_that_is_given_up_before_the_map_is_known_is_ended_at_its_home() -> None:
+    client, keys = Client(a_map(a_shard(), keyspace=Keyspace("hash"))), [b"a", b"b", b"c", b"d"]
+    session, home = client.session, min(keys, key=Keyspace("hash").token_of)
+    assert home != min(keys)
+    known, session.map = session.map, None
+    operations = [{"op": "put", "key": key, "value": b"old"} for key in keys]
+    session.give_up(session.call("txn", {"ops": operations}, "txn", 0))
+    sent(client)
+    session.map = known
+    (abort,) = put(client, b"new", b"a")
+    assert (batch_of(abort).kinds, batch_of(abort).keys) == (bytes([b.ABORT]), [home])
