@@ -4,8 +4,7 @@ async with bus_kv.connect("nats://127.0.0.1:4222") as db:
     await db.put("apple", "fruit")
     print((await db.get("apple")).text)
 
-Without asyncio: `DistributedKVDB`. A cluster for tests: `LocalCluster`. Every failure is a `BusKVError`: see
-`bus_kv.errors`.
+`DistributedKVDB` is the blocking API. `LocalCluster` starts a cluster for tests. `bus_kv.errors` lists the errors.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ __all__ = [
     "ReadState", "Receipt", "Rows", "Transaction", "Version", "__version__", "connect", "errors",
 ]  # fmt: skip
 
-if not TYPE_CHECKING:  # else every name would be right
+if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
     _WHERE = {
         "BlockingCluster": "bus_kv.local.cluster",
         "BlockingTransaction": "bus_kv.blocking",
@@ -61,7 +60,7 @@ if not TYPE_CHECKING:  # else every name would be right
     }
 
     def __getattr__(name: str) -> object:
-        """Public names are imported on first use, so that importing the protocol alone stays cheap."""
+        """Import a public name on first use, so that importing the protocol alone stays cheap."""
         if name in _WHERE:
             from importlib import import_module
 

@@ -1,4 +1,4 @@
-"""The database for code that blocks."""
+"""The blocking API. It runs the asyncio client in a background thread."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from inspect import isawaitable
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from bus_kv.client import changes
+from bus_kv.client import admin as administration
 from bus_kv.client.arguments import as_key
 from bus_kv.client.client import Client, connect
 from bus_kv.client.transactions import Transaction
@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CHANGE_DEADLINE_S = 60.0
-"""A change that copies data may take longer. Then the call fails, and the change goes on."""
+"""Timeout for a multi-step change. The change itself continues after the timeout."""
 FIRST_SHARD = "s1"
 
 
 class DistributedKVDB:
-    """bus_kv for code that blocks. Any thread may call it, and every call has a deadline.
+    """A blocking, thread-safe client. Every call has a timeout.
 
     db = DistributedKVDB()
     db.initialize("node1")
@@ -43,34 +43,33 @@ class DistributedKVDB:
     print(db.get("apple").text)
     db.close()
 
-    It has the methods of the asyncio client (`bus_kv.Client`), which return when they are done. A method that changes
-    the cluster returns when the change is in effect. Failures are subclasses of `BusKVError`; a wrong argument is a
-    `TypeError` or `ValueError`.
+    Methods, limits and errors are those of `bus_kv.Client`. A method that changes the cluster returns when the change
+    is in effect. If that takes more than 60 s, it raises OutcomeUnknown and the change continues.
     """
 
     def __init__(self) -> None:
         self._opening = threading.RLock()
-        """A signal handler may call `close` at any moment."""
+        """Reentrant, because a signal handler may call `close` at any time."""
         self._background: Background[Client] | None = None
         self._db: Client
         self._cluster: LocalCluster | None = None
-        """The one that was started here."""
+        """The local cluster, if `initialize` started one."""
         self._creating: asyncio.Lock
         self._is_empty = False
-        """The cluster was started here and has no shard yet: the first use of a key creates one."""
+        """Whether the local cluster has no shard yet. The first use of a key creates one."""
 
     def initialize(
         self, node_id: str = "node1", host: str | None = None, port: int = 4222, **connection: Any
     ) -> None:
-        """Start a cluster on this machine whose first node has this id; or, with `host`, use the cluster that runs
-        there.
+        """Start a local cluster with one node named `node_id`. With `host`, connect to an existing cluster instead.
 
-        A cluster that is started here ends with `close` or with the program, and its data with it. `connection` takes
-        the options of `bus_kv.connect`; `servers` does instead of host and port.
+        A local cluster and its data are deleted by `close`, or when the program exits. `connection` takes the
+        options of `bus_kv.connect`; `servers` can replace `host` and `port`. Raises PreconditionFailed if already
+        open.
         """
         with self._opening:
             if self._background is not None:
-                raise PreconditionFailed("it is initialized already: close() it first")
+                raise PreconditionFailed("the database is already initialized: close() it first")
             if host is not None:
                 connection["servers"] = f"{host}:{port}"
             background = Background(self._opened(node_id, connection))
@@ -87,11 +86,11 @@ class DistributedKVDB:
                 self._cluster = await stack.enter_async_context(cluster)
                 connection["options"] = cluster.connection
             db = await stack.enter_async_context(connect(**connection))
-            await db.health()  # so that a bus without a cluster fails here
+            await db.health()  # fail early if no cluster runs on this bus
             yield db
 
     def close(self) -> None:
-        """End the connection, and the cluster if it was started here. Does nothing when that is done."""
+        """Close the connection and stop the local cluster, if any. A second call does nothing."""
         with self._opening:
             background, self._background = self._background, None
             if background is not None:
@@ -143,35 +142,35 @@ class DistributedKVDB:
 
     def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         background = self._live
-        result = background.run(self._ask(method, *arguments, **options))
+        result = background.run(self._invoke(method, *arguments, **options))
         return background.iterate(result) if isinstance(result, AsyncIterator) else result
 
-    async def _ask(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    async def _invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         if "keyspace" in (method.__kwdefaults__ or ()):
-            await self._need_shard()  # it is about keys
+            await self._ensure_shard()  # the method accesses keys
         result = method(self._db, *arguments, **options)
         return await result if isawaitable(result) else result
 
-    async def _need_shard(self) -> None:
+    async def _ensure_shard(self) -> None:
         if self._is_empty:
             await self._create_shard(FIRST_SHARD, if_empty=True)
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return when something is done that asyncio code awaits, such as `db.wait(receipt.all())`."""
+        """Run a coroutine and return its result, for example `db.wait(receipt.all())`."""
         return self._live.run(work)
 
     def put_async(self, key: Text, value: Text, **options: Any) -> Future[Receipt]:
-        """As `put`, without waiting: the future has the result or the failure."""
-        return self._live.submit(self._ask(Client.put, key, value, **options))
+        """Start a `put` and return a future for its receipt."""
+        return self._live.submit(self._invoke(Client.put, key, value, **options))
 
     def get_async(self, key: Text, **options: Any) -> Future[Entry]:
-        """As `get`, without waiting: the future has the result or the failure."""
-        return self._live.submit(self._ask(Client.get, key, **options))
+        """Start a `get` and return a future for its entry."""
+        return self._live.submit(self._invoke(Client.get, key, **options))
 
     # ---- transactions ----
 
     def begin_transaction(self, *, keyspace: str = "default") -> BlockingTransaction:
-        """Begin a transaction: its writes happen all together, or not at all."""
+        """Begin a transaction. Its writes are applied atomically by `commit`."""
         transaction = self._call(Client.transaction, keyspace=keyspace)
         return BlockingTransaction(transaction, self._live)
 
@@ -181,10 +180,7 @@ class DistributedKVDB:
         self, work: Callable[[BlockingTransaction], T], *, keyspace: str = "default",
         timeout_s: float = 10.0,
     ) -> T:  # fmt: skip
-        """Run `work(tx)` as a transaction, again as long as others change what it has read. Returns its result.
-
-        Raises Conflict when that takes too long.
-        """
+        """Run `work(tx)` in a transaction, in the calling thread. Retries and errors are as in `Client.run`."""
         background, calls = self._live, SimpleQueue[Any]()
 
         async def work_in_this_thread(transaction: Transaction) -> T:
@@ -201,7 +197,9 @@ class DistributedKVDB:
             return await asyncio.wrap_future(result)
 
         options = {"keyspace": keyspace, "timeout_s": timeout_s}
-        returned: T = background.run(self._ask(Client.run, work_in_this_thread, **options), calls)
+        returned: T = background.run(
+            self._invoke(Client.run, work_in_this_thread, **options), calls
+        )
         return returned
 
     # ---- shards ----
@@ -209,10 +207,7 @@ class DistributedKVDB:
     def create_shard(
         self, shard_id: str, start_key: Text = b"", end_key: Text | None = None
     ) -> None:
-        """Create a shard for the keys from `start_key` up to but without `end_key`.
-
-        Raises PreconditionFailed if a shard owns some of them: `split_shard` divides it.
-        """
+        """Create a shard for [start_key, end_key). Raises PreconditionFailed on an overlap; use `split_shard` then."""
         self._live.run(self._create_shard(shard_id, start_key, end_key))
 
     async def _create_shard(
@@ -224,89 +219,87 @@ class DistributedKVDB:
                 self._is_empty = False
 
     def delete_shard(self, shard_id: str, *, force: bool = False) -> None:
-        """Delete a shard; its keys are in no shard then. Raises PreconditionFailed if it has keys, unless `force` is
-        set."""
+        """Delete a shard, leaving its range unowned. Raises PreconditionFailed if it has keys and `force` is False."""
         self._live.run(self._db.delete_shard(shard_id, force=force))
 
     def split_shard(self, shard_id: str, split_key: Text | None = None) -> str:
-        """Give the keys from `split_key` on, or the upper half, to a new shard; its id."""
+        """Split a shard at `split_key`, by default in the middle. Return the id of the new, upper shard."""
         fields = {"shard": shard_id} | ({} if split_key is None else {"at": split_key})
         return str(self._live.run(self._db.admin("split", fields))["new"]["id"])
 
     def merge_shards(self, shard_id: str, right_id: str) -> None:
-        """Give all keys of the shard `right_id` to its left neighbour `shard_id`, in whatever group that is."""
-        self._change(changes.merge, shard_id, right_id)
+        """Merge the shard `right_id` into its left neighbour `shard_id`. They may be in different groups."""
+        self._change(administration.merge, shard_id, right_id)
 
     def move_shard(self, shard_id: str, group_id: str) -> None:
-        """Move a shard to another group. An unused id makes a group on the same nodes."""
-        self._change(changes.move_shard, shard_id, group_id)
+        """Move a shard to another group. An unused group id creates a group on the same nodes."""
+        self._change(Client.move_shard, shard_id, group_id)
 
     def migrate_shard(self, shard_id: str, target_node: str) -> None:
-        """Make a node the primary of a shard, and so of all shards of its group. If it has no replica, that of the
-        present primary moves there.
+        """Make a node the primary of a shard's group. If it has no replica, first move the primary's replica there.
 
-        If the load is uneven then, the cluster moves it again, unless `auto_balance` is off (`bus-kv config set`).
+        The cluster may undo this to balance the load, unless `auto_balance` is off (`bus-kv config set`).
         """
-        self._change(changes.migrate, shard_id, target_node)
+        self._change(administration.migrate, shard_id, target_node)
 
     def rebalance_shards(self) -> None:
         """Spread shards, replicas and primaries evenly over the nodes."""
-        self._change(changes.rebalance)
+        self._change(administration.rebalance)
 
     def get_shard_for_key(self, key: Text) -> str:
-        """The id of the shard that owns a key. Raises NoShard."""
+        """Return the id of the shard that owns a key. Raises NoShard."""
         return self._live.run(self._shard_of(key))
 
     async def _shard_of(self, key: Text) -> str:
-        await self._need_shard()
+        await self._ensure_shard()
         return shard_of(as_key(key), "default", from_public(await self._db.map())).id
 
     def promote_replica_to_primary(self, shard_id: str, node_id: str | None = None) -> None:
-        """Replace the primary of a shard's whole group by this member, or by the one that has the newest data."""
+        """Make a member the primary of a shard's group. The default is the member with the newest data."""
         if node_id is None:
             self._live.run(self._db.admin("failover", {"shard": shard_id}))
         else:
             self._live.run(self._db.admin("transfer", {"shard": shard_id, "to": node_id}))
 
     def set_replication_factor(self, count: int) -> None:
-        """How many replicas each shard has, as far as there are nodes."""
-        self._change(changes.set_replication_factor, count)
+        """Set the number of replicas per shard. It is capped by the number of nodes."""
+        self._change(administration.set_replication_factor, count)
 
     def set_consistency_level(self, level: str) -> None:
-        """The level of calls that name none: "one", "quorum" or "all"."""
+        """Set the default consistency level: "one", "quorum" or "all"."""
         self._live.run(self._db.admin("config", {"consistency": level}))
 
     def _change(self, change: Callable[..., Awaitable[object]], *arguments: Any) -> None:
-        async def in_time() -> None:
+        async def with_timeout() -> None:
             try:
                 async with asyncio.timeout(CHANGE_DEADLINE_S):
                     await change(self._db, *arguments)
             except TimeoutError:
                 raise OutcomeUnknown(
-                    f"the change is not done after {CHANGE_DEADLINE_S:.0f} s and goes on: call it again "
+                    f"the change is not done after {CHANGE_DEADLINE_S:.0f} s and continues: call it again "
                     "to wait for it"
                 ) from None
 
-        self._live.run(in_time())
+        self._live.run(with_timeout())
 
     # ---- nodes ----
 
     def add_node(self, node_id: str) -> None:
-        """Start one more node of the cluster that was started here.
+        """Add a node to the local cluster, and wait until under-replicated groups have a replica on it.
 
-        When this returns it has joined, and has a replica of each shard that lacked one.
+        Raises PreconditionFailed if `initialize` did not start the cluster.
         """
         background = self._live
         if self._cluster is None:
             raise PreconditionFailed(
-                "this cluster was not started here: start the node where it is to keep its data, by "
+                "this cluster was not started here: start the node on its own machine with "
                 f"bus-kv serve node --id {node_id} --data DIR --nats URL"
             )
         background.run(self._cluster.add_node(node_id))
-        self._change(changes.replicated)
+        self._change(administration.replicated)
 
     def detect_node_failure(self, node_id: str) -> bool:
-        """Ask a node whether it is there; True if it does not answer."""
+        """Probe a node and return True if it does not reply. Raises NodeUnknown."""
         return self._live.run(self._is_silent(node_id))
 
     async def _is_silent(self, node: str) -> bool:
@@ -321,7 +314,7 @@ class DistributedKVDB:
 
 
 class BlockingTransaction(Blocking[Transaction]):
-    """A `Transaction` for code that blocks; within `with` it is committed at the end."""
+    """A blocking `Transaction`. A `with` block commits it at the end, or rolls it back after an exception."""
 
     get = blocking(Transaction.get)
     get_many = blocking(Transaction.get_many)
@@ -330,7 +323,7 @@ class BlockingTransaction(Blocking[Transaction]):
     rollback = blocking(Transaction.rollback)
 
     def commit(self) -> bool:
-        """True. Raises Conflict if a key has changed that was read: then nothing has happened."""
+        """Commit and return True. Raises Conflict, and applies nothing, if a key has changed since it was read."""
         self._call(Transaction.commit)
         return True
 

@@ -1,12 +1,12 @@
-"""Failures of bus_kv: one class per code, and a class exists only where a caller acts differently.
+"""The errors of bus_kv: one class per code, grouped by how a caller should react.
 
     BusKVError
     ├── RequestError          definite: the request itself is wrong; do not send it again
     │   ├── MalformedRequest · UnknownVerb · KeyTooLarge · ValueTooLarge · NoShard
     │   └── ShardUnknown · NodeUnknown · KeyspaceUnknown · Forbidden · SqlRefused · SqlFailed
-    ├── DataError             definite: the data says no
+    ├── DataError             definite: the current data prevents the operation
     │   └── PreconditionFailed · Conflict
-    ├── RoutingError          definite, retriable, and the shard map is old
+    ├── RoutingError          definite, retriable, and the shard map is stale
     │   └── NotPrimary · WrongShard · StaleEpoch
     ├── BusyError             definite, retriable with back-off
     │   └── ShardUnavailable · Overloaded
@@ -14,12 +14,15 @@
     └── IndefiniteError       the operation may have happened, or may yet
         └── OutcomeUnknown · ConsistencyNotMet · Internal
 
-`definite` says that the operation was not applied and never will be. `is_judged` says that the shard has decided so by
-its data, and answers every copy of the request so; any other refusal is about one copy. `retriable` says that the same
-body may be sent again with the same request_id. `refreshes_map` says that the shard map should be read again first.
-Retry loops read these attributes and hold no lists of classes (after aiokafka and maelstrom). MalformedRequest,
-KeyTooLarge and ValueTooLarge are ValueErrors too: the client raises them for a wrong argument before anything is sent.
-What fails on this machine and never travels has its class where it fails: BusError, ClusterError.
+Retry loops read these attributes instead of listing classes (as in aiokafka and maelstrom):
+
+- `definite`: the operation was not applied and never will be.
+- `is_final`: the group refused because of its data, and returns the same result for every duplicate of the request.
+- `retriable`: the same body may be sent again with the same request_id.
+- `refreshes_map`: the caller should read the shard map before it retries.
+
+MalformedRequest, KeyTooLarge and ValueTooLarge are also ValueErrors, because the client raises them for bad arguments.
+Local errors (BusError, ClusterError) are defined where they are raised.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from typing import Any, ClassVar
 
 
 class BusKVError(Exception):
-    """A failure with a code. `detail` holds what the wire body carries beside code, message and retry."""
+    """An error with a code. `detail` holds the fields of the wire body other than code, message and retry."""
 
     code: ClassVar[str] = "INTERNAL"
     status: ClassVar[int] = 500
@@ -36,10 +39,10 @@ class BusKVError(Exception):
     retriable: bool = False
     refreshes_map: ClassVar[bool] = False
     message_chars_max: ClassVar[int] = 240
-    """A message may quote what a client sent; it travels in a header as well and has to stay short."""
+    """Messages are truncated because they may quote client input and are also sent in a header."""
 
     def __init__(self, message: str, /, *, retriable: bool | None = None, **detail: Any) -> None:
-        """`retriable`: other than failures of this class usually are."""
+        """Create the error. `retriable` overrides the default of the class."""
         if retriable is not None:
             self.retriable = retriable
         if len(message) > self.message_chars_max:
@@ -49,11 +52,11 @@ class BusKVError(Exception):
         self.detail = detail
 
     @property
-    def is_judged(self) -> bool:
+    def is_final(self) -> bool:
         return False
 
     def to_body(self) -> dict[str, Any]:
-        """The wire body: `{"code", "message", "retry", …detail}`."""
+        """Return the wire body: `{"code", "message", "retry", …detail}`."""
         return {"code": self.code, "message": self.message, "retry": self.retriable, **self.detail}
 
 
@@ -109,7 +112,7 @@ class DataError(BusKVError):
     definite = True
 
     @property
-    def is_judged(self) -> bool:
+    def is_final(self) -> bool:
         return not self.retriable
 
 
@@ -118,8 +121,7 @@ class PreconditionFailed(DataError):
 
 
 class Conflict(DataError):
-    """Another operation holds or changed the key. `retriable` is set per instance: a plain write may be sent again,
-    a transaction must read again first."""
+    """Another operation holds or changed the key. A plain write may be retried; a transaction must read again."""
 
     code, status = "CONFLICT", 409
 
@@ -158,7 +160,7 @@ class Overloaded(BusyError):
 
 
 class ClientClosed(BusKVError):
-    """The call was not made: open another client. This failure never travels."""
+    """The client is closed and did not send the call. This error never appears on the wire."""
 
     code, definite = "CLIENT_CLOSED", True
 
@@ -168,19 +170,19 @@ class IndefiniteError(BusKVError):
 
 
 class OutcomeUnknown(IndefiniteError):
-    """Sent and not answered in time. Sending it again under the same `request_id` is safe and tells the outcome."""
+    """No reply arrived in time. A retry with the same `request_id` is safe and returns the outcome."""
 
     code, status = "OUTCOME_UNKNOWN", 504
     retriable = True
 
     @property
     def request_id(self) -> str | None:
-        """What to send the request again with; None for what changes no data."""
+        """The id to retry with; None if the request changes no data."""
         return self.detail.get("request_id")
 
 
 class ConsistencyNotMet(IndefiniteError):
-    """ALL was asked for; the write is committed at the level in `detail["met"]`, with `detail["version"]`."""
+    """The write did not reach ALL. It is committed at level `detail["met"]`, with version `detail["version"]`."""
 
     code, status = "CONSISTENCY_NOT_MET", 424
 
@@ -198,7 +200,7 @@ CODES: dict[str, type[BusKVError]] = {cls.code: cls for cls in _leaves(BusKVErro
 
 
 def from_body(body: dict[str, Any]) -> BusKVError:
-    """The exception that a wire body stands for; an unknown code becomes Internal and keeps its name."""
+    """Return the exception for a wire body. An unknown code becomes Internal, with the code in its message."""
     known = ("code", "message", "retry", "retriable")
     detail = {name: value for name, value in body.items() if name not in known}
     message = str(body.get("message", ""))

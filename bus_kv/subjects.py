@@ -1,4 +1,4 @@
-"""Every subject of bus_kv is spelled here and nowhere else."""
+"""All NATS subjects of bus_kv. No other module builds a subject."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 
 QUEUE = "bkv"
-"""Queue group of the any-node verbs: one subscription, one group, whatever the root."""
+"""Queue group of the verbs that any node serves. It does not depend on the root."""
 
 ID_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ROOT_PATTERN = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*\Z")
@@ -32,7 +32,7 @@ class Subjects:
         return self.verb("*")
 
     def verb(self, verb: str, node: str = "") -> str:
-        """Answered by this node; without one by any."""
+        """Return the subject of a verb on the given node (default: any node)."""
         return f"{self.root}.node.{node}.verb.{verb}" if node else f"{self.root}.{verb}"
 
     def shard_request(self, shard: str) -> str:

@@ -1,4 +1,4 @@
-"""`python -m coordinator`: one coordinator process. `bus-kv serve coordinator` starts it; options are the same."""
+"""Entry point of `python -m coordinator` and `bus-kv serve coordinator`."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ import os
 import sys
 
 from bus_kv.runtime.connection import ConnectionConfigError
-from bus_kv.runtime.process import FAILED, USAGE, run_process
-from bus_kv.runtime.serve_options import (
+from bus_kv.runtime.process import (
+    FAILED,
+    USAGE,
     add_connection,
-    add_knobs,
-    add_metrics_port,
+    add_server_options,
     connection_of,
     knobs_of,
     metrics_port_of,
+    run_process,
 )
 from bus_kv.subjects import is_id
 from coordinator.process import CoordinatorOptions, serve_coordinator
@@ -29,11 +30,10 @@ def main() -> int:
         "--id", required=True, help="name of the coordinator, unique in the cluster"
     )
     add_connection(parser)
-    add_metrics_port(parser)
-    add_knobs(parser)
+    add_server_options(parser)
     arguments = parser.parse_args()
     if not is_id(arguments.id):
-        print("bus-kv: --id has 1 to 64 letters, digits, '-' and '_'", file=sys.stderr)
+        print("bus-kv: --id must be 1 to 64 letters, digits, '-' and '_'", file=sys.stderr)
         return USAGE
     set_up_logging(arguments.id)
     try:

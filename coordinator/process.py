@@ -1,4 +1,4 @@
-"""One coordinator process: the machine, the map's store and the bus, put together."""
+"""Runs one coordinator process: connects the machine to the bus, the map's store, and the metrics."""
 
 from __future__ import annotations
 
@@ -19,23 +19,26 @@ from bus_kv.runtime.otlp import Source
 from bus_kv.runtime.process import unless_stopped
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import Subjects, last_token
-from coordinator.machine.coordinator import CoordinatorConfig, CoordinatorMachine
-from coordinator.metrics import readings
-from observability.metrics import exported
+from coordinator.machine.context import CoordinatorConfig
+from coordinator.machine.coordinator import CoordinatorMachine
+from coordinator.machine.operations import KINDS
+from observability import catalogue as c
+from observability.metrics import common, exported, requests
 from observability.traces import span_exporter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from bus_kv.knobs import Knobs
     from bus_kv.runtime.connection import ConnectOptions
+    from observability.catalogue import Reading
 
 log = logging.getLogger("bus_kv.coordinator")
 
-REMEMBER_ATTEMPTS = 5
-"""JetStream may have started just now, too."""
-REMEMBERED_MAX = 4000
-"""Events that are heard again at once."""
+REPLAY_ATTEMPTS = 5
+"""Attempts to read past takeover events. JetStream may still be starting."""
+REPLAYED_MAX = 4000
+"""Limit of the past events that are put into the inbox at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,30 +47,30 @@ class CoordinatorOptions:
     connection: ConnectOptions
     knobs: Knobs
     metrics_port: int | None = None
-    """On which Prometheus reads them."""
+    """Port of the Prometheus endpoint."""
 
 
 async def serve_coordinator(options: CoordinatorOptions, stop: asyncio.Event) -> int:
     """Run a coordinator until `stop`. Raises BusUnreachable, CredentialsRefused, BusError without JetStream."""
     log.info("bus_kv %s: coordinator %s", bus_kv.__version__, options.id)
-    restored: list[Callable[[], None]] = []
+    on_reconnect: list[Callable[[], None]] = []
 
-    def on_restored() -> None:
-        for tell in restored:
-            tell()
+    def reconnected() -> None:
+        for callback in on_reconnect:
+            callback()
 
-    bus = NatsBus(options.connection, on_restored)
+    bus = NatsBus(options.connection, reconnected)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(bus.close)
         if not await unless_stopped(bus.open(), stop):
             return 0
         log.info("connected to NATS at %s", options.connection.addresses)
-        return await _serve(options, bus, stop, restored, stack)
+        return await _serve(options, bus, stop, on_reconnect, stack)
 
 
 async def _serve(
     options: CoordinatorOptions, bus: NatsBus, stop: asyncio.Event,
-    restored: list[Callable[[], None]], stack: contextlib.AsyncExitStack,
+    on_reconnect: list[Callable[[], None]], stack: contextlib.AsyncExitStack,
 ) -> int:  # fmt: skip
     subjects, clock = Subjects(options.connection.root), Clock()
     store_timeout_s = options.knobs.store_timeout_ms / 1000
@@ -83,67 +86,83 @@ async def _serve(
         machine, bus, clock, inbox_messages_max=options.knobs.inbox_messages_max, store=store,
         trace=span_exporter(source),
     )  # fmt: skip
-    read = partial(readings, machine, driver)
+    read = partial(_readings, machine, driver)
     await stack.enter_async_context(exported(source, read, options.metrics_port))
-    await bus.answer_to(driver.offer)
+    await bus.receive_replies(driver.offer)
     await driver.listen("heartbeat", subjects.any_heartbeat)
     await driver.listen("admin", subjects.any_admin)
     await driver.listen("suspect", subjects.any_suspect)
     await driver.listen("failover", subjects.any_failover)
     await driver.listen("operation", subjects.any_operation)
     await bus.flush()
-    remember = partial(_remember, driver, bus, subjects, store_timeout_s)
-    remembering = [asyncio.create_task(remember())]
+    replay = partial(_replay_takeovers, driver, bus, subjects, store_timeout_s)
+    replays = [asyncio.create_task(replay())]
     await _service(options.id, subjects, machine, clock, bus).start()
     machine.start(clock.now_ns())
     driver.wake()
 
-    def on_restored() -> None:
+    def reconnected() -> None:
         machine.reconnected(clock.now_ns())
         driver.wake()
-        # NATS keeps events in memory: if it was restarted, it has to be asked to keep them again.
-        remembering[:] = [t for t in remembering if not t.done()]
-        remembering.append(asyncio.create_task(remember()))
+        # The event stream is in memory, so it must be created again if NATS has restarted.
+        replays[:] = [t for t in replays if not t.done()]
+        replays.append(asyncio.create_task(replay()))
 
-    restored.append(on_restored)
+    on_reconnect.append(reconnected)
     turns = asyncio.create_task(driver.run())
     stopping = asyncio.create_task(stop.wait())
     await asyncio.wait([turns, stopping], return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
-    for task in remembering:
+    for task in replays:
         task.cancel()
     if turns.done():
         return turns.result().exit_code
-    await _leave(machine, driver, bus, clock)
+    await _leave(machine, driver, bus)
     turns.cancel()
     return 0
 
 
-async def _remember(driver: Driver, bus: NatsBus, subjects: Subjects, timeout_s: float) -> None:
-    """Hear again what was told of takeovers before this process began."""
+async def _replay_takeovers(
+    driver: Driver, bus: NatsBus, subjects: Subjects, timeout_s: float
+) -> None:
+    """Feed the machine the takeover events that JetStream has kept."""
     stream, events, reason = subjects.failovers_stream, subjects.any_failover, ""
-    for _ in range(REMEMBER_ATTEMPTS):
+    for _ in range(REPLAY_ATTEMPTS):
         try:
             kept = await bus.kept_events(stream, events, timeout_s)
         except BusError as error:
             reason = str(error)
             await asyncio.sleep(1.0)
             continue
-        for subject, body in kept[-REMEMBERED_MAX:]:
+        for subject, body in kept[-REPLAYED_MAX:]:
             driver.offer(Received("failover", last_token(subject), body))
         return
-    log.warning("takeovers of the past are not known: %s", reason)
+    log.warning("cannot read the history of takeovers: %s", reason)
 
 
-async def _leave(machine: CoordinatorMachine, driver: Driver, bus: NatsBus, clock: Clock) -> None:
-    """Give the lease away, so that a standby need not wait for it to run out."""
+async def _leave(machine: CoordinatorMachine, driver: Driver, bus: NatsBus) -> None:
+    """Release the lease, so that a standby need not wait for it to expire."""
     log.info("stopping")
-    machine.leave(clock.now_ns())
+    machine.lease.release()
     driver.wake()
     with contextlib.suppress(TimeoutError, BusError):
         async with asyncio.timeout(2.0):
             await driver.until(lambda: driver.is_idle)
         await bus.flush()
+
+
+def _readings(machine: CoordinatorMachine, driver: Driver) -> Iterator[Reading]:
+    """Yield the current value of every metric."""
+    operations, is_active = machine.operations, machine.lease.active
+    yield from common(driver, machine.dropped)
+    yield from requests({"admin": machine.endpoint})
+    yield c.ACTIVE, int(is_active), ()
+    for phase, durations in operations.takeover_durations.items():
+        yield c.FAILOVER_DURATION, durations, (phase,)
+    for kind in KINDS:
+        yield c.CLUSTER_OPERATIONS, len(operations.in_progress(kind)) if is_active else 0, (kind,)
+    for labels, durations in operations.durations.items():
+        yield c.CLUSTER_OPERATION_DURATION, durations, labels
 
 
 def _service(

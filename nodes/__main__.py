@@ -1,4 +1,4 @@
-"""`python -m nodes`: one node process. `bus-kv serve node` starts it; options are the same."""
+"""Entry point of a node process. `bus-kv serve node` runs it with the same options."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from dataclasses import replace
 from pathlib import Path
 
 from bus_kv.runtime.connection import ConnectionConfigError
-from bus_kv.runtime.process import FAILED, USAGE, run_process
-from bus_kv.runtime.serve_options import (
+from bus_kv.runtime.process import (
+    FAILED,
+    USAGE,
     add_connection,
-    add_knobs,
-    add_metrics_port,
+    add_server_options,
     connection_of,
     knobs_of,
     metrics_port_of,
+    run_process,
 )
 from bus_kv.subjects import is_id
 from nodes.process import NodeOptions, serve_node
@@ -26,28 +27,29 @@ from observability.log import set_up_logging
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bus-kv serve node", description="Run one node.")
     parser.add_argument("--id", required=True, help="name of the node, unique in the cluster")
-    parser.add_argument("--data", required=True, type=Path, help="directory for its log")
-    parser.add_argument("--zone", help="where it runs, for placement")
-    parser.add_argument("--weight", type=int, default=1, help="share of the load, relative")
     parser.add_argument(
-        "--cache-mb", type=int, help="bound of the values held in memory (default 256)"
+        "--data", required=True, type=Path, help="directory for the log and the state"
     )
     parser.add_argument(
+        "--zone", help="failure zone; the replicas of a group are spread over zones"
+    )
+    parser.add_argument("--weight", type=int, default=1, help="relative share of the load")
+    parser.add_argument("--cache-mb", type=int, help="size of the value cache in MiB (default 256)")
+    parser.add_argument(
         "--rebuild", action="store_true",
-        help="set the state (state.duckdb) aside and build it again from the log",
+        help="set the state (state.duckdb) aside and rebuild it from the log",
     )  # fmt: skip
     add_connection(parser)
-    add_metrics_port(parser)
-    add_knobs(parser)
+    add_server_options(parser)
     arguments = parser.parse_args()
     if not is_id(arguments.id):
-        print("bus-kv: --id has 1 to 64 letters, digits, '-' and '_'", file=sys.stderr)
+        print("bus-kv: --id must have 1 to 64 letters, digits, '-' and '_'", file=sys.stderr)
         return USAGE
     if arguments.cache_mb is not None and arguments.cache_mb < 1:
-        print("bus-kv: --cache-mb is 1 or more", file=sys.stderr)
+        print("bus-kv: --cache-mb must be at least 1", file=sys.stderr)
         return USAGE
     if arguments.weight < 1 or arguments.zone == "":
-        print("bus-kv: --weight is 1 or more, --zone has a name", file=sys.stderr)
+        print("bus-kv: --weight must be at least 1, and --zone not empty", file=sys.stderr)
         return USAGE
     set_up_logging(arguments.id)
     try:

@@ -1,13 +1,15 @@
-"""What a node tells of itself as metrics: counters of machine and disk drivers, read when they are wanted."""
+"""A node's metrics and CPU use, read on demand."""
 
 from __future__ import annotations
 
 import os
+import time
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodes.server import views
 from observability import catalogue as c
-from observability.process import common, requests
+from observability.metrics import common, requests
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -39,7 +41,10 @@ def readings(
     yield c.CACHE_SIZE, sum([replica.store.table.cache_bytes for replica in replicas]), ()
     for replica in replicas:
         yield from _replica(replica)
-    yield from _cluster(machine)
+    yield c.UNSERVED, views.unserved_shards(machine), ()
+    yield c.MISSING, views.missing_replicas(machine), ()
+    node = machine.map.nodes.get(machine.config.id)
+    yield c.CLOCK_OFFSET, (node.clock_ahead_ms if node else 0) / 1000, ()
     yield c.DISK_STALLED, int(bool(machine.trouble)), ()
     disk = os.statvfs(log.path.parent)
     yield c.DISK_FREE, disk.f_bavail * disk.f_frsize, ()
@@ -58,9 +63,33 @@ def _replica(replica: Replica) -> Iterator[Reading]:
             yield c.LAG, max(log.last[1] - match, 0), (group, node)
 
 
-def _cluster(machine: NodeMachine) -> Iterator[Reading]:
-    """What the map and everybody's heartbeats say."""
-    yield c.UNSERVED, views.unserved_shards(machine), ()
-    yield c.MISSING, views.missing_replicas(machine), ()
-    own = machine.map.nodes.get(machine.config.id)
-    yield c.CLOCK_OFFSET, (own.clock_ahead_ms if own else 0) / 1000, ()
+SAMPLE_S = 1.0
+"""Shortest sampling interval. The kernel counts in hundredths of a second, so shorter samples are noisy."""
+
+
+class CpuMeter:
+    """Measures CPU use for heartbeats. Call it from the thread that serves requests."""
+
+    def __init__(self) -> None:
+        self._before = (time.monotonic(), time.thread_time(), _idle_s())
+        self._measured = (0.0, 0.0)
+
+    def read(self) -> tuple[float, float]:
+        """Return `Heartbeat.cpu` and `Heartbeat.idle_cores`."""
+        if time.monotonic() - self._before[0] >= SAMPLE_S:
+            now = (time.monotonic(), time.thread_time(), _idle_s())
+            passed, own, idle = (max(b - a, 0) for a, b in zip(self._before, now, strict=True))
+            self._before = now
+            self._measured = (round(min(own / passed, 1), 2), round(idle / passed, 2))
+        return self._measured
+
+
+def _idle_s() -> float:
+    """Return the total idle time of the cores available to this process, or 0 if the system does not report it."""
+    try:
+        cores = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+        rows = [line.split(maxsplit=6) for line in Path("/proc/stat").read_text().splitlines()]
+        ticks = sum([int(row[4]) + int(row[5]) for row in rows if row[0] in cores])
+    except (OSError, AttributeError, ValueError, IndexError):
+        return 0
+    return ticks / os.sysconf("SC_CLK_TCK")

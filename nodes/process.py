@@ -1,4 +1,4 @@
-"""One node process: the machine, its log and the bus, put together."""
+"""A node process: opens and checks the files, connects to NATS, replays the log, serves, and drains."""
 
 from __future__ import annotations
 
@@ -11,29 +11,28 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import bus_kv
-from bus_kv.core.machine import AppendCompleted, Halt, Mark
+from bus_kv.core.disk import Mark
+from bus_kv.core.machine import AppendCompleted, Halt
 from bus_kv.errors import MalformedRequest
+from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
 from bus_kv.protocol.requests import VERBS
-from bus_kv.protocol.sizes import MAX_PAYLOAD_BYTES_MIN
 from bus_kv.runtime.clock import Clock, system_ms
-from bus_kv.runtime.collector import Collector
 from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.runtime.otlp import Source
-from bus_kv.runtime.process import ProcessError, unless_stopped
+from bus_kv.runtime.process import Collector, ProcessError, unless_stopped
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import QUEUE, Subjects
-from nodes.cpu import CpuMeter
 from nodes.kv.store import Recovered
-from nodes.metrics import readings
+from nodes.metrics import CpuMeter, readings
 from nodes.server.context import NodeConfig
+from nodes.server.hand_overs import lacks_part
 from nodes.server.node import NodeMachine
-from nodes.server.parts import lacks_part
 from nodes.storage.log import DiskError, NodeLog
-from nodes.storage.state import StateStore, set_aside
-from nodes.storage.state_file import STATE_NAME
+from nodes.storage.state import StateStore
+from nodes.storage.state_file import STATE_NAME, set_aside
 from observability.metrics import exported
 from observability.traces import span_exporter
 
@@ -41,13 +40,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from bus_kv.core.machine import ReplicaRow, Span
+    from bus_kv.core.disk import ReplicaRow
+    from bus_kv.core.machine import Span
     from bus_kv.knobs import Knobs
     from bus_kv.runtime.connection import ConnectOptions
 
 log = logging.getLogger("bus_kv.node")
 
 DRAIN_S = 5.0
+START_EMPTY = "move the data directory away and start the node with an empty one"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +60,9 @@ class NodeOptions:
     zone: str | None = None
     weight: int = 1
     rebuild: bool = False
-    """Set the state aside and build it again from the log."""
+    """Whether to set the state aside and rebuild it from the log."""
     metrics_port: int | None = None
-    """On which Prometheus reads them."""
+    """Port of the Prometheus endpoint."""
 
 
 async def serve_node(options: NodeOptions, stop: asyncio.Event) -> int:
@@ -78,77 +79,14 @@ async def serve_node(options: NodeOptions, stop: asyncio.Event) -> int:
             raise ProcessError(str(error)) from None
 
 
-def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
-    if options.rebuild:
-        for row in node_log.replicas():
-            # Before the state is set aside: it may be whole, and all that there is.
-            _check_start(node_log, row.group, Mark(), row.base_seq)
-            _check_parts(node_log, row.group, {})
-        aside = set_aside(options.data)
-        log.warning("the state is built again; the former one is %s", aside or "not there")
-    knobs = options.knobs
-    return StateStore(
-        options.data, node_log.incarnation, memory_mb=knobs.duckdb_memory_mb,
-        oplog_keep_s=knobs.oplog_keep_s, oplog_keep_bytes=knobs.oplog_keep_mb << 20,
-        dedup_window_ms=knobs.dedup_window_ms, clients_max=knobs.dedup_clients_max,
-        checkpoint_interval_s=knobs.checkpoint_interval_s,
-        sql_memory_mb=knobs.sql_memory_mb, goes_on=partial(_goes_on, node_log),
-    )  # fmt: skip
-
-
-def _goes_on(node_log: NodeLog, marks: dict[str, Mark]) -> bool:
-    """Whether the log has everything behind these marks."""
-    for row in node_log.replicas():
-        mark, end = marks.get(row.group, Mark()), node_log.end(row.group)
-        last = mark.last
-        if last and not row.owns(mark):
-            return False
-        if last < row.base_seq or (not end and last != row.base_seq):
-            return False
-        if end and (last > end or _start_of(node_log, row.group, last) != last):
-            return False
-        if lacks_part(node_log.entries(row.group, after=last), marks):
-            return False
-    return True
-
-
-def _start_of(node_log: NodeLog, group: str, last: int) -> int:
-    """The seq before the first entry that ends behind `last`; `last` itself when there is none."""
-    entry = next(node_log.entries(group, after=last), None)
-    return last if entry is None else decode_entry(entry.body).previous[1]
-
-
-def _check_start(node_log: NodeLog, group: str, mark: Mark, base_seq: int = 0) -> None:
-    """The log has to begin where the state ends, or before. Raises DiskError."""
-    start = max(_start_of(node_log, group, mark.last), base_seq)
-    if start != mark.last:
-        had = f"the state has it up to {mark.last}" if mark.last else "a new state has nothing"
-        raise DiskError(
-            f"the log {node_log.path} has group {group} after seq {start} only, and {had}: what is "
-            f"between is in neither; put the right {STATE_NAME} beside it (one that was set aside "
-            f"is called {STATE_NAME}.<n>.damaged), or move the data directory away and start the "
-            "node with an empty one"
-        )
-
-
-def _check_parts(node_log: NodeLog, group: str, marks: dict[str, Mark]) -> None:
-    """The rows of a shard that has moved are in the state alone. Raises DiskError."""
-    if lacks_part(node_log.entries(group, after=marks.get(group, Mark()).last), marks):
-        raise DiskError(
-            f"group {group} has taken over shards whose data is not in its log {node_log.path}; "
-            f"put the right {STATE_NAME} beside it, or move the data directory away and start the "
-            "node with an empty one"
-        )
-
-
 class NodeProcess:
     def __init__(self, options: NodeOptions, node_log: NodeLog, state: StateStore) -> None:
         self._options, self._log, self._state = options, node_log, state
         self._subjects = Subjects(options.connection.root)
         self._clock = Clock()
-        self._bus = NatsBus(options.connection, self._on_restored)
+        self._bus = NatsBus(options.connection, self._on_reconnected)
         self._requests = NatsBus(options.connection)
-        """A connection for requests alone: what servers tell each other does not wait behind them."""
+        """Separate connection for client requests, so they cannot delay messages between servers."""
         self._machine: NodeMachine
         self._driver: Driver
 
@@ -172,7 +110,7 @@ class NodeProcess:
         options = self._options
         if self._bus.max_payload_bytes < MAX_PAYLOAD_BYTES_MIN:
             raise ProcessError(
-                f"this NATS server carries messages of {self._bus.max_payload_bytes} bytes; "
+                f"this NATS server limits messages to {self._bus.max_payload_bytes} bytes; "
                 f"set max_payload to {MAX_PAYLOAD_BYTES_MIN} or more (1MB is usual)"
             )
         run = (self._log.next_run(self._clock.now_ns() // 1_000_000), secrets.token_hex(8))
@@ -196,7 +134,7 @@ class NodeProcess:
                 "requests": (self._subjects.node_request, ""),
                 "replicate": (self._subjects.group_replicate, ""),
             },
-            refuse=self._machine.admission.overloaded,
+            refuse=self._machine.requests.refuse_overloaded,
             express=self._machine.express,
             after_turn=Collector().after_turn,
             trace=trace,
@@ -209,7 +147,7 @@ class NodeProcess:
             )
 
     def _restore(self) -> None:
-        """Replay the log behind what the state has. It ends before the node says a word on the bus."""
+        """Replay each log from the state's mark. This finishes before the node sends any message."""
         try:
             self._state.keep_only({row.group for row in self._log.replicas()})
             marks, clients = self._state.marks(), self._state.clients()
@@ -224,37 +162,26 @@ class NodeProcess:
         except (MalformedRequest, AssertionError, KeyError, TypeError, ValueError) as error:
             raise ProcessError(
                 f"the log {self._log.path} is damaged ({error}); restore the file from a backup, "
-                "or move the data directory away and start the node with an empty one"
+                f"or {START_EMPTY}"
             ) from None
 
     def _restore_replica(self, row: ReplicaRow, recovered: Recovered) -> None:
         mark = recovered.mark
-        self._check_log(row, mark)
+        _check_end(self._log, row, mark)
+        _check_start(self._log, row.group, mark)
         replica = self._machine.membership.restore(row, recovered)
         for entry in self._log.entries(row.group, after=mark.last):
             replica.log.replay(entry)
         if self._log.has_discarded(row.group):
-            replica.log.discarded.found()
+            replica.log.discarded.schedule_report()
         log.info(
             "group %s restored up to seq %d, %d of them from the state", row.group,
             replica.log.last[1], mark.last,
         )  # fmt: skip
 
-    def _check_log(self, row: ReplicaRow, mark: Mark) -> None:
-        """The newest entry stays in the log: one that ends before the state does is not the log that belongs to it."""
-        group, end = row.group, self._log.end(row.group)
-        # A learner's log is emptied before its old state is: both are older than the snapshot then, and whole.
-        from_snapshot = not end and mark.last <= row.base_seq
-        if end < mark.last and not from_snapshot:
-            raise DiskError(
-                f"the log {self._log.path} ends at {end} of group {group}, before the "
-                f"state, which has it up to {mark.last}: it is an older copy; put the right one back"
-            )
-        _check_start(self._log, group, mark)
-
     async def _listen(self) -> None:
         id, driver, subjects = self._options.id, self._driver, self._subjects
-        await self._bus.answer_to(driver.offer)
+        await self._bus.receive_replies(driver.offer)
         await driver.listen("node", subjects.node_inbox(id))
         await driver.listen("heartbeat", subjects.any_heartbeat)
         await driver.listen("map", subjects.map_event)
@@ -273,14 +200,14 @@ class NodeProcess:
             halt = turns.result()
             if halt.exit_code:
                 raise ProcessError(halt.message)
-            self._driver.halt = None  # requests are under way here
+            self._driver.halt = None  # a clean halt still drains the requests in flight
             turns = asyncio.create_task(self._driver.run())
         await self._leave()
         turns.cancel()
         return 0
 
     async def _leave(self) -> None:
-        """Take no new requests, finish those that came in, say goodbye."""
+        """Stop accepting requests, finish those in flight, and send a last heartbeat."""
         log.info("stopping: draining requests")
         await self._driver.drain(("verb", "shard", "read", "requests"), DRAIN_S)
         with contextlib.suppress(TimeoutError):
@@ -309,11 +236,86 @@ class NodeProcess:
         )  # fmt: skip
         return Service(info, lambda: self._machine.endpoints, self._bus)
 
-    def _on_restored(self) -> None:
-        """The connection is back. Messages were lost meanwhile, so the node reads the map and sends a heartbeat."""
+    def _on_reconnected(self) -> None:
         self._machine.reconnected(self._clock.now_ns())
         self._driver.wake()
 
     def _on_disk_failure(self, error: DiskError) -> None:
         self._driver.halt = Halt(1, str(error))
         self._driver.offer(AppendCompleted(0))
+
+
+# ---- checks that log and state belong together ----
+
+
+def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
+    if options.rebuild:
+        for row in node_log.replicas():
+            # Check first: the old state may be intact, and the only copy of the data.
+            _check_start(node_log, row.group, Mark(), row.base_seq)
+            _check_parts(node_log, row.group, {})
+        aside = set_aside(options.data)
+        log.warning("rebuilding the state; the old file is %s", aside or "missing")
+    knobs = options.knobs
+    return StateStore(
+        options.data, node_log.incarnation, memory_mb=knobs.duckdb_memory_mb,
+        oplog_keep_s=knobs.oplog_keep_s, oplog_keep_bytes=knobs.oplog_keep_mb << 20,
+        dedup_window_ms=knobs.dedup_window_ms, clients_max=knobs.dedup_clients_max,
+        checkpoint_interval_s=knobs.checkpoint_interval_s,
+        sql_memory_mb=knobs.sql_memory_mb, can_replay=partial(_can_replay, node_log),
+    )  # fmt: skip
+
+
+def _can_replay(node_log: NodeLog, marks: dict[str, Mark]) -> bool:
+    """Return whether the log can bring a state with these marks up to date."""
+    for row in node_log.replicas():
+        mark, end = marks.get(row.group, Mark()), node_log.end(row.group)
+        last = mark.last
+        if last and not row.owns(mark):
+            return False
+        if last < row.base_seq or (not end and last != row.base_seq):
+            return False
+        if end and (last > end or _start_of(node_log, row.group, last) != last):
+            return False
+        if lacks_part(node_log.entries(row.group, after=last), marks):
+            return False
+    return True
+
+
+def _start_of(node_log: NodeLog, group: str, last: int) -> int:
+    """Return the seq that precedes the first entry ending after `last`, or `last` if there is no such entry."""
+    entry = next(node_log.entries(group, after=last), None)
+    return last if entry is None else decode_entry(entry.body).previous[1]
+
+
+def _check_start(node_log: NodeLog, group: str, mark: Mark, base_seq: int = 0) -> None:
+    """Raise DiskError if there is a gap between the state and the log."""
+    start = max(_start_of(node_log, group, mark.last), base_seq)
+    if start != mark.last:
+        state = f"the state ends at {mark.last}" if mark.last else "a new state is empty"
+        raise DiskError(
+            f"the log {node_log.path} of group {group} starts after seq {start}, but {state}; "
+            f"restore the matching {STATE_NAME} (a file that was set aside is named "
+            f"{STATE_NAME}.<n>.damaged), or {START_EMPTY}"
+        )
+
+
+def _check_end(node_log: NodeLog, row: ReplicaRow, mark: Mark) -> None:
+    """Raise DiskError if the log ends before the state. Trimming always keeps the newest entry."""
+    group, end = row.group, node_log.end(row.group)
+    # A snapshot empties the log before the state, so a crash may leave an old state with an empty log.
+    from_snapshot = not end and mark.last <= row.base_seq
+    if end < mark.last and not from_snapshot:
+        raise DiskError(
+            f"the log {node_log.path} of group {group} ends at {end}, but the state at "
+            f"{mark.last}: the log is an older copy; restore the matching one"
+        )
+
+
+def _check_parts(node_log: NodeLog, group: str, marks: dict[str, Mark]) -> None:
+    """Raise DiskError if the log gains a part that the state lacks. The rows of a moved shard are never in the log."""
+    if lacks_part(node_log.entries(group, after=marks.get(group, Mark()).last), marks):
+        raise DiskError(
+            f"group {group} has taken over shards whose data is not in its log {node_log.path}; "
+            f"restore the matching {STATE_NAME}, or {START_EMPTY}"
+        )

@@ -1,4 +1,4 @@
-# Rules for Prometheus: name this file in `rule_files`.
+# Prometheus alerting rules. Add this file to `rule_files`.
 groups:
   - name: bus_kv
     rules:
@@ -7,61 +7,61 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: Shards have no active primary or too few members, or no node can be read.
-          action: "`bus-kv doctor` names the groups and what they lack. Start the nodes that are down."
+          summary: Shards have no active primary or too few members, or no node can be scraped.
+          action: "`bus-kv doctor` lists the affected groups. Start the nodes that are down."
       - alert: BusKvReplicaMissing
         expr: max(bus_kv_replicas_missing) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Groups have fewer members than the replication factor asks for.
-          action: Start the node that is down, or another one in its place.
+          summary: Groups have fewer members than the replication factor requires.
+          action: Start the node that is down, or a replacement.
       - alert: BusKvClockOff
         expr: abs(bus_kv_clock_offset_seconds) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.bus_kv_process }} is off by {{ $value }} s."
-          action: Repair its time synchronization. The node is no primary while there is another.
+          action: Fix its time synchronization. Until then, other nodes are preferred as primaries.
       - alert: BusKvDiskFull
         expr: bus_kv_disk_stalled > 0
         for: 10s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.bus_kv_process }} cannot write its log or its state."
-          action: Free space. The node goes on by itself.
+          action: Free up disk space. The node resumes automatically.
       - alert: BusKvDiskFilling
         expr: bus_kv_disk_free_bytes < 5e9
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.bus_kv_process }} has {{ $value | humanize1024 }}B of disk left."
-          action: Free space, or keep a shorter operation log (--knob oplog_keep_mb).
+          summary: "{{ $labels.bus_kv_process }} has {{ $value | humanize1024 }}B of disk space left."
+          action: Free up disk space, or keep a shorter operation log (--knob oplog_keep_mb).
       - alert: BusKvReplicationLag
         expr: max by (bus_kv_group, bus_kv_replica) (bus_kv_replication_lag) > 10000
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The replica of group {{ $labels.bus_kv_group }} on {{ $labels.bus_kv_replica }} lags by {{ $value }} positions."
-          action: Look at the disk and the network of that node.
+          action: Check the disk and network of that node.
       - alert: BusKvRefusedRequests
         expr: sum by (bus_kv_process, bus_kv_outcome) (rate(bus_kv_request_duration_seconds_count{bus_kv_outcome=~"OVERLOADED|SHARD_UNAVAILABLE|OUTCOME_UNKNOWN"}[5m])) > 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.bus_kv_process }} answers {{ $value | humanize }} requests a second with {{ $labels.bus_kv_outcome }}."
-          action: With OVERLOADED send less or add nodes. Otherwise see `bus-kv doctor`.
+          summary: "{{ $labels.bus_kv_process }} fails {{ $value | humanize }} requests a second with {{ $labels.bus_kv_outcome }}."
+          action: For OVERLOADED, reduce the load or add nodes. Otherwise see `bus-kv doctor`.
       - alert: BusKvSlowCommits
         expr: histogram_quantile(0.99, sum by (le, bus_kv_process) (rate(bus_kv_log_commit_duration_seconds_bucket[5m]))) > 0.25
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "One in a hundred commits of {{ $labels.bus_kv_process }} takes longer than {{ $value | humanizeDuration }}."
-          action: Look for other users of its disk. Every write waits for commits of a majority.
+          summary: "The p99 commit latency of {{ $labels.bus_kv_process }} is {{ $value | humanizeDuration }}."
+          action: Check for other processes that use its disk. Quorum writes wait for a majority to commit.
       - alert: BusKvNoActiveCoordinator
         expr: (sum(bus_kv_coordinator_active) or vector(0)) < 1
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: No coordinator is active, so a primary that dies is not replaced.
-          action: Start a coordinator, and see that NATS JetStream has a leader.
+          summary: No coordinator is active, so failover does not work.
+          action: Start a coordinator, and check that NATS JetStream has a leader.

@@ -1,7 +1,7 @@
-"""Every metric that a server process emits. Prometheus and OTLP, the dashboard and the alerts use these and no others.
+"""The catalogue of all metrics. The exporters, the dashboard and the alerts use only these.
 
-A reading is (metric, value, values of its attributes): see `Reading`. The table in DESIGN.md is made from this module:
-`python -m observability.catalogue`.
+A `Reading` is (metric, value, attribute values). `python -m observability.catalogue` prints the table for
+DESIGN.md.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
-    from bus_kv.core.durations import Durations
+    from bus_kv.core.counters import Durations
 
     Reading: TypeAlias = tuple["Metric", float | Durations, tuple[str, ...]]
 
@@ -52,61 +52,59 @@ OPERATION, LEVEL, OUTCOME, GROUP, KIND = (
 
 REQUEST_DURATION = Metric(
     "bus_kv.request.duration", HISTOGRAM, "s",
-    "requests that the process has answered, by verb; `shard` is what gateways and the Python client send to a primary",
+    "request latency by verb; the verb `shard` covers requests from gateways and the Python client to a primary",
     (OPERATION, OUTCOME),
 )  # fmt: skip
 OPERATION_DURATION = Metric(
     "bus_kv.operation.duration", HISTOGRAM, "s",
-    "operations that the replicas of a node have answered; those of a batch take as long as the batch",
+    "operation latency in the node's replicas; each operation in a batch counts with the latency of the batch",
     (OPERATION, LEVEL, OUTCOME),
 )  # fmt: skip
 COMMIT_DURATION = Metric(
-    "bus_kv.log.commit.duration", HISTOGRAM, "s", "commits of the log, each with its fsync"
+    "bus_kv.log.commit.duration", HISTOGRAM, "s", "log commit time, including the fsync"
 )
 FLUSH_DURATION = Metric(
-    "bus_kv.state.flush.duration", HISTOGRAM, "s", "flushes of committed operations to DuckDB"
+    "bus_kv.state.flush.duration", HISTOGRAM, "s", "time to flush committed operations to DuckDB"
 )
 CHECKPOINT_DURATION = Metric(
-    "bus_kv.state.checkpoint.duration", HISTOGRAM, "s", "checkpoints of DuckDB; flushes wait"
+    "bus_kv.state.checkpoint.duration", HISTOGRAM, "s", "DuckDB checkpoint time; blocks flushes"
 )
 LAG = Metric(
     "bus_kv.replication.lag", GAUGE, "{position}",
-    "log positions that a replica lacks, as its primary sees it", (GROUP, "bus_kv.replica"),
+    "log positions by which a replica trails, as seen by its primary", (GROUP, "bus_kv.replica"),
 )  # fmt: skip
 LAG_TIME = Metric(
     "bus_kv.replication.lag.time", GAUGE, "s",
-    "how old the data of the process's own replica may be", (GROUP,),
+    "maximum staleness of the local replica", (GROUP,),
 )  # fmt: skip
 PRIMARY = Metric(
     "bus_kv.group.primary", GAUGE, "1", "1 on the node that serves as primary, 0 on the others",
     (GROUP,),
 )  # fmt: skip
-KEYS = Metric("bus_kv.group.keys", GAUGE, "{key}", "keys of a replica", (GROUP,))
-DATA_SIZE = Metric("bus_kv.group.size", GAUGE, "By", "keys and values of a replica", (GROUP,))
-CACHE_READS = Metric(
-    "bus_kv.cache.reads", COUNTER, "{operation}", "operations that looked for their key in memory"
-)
+KEYS = Metric("bus_kv.group.keys", GAUGE, "{key}", "keys in a replica", (GROUP,))
+DATA_SIZE = Metric("bus_kv.group.size", GAUGE, "By", "size of a replica's data", (GROUP,))
+CACHE_READS = Metric("bus_kv.cache.reads", COUNTER, "{operation}", "cache lookups")
 CACHE_MISSES = Metric(
     "bus_kv.cache.misses", COUNTER, "{key}", "keys that had to be read from DuckDB"
 )
-CACHE_SIZE = Metric("bus_kv.cache.size", GAUGE, "By", "values that are held in memory")
+CACHE_SIZE = Metric("bus_kv.cache.size", GAUGE, "By", "size of the cached values")
 UNSERVED = Metric(
     "bus_kv.shards.unserved", GAUGE, "{shard}",
-    "shards of the cluster without an active primary or a majority, as this node sees it",
+    "shards without an active primary or a majority, as seen by this node",
 )  # fmt: skip
 MISSING = Metric(
     "bus_kv.replicas.missing", GAUGE, "{replica}",
-    "members that groups of the cluster lack, as this node sees it",
+    "missing members of all groups, as seen by this node",
 )  # fmt: skip
 CLOCK_OFFSET = Metric(
     "bus_kv.clock.offset", GAUGE, "s",
-    "how far the node's clock is ahead of most others; 0 while that is tolerated",
+    "offset of the node's clock from the majority (positive: ahead); 0 within the tolerance",
 )  # fmt: skip
 DISK_STALLED = Metric(
     "bus_kv.disk.stalled", GAUGE, "1", "1 while the node cannot write its log or its state"
 )
 DISK_FREE = Metric(
-    "bus_kv.disk.free", GAUGE, "By", "free space of the file system of the data directory"
+    "bus_kv.disk.free", GAUGE, "By", "free space on the data directory's file system"
 )
 
 # ---- coordinators ----
@@ -116,16 +114,16 @@ ACTIVE = Metric(
 )
 FAILOVER_DURATION = Metric(
     "bus_kv.failover.duration", HISTOGRAM, "s",
-    "takeovers that this coordinator has completed, by phase; `total` is all of one",
+    "duration of the takeovers completed by this coordinator, by phase; `total` covers all phases",
     ("bus_kv.phase",),
 )  # fmt: skip
 CLUSTER_OPERATIONS = Metric(
     "bus_kv.cluster.operations", GAUGE, "{operation}",
-    "moves, copies, splits, merges and drains that are under way; 0 on a standby", (KIND,),
+    "moves, copies, splits, merges and drains in progress; 0 on a standby", (KIND,),
 )  # fmt: skip
 CLUSTER_OPERATION_DURATION = Metric(
     "bus_kv.cluster.operation.duration", HISTOGRAM, "s",
-    "the same that this coordinator has seen end; the outcome is `done`, `cancelled` or `given_up`",
+    "duration of finished cluster operations; the outcome is `done`, `cancelled` or `given_up`",
     (KIND, OUTCOME),
 )  # fmt: skip
 
@@ -133,11 +131,11 @@ CLUSTER_OPERATION_DURATION = Metric(
 
 QUEUE = Metric(
     "bus_kv.queue.length", GAUGE, "{item}",
-    "what waits: `inbox` for a turn, `log` and `flushes`, `queries`, `sql` for the disk, `commits` for other replicas",
+    "items waiting for a turn (`inbox`), the disk (`log`, `flushes`, `queries`, `sql`) or other replicas (`commits`)",
     ("bus_kv.queue",),
 )  # fmt: skip
 DROPPED = Metric(
-    "bus_kv.messages.dropped", COUNTER, "{message}", "messages that were not understood",
+    "bus_kv.messages.dropped", COUNTER, "{message}", "invalid messages that were dropped",
     ("bus_kv.message",),
 )  # fmt: skip
 MEMORY = Metric("process.memory.usage", GAUGE, "By", "resident memory of the process")
@@ -146,7 +144,7 @@ MEMORY = Metric("process.memory.usage", GAUGE, "By", "resident memory of the pro
 
 CLIENT_DURATION = Metric(
     "db.client.operation.duration", HISTOGRAM, "s",
-    "what the Python client has sent, from the call to the outcome; calls that travel together count once",
+    "call latency in the Python client; calls that are batched together count once",
     ("db.system.name", "db.namespace", OPERATION, "error.type"),
 )  # fmt: skip
 
@@ -155,7 +153,7 @@ SERVER_METRICS = tuple(metric for metric in METRICS if metric is not CLIENT_DURA
 
 
 def table() -> str:
-    """The catalogue as Markdown."""
+    """Return the catalogue as a Markdown table."""
     rows = ["| metric | kind | unit | attributes | meaning |", "|---|---|---|---|---|"]
     for m in METRICS:
         attributes = ", ".join(f"`{attribute}`" for attribute in m.attributes)

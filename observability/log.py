@@ -1,4 +1,4 @@
-"""Log lines of a server process: on stderr, as text for people or as JSON for programs."""
+"""Logging of a server process to stderr, as text or JSON."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from datetime import UTC, datetime
 from math import inf
 
 PAUSE_S, PAUSE_S_MAX = 1.0, 600.0
-"""A warning that comes again is held back for so long, twice as long each time."""
+"""Initial and maximum time for which a repeated warning is suppressed. The time doubles with each report."""
 QUIET_S = 60.0
-"""A warning that did not come for so long after its pause is a new one."""
+"""Quiet time, counted from the end of a pause, after which the backoff resets."""
 REPEATS_MAX = 1000
-"""Warnings that are remembered."""
+"""Maximum number of distinct warnings that are tracked."""
 
 
 def set_up_logging(name: str) -> None:
@@ -29,13 +29,13 @@ def set_up_logging(name: str) -> None:
     logging.basicConfig(
         level=logging.getLevelNamesMapping().get(level, logging.INFO), handlers=[handler]
     )
-    # Libraries report every attempt, some with a traceback; nats_bus and metrics say it in one line.
+    # Libraries report every attempt, some with a traceback; nats_bus and metrics log one line instead.
     for library in ("nats", "opentelemetry"):
         logging.getLogger(library).setLevel(logging.CRITICAL)
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object per line."""
+    """Formats each record as one line of JSON."""
 
     def __init__(self, process: str) -> None:
         super().__init__()
@@ -53,9 +53,9 @@ class JsonFormatter(logging.Formatter):
 
 
 def _trace_id(record: logging.LogRecord) -> str | None:
-    """Of the span in which the line was written, unless the line names another (`extra={"trace_id": …}`)."""
+    """Return the record's explicit trace id (`extra={"trace_id": …}`), or else that of the current span."""
     named: str | None = getattr(record, "trace_id", None)
-    trace = sys.modules.get("opentelemetry.trace")  # nobody traces who has not loaded it
+    trace = sys.modules.get("opentelemetry.trace")  # not imported means no spans
     if named is not None or trace is None:
         return named
     context = trace.get_current_span().get_span_context()
@@ -63,25 +63,28 @@ def _trace_id(record: logging.LogRecord) -> str | None:
 
 
 class Repeats:
-    """Holds back warnings that come again and again: what goes on is told with growing pauses and a count."""
+    """A log filter that reports a repeated warning with exponential backoff and a count."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[str, str], tuple[float, float, int]] = {}
-        """Logger and text -> when it was told, the pause after that, and how many were held back."""
+        """(logger, message) -> (time of the last report, pause after it, number suppressed since)."""
 
     def admits(self, record: logging.LogRecord) -> bool:
         if record.levelno < logging.WARNING:
             return True
         key, now_s = (record.name, record.getMessage()), record.created
-        told_s, pause_s, held = self._known.pop(key, (-inf, 0.0, 0))
-        if now_s < told_s + pause_s:
-            self._known[key] = (told_s, pause_s, held + 1)
+        logged_s, pause_s, suppressed = self._known.pop(key, (-inf, 0.0, 0))
+        if now_s < logged_s + pause_s:
+            self._known[key] = (logged_s, pause_s, suppressed + 1)
             return False
-        is_new = now_s > told_s + pause_s + QUIET_S
+        is_new = now_s > logged_s + pause_s + QUIET_S
         pause_s = PAUSE_S if is_new else min(2 * pause_s, PAUSE_S_MAX)
         self._known[key] = (now_s, pause_s, 0)
         if len(self._known) > REPEATS_MAX:
             del self._known[next(iter(self._known))]
-        if held:
-            record.msg, record.args = f"{key[1]} ({held + 1} times since the last such line)", ()
+        if suppressed:
+            record.msg, record.args = (
+                f"{key[1]} ({suppressed + 1} times since the last such line)",
+                (),
+            )
         return True

@@ -1,7 +1,6 @@
-"""Metrics of a server process: a Prometheus endpoint, and OTLP to a collector. Both are off unless they are asked for.
+"""Exports the metrics of a server process to Prometheus or over OTLP. Both exports are off by default.
 
-Nothing is measured here. Machines and disk drivers count; `read` hands out what they have counted, in the event loop,
-when somebody wants it.
+Machines and disk drivers keep the counters. This module reads them in the event loop when an export needs them.
 """
 
 from __future__ import annotations
@@ -12,23 +11,28 @@ import os
 import threading
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import accumulate
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.durations import BOUNDS_S, Durations
-from bus_kv.runtime.otlp import is_otlp_asked, resource_of
+from bus_kv.core.counters import BOUNDS_S, Durations
+from bus_kv.runtime.otlp import is_otlp_enabled, resource_of
 from bus_kv.runtime.process import ProcessError
+from observability import catalogue as c
 from observability.catalogue import COUNTER, HISTOGRAM, PROCESS, SERVER_METRICS, prometheus_label
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 
+    from bus_kv.core.counters import Dropped, Endpoint
+    from bus_kv.runtime.driver import Driver
     from bus_kv.runtime.otlp import Source
     from observability.catalogue import Metric, Reading
 
 log = logging.getLogger("bus_kv.metrics")
 
 READ_S = 5.0
-"""An event loop that takes longer has other worries; this reading is left out."""
+"""Timeout for reading the counters in the event loop."""
 STOP_S = 3.0
 INTERVAL_MS = "60000"
 """The default of OTEL_METRIC_EXPORT_INTERVAL."""
@@ -38,27 +42,27 @@ INTERVAL_MS = "60000"
 async def exported(
     source: Source, read: Callable[[], Iterable[Reading]], port: int | None
 ) -> AsyncIterator[None]:
-    """Have the metrics read meanwhile, by whoever is asked for. Raises ProcessError when the port cannot be used."""
+    """Export metrics while the block runs. Raises ProcessError if the port cannot be used."""
     loop = asyncio.get_running_loop()
 
     async def read_all() -> list[Reading]:
         return [*read()]
 
     def readings() -> dict[Metric, list[Reading]]:
-        """From another thread: what there is between two turns."""
+        """Read the counters between two turns. The exporters call this from their own threads."""
         found: dict[Metric, list[Reading]] = {metric: [] for metric in SERVER_METRICS}
         try:
             for reading in asyncio.run_coroutine_threadsafe(read_all(), loop).result(READ_S):
                 found[reading[0]].append(reading)
         except TimeoutError:
-            log.warning("metrics are left out: the process is too busy to tell them")
-        return {metric: some for metric, some in found.items() if some}
+            log.warning("skipping a metrics export: the event loop is too busy")
+        return {metric: values for metric, values in found.items() if values}
 
     async with AsyncExitStack() as stack:
         if port is not None:
             stop = _serve_prometheus(source, port, readings)
             stack.push_async_callback(asyncio.to_thread, stop)
-        if is_otlp_asked(os.environ):
+        if is_otlp_enabled(os.environ):
             pusher = _Pusher(source, readings)
             stack.push_async_callback(asyncio.to_thread, pusher.stop)
         yield
@@ -74,14 +78,14 @@ def _labels(source: Source, reading: Reading) -> list[str]:
 def _serve_prometheus(
     source: Source, port: int, readings: Callable[[], dict[Metric, list[Reading]]]
 ) -> Callable[[], None]:
-    """Answer `GET /metrics` on a port; returns how to stop that."""
+    """Serve `GET /metrics` on a port. Return a function that stops the server."""
     from prometheus_client import CollectorRegistry, start_http_server
     from prometheus_client.registry import Collector
 
     class Catalogue(Collector):
         def collect(self) -> Iterator[Any]:
-            for metric, some in readings().items():
-                yield _family(source, metric, some)
+            for metric, values in readings().items():
+                yield _family(source, metric, values)
 
     registry = CollectorRegistry(auto_describe=False)
     registry.register(Catalogue())
@@ -89,7 +93,7 @@ def _serve_prometheus(
         server, thread = start_http_server(port, registry=registry)
     except OSError as error:
         raise ProcessError(f"--metrics-port {port} cannot be used: {error.strerror}") from None
-    log.info("metrics for Prometheus on port %d", port)
+    log.info("serving Prometheus metrics on port %d", port)
 
     def stop() -> None:
         server.shutdown()
@@ -124,19 +128,16 @@ def _family(source: Source, metric: Metric, readings: list[Reading]) -> Any:
 
 
 def _buckets(durations: Durations) -> list[tuple[str, float]]:
-    """Prometheus counts in each bucket what is in those before it as well."""
-    total, buckets = 0, []
-    for bound, count in zip([*map(str, BOUNDS_S), "+Inf"], [*durations.counts], strict=True):
-        total += count
-        buckets.append((bound, float(total)))
-    return buckets
+    """Return cumulative bucket counts, as Prometheus expects."""
+    bounds = [*map(str, BOUNDS_S), "+Inf"]
+    return [*zip(bounds, accumulate([*durations.counts]), strict=True)]
 
 
 # ---- OTLP ----
 
 
 class _Pusher:
-    """Sends the metrics to a collector at every interval, and once more at the end."""
+    """Sends the metrics to a collector at every interval, and once more at shutdown."""
 
     def __init__(self, source: Source, readings: Callable[[], dict[Metric, list[Reading]]]) -> None:
         from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
@@ -147,12 +148,14 @@ class _Pusher:
         self._resource = resource_of(source)
         interval = os.environ.get("OTEL_METRIC_EXPORT_INTERVAL") or INTERVAL_MS
         if not interval.isdecimal() or not int(interval):
-            raise ProcessError("OTEL_METRIC_EXPORT_INTERVAL is a number of milliseconds")
+            raise ProcessError(
+                "OTEL_METRIC_EXPORT_INTERVAL must be a positive number of milliseconds"
+            )
         self._interval_s = int(interval) / 1000
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._push_all, name="metrics", daemon=True)
         self._thread.start()
-        log.info("metrics go to an OTLP collector every %g s", self._interval_s)
+        log.info("exporting metrics to an OTLP collector every %g s", self._interval_s)
 
     def _push_all(self) -> None:
         from opentelemetry.sdk.metrics.export import MetricExportResult
@@ -161,21 +164,20 @@ class _Pusher:
         while not is_last:
             is_last = self._closing.wait(self._interval_s)
             if self._exporter.export(self._data()) is not MetricExportResult.SUCCESS:
-                log.warning("metrics do not reach the OTLP collector; they are sent again")
+                log.warning("cannot export metrics to the OTLP collector; will retry")
 
     def stop(self) -> None:
         self._closing.set()
         self._thread.join(STOP_S)
-        self._readings = (
-            dict  # the collector may hang, and the thread with it: it holds on to nothing else
-        )
+        # A hung collector keeps the thread alive, so drop its reference to the machine.
+        self._readings = dict
         self._exporter.shutdown()
 
     def _data(self) -> Any:
         from opentelemetry.sdk.metrics import export as sdk
         from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-        metrics = [self._metric(metric, some) for metric, some in self._readings().items()]
+        metrics = [self._metric(metric, values) for metric, values in self._readings().items()]
         scope = InstrumentationScope("bus_kv", self._source.version)
         return sdk.MetricsData(
             [sdk.ResourceMetrics(self._resource, [sdk.ScopeMetrics(scope, metrics, "")], "")]
@@ -202,7 +204,25 @@ class _Pusher:
         if not isinstance(value, Durations):
             return sdk.NumberDataPoint(attributes, *when, value)
         counts, total_s = [*value.counts], value.total_ns / 1e9
-        unknown: Any = None  # the least and the greatest, which OTLP does not ask for
+        unknown: Any = None  # min and max are optional in OTLP
         return sdk.HistogramDataPoint(
             attributes, *when, sum(counts), total_s, counts, BOUNDS_S, unknown, unknown
         )
+
+
+# ---- readings common to all processes ----
+
+
+def common(driver: Driver, dropped: Dropped) -> Iterator[Reading]:
+    """Yield the readings that nodes and coordinators have in common."""
+    yield c.QUEUE, driver.waiting, ("inbox",)
+    for kind, count in dropped.counts.items():
+        yield c.DROPPED, count, (kind,)
+    pages = int(Path("/proc/self/statm").read_text().split()[1])
+    yield c.MEMORY, pages * os.sysconf("SC_PAGE_SIZE"), ()
+
+
+def requests(endpoints: Mapping[str, Endpoint]) -> Iterator[Reading]:
+    for verb, endpoint in endpoints.items():
+        for outcome, durations in endpoint.outcomes.items():
+            yield c.REQUEST_DURATION, durations, (verb, outcome)

@@ -1,5 +1,4 @@
-"""Exports spans over OTLP/HTTP, as the standard OTEL_* variables say. Without them nothing is exported, and nothing of
-the OpenTelemetry SDK is loaded."""
+"""Exports spans over OTLP/HTTP if the standard OTEL_* variables enable it. Otherwise the SDK is not loaded."""
 
 from __future__ import annotations
 
@@ -7,8 +6,8 @@ import os
 from typing import TYPE_CHECKING, Any
 
 import bus_kv
-from bus_kv.protocol.tracing import split_context
-from bus_kv.runtime.otlp import is_otlp_asked, resource_of, span_processor
+from bus_kv.protocol.codec import split_context
+from bus_kv.runtime.otlp import is_otlp_enabled, resource_of, span_processor
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,15 +20,15 @@ if TYPE_CHECKING:
 
 
 def span_exporter(source: Source) -> Callable[[Span], None]:
-    """Where a server process hands the spans of its machine."""
-    if not is_otlp_asked(os.environ, "TRACES"):
+    """Return the function that exports a machine's finished spans."""
+    if not is_otlp_enabled(os.environ, "TRACES"):
         return lambda _: None
     resource, processor = resource_of(source), span_processor()
     return lambda span: processor.on_end(_readable(span, resource))
 
 
 def _readable(span: Span, resource: Resource) -> ReadableSpan:
-    """A machine's span as the SDK exports it."""
+    """Convert a machine's span to the SDK's type."""
     from opentelemetry.sdk.trace import ReadableSpan
     from opentelemetry.sdk.util.instrumentation import InstrumentationScope
     from opentelemetry.trace import Link, SpanKind, Status, StatusCode

@@ -1,19 +1,34 @@
-"""What every test may ask for. A test run has its own NATS server, and every test its own root."""
+"""Fixtures for all tests. Each worker has its own NATS server, and each test its own root subject."""
 
 import secrets
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import pytest_asyncio
+from xdist.scheduler import LoadFileScheduling  # type: ignore[import-untyped]
 
 from bus_kv.runtime.nats_program import find_nats_server
 from bus_kv.runtime.nats_server import NatsServer
 from tests.support.nats import any_nats
 
-# What a shell starts in the background ignores Ctrl-C, and so would every command that a test interrupts.
+# A background job of a shell ignores SIGINT. The commands that tests interrupt must not inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+class _Scheduler(LoadFileScheduling):  # type: ignore[misc]
+    """Keeps a file on one worker, because its tests may share a cluster. Simulations are spread one by one."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        return nodeid if nodeid.startswith("tests/simulation/") else nodeid.partition("::")[0]
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> _Scheduler:
+    # In the order of collection the long integration files start first, and short tests fill the end.
+    config.option.loadscopereorder = False
+    return _Scheduler(config, log)
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
@@ -25,13 +40,13 @@ async def nats_url(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[st
 
 @pytest.fixture
 def root() -> str:
-    """A root for this test alone, so that tests which share a server do not meet."""
+    """A unique root subject, which isolates the test from others on the same server."""
     return f"t{secrets.token_hex(4)}"
 
 
 @pytest.fixture
 def nats_binary() -> Path:
-    """The program nats-server."""
+    """The path of nats-server."""
     binary = find_nats_server()
     if binary is None:
         pytest.skip("needs a nats-server program of its own")
@@ -40,6 +55,6 @@ def nats_binary() -> Path:
 
 @pytest.fixture
 async def nats_server(nats_binary: Path, tmp_path: Path) -> AsyncIterator[NatsServer]:
-    """A server for this test alone, running, to be killed and restarted at will."""
+    """A private server that the test may kill and restart."""
     async with NatsServer(tmp_path / "nats", binary=nats_binary) as server:
         yield server

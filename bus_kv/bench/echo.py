@@ -1,4 +1,4 @@
-"""Answers every message on a subject with its own bytes: what a request costs at least."""
+"""An echo server. The benchmark uses it to measure the minimum cost of a NATS request."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.runtime.connection import ConnectionConfigError, ConnectOptions
 from bus_kv.runtime.nats_bus import NatsBus
-from bus_kv.runtime.process import USAGE, run_process
-from bus_kv.runtime.serve_options import add_connection, connection_of
+from bus_kv.runtime.process import USAGE, add_connection, connection_of, run_process
 
 if TYPE_CHECKING:
     import asyncio

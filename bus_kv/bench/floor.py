@@ -1,4 +1,4 @@
-"""The least that a request and a commit can cost here, measured beside the real thing."""
+"""The floors of a benchmark: the minimum cost of a NATS request and of a log commit on this machine."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _READY_POLL_INTERVAL_S = 0.02
 
 
 class _Caller:
-    """Requests over the same client library that bus_kv uses, one message each."""
+    """Sends one message per request through the same NATS client that bus_kv uses."""
 
     def __init__(self, bus: NatsBus, subject: str) -> None:
         self._bus, self._subject = bus, subject
@@ -40,7 +40,7 @@ class _Caller:
             future.set_result(response.body)
 
     async def __call__(self, body: bytes) -> bytes | None:
-        """The answer; None when there is no responder."""
+        """Return the reply, or None if there are no responders."""
         self._correlation += 1
         future: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
         self._waiting[self._correlation] = future
@@ -52,7 +52,7 @@ class _Caller:
 async def measure_floors(
     options: ConnectOptions, folder: Path, plan: Plan, key_bytes: int
 ) -> dict[str, Any]:
-    """Both floors for the callers and sizes of a plan. Raises ClusterError, BusUnreachable."""
+    """Measure both floors for the callers and sizes of a plan. Raises ClusterError, BusUnreachable."""
     body_bytes, callers = key_bytes + plan.value_bytes, [*dict.fromkeys([1, plan.callers])]
     entries = [*dict.fromkeys([1, plan.callers, MANY])]
     echo = await _measure_echo(options, folder, body_bytes, callers, plan.timing)
@@ -61,7 +61,7 @@ async def measure_floors(
 
 
 def with_ratios(result: dict[str, Any], floor: dict[str, Any], plan: Plan) -> dict[str, Any]:
-    """Throughput in relation to the floors; None where a floor has no say."""
+    """Add the throughput relative to each floor, or None where a floor does not apply."""
     name, callers = result["workload"], result["callers"]
     echo_callers = plan.callers if Workload(name).is_many else callers
     entry_operations = {Workload.PUT: callers, Workload.PUT_MANY: MANY}.get(name)
@@ -82,53 +82,39 @@ def _ratio(
 async def _measure_echo(
     options: ConnectOptions, folder: Path, body_bytes: int, callers: list[int], timing: Timing
 ) -> list[Result]:
-    """Echo requests of this size through NATS, to another process, for each number of callers.
-
-    Raises ClusterError, BusUnreachable.
-    """
+    """Measure round trips through NATS to another process, once for each number of callers."""
     subject = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
     argv = module_argv("bus_kv.bench.echo", "--subject", subject, *options.argv())
     bus = NatsBus(options)
+    caller, body = _Caller(bus, subject), b"e" * body_bytes
     async with Guard() as guard:
         responder = Child("echo", argv, module_env() | options.env(), folder / "echo.log", guard)
         await responder.start()
         try:
             await bus.open()
-            return await _echo(bus, responder, subject, b"e" * body_bytes, callers, timing)
+            await bus.receive_replies(caller.on_response)
+            async with asyncio.timeout(_READY_DEADLINE_S):
+                while await caller(body) is None:  # noqa: ASYNC110
+                    await asyncio.sleep(_READY_POLL_INTERVAL_S)
+            deadline_s = timing.warmup_s + timing.seconds + _READY_DEADLINE_S
+            async with asyncio.timeout(deadline_s * len(callers)):
+                return [
+                    await run_callers(caller, [body], callers=n, timing=timing) for n in callers
+                ]
+        except TimeoutError:
+            reason = responder.obituary() or "it does not reply"
+            raise ClusterError(f"cannot measure the echo: {reason}") from None
         finally:
             await responder.stop()
             await bus.close()
 
 
-async def _echo(
-    bus: NatsBus, responder: Child, subject: str, body: bytes, callers: list[int], timing: Timing
-) -> list[Result]:
-    caller = _Caller(bus, subject)
-    await bus.answer_to(caller.on_response)
-    try:
-        async with asyncio.timeout(_READY_DEADLINE_S):
-            await _until_it_listens(caller, body)
-        deadline_s = timing.warmup_s + timing.seconds + _READY_DEADLINE_S
-        async with asyncio.timeout(deadline_s * len(callers)):
-            return [await run_callers(caller, [body], callers=n, timing=timing) for n in callers]
-    except TimeoutError:
-        reason = responder.obituary() or "it does not answer"
-        raise ClusterError(f"the echo could not be measured: {reason}") from None
-
-
-async def _until_it_listens(caller: _Caller, body: bytes) -> None:
-    while True:
-        if await caller(body) is not None:
-            return
-        await asyncio.sleep(_READY_POLL_INTERVAL_S)
-
-
 async def _measure_log(
     folder: Path, key_bytes: int, value_bytes: int, entry_operations: list[int], timing: Timing
 ) -> list[dict[str, Any]]:
-    """Commits of entries with so many puts each, through the node's own log, in `folder`.
+    """Measure commits to a node's log in `folder`, once for each entry size.
 
-    Returns `Result.to_json()` with `entry_operations`. Raises ClusterError.
+    Each result is `Result.to_json()` plus `entry_operations`.
     """
     argv = module_argv(
         "nodes.storage.log_bench", "--directory", str(folder), "--seconds", str(timing.seconds),
@@ -136,19 +122,14 @@ async def _measure_log(
         "--value-bytes", str(value_bytes), "--entry-operations", *map(str, entry_operations),
     )  # fmt: skip
     timeout_s = (timing.warmup_s + timing.seconds + _READY_DEADLINE_S) * len(entry_operations)
-    run = await asyncio.to_thread(_run, argv, timeout_s)
-    floors: list[dict[str, Any]] = json.loads(run)
-    return floors
-
-
-def _run(argv: list[str], timeout_s: float) -> str:
+    env = os.environ | module_env()
     try:
-        done = subprocess.run(
-            argv, env=os.environ | module_env(), capture_output=True, text=True, check=False,
-            timeout=timeout_s,
-        )  # fmt: skip
+        done = await asyncio.to_thread(
+            subprocess.run, argv, env=env, capture_output=True, text=True, timeout=timeout_s
+        )
     except subprocess.TimeoutExpired:
-        raise ClusterError(f"the log could not be measured in {timeout_s:.0f} s") from None
+        raise ClusterError(f"measuring the log timed out after {timeout_s:.0f} s") from None
     if done.returncode:
-        raise ClusterError(f"the log could not be measured: {done.stderr.strip()}")
-    return done.stdout
+        raise ClusterError(f"cannot measure the log: {done.stderr.strip()}")
+    floors: list[dict[str, Any]] = json.loads(done.stdout)
+    return floors

@@ -1,4 +1,4 @@
-"""Closed-loop load: so many callers, each with one call under way, and what their calls took."""
+"""Closed-loop load generation and its statistics. Each caller has one call in flight."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     Round = Callable[[int], Awaitable["Result"]]
-    """(number of the round, from 0) -> what it did."""
+    """A function that measures one round, given its number from 0."""
 
+RATE, P50 = "keys/s", "p50 ms"
 ZIPF_EXPONENT = 0.99
-"""As YCSB has it: the hottest of 100,000 keys gets about a twelfth of the calls."""
+"""YCSB's exponent: the hottest of 100,000 keys gets about a twelfth of the calls."""
 PICKS = 1 << 16
-"""Keys picked beforehand, for callers to go round in: picking must cost nothing while measuring."""
+"""Number of keys picked in advance. Callers cycle through them, so picking is not measured."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,20 +31,20 @@ class Timing:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What one load did. An operation is a key, a call may hold many."""
+    """The result of one measurement. Each key counts as an operation, and a call may have many keys."""
 
     callers: int
     operations: int
     seconds: float
     latencies_ns: Sequence[int]
-    """Of every call, ascending."""
+    """The latency of every call, in ascending order."""
 
     @property
     def operations_per_s(self) -> float:
         return self.operations / self.seconds
 
     def latency_ms(self, percentile: float) -> float:
-        """By the nearest rank; 100 is the longest."""
+        """Return the nearest-rank percentile; 100 is the maximum."""
         count = len(self.latencies_ns)
         rank = min(int(count * percentile / 100), count - 1)
         return self.latencies_ns[rank] / 1e6
@@ -61,7 +62,7 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """What several rounds of the same say."""
+    """The median and range of a value over several rounds."""
 
     median: float
     min: float
@@ -76,10 +77,19 @@ class Spread:
         return f"{self.median:,.{digits}f} ({self.min:,.{digits}f}–{self.max:,.{digits}f})"
 
 
-def compared(pairs: Sequence[tuple[float, float]]) -> tuple[Spread, Spread, Spread]:
-    """Figures of two sides, a pair for each round: those of each side, and the ratio of the first to the second."""
-    first, second = zip(*pairs, strict=True)
-    return Spread.of(first), Spread.of(second), Spread.of([a / b for a, b in pairs])
+def compare(
+    rounds: Sequence[tuple[Result, Result]], first: str, second: str, unit: str = RATE
+) -> dict[str, Spread]:
+    """Return the table columns of a comparison: each side under its name, and the ratio first / second."""
+    pairs = [
+        [result.latency_ms(50) if unit == P50 else result.operations_per_s for result in results]
+        for results in rounds
+    ]
+    return {
+        first: Spread.of([a for a, _ in pairs]),
+        second: Spread.of([b for _, b in pairs]),
+        "ratio": Spread.of([a / b for a, b in pairs]),
+    }
 
 
 async def in_turn(first: Round, second: Round, rounds: int) -> list[tuple[Result, Result]]:
@@ -95,7 +105,7 @@ async def in_turn(first: Round, second: Round, rounds: int) -> list[tuple[Result
 
 
 def pick(count: int, distribution: str, seed: int, picks: int = PICKS) -> list[int]:
-    """Indexes below `count`, "uniform" or "zipfian"; hot indexes lie anywhere, not side by side."""
+    """Pick indexes below `count` from a "uniform" or "zipfian" distribution. Hot indexes are scattered."""
     rng = random.Random(seed)
     indexes = [*range(count)]
     rng.shuffle(indexes)
@@ -109,27 +119,27 @@ async def run_callers(
     call: Callable[[Any], Awaitable[Any]], arguments: Sequence[Any], *, callers: int,
     timing: Timing, operations_per_call: int = 1,
 ) -> Result:  # fmt: skip
-    """Run `call(argument)` from `callers` tasks; caller i starts at its own place in `arguments`.
+    """Run `call(argument)` in a loop from `callers` tasks, each starting at its own offset in `arguments`.
 
-    Calls that begin after the warm-up are counted, at least one of each caller, and the time runs
-    until the last of them is done. Raises whatever a call raises.
+    Calls that start after the warm-up are counted, at least one per caller. The measured time ends when the last
+    call returns. The first exception from a call is propagated.
     """
     begin_ns = perf_counter_ns() + int(timing.warmup_s * 1e9)
     end_ns = begin_ns + int(timing.seconds * 1e9)
     latencies: list[int] = []
 
-    async def loop(place: int) -> None:
+    async def loop(index: int) -> None:
         clock, record, count = perf_counter_ns, latencies.append, len(arguments)
         started_ns = clock()
         while True:
-            await call(arguments[place % count])
+            await call(arguments[index % count])
             ended_ns = clock()
             if started_ns >= begin_ns:
                 record(ended_ns - started_ns)
                 if ended_ns >= end_ns:
                     return
             started_ns = ended_ns
-            place += 1
+            index += 1
 
     stride = max(len(arguments) // callers, 1)
     try:

@@ -1,4 +1,4 @@
-"""What the callers of `bus-kv bench` do: the workloads, the keys they pick, and a plan of how long."""
+"""The workloads of `bus-kv bench`, their parameters and their data."""
 
 from __future__ import annotations
 
@@ -6,24 +6,27 @@ import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 import bus_kv
 from bus_kv.bench.measure import Result, Timing, pick, run_callers
+from bus_kv.client.client import Client
 from bus_kv.local.cluster import LocalCluster
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
     from pathlib import Path
 
-    from bus_kv.client.client import Client
+
+Rows = list[dict[str, Any]]
 
 MANY = 1000
-"""Keys of one put_many, and of one scan."""
+"""Keys per put_many and per scan."""
 MANY_CALLERS_MAX = 8
-"""Calls of so many keys that are under way at once."""
+"""Maximum number of concurrent put_many or scan calls."""
 FIXED_LAYOUT = {"groups": 1, "auto_balance": 0, "split_load_s": 10**6}
-"""Knobs of a cluster in which nothing moves while it is measured."""
+"""Knobs that keep shards and replicas from moving during a measurement."""
 _SEED = 1
 
 
@@ -46,7 +49,7 @@ class Distribution(StrEnum):
 
 
 class Store(Protocol):
-    """What is measured: the Python client, or another client with these three methods."""
+    """The client under test: the Python client, or another client with these three methods."""
 
     @property
     def put(self) -> Callable[[Any, bytes], Awaitable[Any]]: ...
@@ -68,12 +71,12 @@ class Plan:
     shards: Sequence[int] = ()
     keyspaces: int = 0
     groups: int = 0
-    """So many shards, keyspaces and groups are compared with a single one."""
+    """The numbers of shards, keyspaces and groups to compare with a single one."""
 
     def callers_of(self, workload: Workload) -> int:
         return min(self.callers, MANY_CALLERS_MAX) if workload.is_many else self.callers
 
-    def data(self, prefix: str) -> Data:
+    def data(self, prefix: str = "bench/") -> Data:
         keys = [f"{prefix}{i:08d}".encode() for i in range(self.keys)]
         picked = [keys[i] for i in pick(self.keys, self.distribution, _SEED)]
         return Data(keys, picked, b"v" * self.value_bytes)
@@ -81,21 +84,31 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Data:
-    """All keys, in order; those that callers go round in; and the one value."""
+    """All keys in order, the picked keys that callers cycle through, and the value of every key."""
 
     keys: Sequence[Any]
     picked: Sequence[Any]
     value: bytes
 
     def with_text_keys(self) -> Data:
-        """For a store that does not take bytes."""
+        """Return a copy for a store that does not accept bytes as keys."""
         return Data([k.decode() for k in self.keys], [k.decode() for k in self.picked], self.value)
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The environment of a measurement."""
+
+    folder: Path
+    nodes: int
+    note: Callable[[str], None]
+    """Prints a progress message."""
 
 
 async def measure_all(
     db: Client, plan: Plan, data: Data, note: Callable[[str], None], *, is_shared: bool
 ) -> list[dict[str, Any]]:
-    """Each workload by one caller and by many. A cluster that others use is left without our keys."""
+    """Measure each workload with one caller and with many. In a shared cluster, delete the keys afterwards."""
     note(f"loading {plan.keys:,} keys")
     await load(db, data)
     results = []
@@ -107,13 +120,13 @@ async def measure_all(
                 results.append({"workload": str(workload), **result.to_json()})
     finally:
         if is_shared:
-            await in_parts(data.keys, db.delete_many)
+            await in_chunks(data.keys, db.delete_many)
     return results
 
 
 @asynccontextmanager
 async def private_cluster(folder: Path, nodes: int) -> AsyncIterator[tuple[LocalCluster, Client]]:
-    """A cluster that keeps its shards as they are, in one group, and a client of it. Raises ClusterError."""
+    """Start a cluster with one group and no automatic splits. Yield it with a client. Raises ClusterError."""
     async with (
         LocalCluster(folder, nodes=nodes, knobs=FIXED_LAYOUT) as cluster,
         bus_kv.connect(options=cluster.connection) as db,
@@ -123,51 +136,43 @@ async def private_cluster(folder: Path, nodes: int) -> AsyncIterator[tuple[Local
 
 
 async def load_into(db: Client, keyspace: str, keys: Sequence[bytes], value: bytes) -> None:
-    await in_parts(keys, lambda part: db.put_many([(k, value) for k in part], keyspace=keyspace))
+    await in_chunks(keys, lambda chunk: db.put_many([(k, value) for k in chunk], keyspace=keyspace))
 
 
 async def load(db: Store, data: Data) -> None:
-    await in_parts(data.keys, lambda part: db.put_many([(key, data.value) for key in part]))
+    await in_chunks(data.keys, lambda chunk: db.put_many([(key, data.value) for key in chunk]))
 
 
-async def in_parts(keys: Sequence[Any], work: Callable[[Any], Awaitable[Any]]) -> None:
-    parts = [keys[i : i + MANY] for i in range(0, len(keys), MANY)]
-    for i in range(0, len(parts), MANY_CALLERS_MAX):
-        await asyncio.gather(*(work(part) for part in parts[i : i + MANY_CALLERS_MAX]))
+async def in_chunks(keys: Sequence[Any], work: Callable[[Any], Awaitable[Any]]) -> None:
+    chunks = [keys[i : i + MANY] for i in range(0, len(keys), MANY)]
+    for i in range(0, len(chunks), MANY_CALLERS_MAX):
+        await asyncio.gather(*(work(chunk) for chunk in chunks[i : i + MANY_CALLERS_MAX]))
 
 
-async def run(db: Client, workload: Workload, data: Data, callers: int, timing: Timing) -> Result:
-    if workload is Workload.SCAN:
-        return await _run_scan(db, data.keys, callers, timing)
-    return await run_on(db, workload, data, callers, timing)
-
-
-async def run_on(db: Store, workload: Workload, data: Data, callers: int, timing: Timing) -> Result:
-    """Every workload but scan."""
-    picked, value = data.picked, data.value
+async def run(db: Store, workload: Workload, data: Data, callers: int, timing: Timing) -> Result:
+    """Measure one workload."""
+    measure = partial(run_callers, callers=callers, timing=timing)
     match workload:
         case Workload.PUT:
-            put = db.put
-            return await run_callers(
-                lambda key: put(key, value), picked, callers=callers, timing=timing
-            )
+            put, value = db.put, data.value
+            return await measure(lambda key: put(key, value), data.picked)
         case Workload.GET:
-            return await run_callers(db.get, picked, callers=callers, timing=timing)
+            return await measure(db.get, data.picked)
         case Workload.PUT_MANY:
-            items = [(key, value) for key in picked]
-            parts = [items[i : i + MANY] for i in range(0, len(items) - MANY, MANY)]
-            return await run_callers(
-                db.put_many, parts, callers=callers, timing=timing, operations_per_call=MANY
-            )
+            items = [(key, data.value) for key in data.picked]
+            chunks = [items[i : i + MANY] for i in range(0, len(items) - MANY, MANY)]
+            return await measure(db.put_many, chunks, operations_per_call=MANY)
+        case Workload.SCAN if isinstance(db, Client):
+            return await _run_scan(db, data.keys, callers, timing)
         case _:
             raise AssertionError(workload)
 
 
 async def _run_scan(db: Client, keys: Sequence[bytes], callers: int, timing: Timing) -> Result:
-    """Every call reads the next keys after its own place; the places are spread over all keys."""
+    """Measure scans of `MANY` keys from evenly spaced start keys."""
     count = min(MANY, len(keys))
     last = len(keys) - count
-    places = [i * last // MANY_CALLERS_MAX for i in range(MANY_CALLERS_MAX)]
+    starts = [i * last // MANY_CALLERS_MAX for i in range(MANY_CALLERS_MAX)]
 
     async def read(start: bytes) -> None:
         left, fields = count, {"start": start}
@@ -177,5 +182,5 @@ async def _run_scan(db: Client, keys: Sequence[bytes], callers: int, timing: Tim
             fields = {"start": start, "cursor": page["cursor"]}
 
     return await run_callers(
-        read, [keys[i] for i in places], callers=callers, timing=timing, operations_per_call=count
+        read, [keys[i] for i in starts], callers=callers, timing=timing, operations_per_call=count
     )

@@ -1,11 +1,11 @@
-"""The cluster that `bus-kv chaos` does harm to: processes of this machine, the nodes behind links if asked for."""
+"""The cluster that `bus-kv chaos` injects faults into: local processes, optionally behind links that can be cut."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import shutil
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import pairwise
 from time import monotonic_ns
@@ -34,7 +34,7 @@ from bus_kv.runtime.nats_server import NatsCluster, NatsServer
 from bus_kv.subjects import Subjects
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
     from bus_kv.client.client import Client
@@ -42,27 +42,27 @@ if TYPE_CHECKING:
 
 COORDINATORS = (COORDINATOR, "c2")
 FAILURES = (BusKVError, NatsServerError, TimeoutError)
-"""What can go wrong once a cluster runs: a finding, not the end of the run."""
+"""Exceptions that count as a violation once the cluster runs. They do not abort the command."""
 WHOLE_DEADLINE_S = 180.0
 _POLL_S = 0.05
-_ASK_S = 2.0
+_REQUEST_TIMEOUT_S = 2.0
 _LEADER_DEADLINE_S = 20.0
 _ORDER_DEADLINE_S = 60.0
 
 
 class Server(Protocol):
-    """A nats-server, one process or one container."""
+    """A nats-server in a process or a container."""
 
     @property
     def name(self) -> str: ...
 
     @property
     def url(self) -> str:
-        """Where clients reach it, the same through a restart; known once started."""
+        """The client URL. It is known after `start` and survives restarts."""
 
     @property
     def pid(self) -> int | None:
-        """None for a container, which ends with this program by other means."""
+        """The process id; None for a container, which is cleaned up by other means."""
 
     async def start(self) -> None: ...
 
@@ -72,23 +72,23 @@ class Server(Protocol):
 
 
 def server_processes(folder: Path, count: int) -> Sequence[Server]:
-    """nats-servers of this machine, one or a cluster."""
+    """Return one local nats-server, or a cluster of `count`."""
     return [NatsServer(folder / "nats")] if count == 1 else NatsCluster(folder, size=count).servers
 
 
 class ChaosCluster(LocalCluster):
-    """Nodes, two coordinators and nats-servers: the own process, or those given.
+    """Nodes and two coordinators on the given nats-servers.
 
-    With `links` every node reaches the bus through a `Link` of its own; only with one nats-server, because several tell
-    their clients each other's addresses.
+    With `links` every node connects through its own `Link`. That requires a single server, because clustered servers
+    advertise their direct addresses to clients.
     """
 
     def __init__(
-        self, folder: Path, *, servers: Sequence[Server] = (), links: bool = False, nodes: int = 3,
+        self, folder: Path, *, servers: Sequence[Server], links: bool = False, nodes: int = 3,
         shards: int = 1, groups: int = 1, knobs: Mapping[str, float] | None = None,
     ) -> None:  # fmt: skip
         super().__init__(folder, nodes=nodes, connection=ConnectOptions(), knobs=knobs)
-        self._servers = servers or server_processes(folder, 1)
+        self._servers = servers
         assert len(self._servers) == 1 or not links
         self._has_links = links
         self._shards, self._groups = shards, groups
@@ -96,10 +96,9 @@ class ChaosCluster(LocalCluster):
         self.links: dict[str, Link] = {}
         self.events = MapEvents()
 
-    # ---- life ----
+    # ---- start and stop ----
 
     async def start(self) -> None:
-        """As `LocalCluster.start`."""
         await super().start()
         try:
             self.children[COORDINATORS[1]] = self._child(COORDINATORS[1])
@@ -127,7 +126,7 @@ class ChaosCluster(LocalCluster):
         bus = NatsBus(self.connection)
         await bus.open()
         try:
-            store = bus.map_store(Subjects(self.connection.root).bucket, _ASK_S)
+            store = bus.map_store(Subjects(self.connection.root).bucket, _REQUEST_TIMEOUT_S)
             await store.prepare()
             map = _first_map(self._shards, self._groups, self.node_ids[0])
             stored = await store.cas(0, "map", 0, to_document(map))
@@ -142,7 +141,7 @@ class ChaosCluster(LocalCluster):
             self._guard.watch(server.pid)
 
     def _child(self, id: str) -> Child:
-        """It takes the connection that is set while it is made: its own link, if it has one."""
+        """Create a process that connects through its link, if it has one."""
         direct = self.connection
         if id in self.links:
             self._connection = replace(direct, servers=(self.links[id].url,))
@@ -159,15 +158,14 @@ class ChaosCluster(LocalCluster):
         await asyncio.gather(*(link.stop() for link in self.links.values()))
         await asyncio.gather(*(server.stop() for server in self._servers))
 
-    # ---- harm ----
+    # ---- faults ----
 
     async def wipe(self, id: str) -> None:
-        """Take the disk of a node that does not run."""
+        """Delete the data directory of a stopped node."""
         assert not self.children[id].is_running
         await asyncio.to_thread(shutil.rmtree, self.folder / id)
 
     async def kill_server(self, name: str) -> None:
-        """End a nats-server as a crash would."""
         server = self._server(name)
         pid = server.pid
         await server.kill()
@@ -187,49 +185,49 @@ class ChaosCluster(LocalCluster):
         return [server.name for server in self._servers]
 
     async def primary(self, db: Client) -> str:
-        """Of the first shard."""
+        """Return the primary of the first shard."""
         return str((await db.map())["shards"][0]["primary"])
 
     async def active_coordinator(self) -> str:
-        """Raises ClusterError when none has become active in time."""
-        store = self._bus.map_store(Subjects(self.connection.root).bucket, _ASK_S)
+        """Return the holder of the lease. Raises ClusterError on timeout."""
+        store = self._bus.map_store(Subjects(self.connection.root).bucket, _REQUEST_TIMEOUT_S)
 
         async def holder() -> Any:
             return ((await store.get(0, "leader")).document or {}).get("holder")
 
-        return await _one_of(COORDINATORS, holder, "no coordinator has become active")
+        return await _one_of(COORDINATORS, holder, "no coordinator became active")
 
     async def jetstream_leader(self) -> str:
-        """The nats-server that leads the stream of the map. Raises ClusterError when there is none in time."""
+        """Return the server that leads the map's stream. Raises ClusterError on timeout."""
         subject = f"$JS.API.STREAM.INFO.KV_{Subjects(self.connection.root).bucket}"
 
         async def leader() -> Any:
             with suppress(BusError):
-                info = json.loads(await self._bus.request(subject, b"", _ASK_S))
+                info = json.loads(await self._bus.request(subject, b"", _REQUEST_TIMEOUT_S))
                 return info.get("cluster", {}).get("leader")
             return None
 
-        return await _one_of(self.server_names, leader, "JetStream has no leader for the map")
+        return await _one_of(self.server_names, leader, "JetStream elected no leader for the map")
 
-    # ---- how it is ----
+    # ---- health ----
 
-    async def wait_whole(self, db: Client, deadline_s: float) -> None:
-        """Return when the map has every node up, every group complete and served, and nothing on its way.
+    async def wait_whole(self, db: Client) -> None:
+        """Wait until all nodes are up, all groups are complete and active, and no move is in progress.
 
-        Raises ClusterError with what is missing, and with the processes that have ended, when that takes too long.
+        Raises ClusterError on timeout, naming the remaining problems and the processes that have exited.
         """
-        lacks = "the map cannot be read"
+        problems = "the map cannot be read"
         try:
-            async with asyncio.timeout(deadline_s):
-                while lacks:
-                    lacks = await self._lacks(db)
+            async with asyncio.timeout(WHOLE_DEADLINE_S):
+                while problems:
+                    problems = await self._problems(db)
                     await asyncio.sleep(_POLL_S)
         except TimeoutError:
-            reasons = "; ".join([lacks, *self.obituaries().values()])
-            raise ClusterError(f"not whole {deadline_s:.0f} s after healing: {reasons}") from None
+            reasons = "; ".join([problems, *self.obituaries().values()])
+            raise ClusterError(f"not healthy after {WHOLE_DEADLINE_S:.0f} s: {reasons}") from None
 
-    async def _lacks(self, db: Client) -> str:
-        """What the map lacks now; empty when nothing."""
+    async def _problems(self, db: Client) -> str:
+        """Describe the problems that the map shows; "" if there are none."""
         try:
             map = await db.map()
         except BusKVError as error:
@@ -249,7 +247,7 @@ class ChaosCluster(LocalCluster):
 
 
 async def order(db: Client, verb: str, fields: dict[str, Any]) -> None:
-    """Have a coordinator do it, once there is an active one, and once a node that has returned may lead."""
+    """Send an admin request. Retry while no coordinator is active or a restarted node cannot lead yet."""
     end_ns = monotonic_ns() + int(_ORDER_DEADLINE_S * 1e9)
     while True:
         try:
@@ -257,23 +255,29 @@ async def order(db: Client, verb: str, fields: dict[str, Any]) -> None:
             return
         except BusKVError as error:
             if not error.retriable or monotonic_ns() > end_ns:
-                raise ClusterError(f"{verb} {fields} was not done: {error}") from None
+                raise ClusterError(f"{verb} {fields} failed: {error}") from None
 
 
-async def _one_of(names: Sequence[str], ask: Callable[[], Awaitable[Any]], failure: str) -> str:
-    """Ask until the answer is one of these names. Raises ClusterError when that takes too long."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_LEADER_DEADLINE_S):
-            while True:
-                answer = await ask()
-                if answer in names:
-                    return str(answer)
-                await asyncio.sleep(_POLL_S)
-    raise ClusterError(failure)
+async def _one_of(names: Sequence[str], query: Callable[[], Awaitable[Any]], failure: str) -> str:
+    """Poll until `query` returns one of `names`."""
+    async with in_time(failure, _LEADER_DEADLINE_S):
+        while (name := await query()) not in names:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+    return str(name)
+
+
+@asynccontextmanager
+async def in_time(failure: str, deadline_s: float = WHOLE_DEADLINE_S) -> AsyncIterator[None]:
+    """Raise ClusterError if the block takes too long."""
+    try:
+        async with asyncio.timeout(deadline_s):
+            yield
+    except TimeoutError:
+        raise ClusterError(f"{failure} within {deadline_s:.0f} s") from None
 
 
 def _first_map(count: int, group_count: int, node: str) -> ShardMap:
-    """A map of `count` shards in groups that no node has opened yet; `node` is their first choice as primary."""
+    """Return a map of `count` shards in unopened groups, with `node` as the preferred primary."""
     bounds = [b"", *(hot_key(i) for i in range(1, count)), None]
     members = (Member(node, ""),)
     groups = {

@@ -1,17 +1,18 @@
-"""Whether transactions were strictly serializable, from what their clients saw (after Elle, Kingsbury and Alvaro 2020).
+"""Checks that transactions are strictly serializable, after Elle (Kingsbury and Alvaro, 2020).
 
-Transactions read whole lists and append elements, each of them once. So the longest list that was read of a key tells
-the order of its appends, and every read tells which of them came before it. Together with real time this makes a graph
-of transactions, and there is an order of all of them exactly if it has no cycle.
+Transactions read whole lists and append unique elements. The longest list read from a key therefore gives the order
+of its appends, and every read shows which appends preceded it. These dependencies and real time form a graph. A
+serial order exists if and only if the graph has no cycle.
 """
 
 from __future__ import annotations
 
+import json
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from bus_kv.chaos.history import Outcome
 
@@ -20,26 +21,26 @@ if TYPE_CHECKING:
 
 Elements: TypeAlias = tuple[str, ...]
 _CYCLES_COMPARED = 50
-"""The shortest of so many is shown."""
+"""Number of cycles from which the shortest is reported."""
 
 
 @dataclass(slots=True)
 class Transaction:
-    """`invoked_ns` and `returned_ns` are of one clock. One of unknown outcome happened if its appends are read."""
+    """One transaction as its client saw it. With an unknown outcome it counts as committed if its appends are read."""
 
     name: str
     invoked_ns: int
     returned_ns: int | None = None
     outcome: Outcome = Outcome.UNKNOWN
     reads: dict[bytes, Elements] = field(default_factory=dict)
-    """What the lists had before its own appends."""
+    """The lists as read before the transaction's own appends."""
     appends: list[tuple[bytes, str]] = field(default_factory=list)
     total: int | None = None
-    """Of all accounts, if it has read them. Transfers keep it at 0."""
+    """Sum of all accounts, if the transaction read them all. Transfers keep it at 0."""
 
 
 def check_transactions(history: Sequence[Transaction]) -> list[str]:
-    """What is wrong, a line each. The history ends with a read of every list, after all else has returned."""
+    """Return one line per violation. The history must end with a read of all lists after every other call returned."""
     wrong = [
         f"bank: {t.name} has read accounts with a total of {t.total}, not 0"
         for t in history
@@ -50,7 +51,7 @@ def check_transactions(history: Sequence[Transaction]) -> list[str]:
 
 
 class _Lists:
-    """What the lists tell of the transactions, which are known by their places in the history."""
+    """The dependencies that the lists reveal. Transactions are identified by their index in the history."""
 
     def __init__(self, history: Sequence[Transaction]) -> None:
         self._history = history
@@ -67,9 +68,9 @@ class _Lists:
             if txn.outcome is Outcome.DONE or not self._seen.isdisjoint(txn.appends)
             for key, read in txn.reads.items()
         ]
-        """Of all that happened."""
+        """(transaction, key, list) for each read of a committed transaction."""
 
-    # ---- what is wrong with one list ----
+    # ---- anomalies within one list ----
 
     def check(self) -> Iterator[str]:
         for key, order in sorted(self._orders.items()):
@@ -80,12 +81,12 @@ class _Lists:
         for i, key, read in self._reads:
             order = self._orders.get(key, ())
             if order[: len(read)] != read:
-                place = next(n for n, e in enumerate(read) if order[n : n + 1] != (e,))
+                index = next(n for n, e in enumerate(read) if order[n : n + 1] != (e,))
                 yield (
-                    f"two orders: {self._name(i)} has read {read[place]} at place {place} of "
-                    f"{key.decode()}, others {(*order, None)[place]}"
+                    f"two orders: {self._name(i)} has read {read[index]} at index {index} of "
+                    f"{key.decode()}, others {(*order, None)[index]}"
                 )
-            elif read and self._is_amid(key, read[-1]):
+            elif read and self._is_intermediate(key, read[-1]):
                 yield f"intermediate read: {self._name(i)} has read {read[-1]} as the end of {key.decode()}"
 
     def _check_order(self, key: bytes, order: Elements) -> Iterator[str]:
@@ -98,8 +99,8 @@ class _Lists:
             elif self._history[writer].outcome is Outcome.REFUSED:
                 yield f"aborted read: {key.decode()} has {element} of {self._name(writer)}"
 
-    def _is_amid(self, key: bytes, element: str) -> bool:
-        """Whether the same transaction has appended more behind it."""
+    def _is_intermediate(self, key: bytes, element: str) -> bool:
+        """Return whether the element's transaction appended another element after it."""
         writer = self._writers.get((key, element))
         appends = [] if writer is None else self._history[writer].appends
         return [e for k, e in appends if k == key][-1:] not in ([], [element])
@@ -107,14 +108,14 @@ class _Lists:
     def _name(self, i: int) -> str:
         return self._history[i].name
 
-    # ---- what all of them tell together ----
+    # ---- dependencies between transactions ----
 
     def edges(self) -> Iterator[_Edge]:
         for key, order in self._orders.items():
             writers = [self._writers[key, element] for element in order]
             for (one, other), element in zip(pairwise(writers), order[1:], strict=True):
                 if one != other:
-                    yield _Edge(one, other, _BEHIND, key, element)
+                    yield _Edge(one, other, _AFTER, key, element)
         for i, key, read in self._reads:
             order, count = self._orders.get(key, ()), len(read)
             if read:
@@ -124,14 +125,14 @@ class _Lists:
                 yield _Edge(i, missed, _MISSED, key, order[count])
 
 
-_BEHIND = "{b} has appended {element} to {key} behind {a}"
+_AFTER = "{b} has appended {element} to {key} after {a}"
 _READ = "{b} has read {element} of {a} in {key}"
 _MISSED = "{a} has read {key} without {element} of {b}"
 _EARLIER = "{a} had returned before {b} was invoked"
 
 
 class _Edge(NamedTuple):
-    """Why one transaction was before another one."""
+    """A reason why one transaction precedes another."""
 
     before: int
     after: int
@@ -141,8 +142,10 @@ class _Edge(NamedTuple):
 
 
 def _real_time(history: Sequence[Transaction]) -> Iterator[_Edge]:
-    """What had returned before something was invoked was before it. Moments, less than 0, stand between them, so that
-    there are not as many edges as pairs."""
+    """Yield edges from each transaction to those invoked after it returned.
+
+    The edges pass through a chain of moments (negative numbers), so their number is linear, not quadratic.
+    """
     invoked = [(t.invoked_ns, 0, i) for i, t in enumerate(history)]
     returned = [
         (t.returned_ns, 1, i) for i, t in enumerate(history)
@@ -166,7 +169,7 @@ def _find_cycle(history: Sequence[Transaction], edges: Iterator[_Edge]) -> Itera
         TopologicalSorter(graph).prepare()
     except CycleError as error:
         nodes = [node for node in error.args[1] if node >= 0][:_CYCLES_COMPARED]
-        cycle = min((_way_back(graph, node) for node in sorted(nodes)), key=len)
+        cycle = min((_shortest_cycle(graph, node) for node in sorted(nodes)), key=len)
         yield f"no order of transactions: {'; '.join(_explain(history, cycle))}"
 
 
@@ -179,8 +182,8 @@ def _explain(history: Sequence[Transaction], cycle: Sequence[_Edge]) -> Iterator
             before = edge.after
 
 
-def _way_back(graph: dict[int, dict[int, _Edge]], start: int) -> list[_Edge]:
-    """The shortest cycle through a node that is in one."""
+def _shortest_cycle(graph: dict[int, dict[int, _Edge]], start: int) -> list[_Edge]:
+    """Return the shortest cycle through `start`, which must lie on one."""
     came: dict[int, _Edge] = {}
     nodes = deque([start])
     while start not in came:
@@ -193,3 +196,42 @@ def _way_back(graph: dict[int, dict[int, _Edge]], start: int) -> list[_Edge]:
     while cycle[0].before != start:
         cycle.insert(0, came[cycle[0].before])
     return cycle
+
+
+# ---- export for other checkers ----
+
+_TYPES = {Outcome.DONE: "ok", Outcome.REFUSED: "fail", Outcome.UNKNOWN: "info"}
+
+
+def elle_lines(history: Sequence[Transaction]) -> Iterator[str]:
+    """Yield the history as JSON lines for Jepsen's Elle and for adya.
+
+    In that format a process runs one transaction at a time, and is not reused after an unknown outcome.
+    """
+    events: list[tuple[int, int, Transaction]] = []
+    for txn in history:
+        if txn.reads or txn.appends:
+            events.append((txn.invoked_ns, 1, txn))
+            if txn.outcome is not Outcome.UNKNOWN:
+                events.append((txn.returned_ns or txn.invoked_ns, 2, txn))
+    free: list[int] = []
+    processes: dict[int, int] = {}
+    for at_ns, phase, txn in sorted(events, key=lambda event: event[:2]):
+        if phase == 1:
+            process = processes[id(txn)] = free.pop() if free else len(processes)
+        else:
+            process = processes[id(txn)]
+            free.append(process)
+        kind = "invoke" if phase == 1 else _TYPES[txn.outcome]
+        value = _value(txn, is_read=kind == "ok")
+        event = {"type": kind, "process": process, "time": at_ns, "value": value}
+        yield json.dumps(event) + "\n"
+
+
+def _value(txn: Transaction, *, is_read: bool) -> list[Any]:
+    """Return the transaction's operations in Elle's format, reads first."""
+    reads = [
+        ["r", key.decode(), [*map(int, read)] if is_read else None]
+        for key, read in txn.reads.items()
+    ]
+    return [*reads, *[["append", key.decode(), int(element)] for key, element in txn.appends]]

@@ -1,8 +1,9 @@
-"""The faults of `bus-kv chaos`. Each chooses its targets and lasts as long as its context."""
+"""The faults of `bus-kv chaos`. A fault is a function that chooses targets, and a context manager that injects it."""
 
 from __future__ import annotations
 
 import asyncio
+import random
 import shutil
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -10,14 +11,12 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import bus_kv
-from bus_kv.chaos.cluster import COORDINATORS, WHOLE_DEADLINE_S, ChaosCluster, order
-from bus_kv.chaos.moves import any_victims, killed_in_hand_over, killed_while_reshaping
-from bus_kv.client.changes import move
+from bus_kv.chaos.cluster import COORDINATORS, ChaosCluster, in_time, order
+from bus_kv.client.admin import drained, move
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import ClusterError
 
 if TYPE_CHECKING:
-    import random
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
     from contextlib import AbstractAsyncContextManager
 
@@ -32,7 +31,14 @@ SLOW_FSYNC_MS = 100
 _ATTACH_DEADLINE_S = 5.0
 _ALONE_S = 0.5
 _SPLITTING_S, _MERGING_S, _MOVING_S = 0.02, 0.005, 0.2
-"""About half of the time that each takes."""
+"""Delays between an admin request and the kill: about half of the operation's duration."""
+SHARDS_MIN = 8
+_CALM_MOVES = 2
+_NODES_MAX = 4
+"""Maximum size of the cluster between two strikes of `reshape`."""
+_HANDING_OVER_S = 0.06
+"""Typical duration of a hand-over."""
+_PAUSE_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,19 +47,19 @@ class Fault:
     choose: Choose
     act: Act
     links: bool = False
-    """Needs a link before every node."""
+    """Whether every node needs a link that can be cut."""
     servers: int = 1
     nodes: int = 3
     moves_shards: bool = False
-    """Some move before each strike, too, to tell how long their keys wait."""
+    """Whether the fault moves shards. Some then also move before each strike, to measure undisturbed hand-overs."""
     groups: int = 1
-    """At least; 0: their number follows that of the nodes."""
-    outlasted: bool = True
-    """Writes can be accepted again while it lasts."""
+    """Minimum number of groups; 0: the number follows the number of nodes."""
+    is_tolerated: bool = True
+    """Whether the cluster accepts writes again while the fault lasts."""
     may_be_short: bool = False
-    """Some strikes may end before the cluster detects them."""
+    """Whether some strikes end before the cluster detects them."""
     program: str = ""
-    """A program that it needs."""
+    """External program that the fault needs."""
 
     @property
     def is_possible(self) -> bool:
@@ -100,11 +106,11 @@ async def _all(cluster: ChaosCluster, _: Client, __: random.Random) -> list[str]
 
 
 def _crowded(choose: Choose) -> Choose:
-    """The same targets, after one node has come to lead all groups, and another one has no replica."""
+    """Unbalance the cluster before `choose` runs: one node leads all groups, and another has no replicas."""
 
     async def crowd(cluster: ChaosCluster, db: Client, rng: random.Random) -> list[str]:
         await order(db, "config", {"auto_balance": False})
-        await cluster.wait_whole(db, WHOLE_DEADLINE_S)
+        await cluster.wait_whole(db)
         leader = await cluster.primary(db)
         empty = next(node for node in cluster.node_ids if node != leader)
         for group in (await db.map())["groups"]:
@@ -137,8 +143,10 @@ async def _killed(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None
 
 @asynccontextmanager
 async def _killed_in_turn(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
-    """The primary dies last, after a while without a majority: what it alone has must not have been acknowledged. No
-    coordinator has it go on alone meanwhile."""
+    """Kill the backups, and later the primary. In between, the primary must not acknowledge any write.
+
+    The coordinators are paused so that they cannot shrink the group to the primary alone.
+    """
     primary, *backups = names
     for coordinator in COORDINATORS:
         cluster.pause(coordinator)
@@ -160,7 +168,7 @@ async def _wiped(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]
 
 
 def _killed_while(change: Change, after_s: float) -> Act:
-    """An operator has ordered a change when the processes die: those that come after finish it, or undo it."""
+    """Kill the targets during a change. Their successors have to finish it or undo it."""
 
     @asynccontextmanager
     async def act(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
@@ -175,32 +183,32 @@ def _killed_while(change: Change, after_s: float) -> Act:
 
 
 async def _try(db: Client, verb: str, fields: dict[str, str]) -> None:
-    """Unless it cannot be, or takes too long: then it comes later."""
+    """Send an admin request and ignore a refusal or a timeout."""
     with suppress(BusKVError):
         await db.admin(verb, fields)
 
 
 async def _split(db: Client) -> AsyncIterator[Order]:
-    """Every shard in the middle."""
+    """Split every shard in the middle."""
     for shard in (await db.map())["shards"]:
         yield "split", {"shard": shard["id"]}
 
 
 async def _merge(db: Client) -> AsyncIterator[Order]:
-    """The shards of each group into one. If each has only one, these are split first."""
+    """Merge the shards of each group into one. If each group has only one, split them first."""
     map = await db.map()
     if len(map["shards"]) == len(map["groups"]):
         async for verb, fields in _split(db):
             await _try(db, verb, fields)
         map = await db.map()
-    # From the right, so that the left one of each pair is still there.
+    # Merge from the right, so that the left shard of each pair still exists.
     for right, left in pairwise(reversed(map["shards"])):
         if left["group"] == right["group"]:
             yield "merge", {"left": left["id"], "right": right["id"]}
 
 
 async def _move(db: Client) -> AsyncIterator[Order]:
-    """The primary of every group, to a node that has no replica of it."""
+    """Move the primary of every group to a node without a replica of that group."""
     map = await db.map()
     for group in map["groups"]:
         for node in map["nodes"]:
@@ -211,7 +219,7 @@ async def _move(db: Client) -> AsyncIterator[Order]:
 
 @asynccontextmanager
 async def _killed_while_draining(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
-    """All replicas of a node are to leave it when the processes die. It may have some again in the end."""
+    """Kill the targets while a node is being drained. Undrain the node afterwards."""
     async with bus_kv.connect(options=cluster.connection) as db:
         node = {"node": await cluster.primary(db)}
         await order(db, "drain", node)
@@ -223,7 +231,6 @@ async def _killed_while_draining(cluster: ChaosCluster, names: list[str]) -> Asy
 
 @asynccontextmanager
 async def _killed_while_rebalancing(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
-    """Replicas and primaries spread when the processes die."""
     async with bus_kv.connect(options=cluster.connection) as db:
         await order(db, "rebalance", {})
         await asyncio.sleep(_MOVING_S)
@@ -262,7 +269,7 @@ async def _without_servers(cluster: ChaosCluster, names: list[str]) -> AsyncIter
 
 @asynccontextmanager
 async def _slow_disk(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
-    """strace holds back the return of every fsync of the process: the real program on a disk that takes its time."""
+    """Delay the return of every fsync of the process with strace."""
     (name,) = names
     delay = f"inject=fdatasync,fsync:delay_exit={SLOW_FSYNC_MS * 1000}"
     tracer = await asyncio.create_subprocess_exec(
@@ -283,6 +290,84 @@ async def _slow_disk(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[N
             await tracer.wait()
 
 
+# ---- moves of shards between groups ----
+
+
+async def move_calmly(db: Client, rng: random.Random) -> None:
+    """Move shards while no fault is active."""
+    await asyncio.sleep(_PAUSE_S)
+    async with in_time("a shard did not reach its group"):
+        for _ in range(_CALM_MOVES):
+            await _move_any(db, rng)
+            await asyncio.sleep(_PAUSE_S)
+
+
+async def _any_victims(cluster: ChaosCluster, db: Client, rng: random.Random) -> list[str]:
+    """Choose a node, the active coordinator, or both."""
+    node = rng.choice(rng.choice((await db.map())["groups"])["members"])
+    primary, coordinator = await cluster.primary(db), await cluster.active_coordinator()
+    return rng.choice([[node], [primary], [coordinator], [primary, coordinator]])
+
+
+async def _move_any(db: Client, rng: random.Random) -> None:
+    """Move a random shard to another or a new group. The move may fail if the balancer moves the same shard."""
+    with suppress(BusKVError):
+        map = await db.map()
+        shard = rng.choice(map["shards"])
+        others = [group["id"] for group in map["groups"] if group["id"] != shard["group"]]
+        await db.move_shard(shard["id"], rng.choice(others or [f"new{map['map_version']}"]))
+
+
+async def _keep_moving(db: Client, rng: random.Random) -> None:
+    while True:
+        await _move_any(db, rng)
+        await asyncio.sleep(_PAUSE_S)
+
+
+@asynccontextmanager
+async def _killed_in_hand_over(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    """Move shards continuously, and kill the targets during a hand-over."""
+    async with bus_kv.connect(options=cluster.connection) as db:
+        rng = random.Random((await db.map())["map_version"])
+        moving = asyncio.create_task(_keep_moving(db, rng))
+        try:
+            async with in_time("no hand-over began"):
+                await cluster.events.next_hand_over()
+            await asyncio.sleep(rng.uniform(0, _HANDING_OVER_S))
+            async with _killed(cluster, names):
+                yield
+        finally:
+            moving.cancel()
+            await asyncio.wait([moving])
+
+
+@asynccontextmanager
+async def _killed_while_reshaping(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
+    """Kill the targets during a hand-over while a new node joins and the oldest node is drained.
+
+    The oldest node is removed only once the cluster has grown beyond `_NODES_MAX`.
+    """
+    async with bus_kv.connect(options=cluster.connection) as db:
+        oldest = cluster.node_ids[0]
+        await cluster.add_node()
+        await order(db, "rebalance", {})  # unpins manually moved shards
+        await order(db, "drain", {"node": oldest})
+        async with _killed_in_hand_over(cluster, names):
+            yield
+        if len(cluster.node_ids) <= _NODES_MAX:
+            await order(db, "undrain", {"node": oldest})
+            return
+        async with in_time(f"{oldest} was not drained"):
+            await drained(db, oldest)
+        # A process that is still starting would join again as a new node.
+        await cluster.kill(oldest)
+        await order(db, "remove_node", {"node": oldest})
+        cluster.node_ids.remove(oldest)
+
+
+# ---- the table of faults ----
+
+
 def _also_with_kills(name: str, act: Act, nodes: int = 3) -> Iterator[Fault]:
     yield Fault(name, _none, act, nodes=nodes)
     yield Fault(f"{name}-and-kill-primary", _primary, act, nodes=nodes)
@@ -296,7 +381,7 @@ FAULTS: dict[str, Fault] = {
         Fault("kill-backup", _backup, _killed),
         Fault("kill-coordinator", _coordinator, _killed),
         Fault("kill-primary-and-coordinator", _primary_and_coordinator, _killed),
-        Fault("kill-all", _all, _killed, outlasted=False),
+        Fault("kill-all", _all, _killed, is_tolerated=False),
         Fault("kill-in-turn", _primary_first, _killed_in_turn),
         *_also_with_kills("split", _killed_while(_split, _SPLITTING_S)),
         *_also_with_kills("merge", _killed_while(_merge, _MERGING_S)),
@@ -306,15 +391,15 @@ FAULTS: dict[str, Fault] = {
             replace(fault, choose=_crowded(fault.choose))
             for fault in _also_with_kills("rebalance", _killed_while_rebalancing, nodes=4)
         ),
-        Fault("hand-over", any_victims, killed_in_hand_over, moves_shards=True, groups=2),
-        Fault("reshape", any_victims, killed_while_reshaping, moves_shards=True, groups=0),
+        Fault("hand-over", _any_victims, _killed_in_hand_over, moves_shards=True, groups=2),
+        Fault("reshape", _any_victims, _killed_while_reshaping, moves_shards=True, groups=0),
         Fault("pause-primary", _primary, _paused, may_be_short=True),
         Fault("pause-backup", _backup, _paused, may_be_short=True),
         Fault("cut-primary", _primary, _cut(), links=True, may_be_short=True),
         Fault("cut-backup", _backup, _cut(), links=True, may_be_short=True),
         Fault("mute-primary", _primary, _cut(from_bus=False), links=True, may_be_short=True),
         Fault("deaf-primary", _primary, _cut(to_bus=False), links=True, may_be_short=True),
-        Fault("restart-nats", _servers, _without_servers, outlasted=False),
+        Fault("restart-nats", _servers, _without_servers, is_tolerated=False),
         Fault("lose-jetstream-leader", _leading_server, _without_servers, servers=3),
         Fault("wipe-disk", _node, _wiped),
         Fault("slow-disk", _node, _slow_disk, program="strace"),

@@ -1,4 +1,4 @@
-"""What the clients of `bus-kv chaos` saw, call by call, and what the cluster tells afterwards."""
+"""The input of the checker: the calls that clients recorded, and the operation log of the healed cluster."""
 
 from __future__ import annotations
 
@@ -11,12 +11,8 @@ from bus_kv.protocol.batch import shown_client
 if TYPE_CHECKING:
     from bus_kv.protocol.batch import Version
 
-LEVELS_THAT_LAST = ("quorum", "all")
-"""A write that was acknowledged so is never lost."""
-
-
-GIVEN_UP = "given up"
-"""In the place of a failure's code: nobody has waited for the answer."""
+Identity = tuple[str, int | bytes]
+"""A request id, and the index or the key of one operation in that request."""
 
 
 def hot_key(number: int) -> bytes:
@@ -24,7 +20,7 @@ def hot_key(number: int) -> bytes:
 
 
 def group_of(shard: int, shards: int, groups: int) -> int:
-    """The place of a shard's group, by that of the shard. Neighbours share a group, so that they can be merged."""
+    """Return the index of a shard's group. Neighbours share a group, so that they can be merged."""
     return shard * groups // shards
 
 
@@ -32,24 +28,23 @@ class Kind(StrEnum):
     GET = "get"
     PUT = "put"
     DELETE = "delete"
+    TOUCH = "touch"
+    INCR = "incr"
 
 
 class Outcome(StrEnum):
     DONE = "done"
     UNMET = "unmet"
-    """Refused because the key was not as the condition says: that is an answer about the data."""
+    """Refused because its condition was false. The reply is an observation of the key."""
     REFUSED = "refused"
-    """Definite: it was not applied and never will be."""
+    """Not applied, now or later."""
     UNKNOWN = "unknown"
-    """It may have been applied, or may yet be."""
+    """Possibly applied, now or later."""
 
 
 @dataclass(slots=True)
 class Call:
-    """One call; `invoked_ns` and `returned_ns` are of one monotonic clock.
-
-    `value` is what a put writes; no two puts write the same. `version`, `found` and `read` (the value) are the answer.
-    """
+    """One operation and its reply. All times of a history come from one monotonic clock."""
 
     client: str
     kind: Kind
@@ -57,6 +52,7 @@ class Call:
     invoked_ns: int
     level: str = "quorum"
     value: bytes | None = None
+    """Value of a put, unique in the history."""
     if_absent: bool = False
     if_version: Version | None = None
     returned_ns: int | None = None
@@ -64,26 +60,34 @@ class Call:
     version: Version | None = None
     found: bool | None = None
     read: bytes | None = None
+    """Value in the reply."""
     code: str | None = None
     shard: int = 0
-    """The place of the key's shard among those that the cluster began with."""
+    """Index of the key's shard in the initial map."""
     state: tuple[int, int, int] | None = None
-    """(epoch, seq, age_ms) that a get at ONE was answered from."""
+    """(epoch, seq, age_ms) of the replica that served a get at ONE."""
     number: int | None = None
-    """Of the request_id, where the client has chosen that itself."""
+    """Number in the request_id, if the caller chose one."""
     is_atomic: bool = False
-    """Part of an atomic batch, so it may have been refused because of another operation."""
+    is_remote: bool = False
+    """Whether this is a committed put outside its transaction's home group. Only the log has its version."""
     prefix: bytes | None = None
-    """Part of a delete_prefix: what that does to this key."""
+    """Prefix of a delete_prefix, which is recorded as one delete per matching key."""
     deleted: int | None = None
-    """How many keys the delete_prefix has deleted; which ones, only the log tells."""
-    otherwise: str | None = None
-    """What a copy of the request was answered and must not be: not what the first was, or that the request is wrong."""
+    """Count in the reply to a delete_prefix."""
+    bad_reply: str | None = None
+    """A reply that contradicts the first one, or that reports a malformed request or an internal error."""
 
     @property
-    def request_id(self) -> str | None:
-        """As the operation log shows it."""
-        return None if self.number is None else f"{shown_client(self.client)}:{self.number}"
+    def identity(self) -> Identity | None:
+        if self.number is None:
+            return None
+        return f"{shown_client(self.client)}:{self.number}", self.key
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether C11 covers the call. It does not cover plain clients."""
+        return self.number is None
 
     @property
     def is_write(self) -> bool:
@@ -97,46 +101,56 @@ class Call:
     def __str__(self) -> str:
         condition = " if absent" if self.if_absent else ""
         condition += f" if at {self.if_version}" if self.if_version else ""
-        condition += f" by prefix {_text(self.prefix)}" if self.prefix else ""
-        wrote = "" if self.value is None else f" {_text(self.value)}"
-        answer = "" if self.read is None else f" {_text(self.read)}"
+        condition += f" by prefix {printable(self.prefix)}" if self.prefix else ""
+        wrote = "" if self.value is None else f" {printable(self.value)}"
+        read = "" if self.read is None else f" {printable(self.read)}"
         version = "" if self.version is None else f" at {self.version}"
         returned = "-" if self.returned_ns is None else f"{self.returned_ns / 1e6:.3f}"
         return (
-            f"{self.client} {self.kind} {_text(self.key)}{wrote}{condition} ({self.level}) → "
-            f"{self.code or self.outcome}{answer}{version} [{self.invoked_ns / 1e6:.3f}, {returned} ms]"
+            f"{self.client} {self.kind} {printable(self.key)}{wrote}{condition} ({self.level}) → "
+            f"{self.code or self.outcome}{read}{version} [{self.invoked_ns / 1e6:.3f}, {returned} ms]"
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Without what is empty; keys and values are text, for they were made here."""
+        """Return the fields that are set. The load uses only text as keys and values."""
         fields = {n: v for n, v in asdict(self).items() if v is not None and v is not False}
         return {n: v.decode() if isinstance(v, bytes) else v for n, v in fields.items()}
 
 
-def _text(data: bytes) -> str:
+def printable(data: bytes) -> str:
     return data.decode(errors="backslashreplace")
 
 
 @dataclass(frozen=True, slots=True)
 class Logged:
-    """One row of the cluster's operation log; `value` None is a delete."""
+    """One operation in the log."""
 
     version: Version
     kind: str
     key: bytes
     value: bytes | None
-    client: str | None
-    request_id: str | None
+    """Value of the key after the operation; None if the key is absent."""
+    client: str | None = None
+    identity: Identity | None = None
+    effective_ns: int | None = None
+    """Time at which an expiry or a loss took effect. Only the simulator knows it."""
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether a call caused the operation. A "loss" is the deletion of the key's shard."""
+        return self.kind not in ("expire", "loss")
+
+    def __str__(self) -> str:
+        return f"[{self.kind} {printable(self.key)} = {self.value!r} at {self.version}]"
 
 
 @dataclass
 class Evidence:
-    """What the cluster tells when everything is healed: its operation log in order, every key as it is read, the
-    histories of some keys, and the sum of every member's copy."""
+    """The data that `bus-kv chaos` reads from the healed cluster."""
 
     log: list[Logged] = field(default_factory=list)
     final: dict[bytes, tuple[Version | None, bytes | None]] = field(default_factory=dict)
     histories: dict[bytes, list[tuple[Version, bytes | None]]] = field(default_factory=dict)
     """Key → (version, value) of every write, oldest first."""
-    copies: dict[str, tuple[Any, ...]] = field(default_factory=dict)
-    """Node → (operations, sum of their hashes) of its operation log, told while it was primary."""
+    replicas: dict[str, tuple[Any, ...]] = field(default_factory=dict)
+    """Node → (operations, sum of their hashes) of its operation log, read while it was primary."""

@@ -1,7 +1,7 @@
-"""A TCP proxy between one process and the bus, whose two directions can be cut, each alone.
+"""A TCP proxy between one process and the bus. Each direction can be cut separately.
 
-A cut link loses no bytes and closes nothing: it stands still, as TCP does while packets are lost, and when it is mended
-what was on its way arrives late. So old messages reach a cluster that has gone on without their sender.
+A cut link loses no bytes and stays open. It stalls, like TCP during packet loss, and delivers the held data when it
+is mended. Old messages then reach a cluster that has moved on without their sender.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _CONNECT_DEADLINE_S = 2.0
 
 
 class Link:
-    """Forwards connections to `host:port`. `start` it before its `url` is used."""
+    """Forwards connections to `host:port`. Call `start` before using `url`."""
 
     def __init__(self, host: str, port: int) -> None:
         self._target = host, port
@@ -39,7 +39,7 @@ class Link:
         await asyncio.gather(*self._pumps, return_exceptions=True)
 
     def cut(self, *, to_bus: bool = True, from_bus: bool = True) -> None:
-        """Hold up the messages that the process sends, those that it receives, or both."""
+        """Stall the messages that the process sends, those that it receives, or both."""
         if to_bus:
             self._to_bus.clear()
         if from_bus:
@@ -67,7 +67,7 @@ class Link:
     async def _pump(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_open: asyncio.Event
     ) -> None:
-        """Until one side closes, and then the other is closed too; but a cut hides that as well."""
+        """Copy bytes until the reader closes, then close the writer. A cut delays the close as well."""
         with suppress(OSError):
             while piece := await reader.read(_PIECE_BYTES):
                 await is_open.wait()

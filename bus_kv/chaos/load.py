@@ -1,4 +1,4 @@
-"""The clients of `bus-kv chaos`: they write and read a few hot keys and record every answer."""
+"""The clients of `bus-kv chaos`. They write and read a few hot keys and record every reply."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import bus_kv
 from bus_kv.chaos.cluster import FAILURES
-from bus_kv.chaos.history import GIVEN_UP, Call, Kind, Outcome, group_of, hot_key
+from bus_kv.chaos.history import Call, Kind, Outcome, group_of, hot_key
 from bus_kv.chaos.plain import PlainClient
 from bus_kv.errors import BusKVError, ConsistencyNotMet, PreconditionFailed
 from bus_kv.protocol.batch import LEFT_OUT
@@ -25,68 +25,64 @@ if TYPE_CHECKING:
     from bus_kv.runtime.connection import ConnectOptions
 
     Choose = Callable[[random.Random, str], list[Call]]
-    """The next request of a worker, which may write this value, and any that begins with it."""
+    """Returns the calls of a worker's next request. The string is a unique prefix for the values."""
     Do = Callable[[random.Random, list[Call]], Awaitable[None]]
-    Beside = Callable[[ConnectOptions, asyncio.Event], Coroutine[None, None, None]]
-    """More load, until the event is set."""
+    ExtraLoad = Callable[[ConnectOptions, asyncio.Event], Coroutine[None, None, None]]
+    """Runs additional load until the event is set."""
 
 CLIENTS = 4
 PLAIN_CLIENTS = 2
-"""Of these, the clients without a shard map (plain.py)."""
+"""Default number of clients that use plain NATS requests (plain.py)."""
 WORKERS_EACH = 22
-"""The minimum; with more shards there are more, so that every shard has a writer of its own."""
+"""Minimum number of workers per client. It grows so that every shard has a dedicated writer."""
 ALL_WORKERS_EACH = 2
-"""Workers that write at ALL: while a member is down, each of their writes runs into its timeout."""
+"""Additional workers per client that write at ALL. Their writes time out while a member is down."""
 _SHARES = {"get": 40, "put": 36, "put if version": 12, "put if absent": 4, "delete": 8}
-"""Of 100 calls."""
+"""Percentage of each kind of call."""
 _BATCH_SHARE, _PREFIX_SHARE = 0.12, 0.02
-"""Of the requests of a plain client."""
+"""Fractions of a plain client's requests that are a batch, and a delete_prefix."""
 _BATCH_KEYS_MAX = 5
 _SLOW_CALLS_PER_S = 480
-_GIVEN_UP_SHARE, _CLOSED_SHARE = 0.05, 0.002
-"""Of the puts of the Python client: nobody waits for the answer, or the client is closed meanwhile."""
-_GIVEN_UP_S_MAX = 0.3
+_CANCELLED_SHARE, _CLOSED_SHARE = 0.05, 0.002
+"""Fractions of the Python client's puts that are cancelled, and whose client is closed while they are in flight."""
+_CANCELLED_S_MAX = 0.3
 
 
 class Load:
-    """Workers that call until `stop`; `calls` is the history in the order of invocation."""
+    """The workers of all clients. `calls` is their history in order of invocation."""
 
     def __init__(
         self, keys: int, shards: int, seed: str, plain: int = PLAIN_CLIENTS,
-        beside: Sequence[Beside] = (), groups: int = 1,
+        extra: Sequence[ExtraLoad] = (), groups: int = 1,
     ) -> None:  # fmt: skip
         self.calls: list[Call] = []
         self.is_slow = False
-        """Whether workers pause between calls: there is always some load, but it should not outgrow its history."""
-        self._keys = [*map(hot_key, range(keys))]
-        self._shard_of = {key: min(i, shards - 1) for i, key in enumerate(self._keys)}
+        """Whether workers pause between calls, which keeps the history small during long waits."""
+        self.keys = [*map(hot_key, range(keys))]
+        self._shard_of = {key: min(i, shards - 1) for i, key in enumerate(self.keys)}
         self._keys_of: dict[int, list[bytes]] = {}
         for key, shard in self._shard_of.items():
             self._keys_of.setdefault(shard, []).append(key)
         self._group_of = {key: group_of(i, shards, groups) for key, i in self._shard_of.items()}
-        self._plain, self._beside = plain, beside
-        knowing = max(CLIENTS - plain, 1)
-        self._workers_each = max(WORKERS_EACH, -(-len(self._keys_of) // knowing))
+        self._plain, self._extra = plain, extra
+        python_clients = max(CLIENTS - plain, 1)
+        self._workers_each = max(WORKERS_EACH, -(-len(self._keys_of) // python_clients))
         self._known: dict[bytes, Version] = {}
-        """Key -> the newest version in an answer."""
+        """Key -> the newest version in any reply."""
         self._seed = seed
         self._returned = 0
         self._has_returned = asyncio.Event()
         self._accepted_ns = dict.fromkeys(self._shard_of.values(), 0)
-        """Shard -> when the youngest of its acknowledged writes was invoked."""
+        """Shard -> invocation time of its latest acknowledged write."""
         self._everywhere_ns = 0
-        """The same of those that were acknowledged at ALL."""
+        """Invocation time of the latest write acknowledged at ALL."""
         self._served_ns: dict[str, int] = {}
-        """Client -> when the youngest of its calls that has succeeded was invoked."""
+        """Client -> invocation time of its latest successful call."""
         self._stopping = asyncio.Event()
-
-    @property
-    def keys(self) -> list[bytes]:
-        return self._keys
 
     @asynccontextmanager
     async def running(self, options: ConnectOptions) -> AsyncIterator[None]:
-        """While this lasts there is load; at its end every call has returned, also after a failure of the cluster."""
+        """Run the load during the block. On exit wait for all calls, even if the cluster has failed."""
         failure: Exception | None = None
         async with AsyncExitStack() as stack:
             names = [f"chaos-{i}" for i in range(CLIENTS - self._plain)]
@@ -104,29 +100,29 @@ class Load:
                         shard = (first * self._workers_each + i) % len(self._keys_of)
                         level, writes_to = "quorum", self._keys_of[shard]
                         if i >= self._workers_each:
-                            level, writes_to = "all", self._keys
+                            level, writes_to = "all", self.keys
                         choose = partial(self._choose_one, name, level, writes_to)
                         do = partial(_do, options, db)
                         group.create_task(self._work(f"{name}/{i}", choose, do))
                 for plain in plain_clients:
                     for i in range(WORKERS_EACH + ALL_WORKERS_EACH):
                         level = "quorum" if i < WORKERS_EACH else "all"
-                        choose = partial(self._choose_plainly, plain.name, level)
+                        choose = partial(self._choose_plain, plain.name, level)
                         group.create_task(self._work(f"{plain.name}/{i}", choose, plain.do))
-                for more in self._beside:
+                for more in self._extra:
                     group.create_task(more(options, self._stopping))
                 try:
                     yield
                 except FAILURES as error:
-                    failure = error  # not here: the group would cancel the calls that are under way
+                    failure = error  # Raising here would cancel the calls in flight.
                 self._stopping.set()
         if failure is not None:
             raise failure
 
     def accepted_ns(self, after_ns: int) -> int | None:
-        """When every shard had acknowledged a write since this moment; None: not all have.
+        """Return the time by which every shard had acknowledged a new write, or None if some shard has not.
 
-        A write that was invoked after it, or that an epoch has taken which had taken none before.
+        A write is new if it was invoked after `after_ns`, or if its epoch had acknowledged no write by then.
         """
         writes = [call for call in self.calls if call.is_acknowledged_write]
         last_epoch = dict.fromkeys(self._keys_of, 0)
@@ -143,23 +139,23 @@ class Load:
         return max(first_ns.values()) if first_ns.keys() == self._keys_of.keys() else None
 
     async def until_more(self, count: int) -> None:
-        """Return when so many more calls have returned."""
+        """Wait until `count` more calls have returned."""
         wanted = self._returned + count
         while self._returned < wanted:
             await self._next_return()
 
     async def until_accepted(self, after_ns: int) -> None:
-        """Return when in every shard a write that was invoked after this moment has been acknowledged."""
+        """Wait until every shard has acknowledged a write invoked after `after_ns`."""
         while min(self._accepted_ns.values()) <= after_ns:
             await self._next_return()
 
     async def until_everywhere(self, after_ns: int) -> None:
-        """Return when a write that was invoked after this moment is on every member's disk."""
+        """Wait until a write invoked after `after_ns` is on every member's disk."""
         while self._everywhere_ns <= after_ns:
             await self._next_return()
 
     async def until_all_served(self, after_ns: int) -> None:
-        """Return when every client has made a call after this moment that has succeeded."""
+        """Wait until every client has completed a successful call invoked after `after_ns`."""
         while min(self._served_ns.values()) <= after_ns:
             await self._next_return()
 
@@ -198,29 +194,29 @@ class Load:
     def _choose_one(
         self, name: str, level: str, writes_to: list[bytes], rng: random.Random, value: str
     ) -> list[Call]:
-        what = _choose_what(rng)
+        kind = _choose_kind(rng)
         if len(self._keys_of) > 1 and rng.random() < 0.5:
-            what = "put"  # else it would take its only writer a while to find out that it is served
-        if what == "get":
-            level, writes_to = "quorum", self._keys
-        return [self._call(rng, what, name, level, rng.choice(writes_to), value)]
+            kind = "put"  # Frequent puts measure the shard's recovery time precisely.
+        if kind == "get":
+            level, writes_to = "quorum", self.keys
+        return [self._call(rng, kind, name, level, rng.choice(writes_to), value)]
 
-    def _choose_plainly(self, name: str, level: str, rng: random.Random, value: str) -> list[Call]:
+    def _choose_plain(self, name: str, level: str, rng: random.Random, value: str) -> list[Call]:
         choice = rng.random()
         if choice < _PREFIX_SHARE:
             return self._delete_prefix(rng, name)
         if choice < _PREFIX_SHARE + _BATCH_SHARE:
             return self._batch(rng, name, level, value)
-        what, key = _choose_what(rng), rng.choice(self._keys)
-        if what == "get" and rng.random() < 0.5:
+        kind, key = _choose_kind(rng), rng.choice(self.keys)
+        if kind == "get" and rng.random() < 0.5:
             level = "one"
-        return [self._call(rng, what, name, level, key, value)]
+        return [self._call(rng, kind, name, level, key, value)]
 
     def _delete_prefix(self, rng: random.Random, name: str) -> list[Call]:
-        """Of up to ten keys that one group had at first."""
-        key = rng.choice(self._keys)
+        """Return a delete_prefix of up to ten keys that were initially in one group."""
+        key = rng.choice(self.keys)
         prefix = key[:-1]
-        keys = [other for other in self._keys if other.startswith(prefix)]
+        keys = [other for other in self.keys if other.startswith(prefix)]
         if len({self._group_of[other] for other in keys}) > 1:
             prefix, keys = key, [key]
         now_ns = monotonic_ns()
@@ -229,76 +225,74 @@ class Load:
         ]
 
     def _batch(self, rng: random.Random, name: str, level: str, value: str) -> list[Call]:
-        """Each key is written once at most, and may be read as well. An atomic batch keeps to one initial group."""
+        """Return a batch that writes each key at most once. An atomic batch stays within one initial group."""
         is_atomic = rng.random() < 0.5
-        group = self._group_of[rng.choice(self._keys)]
-        keys = [key for key in self._keys if not is_atomic or self._group_of[key] == group]
+        group = self._group_of[rng.choice(self.keys)]
+        keys = [key for key in self.keys if not is_atomic or self._group_of[key] == group]
         keys = rng.sample(keys, min(len(keys), rng.randint(2, _BATCH_KEYS_MAX)))
         calls = []
         for i, key in enumerate(keys):
-            what = _choose_what(rng)
-            key = rng.choice(keys) if what == "get" else key
-            calls.append(self._call(rng, what, name, level, key, f"{value}/{i}"))
+            kind = _choose_kind(rng)
+            key = rng.choice(keys) if kind == "get" else key
+            calls.append(self._call(rng, kind, name, level, key, f"{value}/{i}"))
             calls[-1].is_atomic = is_atomic
         return calls
 
     def _call(
-        self, rng: random.Random, what: str, name: str, level: str, key: bytes, value: str
+        self, rng: random.Random, kind: str, name: str, level: str, key: bytes, value: str
     ) -> Call:
         now_ns, shard = monotonic_ns(), self._shard_of[key]
         known = self._known.get(key)
-        if what == "get":
+        if kind == "get":
             return Call(name, Kind.GET, key, now_ns, level, shard=shard)
-        if what == "delete":
+        if kind == "delete":
             condition = known if rng.random() < 0.5 else None
             return Call(name, Kind.DELETE, key, now_ns, level, if_version=condition, shard=shard)
-        condition = known if what == "put if version" else None
+        condition = known if kind == "put if version" else None
         return Call(
             name, Kind.PUT, key, now_ns, level, value.encode(),
-            if_absent=what == "put if absent", if_version=condition, shard=shard,
+            if_absent=kind == "put if absent", if_version=condition, shard=shard,
         )  # fmt: skip
 
 
-def _choose_what(rng: random.Random) -> str:
+def _choose_kind(rng: random.Random) -> str:
     return rng.choices([*_SHARES], [*_SHARES.values()])[0]
 
 
 async def _do(options: ConnectOptions, db: Client, rng: random.Random, calls: list[Call]) -> None:
     (call,) = calls
-    choice, patience_s = rng.random(), rng.uniform(0, _GIVEN_UP_S_MAX)
+    choice, timeout_s = rng.random(), rng.uniform(0, _CANCELLED_S_MAX)
     try:
         if choice < _CLOSED_SHARE and call.kind is Kind.PUT:
-            answer = await _send_and_close(options, call, patience_s)
+            reply = await _send_and_close(options, call, timeout_s)
         else:
-            is_given_up = call.kind is Kind.PUT and choice < _GIVEN_UP_SHARE
-            answer = await asyncio.wait_for(_send(db, call), patience_s if is_given_up else None)
+            is_cancelled = call.kind is Kind.PUT and choice < _CANCELLED_SHARE
+            reply = await asyncio.wait_for(_send(db, call), timeout_s if is_cancelled else None)
     except TimeoutError:
-        call.code = GIVEN_UP
+        call.code = "given up"
     except BusKVError as error:
-        _take_failure(call, error)
+        _record_failure(call, error)
     else:
-        call.outcome, call.version = Outcome.DONE, answer.version
-        call.found = answer.found
-        call.read = getattr(answer, "value", None)
+        call.outcome, call.version = Outcome.DONE, reply.version
+        call.found = reply.found
+        call.read = getattr(reply, "value", None)
     call.returned_ns = monotonic_ns()
 
 
-async def _send_and_close(
-    options: ConnectOptions, call: Call, patience_s: float
-) -> Receipt | Entry:
-    """Send it from a client that is closed before it may have been answered."""
+async def _send_and_close(options: ConnectOptions, call: Call, timeout_s: float) -> Receipt | Entry:
+    """Send the call from a new client, and close that client after `timeout_s` at the latest."""
     async with bus_kv.connect(options=options) as db:
         sending = asyncio.ensure_future(_send(db, call))
-        await asyncio.wait([sending], timeout=patience_s)
+        await asyncio.wait([sending], timeout=timeout_s)
     return await sending
 
 
-def _take_failure(call: Call, error: BusKVError) -> None:
+def _record_failure(call: Call, error: BusKVError) -> None:
     call.code = error.code
     if isinstance(error, PreconditionFailed):
         call.outcome = Outcome.UNMET
     elif isinstance(error, ConsistencyNotMet) and error.detail.get("met") == "quorum":
-        # Committed, so it counts; only not every member has it.
+        # The write is committed, although some member lacks it.
         epoch, seq = error.detail["version"]
         call.outcome, call.version = Outcome.DONE, (epoch, seq)
     elif error.definite:
@@ -316,7 +310,7 @@ async def _send(db: Client, call: Call) -> Receipt | Entry:
             return await db.get(call.key)
         case Kind.DELETE:
             return await db.delete(call.key, consistency=call.level, if_version=if_version)
-        case Kind.PUT:
+        case _:
             assert call.value is not None
             return await db.put(
                 call.key, call.value, consistency=call.level, if_absent=call.if_absent,

@@ -1,8 +1,8 @@
-"""A client of `bus-kv chaos` without a shard map: it sends requests to any node, and repeats them by the contract.
+"""A client of `bus-kv chaos` that has no shard map. It sends plain requests to any node.
 
-While a request is unanswered, or its answer has `"retry":true`, the same body is sent again, sometimes as several
-copies at once. A delayed copy may arrive long after the answer. So the client keeps listening: the first decision about
-a request is its result, and every copy must get the same answer.
+The client resends the same body, sometimes several times at once, until it gets a reply without `"retry":true`. A
+delayed duplicate may arrive long after that. The client keeps listening, because every duplicate must get the same
+result.
 """
 
 from __future__ import annotations
@@ -30,36 +30,36 @@ if TYPE_CHECKING:
     from bus_kv.core.machine import Responded
     from bus_kv.runtime.connection import ConnectOptions
 
-PATIENCE_S = 10.0
-"""A request without a result after this is of unknown outcome."""
-_ANSWER_S = (0.3, 1.5)
-"""An answer is waited for this long before the request is sent again."""
+TIMEOUT_S = 10.0
+"""Time after which a request without a result has an unknown outcome."""
+_REPLY_S = (0.3, 1.5)
+"""Range of the time to wait for a reply before resending."""
 _PAUSE_S = (0.02, 0.2)
-"""And so long after a refusal that may be repeated."""
+"""Range of the pause after a retriable refusal."""
 _COPIES = (1,) * 8 + (2, 3)
 _CBOR_SHARE = 0.2
 
 
 class PlainClient:
-    """Use it as an async context manager. Raises BusError when the bus cannot be reached."""
+    """An async context manager. Raises BusError if the bus is unreachable."""
 
     def __init__(self, name: str, options: ConnectOptions) -> None:
         self._subjects = Subjects(options.root)
         self.name = name
         self._bus = NatsBus(options)
         self._requests: list[_Request] = []
-        """By number; all of them, because an answer can be late by any time."""
+        """All requests by number. None is dropped, because a reply can be arbitrarily late."""
 
     async def __aenter__(self) -> Self:
         await self._bus.open()
-        await self._bus.answer_to(self._on_answer)
+        await self._bus.receive_replies(self._on_reply)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self._bus.close()
 
     async def do(self, rng: random.Random, calls: list[Call]) -> None:
-        """Send the calls as one request, and return when all have a result or its time is over."""
+        """Send the calls as one request. Return when all have a result, or on timeout."""
         number = len(self._requests)
         request = _Request(calls)
         self._requests.append(request)
@@ -68,73 +68,74 @@ class PlainClient:
         verb, fields = _fields(rng, calls)
         fields["request_id"] = f"{self.name}:{number}"
         body = encode_cbor(fields) if rng.random() < _CBOR_SHARE else encode_json(fields)
-        end_s = monotonic() + PATIENCE_S
+        end_s = monotonic() + TIMEOUT_S
         while request.open and monotonic() < end_s:
-            request.has_answer.clear()
+            request.has_reply.clear()
             for _ in range(rng.choice(_COPIES)):
                 request.copies += 1
                 reply = self._bus.reply_subject(number)
                 await self._bus.publish(self._subjects.verb(verb), body, reply=reply)
             with suppress(TimeoutError):
-                async with asyncio.timeout(rng.uniform(*_ANSWER_S)):
-                    await request.has_answer.wait()
+                async with asyncio.timeout(rng.uniform(*_REPLY_S)):
+                    await request.has_reply.wait()
                 if request.open:
                     await asyncio.sleep(rng.uniform(*_PAUSE_S))
         request.end()
 
-    def _on_answer(self, answer: Responded) -> None:
-        self._requests[answer.correlation].take(answer.body)
+    def _on_reply(self, reply: Responded) -> None:
+        self._requests[reply.correlation].take(reply.body)
 
 
 class _Request:
-    """One request, all its copies and what they were answered."""
+    """One request and the replies to all its copies."""
 
     def __init__(self, calls: list[Call]) -> None:
         self._calls = calls
         self._has_writes = any([call.is_write for call in calls])
         self.open = {*range(len(calls))}
-        """Calls without a result."""
+        """Indexes of the calls without a result."""
         self.copies = 0
-        self.has_answer = asyncio.Event()
+        self.has_reply = asyncio.Event()
         self._refused = [0] * len(calls)
-        """Call -> how many copies were refused without a judgement: those will never be applied."""
-        self._judged: dict[int, Any] = {}
+        """Per call, the number of copies that were refused before evaluation. These are never applied."""
+        self._first_results: dict[int, Any] = {}
 
     def take(self, body: bytes | None) -> None:
-        """The answer to one copy; None: no responder."""
-        answer = ShardUnavailable("no responders").to_body()
+        """Record the reply to one copy. None means "no responders"."""
+        reply = ShardUnavailable("no responders").to_body()
         if body is not None:
-            _, answer = decode_body(body)
-        results = answer.get("results", [answer])
+            _, reply = decode_body(body)
+        results = reply.get("results", [reply])
         if len(results) == 1:
             results *= len(self._calls)
         for i, (call, result) in enumerate(zip(self._calls, results, strict=True)):
             self._take(i, call, result)
-        self.has_answer.set()
+        self.has_reply.set()
 
     def _take(self, i: int, call: Call, result: dict[str, Any]) -> None:
-        judgement = _judgement(result)
-        if judgement is None:
+        final = _final_result(result)
+        if final is None:
             error = from_body(result)
             self._refused[i] += error.definite
             if isinstance(error, MalformedRequest | Internal):
-                call.otherwise = str(error.to_body())
+                call.bad_reply = str(error.to_body())
             if i in self.open:
                 call.code = error.code
                 if not error.retriable:
                     self.open.discard(i)
                     call.returned_ns = monotonic_ns()
             return
-        # A group remembers writes, and gets that came with one. Only the keys of an atomic batch are sure to be in one.
+        # A group remembers the results of writes, and of gets in the same batch. A batch that is not atomic may be
+        # split, so its gets may be evaluated again.
         is_remembered = call.is_write or (call.is_atomic and self._has_writes)
-        if is_remembered and self._judged.setdefault(i, judgement) != judgement:
-            call.otherwise = f"{self._judged[i]} and {judgement}"
+        if is_remembered and self._first_results.setdefault(i, final) != final:
+            call.bad_reply = f"{self._first_results[i]} and {final}"
         if i in self.open:
             self.open.discard(i)
             _record(call, result)
 
     def end(self) -> None:
-        """What has no result was refused only if every single copy was: any other may still be on its way."""
+        """Close the request. A call counts as refused only if every copy was refused: others may be in flight."""
         for i, call in enumerate(self._calls):
             if i in self.open:
                 call.returned_ns = monotonic_ns()
@@ -144,7 +145,7 @@ class _Request:
 
 
 def _fields(rng: random.Random, calls: list[Call]) -> tuple[str, dict[str, Any]]:
-    """(verb, fields) of the request that consists of these calls."""
+    """Return the verb and the fields of a request for these calls."""
     first = calls[0]
     if first.prefix is not None:
         operation = {"op": "delete_prefix", "prefix": first.prefix}
@@ -166,8 +167,8 @@ def _operation(rng: random.Random, call: Call) -> dict[str, Any]:
     return fields
 
 
-def _judgement(result: dict[str, Any]) -> Any:
-    """What every copy has to be told; None when the answer decides nothing."""
+def _final_result(result: dict[str, Any]) -> Any:
+    """Return the fields that must be equal for all copies, or None if the reply is not final."""
     code = result.get("code")
     if code == PreconditionFailed.code:
         return code
@@ -182,12 +183,14 @@ def _record(call: Call, result: dict[str, Any]) -> None:
         call.outcome = Outcome.REFUSED if call.is_atomic else Outcome.UNMET
         return
     if call.prefix is not None and result["more"]:
-        return  # another group may have some of the keys: which are deleted is not told
+        return  # The keys span groups, and the reply does not say which were deleted.
     is_unversioned = result.get("version") is None and (
         result.get("found") or call.kind is Kind.PUT
     )
     if call.is_atomic and is_unversioned:
-        return  # a transaction has written it in another group: the version is not told
+        # The transaction wrote this key outside its home group, so the reply has no version.
+        call.is_remote = call.kind is Kind.PUT
+        return
     call.outcome = Outcome.DONE
     if call.prefix is not None:
         call.deleted = result["deleted"]

@@ -1,4 +1,4 @@
-"""One fault from a fresh cluster to a verdict: load, the fault by a seeded schedule, healing, checks."""
+"""One trial: start a cluster, run the load, inject a fault on a seeded schedule, heal, and check the history."""
 
 from __future__ import annotations
 
@@ -13,18 +13,17 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any
 
 import bus_kv
-from bus_kv.chaos.checker import Verdict, check, check_linearizable
-from bus_kv.chaos.cluster import FAILURES, WHOLE_DEADLINE_S, ChaosCluster, order, server_processes
+from bus_kv.chaos.checker import Verdict, check_evidence, check_history, check_without_log
+from bus_kv.chaos.cluster import FAILURES, ChaosCluster, in_time, order, server_processes
 from bus_kv.chaos.cycles import check_transactions
+from bus_kv.chaos.faults import SHARDS_MIN, move_calmly
 from bus_kv.chaos.history import Call, Evidence, Logged, Outcome
 from bus_kv.chaos.load import PLAIN_CLIENTS, Load
-from bus_kv.chaos.moves import SHARDS_MIN, move_calmly
 from bus_kv.chaos.transactions import TransactionLoad
-from bus_kv.client.changes import move
-from bus_kv.local.cluster import ClusterError
+from bus_kv.client.admin import move
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
     from bus_kv.chaos.cluster import Server
@@ -34,58 +33,57 @@ if TYPE_CHECKING:
     from bus_kv.local.map_events import SeenHandOver
 
 PROGRESS_DEADLINE_S = 120.0
-"""A share of the operations takes no longer, unless the cluster stands still."""
+"""Timeout for the operations between two strikes."""
 ACCEPTED_DEADLINE_S = 90.0
-"""After this long without writes that are accepted a fault counts as a violation, though nothing is lost."""
+"""Time without an accepted write that counts as a violation."""
 _SHORT_SHARE = 0.3
-"""The share of strikes that end before the cluster is sure to detect them, of faults that may be short."""
+"""Fraction of short strikes, for faults with `may_be_short`."""
 _SHORT_S_MAX = 1.5
 _HOLD_S_MAX = 3.0
-"""A fault lasts up to this much longer than writes need to be accepted again."""
+"""Maximum time that a fault continues after writes are accepted again."""
 _PERCENTILES = {"p50": 50, "p99": 99, "max": 100}
 _LOG_PAGE_ROWS = 4000
 _IS_HOT = "starts_with(key_text, 'hot/')"
-"""Transactions have other keys, and a checker of their own."""
-_COPY = (
+"""Filter that excludes the keys of transactions, which cycles.py checks."""
+_CHECKSUM_SQL = (
     f"SELECT count_if({_IS_HOT}), sum(hash(epoch, seq, op, key, value, request_id)) FROM oplog "
     "WHERE outcome <> 'rolled_back'"
 )
 _HISTORIES = 8
-"""Keys whose history is read, too."""
+"""Number of keys whose history is compared with the log."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     operations: int
     times: int
-    """How often each fault strikes."""
+    """Number of strikes per fault."""
     keys: int
     shards: int
     seed: int
     knobs: Mapping[str, float]
     plain: int = PLAIN_CLIENTS
-    """Clients that know nothing of shards."""
+    """Number of clients that use plain NATS requests."""
     transactions: bool = False
-    """Whether there are transactions, too."""
     groups: int = 1
 
 
 @dataclass(slots=True)
 class Injection:
-    """One strike; times are of the clock of the history."""
+    """One strike of a fault. Times use the clock of the history."""
 
     targets: list[str]
     after_operations: int
     is_short: bool
     began_ns: int = 0
     struck_ns: int = 0
-    """From here on the fault was there."""
+    """Time at which the fault was in effect."""
     healed_ns: int = 0
     whole_ns: int = 0
     accepted_s: float | None = None
-    """From the beginning until in every shard a write was acknowledged that was invoked during or after it."""
+    """Time from `began_ns` until every shard had acknowledged a new write."""
     standstill_s: float | None = None
-    """The longest time without an acknowledged write, until all was whole again."""
+    """Longest gap between acknowledged writes until the cluster had recovered."""
 
 
 @dataclass
@@ -94,7 +92,7 @@ class Report:
     calls: list[Call] = field(default_factory=list)
     injections: list[Injection] = field(default_factory=list)
     verdict: Verdict | None = None
-    """None until it was judged: a run that was interrupted never is."""
+    """The result of the checks; None if the run was interrupted."""
     transactions: list[Transaction] = field(default_factory=list)
     hand_overs: dict[int, SeenHandOver] = field(default_factory=dict)
 
@@ -103,13 +101,15 @@ class Report:
 
     @property
     def accepted_s(self) -> list[float]:
-        """Ascending; of the strikes that lasted."""
+        """The sorted recovery times of the strikes that were not short."""
         lasting = [i for i in self.injections if not i.is_short]
         return sorted(i.accepted_s for i in lasting if i.accepted_s is not None)
 
     def hand_over_waits(self) -> dict[str, dict[str, Any]]:
-        """The longest write to the keys of each hand-over, and to other keys at the same time. A hand-over is calm if
-        it overlaps with no strike. Plain clients pause after a refusal as they like, so they do not count."""
+        """Summarize the slowest write during each hand-over, for the moved keys and for all others.
+
+        A hand-over is calm if it overlaps no strike. Plain clients are excluded because they pause at random.
+        """
         writes = [
             (c.invoked_ns, c.returned_ns, c.key) for c in self.calls
             if c.is_write and c.level == "quorum" and c.number is None and c.returned_ns
@@ -160,7 +160,7 @@ class Report:
 
 
 def percentile(ascending: Sequence[float], percent: float) -> float | None:
-    """By the nearest rank; None of nothing."""
+    """Return the nearest-rank percentile, or None for an empty sequence."""
     if not ascending:
         return None
     rank = -(-len(ascending) * percent // 100)
@@ -168,7 +168,7 @@ def percentile(ascending: Sequence[float], percent: float) -> float | None:
 
 
 class Trial:
-    """One fault in one cluster, whose data stay in `folder`; with `servers` these, not processes of its own."""
+    """One fault in one cluster, with its data in `folder`. Without `servers` it starts its own nats-servers."""
 
     def __init__(
         self, folder: Path, fault: Fault, plan: Plan, note: Callable[[str], None],
@@ -180,29 +180,35 @@ class Trial:
         plan = replace(plan, keys=max(plan.keys, shards), shards=shards, groups=groups, knobs=knobs)
         self._folder, self._fault, self._plan, self._note = folder, fault, plan, note
         self._servers = servers or server_processes(folder, fault.servers)
-        self._random = random.Random(f"{plan.seed}/{fault.name}")
         seed = f"{plan.seed}/{fault.name}"
+        self._random = random.Random(seed)
         self._transactions = TransactionLoad(seed)
-        beside = [self._transactions.run] if plan.transactions else []
-        self._load = Load(plan.keys, plan.shards, seed, plan.plain, beside, plan.groups)
+        extra = [self._transactions.run] if plan.transactions else []
+        self._load = Load(plan.keys, plan.shards, seed, plan.plain, extra, plan.groups)
         history = self._transactions.ledger.history
         self.report = Report(fault.name, self._load.calls, transactions=history)
-        """Also of a run that was cancelled: what was measured until then."""
+        """The measurements so far. They remain valid if the run is cancelled."""
 
     async def run(self) -> Verdict:
-        """Raises ClusterError and the like when processes cannot be started; what happens later is in the report."""
+        """Run the trial. A failure to start the cluster raises; later failures are violations."""
         try:
-            found = await self._find()
+            found = await self._run_cluster()
         finally:
             self._measure()
-        # Not before all is closed: it takes long, and a connection that answers no pings meanwhile is dropped.
-        verdict = self.report.verdict = self._judge(found)
+        # Check only after all connections are closed: the check blocks the loop, and NATS drops a silent client.
+        if isinstance(found, str):
+            verdict = Verdict(0, [f"stuck: {found}", *check_without_log(self.report.calls)])
+        else:
+            verdict = check_history(self.report.calls, found.log)
+            verdict.violations += check_evidence(found, self.report.calls)
+            verdict.violations += check_transactions(self.report.transactions)
+        self.report.verdict = verdict
         if not verdict.is_good:
-            self._keep_history()
+            self._save_history()
         return verdict
 
-    async def _find(self) -> Evidence | str:
-        """What the cluster says of itself in the end, or why it has not come so far."""
+    async def _run_cluster(self) -> Evidence | str:
+        """Return the evidence from the healed cluster, or the reason why it did not heal."""
         cluster = ChaosCluster(
             self._folder, servers=self._servers, links=self._fault.links, nodes=self._fault.nodes,
             shards=self._plan.shards, groups=self._plan.groups, knobs=self._plan.knobs,
@@ -210,21 +216,12 @@ class Trial:
         self.report.hand_overs = cluster.events.hand_overs
         async with cluster, bus_kv.connect(options=cluster.connection) as db:
             try:
-                await cluster.wait_whole(db, WHOLE_DEADLINE_S)
-                return await self._strike_and_ask(cluster, db)
+                await cluster.wait_whole(db)
+                return await self._run_load(cluster, db)
             except FAILURES as error:
                 return str(error) or type(error).__name__
 
-    def _judge(self, found: Evidence | str) -> Verdict:
-        """By the evidence, or, where the cluster has not come so far, by what its clients were told."""
-        calls = self.report.calls
-        if isinstance(found, str):
-            return Verdict(violations=[f"stuck: {found}", *check_linearizable(calls)])
-        verdict = check(calls, found)
-        verdict.violations += check_transactions(self.report.transactions)
-        return verdict
-
-    async def _strike_and_ask(self, cluster: ChaosCluster, db: Client) -> Evidence:
+    async def _run_load(self, cluster: ChaosCluster, db: Client) -> Evidence:
         async with self._load.running(cluster.connection):
             for i in range(self._plan.times):
                 await self._strike(cluster, db)
@@ -232,10 +229,10 @@ class Trial:
             missing = self._plan.operations - len(self._load.calls)
             await self._until_more(max(missing, 1))
             await order(db, "config", {"auto_balance": False})
-            await cluster.wait_whole(db, WHOLE_DEADLINE_S)
+            await cluster.wait_whole(db)
         if self._plan.transactions:
-            await self._transactions.look_last(db)
-        return await gather_evidence(db, self._load.keys, cluster.node_ids)
+            await self._transactions.read_all(db, timeout_s=60)
+        return await gather_evidence(cluster, db, self._load.keys)
 
     async def _strike(self, cluster: ChaosCluster, db: Client) -> None:
         share = self._plan.operations // (self._plan.times + 1)
@@ -252,7 +249,7 @@ class Trial:
         injection.began_ns = monotonic_ns()
         async with self._fault.act(cluster, injection.targets):
             injection.struck_ns = monotonic_ns()
-            if self._fault.outlasted and not injection.is_short:
+            if self._fault.is_tolerated and not injection.is_short:
                 await self._until_accepted(injection)
             await asyncio.sleep(hold_s)
         injection.healed_ns = monotonic_ns()
@@ -263,29 +260,32 @@ class Trial:
         injection.whole_ns = monotonic_ns()
 
     def _is_short(self) -> bool:
-        """The first strike lasts, so that there is a time to report."""
+        """Decide whether the next strike is short. The first never is, so that there is a recovery time to report."""
         is_first = not self.report.injections
         return self._fault.may_be_short and not is_first and self._random.random() < _SHORT_SHARE
 
     async def _until_more(self, count: int) -> None:
-        returned = self._load.until_more(count)
-        await _within(PROGRESS_DEADLINE_S, returned, f"{count:,} calls did not return")
+        async with in_time(f"{count:,} calls did not return", PROGRESS_DEADLINE_S):
+            await self._load.until_more(count)
 
     async def _until_accepted(self, injection: Injection) -> None:
-        late = f"after the fault befell {', '.join(injection.targets)} not every shard accepted a write"
-        await _within(ACCEPTED_DEADLINE_S, self._load.until_accepted(injection.struck_ns), late)
+        failure = (
+            f"after the fault hit {', '.join(injection.targets)}, some shard accepted no write"
+        )
+        async with in_time(failure, ACCEPTED_DEADLINE_S):
+            await self._load.until_accepted(injection.struck_ns)
 
     async def _until_whole(self, cluster: ChaosCluster, db: Client) -> None:
-        """By the map, and by a write at ALL: the map does not show a fault before it is detected."""
-        await cluster.wait_whole(db, WHOLE_DEADLINE_S)
+        """Wait for full recovery. The map hides a fault until it is detected, so also wait for a write at ALL."""
+        await cluster.wait_whole(db)
         healed_ns = monotonic_ns()
-        on_all = self._load.until_everywhere(healed_ns)
-        await _within(WHOLE_DEADLINE_S, on_all, "no write at ALL was acknowledged after healing")
-        served = self._load.until_all_served(healed_ns)
-        await _within(WHOLE_DEADLINE_S, served, "a client was not served after healing")
-        await cluster.wait_whole(db, WHOLE_DEADLINE_S)
+        async with in_time("after healing, no write at ALL was acknowledged"):
+            await self._load.until_everywhere(healed_ns)
+        async with in_time("after healing, a client was not served"):
+            await self._load.until_all_served(healed_ns)
+        await cluster.wait_whole(db)
 
-    # ---- afterwards ----
+    # ---- results ----
 
     def _measure(self) -> None:
         accepted = [c for c in self.report.calls if c.is_acknowledged_write]
@@ -301,7 +301,7 @@ class Trial:
             moments = [injection.began_ns, *inside, end_ns]
             injection.standstill_s = _seconds(max(b - a for a, b in pairwise(moments)))
 
-    def _keep_history(self) -> None:
+    def _save_history(self) -> None:
         with (self._folder / "history.jsonl").open("w") as file:
             for call in self.report.calls:
                 file.write(json.dumps(call.to_json()) + "\n")
@@ -309,42 +309,41 @@ class Trial:
             file.writelines(f"{transaction}\n" for transaction in self.report.transactions)
 
 
-async def _within(deadline_s: float, work: Awaitable[None], failure: str) -> None:
-    """Raises ClusterError when the work takes longer."""
-    try:
-        async with asyncio.timeout(deadline_s):
-            await work
-    except TimeoutError:
-        raise ClusterError(f"{failure} within {deadline_s:.0f} s") from None
-
-
 def _seconds(duration_ns: int) -> float:
     return round(duration_ns / 1e9, 3)
 
 
-async def gather_evidence(db: Client, keys: list[bytes], nodes: list[str]) -> Evidence:
+async def gather_evidence(cluster: ChaosCluster, db: Client, keys: list[bytes]) -> Evidence:
     evidence = Evidence()
     for entry in await db.get_many(keys):
         evidence.final[entry.key] = (entry.version, entry.value)
     for key in keys[:_HISTORIES]:
         versions = [(past.version, past.value) async for past in db.history(key)]
         evidence.histories[key] = versions[::-1]
-    # One node after the other serves all groups, so that a query reads its copy of each.
-    for node in nodes:
-        map = await db.map()
-        used = {shard["group"] for shard in map["shards"]}
-        groups = [group for group in map["groups"] if group["id"] in used]
-        absent = [group for group in groups if node not in group["members"]]
-        await asyncio.gather(*(move(db, g["id"], g["primary"], node) for g in absent))
-        transfers = [{"shard": group["id"], "to": node} for group in groups]
-        await asyncio.gather(*(order(db, "transfer", fields) for fields in transfers))
-        evidence.copies[node] = tuple((await db.sql(_COPY)).rows[0])
+    # SQL reads from primaries. Make each node in turn the primary of all groups to read its replicas.
+    for node in cluster.node_ids:
+        try:
+            await _make_primary(db, node)
+        except FAILURES:
+            # On a busy machine the node may miss heartbeats and lose a replica in the meantime.
+            await cluster.wait_whole(db)
+            await _make_primary(db, node)
+        evidence.replicas[node] = tuple((await db.sql(_CHECKSUM_SQL)).rows[0])
     evidence.log = await _read_log(db)
     return evidence
 
 
+async def _make_primary(db: Client, node: str) -> None:
+    map = await db.map()
+    used = {shard["group"] for shard in map["shards"]}
+    groups = [group for group in map["groups"] if group["id"] in used]
+    absent = [group for group in groups if node not in group["members"]]
+    await asyncio.gather(*(move(db, g["id"], g["primary"], node) for g in absent))
+    await asyncio.gather(*(order(db, "transfer", {"shard": g["id"], "to": node}) for g in groups))
+
+
 async def _read_log(db: Client) -> list[Logged]:
-    """All of the operation log that holds, in pages that fit into a message; one node serves all groups."""
+    """Read the operation log without rolled-back writes, in pages that fit into a message."""
     log: list[Logged] = []
     while True:
         after = log[-1].version if log else (0, 0)
@@ -353,6 +352,7 @@ async def _read_log(db: Client) -> list[Logged]:
             f"WHERE (epoch, seq) > {after} AND outcome <> 'rolled_back' AND {_IS_HOT} "
             f"ORDER BY epoch, seq LIMIT {_LOG_PAGE_ROWS}"
         )
-        log += [Logged((row[0], row[1]), *row[2:]) for row in page.rows]
+        for epoch, seq, kind, key, value, client, id in page.rows:
+            log.append(Logged((epoch, seq), kind, key, value, client, (id, key) if id else None))
         if len(page.rows) < _LOG_PAGE_ROWS:
             return log

@@ -1,4 +1,4 @@
-"""`bus-kv bench`: throughput and latency of a cluster, beside the least that its parts can cost."""
+"""`bus-kv bench`: options and output. The measurements are in bus_kv/bench."""
 
 from __future__ import annotations
 
@@ -7,127 +7,138 @@ import secrets
 import tempfile
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
+from bus_kv.bench import comparisons, cpu
+from bus_kv.bench.floor import measure_floors, with_ratios
+from bus_kv.bench.jetstream import measure_jetstream
 from bus_kv.bench.measure import Timing
-from bus_kv.bench.workloads import FIXED_LAYOUT, Distribution, Plan, Workload, measure_all
-from bus_kv.cli.command import Call, CommandFailed, ask, command, file_failure, stop_on_sigterm
+from bus_kv.bench.move import measure_moves
+from bus_kv.bench.workloads import (
+    FIXED_LAYOUT,
+    Distribution,
+    Plan,
+    Rows,
+    Setup,
+    Workload,
+    measure_all,
+)
+from bus_kv.cli.command import (
+    Call,
+    CommandFailed,
+    UsageError,
+    file_failure,
+    stop_on_sigterm,
+)
+from bus_kv.local.cluster import LocalCluster
 from bus_kv.protocol.shard_map import GROUPS_MAX
 from bus_kv.runtime.interpreter import is_optimized
-from bus_kv.runtime.process import OK, USAGE
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-
-    from bus_kv.runtime.connection import ConnectOptions
+    from collections.abc import Awaitable, Callable
 
 
-_FLUSH, _JETSTREAM, _PLAIN, _PROFILE = "--flush", "--jetstream", "--plain", "--profile"
-_SHARDS, _TRANSACTIONS = "--shards, --keyspaces or --groups", "--transactions"
-_IDLE, _DOUBLED, _MOVE, _FAR = "--idle-shards", "--doubled", "move", "--other-nodes"
-_EVERY = [Workload.PUT, Workload.GET, Workload.PUT_MANY, Workload.SCAN]
-_POSSIBLE = {
-    _JETSTREAM: [Workload.PUT, Workload.GET, Workload.PUT_MANY],
-    _PLAIN: [Workload.PUT, Workload.GET],
-    _SHARDS: [Workload.PUT, Workload.GET],
-    _TRANSACTIONS: [Workload.PUT],
-    _IDLE: [Workload.PUT],
-    _DOUBLED: [Workload.PUT, Workload.GET],
-    _MOVE: [Workload.MOVE],
-    _FAR: [Workload.MOVE],
+class _Mode(NamedTuple):
+    """A measurement that a flag selects in place of the default one."""
+
+    json_field: str
+    measure: Callable[[Plan, Setup], Awaitable[Rows]]
+    workloads: list[Workload]
+
+
+_PUT_GET = [Workload.PUT, Workload.GET]
+_ALL = [*_PUT_GET, Workload.PUT_MANY, Workload.SCAN]
+_MODES = {
+    "--flush": _Mode("flush", comparisons.measure_flush, _ALL),
+    "--jetstream": _Mode("jetstream", measure_jetstream, [*_PUT_GET, Workload.PUT_MANY]),
+    "--plain": _Mode("jetstream", partial(measure_jetstream, is_plain=True), _PUT_GET),
+    "--profile": _Mode("profile", cpu.measure_profile, _ALL),
+    "--shards, --keyspaces or --groups": _Mode("shards", comparisons.measure_shards, _PUT_GET),
+    "--idle-shards": _Mode("idle", comparisons.measure_idle, [Workload.PUT]),
+    "move": _Mode("move", measure_moves, [Workload.MOVE]),
+    "--other-nodes": _Mode("move", partial(measure_moves, is_far=True), [Workload.MOVE]),
+    "--doubled": _Mode("doubled", comparisons.measure_doubled, _PUT_GET),
+    "--transactions": _Mode("transactions", comparisons.measure_transactions, [Workload.PUT]),
 }
-"""Workloads that can be measured; a bucket of JetStream has no scan, and transactions are compared with puts."""
-_USUAL = {_PROFILE: [Workload.PUT, Workload.PUT_MANY]}
-"""Workloads that are measured unless one is named."""
 _SLOW_PYTHON = (
-    "this Python is built without optimizations (--enable-optimizations): with one that is, figures "
-    "are a quarter to a half better"
+    "this Python was built without --enable-optimizations; an optimized build is 25-50% faster"
 )
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "bench")(bench)
 
 
 async def bench(
     call: Call,
     workload: Annotated[Workload, typer.Argument(help="what to measure")] = Workload.ALL,
-    callers: Annotated[int, typer.Option(min=1, max=4096, help="calls under way at once")] = 256,
-    keys: Annotated[
-        int, typer.Option(min=1, max=10_000_000, help="keys loaded beforehand")
-    ] = 100_000,
-    value_bytes: Annotated[int, typer.Option(min=1, help="size of a value")] = 100,
+    callers: Annotated[int, typer.Option(min=1, max=4096, help="concurrent calls")] = 256,
+    keys: Annotated[int, typer.Option(min=1, max=10_000_000, help="keys to preload")] = 100_000,
+    value_bytes: Annotated[int, typer.Option(min=1, help="value size")] = 100,
     distribution: Annotated[
-        Distribution, typer.Option(help="how keys are picked")
+        Distribution, typer.Option(help="distribution of key accesses")
     ] = Distribution.UNIFORM,
-    seconds: Annotated[float, typer.Option(min=0.05, help="measured time of each workload")] = 3.0,
-    warmup: Annotated[float, typer.Option(min=0.0, help="seconds before it, not counted")] = 1.0,
-    nodes: Annotated[int, typer.Option(min=1, max=64, help="nodes of the private cluster")] = 3,
-    data: Annotated[
-        Path, typer.Option(help="where temporary data go: a disk, not memory")
-    ] = Path(),
-    rounds: Annotated[int, typer.Option(min=1, max=100, help="rounds of a comparison")] = 5,
+    seconds: Annotated[float, typer.Option(min=0.05, help="duration of each measurement")] = 3.0,
+    warmup: Annotated[float, typer.Option(min=0.0, help="warm-up time in seconds")] = 1.0,
+    nodes: Annotated[int, typer.Option(min=1, max=64, help="nodes in the private cluster")] = 3,
+    data: Annotated[Path, typer.Option(help="directory for temporary data; avoid tmpfs")] = Path(),
+    rounds: Annotated[int, typer.Option(min=1, max=100, help="rounds per comparison")] = 5,
     flush: Annotated[
         bool, typer.Option("--flush", help="compare a node that flushes with one that never does")
     ] = False,
     jetstream: Annotated[
-        bool, typer.Option("--jetstream", help="compare with JetStream KV of three replicas")
+        bool, typer.Option("--jetstream", help="compare with JetStream KV (three replicas)")
     ] = False,
     plain: Annotated[
-        bool, typer.Option("--plain", help="the same by plain NATS requests, without our client")
+        bool, typer.Option("--plain", help="like --jetstream, but with plain NATS requests")
     ] = False,
     profile: Annotated[
-        bool, typer.Option("--profile", help="tell which process and thread takes the CPU")
+        bool, typer.Option("--profile", help="show CPU time by process and thread")
     ] = False,
     shards: Annotated[
         list[int],
-        typer.Option(min=1, max=5000, help="compare so many shards with one; may be repeated"),
+        typer.Option(min=1, max=5000, help="compare this many shards with one; repeatable"),
     ] = [],  # noqa: B006
     keyspaces: Annotated[
-        int, typer.Option(min=0, max=1000, help="compare so many keyspaces with one")
+        int, typer.Option(min=0, max=1000, help="compare this many keyspaces with one")
     ] = 0,
     groups: Annotated[
-        int, typer.Option(min=0, max=GROUPS_MAX, help="compare so many groups with one")
+        int, typer.Option(min=0, max=GROUPS_MAX, help="compare this many groups with one")
     ] = 0,
     idle_shards: Annotated[
-        int, typer.Option(min=0, max=5000, help="tell what so many shards cost without load")
+        int, typer.Option(min=0, max=5000, help="measure the cost of this many idle shards")
     ] = 0,
     doubled: Annotated[
         bool, typer.Option("--doubled", help="compare twice the nodes in two groups with one group")
     ] = False,
     other_nodes: Annotated[
-        bool, typer.Option("--other-nodes", help="with move: to a group on other nodes")
+        bool, typer.Option("--other-nodes", help="move the shard to a group on other nodes")
     ] = False,
     transactions: Annotated[
-        bool, typer.Option("--transactions", help="compare transactions over shards with puts")
+        bool, typer.Option("--transactions", help="compare cross-shard transactions with puts")
     ] = False,
-) -> int:
-    """Measure puts, gets, put_many and scans, each with one caller and with many.
+) -> None:
+    """Measure put, get, put_many and scan, each with one caller and with many.
 
-    With --nats it measures that cluster, under keys of its own, which it deletes afterwards.
-    Otherwise it starts a private cluster and removes it. In the same run it measures two floors: an
-    echo of the same bytes over NATS, one message per call, and a bare commit of the same bytes to a
-    node's log on this disk. "x echo" and "x log" are the ratios to them. Concurrent calls share
-    messages and commits, so a ratio can exceed 1.
+    With --nats, the benchmark runs against that cluster and deletes its keys afterwards. Otherwise it uses a
+    temporary private cluster. Each run also measures two floors with the same payload: a NATS echo with one message
+    per call, and a bare commit to a node's log on this disk. "x echo" and "x log" are the throughput relative to
+    these floors. A ratio can exceed 1 because concurrent calls share messages and commits.
 
-    The options from --flush to --transactions run another measurement, always in a private cluster.
+    The options from --flush to --transactions select other measurements, which always use a private cluster.
 
-    - --jetstream compares this database with a JetStream KV bucket of three replicas on the same
-      three nats-servers, in alternating rounds. JetStream acknowledges before an fsync, so a lone put
-      is also compared with servers that fsync first. Figures are medians (least–most). The ratio is
-      ours / JetStream's: more is better for keys/s, less for ms.
-    - --profile, on Linux, shows the CPU time per operation of every process and thread.
-    - --shards, --keyspaces and --groups may be given together. Shards are measured twice: created
-      with a hash keyspace, and split from the one shard of a range keyspace.
-    - --idle-shards, on Linux, shows the time to create them, the CPU of the busiest node at rest, and
-      the time from kill -9 of the primary until every shard has taken a write; beside one shard.
-    - --transactions compares two puts in a transaction with a put: in two shards of one group, and in
-      two groups.
-    - move gives a shard with all keys to another group on the same nodes, once a round. It compares
-      steady writes meanwhile with those of the --seconds before. With --other-nodes there are twice
-      the nodes, and the shard moves once.
+    - --jetstream compares bus_kv with a three-replica JetStream KV bucket on the same three nats-servers, in
+      alternating rounds. JetStream acknowledges before it fsyncs, so a lone put is also compared with servers that
+      fsync first. Results are medians (min–max). The ratio is bus_kv / JetStream: higher is better for keys/s,
+      lower for ms.
+    - --profile (Linux only) shows the CPU time per operation of every process and thread.
+    - --shards, --keyspaces and --groups can be combined. Shards are measured twice: created with a hash keyspace,
+      and split from the single shard of a range keyspace.
+    - --idle-shards (Linux only) compares many shards with one: the time to create them, the idle CPU usage of the
+      busiest node, and the time from kill -9 of the primary until every shard has accepted a write.
+    - --transactions compares a transaction of two puts with a single put, first across two shards of one group and
+      then across two groups.
+    - The move workload moves a shard with all keys to another group on the same nodes, once per round. It compares
+      write latency during the move with the preceding --seconds. With --other-nodes, the cluster has twice as many
+      nodes and the shard moves once.
 
     - `bus-kv bench`
     - `bus-kv bench put --callers 64 --value-bytes 1000`
@@ -142,141 +153,85 @@ async def bench(
     - `bus-kv bench move`
     - `bus-kv bench move --other-nodes --keys 1000000`
     """
-    flags = {_FLUSH: flush, _JETSTREAM: jetstream, _PLAIN: plain, _PROFILE: profile}
-    flags |= {_SHARDS: bool(shards or keyspaces or groups), _IDLE: idle_shards > 0}
-    flags |= {_MOVE: workload is Workload.MOVE and not other_nodes, _FAR: other_nodes}
-    mode = _mode(call, {**flags, _DOUBLED: doubled, _TRANSACTIONS: transactions})
-    chosen = _workloads(workload, mode)
+    given = {
+        "--flush": flush,
+        "--jetstream": jetstream,
+        "--plain": plain,
+        "--profile": profile,
+        "--shards, --keyspaces or --groups": shards or keyspaces or groups,
+        "--idle-shards": idle_shards,
+        "move": workload is Workload.MOVE and not other_nodes,
+        "--other-nodes": other_nodes,
+        "--doubled": doubled,
+        "--transactions": transactions,
+    }
+    flags = [flag for flag, value in given.items() if value]
+    if len(flags) > 1:
+        raise UsageError(f"{' and '.join(flags)} cannot be combined")
+    mode = _MODES[flags[0]] if flags else None
+    if mode and call.names_nats:
+        raise UsageError(f"{flags[0]} needs a private cluster: omit --nats and unset BUS_KV_NATS")
+    possible = mode.workloads if mode else _ALL
+    if workload is Workload.ALL:
+        workloads = [Workload.PUT, Workload.PUT_MANY] if profile else possible
+    elif workload in possible:
+        workloads = [workload]
+    else:
+        raise UsageError(f"{flags[0]} cannot measure {workload}: choose from {', '.join(possible)}")
+    if (profile or idle_shards) and not cpu.is_available():
+        raise CommandFailed("UNSUPPORTED", f"{flags[0]} needs Linux: it reads CPU times from /proc")
+    if idle_shards and nodes < 3:
+        raise UsageError("--idle-shards kills a node: use --nodes 3 or more")
+
     plan = Plan(
-        chosen, callers, keys, value_bytes, distribution, Timing(warmup, seconds), rounds,
+        workloads, callers, keys, value_bytes, distribution, Timing(warmup, seconds), rounds,
         [idle_shards] if idle_shards else shards, keyspaces, groups,
     )  # fmt: skip
+    settings = {"private_cluster": not call.names_nats, "plan": plan}
     stop_on_sigterm()
     if not is_optimized():
         call.out.note(_SLOW_PYTHON)
-    with _temporary(data) as folder:
-        await _BENCHES[mode](call, plan, folder, nodes)
-    return OK
-
-
-@contextlib.contextmanager
-def _temporary(parent: Path) -> Iterator[Path]:
-    """A folder on the disk that is to be measured; /tmp may be memory."""
     try:
-        # Leftovers of children that are just being killed are no reason to fail.
-        place = tempfile.TemporaryDirectory(".bus_kv", dir=parent, ignore_cleanup_errors=True)
+        # Child processes that are being killed may leave files behind.
+        temporary = tempfile.TemporaryDirectory(".bus_kv", dir=data, ignore_cleanup_errors=True)
     except OSError as error:
-        raise file_failure(f"--data {parent} cannot be written", error) from None
-    with place as name:
-        yield Path(name).absolute()
+        raise file_failure(f"--data {data} cannot be written", error) from None
+    with temporary as folder:
+        setup = Setup(Path(folder).absolute(), nodes, call.out.note)  # noqa: ASYNC240
+        if mode:
+            rows = await mode.measure(plan, setup)
+            call.out.document({"settings": settings, mode.json_field: rows})
+            (_print_profiles if profile else _print_comparison)(call, rows)
+        else:
+            floor, rows = await _measure_with_floors(call, plan, setup)
+            call.out.document({"settings": settings, "floor": floor, "workloads": rows})
+            _print_with_floors(call, floor, rows)
 
 
-def _mode(call: Call, flags: dict[str, bool]) -> str:
-    """Which of the flags was given; empty without one."""
-    given = [flag for flag, is_given in flags.items() if is_given]
-    if len(given) > 1:
-        message = f"{' and '.join(given)} are given together: measure one after the other"
-        raise CommandFailed("USAGE", message, USAGE)
-    if given and call.names_nats:
-        message = f"{given[0]} measures a cluster of its own: leave out --nats (also BUS_KV_NATS)"
-        raise CommandFailed("USAGE", message, USAGE)
-    return "".join(given)
+async def _measure_with_floors(call: Call, plan: Plan, setup: Setup) -> tuple[dict[str, Any], Rows]:
+    """Measure the cluster at --nats, or a private one. Return the floors and the results."""
+    is_shared = call.names_nats
+    async with contextlib.AsyncExitStack() as stack:
+        if not is_shared:
+            setup.note(f"starting a private cluster of {setup.nodes} node(s) in {setup.folder}")
+            root = call.options.root
+            cluster = LocalCluster(setup.folder, nodes=setup.nodes, root=root, knobs=FIXED_LAYOUT)
+            await stack.enter_async_context(cluster)
+            call.options = cluster.connection
+        data = plan.data(f"bench-{secrets.token_hex(4)}/")
+        results = await call.with_client(
+            lambda db: measure_all(db, plan, data, setup.note, is_shared=is_shared)
+        )
+        setup.note("measuring the floors: NATS echo, log commit")
+        floor = await measure_floors(call.options, setup.folder, plan, len(data.keys[0]))
+        return floor, [with_ratios(result, floor, plan) for result in results]
 
 
-def _workloads(workload: Workload, mode: str) -> list[Workload]:
-    possible = _POSSIBLE.get(mode, _EVERY)
-    if workload is Workload.ALL:
-        return _USUAL.get(mode, possible)
-    if workload not in possible:
-        message = f"{mode} cannot measure {workload}: name one of {', '.join(possible)}"
-        raise CommandFailed("USAGE", message, USAGE)
-    return [workload]
+def _print_comparison(call: Call, rows: Rows) -> None:
+    call.out.table([*rows[0]], [[*row.values()] for row in rows])
 
 
-# ---- comparisons and the profile ----
-
-
-async def _bench_flush(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
-    from bus_kv.bench.flush_ratio import measure_flush
-
-    del nodes  # one of each kind
-    _show_comparison(call, plan, "flush", await measure_flush(folder, plan, call.out.note))
-
-
-async def _bench_jetstream(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
-    from bus_kv.bench.jetstream_ratio import measure_jetstream
-
-    rows = await measure_jetstream(folder, plan, nodes, call.out.note)
-    _show_comparison(call, plan, "jetstream", rows)
-
-
-async def _bench_plain(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
-    from bus_kv.bench.jetstream_ratio import measure_jetstream
-
-    rows = await measure_jetstream(folder, plan, nodes, call.out.note, is_plain=True)
-    _show_comparison(call, plan, "jetstream", rows)
-
-
-async def _bench_shards(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
-    from bus_kv.bench.shard_ratio import measure_shards
-
-    rows = await measure_shards(folder, plan, nodes, call.out.note)
-    _show_comparison(call, plan, "shards", rows)
-
-
-async def _bench_doubled(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
-    from bus_kv.bench.shard_ratio import measure_doubled
-
-    rows = await measure_doubled(folder, plan, nodes, call.out.note)
-    _show_comparison(call, plan, "doubled", rows)
-
-
-async def _bench_move(
-    call: Call, plan: Plan, folder: Path, nodes: int, is_far: bool = False
-) -> None:
-    from bus_kv.bench.move_ratio import measure_moves
-
-    rows = await measure_moves(folder, plan, nodes, call.out.note, is_far=is_far)
-    _show_comparison(call, plan, "move", rows)
-
-
-async def _bench_idle(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
-    from bus_kv.bench.shard_ratio import measure_idle
-
-    _need_cpu_times(_IDLE)
-    if nodes < 3:
-        raise CommandFailed("USAGE", f"{_IDLE} kills a node: use --nodes 3 or more", USAGE)
-    _show_comparison(call, plan, "idle", await measure_idle(folder, plan, nodes, call.out.note))
-
-
-def _need_cpu_times(mode: str) -> None:
-    from bus_kv.bench import cpu
-
-    if not cpu.is_available():
-        raise CommandFailed("UNSUPPORTED", f"{mode} reads CPU times in /proc, which only Linux has")
-
-
-async def _bench_transactions(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
-    from bus_kv.bench.transaction_ratio import measure_transactions
-
-    rows = await measure_transactions(folder, plan, nodes, call.out.note)
-    _show_comparison(call, plan, "transactions", rows)
-
-
-def _show_comparison(call: Call, plan: Plan, name: str, rows: list[dict[str, Any]]) -> None:
-    if call.out.as_json:
-        call.out.document({"settings": _settings(call, plan), name: rows})
-    else:
-        call.out.table([*rows[0]], [[*row.values()] for row in rows])
-
-
-async def _bench_profile(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
-    from bus_kv.bench.cpu_profile import measure_profile
-
-    _need_cpu_times(_PROFILE)
-    profiles = await measure_profile(folder, plan, nodes, call.out.note)
-    if call.out.as_json:
-        return call.out.document({"settings": _settings(call, plan), "profile": profiles})
+def _print_profiles(call: Call, profiles: Rows) -> None:
     for p in profiles:
         call.out.line(
             f"{p['workload']}, {p['callers']} callers: {p['operations_per_s']:,.0f} keys/s"
@@ -284,64 +239,10 @@ async def _bench_profile(call: Call, plan: Plan, folder: Path, nodes: int) -> No
         rows = [[*part.values()] for part in p["parts"]]
         rows += [["sum", None, None, p["cpu_us"], p["cores"]]]
         call.out.table(["process", "role", "thread", "CPU us/key", "cores"], rows)
-    return None
 
 
-# ---- a cluster beside its floors ----
-
-
-async def _bench(call: Call, plan: Plan, folder: Path, nodes: int) -> None:
-    async with _cluster(call, folder, nodes) as options:
-        document = await _measure(call, plan, folder, options)
-    if call.out.as_json:
-        call.out.document(document)
-    else:
-        _print(call, document)
-
-
-@contextlib.asynccontextmanager
-async def _cluster(call: Call, folder: Path, nodes: int) -> AsyncIterator[ConnectOptions]:
-    """The cluster that was named, or a private one. Raises ClusterError."""
-    from bus_kv.local.cluster import LocalCluster
-
-    if call.names_nats:
-        yield call.options
-        return
-    call.out.note(f"starting a private cluster of {nodes} node(s) in {folder}")
-    async with LocalCluster(
-        folder, nodes=nodes, root=call.options.root, knobs=FIXED_LAYOUT
-    ) as cluster:
-        yield cluster.connection
-
-
-async def _measure(call: Call, plan: Plan, folder: Path, options: ConnectOptions) -> dict[str, Any]:
-    from bus_kv.bench.floor import measure_floors, with_ratios
-
-    data = plan.data(f"bench-{secrets.token_hex(4)}/")
-    results = await ask(
-        options, lambda db: measure_all(db, plan, data, call.out.note, is_shared=call.names_nats)
-    )
-    call.out.note("measuring the floors: NATS echo, log commit")
-    floor = await measure_floors(options, folder, plan, len(data.keys[0]))
-    return {
-        "settings": _settings(call, plan),
-        "floor": floor,
-        "workloads": [with_ratios(result, floor, plan) for result in results],
-    }
-
-
-def _settings(call: Call, plan: Plan) -> dict[str, Any]:
-    return {"private_cluster": not call.names_nats, "plan": plan}
-
-
-# ---- the table ----
-
-
-def _print(call: Call, document: dict[str, Any]) -> None:
-    floor = document["floor"]
-    rows = [
-        [r["workload"], *_row(r), r["echo_ratio"], r["log_ratio"]] for r in document["workloads"]
-    ]
+def _print_with_floors(call: Call, floor: dict[str, Any], results: Rows) -> None:
+    rows = [[r["workload"], *_row(r), r["echo_ratio"], r["log_ratio"]] for r in results]
     rows += [["floor: echo", *_row(r), None, None] for r in floor["echo"]]
     rows += [
         [f"floor: log, {r['entry_operations']:,} per commit", *_row(r), None, None]
@@ -353,11 +254,3 @@ def _print(call: Call, document: dict[str, Any]) -> None:
 
 def _row(result: dict[str, Any]) -> list[Any]:
     return [result["callers"], round(result["operations_per_s"]), *result["latency_ms"].values()]
-
-
-_BENCHES: dict[str, Callable[[Call, Plan, Path, int], Awaitable[None]]] = {
-    "": _bench, _FLUSH: _bench_flush, _JETSTREAM: _bench_jetstream, _PLAIN: _bench_plain,
-    _PROFILE: _bench_profile, _SHARDS: _bench_shards, _TRANSACTIONS: _bench_transactions,
-    _IDLE: _bench_idle, _DOUBLED: _bench_doubled, _MOVE: _bench_move,
-    _FAR: partial(_bench_move, is_far=True),
-}  # fmt: skip

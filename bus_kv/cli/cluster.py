@@ -1,23 +1,11 @@
-"""Commands about the cluster: status, shards, groups, nodes list."""
+"""Commands that show the state of the cluster: status, and the lists of shards, groups and nodes."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-import typer
-
-from bus_kv.cli.admin import (
-    nodes_drain,
-    nodes_remove,
-    nodes_undrain,
-    shards_move,
-    shards_split,
-    shards_transfer,
-)
-from bus_kv.cli.cells import bound_text
-from bus_kv.cli.command import Call, ask, command
-from bus_kv.cli.shards import shards_create, shards_delete, shards_merge, shards_rebalance
-from bus_kv.runtime.process import OK
+from bus_kv.cli.command import Call
+from bus_kv.cli.output import bound_text
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
@@ -27,39 +15,14 @@ _ROLES = ("state", "epoch", "primary", "members", "learners", "missing", "lag")
 _NUMBERS = ("keys", "bytes", "load")
 
 
-def register(app: typer.Typer) -> None:
-    command(app, "status")(status)
-    shards = typer.Typer(no_args_is_help=True, help="The shards and where they are.")
-    command(shards, "list")(shards_list)
-    command(shards, "create")(shards_create)
-    command(shards, "delete")(shards_delete)
-    command(shards, "rebalance")(shards_rebalance)
-    command(shards, "transfer")(shards_transfer)
-    command(shards, "move")(shards_move)
-    command(shards, "split")(shards_split)
-    command(shards, "merge")(shards_merge)
-    app.add_typer(shards, name="shards")
-    groups = typer.Typer(no_args_is_help=True, help="The replicated logs that hold the shards.")
-    command(groups, "list")(groups_list)
-    app.add_typer(groups, name="groups")
-    nodes = typer.Typer(no_args_is_help=True, help="The nodes and how they are.")
-    command(nodes, "list")(nodes_list)
-    command(nodes, "drain")(nodes_drain)
-    command(nodes, "undrain")(nodes_undrain)
-    command(nodes, "remove")(nodes_remove)
-    app.add_typer(nodes, name="nodes")
-
-
-async def status(call: Call) -> int:
-    """Show the health and the size of the cluster, and the groups that need attention.
+async def status(call: Call) -> None:
+    """Show the health and size of the cluster, and the groups that need attention.
 
     - `bus-kv status`
     - `bus-kv status --json`
     """
-    health, stats = await ask(call.options, _health_and_stats)
-    if call.out.as_json:
-        call.out.document({"health": health, "stats": stats})
-        return OK
+    health, stats = await call.with_client(_health_and_stats)
+    call.out.document({"health": health, "stats": stats})
     reasons = "; ".join(health["reasons"]) or "every shard is served"
     call.out.line(f"{health['status']}: {reasons}")
     fields = {
@@ -79,7 +42,6 @@ async def status(call: Call) -> int:
         call.out.line(
             f"suspected: {suspect['node']}, by {suspect['by']} {ago_s:,.1f} s ago: {suspect['reason']}"
         )
-    return OK
 
 
 async def _health_and_stats(db: Client) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -87,17 +49,17 @@ async def _health_and_stats(db: Client) -> tuple[dict[str, Any], dict[str, Any]]
 
 
 def _show_replicas(call: Call, groups: list[dict[str, Any]]) -> None:
-    """A row for each group, those with too few members or with learners first."""
-    calm = [s for s in groups if not (s["under_replicated"] or _in_role(s, "learner"))]
-    needy = [group for group in groups if group not in calm]
-    rows = [_replicas_row(group) for group in [*needy, *calm][:STATUS_GROUPS_MAX]]
+    """Print one row per group. Groups that are under-replicated or have learners come first."""
+    healthy = [s for s in groups if not (s["under_replicated"] or _in_role(s, "learner"))]
+    degraded = [group for group in groups if group not in healthy]
+    rows = [_replicas_row(group) for group in [*degraded, *healthy][:STATUS_GROUPS_MAX]]
     if rows:
         call.out.line()
         call.out.table(
             ["group", "shards", "primary", "members", "learners", "missing", "lag"], rows
         )
     if len(groups) > STATUS_GROUPS_MAX:
-        call.out.note(f"of {len(groups)} groups; all of them: bus-kv groups list")
+        call.out.note(f"to see all {len(groups)} groups, run bus-kv groups list")
 
 
 def _replicas_row(report: dict[str, Any]) -> list[Any]:
@@ -115,81 +77,75 @@ def _in_role(report: dict[str, Any], role: str) -> list[str]:
 
 
 def _lag_text(report: dict[str, Any]) -> str | None:
-    """The replicas that lag behind the primary, and by how many operations; None when none is known to lag."""
+    """List the lagging replicas with their lag in operations. Return None if no lag is known."""
     lags = [f"{r['node']} {r['lag']:,}" for r in report.get("replicas", ()) if r["lag"]]
     return ", ".join(lags) or None
 
 
-async def shards_list(call: Call) -> int:
-    """List the shards in key order, those of a hash keyspace in the order of hashes.
+async def shards_list(call: Call) -> None:
+    """List the shards in key order, or in hash order for a hash keyspace.
 
-    Epoch, primary and members are those of the shard's group: see bus-kv groups list. Keys, bytes and
-    load are estimates, some seconds old. Load is the number of operations per second that the primary
-    answers, over some ten seconds. Hot shards have more than twice the average load, or more than the
-    setting split_load. A shard on its way to another group shows both: g1->g2.
+    Epoch, primary and members refer to the shard's group; see bus-kv groups list. Keys, bytes and load are
+    estimates and may be a few seconds old. Load is the primary's operations per second, averaged over about ten
+    seconds. A shard is hot if its load exceeds twice the average or the split_load setting. A shard that is moving
+    shows both groups: g1->g2.
 
     - `bus-kv shards list`
     - `bus-kv shards list --json`
     """
-    map, stats = await ask(call.options, _map_and_stats)
+    map, stats = await call.with_client(_map_and_stats)
     reports = {report["id"]: report for report in stats["shards"]}
     groups = {report["id"]: report for report in stats["groups"]}
     shards = [
         shard
-        | _taken(reports.get(shard["id"], {}), *_NUMBERS, "hot")
+        | _pick(reports.get(shard["id"], {}), *_NUMBERS, "hot")
         | _replication(groups.get(shard["group"], {}))
         for shard in map["shards"]
     ]
-    if call.out.as_json:
-        call.out.document({"shards": shards})
-        return OK
+    call.out.document({"shards": shards})
     columns = ["id", "keyspace", "start", "end", "group", *_ROLES, *_NUMBERS, "hot"]
     policies = {name: keyspace["policy"] for name, keyspace in map["keyspaces"].items()}
     call.out.table(columns, [_shard_row(shard, policies[shard["keyspace"]]) for shard in shards])
-    return OK
 
 
 def _shard_row(shard: dict[str, Any], policy: str) -> list[Any]:
     bounds = [bound_text(shard[name], policy) for name in ("start", "end")]
     hot = "hot" if shard["hot"] else None
-    way = "->".join(filter(None, [shard["group"], shard.get("to") or shard.get("taker")]))
-    return [shard["id"], shard["keyspace"], *bounds, way, *_cells(shard), hot]
+    groups = "->".join(filter(None, [shard["group"], shard.get("to") or shard.get("taker")]))
+    return [shard["id"], shard["keyspace"], *bounds, groups, *_cells(shard), hot]
 
 
-async def groups_list(call: Call) -> int:
-    """List the groups. A group is one replicated log with one primary, for any number of shards.
+async def groups_list(call: Call) -> None:
+    """List the groups. A group is a replicated log with one primary and any number of shards.
 
-    Missing is the number of members that the group lacks. Lag is the number of operations that a
-    replica is behind the primary. Load is the number of operations per second that the primary answers.
+    Missing is the number of members that the group lacks. Lag is the number of operations by which a replica trails
+    the primary. Load is the primary's operations per second.
 
     - `bus-kv groups list`
     - `bus-kv groups list --json`
     """
-    map, stats = await ask(call.options, _map_and_stats)
+    map, stats = await call.with_client(_map_and_stats)
     reports = {report["id"]: report for report in stats["groups"]}
     groups = []
     for group in map["groups"]:
         report = reports.get(group["id"], {})
-        groups.append(group | _taken(report, "shards", *_NUMBERS) | _replication(report))
-    if call.out.as_json:
-        call.out.document({"groups": groups})
-    else:
-        rows = [[group["id"], group["shards"], *_cells(group)] for group in groups]
-        call.out.table(["id", "shards", *_ROLES, *_NUMBERS], rows)
-    return OK
+        groups.append(group | _pick(report, "shards", *_NUMBERS) | _replication(report))
+    call.out.document({"groups": groups})
+    rows = [[group["id"], group["shards"], *_cells(group)] for group in groups]
+    call.out.table(["id", "shards", *_ROLES, *_NUMBERS], rows)
 
 
-def _taken(report: dict[str, Any], *names: str) -> dict[str, Any]:
+def _pick(report: dict[str, Any], *names: str) -> dict[str, Any]:
     return {name: report.get(name) for name in names}
 
 
 def _replication(report: dict[str, Any]) -> dict[str, Any]:
     replicas = report.get("replicas", [])
-    return _taken(report, "members_wanted", "under_replicated") | {"replicas": replicas}
+    return _pick(report, "members_wanted", "under_replicated") | {"replicas": replicas}
 
 
 def _cells(listed: dict[str, Any]) -> list[Any]:
-    """The roles and the numbers of a shard or a group."""
+    """Return the columns `_ROLES` and `_NUMBERS` for a shard or a group."""
     wanted, members = listed["members_wanted"], listed["members"]
     missing = None if wanted is None else max(wanted - len(members), 0)
     roles = [",".join(members), ",".join(listed["learners"]) or None, missing, _lag_text(listed)]
@@ -197,21 +153,15 @@ def _cells(listed: dict[str, Any]) -> list[Any]:
     return [*state, *roles, *(listed[name] for name in _NUMBERS)]
 
 
-async def nodes_list(call: Call) -> int:
-    """List the nodes, with the number of their replicas and of the operations they have answered."""
-    map, stats = await ask(call.options, _map_and_stats)
+async def nodes_list(call: Call) -> None:
+    """List the nodes with their replica and operation counts."""
+    map, stats = await call.with_client(_map_and_stats)
     reports = {report["id"]: report for report in stats["nodes"]}
-    nodes = [_with_report(node, reports.get(node["id"], {})) for node in map["nodes"]]
-    if call.out.as_json:
-        call.out.document({"nodes": nodes})
-        return OK
+    reported = ("replicas", "operations", "version")
+    nodes = [node | _pick(reports.get(node["id"], {}), *reported) for node in map["nodes"]]
+    call.out.document({"nodes": nodes})
     columns = ["id", "state", "zone", "weight", "replicas", "operations", "version", "incarnation"]
     call.out.table(columns, [[node[name] for name in columns] for node in nodes])
-    return OK
-
-
-def _with_report(node: dict[str, Any], report: dict[str, Any]) -> dict[str, Any]:
-    return node | _taken(report, "replicas", "operations", "version")
 
 
 async def _map_and_stats(db: Client) -> tuple[dict[str, Any], dict[str, Any]]:

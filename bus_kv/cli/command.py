@@ -1,7 +1,7 @@
-"""What all commands share: the options that every one takes, how it runs, and its exit code.
+"""The framework of all commands: common options, the connection, error reporting and exit codes.
 
-A command is an async function `(call, its own parameters…) -> exit code`. `command` registers it
-and appends the options of every command to its signature, so they are defined once, here.
+A command is an async function that takes a `Call` and its own parameters. It returns an exit code, or None for
+success. `add_command` appends the common options to its signature.
 """
 
 from __future__ import annotations
@@ -19,40 +19,48 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
+import uvloop
 
 from bus_kv.cli.output import Output
+from bus_kv.client.calls import NoCoordinator
+from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, Forbidden
 from bus_kv.knobs import Knobs
 from bus_kv.runtime.connection import OPTIONS, ConnectionConfigError, ConnectOptions
-from bus_kv.runtime.process import FAILED, UNREACHABLE, USAGE
-from bus_kv.runtime.serve_options import HELP
+from bus_kv.runtime.nats_bus import BusUnreachable
+from bus_kv.runtime.nats_program import NatsServerError
+from bus_kv.runtime.otlp import trace_calls
+from bus_kv.runtime.process import FAILED, OK, UNREACHABLE, USAGE
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
-    from bus_kv.client.client import Client
-
-    Command = Callable[..., Coroutine[Any, Any, int]]
+    Command = Callable[..., Coroutine[Any, Any, int | None]]
 
 T = TypeVar("T")
 
 NATS_DEADLINE_S = 3.0
-"""A command gives up after this long without a NATS server."""
-NODE_PATIENCE_S = 1.0
-"""A command without an answer for this long asks whether any node is there,"""
-NODE_DEADLINE_S = 3.0
-"""and gives up when none has answered after this."""
+"""Timeout for connecting to NATS."""
+PROBE_AFTER_S = 1.0
+"""Time without any reply after which a command checks whether a node is running."""
+PROBE_TIMEOUT_S = 3.0
+
 
 _PANEL = "Connection (also BUS_KV_* in the environment, or --config)"
 
 
 class CommandFailed(Exception):
-    """A command cannot go on, for a reason that is no answer of the cluster's."""
+    """A failure of the command itself, as opposed to an error reply from the cluster."""
 
     def __init__(self, code: str, message: str, exit_code: int = FAILED) -> None:
         super().__init__(message)
         self.code = code
         self.exit_code = exit_code
+
+
+class UsageError(CommandFailed):
+    def __init__(self, message: str) -> None:
+        super().__init__("USAGE", message, USAGE)
 
 
 def file_failure(what: str, error: OSError) -> CommandFailed:
@@ -61,7 +69,7 @@ def file_failure(what: str, error: OSError) -> CommandFailed:
 
 @dataclass
 class Call:
-    """One run of a command: where it prints, and how it reaches the cluster."""
+    """One invocation of a command, with its output and its connection options."""
 
     out: Output
     flags: dict[str, str | None]
@@ -69,43 +77,57 @@ class Call:
 
     @cached_property
     def options(self) -> ConnectOptions:
-        """Raises ConnectionConfigError."""
+        """The options from flags, environment and config file. Raises ConnectionConfigError."""
         return ConnectOptions.load(config=self.config, env=os.environ, flags=self.flags)
 
     @property
     def names_nats(self) -> bool:
-        """Whether the user named NATS servers, rather than leaving it to the default."""
+        """Whether the user specified NATS servers."""
         given = self.flags["nats"] or os.environ.get("BUS_KV_NATS")
         return bool(given) or self.options.servers != ConnectOptions().servers
 
+    async def with_client(
+        self, work: Callable[[Client], Awaitable[T]], knobs: Knobs | None = None
+    ) -> T:
+        """Connect, run `work(client)` and disconnect.
 
-def command(app: typer.Typer, name: str) -> Callable[[Command], Command]:
-    """Register an async function as a command of `app`; its docstring is the help."""
+        Raises BusUnreachable without a NATS server, CommandFailed if no node replies, and BusKVError for error replies.
+        """
+        db = Client(self.options, knobs or Knobs(), secrets.token_hex(8))
+        await db.open(NATS_DEADLINE_S)
+        try:
+            return await _run_if_reachable(self.options, db, work)
+        finally:
+            await db.close()
 
-    def register(body: Command) -> Command:
-        def invoke(**arguments: Any) -> None:
-            flags = {option: arguments.pop(option) for option in OPTIONS}
-            call = Call(Output(arguments.pop("json")), flags, arguments.pop("config"))
-            raise typer.Exit(run(call.out, body(call, **arguments)))
+    async def admin(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Send one request to the active coordinator and return the reply."""
+        return await self.with_client(lambda db: db.admin(verb, fields))
 
-        own = [*inspect.signature(body, eval_str=True).parameters.values()][1:]
-        parameters = [p.replace(kind=p.KEYWORD_ONLY) for p in (*own, *_shared())]
-        invoke.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-        invoke.__annotations__ = {p.name: p.annotation for p in parameters}
-        invoke.__doc__ = body.__doc__
-        app.command(name)(invoke)
-        return body
 
-    return register
+def add_command(app: typer.Typer, name: str, body: Command) -> None:
+    """Register `body` as a command of `app`. Its docstring is the help text."""
+
+    def invoke(**arguments: Any) -> None:
+        flags = {option: arguments.pop(option) for option in OPTIONS}
+        call = Call(Output(arguments.pop("json")), flags, arguments.pop("config"))
+        raise typer.Exit(run(call.out, body(call, **arguments)))
+
+    specific = [*inspect.signature(body, eval_str=True).parameters.values()][1:]
+    parameters = [p.replace(kind=p.KEYWORD_ONLY) for p in (*specific, *_shared())]
+    invoke.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    invoke.__annotations__ = {p.name: p.annotation for p in parameters}
+    invoke.__doc__ = body.__doc__
+    app.command(name)(invoke)
 
 
 def _shared() -> list[inspect.Parameter]:
-    """The options of every command, as typer reads them."""
+    """Return the common options as parameters for typer."""
     as_json = Annotated[bool, typer.Option("--json", help="print one JSON document")]
     config_help = "TOML file with the options below"
     config = Annotated[Path | None, typer.Option(help=config_help, rich_help_panel=_PANEL)]
     connection = {
-        name: Annotated[str | None, typer.Option(help=HELP[name], rich_help_panel=_PANEL)]
+        name: Annotated[str | None, typer.Option(help=OPTIONS[name], rich_help_panel=_PANEL)]
         for name in OPTIONS
     }
     keyword = inspect.Parameter.KEYWORD_ONLY
@@ -116,19 +138,17 @@ def _shared() -> list[inspect.Parameter]:
     ]
 
 
-def run(out: Output, work: Coroutine[Any, Any, int]) -> int:
-    """Run a command to its exit code; every failure becomes one line or one document."""
-    import uvloop
-
-    from bus_kv.client.calls import NoCoordinator
-    from bus_kv.runtime.nats_bus import BusUnreachable
-    from bus_kv.runtime.nats_program import NatsServerError
-    from bus_kv.runtime.otlp import trace_calls
-
-    be_quiet()
+def run(out: Output, work: Coroutine[Any, Any, int | None]) -> int:
+    """Run a command and return its exit code. Print a failure as one line or one JSON document."""
+    # Commands report their own errors, so log records are shown only on request.
+    level = os.environ.get("BUS_KV_LOG", "").upper()
+    if level in logging.getLevelNamesMapping():
+        logging.basicConfig(level=level)
+    else:
+        logging.basicConfig(handlers=[logging.NullHandler()])
     trace_calls("bus-kv")
     try:
-        return uvloop.run(work)
+        return uvloop.run(work) or OK
     except (BusUnreachable, NoCoordinator) as error:
         return _fail(out, "UNREACHABLE", error, UNREACHABLE)
     except BusKVError as error:
@@ -141,7 +161,7 @@ def run(out: Output, work: Coroutine[Any, Any, int]) -> int:
     except ConnectionConfigError as error:
         return _fail(out, "USAGE", error, USAGE)
     except (KeyboardInterrupt, asyncio.CancelledError):
-        return _fail(out, "INTERRUPTED", "stopped before it was done", FAILED)
+        return _fail(out, "INTERRUPTED", "the command did not finish", FAILED)
 
 
 def _fail(out: Output, code: str, reason: Exception | str, exit_code: int) -> int:
@@ -150,17 +170,8 @@ def _fail(out: Output, code: str, reason: Exception | str, exit_code: int) -> in
     return exit_code
 
 
-def be_quiet() -> None:
-    """A command tells its own outcome; what libraries log is shown when BUS_KV_LOG asks."""
-    level = os.environ.get("BUS_KV_LOG", "").upper()
-    if level in logging.getLevelNamesMapping():
-        logging.basicConfig(level=level)
-    else:
-        logging.basicConfig(handlers=[logging.NullHandler()])
-
-
 def is_confirmed(question: str) -> bool:
-    """Ask on stderr: stdout may be read by a program."""
+    """Prompt for yes or no. The prompt goes to stderr because a program may be reading stdout."""
     print(f"{question} [y/N]: ", end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline()
     if not answer.endswith("\n"):
@@ -169,43 +180,25 @@ def is_confirmed(question: str) -> bool:
 
 
 def stop_on_sigterm() -> None:
-    """Cancel the current task, as Ctrl-C does, so that it removes what it has started."""
+    """Make SIGTERM cancel the current task as Ctrl-C does, so that its cleanup runs."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
 
 
-async def ask(
-    options: ConnectOptions, work: Callable[[Client], Awaitable[T]], knobs: Knobs | None = None
-) -> T:
-    """Connect, do `work(client)` and disconnect.
-
-    Raises BusUnreachable without a NATS server, CommandFailed when no node of the cluster is there,
-    BusKVError for every failure that the cluster answers with.
-    """
-    from bus_kv.client.client import Client
-
-    db = Client(options, knobs or Knobs(), secrets.token_hex(8))
-    await db.open(NATS_DEADLINE_S)
-    try:
-        return await _while_nodes_answer(options, db, work)
-    finally:
-        await db.close()
-
-
-async def _while_nodes_answer(
+async def _run_if_reachable(
     options: ConnectOptions, db: Client, work: Callable[[Client], Awaitable[T]]
 ) -> T:
-    """The client retries for seconds: right for a shard that moves, wrong without a cluster."""
+    """Run `work`, but fail early if no node replies. The client alone would keep retrying until its timeout."""
     task = asyncio.ensure_future(work(db))
     try:
-        await asyncio.wait([task], timeout=NODE_PATIENCE_S)
-        if not (task.done() or db.has_met_a_node or await _is_any_node_there(db)):
+        await asyncio.wait([task], timeout=PROBE_AFTER_S)
+        if not (task.done() or db.has_met_a_node or await _probe(db)):
             raise CommandFailed(
                 "UNREACHABLE",
-                f"NATS at {options.addresses} is there, but no node of a cluster with root "
-                f"{options.root!r} answers: start one (bus-kv up, or bus-kv serve node) or "
-                "correct --nats and --root",
+                f"connected to NATS at {options.addresses}, but no node with root "
+                f"{options.root!r} replies: start one (bus-kv up, or bus-kv serve node) or "
+                "check --nats and --root",
                 UNREACHABLE,
             )
         return await task
@@ -213,12 +206,12 @@ async def _while_nodes_answer(
         task.cancel()
 
 
-async def _is_any_node_there(db: Client) -> bool:
+async def _probe(db: Client) -> bool:
     try:
-        async with asyncio.timeout(NODE_DEADLINE_S):
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
             await db.health()
     except Forbidden:
-        return True  # NATS has answered in their place
+        return True  # this user may not probe, so assume that nodes are running
     except (TimeoutError, BusKVError):
         return False
     return True

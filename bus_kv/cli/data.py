@@ -1,4 +1,4 @@
-"""Commands about keys: get, put, delete, incr, touch, scan, batch."""
+"""Commands that read and write keys: get, put, delete, incr, touch, scan, batch."""
 
 from __future__ import annotations
 
@@ -7,18 +7,23 @@ import re
 import secrets
 import sys
 from enum import StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.cli import operations_file
-from bus_kv.cli.command import Call, ask, command, file_failure
+from bus_kv.cli.command import Call, file_failure
 from bus_kv.cli.output import show, version_text
-from bus_kv.client.pages import pages
-from bus_kv.knobs import SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX
+from bus_kv.client.queries import pages
+from bus_kv.errors import MalformedRequest
+from bus_kv.knobs import OPS_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX
+from bus_kv.protocol.codec import decode_body
+from bus_kv.protocol.requests import OPERATIONS
 from bus_kv.runtime.process import FAILED, OK
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from bus_kv.client.client import Client
 
 _TTL = re.compile(r"(\d+)(ms|s|m|h|d)")
@@ -34,62 +39,56 @@ class Level(StrEnum):
 def duration_ms(text: str) -> int:
     match = _TTL.fullmatch(text)
     if match is None:
-        raise typer.BadParameter(f"{text!r} is no duration: write 500ms, 60s, 5m, 2h or 7d")
+        raise typer.BadParameter(f"{text!r} is not a duration like 500ms, 60s, 5m, 2h or 7d")
     return int(match[1]) * _UNIT_MS[match[2]]
 
 
 def _if_version(text: str) -> dict[str, Any]:
-    """The field that says so; null has to differ from an option that is left out."""
+    """Parse --if-version into request fields, so that "null" differs from an omitted option."""
     if text == "null":
         return {"if_version": None}
     match = re.fullmatch(r"\[?(\d+), ?(\d+)\]?", text)
     if match is None:
-        raise typer.BadParameter(
-            f"{text!r} is no version: write EPOCH,SEQ as get shows it, like 3,42, or null"
-        )
+        raise typer.BadParameter(f"{text!r} is not a version: use EPOCH,SEQ (like 3,42) or null")
     return {"if_version": [int(match[1]), int(match[2])]}
 
 
 Key = Annotated[str, typer.Argument(help="1 byte to 4 KiB", show_default=False)]
 Ttl = Annotated[
     Any,
-    typer.Option(parser=duration_ms, metavar="DURATION", help="lifetime: 500ms, 60s, 5m, 2h, 7d"),
+    typer.Option(parser=duration_ms, metavar="DURATION", help="TTL: 500ms, 60s, 5m, 2h, 7d"),
 ]
-TtlMs = Annotated[int | None, typer.Option(min=1, help="lifetime in milliseconds")]
-Keyspace = Annotated[str, typer.Option(help="keyspace of the key")]
+TtlMs = Annotated[int | None, typer.Option(min=1, help="TTL in milliseconds")]
+Keyspace = Annotated[str, typer.Option(help="keyspace name")]
 Consistency = Annotated[
-    Level | None, typer.Option(help="how many replicas must agree (default: the keyspace's)")
+    Level | None, typer.Option(help="consistency level (default: the keyspace's setting)")
 ]
 IfVersion = Annotated[
     Any,
     typer.Option(
         parser=_if_version, metavar="EPOCH,SEQ",
-        help="only if the key has this version; null: only if it is absent",
+        help="require this version; null requires the key to be absent",
     ),
 ]  # fmt: skip
-
-
-def register(app: typer.Typer) -> None:
-    for body in (get, put, delete, incr, touch, scan, batch):
-        command(app, body.__name__)(body)
 
 
 async def get(
     call: Call, key: Key, keyspace: Keyspace = "default", consistency: Consistency = None
 ) -> int:
-    """Print the value of a key. Exit code 1 if it is absent.
+    """Print the value of a key. Exits with 1 if the key is absent.
 
-    The value goes to stdout as it is, with a newline after it on a terminal only.
+    The value is written to stdout unchanged. A newline is added only on a terminal.
 
     - `bus-kv get apple`
     - `bus-kv get photo > photo.png`
     - `bus-kv get apple --json`
     """
-    reply = await ask(call.options, lambda db: db.call("get", _fields(key, keyspace, consistency)))
+    reply = await call.with_client(lambda db: db.call("get", _fields(key, keyspace, consistency)))
     if call.out.as_json:
         call.out.document(reply)
     elif reply["found"]:
-        _write(reply["value"])
+        sys.stdout.buffer.write(reply["value"] + (b"\n" if sys.stdout.isatty() else b""))
+        sys.stdout.buffer.flush()
     else:
         call.out.note(f"bus-kv: key {show(os.fsencode(key))} is absent")
     return OK if reply["found"] else FAILED
@@ -98,32 +97,29 @@ async def get(
 async def put(
     call: Call,
     key: Key,
-    value: Annotated[str, typer.Argument(help="'-' reads it from stdin", show_default=False)],
+    value: Annotated[str, typer.Argument(help="'-' reads from stdin", show_default=False)],
     ttl: Ttl = None,
     ttl_ms: TtlMs = None,
-    if_absent: Annotated[
-        bool, typer.Option("--if-absent", help="only if there is no such key")
-    ] = False,
+    if_absent: Annotated[bool, typer.Option("--if-absent", help="require an absent key")] = False,
     if_version: IfVersion = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
-) -> int:
-    """Write a key. It is on disk when the command returns.
+) -> None:
+    """Write a key. The write is on disk when the command returns.
+
+    Put two dashes before a value that starts with a dash: `bus-kv put apple -- -5`.
 
     - `bus-kv put apple fruit`
     - `bus-kv put photo - < photo.png`
     - `bus-kv put lock me --if-absent --ttl 60s`
-
-    A value that starts with a dash stands after two of them: bus-kv put apple -- -5
     """
     if if_absent and if_version is not None:
-        raise typer.BadParameter("--if-absent and --if-version exclude each other")
+        raise typer.BadParameter("--if-absent and --if-version cannot be combined")
     content = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     fields = _write_fields(key, keyspace, consistency) | (if_version or {})
-    fields |= _given(value=content, if_absent=if_absent or None, ttl_ms=_lifetime_ms(ttl, ttl_ms))
-    reply = await ask(call.options, lambda db: db.call("put", fields))
-    _tell_receipt(call, "replaced" if reply["found"] else "created", reply)
-    return OK
+    fields |= _given(value=content, if_absent=if_absent or None, ttl_ms=_ttl_ms(ttl, ttl_ms))
+    reply = await call.with_client(lambda db: db.call("put", fields))
+    _print_receipt(call, "replaced" if reply["found"] else "created", reply)
 
 
 async def delete(
@@ -132,43 +128,39 @@ async def delete(
     if_version: IfVersion = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
-) -> int:
-    """Delete a key. Deleting an absent key is no failure.
+) -> None:
+    """Delete a key. Deleting an absent key is not an error.
 
     - `bus-kv delete apple`
     - `bus-kv delete apple --if-version 3,42`
     """
     fields = _write_fields(key, keyspace, consistency) | (if_version or {})
-    reply = await ask(call.options, lambda db: db.call("delete", fields))
-    _tell_receipt(call, "deleted" if reply["found"] else "was absent", reply)
-    return OK
+    reply = await call.with_client(lambda db: db.call("delete", fields))
+    _print_receipt(call, "deleted" if reply["found"] else "was absent", reply)
 
 
 async def incr(
     call: Call,
     key: Key,
-    by: Annotated[int, typer.Option(help="what to add; negative to subtract")] = 1,
+    by: Annotated[int, typer.Option(help="amount to add; negative to subtract")] = 1,
     ttl: Ttl = None,
     ttl_ms: TtlMs = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
-) -> int:
+) -> None:
     """Add to a counter and print its new value. An absent key counts as 0.
 
-    The lifetime is for a counter that this command creates; one that is there keeps its own.
+    The TTL applies only if this command creates the counter.
 
     - `bus-kv incr visits`
     - `bus-kv incr stock --by -5`
     - `bus-kv incr calls/alice --ttl 60s`
     """
     fields = _write_fields(key, keyspace, consistency) | {"by": str(by)}
-    fields |= _given(ttl_ms=_lifetime_ms(ttl, ttl_ms))
-    reply = await ask(call.options, lambda db: db.call("incr", fields))
-    if call.out.as_json:
-        call.out.document(reply)
-    else:
-        call.out.line(reply["value"].decode())
-    return OK
+    fields |= _given(ttl_ms=_ttl_ms(ttl, ttl_ms))
+    reply = await call.with_client(lambda db: db.call("incr", fields))
+    call.out.document(reply)
+    call.out.line(reply["value"].decode())
 
 
 async def touch(
@@ -180,37 +172,35 @@ async def touch(
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
 ) -> int:
-    """Give a key a new lifetime; without --ttl it lives for ever. Exit code 1 if it is absent.
+    """Set the TTL of a key, or remove it if no TTL is given. Exits with 1 if the key is absent.
 
     - `bus-kv touch session/42 --ttl 30m`
     - `bus-kv touch session/42`
     """
-    fields = _write_fields(key, keyspace, consistency) | {"ttl_ms": _lifetime_ms(ttl, ttl_ms)}
+    fields = _write_fields(key, keyspace, consistency) | {"ttl_ms": _ttl_ms(ttl, ttl_ms)}
     fields |= if_version or {}
-    reply = await ask(call.options, lambda db: db.call("touch", fields))
-    _tell_receipt(call, "touched" if reply["found"] else "is absent", reply)
+    reply = await call.with_client(lambda db: db.call("touch", fields))
+    _print_receipt(call, "touched" if reply["found"] else "is absent", reply)
     return OK if reply["found"] else FAILED
 
 
 async def scan(
     call: Call,
-    start: Annotated[str | None, typer.Option(help="first key")] = None,
-    end: Annotated[str | None, typer.Option(help="the key before which it ends")] = None,
-    prefix: Annotated[str | None, typer.Option(help="only keys that begin so")] = None,
-    limit: Annotated[int, typer.Option(min=1, help="items at most")] = SCAN_LIMIT_DEFAULT,
-    reverse: Annotated[
-        bool, typer.Option("--reverse", help="from the last key to the first")
-    ] = False,
-    keys_only: Annotated[bool, typer.Option("--keys-only", help="without values")] = False,
+    start: Annotated[str | None, typer.Option(help="start of the range, inclusive")] = None,
+    end: Annotated[str | None, typer.Option(help="end of the range, exclusive")] = None,
+    prefix: Annotated[str | None, typer.Option(help="only keys with this prefix")] = None,
+    limit: Annotated[int, typer.Option(min=1, help="maximum items")] = SCAN_LIMIT_DEFAULT,
+    reverse: Annotated[bool, typer.Option("--reverse", help="in descending order")] = False,
+    keys_only: Annotated[bool, typer.Option("--keys-only", help="omit the values")] = False,
     cursor: Annotated[
-        str | None, typer.Option(help="go on where a scan with these options ended")
+        str | None, typer.Option(help="resume an earlier scan with the same options")
     ] = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
-) -> int:
-    """List keys in order: all, from --start up to --end, or those with a --prefix.
+) -> None:
+    """List keys in order: all keys, a range, or the keys with a prefix.
 
-    In a keyspace with policy hash they come in the order of their hashes.
+    A hash keyspace returns its keys in hash order.
 
     - `bus-kv scan --prefix user/ --limit 20`
     - `bus-kv scan --start a --end m --reverse --keys-only`
@@ -221,21 +211,19 @@ async def scan(
     )  # fmt: skip
     bounds = _given(start=start, end=end, prefix=prefix)
     fields |= {name: os.fsencode(text) for name, text in bounds.items()}
-    items, cursor = await ask(call.options, lambda db: up_to(limit, db, "scan", fields, "items"))
-    if call.out.as_json:
-        call.out.document({"items": items, "cursor": cursor})
-        return OK
-    columns = ["key", "version"] if keys_only else ["key", "value", "version"]
-    call.out.table(columns, [_scan_row(item, columns) for item in items])
+    items, cursor = await call.with_client(lambda db: up_to(limit, db, "scan", fields, "items"))
+    call.out.document({"items": items, "cursor": cursor})
+    columns = ["key"] if keys_only else ["key", "value"]
+    rows = ([*map(item.get, columns), version_text(item["version"])] for item in items)
+    call.out.table([*columns, "version"], rows)
     if cursor is not None:
-        call.out.note(f"there is more: raise --limit, or add --cursor {cursor}")
-    return OK
+        call.out.note(f"more results: increase --limit, or add --cursor {cursor}")
 
 
 async def up_to(
     limit: int, db: Client, verb: str, fields: dict[str, Any], items: str
 ) -> tuple[list[dict[str, Any]], str | None]:
-    """Up to `limit` items of a verb that answers in pages, and the cursor after them (None at the end)."""
+    """Fetch up to `limit` items of a paginated verb. Return them with the next cursor, which is None at the end."""
     found: list[dict[str, Any]] = []
     cursor: str | None = None
     async for page in pages(db.call, verb, fields, items, limit, SCAN_LIMIT_MAX):
@@ -244,48 +232,79 @@ async def up_to(
     return found, cursor
 
 
-def _scan_row(item: dict[str, Any], columns: list[str]) -> list[Any]:
-    return [version_text(item[name]) if name == "version" else item[name] for name in columns]
+def _ttl_ms(ttl: int | None, ttl_ms: int | None) -> int | None:
+    if ttl is not None and ttl_ms is not None:
+        raise typer.BadParameter("--ttl and --ttl-ms cannot be combined")
+    return ttl_ms if ttl is None else ttl
+
+
+def _given(**fields: Any) -> dict[str, Any]:
+    """Return the fields without the omitted options, which are None."""
+    return {name: field for name, field in fields.items() if field is not None}
+
+
+def _fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, Any]:
+    return _given(key=os.fsencode(key), keyspace=keyspace, consistency=consistency)
+
+
+def _write_fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, Any]:
+    """Return the common fields of a write. The request id makes retries safe."""
+    identity = f"{secrets.token_hex(8)}:1"
+    return _fields(key, keyspace, consistency) | {"request_id": identity}
+
+
+def _print_receipt(call: Call, word: str, reply: dict[str, Any]) -> None:
+    call.out.document(reply)
+    version = version_text(reply["version"])
+    at = "" if version is None else f" at version {version} of shard {reply['shard']}"
+    call.out.line(f"{word}{at}")
+
+
+# ---- batch ----
+
+_BATCH_OPERATIONS_MAX = 1000
+_BATCH_BYTES_MAX = 256 * 1024
+"""A size that fits in one message even with half the default max_payload."""
 
 
 async def batch(
     call: Call,
     file: Annotated[str, typer.Argument(help="'-' reads stdin", show_default=False)],
     atomic: Annotated[
-        bool, typer.Option("--atomic", help="all or nothing; then it must fit into one message")
+        bool, typer.Option("--atomic", help="all or nothing; the batch must fit in one message")
     ] = False,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
 ) -> int:
-    """Do many operations, in order: one JSON object per line, or one JSON list.
+    """Execute the operations in a file, in order. Exits with 1 if any of them fails.
 
-    An operation is {"op":"put","key":"a","value":"1"}, {"op":"get","key":"a"} or
-    {"op":"delete","key":"a"}, {"op":"touch","key":"a","ttl_ms":60000} or
-    {"op":"incr","key":"a","by":1}; puts take if_absent and ttl_ms, incr takes ttl_ms, all writes
-    if_version (null: the key must be absent); key_b64 and value_b64 take base64. Exit code 1 if any of
-    them failed.
+    The file contains one JSON object per line, or one JSON list. The operations are:
+
+    - {"op":"get","key":"a"}
+    - {"op":"put","key":"a","value":"1"}, optionally with if_absent and ttl_ms
+    - {"op":"delete","key":"a"}
+    - {"op":"touch","key":"a","ttl_ms":60000}
+    - {"op":"incr","key":"a","by":1}, optionally with ttl_ms
+
+    All writes accept if_version; null requires the key to be absent. Use key_b64 and value_b64 for base64.
 
     - `bus-kv batch operations.jsonl`
     - `bus-kv batch - --atomic < operations.json`
     """
-    operations = operations_file.parse(_read(file))
+    operations = _read_operations(file)
     shared = _given(keyspace=keyspace, atomic=atomic, consistency=consistency)
-    results = await ask(call.options, lambda db: _batches(db, operations, shared))
-    if call.out.as_json:
-        call.out.document({"results": results})
-    else:
-        pairs = zip(operations, results, strict=True)
-        rows = [_batch_row(operation, result) for operation, result in pairs]
-        call.out.table(["op", "key", "result", "version"], rows)
+    results = await call.with_client(lambda db: _send_batches(db, operations, shared))
+    call.out.document({"results": results})
+    call.out.table(["op", "key", "result", "version"], map(_batch_row, operations, results))
     return FAILED if any("code" in result for result in results) else OK
 
 
-async def _batches(
+async def _send_batches(
     db: Client, operations: list[dict[str, Any]], shared: dict[str, Any]
 ) -> list[dict[str, Any]]:
     results: list[dict[str, Any]] = []
-    for part in operations_file.parts(operations, atomic=shared["atomic"]):
-        results += (await db.call("batch", {**shared, "ops": part}))["results"]
+    for ops in _batches(operations, atomic=shared["atomic"]):
+        results += (await db.call("batch", {**shared, "ops": ops}))["results"]
     return results
 
 
@@ -301,46 +320,46 @@ def _batch_row(operation: dict[str, Any], result: dict[str, Any]) -> list[Any]:
     return [op, key, outcome, version_text(result.get("version"))]
 
 
-def _lifetime_ms(ttl: int | None, ttl_ms: int | None) -> int | None:
-    if ttl is not None and ttl_ms is not None:
-        raise typer.BadParameter("--ttl and --ttl-ms say the same: give one of them")
-    return ttl_ms if ttl is None else ttl
-
-
-def _given(**fields: Any) -> dict[str, Any]:
-    """The fields of a request; None is an option that was left out."""
-    return {name: field for name, field in fields.items() if field is not None}
-
-
-def _fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, Any]:
-    return _given(key=os.fsencode(key), keyspace=keyspace, consistency=consistency)
-
-
-def _write_fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, Any]:
-    """With an identity, so that sending it again does not do it twice."""
-    identity = f"{secrets.token_hex(8)}:1"
-    return _fields(key, keyspace, consistency) | {"request_id": identity}
-
-
-def _tell_receipt(call: Call, word: str, reply: dict[str, Any]) -> None:
-    if call.out.as_json:
-        return call.out.document(reply)
-    version = version_text(reply["version"])
-    at = "" if version is None else f" at version {version} of shard {reply['shard']}"
-    return call.out.line(f"{word}{at}")
-
-
-def _write(value: bytes) -> None:
-    sys.stdout.flush()
-    sys.stdout.buffer.write(value + (b"\n" if sys.stdout.isatty() else b""))
-    sys.stdout.buffer.flush()
-
-
-def _read(file: str) -> bytes:
+def _read_operations(file: str) -> list[dict[str, Any]]:
+    """Read JSON lines or one JSON list. Only op and key are checked here; the node checks the other fields."""
     try:
-        if file == "-":
-            return sys.stdin.buffer.read()
-        with open(file, "rb") as stream:
-            return stream.read()
+        text = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
     except OSError as error:
         raise file_failure(f"cannot read {file}", error) from None
+    operations: list[Any] = []
+    if text.lstrip().startswith(b"["):
+        operations += decode_body(b'{"ops":' + text.strip() + b"}")[1]["ops"]
+    else:
+        for number, line in enumerate(text.splitlines(), start=1):
+            try:
+                if line.strip():
+                    operations.append(decode_body(line.strip())[1])
+            except MalformedRequest as error:
+                raise MalformedRequest(f"line {number}: {error.message}") from None
+    if not operations:
+        raise MalformedRequest("the file contains no operations")
+    for number, operation in enumerate(operations, start=1):
+        if not isinstance(operation, dict) or "op" not in operation or "key" not in operation:
+            raise MalformedRequest(f"operation {number} must be an object with op and key")
+        if operation["op"] not in OPERATIONS:
+            raise MalformedRequest(f"operation {number}: op must be one of {', '.join(OPERATIONS)}")
+    return operations
+
+
+def _batches(operations: list[dict[str, Any]], *, atomic: bool) -> Iterator[list[dict[str, Any]]]:
+    """Split operations into requests. An atomic batch is never split."""
+    if atomic:
+        if len(operations) > OPS_MAX:
+            raise MalformedRequest(f"an atomic batch is limited to {OPS_MAX} operations")
+        yield operations
+        return
+    ops: list[dict[str, Any]] = []
+    size_bytes = 0
+    for operation in operations:
+        size = 64 + len(operation["key"]) + len(operation.get("value") or b"")
+        if ops and (len(ops) == _BATCH_OPERATIONS_MAX or size_bytes + size > _BATCH_BYTES_MAX):
+            yield ops
+            ops, size_bytes = [], 0
+        ops.append(operation)
+        size_bytes += size
+    yield ops

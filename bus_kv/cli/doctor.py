@@ -1,4 +1,4 @@
-"""`bus-kv doctor`: what is wrong with a cluster, and what to do about it."""
+"""Diagnosis and repair: `bus-kv doctor` and `bus-kv recover`."""
 
 from __future__ import annotations
 
@@ -8,20 +8,22 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.cli.cells import ids_text
-from bus_kv.cli.command import Call, CommandFailed, ask, command, is_confirmed
+from bus_kv.cli.command import Call, CommandFailed, is_confirmed
+from bus_kv.cli.output import ids_text, time_text
 from bus_kv.client.calls import NoCoordinator
 from bus_kv.errors import BusKVError, OutcomeUnknown
 from bus_kv.runtime.process import FAILED, OK
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from bus_kv.client.client import Client
 
 COORDINATOR_WAIT_S = 3.0
-"""An active coordinator answers at once; a standby never."""
+"""Timeout for coordinator requests. A standby coordinator never replies."""
 _QUESTION = (
-    "Restore the newest shard map that the nodes remember? Do this only when JetStream has lost the "
-    "map, and while as many nodes as possible are running."
+    "Restore the newest shard map stored on the nodes? Do this only if JetStream has lost the "
+    "map, and start as many nodes as possible first."
 )
 
 
@@ -33,46 +35,36 @@ class Finding:
     advice: str | None = None
 
 
-def register(app: typer.Typer) -> None:
-    command(app, "doctor")(doctor)
-
-
 async def doctor(
     call: Call,
     restore_map: Annotated[
         bool,
-        typer.Option("--restore-map", help="restore the newest shard map that the nodes remember"),
+        typer.Option("--restore-map", help="restore the shard map from the nodes"),
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="without asking")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="skip the confirmation prompt")] = False,
 ) -> int:
-    """Check the cluster and print a remedy for every problem. Exit code 1 if there is one.
+    """Check the cluster and suggest a fix for each problem. Exits with 1 if there is a problem.
 
-    When JetStream has lost the shard map, or holds an older one, the nodes continue to serve, but the
-    map cannot be changed. --restore-map restores the newest map that any node remembers.
+    If JetStream has lost the shard map or holds an outdated one, the nodes keep serving, but the map cannot be
+    changed. --restore-map restores the newest map stored on any node.
 
     - `bus-kv doctor`
     - `bus-kv doctor --restore-map`
     """
     if restore_map:
-        return await _restore_map(call, yes)
-    findings = await ask(call.options, _examine)
-    if call.out.as_json:
-        call.out.document({"checks": findings})
-    else:
-        rows = [[f.check, "ok" if f.ok else "PROBLEM", f.found, f.advice] for f in findings]
-        call.out.table(["check", "result", "found", "advice"], rows)
-    return OK if all(finding.ok for finding in findings) else FAILED
-
-
-async def _restore_map(call: Call, yes: bool) -> int:
-    if not yes and not is_confirmed(_QUESTION):
-        raise CommandFailed("NOT_CONFIRMED", "nothing was changed; --yes confirms in advance")
-    reply = await ask(call.options, lambda db: db.admin("restore", {}))
-    if call.out.as_json:
+        if not yes and not is_confirmed(_QUESTION):
+            raise CommandFailed(
+                "NOT_CONFIRMED", "nothing was changed; use --yes to skip the prompt"
+            )
+        reply = await call.admin("restore", {})
         call.out.document(reply)
-    else:
-        call.out.line(f"restored: map version {reply['map_version']} is in force")
-    return OK
+        call.out.line(f"restored: map version {reply['map_version']} is in effect")
+        return OK
+    findings = await call.with_client(_examine)
+    call.out.document({"checks": findings})
+    rows = [[f.check, "ok" if f.ok else "PROBLEM", f.found, f.advice] for f in findings]
+    call.out.table(["check", "result", "found", "advice"], rows)
+    return OK if all(finding.ok for finding in findings) else FAILED
 
 
 async def _examine(db: Client) -> list[Finding]:
@@ -94,36 +86,36 @@ def _nodes(stats: dict[str, Any]) -> Finding:
     found = f"{stats['healthy_nodes']} of {stats['total_nodes']} are up{others}"
     if not troubles:
         return Finding("nodes", True, found)
-    advice = "those that are down: bus-kv serve node; full disks: make room; clocks: set them right"
+    advice = "start stopped nodes (bus-kv serve node), free up full disks, synchronize clocks"
     return Finding("nodes", False, f"{found}; {', '.join(troubles)}", advice)
 
 
 async def _coordinator(db: Client) -> list[Finding]:
     try:
         async with asyncio.timeout(COORDINATOR_WAIT_S):
-            told = await db.admin("check", {})
+            reply = await db.admin("check", {})
     except (NoCoordinator, OutcomeUnknown, TimeoutError):
-        advice = "start one: bus-kv serve coordinator; if one runs, see that JetStream answers"
-        found = "none is active: reads and writes go on, no primary is replaced"
+        advice = "run bus-kv serve coordinator; if one is running, check JetStream"
+        found = "none is active: reads and writes continue, but failover does not work"
         return [Finding("coordinator", False, found, advice)]
     except BusKVError as error:
-        advice = "look again in a moment" if error.retriable else "ask as the user operator"
+        advice = "check again shortly" if error.retriable else "connect as the operator user"
         return [Finding("coordinator", False, error.message, advice)]
     active = Finding("coordinator", True, "one is active")
-    version = f"version {told['map_version']}"
-    if not told["is_behind"]:
-        return [active, Finding("map", True, version), *_recovered(told["recovered"])]
-    found = f"the store has {version}, and nodes remember a newer one"
+    version = f"version {reply['map_version']}"
+    if not reply["is_behind"]:
+        return [active, Finding("map", True, version), *_recovered(reply["recovered"])]
+    found = f"the store has {version}, but nodes have a newer one"
     return [active, Finding("map", False, found, "bus-kv doctor --restore-map")]
 
 
 def _recovered(groups: dict[str, int]) -> list[Finding]:
-    """Groups that an operator has had go on from one copy."""
+    """Report the groups that `bus-kv recover` restarted from a single replica."""
     if not groups:
         return []
     names = ", ".join([f"{id} in epoch {epoch}" for id, epoch in sorted(groups.items())])
-    advice = "what returning disks have beyond that copy: bus-kv oplog --outcome rolled_back"
-    return [Finding("recovered", True, f"by force, from one copy: {names}", advice)]
+    advice = "if a lost disk returns, list its extra writes with bus-kv oplog --outcome rolled_back"
+    return [Finding("recovered", True, f"forced recovery from one replica: {names}", advice)]
 
 
 async def _serving(db: Client, health: dict[str, Any]) -> Finding:
@@ -134,48 +126,133 @@ async def _serving(db: Client, health: dict[str, Any]) -> Finding:
         async with asyncio.timeout(COORDINATOR_WAIT_S):
             plan = await db.admin("recover", {})
     except (BusKVError, TimeoutError):
-        return Finding("service", False, found, "look again in a moment")
-    return Finding("service", False, found, _advice(plan["lost"]))
-
-
-def _advice(lost: list[str]) -> str:
-    """`lost`: nodes without whose former disks some groups cannot go on."""
-    if not lost:
-        return "it goes on by itself: look again in a moment"
-    names = ", ".join(lost)
-    return f"start {names} with the former data; if that is lost for good: bus-kv recover"
+        return Finding("service", False, found, "check again shortly")
+    if not plan["lost"]:
+        return Finding("service", False, found, "the cluster is recovering: check again shortly")
+    names = ", ".join(plan["lost"])
+    advice = f"start {names} with the existing data; if it is permanently lost, run bus-kv recover"
+    return Finding("service", False, found, advice)
 
 
 def _members(stats: dict[str, Any]) -> Finding:
     short = [group for group in stats["groups"] if group["under_replicated"]]
     if not short:
-        return Finding("members", True, "every group has as many as it should")
+        return Finding("members", True, "every group is fully replicated")
     names = ", ".join(group["id"] for group in short[:10])
-    found = f"too few in {len(short)} of {stats['total_groups']} groups: {names}"
-    advice = "they come back while nodes are up: see bus-kv groups list"
+    found = f"{len(short)} of {stats['total_groups']} groups are under-replicated: {names}"
+    advice = "members are added automatically if enough nodes are up: see bus-kv groups list"
     return Finding("members", False, found, advice)
 
 
 def _moves(map: dict[str, Any]) -> list[Finding]:
     moving = [shard["id"] for shard in map["shards"] if "to" in shard]
-    found = f"on the way to another group: {ids_text(moving)}"
-    advice = "that needs a coordinator, and the members of both groups: see bus-kv operations list"
+    found = f"moving to another group: {ids_text(moving)}"
+    advice = "a move needs a coordinator and both groups: see bus-kv operations list"
     return [Finding("moves", True, found, advice)] if moving else []
 
 
 def _zones(stats: dict[str, Any]) -> Finding:
-    """Whether replicas of a group share a zone although a node in another one could take one."""
+    """Check for replicas that share a zone although a node in an unused zone is available."""
     zones = {node["id"]: node["zone"] for node in stats["nodes"]}
-    able = {n["zone"] for n in stats["nodes"] if n["state"] == "up" and not n["trouble"]} - {None}
+    available = {n["zone"] for n in stats["nodes"] if n["state"] == "up" and not n["trouble"]} - {
+        None
+    }
     sharing: list[str] = []
     for group in stats["groups"]:
         members = [r["node"] for r in group["replicas"] if r["role"] != "learner"]
         used = [zone for node in members if (zone := zones.get(node))]
-        if len({*used}) < len(used) and able - {*used}:
+        if len({*used}) < len(used) and available - {*used}:
             sharing.append(group["id"])
     if not sharing:
-        return Finding("zones", True, "replicas are in as many as they can be")
+        return Finding("zones", True, "replicas span as many zones as possible")
     names = ", ".join(sharing[:10])
-    found = f"replicas share one in {len(sharing)} of {stats['total_groups']} groups: {names}"
-    advice = "they move by themselves; with auto_balance off: bus-kv shards rebalance"
+    found = f"replicas share a zone in {len(sharing)} of {stats['total_groups']} groups: {names}"
+    advice = "the balancer fixes this; if auto_balance is off, run bus-kv shards rebalance"
     return Finding("zones", False, found, advice)
+
+
+# ---- recover ----
+
+
+async def recover(
+    call: Call,
+    plan: Annotated[
+        str | None, typer.Option(metavar="ID", help="execute this plan without confirmation")
+    ] = None,
+    lost: Annotated[
+        str | None, typer.Option(metavar="NODES", help="nodes whose disks are lost, like n2,n3")
+    ] = None,
+) -> None:
+    """Restart groups from their best remaining replica after permanent disk loss.
+
+    A group stops when it loses too many members. If you can start those nodes with their existing data, do that
+    instead: it loses nothing. This command abandons their disks. It shows the best replica of each group and the
+    writes that may be missing, and asks for confirmation. If a lost disk returns later, bus-kv oplog --outcome
+    rolled_back lists the writes that only this disk had.
+
+    - `bus-kv recover`
+    - `bus-kv recover --plan 7f3a01bc --lost n2,n3`
+    """
+    if (plan is None) != (lost is None):
+        raise CommandFailed(
+            "USAGE", "use --plan together with --lost, as bus-kv recover prints them"
+        )
+    if plan is None or lost is None:
+        found = await call.admin("recover", {})
+        if call.out.as_json:
+            call.out.document(found)
+            return
+        if not found["groups"]:
+            call.out.line("nothing to recover: no group is blocked by a lost disk")
+            return
+        plan, names = found["plan"], found["lost"]
+        _print_plan(call, found)
+        if not is_confirmed(
+            f"Discard the writes stored only on {', '.join(names)}, and continue from these replicas?"
+        ):
+            raise CommandFailed("NOT_CONFIRMED", "nothing was changed")
+    else:
+        names = lost.split(",")
+    reply = await call.admin("recover", {"plan": plan, "lost": names})
+    call.out.document(reply)
+    for group in reply["recovered"]:
+        epoch, seq = group["last"]
+        call.out.line(
+            f"recovered group {group['group']} from node {group['node']} at ({epoch}, {seq})"
+        )
+    if reply["left"]:
+        call.out.line(f"not recovered: {', '.join(reply['left'])}; run bus-kv recover again")
+
+
+def _print_plan(call: Call, found: dict[str, Any]) -> None:
+    rows = [
+        [
+            s["group"],
+            ids_text(s["shards"]),
+            *_best(s["copies"]),
+            _missing(s["heard"], s["missing"]),
+            ", ".join(s["lost"]),
+        ]
+        for s in found["groups"]
+    ]
+    columns = ["group", "shards", "best replica", "log end", "written", "missing", "lost disks"]
+    call.out.table(columns, rows)
+    call.out.line()
+    call.out.line("If one of these disks still exists, start its node instead. In a script, use:")
+    call.out.line(f"bus-kv recover --plan {found['plan']} --lost {','.join(found['lost'])}")
+
+
+def _best(copies: Sequence[dict[str, Any]]) -> list[str]:
+    if not copies:
+        return ["none usable", "-", "-"]
+    best = copies[0]
+    caveat = "" if best["is_whole"] else " (may lack keys that were overwritten later)"
+    epoch, seq = best["last"]
+    return [best["node"] + caveat, f"({epoch}, {seq})", time_text(best["time_ms"])]
+
+
+def _missing(heard: dict[str, Any] | None, count: int | None) -> str:
+    if heard is None or count is None:
+        return "unknown"
+    when = f"{time_text(heard['time_ms'])}, when {heard['node']} last reported"
+    return f"{count:,} operations up to {when}" if count else f"nothing up to {when}"

@@ -1,4 +1,4 @@
-"""`bus-kv load`: put the rows of a file, many at a time; it continues after an interruption."""
+"""`bus-kv load`: bulk-load a file, with several chunks in flight and resumable progress."""
 
 from __future__ import annotations
 
@@ -17,13 +17,11 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from bus_kv.cli.command import Call, CommandFailed, ask, command, file_failure
+from bus_kv.cli.command import Call, CommandFailed, file_failure
 from bus_kv.cli.data import Consistency, Keyspace
 from bus_kv.knobs import Knobs
-from bus_kv.load.files import Format, Place, RowsError, open_rows
-from bus_kv.load.note import Done, Note, identity
+from bus_kv.load.files import Done, Format, Position, ProgressFile, RowsError, identity, open_rows
 from bus_kv.load.rows import BadRow, Chunk, Shape, chunks
-from bus_kv.runtime.process import OK
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -32,35 +30,28 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
     from bus_kv.client.client import Client
-    from bus_kv.load.files import RowFile
 
 T = TypeVar("T")
 
-CHUNKS_UNDER_WAY_MAX = 8
+CHUNKS_IN_FLIGHT_MAX = 8
 KNOBS = Knobs(client_timeout_s=60.0)
-"""A long load goes on after a failover or a pause of the cluster, where a single request would give up."""
+"""A long timeout, so that a load survives a failover or a pause of the cluster."""
 BAD_ROWS_SHOWN_MAX = 5
 _SUFFIXES = {f".{format}": format for format in Format} | {".ndjson": Format.JSONL}
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "load")(load)
 
 
 async def load(
     call: Call,
     file: Annotated[str, typer.Argument(help="'-' reads JSONL from stdin", show_default=False)],
     format: Annotated[
-        Format | None, typer.Option(help="what the file is (default: by its suffix)")
+        Format | None, typer.Option(help="file format (default: from the file extension)")
     ] = None,
-    key_column: Annotated[str, typer.Option(help="column of the keys")] = "key",
-    value_column: Annotated[str, typer.Option(help="column of the values")] = "value",
+    key_column: Annotated[str, typer.Option(help="column that holds the keys")] = "key",
+    value_column: Annotated[str, typer.Option(help="column that holds the values")] = "value",
     json_value: Annotated[
-        bool, typer.Option("--json-value", help="the value is the whole row as a JSON object")
+        bool, typer.Option("--json-value", help="store the whole row as a JSON object")
     ] = False,
-    skip_bad: Annotated[
-        bool, typer.Option("--skip-bad", help="leave bad rows out and count them")
-    ] = False,
+    skip_bad: Annotated[bool, typer.Option("--skip-bad", help="skip and count bad rows")] = False,
     progress: Annotated[
         Path | None,
         typer.Option(help="file that records the progress", show_default="FILE.bus_kv-progress"),
@@ -68,49 +59,52 @@ async def load(
     restart: Annotated[bool, typer.Option("--restart", help="ignore recorded progress")] = False,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
-) -> int:
-    """Put the rows of a file: JSON lines, CSV with a header line, or Parquet.
+) -> None:
+    """Load keys from a file: JSON lines, CSV with a header line, or Parquet.
 
-    A row has key, value and, when it has a lifetime, ttl_ms; key_b64 and value_b64 take base64. Of
-    rows with the same key the last one counts. A bad row ends the command and is named; complete
-    chunks before it are written, nothing after them is.
+    Each row has a key, a value and optionally ttl_ms. Use key_b64 and value_b64 for base64. If a key appears more
+    than once, the last row wins. The command stops at the first bad row and reports it. Only the complete chunks
+    before that row are written.
 
-    Loading only puts, so the same file can be loaded again. A file beside it records the progress;
-    after an interruption the same command continues there.
+    Loading the same file again is safe. Progress is recorded next to the file, so an interrupted load resumes when
+    you repeat the command.
 
     - `bus-kv load fruit.jsonl`
     - `bus-kv load people.csv --key-column id --json-value`
     - `bus-kv load events.parquet --key-column id --value-column body --skip-bad`
     - `zcat fruit.jsonl.gz | bus-kv load -`
     """
-    kind = format or _format_of(file)
+    kind = format or (Format.JSONL if file == "-" else _SUFFIXES.get(Path(file).suffix.lower()))
+    if kind is None:
+        raise typer.BadParameter(f"cannot infer the format of {file}: use --format")
+    source = "stdin" if file == "-" else file
     shape = Shape(key_column, value_column, json_value)
     where = {"keyspace": keyspace, "consistency": consistency and str(consistency)}
     with _opened(file) as stream:
-        note = _note(call, file, stream, progress, {"format": str(kind), **vars(shape), **where})
-        if restart and note is not None:
-            note.remove()
-        loading = _Loading(call, stream, kind, shape, skip_bad, note, where)
+        saved = _progress_file(
+            call, file, stream, progress, {"format": str(kind), **vars(shape), **where}
+        )
+        if restart and saved is not None:
+            saved.remove()
+        loader = _Loader(call, stream, kind, shape, skip_bad, saved, where)
         try:
-            await ask(call.options, loading.run, KNOBS)
+            await call.with_client(loader.run, KNOBS)
+        except BadRow as error:
+            hint = "fix the row, or use --skip-bad"
+            raise CommandFailed("BAD_ROW", f"{source}: {error}; {hint}") from None
         except RowsError as error:
-            raise _rows_failure(file, error) from None
+            raise CommandFailed("FILE", f"{source}: {error}") from None
         finally:
-            loading.tell_how_to_go_on()
-    loading.tell_end()
-    return OK
-
-
-# ---- the file ----
-
-
-def _format_of(file: str) -> Format:
-    if file == "-":
-        return Format.JSONL
-    try:
-        return _SUFFIXES[Path(file).suffix.lower()]
-    except KeyError:
-        raise typer.BadParameter(f"the name of {file} does not tell its --format") from None
+            if saved is not None and loader.done.rows and not loader.is_finished:
+                call.out.note(
+                    f"loaded {loader.done.rows:,} rows so far; run the same command to resume "
+                    "(it starts over if the file has changed)"
+                )
+    rows, bad, seconds, rate = loader.rows, loader.done.bad, loader.seconds, loader.rows_per_s
+    counts = {"rows": rows, "rows_before": loader.rows_before, "bad": bad}
+    call.out.document({**counts, "seconds": round(seconds, 3), "rows_per_s": round(rate, 1)})
+    skipped = f", skipped {bad:,} bad rows" if bad else ""
+    call.out.line(f"loaded {rows:,} rows in {seconds:,.1f} s, {rate:,.0f} rows/s{skipped}")
 
 
 @contextlib.contextmanager
@@ -122,7 +116,7 @@ def _opened(file: str) -> Iterator[BinaryIO]:
     try:
         yield stream
     finally:
-        # A thread may wait in a pipe, and would be waited for.
+        # Closing a pipe would block while a thread is reading from it.
         if _is_regular(stream):
             stream.close()
 
@@ -131,80 +125,67 @@ def _is_regular(stream: BinaryIO) -> bool:
     return stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
 
 
-def _note(
+def _progress_file(
     call: Call, file: str, stream: BinaryIO, path: Path | None, settings: dict[str, Any]
-) -> Note | None:
-    """Where this load notes how far it is; None for a pipe, which cannot be read again."""
+) -> ProgressFile | None:
+    """Return the progress file of this load, or None for a pipe, which cannot be resumed."""
     if file == "-" or not _is_regular(stream):
         if path is not None:
-            raise typer.BadParameter("--progress is for files; a pipe cannot be read again")
+            raise typer.BadParameter("--progress needs a regular file: a pipe cannot be resumed")
         return None
     target = {"nats": call.options.addresses, "root": call.options.root}
     about = {**identity(stream), **settings, **target}
-    return Note(path or Path(f"{file}.bus_kv-progress"), about)
-
-
-def _rows_failure(file: str, error: RowsError) -> CommandFailed:
-    where = "stdin" if file == "-" else file
-    if isinstance(error, BadRow):
-        hint = "correct it, or leave such rows out with --skip-bad"
-        return CommandFailed("BAD_ROW", f"{where}: {error}; {hint}")
-    return CommandFailed("FILE", f"{where}: {error}")
-
-
-# ---- the work ----
+    return ProgressFile(path or Path(f"{file}.bus_kv-progress"), about)
 
 
 @dataclass
-class _Loading:
-    """One run: chunks are read one after the other and put several at a time."""
+class _Loader:
+    """Reads chunks sequentially and writes several of them concurrently."""
 
     call: Call
     stream: BinaryIO
     kind: Format
     shape: Shape
     skip_bad: bool
-    note: Note | None
+    saved: ProgressFile | None
     where: dict[str, Any]
     done: Done = field(default_factory=Done)
     rows_before: int = 0
-    """Rows that earlier runs have loaded."""
+    """Rows loaded by earlier runs."""
     seconds: float = 0.0
     is_finished: bool = False
-    _under_way: deque[tuple[asyncio.Task[None], Chunk]] = field(default_factory=deque)
+    _in_flight: deque[tuple[asyncio.Task[None], Chunk]] = field(default_factory=deque)
 
     async def run(self, db: Client) -> None:
-        """Raises RowsError, CommandFailed when the note cannot be written, and what put_many raises."""
+        """Load the file. Raises RowsError, BusKVError, or CommandFailed if the progress cannot be saved."""
         shape = replace(self.shape, value_bytes_max=(await db.health())["value_bytes_max"])
         wanted = None if shape.json_value else shape.wanted()
         file = await self._read(lambda: open_rows(self.stream, self.kind, wanted))
-        self._tell_unused(shape, file)
+        if file.columns is not None and (unused := shape.unused(file.columns)):
+            self.call.out.note(f"ignored columns: {', '.join(unused)}; see --json-value")
         self._resume(file.unit)
         started_s = perf_counter()
-        with _bar(self.call, self.stream) as bar, self._note_kept_if_of_use():
+        with _bar(self.call, self.stream) as bar:
 
             def advance() -> None:
                 self.seconds = perf_counter() - started_s
                 speed = f"{self.rows:,} rows, {self.rows_per_s:,.0f} rows/s"
-                bar.update(bar.task_ids[0], completed=self.done.place.offset, description=speed)
+                bar.update(bar.task_ids[0], completed=self.done.position.offset, description=speed)
 
             advance()
-            parts = chunks(file, shape, self.done.place, skip_bad=self.skip_bad)
-            await self._put_all(db, parts, advance)
-            self.is_finished = True
-
-    @contextlib.contextmanager
-    def _note_kept_if_of_use(self) -> Iterator[None]:
-        """The note goes when everything is done, or when nothing is."""
-        try:
-            yield
-        finally:
-            if self.note is not None and (self.is_finished or self.done.place == Place()):
-                self.note.remove()
+            reader = chunks(file, shape, self.done.position, skip_bad=self.skip_bad)
+            try:
+                await self._put_all(db, reader, advance)
+                self.is_finished = True
+            finally:
+                if self.saved is not None and (
+                    self.is_finished or self.done.position == Position()
+                ):
+                    self.saved.remove()
 
     @property
     def rows(self) -> int:
-        """Rows that this run has loaded."""
+        """Rows loaded by this run."""
         return self.done.rows - self.rows_before
 
     @property
@@ -212,113 +193,81 @@ class _Loading:
         return self.rows / max(self.seconds, 1e-9)
 
     def _resume(self, unit: str) -> None:
-        if self.note is None:
+        if self.saved is None:
             return
         try:
-            self.done = self.note.read() or self.done
-            # Now rather than after the first chunk: a note that cannot be written stops it at once.
-            self.note.write(self.done)
+            self.done = self.saved.read() or self.done
+            # Fail before loading anything if the progress file is not writable.
+            self.saved.write(self.done)
         except OSError as error:
-            raise file_failure(
-                f"cannot note the progress in {self.note.path}, see --progress", error
-            ) from None
+            raise file_failure(f"cannot write {self.saved.path} (see --progress)", error) from None
         self.rows_before = self.done.rows
-        if self.done.place.line:
+        if self.done.position.line:
             self.call.out.note(
-                f"going on after {unit} {self.done.place.line:,}, as {self.note.path} says; "
-                "--restart begins anew"
+                f"resuming after {unit} {self.done.position.line:,}, as recorded in {self.saved.path}; "
+                "use --restart to start over"
             )
 
     async def _put_all(
-        self, db: Client, parts: Iterator[Chunk], advance: Callable[[], None]
+        self, db: Client, reader: Iterator[Chunk], advance: Callable[[], None]
     ) -> None:
         try:
             async with asyncio.TaskGroup() as group:
-                while isinstance(part := await self._read(lambda: _next(parts)), Chunk):
-                    while self._must_wait(part):
-                        await self._settle_first(advance)
-                    self._under_way.append((group.create_task(self._put(db, part)), part))
-                while self._under_way:
-                    await self._settle_first(advance)
+                while isinstance(chunk := await self._read(lambda: _next(reader)), Chunk):
+                    while self._must_wait(chunk):
+                        await self._finish_oldest(advance)
+                    self._in_flight.append((group.create_task(self._put(db, chunk)), chunk))
+                while self._in_flight:
+                    await self._finish_oldest(advance)
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from None
-        if part is not None:
-            raise part
+        if chunk is not None:
+            raise chunk
 
     async def _read(self, work: Callable[[], T]) -> T:
-        """A pipe can be silent for ever and is read in a thread; with a file, that would only cost."""
+        """Run a read. A pipe can block indefinitely, so it is read in a thread; a file is faster to read inline."""
         if not _is_regular(self.stream):
             return await _in_thread(work)
         await asyncio.sleep(0)
         return work()
 
     def _must_wait(self, chunk: Chunk) -> bool:
-        """Writes of one key must not overtake each other; and only so many chunks are under way."""
-        return len(self._under_way) >= CHUNKS_UNDER_WAY_MAX or not all(
-            chunk.rows.keys().isdisjoint(other.rows) for _, other in self._under_way
+        """Return whether too many chunks are in flight, or one that shares a key with `chunk` and must finish
+        first."""
+        return len(self._in_flight) >= CHUNKS_IN_FLIGHT_MAX or not all(
+            chunk.rows.keys().isdisjoint(other.rows) for _, other in self._in_flight
         )
 
     async def _put(self, db: Client, chunk: Chunk) -> None:
         for ttl_ms, pairs in chunk.by_ttl().items():
             await db.put_many(pairs, ttl_ms=ttl_ms, **self.where)
 
-    async def _settle_first(self, advance: Callable[[], None]) -> None:
-        """Wait for the oldest chunk and note that everything up to its end is acknowledged."""
-        task, chunk = self._under_way[0]
+    async def _finish_oldest(self, advance: Callable[[], None]) -> None:
+        """Wait for the oldest chunk and record the progress up to its end."""
+        task, chunk = self._in_flight[0]
         await task
-        self._under_way.popleft()
+        self._in_flight.popleft()
         for problem in chunk.bad[: max(BAD_ROWS_SHOWN_MAX - self.done.bad, 0)]:
-            self.call.out.note(f"left out: {problem}")
+            self.call.out.note(f"skipped {problem}")
         self.done = Done(chunk.end, self.done.rows + chunk.count, self.done.bad + len(chunk.bad))
-        if self.note is not None:
+        if self.saved is not None:
             try:
-                self.note.write(self.done)
+                self.saved.write(self.done)
             except OSError as error:
-                raise file_failure(f"cannot write {self.note.path}", error) from None
+                raise file_failure(f"cannot write {self.saved.path}", error) from None
         advance()
 
-    # ---- what is told ----
 
-    def _tell_unused(self, shape: Shape, file: RowFile) -> None:
-        unused = [] if file.columns is None else shape.unused(file.columns)
-        if unused:
-            names = ", ".join(unused)
-            self.call.out.note(f"columns that are not loaded: {names}; see --json-value")
-
-    def tell_how_to_go_on(self) -> None:
-        """After a run that did not come to its end."""
-        if self.note is not None and not self.is_finished and self.done.rows:
-            self.call.out.note(
-                f"{self.done.rows:,} rows are loaded; the same command goes on after them, "
-                "or from the first row when the file has changed"
-            )
-
-    def tell_end(self) -> None:
-        if self.call.out.as_json:
-            return self.call.out.document(
-                {
-                    "rows": self.rows,
-                    "rows_before": self.rows_before,
-                    "bad": self.done.bad,
-                    "seconds": round(self.seconds, 3),
-                    "rows_per_s": round(self.rows_per_s, 1),
-                }
-            )
-        bad = f", left out {self.done.bad:,} bad ones" if self.done.bad else ""
-        speed = f"in {self.seconds:,.1f} s, {self.rows_per_s:,.0f} rows/s"
-        return self.call.out.line(f"loaded {self.rows:,} rows {speed}{bad}")
-
-
-def _next(parts: Iterator[Chunk]) -> Chunk | RowsError | None:
-    """The next chunk; None after the last one, the error where the file cannot be read on."""
+def _next(reader: Iterator[Chunk]) -> Chunk | RowsError | None:
+    """Return the next chunk, or None at the end. An error is returned, so that the chunks in flight can finish."""
     try:
-        return next(parts, None)
+        return next(reader, None)
     except RowsError as error:
         return error
 
 
 async def _in_thread(work: Callable[[], T]) -> T:
-    """Do what may block in a daemon thread: the process can end while it blocks."""
+    """Run blocking work in a daemon thread, which does not keep the process from exiting."""
     outcome: Future[T] = Future()
     outcome.set_running_or_notify_cancel()
 
@@ -332,11 +281,8 @@ async def _in_thread(work: Callable[[], T]) -> T:
     return await asyncio.wrap_future(outcome)
 
 
-# ---- the bar ----
-
-
 def _bar(call: Call, stream: BinaryIO) -> Progress:
-    """By bytes of the file, on a terminal only; it has one task."""
+    """Return a progress bar over the bytes of the file. It is visible only on a terminal."""
     from rich.console import Console
     from rich.progress import Progress
 

@@ -1,19 +1,18 @@
-"""Commands about what the cluster is doing by itself or for an operator."""
+"""The commands `operations` and `explain`."""
 
 from __future__ import annotations
 
 import sys
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from typer.core import TyperGroup
 
 from bus_kv.cli.admin import ShardOrGroup, whole_group
-from bus_kv.cli.cells import time_text
-from bus_kv.cli.command import Call, CommandFailed, ask, command
+from bus_kv.cli.command import Call, CommandFailed
+from bus_kv.cli.output import time_text
 from bus_kv.cli.progress import operations_of
-from bus_kv.core.operations import FIELDS
-from bus_kv.runtime.process import OK
+from bus_kv.core.operations import FIELDS, aftermath, began_ms, headline, steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,75 +20,54 @@ if TYPE_CHECKING:
 BAR_CHARS = 20
 
 
-class _ListByDefault(TyperGroup):
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        is_bare = not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names)
-        return super().parse_args(ctx, ["list", *args] if is_bare else args)
+async def operations_list(call: Call) -> None:
+    """List the moves, copies, drains and takeovers in progress.
 
-
-def register(app: typer.Typer) -> None:
-    operations = typer.Typer(cls=_ListByDefault, help="What is under way in the cluster.")
-    command(operations, "list")(operations_list)
-    command(operations, "show")(operations_show)
-    command(operations, "cancel")(operations_cancel)
-    app.add_typer(operations, name="operations")
-
-
-async def operations_list(call: Call) -> int:
-    """List moves, copies, drains and takeovers that are under way.
-
-    A move or a copy brings a replica of a group to another node; progress is the part of the log that
-    is there. The kind "shards" brings shards from one group to another.
-    A drain ends when the node has no replicas left.
-    During a takeover a group has no primary. As they happen: nats sub 'bkv.event.operation.>'
+    A move or a copy puts a replica of a group on another node; progress is the fraction copied so far.
+    The kind "shards" moves shards between groups. A drain ends when the node has no replicas left.
+    A group has no primary during a takeover. To follow operations live: nats sub 'bkv.event.operation.>'
 
     - `bus-kv operations list`
     """
-    operations = await ask(call.options, operations_of)
-    if call.out.as_json:
-        call.out.document({"operations": operations})
-    elif not operations:
-        call.out.line("nothing is under way")
+    operations = await call.with_client(operations_of)
+    call.out.document({"operations": operations})
+    if not operations:
+        call.out.line("no operations in progress")
     else:
         rows = [[_cell(operation[name]) for name in FIELDS] for operation in operations]
         call.out.table([name.replace("_", " ") for name in FIELDS], rows)
-    return OK
 
 
 async def operations_show(
     call: Call,
     id: Annotated[
-        str, typer.Argument(help="as bus-kv operations list shows it", show_default=False)
+        str, typer.Argument(help="Operation id, from bus-kv operations list.", show_default=False)
     ],
-) -> int:
-    """Show an operation that is under way or has ended lately, and how long each phase took.
+) -> None:
+    """Show a current or recent operation, and when each of its phases began.
 
-    Coordinators know the last hundred that have ended. A takeover: bus-kv explain failover.
+    Coordinators keep the last five takeovers of each group and the last 100 other operations.
 
     - `bus-kv operations show move-g1`
+    - `bus-kv operations show takeover-g1`
     """
-    found = (await ask(call.options, lambda db: db.admin("operations", {"id": id})))["operations"]
+    found = (await call.admin("operations", {"id": id}))["operations"]
     if not found:
         raise CommandFailed(
             "OPERATION_UNKNOWN",
-            f"no operation {id!r} is under way or has ended lately; see `bus-kv operations list`",
+            f"no operation {id!r} is in progress or ended recently; see `bus-kv operations list`",
         )
-    if call.out.as_json:
-        call.out.document(found[0])
-    else:
-        for line in _story(found[0]):
-            call.out.line(line)
-    return OK
+    call.out.document(found[0])
+    for line in _phase_lines(found[0]):
+        call.out.line(line)
 
 
-def _story(operation: dict[str, Any]) -> Iterator[str]:
-    """When each phase began, since the beginning of the operation."""
-    times = operation["times_ms"]
-    began_ms = min(times.values())
+def _phase_lines(operation: dict[str, Any]) -> Iterator[str]:
+    times, start_ms = operation["times_ms"], began_ms(operation)
     names = [f"{n} {operation[n]}" for n in ("group", "shard", "from", "to") if operation[n]]
-    yield f"{operation['kind']} {' '.join(names)}, begun at {time_text(began_ms)}"
+    yield f"{operation['kind']} {' '.join(names)}, started at {time_text(start_ms)}"
     for phase, at_ms in times.items():
-        yield f"{at_ms - began_ms:>8,} ms  {phase}"
+        yield f"{at_ms - start_ms:>8,} ms  {phase}"
     if operation["duration_ms"] is not None:
         yield f"{operation['duration_ms']:>8,} ms  {operation['state'].replace('_', ' ')}"
     elif operation["progress"] is not None:
@@ -98,19 +76,47 @@ def _story(operation: dict[str, Any]) -> Iterator[str]:
         yield f"{'now':>11}  {operation['replicas_left']} replicas left"
 
 
-async def operations_cancel(call: Call, shard: ShardOrGroup) -> int:
+async def operations_cancel(call: Call, shard: ShardOrGroup) -> None:
     """Cancel the move of a shard to another group, or of a replica of its group to another node.
 
-    What was done already stays, and loses no data. A hand-over that has begun is finished.
+    Completed steps are not undone, and no data is lost. A hand-over that has begun runs to its end.
 
     - `bus-kv operations cancel g1`
     """
-    reply = await ask(call.options, lambda db: db.admin("cancel", {"shard": shard}))
+    reply = await call.admin("cancel", {"shard": shard})
+    call.out.document(reply)
+    call.out.line(f"{whole_group(reply)} stays as it is")
+
+
+async def explain_failover(
+    call: Call,
+    shard: Annotated[
+        str | None,
+        typer.Argument(metavar="[SHARD]", help="Shard id or group id.", show_default=False),
+    ] = None,
+) -> None:
+    """Explain the last takeover: its cause, its steps, and the choice of the new primary.
+
+    With --json, print the last five takeovers of each group. To follow takeovers live:
+    nats sub 'bkv.event.failover.>'
+
+    - `bus-kv explain failover`
+    - `bus-kv explain failover s1 --json`
+    """
+    reply = await call.admin("failovers", {} if shard is None else {"shard": shard})
+    call.out.document(reply)
     if call.out.as_json:
-        call.out.document(reply)
-    else:
-        call.out.line(f"{whole_group(reply)} stays as it is")
-    return OK
+        return
+    if not reply["failovers"]:
+        call.out.line(f"no takeover of {shard or 'any group'} is known")
+        return
+    timeline = reply["failovers"][0]
+    began = datetime.fromtimestamp(began_ms(timeline) / 1000, UTC)
+    call.out.line(headline(timeline, f" on {began:%Y-%m-%d at %H:%M:%S} UTC"))
+    for at_ms, step in steps(timeline):
+        call.out.line(f"{at_ms:>8,} ms  {step}")
+    for line in aftermath(timeline):
+        call.out.line(line)
 
 
 def _cell(value: Any) -> Any:
@@ -118,6 +124,6 @@ def _cell(value: Any) -> Any:
 
 
 def _bar(progress: float) -> str:
-    """With a bar on a terminal."""
+    """Format a percentage, with a bar on a terminal."""
     bar = f"{'━' * round(progress * BAR_CHARS):<{BAR_CHARS}} " if sys.stdout.isatty() else ""
     return f"{bar}{progress:.0%}"

@@ -1,62 +1,70 @@
-"""What a command says: one JSON document, or tables and lines for people."""
+"""The output of a command: one JSON document, or tables and lines of text."""
 
 from __future__ import annotations
 
 import json
 import sys
 from dataclasses import asdict
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.protocol.codec import to_json
+from bus_kv.protocol.ranges import HASH_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 _PIPE_COLUMNS = 10_000
-"""Nothing is wrapped for a program that reads the table."""
+"""Table width when stdout is not a terminal, large enough to prevent wrapping."""
 _CELL_CHARS_MAX = 200
-"""A longer key or value is cut in a table, never in JSON."""
+"""Maximum length of a key or value in a table. JSON output is never truncated."""
+_HEX_BYTES_MAX = 96
+_IDS_MAX = 10
 
 
 class Output:
+    """Prints either JSON or text. A command provides both forms, and the other one is ignored."""
+
     def __init__(self, as_json: bool) -> None:
         self.as_json = as_json
 
     def document(self, value: Any) -> None:
-        """The one JSON document; bytes become text, or base64 under `<name>_b64`."""
-        indent = 2 if sys.stdout.isatty() else None
-        text = json.dumps(to_json(value), ensure_ascii=False, indent=indent, default=asdict)
-        print(text, flush=True)
+        """Print a document in JSON mode. Bytes become text, or base64 under `<name>_b64`."""
+        if self.as_json:
+            indent = 2 if sys.stdout.isatty() else None
+            text = json.dumps(to_json(value), ensure_ascii=False, indent=indent, default=asdict)
+            print(text, flush=True)
 
     def line(self, text: str = "") -> None:
-        """A line for people; nothing in JSON mode."""
+        """Print a line in text mode."""
         if not self.as_json:
             print(text, flush=True)
 
     def note(self, text: str) -> None:
-        """A line for people about the output, on stderr; nothing in JSON mode."""
+        """Print a hint or a progress message to stderr in text mode."""
         if not self.as_json:
             print(text, file=sys.stderr, flush=True)
 
     def warning(self, text: str) -> None:
-        """A line on stderr, in JSON mode too."""
+        """Print a line to stderr in both modes."""
         print(f"bus-kv: {text}", file=sys.stderr, flush=True)
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-        """Rows under headings; None is shown as -, numbers to the right."""
-        print_table(columns, rows)
+        """Print a table in text mode. None appears as "-", and numbers are right-aligned."""
+        if not self.as_json:
+            print_table(columns, rows)
 
     def failure(self, body: dict[str, Any]) -> None:
-        """A failure body: JSON on stdout, or `bus-kv: CODE: message` on stderr."""
+        """Print an error: JSON to stdout, or `bus-kv: CODE: message` to stderr."""
         if self.as_json:
             self.document(body)
         else:
             message = " ".join(str(body["message"]).split())
-            print(f"bus-kv: {body['code']}: {message}", file=sys.stderr, flush=True)
+            self.warning(f"{body['code']}: {message}")
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    # Imported late: most commands print no table, and a lone get should start fast.
+    # Imported late: most commands print no table, and a single get should start fast.
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -72,6 +80,9 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     Console(width=width, highlight=False).print(table)
 
 
+# ---- values as text ----
+
+
 def _cell(value: Any) -> str:
     if value is None:
         return "-"
@@ -82,15 +93,61 @@ def _cell(value: Any) -> str:
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
-def show(data: bytes, chars_max: int = _CELL_CHARS_MAX) -> str:
-    """Bytes as printable text: what is no text is escaped, what is long is cut."""
-    cut = data[: chars_max * 4]
+def show(data: bytes) -> str:
+    """Format bytes as printable text. Escape unprintable characters and truncate long values."""
+    cut = data[: _CELL_CHARS_MAX * 4]
     text = cut.decode(errors="backslashreplace")
     printable = "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
-    whole = len(cut) == len(data) and len(printable) <= chars_max
-    return printable if whole else f"{printable[: chars_max - 1]}…"
+    whole = len(cut) == len(data) and len(printable) <= _CELL_CHARS_MAX
+    return printable if whole else f"{printable[: _CELL_CHARS_MAX - 1]}…"
 
 
 def version_text(version: Any) -> str | None:
-    """(epoch, seq) as `--if-version` takes it; None stays None."""
+    """Format (epoch, seq) in the syntax of `--if-version`."""
     return None if version is None else f"{version[0]},{version[1]}"
+
+
+def cell_text(cell: Any) -> str:
+    """Format an SQL value. Numbers are not rounded; bytes appear as text if they are UTF-8, otherwise as hex."""
+    match cell:
+        case None:
+            return "NULL"
+        case bool():
+            return "true" if cell else "false"
+        case str():
+            return show(cell.encode())
+        case bytes():
+            return bytes_text(cell)
+        case dict() | list():
+            return show(json.dumps(to_json(cell), ensure_ascii=False).encode())
+        case _:
+            return str(cell)
+
+
+def bytes_text(data: bytes) -> str:
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        cut = "…" if len(data) > _HEX_BYTES_MAX else ""
+        return f"0x{data[:_HEX_BYTES_MAX].hex()}{cut}"
+    return show(data)
+
+
+def bound_text(bound: bytes | None, policy: str) -> str | None:
+    """Format a shard boundary: a key, or a hash in a hash keyspace."""
+    if bound is None or policy == "range":
+        return bound if bound is None else show(bound)
+    return bound[:HASH_BYTES].hex()
+
+
+def ids_text(ids: list[str], count: int | None = None) -> str:
+    """Format the first few ids. `count` is the total if `ids` is already truncated."""
+    count = count or len(ids)
+    more = f" and {count - _IDS_MAX:,} more" if count > _IDS_MAX else ""
+    return ", ".join(ids[:_IDS_MAX]) + more
+
+
+def time_text(time_ms: int) -> str:
+    """Format milliseconds since the Unix epoch as ISO 8601 in UTC."""
+    time = datetime.fromtimestamp(time_ms / 1000, UTC)
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -2,55 +2,46 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
-from bus_kv.cli.command import Call, command
-from bus_kv.runtime.process import OK
+from bus_kv.cli.command import Call
 from bus_kv.subjects import Subjects
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-    import typer
 
     from bus_kv.runtime.connection import ConnectOptions
 
     Rights = dict[str, list[str]]
 
 ROLES = {
-    "client": "a program that reads and writes",
-    "analyst": "asks questions in SQL, and changes nothing",
-    "operator": "a client that may administrate, too",
-    "node": "every bus-kv serve node",
-    "coordinator": "every bus-kv serve coordinator",
+    "client": "reads and writes keys",
+    "analyst": "runs read-only SQL queries",
+    "operator": "reads and writes keys, runs SQL and administers the cluster",
+    "node": "used by bus-kv serve node",
+    "coordinator": "used by bus-kv serve coordinator",
 }
 
 
-def register(app: typer.Typer) -> None:
-    command(app, "permissions")(permissions)
+async def permissions(call: Call) -> None:
+    """Print the NATS permissions that protect a cluster from other NATS clients.
 
+    The output is an authorization block for the nats-server configuration. It depends on --root, --inbox-prefix and
+    --js-domain. nats-server reads one password per role from its environment. The value must include double quotes,
+    as in BUS_KV_CLIENT_PASSWORD='"secret"'. Each role has its own inbox prefix, which its programs must use: --user
+    node --inbox-prefix _INBOX_node.
 
-async def permissions(call: Call) -> int:
-    """Print the NATS permissions that protect a cluster from other clients of the bus.
-
-    The authorization block for nats-server's configuration, for the given --root, --inbox-prefix
-    and --js-domain. nats-server takes the passwords from its own environment, in double quotes:
-    BUS_KV_CLIENT_PASSWORD='"secret"' and so on, one for each role. Each role has a prefix of its own
-    for its inboxes, which its programs have to be given: --user node --inbox-prefix _INBOX_node.
-
-    - `bus-kv permissions > authorization.conf`, and in nats.conf: include authorization.conf
+    - `bus-kv permissions > authorization.conf`, then add `include authorization.conf` to nats.conf
     """
     rights = rights_of(call.options)
-    if call.out.as_json:
-        call.out.document({"users": [{"user": role, **rights[role]} for role in ROLES]})
-    else:
-        for line in authorization(rights):
-            call.out.line(line)
-    return OK
+    call.out.document({"users": [{"user": role, **rights[role]} for role in ROLES]})
+    for line in authorization(rights):
+        call.out.line(line)
 
 
 def rights_of(options: ConnectOptions) -> dict[str, Rights]:
-    """Role -> what it may publish and subscribe to, and what of that not."""
+    """Return the allowed and denied subjects of each role."""
     subjects, bucket = Subjects(options.root), Subjects(options.root).bucket
     inboxes = {role: f"{options.inbox_prefix}_{role}.>" for role in ROLES}
     api = f"$JS.{options.js_domain}.API" if options.js_domain else "$JS.API"
@@ -62,7 +53,7 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
         "client": use,
         "analyst": [subjects.verb(v, node) for v in ("sql", "map", "health") for node in ("", "*")],
         "operator": [*use, subjects.any_admin, "$SRV.>"],
-        # It answers all roles, so it may publish to their inboxes. It reads the map and never writes it.
+        # A node replies to all roles, so it may publish to their inboxes. It reads the map and never writes it.
         "node": [
             *inboxes.values(), *shards, subjects.group_replicate("*"), subjects.node_inbox("*"),
             subjects.any_heartbeat, subjects.any_suspect, subjects.any_failover,
@@ -94,17 +85,14 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
 
 
 def authorization(rights: dict[str, Rights]) -> Iterator[str]:
-    """The block of nats-server's configuration, line by line."""
+    """Yield the lines of the authorization block."""
+    listed = json.JSONEncoder(ensure_ascii=False).encode
     yield "authorization { users: ["
-    for role, what in ROLES.items():
-        own = rights[role]
-        yield f"  # {what}"
+    for role, description in ROLES.items():
+        subjects = rights[role]
+        yield f"  # {description}"
         yield f"  {{ user: {role}, password: $BUS_KV_{role.upper()}_PASSWORD, permissions: {{"
-        yield f"      publish: {{ allow: {_listed(own['publish'])}"
-        yield f"                 deny: {_listed(own['publish_not'])} }}"
-        yield f"      subscribe: {_listed(own['subscribe'])} }} }}"
+        yield f"      publish: {{ allow: {listed(subjects['publish'])}"
+        yield f"                 deny: {listed(subjects['publish_not'])} }}"
+        yield f"      subscribe: {listed(subjects['subscribe'])} }} }}"
     yield "] }"
-
-
-def _listed(subjects: list[str]) -> str:
-    return "[" + ", ".join(f'"{subject}"' for subject in subjects) + "]"

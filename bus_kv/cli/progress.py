@@ -1,4 +1,4 @@
-"""What is under way in the cluster, as bars on a terminal while a command waits for it."""
+"""Progress bars for commands that wait for cluster operations."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import contextlib
 import sys
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from bus_kv.core.operations import under_way
+from bus_kv.core.operations import operations_in
 from bus_kv.errors import BusKVError, ShardUnavailable
 
 if TYPE_CHECKING:
@@ -25,17 +25,17 @@ POLL_S = 0.5
 
 async def operations_of(db: Client) -> list[dict[str, Any]]:
     map = await db.map()
-    # Always the same one: others have heard earlier or later how far a copy is, and it would seem to go back.
+    # Always ask the same node. Nodes get heartbeats at different times, so progress could seem to go backward.
     node = next((node["id"] for node in map["nodes"] if node["state"] == "up"), "")
     try:
         stats = await db.call("stats", {}, node=node)
     except ShardUnavailable:
         stats = await db.stats()
-    return [*under_way(map, {report["id"]: report for report in stats["groups"]})]
+    return [*operations_in(map, {report["id"]: report for report in stats["groups"]})]
 
 
 async def watched(call: Call, db: Client, work: Coroutine[Any, Any, T], *about: str) -> T:
-    """Do the work. On a terminal show the operations about these nodes and groups meanwhile, or all of them."""
+    """Await the work. On a terminal, show the operations on these nodes and groups (default: all) meanwhile."""
     if call.out.as_json or not sys.stderr.isatty():
         return await work
     from rich.console import Console

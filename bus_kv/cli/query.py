@@ -1,83 +1,80 @@
-"""Commands that ask what is and what was: sql, history; the third, oplog, has its own file."""
+"""Commands that query the data and its history: sql, history, oplog, txns."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
-from typing import Annotated
+from datetime import UTC, datetime
+from operator import itemgetter
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.cli.cells import cell_text, time_text
-from bus_kv.cli.command import Call, ask, command
-from bus_kv.cli.data import Key, Keyspace, up_to
-from bus_kv.cli.output import version_text
-from bus_kv.runtime.process import OK
+from bus_kv.cli.command import Call, CommandFailed
+from bus_kv.cli.data import Key, Keyspace, duration_ms, up_to
+from bus_kv.cli.output import bytes_text, cell_text, time_text, version_text
+from bus_kv.protocol.batch import shown_client
+from bus_kv.runtime.clock import Clock
+from bus_kv.runtime.process import stop_event, unless_stopped
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from bus_kv.client.client import Client
 
 HISTORY_LIMIT_DEFAULT = 100
 
 
-def register(app: typer.Typer) -> None:
-    command(app, "sql")(sql)
-    command(app, "history")(history)
-
-
 async def sql(
     call: Call,
-    query: Annotated[str, typer.Argument(help="'-' reads it from stdin", show_default=False)],
-) -> int:
-    """Run a SELECT over the whole cluster's data (kv), operations (oplog) and transactions.
+    query: Annotated[str, typer.Argument(help="'-' reads from stdin", show_default=False)],
+) -> None:
+    """Run a SELECT over the data, operations and transactions of the whole cluster.
+
+    Views and their columns:
 
     - kv: keyspace, shard, key, key_text, value, value_text, epoch, seq, expires_at
     - oplog: keyspace, shard, epoch, seq, time, op, key, key_text, value, value_text, client,
       request_id, txn_id, trace_id, outcome
-    - txns, those that were decided: txn_id, keyspace, shard, epoch, seq, time, duration_ms, outcome,
+    - txns (decided transactions): txn_id, keyspace, shard, epoch, seq, time, duration_ms, outcome,
       participants, key, key_text, trace_id
-    - locks, keys that undecided ones hold: txn_id, keyspace, shard, time, op, key, key_text,
+    - locks (keys held by undecided transactions): txn_id, keyspace, shard, time, op, key, key_text,
       participants
 
-    Each view has group_id as its last column; seq counts within a group.
-    The _text columns are NULL where the bytes are no UTF-8. Only reading is possible, for a limited
-    time and size. Bytes are shown as text when they are UTF-8, else as hex.
+    The last column of every view is group_id, and seq counts within a group. The _text columns are NULL if the bytes
+    are not UTF-8. Queries are read-only, with limits on run time and result size. Bytes appear as text if they are
+    UTF-8, otherwise as hex.
 
     - `bus-kv sql "SELECT count(*) FROM kv"`
     - `bus-kv sql "SELECT op, count(*) FROM oplog GROUP BY op" --json`
     - `bus-kv sql - < report.sql`
     """
-    text = _read_query() if query == "-" else query
-    found = await ask(call.options, lambda db: db.sql(text))
-    if call.out.as_json:
-        call.out.document({"columns": found.columns, "rows": found.rows})
-    else:
-        call.out.table(found.columns, [[cell_text(cell) for cell in row] for row in found.rows])
-    return OK
-
-
-def _read_query() -> str:
     try:
-        return sys.stdin.buffer.read().decode()
+        text = sys.stdin.buffer.read().decode() if query == "-" else query
     except UnicodeDecodeError:
-        raise typer.BadParameter("the query on stdin is not UTF-8 text") from None
+        raise typer.BadParameter("the query on stdin is not valid UTF-8") from None
+    found = await call.with_client(lambda db: db.sql(text))
+    call.out.document({"columns": found.columns, "rows": found.rows})
+    call.out.table(found.columns, ([*map(cell_text, row)] for row in found.rows))
 
 
 async def history(
     call: Call,
     key: Key,
-    limit: Annotated[int, typer.Option(min=1, help="versions at most")] = HISTORY_LIMIT_DEFAULT,
+    limit: Annotated[int, typer.Option(min=1, help="maximum versions")] = HISTORY_LIMIT_DEFAULT,
     keyspace: Keyspace = "default",
-) -> int:
-    """List what was written to a key, the newest first, also before it was deleted.
+) -> None:
+    """List the versions of a key, newest first, including those before a deletion.
 
     - `bus-kv history apple`
     - `bus-kv history apple --limit 5 --json`
     """
     fields = {"key": os.fsencode(key), "keyspace": keyspace}
-    versions, cursor = await ask(
-        call.options, lambda db: up_to(limit, db, "history", fields, "versions")
+    versions, cursor = await call.with_client(
+        lambda db: up_to(limit, db, "history", fields, "versions")
     )
-    if call.out.as_json:
-        call.out.document({"key": fields["key"], "versions": versions, "cursor": cursor})
-        return OK
+    call.out.document({"key": fields["key"], "versions": versions, "cursor": cursor})
     columns = ["time", "version", "op", "value", "request_id"]
     rows = [
         [time_text(v["time"]), version_text(v["version"]), *map(v.get, columns[2:])]
@@ -85,5 +82,255 @@ async def history(
     ]
     call.out.table(columns, rows)
     if cursor is not None:
-        call.out.note("there is more: raise --limit")
-    return OK
+        call.out.note("more results: increase --limit")
+
+
+# ---- oplog ----
+
+_LOG_ORDER = itemgetter("time", "group_id", "seq")
+LIMIT_DEFAULT = 50
+POLL_INTERVAL_S = 1.0
+POLL_ROWS_MAX = 500
+"""Rows per query with --follow. After a full result the next query follows immediately."""
+VALUE_BYTES_SHOWN = 200
+"""Length of the value prefix that is fetched for text output. JSON output has whole values."""
+
+COLUMNS = (
+    "time", "keyspace", "shard", "epoch", "seq", "op", "key", "value", "request_id", "txn_id",
+    "trace_id", "outcome", "group_id",
+)  # fmt: skip
+
+
+async def oplog(
+    call: Call,
+    limit: Annotated[int, typer.Option(min=1, help="maximum operations")] = LIMIT_DEFAULT,
+    key: Annotated[str | None, typer.Option(help="filter by key")] = None,
+    op: Annotated[
+        str | None, typer.Option(help="filter by type: put, delete, incr, touch, expire")
+    ] = None,
+    outcome: Annotated[
+        str | None,
+        typer.Option(help="filter by outcome: created, replaced, deleted, absent, rolled_back"),
+    ] = None,
+    since: Annotated[
+        Any,
+        typer.Option(parser=duration_ms, metavar="DURATION", help="maximum age: 60s, 10m, 2h"),
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", help="keep printing new operations")] = False,
+) -> None:
+    """List the most recent operations of the whole cluster, newest last.
+
+    Expirations count as operations. With --follow and --json, each operation is printed as one JSON line. For other
+    queries, use bus-kv sql.
+
+    The outcome rolled_back marks writes that were lost with a primary. These are unacknowledged writes and writes
+    at ONE. After bus-kv recover, they can include any acknowledged write.
+
+    - `bus-kv oplog --limit 10`
+    - `bus-kv oplog --key apple --since 10m`
+    - `bus-kv oplog --op delete --follow`
+    - `bus-kv oplog --outcome rolled_back`
+    """
+    filters = conditions(key, op, outcome, since, Clock().now_ns() // 1_000_000)
+    log = _Oplog(call, filters)
+    if follow:
+        stop = stop_event()
+        await call.with_client(lambda db: unless_stopped(log.follow(db, limit), stop))
+        return
+    rows = await call.with_client(lambda db: log.newest(db, limit))
+    call.out.document({"columns": COLUMNS, "rows": [[*row.values()] for row in rows]})
+    call.out.table([*SHOWN], map(shown, rows))
+
+
+def literal(value: str | bytes | int | datetime) -> str:
+    """Return the value as a safely quoted SQL literal."""
+    match value:
+        case bytes():
+            return "'" + "".join(f"\\x{byte:02X}" for byte in value) + "'::BLOB"
+        case str():
+            return "'" + value.replace("'", "''") + "'"
+        case datetime():
+            return f"TIMESTAMP '{value:%Y-%m-%d %H:%M:%S.%f}'"
+        case _:
+            return str(value)
+
+
+def conditions(
+    key: str | None, op: str | None, outcome: str | None, since_ms: int | None, now_ms: int
+) -> list[str]:
+    """Translate --key, --op, --outcome and --since into SQL conditions."""
+    found = []
+    if key is not None:
+        found.append(f"key = {literal(os.fsencode(key))}")
+    if op is not None:
+        found.append(f"op = {literal(op)}")
+    if outcome is not None:
+        found.append(f"outcome = {literal(outcome)}")
+    if since_ms is not None:
+        since = datetime.fromtimestamp(max(now_ms - since_ms, 0) / 1000, UTC)
+        found.append(f"time >= {literal(since)}")
+    return found
+
+
+def after(positions: Mapping[str, int]) -> list[str]:
+    """Return the condition for operations after `positions` (group -> seq). Unlisted groups match entirely."""
+    if not positions:
+        return []
+    newer = [f"(group_id = {literal(s)} AND seq > {literal(seq)})" for s, seq in positions.items()]
+    known = ", ".join(map(literal, positions))
+    return ["(" + " OR ".join([*newer, f"group_id NOT IN ({known})"]) + ")"]
+
+
+def select(filters: Sequence[str], *, newest: bool, limit: int, whole_values: bool) -> str:
+    """Return the query for the newest operations in descending order, or the oldest in ascending order."""
+    value = "value" if whole_values else f"value[1:{VALUE_BYTES_SHOWN}] AS value"
+    columns = ", ".join(value if name == "value" else name for name in COLUMNS)
+    where = f" WHERE {' AND '.join(filters)}" if filters else ""
+    order = ", ".join(f"{name} DESC" if newest else name for name in ("time", "group_id", "seq"))
+    return f"SELECT {columns} FROM oplog{where} ORDER BY {order} LIMIT {literal(limit)}"
+
+
+class _Oplog:
+    """Reads the oplog and tracks the last printed seq of each group.
+
+    Timestamps cannot serve as a cursor, because the operations of a group may become visible late. With seqs, no
+    operation is skipped or repeated.
+    """
+
+    def __init__(self, call: Call, filters: list[str]) -> None:
+        self._call, self._filters = call, filters
+        self._positions: dict[str, int] = {}
+
+    async def newest(self, db: Client, limit: int) -> list[dict[str, Any]]:
+        rows = await self._fetch(db, self._filters, newest=True, limit=limit)
+        return rows[::-1]
+
+    async def follow(self, db: Client, limit: int) -> None:
+        """Show the newest `limit` operations, then poll for new ones until cancelled."""
+        self._positions = dict(
+            (await db.sql("SELECT group_id, max(seq) FROM oplog GROUP BY group_id")).rows
+        )
+        self._show(await self.newest(db, limit))
+        while True:
+            filters = [*self._filters, *after(self._positions)]
+            rows = await self._fetch(db, filters, newest=False, limit=POLL_ROWS_MAX)
+            self._show(rows)
+            if len(rows) < POLL_ROWS_MAX:
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _fetch(
+        self, db: Client, filters: list[str], *, newest: bool, limit: int
+    ) -> list[dict[str, Any]]:
+        whole = self._call.out.as_json
+        found = await db.sql(select(filters, newest=newest, limit=limit, whole_values=whole))
+        rows = [dict(zip(COLUMNS, row, strict=True)) for row in found.rows]
+        # ORDER BY and LIMIT may have been applied per node.
+        rows.sort(key=_LOG_ORDER, reverse=newest)
+        return rows[:limit]
+
+    def _show(self, rows: list[dict[str, Any]]) -> None:
+        for row in rows:
+            group, seq = row["group_id"], row["seq"]
+            self._positions[group] = max(seq, self._positions.get(group, 0))
+            self._call.out.document(row)
+            self._call.out.line("  ".join("-" if cell is None else cell for cell in shown(row)))
+
+
+SHOWN = ("time", "shard", "version", "op", "key", "value", "request_id")
+
+
+def shown(row: dict[str, Any]) -> list[str | None]:
+    """Return the `SHOWN` columns of an operation as text."""
+    version = f"{row['epoch']},{row['seq']}"
+    key, value = (None if row[n] is None else bytes_text(row[n]) for n in ("key", "value"))
+    return [row["time"], row["shard"], version, row["op"], key, value, row["request_id"]]
+
+
+# ---- txns ----
+
+TXN_COLUMNS = (
+    "time", "txn_id", "outcome", "duration_ms", "participants", "keyspace", "key", "trace_id"
+)  # fmt: skip
+LOCK_COLUMNS = ("time", "txn_id", "participants", "keyspace", "shard", "op", "key")
+
+
+async def txns_list(
+    call: Call,
+    limit: Annotated[int, typer.Option(min=1, help="maximum transactions")] = LIMIT_DEFAULT,
+) -> None:
+    """List the most recent transactions, newest first.
+
+    The participants are shards; the first one decides the outcome. For an aborted transaction, key is the key that
+    caused the abort. For an undecided transaction, key and time refer to its oldest lock. The groups resolve
+    undecided transactions automatically, within a second if they are all available.
+
+    - `bus-kv txns list --limit 10`
+    """
+    found = await call.with_client(lambda db: newest_txns(db, limit))
+    call.out.document({"txns": found})
+    call.out.table([*TXN_COLUMNS[:-1]], [_cells(txn) for txn in found])
+
+
+async def txns_show(
+    call: Call,
+    id: Annotated[str, typer.Argument(help="txn_id or request_id", show_default=False)],
+) -> None:
+    """Show the outcome of a transaction and its applied or pending writes.
+
+    - `bus-kv txns show a1b2c3d4e5f60718:17`
+    - `bus-kv txns show order-17:1` (a request_id that the application chose)
+    """
+    client, _, number = id.rpartition(":")
+    where = f"txn_id IN ({literal(id)}, {literal(f'{shown_client(client)}:{number}')})"
+    txn, operations, held = await call.with_client(lambda db: find_txn(db, where))
+    if txn is None:
+        raise CommandFailed("TXN_UNKNOWN", f"there is no transaction {id}; see bus-kv txns list")
+    call.out.document({**txn, "operations": operations, "held": held})
+    for name, cell in zip(TXN_COLUMNS, [*_cells(txn), txn["trace_id"]], strict=True):
+        call.out.line(f"{name:12}  {'-' if cell is None else cell}")
+    if operations:
+        call.out.line()
+        call.out.table([*SHOWN], map(shown, operations))
+    if held:
+        call.out.line()
+        rows = [[row["time"], row["shard"], row["op"], bytes_text(row["key"])] for row in held]
+        call.out.table(["held since", "shard", "op", "key"], rows)
+
+
+async def newest_txns(db: Client, limit: int) -> list[dict[str, Any]]:
+    """Return the newest transactions. Locks are read first, so a transaction decided in between is not missed."""
+    held = await _rows(db, LOCK_COLUMNS, "locks ORDER BY time")
+    ids = ", ".join(dict.fromkeys(literal(row["txn_id"]) for row in held))
+    first = f"txn_id IN ({ids}) DESC, " if held else ""
+    decided = await _rows(
+        db, TXN_COLUMNS, f"txns ORDER BY {first}time DESC, seq DESC LIMIT {limit + len(held)}"
+    )
+    known = {txn["txn_id"] for txn in decided}
+    undecided = {row["txn_id"]: _undecided(row) for row in reversed(held)}
+    found = [*decided, *(txn for id, txn in undecided.items() if id not in known)]
+    return sorted(found, key=lambda txn: txn["time"], reverse=True)[:limit]
+
+
+async def find_txn(
+    db: Client, where: str
+) -> tuple[Any, list[dict[str, Any]], list[dict[str, Any]]]:
+    """Return the matching transaction or None, its applied operations, and its locks."""
+    held = await _rows(db, LOCK_COLUMNS, f"locks WHERE {where} ORDER BY time")
+    decided = await _rows(db, TXN_COLUMNS, f"txns WHERE {where}")
+    operations = await _rows(db, COLUMNS, f"oplog WHERE {where} ORDER BY time, seq")
+    txn = decided[0] if decided else _undecided(held[0]) if held else None
+    return txn, sorted(operations, key=_LOG_ORDER), held
+
+
+async def _rows(db: Client, columns: tuple[str, ...], source: str) -> list[dict[str, Any]]:
+    found = await db.sql(f"SELECT {', '.join(columns)} FROM {source}")
+    return [dict(zip(columns, row, strict=True)) for row in found.rows]
+
+
+def _undecided(held: dict[str, Any]) -> dict[str, Any]:
+    return {name: held.get(name) for name in TXN_COLUMNS} | {"outcome": "undecided"}
+
+
+def _cells(txn: dict[str, Any]) -> list[Any]:
+    key = None if txn["key"] is None else bytes_text(txn["key"])
+    return [key if name == "key" else txn[name] for name in TXN_COLUMNS[:-1]]

@@ -1,4 +1,4 @@
-"""`bus-kv up`: a development cluster in the foreground."""
+"""Commands that run servers: `bus-kv up` for a development cluster, `bus-kv serve` for one process."""
 
 from __future__ import annotations
 
@@ -6,56 +6,47 @@ import asyncio
 import contextlib
 import os
 import shutil
-import signal
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated, NoReturn
 
 import typer
 
-from bus_kv.cli.command import Call, command
+from bus_kv.cli.command import Call
+from bus_kv.local.cluster import ClusterError, LocalCluster
+from bus_kv.local.jaeger import ENDPOINT, running_jaeger
 from bus_kv.local.processes import module_argv, module_env
 from bus_kv.runtime.nats_program import find_nats_cli
-from bus_kv.runtime.process import OK
-
-if TYPE_CHECKING:
-    from bus_kv.local.cluster import LocalCluster
+from bus_kv.runtime.nats_server import next_free_port
+from bus_kv.runtime.process import stop_event, unless_stopped
 
 DEFAULT_URL = "nats://127.0.0.1:4222"
 METRICS_PORT = typer.Option(
     envvar="BUS_KV_METRICS_PORT", min=1, max=65_000,
-    help="first port for Prometheus: c1, then n1, n2 … on the next ones",
+    help="Prometheus port of c1; n1, n2, … use the following ports",
 )  # fmt: skip
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "up")(up)
 
 
 async def up(
     call: Call,
-    nodes: Annotated[int, typer.Option(min=1, max=64, help="how many nodes")] = 3,
+    nodes: Annotated[int, typer.Option(min=1, max=64, help="number of nodes")] = 3,
     data: Annotated[Path, typer.Option(help="directory for data and logs")] = Path("bus_kv-data"),
     metrics_port: Annotated[int | None, METRICS_PORT] = None,
     traces: Annotated[
-        bool, typer.Option("--traces", help="run Jaeger beside it, and trace some requests")
+        bool, typer.Option("--traces", help="also run Jaeger and trace sample requests")
     ] = False,
-) -> int:
-    """Run a development cluster in the foreground: nats-server, a coordinator, nodes.
+) -> None:
+    """Run a development cluster in the foreground: nats-server, a coordinator and nodes.
 
-    Ctrl-C ends it. With --nats it uses that server; otherwise it starts one, on port 4222 or the next
-    free port. Data stay in --data for the next start. With --json it prints one document when the
-    cluster is healthy.
+    Press Ctrl-C to stop it. Without --nats, the command starts a nats-server on port 4222 or the next free port.
+    The data in --data is kept for the next start. With --json, the command prints one document once the cluster is
+    healthy.
 
     - `bus-kv up`
     - `bus-kv up --nodes 1 --data /tmp/try`
     - `bus-kv up --nats nats://127.0.0.1:4222`
     - `bus-kv up --traces`
     """
-    from bus_kv.local.cluster import LocalCluster
-    from bus_kv.local.jaeger import ENDPOINT, running_jaeger
-    from bus_kv.runtime.nats_server import next_free_port
-
     options = call.options
     if call.names_nats:
         cluster = LocalCluster(data, nodes=nodes, connection=options, metrics_port=metrics_port)
@@ -63,50 +54,30 @@ async def up(
         cluster = LocalCluster(
             data, nodes=nodes, root=options.root, port=next_free_port(), metrics_port=metrics_port
         )
-    stop = _stop_on_signal()
+    stop = stop_event()
     async with contextlib.AsyncExitStack() as stack:
-        page = ""
+        jaeger_url = ""
         if traces:
-            page = await stack.enter_async_context(running_jaeger(data))
-            os.environ.update([ENDPOINT])  # for the processes of the cluster
+            jaeger_url = await stack.enter_async_context(running_jaeger(data))
+            os.environ.update([ENDPOINT])  # inherited by the child processes
         await cluster.start()
         stack.push_async_callback(cluster.stop)
-        await _stay(call, cluster, stop, page)
+        _print_summary(call, cluster)
+        await unless_stopped(_monitor(call, cluster, jaeger_url), stop)
         call.out.line("stopping")
-    return OK
 
 
-def _stop_on_signal() -> asyncio.Event:
-    """Set by Ctrl-C or SIGTERM. A second one changes nothing: stopping has its own deadline."""
-    stop = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, stop.set)
-    return stop
+async def _monitor(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
+    """Report when the cluster is healthy and when a process exits. `jaeger_url` is Jaeger's URL, or empty."""
+    await asyncio.gather(
+        cluster.watch(call.out.warning), _announce_health(call, cluster, jaeger_url)
+    )
 
 
-async def _stay(call: Call, cluster: LocalCluster, stop: asyncio.Event, page: str) -> None:
-    """Until `stop`. What dies meanwhile is reported, and the rest goes on. `page` is Jaeger's, if it is there."""
-    _introduce(call, cluster)
-    loop = asyncio.get_running_loop()
-    tasks = [
-        loop.create_task(cluster.watch(call.out.warning)),
-        loop.create_task(_announce_health(call, cluster, page)),
-    ]
-    try:
-        await stop.wait()
-    finally:
-        for task in tasks:
-            task.cancel()
-        for task in tasks:
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
-
-
-def _introduce(call: Call, cluster: LocalCluster) -> None:
+def _print_summary(call: Call, cluster: LocalCluster) -> None:
     out, names = call.out, ", ".join(cluster.pids)
-    own = "" if call.names_nats else " (started here)"
-    out.line(f"NATS       {', '.join(_shown(cluster))}{own}")
+    origin = "" if call.names_nats else " (started here)"
+    out.line(f"NATS       {', '.join(_server_urls(cluster))}{origin}")
     out.line(f"processes  {names}")
     out.line(f"data       {cluster.folder}")
     if cluster.metrics_ports:
@@ -114,39 +85,36 @@ def _introduce(call: Call, cluster: LocalCluster) -> None:
         out.line(f"metrics    {', '.join(ports)}")
 
 
-def _shown(cluster: LocalCluster) -> list[str]:
-    """The servers' URLs without what may be a password."""
+def _server_urls(cluster: LocalCluster) -> list[str]:
+    """Return the server URLs without credentials."""
     return [f"nats://{address}" for address in cluster.connection.addresses.split(", ")]
 
 
-async def _announce_health(call: Call, cluster: LocalCluster, page: str) -> None:
-    from bus_kv.local.cluster import ClusterError
-
+async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
     try:
         health = await cluster.wait_healthy()
     except ClusterError as error:
         return call.out.warning(str(error))
-    if page:
+    if jaeger_url:
         await _trace_examples(cluster)
-    if call.out.as_json:
-        return call.out.document(
-            {
-                "status": health["status"],
-                "nats": _shown(cluster),
-                "root": cluster.connection.root,
-                "data": str(cluster.folder),
-                "processes": cluster.pids,
-                **({"traces": page} if page else {}),
-            }
-        )
+    call.out.document(
+        {
+            "status": health["status"],
+            "nats": _server_urls(cluster),
+            "root": cluster.connection.root,
+            "data": str(cluster.folder),
+            "processes": cluster.pids,
+            **({"traces": jaeger_url} if jaeger_url else {}),
+        }
+    )
     call.out.line(f"healthy    {health['nodes']} nodes, {health['shards']} shard(s)")
-    if page:
-        call.out.line(f"traces     {page}/search?service=bus-kv")
-    return _suggest(call, cluster, page)
+    if jaeger_url:
+        call.out.line(f"traces     {jaeger_url}/search?service=bus-kv")
+    return _suggest(call, cluster, jaeger_url)
 
 
 async def _trace_examples(cluster: LocalCluster) -> None:
-    """Some requests, so that there is something to see."""
+    """Send a few requests, so that Jaeger has traces to show."""
 
     async def run(*arguments: str) -> None:
         process = await asyncio.create_subprocess_exec(
@@ -162,11 +130,9 @@ async def _trace_examples(cluster: LocalCluster) -> None:
     )
 
 
-def _suggest(call: Call, cluster: LocalCluster, page: str) -> None:
-    """Commands to try, as they have to be typed for this very cluster."""
-    from bus_kv.local.jaeger import ENDPOINT
-
-    url, root = _shown(cluster)[0], cluster.connection.root
+def _suggest(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
+    """Print example commands with the options that this cluster needs."""
+    url, root = _server_urls(cluster)[0], cluster.connection.root
     flags = "" if url == DEFAULT_URL else f" --nats {url}"
     flags += "" if root == "bkv" else f" --root {root}"
     server = "" if url == DEFAULT_URL else f" -s {url}"
@@ -174,19 +140,37 @@ def _suggest(call: Call, cluster: LocalCluster, page: str) -> None:
     path = _path_of_programs()
     if path:
         call.out.line(f'  export PATH="{path}:$PATH"')
-    if page:
+    if jaeger_url:
         call.out.line(f"  export {ENDPOINT[0]}={ENDPOINT[1]}")
     call.out.line(f"  bus-kv put apple fruit{flags}")
     call.out.line(f"  bus-kv get apple{flags}")
     call.out.line(f"""  nats{server} req {root}.put '{{"key":"pear","value":"fruit"}}'""")
     call.out.line(f"  bus-kv scan{flags}")
     call.out.line(f"  bus-kv status{flags}")
-    call.out.line("\nCtrl-C ends it; the data stay.")
+    call.out.line("\nPress Ctrl-C to stop. The data is kept.")
 
 
 def _path_of_programs() -> str:
-    """The directories of bus-kv and nats that a shell does not know."""
+    """Return the directories of bus-kv and nats that are missing from PATH."""
     nats = find_nats_cli()
     programs = [Path(sys.executable).with_name("bus-kv"), *([nats] if nats else [])]
     missing = [str(program.parent) for program in programs if shutil.which(program.name) is None]
     return ":".join(dict.fromkeys(missing))
+
+
+# ---- serve ----
+
+
+def serve_node(context: typer.Context) -> None:
+    """Run a node: bus-kv serve node --id n1 --data DIR --nats URL (--help lists all options)"""
+    _exec("nodes", context.args)
+
+
+def serve_coordinator(context: typer.Context) -> None:
+    """Run a coordinator: bus-kv serve coordinator --id c1 --nats URL (--help lists all options)"""
+    _exec("coordinator", context.args)
+
+
+def _exec(module: str, arguments: list[str]) -> NoReturn:
+    argv = module_argv(module, *arguments)
+    os.execve(argv[0], argv, os.environ | module_env())

@@ -1,4 +1,4 @@
-"""Checks what callers pass: a wrong kind is a TypeError, a wrong value a ValueError, before anything is sent."""
+"""Argument checks. Calls share messages, so an invalid one must raise TypeError or ValueError before it is queued."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT
-from bus_kv.protocol.codec import decode_body, encode_cbor
-from bus_kv.protocol.requests import parse_request
 from bus_kv.routing.strategies import STRATEGIES
 from bus_kv.subjects import is_id
 
@@ -17,7 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from bus_kv.protocol.batch import Condition
-    from bus_kv.protocol.sizes import Sizes
 
     Text: TypeAlias = str | bytes
 
@@ -40,7 +37,7 @@ def as_key(key: Text) -> bytes:
 
 
 def as_many(keys: Iterable[Text], name: str = "keys") -> Iterable[Text]:
-    """One key alone would be read as many: its letters."""
+    """Reject a single key, which would be iterated character by character."""
     if isinstance(keys, str | bytes):
         raise _wrong_kind(name, "a list of keys", keys)
     return keys
@@ -49,7 +46,7 @@ def as_many(keys: Iterable[Text], name: str = "keys") -> Iterable[Text]:
 def as_condition(if_version: Condition, *, if_absent: bool = False) -> Condition:
     check_kind("if_absent", if_absent, bool)
     if if_absent and if_version is not LEFT_OUT:
-        raise MalformedRequest("a put has if_absent or if_version, not both")
+        raise MalformedRequest("a put takes if_absent or if_version, not both")
     if if_absent or if_version is None:
         return None
     if if_version is LEFT_OUT:
@@ -63,7 +60,7 @@ def check_scope(keyspace: str, consistency: str | None) -> None:
     if not isinstance(keyspace, str):
         raise _wrong_kind("keyspace", "str", keyspace)
     if not is_id(keyspace):
-        raise MalformedRequest(f"{keyspace!r} cannot be the name of a keyspace")
+        raise MalformedRequest(f"{keyspace!r} is not a valid keyspace name")
     if consistency is None:
         return
     if not isinstance(consistency, str):
@@ -80,7 +77,7 @@ def check_kind(name: str, value: Any, kind: type) -> None:
 def check_whole(name: str, value: int, least: int, most: int) -> None:
     check_kind(name, value, int)
     if not least <= value <= most:
-        raise MalformedRequest(f"{name} is from {least} to {most}, not {value}")
+        raise MalformedRequest(f"{name} must be from {least} to {most}, not {value}")
 
 
 def check_strategy(name: str | None) -> None:
@@ -96,10 +93,5 @@ def check_limit(limit: int | None) -> None:
         check_whole("limit", limit, 0, 2**63 - 1)
 
 
-def check_batch(fields: dict[str, Any], sizes: Sizes) -> None:
-    """Read the request as a node will."""
-    parse_request("batch", decode_body(encode_cbor(fields))[1], sizes)
-
-
 def _wrong_kind(name: str, wanted: str, value: object) -> TypeError:
-    return TypeError(f"{name} is {wanted}, not {type(value).__name__}")
+    return TypeError(f"{name} must be {wanted}, not {type(value).__name__}")

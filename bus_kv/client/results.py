@@ -1,4 +1,4 @@
-"""What a client gets back."""
+"""The result types of the client."""
 
 from __future__ import annotations
 
@@ -15,22 +15,21 @@ if TYPE_CHECKING:
 
 
 class StatusClient(Protocol):
-    """Asks the cluster for the status of a write (client/receipts.py)."""
+    """Queries the state of a write. Implemented in queries.py, because the session may not import asyncio."""
 
-    async def ask(self, receipt: Receipt) -> str:
-        """The write's state now."""
+    async def state(self, receipt: Receipt) -> str:
+        """Return the write's current state."""
 
-    async def reach(self, receipt: Receipt, level: str) -> None:
-        """Return when the write is at this level."""
+    async def wait_for(self, receipt: Receipt, level: str) -> None:
+        """Wait until the write reaches this level."""
 
 
 @dataclass(eq=False, slots=True)
 class Receipt:
-    """What a write returns: where it stands in the history of its shard's group.
+    """The result of a write.
 
-    `version` is (epoch, seq), None when nothing was there to delete; `found` tells whether the key existed before;
-    `consistency` is the level at which the write was acknowledged. What became of it since, `state` tells; `quorum`
-    and `all` wait for it.
+    `version` is the write's (epoch, seq), or None if a delete or touch found no key. `found` says whether the key
+    existed before. `consistency` is the level at which the write was acknowledged.
     """
 
     shard: str
@@ -39,63 +38,60 @@ class Receipt:
     consistency: str
     _source: StatusClient | None = field(default=None, repr=False)
     _state: str | None = field(default=None, init=False, repr=False)
-    """The last known status."""
 
     async def state(self) -> str:
-        """What became of the write.
+        """Return the write's replication state. Raises ShardUnavailable or ShardUnknown.
 
-        "primary": on the disk of its primary. "quorum": committed, nothing takes it back. "all": on every member's
-        disk. "rolled_back": gone with its primary, for ever. "unknown": what cannot be told. A write of which "all" or
-        "rolled_back" was told is not asked for again. Raises ShardUnavailable, ShardUnknown.
+        It is "primary" (on the primary's disk), "quorum" (committed), "all" (on every member's disk), "rolled_back"
+        (lost in a takeover) or "unknown". "all" and "rolled_back" are final.
         """
         if self.version is None:
-            return "all"  # nothing was written that a member could lack
+            return "all"  # nothing was written
         if self._state not in ("all", "rolled_back"):
-            assert self._source is not None, "a client's receipt can ask"
-            self._state = await self._source.ask(self)
+            assert self._source is not None, "the receipt belongs to a client"
+            self._state = await self._source.state(self)
         return self._state
 
     async def quorum(self) -> None:
-        """Return when the write is committed: at once, if it was acknowledged so, else after asking.
+        """Wait until the write is committed.
 
-        Raises ConsistencyNotMet when it was rolled back, OutcomeUnknown when the client's timeout passes first.
+        Raises ConsistencyNotMet if it was rolled back, or OutcomeUnknown after `client_timeout_s` seconds.
         """
-        await self._reach("quorum")
+        await self._wait_for("quorum")
 
     async def all(self) -> None:
-        """Return when every member has the write.
+        """Wait until every member has the write.
 
-        Raises what `quorum` raises, and ConsistencyNotMet, with "quorum" as `detail["met"]`, when it has come no
-        further than that in time.
+        Raises the errors of `quorum`. If the write is committed but a member still lacks it at the timeout, raises
+        ConsistencyNotMet with `detail["met"]` set to "quorum".
         """
-        await self._reach("all")
+        await self._wait_for("all")
 
-    async def _reach(self, level: str) -> None:
+    async def _wait_for(self, level: str) -> None:
         if not self.is_known_at(level):
-            assert self._source is not None, "a client's receipt can ask"
-            await self._source.reach(self, level)
+            assert self._source is not None, "the receipt belongs to a client"
+            await self._source.wait_for(self, level)
 
     def is_known_at(self, level: str) -> bool:
-        """Whether it has been told that the write is at this level ("quorum" or "all")."""
-        told = (self.consistency, self._state)
-        return self.version is None or "all" in told or (level == "quorum" and "quorum" in told)
+        """Return whether the write is known to have reached "quorum" or "all". Sends no request."""
+        levels = (self.consistency, self._state)
+        return self.version is None or "all" in levels or (level == "quorum" and "quorum" in levels)
 
 
 @dataclass(eq=False, slots=True)
 class Count(Receipt):
-    """What `incr` returns: a receipt that has the counter's new value as well, as text and as a number."""
+    """The result of `incr`: a receipt with the counter's new value."""
 
     text: str = field(default="", kw_only=True)
 
     @property
     def value(self) -> int:
-        """Raises ValueError for more digits than Python's `int` reads (`sys.set_int_max_str_digits`)."""
+        """The new value. Raises ValueError if it exceeds `sys.get_int_max_str_digits()`; `text` has no limit."""
         return int(self.text)
 
 
 class ReadState(NamedTuple):
-    """What a read at ONE was answered from: a replica that had the group's log up to (epoch, seq), and had heard from
-    its primary `age_ms` ago."""
+    """Freshness of a read at ONE: the replica's log position, and the milliseconds since it heard from its primary."""
 
     epoch: int
     seq: int
@@ -104,10 +100,10 @@ class ReadState(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Entry:
-    """What a read returns. An absent key has `found` False, and None for value, version and expires_at.
+    """The result of a read. For an absent key, `found` is False and `value`, `version` and `expires_at` are None.
 
-    `expires_at` is in milliseconds since the Unix epoch, None when the key has no lifetime. `read` tells how fresh a
-    read at ONE is; None at the other levels, which are never stale.
+    `expires_at` is in milliseconds since the Unix epoch, or None without a TTL. `read` is set only at ONE; the other
+    levels are never stale.
     """
 
     key: bytes
@@ -122,7 +118,7 @@ class Entry:
 
     @classmethod
     def from_wire(cls, fields: dict[str, Any]) -> Entry:
-        """Raises the failure if it is one."""
+        """Convert a wire result, or raise its error."""
         if "code" in fields:
             raise from_body(fields)
         version = fields.get("version")
@@ -133,17 +129,17 @@ class Entry:
 
     @property
     def text(self) -> str | None:
-        """The value as UTF-8 text; None when the key is absent. Raises UnicodeDecodeError when it is no text."""
+        """The value decoded as UTF-8, or None for an absent key. Raises UnicodeDecodeError."""
         return None if self.value is None else self.value.decode()
 
 
 @dataclass(eq=False, slots=True)
 class PastVersion:
-    """One write of a key's history.
+    """One write in a key's history.
 
-    `op` is put, delete, incr, touch or expire; `value` is what the key had from then on, None when it was gone;
-    `time_ms` is the primary's, in milliseconds since the Unix epoch; `request_id` ("<client>:<number>") names the
-    request, None for what no client asked for.
+    `op` is put, delete, incr, touch or expire. `value` is the value after the write, or None if the key was removed.
+    `time_ms` is the primary's clock in milliseconds since the Unix epoch. `request_id` is "<client>:<number>", or
+    None if no client requested the write.
     """
 
     version: Version
@@ -161,7 +157,7 @@ class PastVersion:
 
 @dataclass(eq=False, slots=True)
 class Rows:
-    """What a SQL query returns: the names of its columns, and its rows, a value for each column.
+    """The result of a SQL query.
 
     A value is None, bool, int, float, str, bytes, list or dict; times are ISO 8601 text in UTC.
 
@@ -173,13 +169,13 @@ class Rows:
     rows: list[list[Any]]
 
     def __iter__(self) -> Iterator[Any]:
-        """Rows as named tuples. Columns whose names are not Python's are `_0`, `_1` and so on, by their position."""
-        row: Any = namedtuple("Row", self.columns, rename=True)  # type: ignore[misc]  # not known before
+        """Iterate over named tuples. A column whose name is not an identifier is named by position: `_0`, `_1`."""
+        row: Any = namedtuple("Row", self.columns, rename=True)  # type: ignore[misc]  # dynamic fields
         return map(row._make, self.rows)
 
 
 class ClusterStats(NamedTuple):
-    """The cluster in numbers, as the node that was asked knows it."""
+    """Cluster totals, as seen by the node that replied."""
 
     total_nodes: int
     healthy_nodes: int
@@ -188,10 +184,10 @@ class ClusterStats(NamedTuple):
     keys: int
     bytes: int
     average_latency_ms: float | None
-    """Mean time to answer of the node that was asked, since it started; None before its first request."""
+    """Mean request latency of that node since its start; None before its first request."""
     map_version: int
     suspects: list[str]
-    """Nodes that were lately reported as silent."""
+    """Nodes recently reported as silent."""
 
     @classmethod
     def from_wire(cls, stats: dict[str, Any]) -> ClusterStats:

@@ -1,7 +1,6 @@
-"""The client's machine: a router that follows the shard map, and sends to any node what is no plain operation.
+"""The client's state machine. It connects the router to the driver, and turns replies into entries and receipts.
 
-The map follows the changes that coordinators announce. Where these cannot be heard, answers tell that there is a newer
-one, or that the own one is wrong; then it is read.
+A put or get uses only the first section. The others follow the shard map, send calls, and order unfinished writes.
 """
 
 from __future__ import annotations
@@ -10,22 +9,17 @@ from functools import partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.client.calls import ADMIN_READING_VERBS, WRITING_VERBS, Call, Calls, patience_ns
+from bus_kv.client import unfinished
+from bus_kv.client.calls import ADMIN_READING_VERBS, WRITING_VERBS, Call, NoCoordinator, timeouts_ns
 from bus_kv.client.results import Count, Entry, ReadState, Receipt, StatusClient
-from bus_kv.client.unfinished import (
-    Unfinished,
-    Write,
-    ending,
-    is_over,
-    is_unknown,
-    transaction_of,
-    writes_of,
-)
-from bus_kv.core.machine import Publish, Ready, Received, Request, Responded
+from bus_kv.client.unfinished import KeyRef, Unfinished, Write
+from bus_kv.core.machine import Effect, Event, Publish, Ready, Received, Request, Responded
+from bus_kv.core.timers import Timers
 from bus_kv.errors import (
     BusKVError,
     Conflict,
     Forbidden,
+    OutcomeUnknown,
     Overloaded,
     ShardUnavailable,
     ValueTooLarge,
@@ -33,400 +27,112 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from bus_kv.protocol.batch import BatchReply, Sizes
+from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor
 from bus_kv.protocol.messages import decode_change
 from bus_kv.protocol.requests import CheckedTxn, DataRequest, parse_request, parse_request_id
-from bus_kv.protocol.shard_map import apply_delta, from_public
-from bus_kv.protocol.sizes import Sizes
-from bus_kv.protocol.tracing import HEADER
-from bus_kv.routing.atomic import Whole, judge, told
-from bus_kv.routing.router import UNREADABLE, Router
+from bus_kv.protocol.shard_map import Keyspace, apply_delta, from_public
+from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
+from bus_kv.routing.pending import READS, WRITES, Columns, PendingBatch
+from bus_kv.routing.router import TOO_MANY_CALLS, UNREADABLE, Router
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
-    from bus_kv.client.unfinished import Place
-    from bus_kv.core.machine import Effect, Event
-    from bus_kv.protocol.batch import BatchReply
-    from bus_kv.routing.part import Part
     from bus_kv.subjects import Subjects
 
-    Measure = Callable[[str, str, int, BusKVError | None], None]
-    """Called with operation, keyspace, the moment of the first call, and the failure."""
-    Done = Callable[[Sequence[Any], Sequence[Any]], None]
-
-MAP_NEW_NS = 100 * MILLISECOND_NS
-"""A map that was read so lately is not read again."""
-_GIVEN_UP = ShardUnavailable("its caller has given it up", retriable=False)
-_UNFINISHED = Conflict(
-    "an earlier write of the key has not ended yet; send it again", retriable=True
-)
+OUTSTANDING_MAX = 200_000
+"""Operations that may wait in one client. Further ones fail with OVERLOADED."""
+ADMIN_TIMEOUT_NS = 12 * SECOND_NS
+"""Longer than the 10 s that a coordinator may take to report a failure."""
+MAP_FRESH_NS = 100 * MILLISECOND_NS
+"""A map younger than this is read again only if it is known to be stale."""
 _IS_FOUND = bytes(o in (b.REPLACED, b.DELETED, b.FOUND) for o in range(256))
 
 
 class Session(Router):
-    """`client` identifies this session's requests; it must be unique among all clients of the cluster."""
+    has_deferred = False
 
     def __init__(
-        self, client: str, subjects: Subjects, knobs: Knobs, max_payload_bytes: int, done: Done
-    ):
+        self, client: str, subjects: Subjects, knobs: Knobs, max_payload_bytes: int,
+        on_outcomes: Callable[[Sequence[Any], Sequence[Any]], None],
+    ) -> None:  # fmt: skip
+        """`client` must be unique in the cluster. `on_outcomes` receives handles and their outcomes."""
         super().__init__(
             b.shown_client(client) or "", subjects, knobs, Sizes(max_payload_bytes),
-            timeout_ns=int(knobs.client_timeout_s * SECOND_NS),
-            pending_max=knobs.client_pending_operations_max,
+            timeout_ns=int(knobs.client_timeout_s * SECOND_NS), outstanding_max=OUTSTANDING_MAX,
             is_gateway=False,
         )  # fmt: skip
-        self.client, self._clients = client, {client}
+        self.client, self._client_ids = client, {client}
         self.status: StatusClient | None = None
-        """Receipts use it to read the status of their write."""
-        self.measure: Measure | None = None
-        """Told of every part that has its outcome."""
-        self._tell_outcomes = done
-        self._number = 0
-        self._correlation = 0
-        self._told = 0
-        """Outcomes since the last Ready."""
-        self._unjudged: list[tuple[Call, BusKVError]] = []
-        """Atomic requests that their group has not judged, and why."""
-        self._calls = Calls(
-            self._refuse_call, self._send_call, self._finish_call, knobs, self.balancer
-        )
-        self._unfinished = Unfinished()
-        self._read_ns = -MAP_NEW_NS
-        """When the map was told last."""
-        self._fetch: int | None = None
-        self._fetch_ns = 0
-        self._fetch_cached = False
+        self.measure: Callable[[str, str, int, BusKVError | None], None] | None = None
+        """Receives operation, keyspace, start time and failure of each finished batch."""
+        self._complete = on_outcomes
         self._effects: list[Effect] = []
+        self._number = self._correlation = self._outcomes_in_turn = 0
+        self._calls: dict[int, Call] = {}
+        """Calls in flight, by correlation."""
+        self._call_timeouts: Timers[int] = Timers()
+        self._call_retries: Timers[Call] = Timers()
+        self._rerouted: list[tuple[Call, BusKVError]] = []
+        """Atomic calls that failed at their group with a retriable error. They go to a gateway next."""
+        self._unfinished = Unfinished()
+        self._map_received_ns = -MAP_FRESH_NS
+        self._map_request: int | None = None
+        """Correlation of the map read in flight; -1 during the pause after a failed one."""
+        self._map_retry_ns = 0
+        self._accepts_cached_map = False
 
-    # ---- what goes to any node, and to the coordinator ----
-
-    def call(
-        self, verb: str, fields: dict[str, Any], token: Any, now_ns: int, trace: str = "",
-        only: str = "",
-    ) -> Call:  # fmt: skip
-        """Ask any node. What may be sent again is, under one request_id, until it is answered or its time is over.
-
-        `only` one node is asked once. Returns what `give_up` takes.
-        """
-        if verb in WRITING_VERBS and "request_id" not in fields:
-            fields = {**fields, "request_id": self.new_request_id()}
-        attempt_ns, timeout_ns = patience_ns(verb, self._knobs)
-        if "piece" in fields:  # all of a large transaction happens before the last one is answered
-            attempt_ns = timeout_ns
-        body = encode_cbor({**fields})
-        request_id = fields.get("request_id")
-        deadline_ns = now_ns + (0 if only else timeout_ns)
-        call = Call(verb, body, token, deadline_ns, attempt_ns, request_id, trace=trace, only=only)
-        if self._unfinished.writes and verb in WRITING_VERBS:
-            self._unfinished.remove(
-                self._writes_of(call)
-            )  # of a repeat: somebody waits for it again
-        is_atomic = verb == "txn" or (verb == "batch" and fields.get("atomic") is True)
-        if not (is_atomic and not only and self._have_judged(call, fields, now_ns)):
-            self._begin_call(call, now_ns)
-        return call
-
-    def _have_judged(self, call: Call, fields: dict[str, Any], now_ns: int) -> bool:
-        """Send an atomic request to the group that has all its keys. False: there is none, or the request is wrong, and
-        any node has to answer it."""
-        if self.map is None or self.pending >= self._pending_max:
-            return False
-        try:
-            request = (
-                fields.request()
-                if isinstance(fields, CheckedTxn)
-                else parse_request(call.verb, decode_cbor(call.body), self.sizes)
-            )
-            id = parse_request_id(call.request_id)
-        except BusKVError:
-            return False
-        if not isinstance(request, DataRequest) or request.piece is not None:
-            return False
-        request.batch.traces = [(0, len(request.batch), call.trace)] if call.trace else []
-        call.whole = judge(self, request, id, partial(self._on_judged, call), now_ns)
-        return call.whole is not None
-
-    def _on_judged(self, call: Call, result: dict[str, Any] | BusKVError) -> None:
-        if isinstance(result, BusKVError) and result.retriable:
-            self._unjudged.append((call, result))
-        else:
-            self.pending += 1
-            self._finish_call(call, result)
-
-    def _ask_others(self, now_ns: int) -> None:
-        """What no group has judged goes to any node, under the same request_id."""
-        unjudged, self._unjudged = self._unjudged, []
-        for call, failure in unjudged:
-            self.pending += 1
-            self._calls.again(call, failure, now_ns)
-
-    def new_request_id(self) -> str:
-        client, (number, *_) = self._identify(1)
-        return f"{client}:{number}"
-
-    def administer(
-        self, verb: str, fields: dict[str, Any], token: Any, now_ns: int, trace: str = ""
-    ) -> Call:
-        """Ask the active coordinator; what changes something once, because asking again could do it twice."""
-        timeout_ns = int(self._knobs.admin_timeout_s * SECOND_NS)
-        attempt_ns = timeout_ns
-        if verb in ADMIN_READING_VERBS:
-            attempt_ns = self._knobs.client_attempt_ms * MILLISECOND_NS
-        body = encode_cbor(fields)
-        deadline_ns = now_ns + timeout_ns
-        call = Call(verb, body, token, deadline_ns, attempt_ns, to_coordinator=True, trace=trace)
-        self._begin_call(call, now_ns)
-        return call
-
-    def _begin_call(self, call: Call, now_ns: int) -> None:
-        if self.pending >= self._pending_max:
-            full = Overloaded("this client has too many calls under way; await some of them first")
-            return self._done((call.token,), (full,))
-        if len(call.body) > self.sizes.message:
-            refusal = ValueTooLarge(f"a request has at most {self.sizes.message} bytes; send less")
-            return self._done((call.token,), (refusal,))
-        self.pending += 1
-        return self._calls.send(call, now_ns)
-
-    def _send_call(self, call: Call, now_ns: int) -> int:
-        subject = self._subjects.admin(call.verb)
-        if not call.to_coordinator:
-            nodes = self.map.nodes.values() if self.map is not None else ()
-            if self.map is None and self.balancer.strategy is not None:
-                self._fetch_map(now_ns)
-            call.node = call.only or self.balancer.choose(nodes, call.body, now_ns)
-            if call.attempts and not call.node:  # the bus may choose a frozen node again
-                call.node = next(iter(self.balancer.select(nodes, call.body, 1, now_ns)), "")
-            subject = self._subjects.verb(call.verb, call.node)
-        self.balancer.on_sent(call.node, now_ns)
-        return self._request(subject, call.body, call.trace)
-
-    def _finish_call(self, call: Call, outcome: Any) -> None:
-        if is_unknown(outcome):
-            self._note_unknown(call)
-        self._tell((call.token,), (outcome,))
-
-    def close(self, reason: str) -> None:
-        """End every operation and call that has no outcome yet."""
-        super().close(reason)
-        unjudged, self._unjudged = self._unjudged, []
-        for call, failure in unjudged:
-            self.pending += 1
-            self._finish_call(call, call.verdict(failure))
-        for call, is_sent in self._calls.take_all():
-            if is_sent:
-                call.abandon()
-            self._finish_call(call, call.verdict(ShardUnavailable(reason)))
-
-    def successor(self, client: str) -> Session:
-        """A new session for the same inbox: it takes no answer to this one for its own."""
-        payload = self.sizes.max_payload
-        session = Session(client, self._subjects, self._knobs, payload, self._tell_outcomes)
-        session._unfinished.add(self._unfinished.writes)
-        session._clients |= self._clients
-        session.status, session._correlation = self.status, self._correlation
-        session.measure = self.measure
-        session.balancer.use(self.balancer.strategy)
-        return session
-
-    # ---- unfinished writes: see unfinished.py ----
-
-    def leave(self, token: Any, keyspace: str, key: bytes) -> None:
-        """The caller of a write has gone before it was told the outcome. It is not sent again, and the next write of
-        its key waits until it has ended."""
-        self._unfinished.leave(token, (keyspace, key))
-
-    def give_up(self, call: Call) -> None:
-        """The same of a request to any node."""
-        call.is_left = True
-        if call.whole is not None:
-            call.whole.is_left = True
-        self._note_unknown(call)
-
-    def leave_transaction(
-        self, keyspace: str, operations: list[dict[str, Any]], request_id: str
-    ) -> None:
-        """Nobody knows whether this transaction has happened, which was sent in pieces."""
-        places = [(op.get("keyspace", keyspace), op["key"]) for op in operations]
-        if places:
-            id, known = parse_request_id(request_id), self.map.keyspaces if self.map else {}
-            self._unfinished.add(transaction_of(id, places, known))
-
-    def end_writes(self, token: Any, now_ns: int) -> bool:
-        """Have all unfinished writes ended; False: there is none. The outcome is whether all are. A caller that has
-        named its request itself may repeat it later: that one is left alone."""
-        writes = [write for write in self._unfinished.writes if write.client in self._clients]
-
-        def tell(results: list[Any]) -> None:
-            over = [w for w, result in zip(writes, results, strict=True) if is_over(result)]
-            self._unfinished.remove(over)
-            self._tell_outcomes((token,), (len(over) == len(writes),))
-
-        whole = Whole(tell, now_ns, len(writes))
-        self._end_each(writes, [(whole, place) for place in range(len(writes))], now_ns)
-        return bool(writes)
-
-    def _end_each(self, writes: Sequence[Write], tokens: Sequence[Any], now_ns: int) -> None:
-        deadline_ns = now_ns + self.timeout_ns
-        for part in ending(writes, tokens, deadline_ns, self.sizes):
-            self.submit(part, now_ns)
-        attempt_ns, _ = patience_ns("batch", self._knobs)
-        for write, token in zip(writes, tokens, strict=True):
-            if write.body:
-                id = f"{write.client}:{write.number}"
-                call = Call("batch", write.body, token, deadline_ns, attempt_ns, id, is_ending=True)
-                self._begin_call(call, now_ns)
-
-    def _writes_of(self, call: Call) -> dict[Write, list[Place]]:
-        known = self.map.keyspaces if self.map is not None else {}
-        return writes_of(call.verb, call.body, self.sizes, known)
-
-    def _note_unknown(self, call: Call) -> None:
-        if call.verb in WRITING_VERBS and not call.only:  # for pieces see `leave_transaction`
-            self._unfinished.add(self._writes_of(call))
-
-    def _finish(self, part: Part, failure: BusKVError) -> None:
-        batch = part.batch
-        is_of_callers = batch is not None and not (part.is_one_request or part.is_read)
-        if batch is not None and is_of_callers and not part.verdict(failure).definite:
-            self._unfinished.add(
-                {
-                    Write(batch.client, keyspace, *batch.identity(i), key): [(keyspace, key)]
-                    for i, (keyspace, key) in enumerate(
-                        zip(part.keyspaces, batch.keys, strict=True)
-                    )
-                }
-            )
-        super()._finish(part, failure)
-
-    def _refuse_call(self, call: Call) -> BusKVError | None:
-        """Why a request to any node cannot be sent now."""
-        if call.is_left:
-            return _given_up()
-        if not self._unfinished.keys or call.verb not in WRITING_VERBS or call.is_ending:
-            return None
-        places = [place for own in self._writes_of(call).values() for place in own]
-        held_up = [place for place in places if self._unfinished.holds_up(place)]
-        return _unfinished() if held_up else None
-
-    def _to_send(self, part: Part, now_ns: int) -> Part | None:
-        batch = part.batch
-        if part.is_read or batch is None or not (self._unfinished.keys or part.is_one_request):
-            return part
-        if batch.kinds[0] == b.ABORT:
-            self._unfinished.aim(batch, part.keyspace, self.map.keyspaces if self.map else {})
-            return part
-        left = [i for i, token in enumerate(part.tokens) if self._is_left(token)]
-        if left:
-            self._finish(part.select(left), _given_up())
-            return self._to_send(rest, now_ns) if (rest := _without(part, left)) else None
-        if not self._unfinished.keys:
-            return part
-        places = zip(part.keyspaces, batch.keys, strict=True)
-        held_up = [i for i, place in enumerate(places) if self._unfinished.holds_up(place)]
-        if not held_up:
-            return part
-        if batch.is_bundle:
-            numbers = {batch.numbers[i] for i in held_up}
-            held_up = [i for i, number in enumerate(batch.numbers) if number in numbers]
-        elif batch.atomic:
-            held_up = [*range(len(batch))]
-        self._retry_later(part.select(held_up), _unfinished(), now_ns)
-        return _without(part, held_up)
-
-    def _is_left(self, token: Any) -> bool:
-        if type(token) is tuple and type(token[0]) is Whole:
-            return token[0].is_left
-        return id(token) in self._unfinished.left
-
-    # ---- the machine ----
-
-    def step(self, event: Event, now_ns: int) -> None:
-        if isinstance(event, Received):
-            return self._on_change(event.body, now_ns)
-        assert isinstance(event, Responded), "a client's events are answers and changes of the map"
-        correlation = event.correlation
-        if self.on_response(correlation, event.body, now_ns):
-            return None
-        if correlation == self._fetch:
-            return self._on_map_read(event.body, now_ns)
-        return self._calls.on_response(correlation, event.body, now_ns)
+    # ---- sending and receiving ----
 
     def take_ready(self, now_ns: int) -> Ready:
-        self._told = 0
-        self._ask_others(now_ns)
+        self._outcomes_in_turn = 0
+        rerouted, self._rerouted = self._rerouted, []
+        for call, failure in rerouted:
+            self._retry_call(call, failure, now_ns)
         self.send(now_ns)
-        while wanted := self._unfinished.take_wanted():
-            answers = [(self._unfinished.answer_to(write, now_ns), 0) for write in wanted]
-            self._end_each(wanted, answers, now_ns)
+        while writes := self._unfinished.take_due():
+            on_result = self._unfinished.on_abort_result
+            handles = [(Collector(partial(on_result, write), now_ns, 1), 0) for write in writes]
+            self._resolve(writes, handles, now_ns)
             self.send(now_ns)
         effects, self._effects = self._effects, []
         return Ready(effects)
 
-    @property
-    def is_full(self) -> bool:
-        return self._told >= self._knobs.turn_operations_max
-
-    def settle(self, now_ns: int) -> bool:
-        del now_ns
-        return False
-
-    is_settled = True
-
-    def next_deadline_ns(self) -> int:
-        next_ns = min(super().next_deadline_ns(), self._calls.next_ns())
-        return next_ns if self._fetch is None else min(next_ns, self._fetch_ns)
-
-    def on_deadline(self, now_ns: int) -> None:
-        if self._fetch is not None and self._fetch_ns <= now_ns:
-            self._fetch = None
-            self._fetch_cached = True
-            self.fetch_map(now_ns)
-        super().on_deadline(now_ns)
-        self._calls.on_deadline(now_ns)
-
-    # ---- as a router ----
+    def _next_request_ids(self, count: int) -> tuple[str, Sequence[int]]:
+        first = self._number + 1
+        self._number += count
+        return self.client, range(first, first + count)
 
     def _request(self, subject: str, body: bytes, trace: str = "") -> int:
         self._correlation += 1
-        headers = {HEADER: trace} if trace else None
+        headers = {TRACE_HEADER: trace} if trace else None
         self._effects.append(Request(self._correlation, subject, body, headers))
         return self._correlation
 
     def _publish(self, subject: str, body: bytes) -> None:
         self._effects.append(Publish(subject, body))
 
-    def _identify(self, count: int) -> tuple[str, Sequence[int]]:
-        first = self._number + 1
-        self._number += count
-        return self.client, range(first, first + count)
+    def step(self, event: Event, now_ns: int) -> None:
+        if isinstance(event, Received):
+            return self._on_map_change(event.body, now_ns)
+        assert isinstance(event, Responded), "a client receives only replies and map changes"
+        if event.correlation == self._map_request:
+            self._on_map_reply(event.body, now_ns)
+        elif event.correlation in self._calls:
+            self._on_call_reply(event.correlation, event.body, now_ns)
+        else:
+            self.on_response(event.correlation, event.body, now_ns)
 
-    def _done(self, tokens: Sequence[Any], outcomes: Sequence[Any]) -> None:
-        if tokens and type(tokens[0]) is tuple and type(tokens[0][0]) is Whole:
-            for (whole, place), outcome in zip(tokens, outcomes, strict=True):
-                whole.take(place, outcome)
-            return
-        self._told += len(tokens)
-        if self._unfinished.left:
-            self._unfinished.on_outcome(tokens)
-        self._tell_outcomes(tokens, outcomes)
-
-    def _measure(self, part: Part, failure: BusKVError | None) -> None:
-        if self.measure is not None and part.batch is not None and not part.is_one_request:
-            began_ns = part.deadlines_ns[0] - self.timeout_ns
-            self.measure(b.KIND_NAMES[part.batch.kinds[0]], part.keyspace, began_ns, failure)
-
-    def _results(self, part: Part, reply: BatchReply) -> list[Any]:
-        """An Entry or a Receipt for every operation, made column by column."""
-        batch, versions = part.batch, reply.versions()
-        assert batch is not None
-        if part.is_one_request:
-            return told(part, reply)
-        if not part.is_read:
+    def _results(self, pending: PendingBatch, reply: BatchReply) -> list[Any]:
+        """Build an Entry for each get, or a Receipt for each write."""
+        batch, versions = pending.batch, reply.versions()
+        if pending.is_one_request:
+            return wire_results(pending, reply)
+        if not pending.is_read:
             found = map(bool, reply.outcomes.translate(_IS_FOUND))
             level, status = repeat(batch.consistency), repeat(self.status)
-            columns = (part.shards(), versions, found, level, status)
+            columns = (pending.shards(), versions, found, level, status)
             if not reply.values:
                 return [*map(Receipt, *columns)]
             return [
@@ -436,49 +142,114 @@ class Session(Router):
         values = reply.values or [None] * len(batch)
         if not reply.expires_at and reply.read is None:
             return [*map(Entry, batch.keys, values, versions)]
-        lifetimes = map(reply.expires_at.get, range(len(batch)))
+        expires_at = map(reply.expires_at.get, range(len(batch)))
         read = None if reply.read is None else ReadState(*reply.read)
-        return [*map(Entry, batch.keys, values, versions, lifetimes, repeat(read))]
+        return [*map(Entry, batch.keys, values, versions, expires_at, repeat(read))]
 
-    # ---- the map ----
+    def _on_outcome(self, pending: PendingBatch, failure: BusKVError | None) -> None:
+        if pending.is_one_request:  # accounted for by its call
+            return
+        batch = pending.batch
+        if failure and not pending.is_read and not pending.final_error(failure).definite:
+            self._unfinished.add(unfinished.writes_of_batch(pending))
+        if self.measure is not None:
+            began_ns = pending.deadlines_ns[0] - self.timeout_ns
+            self.measure(b.KIND_NAMES[batch.kinds[0]], pending.keyspace, began_ns, failure)
+
+    def _deliver(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
+        if handles and type(handles[0]) is tuple and type(handles[0][0]) is Collector:
+            for (collector, position), outcome in zip(handles, outcomes, strict=True):
+                collector.set_result(position, outcome)
+            return
+        self._outcomes_in_turn += len(handles)
+        if self._unfinished.cancelled:
+            self._unfinished.on_outcome(handles)
+        self._complete(handles, outcomes)
+
+    def submit_many(
+        self, kind: int, keys: list[bytes], values: Sequence[bytes | None], handles: list[Any],
+        now_ns: int, keyspace: str, level: str | None, ttl_ms: int | None, trace: str = "",
+    ) -> None:  # fmt: skip
+        """Queue many gets or unconditional writes. Keys within one stretch are appended in bulk."""
+        lane_kind = READS if kind == b.GET else WRITES
+        lane = self._lane_for_key(lane_kind, min(keys), keyspace, level)
+        _, end, last = self._last_stretch.get((lane_kind, keyspace, level), (b"", None, None))
+        is_one_lane = self.map is None or (last is lane and (end is None or max(keys) < end))
+        if is_one_lane and ttl_ms is None and self.outstanding + len(keys) <= self._outstanding_max:
+            self.outstanding += len(keys)
+            self.dirty[lane] = None
+            deadline_ns = now_ns + self.timeout_ns
+            return lane.waiting.extend(kind, keys, values, handles, keyspace, deadline_ns, trace)
+        for key, value, handle in zip(keys, values, handles, strict=True):
+            if kind == b.GET:
+                self.get(key, handle, now_ns, keyspace, level, trace)
+            else:
+                self.write(
+                    kind, key, value, handle, now_ns, keyspace, level, b.LEFT_OUT, ttl_ms, trace
+                )
+
+    @property
+    def is_full(self) -> bool:
+        return self._outcomes_in_turn >= self._knobs.turn_operations_max
+
+    def run_deferred(self, now_ns: int) -> bool:
+        return False
+
+    def next_deadline_ns(self) -> int:
+        next_ns = min(self._timers.next_ns, self._call_timeouts.next_ns, self._call_retries.next_ns)
+        return next_ns if self._map_request is None else min(next_ns, self._map_retry_ns)
+
+    def on_deadline(self, now_ns: int) -> None:
+        if self._map_request is not None and self._map_retry_ns <= now_ns:
+            self._map_request, self._accepts_cached_map = None, True
+            self.fetch_map(now_ns)
+        super().on_deadline(now_ns)
+        for correlation in self._call_timeouts.pop_due(now_ns):
+            self._on_call_timeout(correlation, now_ns)
+        for call in self._call_retries.pop_due(now_ns):
+            self._send_call(call, now_ns)
+
+    # ---- the shard map (C6) ----
+
+    @property
+    def _keyspaces(self) -> Mapping[str, Keyspace]:
+        return {} if self.map is None else self.map.keyspaces
 
     def fetch_map(self, now_ns: int) -> None:
-        """Read the shard map, unless that is under way."""
-        if self._fetch is None:
-            body = encode_cbor({"cached": True} if self._fetch_cached else {})
-            self._fetch = self._request(self._subjects.verb("map"), body)
-            self._fetch_ns = now_ns + self._knobs.client_attempt_ms * MILLISECOND_NS // 2
+        """Read the shard map, unless a read is in progress."""
+        if self._map_request is None:
+            body = encode_cbor({"cached": True} if self._accepts_cached_map else {})
+            self._map_request = self._request(self._subjects.verb("map"), body)
+            self._map_retry_ns = now_ns + self._knobs.client_attempt_ms * MILLISECOND_NS // 2
 
-    def _fetch_map(self, now_ns: int, *, is_old: bool = False, anew: bool = False) -> None:
-        if anew:
-            self._fetch_cached = False
-        if is_old or anew or now_ns - self._read_ns >= MAP_NEW_NS:
+    def _refresh_map(self, now_ns: int, is_stale: bool = False, from_store: bool = False) -> None:
+        if from_store:
+            self._accepts_cached_map = False
+        if is_stale or from_store or now_ns - self._map_received_ns >= MAP_FRESH_NS:
             self.fetch_map(now_ns)
 
-    def _on_map_read(self, body: bytes | None, now_ns: int) -> None:
+    def _on_map_reply(self, body: bytes | None, now_ns: int) -> None:
         try:
             fields = None if body is None else decode_cbor(body)
             new = None if fields is None or "code" in fields else from_public(fields)
         except UNREADABLE:
             return
-        self._fetch = None
+        self._map_request = None
         if fields is not None and fields.get("code") == Forbidden.code:
-            if self.map is None:  # and will not be known: nothing that waits for it can be sent
-                self._end_all(from_body(fields))
-            return
-        if new is None:
-            self._fetch_cached = fields is not None
-            self._fetch = -1
-            self._fetch_ns = now_ns + self._knobs.client_pause_ms_max * MILLISECOND_NS // 2
-            return
-        # The next time a node's own copy may do, unless that is what has brought nothing new.
-        self._fetch_cached = is_newer = self.map is None or new.map_version > self.map.map_version
-        self._read_ns = now_ns
-        if is_newer:
-            self.on_map(new, now_ns)
+            if self.map is None:  # the waiting operations can never be routed
+                self._fail_operations(from_body(fields))
+        elif new is None:
+            self._map_request, self._accepts_cached_map = -1, fields is not None
+            self._map_retry_ns = now_ns + self._knobs.client_pause_ms_max * MILLISECOND_NS // 2
+        else:
+            is_newer = self.map is None or new.map_version > self.map.map_version
+            # If this read brought nothing new, the next one bypasses the node's cache.
+            self._map_received_ns, self._accepts_cached_map = now_ns, is_newer
+            if is_newer:
+                self.on_map(new, now_ns)
 
-    def _on_change(self, body: bytes, now_ns: int) -> None:
-        """The map has changed: follow it, or read it when earlier changes were missed."""
+    def _on_map_change(self, body: bytes, now_ns: int) -> None:
+        """Apply a change event. Read the whole map if an earlier event was missed."""
         if self.map is None:
             return
         try:
@@ -488,21 +259,281 @@ class Session(Router):
         if new is None:
             self.fetch_map(now_ns)
         elif new is not self.map:
-            self._read_ns = now_ns
+            self._map_received_ns = now_ns
             self.on_map(new, now_ns)
 
+    # ---- calls to any node, or to the coordinator ----
 
-def _without(part: Part, positions: Sequence[int]) -> Part | None:
-    """The other operations; None: there is no other."""
-    gone = {*positions}
-    rest = [i for i in range(len(part.tokens)) if i not in gone]
-    return part.select(rest) if rest else None
+    def new_request_id(self) -> str:
+        client, [number] = self._next_request_ids(1)
+        return f"{client}:{number}"
+
+    def call(
+        self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "",
+        node: str = "",
+    ) -> Call:  # fmt: skip
+        """Send a verb to any node, with retries under one request_id. With `node`, send it there once."""
+        if verb in WRITING_VERBS and "request_id" not in fields:
+            fields = {**fields, "request_id": self.new_request_id()}
+        attempt_ns, timeout_ns = timeouts_ns(verb, self._knobs)
+        if "piece" in fields:  # the reply to the last piece waits for the entire transaction
+            attempt_ns = timeout_ns
+        body, id = encode_cbor({**fields}), fields.get("request_id")
+        deadline_ns = now_ns + (0 if node else timeout_ns)
+        call = Call(verb, body, handle, deadline_ns, attempt_ns, id, trace=trace, only_node=node)
+        if self._unfinished.writes and verb in WRITING_VERBS:  # a repeat must not wait for itself
+            self._unfinished.remove(self._writes_of(call))
+        if not node and (verb == "txn" or (verb == "batch" and fields.get("atomic") is True)):
+            call.collector = self._send_to_group(call, fields, now_ns)
+        if call.collector is None:
+            self._begin_call(call, now_ns)
+        return call
+
+    def administer(
+        self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = ""
+    ) -> Call:
+        """Send a verb to the active coordinator. A change is not retried, because it could be executed twice."""
+        attempt_ns = ADMIN_TIMEOUT_NS
+        if verb in ADMIN_READING_VERBS:
+            attempt_ns = self._knobs.client_attempt_ms * MILLISECOND_NS
+        body, deadline_ns = encode_cbor(fields), now_ns + ADMIN_TIMEOUT_NS
+        call = Call(verb, body, handle, deadline_ns, attempt_ns, to_coordinator=True, trace=trace)
+        self._begin_call(call, now_ns)
+        return call
+
+    def _send_to_group(self, call: Call, fields: dict[str, Any], now_ns: int) -> Collector | None:
+        """Send an atomic call directly to the group that owns all its keys. Return None if it needs a gateway."""
+        if self.map is None or self.outstanding >= self._outstanding_max:
+            return None
+        try:
+            request = (
+                fields.request()
+                if isinstance(fields, CheckedTxn)
+                else parse_request(call.verb, decode_cbor(call.body), self.sizes)
+            )
+            id = parse_request_id(call.request_id)
+        except BusKVError:  # the gateway reports it
+            return None
+        if not isinstance(request, DataRequest) or request.piece is not None:
+            return None
+        request.batch.traces = [(0, len(request.batch), call.trace)] if call.trace else []
+        return submit_atomic(self, request, id, partial(self._on_group_result, call), now_ns)
+
+    def _on_group_result(self, call: Call, result: dict[str, Any] | BusKVError) -> None:
+        self.outstanding += 1  # so far its operations were counted, not the call
+        if isinstance(result, BusKVError) and result.retriable:
+            self._rerouted.append((call, result))
+        else:
+            self._finish_call(call, result)
+
+    def _begin_call(self, call: Call, now_ns: int) -> None:
+        if self.outstanding >= self._outstanding_max:
+            return self._deliver((call.handle,), (Overloaded(TOO_MANY_CALLS),))
+        if len(call.body) > self.sizes.message:
+            refusal = ValueTooLarge(f"a request has at most {self.sizes.message} bytes; send less")
+            return self._deliver((call.handle,), (refusal,))
+        self.outstanding += 1
+        self._send_call(call, now_ns)
+
+    def _send_call(self, call: Call, now_ns: int) -> None:
+        if call.is_cancelled:
+            return self._retry_call(call, _cancelled(), now_ns)
+        if self._unfinished.keys and call.verb in WRITING_VERBS and not call.is_resolving:
+            keys = [key for keys in self._writes_of(call).values() for key in keys]
+            if self._unfinished.schedule_blockers(keys):
+                return self._retry_call(call, _blocked(), now_ns)
+        subject = self._subjects.admin(call.verb)
+        if not call.to_coordinator:
+            nodes = self.map.nodes.values() if self.map is not None else ()
+            if self.map is None and self.peers.strategy_name is not None:
+                self._refresh_map(now_ns)
+            call.node = call.only_node or next(iter(self.peers.assign(nodes, [call.body], now_ns)))
+            if call.attempts and not call.node:  # NATS might choose the same paused node again
+                call.node = next(iter(self.peers.select(nodes, call.body, 1, now_ns)), "")
+            subject = self._subjects.verb(call.verb, call.node)
+        self.peers[call.node].on_chosen(now_ns)
+        correlation = self._request(subject, call.body, call.trace)
+        self._calls[correlation] = call
+        self._call_timeouts.start(correlation, now_ns + call.next_timeout_ns)
+
+    def _on_call_reply(self, correlation: int, body: bytes | None, now_ns: int) -> None:
+        try:
+            reply = None if body is None else self._calls[correlation].decode_reply(body)
+        except UNREADABLE:
+            return
+        call = self._end_call_attempt(correlation, now_ns, has_reply=reply is not None)
+        if isinstance(reply, dict):
+            self._finish_call(call, reply)
+        elif reply is None and call.to_coordinator:
+            reason = "no coordinator answers: start one (bus-kv serve coordinator)"
+            self._finish_call(call, NoCoordinator(reason))
+        else:
+            reason = "no node of the cluster answers: check that the nodes are running"
+            self._retry_call(call, reply or ShardUnavailable(reason), now_ns)
+
+    def _on_call_timeout(self, correlation: int, now_ns: int) -> None:
+        call = self._end_call_attempt(correlation, now_ns, has_reply=False)
+        if not call.to_coordinator:
+            call.note_no_reply()
+            self._retry_call(call, ShardUnavailable("no node has answered in time"), now_ns)
+        elif call.is_read and now_ns + call.attempt_ns <= call.deadline_ns:
+            self._send_call(call, now_ns)  # a standby may have become active
+        else:
+            reason = "no active coordinator has answered in time; the change may still take effect"
+            self._finish_call(call, OutcomeUnknown(f"{reason}: see `bus-kv status`"))
+
+    def _end_call_attempt(self, correlation: int, now_ns: int, *, has_reply: bool) -> Call:
+        self._call_timeouts.stop(correlation)
+        call = self._calls.pop(correlation)
+        peer = self.peers[call.node]
+        peer.chosen -= 1
+        if has_reply:
+            peer.avoid_until_ns = 0
+        else:
+            peer.avoid(now_ns)
+        return call
+
+    def _retry_call(self, call: Call, failure: BusKVError, now_ns: int) -> None:
+        """Schedule a retry if the failure and the deadline allow one. Otherwise fail the call."""
+        call.note_failure(failure)
+        retry_ns = now_ns + call.pause_ns(failure, self._knobs)
+        is_repeatable = call.is_read or not call.to_coordinator
+        if is_repeatable and failure.retriable and retry_ns < call.deadline_ns:
+            self._call_retries.start(self._next_id(), retry_ns, call)
+        else:
+            self._finish_call(call, call.final_error(failure))
+
+    def _finish_call(self, call: Call, outcome: Any) -> None:
+        if unfinished.is_unknown(outcome):
+            self._note_unknown(call)
+        self.outstanding -= 1
+        self._deliver((call.handle,), (outcome,))
+
+    # ---- unfinished writes (C11); see unfinished.py ----
+
+    def cancel_write(self, handle: Any, keyspace: str, key: bytes) -> None:
+        """Stop retrying a write whose caller was cancelled. Later writes of the key wait until it is resolved."""
+        self._unfinished.cancel(handle, (keyspace, key))
+
+    def cancel_call(self, call: Call) -> None:
+        """Stop retrying a call whose caller was cancelled. Later writes of its keys wait until it is resolved."""
+        call.is_cancelled = True
+        if call.collector is not None:
+            call.collector.is_cancelled = True
+        self._note_unknown(call)
+
+    def leave_transaction(self, keyspace: str, ops: list[dict[str, Any]], request_id: str) -> None:
+        """Record that a transaction that was sent in pieces has an unknown outcome."""
+        if keys := [(op.get("keyspace", keyspace), op["key"]) for op in ops]:
+            id = parse_request_id(request_id)
+            self._unfinished.add(unfinished.write_of_transaction(id, keys, self._keyspaces))
+
+    def _note_unknown(self, call: Call) -> None:
+        if call.verb in WRITING_VERBS and not call.only_node:  # pieces use `leave_transaction`
+            self._unfinished.add(self._writes_of(call))
+
+    def _writes_of(self, call: Call) -> dict[Write, list[KeyRef]]:
+        return unfinished.writes_of_call(call.verb, call.body, self.sizes, self._keyspaces)
+
+    def _before_send(self, pending: PendingBatch, now_ns: int) -> PendingBatch | None:
+        """Drop cancelled writes, and postpone writes of keys that have an unfinished one."""
+        if pending.is_read or not (self._unfinished.keys or pending.is_one_request):
+            return pending
+        batch = pending.batch
+        if batch.kinds[0] == b.ABORT:
+            self._unfinished.set_home_keys(batch, pending.keyspace, self._keyspaces)
+            return pending
+        cancelled = [i for i, h in enumerate(pending.handles) if self._unfinished.is_cancelled(h)]
+        if cancelled:
+            self._finish(pending.select(cancelled), _cancelled())
+            rest = _without(pending, cancelled)
+            return self._before_send(rest, now_ns) if rest else None
+        if not self._unfinished.keys:
+            return pending
+        blocked = self._unfinished.schedule_blockers(
+            zip(pending.keyspaces, batch.keys, strict=True)
+        )
+        if not blocked:
+            return pending
+        if batch.atomic:  # postpone whole transactions
+            numbers = {batch.numbers[i] for i in blocked}
+            blocked = [i for i, number in enumerate(batch.numbers) if number in numbers]
+        self._retry_later(pending.select(blocked), _blocked(), now_ns)
+        return _without(pending, blocked)
+
+    def _resolve(self, writes: Sequence[Write], handles: Sequence[Any], now_ns: int) -> None:
+        """Send an ABORT for each write. Repeat a delete_prefix instead."""
+        deadline_ns = now_ns + self.timeout_ns
+        for aborts in unfinished.abort_batches(writes, handles, deadline_ns, self.sizes):
+            self.submit(aborts, now_ns)
+        attempt_ns, _ = timeouts_ns("batch", self._knobs)
+        for write, handle in zip(writes, handles, strict=True):
+            if body := write.body:
+                id = f"{write.client}:{write.number}"
+                call = Call("batch", body, handle, deadline_ns, attempt_ns, id, is_resolving=True)
+                self._begin_call(call, now_ns)
+
+    # ---- closing ----
+
+    def close(self, reason: str) -> None:
+        """Fail every operation and call that has no outcome yet."""
+        self._fail_operations(ShardUnavailable(reason))
+        for call in self._calls.values():
+            call.note_no_reply()
+        calls = [*self._calls.values(), *self._call_retries.items()]
+        failures = [*self._rerouted, *[(call, ShardUnavailable(reason)) for call in calls]]
+        self._calls, self._rerouted = {}, []
+        self._call_timeouts, self._call_retries = Timers(), Timers()
+        for call, failure in failures:
+            self._finish_call(call, call.final_error(failure))
+
+    def _fail_operations(self, failure: BusKVError) -> None:
+        for pending in self._pending_batches():
+            if pending.is_sent:
+                self._end_attempt(pending, 0)
+                pending.note_no_reply()
+            self._finish(pending, failure)
+        for lane in self._lanes.values():
+            waiting, lane.waiting = lane.waiting, Columns()
+            self.outstanding -= len(waiting)
+            self._deliver(waiting.handles, [failure] * len(waiting))
+
+    def resolve_writes(self, handle: Any, now_ns: int) -> bool:
+        """Resolve all unfinished writes; return False if there are none. The outcome is whether all were resolved.
+
+        Writes with a caller-supplied request_id are skipped, because the caller may repeat them later.
+        """
+        writes = [write for write in self._unfinished.writes if write.client in self._client_ids]
+
+        def on_results(results: list[Any]) -> None:
+            done = [w for w, r in zip(writes, results, strict=True) if unfinished.is_resolved(r)]
+            self._unfinished.remove(done)
+            self._complete((handle,), (len(done) == len(writes),))
+
+        self._resolve(writes, Collector(on_results, now_ns, len(writes)).handles(), now_ns)
+        return bool(writes)
+
+    def successor(self, client: str) -> Session:
+        """Return a new session for the same inbox. It continues the correlation numbers, so old replies are ignored."""
+        payload = self.sizes.max_payload
+        session = Session(client, self._subjects, self._knobs, payload, self._complete)
+        session._unfinished.add(self._unfinished.writes)
+        session._client_ids |= self._client_ids
+        session._correlation = self._correlation
+        session.status, session.measure = self.status, self.measure
+        session.peers.use_strategy(self.peers.strategy_name)
+        return session
 
 
-def _given_up() -> BusKVError:
-    return ShardUnavailable("its caller has given it up", retriable=False)
+def _without(pending: PendingBatch, positions: Sequence[int]) -> PendingBatch | None:
+    rest = sorted({*range(len(pending.handles))} - {*positions})
+    return pending.select(rest) if rest else None
 
 
-def _unfinished() -> BusKVError:
-    earlier = "an earlier write of the key, which was given up, has not ended yet; send it again"
-    return Conflict(earlier, retriable=True)
+def _cancelled() -> BusKVError:
+    return ShardUnavailable("the caller was cancelled", retriable=False)
+
+
+def _blocked() -> BusKVError:
+    reason = "the outcome of an earlier write of this key is still unknown; send it again"
+    return Conflict(reason, retriable=True)

@@ -1,14 +1,18 @@
-"""Transactions: what a program reads and writes, decided as one.
+"""Optimistic transactions.
 
-A transaction holds nothing while it runs. It keeps its writes to itself, remembers the version of every key that it has
-read, and has all of it judged in one request: if a key has changed meanwhile, nothing happens.
+A transaction takes no locks in the cluster while it runs. It buffers its writes and records the version of each key
+that it reads. The commit sends both, and is refused if one of these keys has changed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
+from contextlib import AsyncExitStack, asynccontextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
+from weakref import WeakValueDictionary
 
 from bus_kv.client.arguments import (
     as_bytes,
@@ -33,18 +37,16 @@ from bus_kv.protocol.batch import LEFT_OUT, check_values
 from bus_kv.protocol.requests import CheckedTxn
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 
     from bus_kv.client.arguments import Text
-    from bus_kv.client.key_locks import KeyLocks
-    from bus_kv.protocol.batch import Condition
-    from bus_kv.protocol.sizes import Sizes
+    from bus_kv.protocol.batch import Condition, Sizes
 
 Result = TypeVar("Result")
 
 
 class Database(Protocol):
-    """What a transaction needs of the client."""
+    """The methods of `Client` that transactions use."""
 
     sizes: Sizes
     key_locks: KeyLocks
@@ -67,34 +69,36 @@ class Database(Protocol):
 
 
 UNCOMMITTED = (0, 0)
-"""The version of what a transaction has written itself."""
+"""The version reported for a transaction's own writes."""
 _PAUSE_S, _PAUSE_S_MAX = 0.002, 0.25
 _NODES_MAX = 3
-"""A large transaction is sent to so many nodes, one after the other, until one answers."""
+"""Number of gateways to try for a transaction that is sent in pieces."""
 _ITEM_BYTES = 256
-"""What a read or an operation takes in a message beside its key and value, at most."""
+"""Upper bound of the encoded size of a read or operation, excluding key and value."""
 
 
 class Transaction:
-    """async with db.transaction() as tx:
+    """A serializable transaction.
+
+    async with db.transaction() as tx:
         amount = int((await tx.get("alice")).text)
         tx.put("alice", str(amount - 1))
 
-    It is committed when the block ends, and given up if that raises. Commit raises Conflict if a key has changed that
-    was read, or is not as a write asks for: then nothing has happened. `Client.run` repeats it. After OutcomeUnknown,
-    `commit` may be called again: it asks for the outcome.
+    The transaction commits when the block ends, and rolls back if the block raises. The commit raises Conflict and
+    applies nothing if a key has changed since it was read, or if an `if_version` does not hold. `Client.run` retries
+    in that case. After OutcomeUnknown, call `commit` again to learn the outcome.
+
+    A method's `keyspace` overrides that of the transaction. A finished transaction raises PreconditionFailed.
     """
 
     def __init__(self, db: Database, keyspace: str) -> None:
         self._db, self._keyspace = db, keyspace
         self._read: dict[tuple[str, bytes], Entry] = {}
         self._written: dict[tuple[str, bytes], Entry] = {}
-        """By keyspace and key."""
         self._operations: list[dict[str, Any]] = []
         self._newest: dict[tuple[str, bytes], dict[str, Any]] = {}
         """The last operation on each key."""
         self._request_id = ""
-        """Of the commit."""
         self.is_over = self.may_be_committed = False
 
     async def __aenter__(self) -> Self:
@@ -106,18 +110,13 @@ class Transaction:
         elif not self.is_over:
             await self.commit()
 
-    # ---- what it does ----
-
     async def get(self, key: Text, *, keyspace: str | None = None) -> Entry:
-        """Read a key. What the transaction has written itself has version (0, 0).
-
-        `keyspace`, here and below: another one than that of the transaction.
-        """
+        """Read a key at QUORUM. Reads are repeatable, and see the transaction's own writes with version (0, 0)."""
         return (await self.get_many([key], keyspace=keyspace))[0]
 
     async def get_many(self, keys: Iterable[Text], *, keyspace: str | None = None) -> list[Entry]:
-        """Read many keys; entries in order."""
-        self._check()
+        """Read keys like `get`, and return their entries in order."""
+        self._check_open()
         keyspace = keyspace or self._keyspace
         places = [(keyspace, as_key(key)) for key in as_many(keys)]
         missing = [*dict.fromkeys(p for p in places if p not in self._written | self._read)]
@@ -125,15 +124,15 @@ class Transaction:
             entries = await self._db.get_many(
                 [key for _, key in missing], consistency="quorum", keyspace=keyspace
             )
-            # A read of another task may have come first.
+            # If another task has read a key meanwhile, keep that earlier result.
             self._read = dict(zip(missing, entries, strict=True)) | self._read
-        return [self._written.get(place) or self._read[place] for place in places]
+        return [self._written.get(ref) or self._read[ref] for ref in places]
 
     def put(
         self, key: Text, value: Text, *, ttl_ms: int | None = None,
         if_version: Condition = LEFT_OUT, keyspace: str | None = None,
     ) -> None:  # fmt: skip
-        """Write a key, at the commit. `if_version` as in `Client.put`; a key that was read is checked in any case."""
+        """Buffer a put. Options and limits are as in `Client.put`. A key that was read needs no `if_version`."""
         encoded = as_bytes(value, "a value")
         check_values([encoded], self._db.sizes.value)
         fields: dict[str, Any] = {"value": encoded}
@@ -145,56 +144,54 @@ class Transaction:
     def delete(
         self, key: Text, *, if_version: Condition = LEFT_OUT, keyspace: str | None = None
     ) -> None:
-        """Delete a key, at the commit."""
+        """Buffer a delete."""
         self._write("delete", Entry(as_key(key), None, None), if_version, keyspace, {})
 
     def _write(
         self, op: str, entry: Entry, if_version: Condition, keyspace: str | None,
         fields: dict[str, Any],
     ) -> None:  # fmt: skip
-        self._check()
+        self._check_open()
         keyspace = self._keyspace if keyspace is None else keyspace
         check_scope(keyspace, None)
-        place, condition = (keyspace, entry.key), as_condition(if_version)
-        operation = {"op": op, "key": entry.key, **self._named(keyspace), **fields}
-        former = self._newest.get(place)
+        ref, condition = (keyspace, entry.key), as_condition(if_version)
+        operation = {"op": op, "key": entry.key, **self._keyspace_field(keyspace), **fields}
+        former = self._newest.get(ref)
         is_own = former is not None and condition == UNCOMMITTED
         if condition is not LEFT_OUT and not is_own:
             operation["if_version"] = condition and [*condition]
-        self._written[place] = entry
+        self._written[ref] = entry
         if former is None or "if_version" in operation:
             self._operations.append(operation)
-            self._newest[place] = operation
+            self._newest[ref] = operation
             return
-        # It takes the place of the former one, under the same condition.
+        # Replace the earlier operation on this key, but keep its condition.
         operation |= {name: former[name] for name in ("if_version",) if name in former}
         former.clear()
         former.update(operation)
 
-    def _named(self, keyspace: str) -> dict[str, Any]:
-        """What a read or an operation says of its keyspace."""
+    def _keyspace_field(self, keyspace: str) -> dict[str, Any]:
+        """Return the `keyspace` field of a read or operation, unless it is the transaction's default."""
         return {} if keyspace == self._keyspace else {"keyspace": keyspace}
 
     @property
     def places(self) -> set[tuple[str, bytes]]:
-        """Keyspace and key of all that it has read or written."""
+        """The (keyspace, key) pairs that were read or written."""
         return {*self._read, *self._written}
 
-    # ---- its end ----
-
     async def commit(self) -> None:
-        """Have it happen, as a whole. Raises Conflict when it cannot; the block may be run again then."""
-        was_open = self.may_be_committed and not self.is_over
-        if not was_open:
-            self._check()
+        """Apply all writes atomically. Raises Conflict if none was applied, or OutcomeUnknown."""
+        is_retry = self.may_be_committed and not self.is_over
+        if not is_retry:
+            self._check_open()
         self.is_over = self.may_be_committed = True
         self._request_id = self._request_id or self._db.new_request_id()
         try:
             if self._operations or len(self._read) > 1:
-                await self._judge(self._operations, self._request_id)
+                await self._send(self._operations, self._request_id)
         except BusKVError as failure:
-            # After an attempt of unknown outcome only a judgement is the outcome.
-            is_known = failure.is_judged if was_open else failure.definite
+            # After an attempt of unknown outcome only a final refusal is definite (C5).
+            is_known = failure.is_final if is_retry else failure.definite
             self.is_over, self.may_be_committed = is_known, not is_known
             if is_known or not failure.definite:
                 raise
@@ -204,22 +201,32 @@ class Transaction:
             ) from failure  # fmt: skip
 
     async def validate(self) -> None:
-        """Raises Conflict if what was read is not the newest any more."""
+        """Raise Conflict if a key has changed since it was read."""
         if self._read:
-            await self._judge([], self._db.new_request_id())
+            await self._send([], self._db.new_request_id())
 
-    async def _judge(self, operations: list[dict[str, Any]], request_id: str) -> None:
+    async def _send(self, operations: list[dict[str, Any]], request_id: str) -> None:
+        """Send the read set and these writes in one message, or in pieces to a single gateway."""
         reads = [
-            {"key": key, "version": entry.version, **self._named(keyspace)}
+            {"key": key, "version": entry.version, **self._keyspace_field(keyspace)}
             for (keyspace, key), entry in self._read.items()
         ]
-        await _send(self._db, self._keyspace, reads, operations, request_id)
+        db, keyspace = self._db, self._keyspace
+        pieces = [{**piece, "keyspace": keyspace} for piece in _pieces(reads, operations, db.sizes)]
+        if len(pieces) == 1:
+            await db.call("txn", CheckedTxn(pieces[0], request_id=request_id))
+            return
+        try:
+            await _send_pieces(db, pieces, request_id)
+        except (asyncio.CancelledError, IndefiniteError):
+            db.leave_transaction(keyspace, operations, request_id)
+            raise
 
     def rollback(self) -> None:
-        """Forget it: nothing has happened, unless `commit` was called."""
+        """Discard the buffered writes. This does not undo an earlier `commit`."""
         self.is_over = True
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self.is_over or self.may_be_committed:
             raise PreconditionFailed("the transaction is over: begin another one")
 
@@ -227,16 +234,16 @@ class Transaction:
 async def run_in_transaction(
     db: Database, work: Callable[[Transaction], Awaitable[Result]], keyspace: str, timeout_s: float
 ) -> Result:
-    """Run `work` in a transaction, again after each Conflict."""
+    """Run `work` in a transaction. Retry after each Conflict until the timeout."""
     contended: Collection[tuple[str, bytes]] = ()
-    patience = _Patience(timeout_s)
+    backoff = _Backoff(timeout_s)
     while True:
         tx = Transaction(db, keyspace)
         try:
-            async with db.key_locks.hold(contended, patience.left_s):
-                return await _run_once(tx, work, patience)
+            async with db.key_locks.hold(contended, backoff.left_s):
+                return await _run_once(tx, work, backoff)
         except Conflict:
-            if tx.may_be_committed or not await patience.wait():
+            if tx.may_be_committed or not await backoff.wait():
                 raise
         finally:
             tx.rollback()
@@ -244,7 +251,7 @@ async def run_in_transaction(
 
 
 async def _run_once(
-    tx: Transaction, work: Callable[[Transaction], Awaitable[Result]], patience: _Patience
+    tx: Transaction, work: Callable[[Transaction], Awaitable[Result]], backoff: _Backoff
 ) -> Result:
     try:
         result = await work(tx)
@@ -252,23 +259,23 @@ async def _run_once(
         raise
     except Exception:
         if not (tx.is_over or tx.may_be_committed):
-            # It may be due to values that never were there together: then it is run again.
+            # Inconsistent reads may have caused the exception. If so, this raises Conflict and `work` is retried.
             await tx.validate()
         raise
     while not tx.is_over:
         try:
             await tx.commit()
         except OutcomeUnknown as unknown:
-            if not (unknown.retriable and await patience.wait()):
+            if not (unknown.retriable and await backoff.wait()):
                 raise
     return result
 
 
-async def read_at_once(
+async def read_snapshot(
     db: Database, keys: list[bytes], keyspace: str, timeout_s: float
 ) -> list[Entry]:
-    """Read keys as they were at one moment."""
-    patience, fits = _Patience(timeout_s), len(keys) <= db.sizes.operations
+    """Read keys at one point in time: in one request if they fit, otherwise by reading and then validating."""
+    backoff, fits = _Backoff(timeout_s), len(keys) <= db.sizes.operations
     fields = {"ops": [{"op": "get", "key": key} for key in keys], "keyspace": keyspace}
     while True:
         try:
@@ -280,16 +287,16 @@ async def read_at_once(
             await transaction.validate()
             return entries
         except Conflict:
-            if not await patience.wait():
+            if not await backoff.wait():
                 raise
         except ValueTooLarge:
             if not fits:
                 raise
-            fits = False  # the values do not fit into one answer
+            fits = False  # the values do not fit into one reply
 
 
-class _Patience:
-    """Longer and longer pauses until the time is over."""
+class _Backoff:
+    """Exponential backoff with jitter and a deadline."""
 
     def __init__(self, timeout_s: float) -> None:
         self._end_s = asyncio.get_running_loop().time() + timeout_s
@@ -300,7 +307,7 @@ class _Patience:
         return self._end_s - asyncio.get_running_loop().time()
 
     async def wait(self) -> bool:
-        """Pause before the next attempt. False: there is no time for one."""
+        """Sleep before the next attempt. Return False if that would pass the deadline."""
         pause_s = random.uniform(0, self._pause_s)
         self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
         if pause_s > self.left_s:
@@ -309,23 +316,7 @@ class _Patience:
         return True
 
 
-# ---- how it travels ----
-
-
-async def _send(
-    db: Database, keyspace: str, reads: list[dict[str, Any]], operations: list[dict[str, Any]],
-    request_id: str,
-) -> None:  # fmt: skip
-    """Have a transaction judged: in one message, or by one node that gets it in pieces."""
-    pieces = [{**piece, "keyspace": keyspace} for piece in _pieces(reads, operations, db.sizes)]
-    if len(pieces) == 1:
-        await db.call("txn", CheckedTxn(pieces[0], request_id=request_id))
-        return
-    try:
-        await _send_pieces(db, pieces, request_id)
-    except (asyncio.CancelledError, IndefiniteError):
-        db.leave_transaction(keyspace, operations, request_id)
-        raise
+# ---- transactions that exceed one message ----
 
 
 async def _send_pieces(db: Database, pieces: list[dict[str, Any]], request_id: str) -> None:
@@ -337,11 +328,11 @@ async def _send_pieces(db: Database, pieces: list[dict[str, Any]], request_id: s
                 reply = await db.call("txn", {**piece, **named}, node=node)
             if "committed" in reply:
                 return
-            # It was restarted, or has waited for too long.
-            error: BusKVError = ShardUnavailable(f"{node} has forgotten a part of the transaction")
+            # The node restarted, or the earlier pieces expired.
+            error: BusKVError = ShardUnavailable(f"{node} has lost a piece of the transaction")
         except BusKVError as refusal:
             error = refusal
-        if failure.definite or error.is_judged:  # else an earlier node may have done it
+        if failure.definite or error.is_final:  # otherwise an earlier node may have committed
             failure = error
         if not error.retriable:
             break
@@ -362,3 +353,44 @@ def _pieces(
             pieces[-1][name].append(item)
             room, count = room - size, count + 1
     return pieces
+
+
+# ---- contention within one client ----
+
+KEYS_MAX = 100
+"""A transaction with more keys takes no locks."""
+LOCK_TIMEOUT_S = 5.0
+"""Longest wait for locks, because their holder may hang before its commit."""
+
+_locked: ContextVar[frozenset[tuple[str, bytes]]] = ContextVar("own", default=frozenset())
+"""Keys locked by the current task. A nested transaction does not wait for these."""
+
+
+class KeyLocks:
+    """Client-local locks that serialize the retries of transactions on the same keys.
+
+    The first attempt takes no locks. They only reduce conflicts; correctness does not depend on them.
+    """
+
+    def __init__(self) -> None:
+        self._locks: WeakValueDictionary[tuple[str, bytes], asyncio.Lock] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def hold(
+        self, places: Collection[tuple[str, bytes]], timeout_s: float = LOCK_TIMEOUT_S
+    ) -> AsyncIterator[None]:
+        """Lock these keys while the block runs. After the timeout, run it without the missing locks."""
+        own = _locked.get()
+        wanted = {*places} - own if len(places) <= KEYS_MAX else set()
+        # A fixed order prevents deadlocks.
+        locks = [self._locks.setdefault(ref, asyncio.Lock()) for ref in sorted(wanted)]
+        async with AsyncExitStack() as held:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(timeout_s, LOCK_TIMEOUT_S)):
+                    for lock in locks:
+                        await held.enter_async_context(lock)
+            before = _locked.set(own | wanted)
+            try:
+                yield
+            finally:
+                _locked.reset(before)

@@ -1,16 +1,14 @@
-"""The order of one client's writes (C11).
+"""Keeps one client's writes to a key in order (C11).
 
-A write is unfinished when nobody waits for it any more and it may still take effect: its caller has gone, or was told
-that the outcome is unknown. A copy of it may be on its way, and would overwrite what the client writes next. So the
-next write of the same key waits until the unfinished one has ended. If that does not end by its answer, the session has
-the group end it: it sends ABORT under the same identity. The group judges an identity once (R6). So when it has
-answered, the write has happened, or it never will.
+A write is unfinished if it may still take effect but its caller was cancelled or received OUTCOME_UNKNOWN. A delayed
+copy of it could overwrite a later write, so later writes of the key wait until it is resolved. If no reply resolves
+it, the session sends ABORT under the same request id. A group evaluates each id once (R6). After the reply to the
+ABORT, the write has therefore either taken effect or never will.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -20,40 +18,48 @@ from bus_kv.protocol.batch import ABORT, CHECK, GET, Batch, split_batch
 from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.requests import DataRequest, ScanRequest, parse_request
 from bus_kv.protocol.transactions import home_of
-from bus_kv.routing.atomic import Whole
-from bus_kv.routing.part import Part
+from bus_kv.routing.atomic import Collector
+from bus_kv.routing.pending import PendingBatch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from bus_kv.protocol.batch import Sizes
     from bus_kv.protocol.requests import RequestId
     from bus_kv.protocol.shard_map import Keyspace
-    from bus_kv.protocol.sizes import Sizes
 
-Place: TypeAlias = tuple[str, bytes | None]
-"""A keyspace and a key; None: any key of it."""
+KeyRef: TypeAlias = tuple[str, bytes | None]
+"""A keyspace and a key. None stands for every key of the keyspace."""
 WRITES_MAX = 10_000
-"""Beyond these the oldest unfinished write is ended, even if no other one waits for that."""
+"""Above this number, the oldest unfinished writes are resolved even if they block nothing."""
 
 
 class Write(NamedTuple):
-    """An unfinished write, by its identity."""
+    """The identity of an unfinished write."""
 
     client: str
     keyspace: str
     number: int
     operation: int
-    """Its index within the request."""
+    """Index of the operation in its request."""
     key: bytes
-    """The group that owns it judges the write."""
+    """The key by which the ABORT is routed."""
     body: bytes = b""
-    """Of a delete_prefix. Nobody knows which keys it writes, so it is sent again until it is answered."""
+    """The request, if it is a delete_prefix. Its keys are unknown, so it is repeated instead of aborted."""
 
 
-def writes_of(
-    verb: str, body: bytes, sizes: Sizes, known: Mapping[str, Keyspace]
-) -> dict[Write, list[Place]]:
-    """The writes of a request to any node, each with the keys that it stands for: one for all of a transaction."""
+def writes_of_batch(pending: PendingBatch) -> dict[Write, list[KeyRef]]:
+    batch = pending.batch
+    return {
+        Write(batch.client, keyspace, *batch.identity(i), key): [(keyspace, key)]
+        for i, (keyspace, key) in enumerate(zip(pending.keyspaces, batch.keys, strict=True))
+    }
+
+
+def writes_of_call(
+    verb: str, body: bytes, sizes: Sizes, keyspaces: Mapping[str, Keyspace]
+) -> dict[Write, list[KeyRef]]:
+    """Return the writes of a call, each with the keys that it blocks."""
     try:
         request = parse_request(verb, decode_body(body)[1], sizes)
     except BusKVError:
@@ -67,149 +73,157 @@ def writes_of(
     own = request.keyspaces or [request.keyspace] * len(batch)
     written = [i for i, kind in enumerate(batch.kinds) if kind not in (GET, CHECK)]
     if written and (verb == "txn" or batch.atomic):
-        places = [(own[i], batch.keys[i]) for i in written]
-        return transaction_of(request.request_id, places, known)
+        refs = [(own[i], batch.keys[i]) for i in written]
+        return write_of_transaction(request.request_id, refs, keyspaces)
     return {
         Write(client, own[i], number, i, batch.keys[i]): [(own[i], batch.keys[i])] for i in written
     }
 
 
-def transaction_of(
-    id: RequestId, places: list[tuple[str, bytes]], known: Mapping[str, Keyspace]
-) -> dict[Write, list[Place]]:
-    """The one write that stands for a transaction, by the keys that it writes."""
-    keyspace, home = home_of(places, known)
+def write_of_transaction(
+    id: RequestId, refs: list[tuple[str, bytes]], keyspaces: Mapping[str, Keyspace]
+) -> dict[Write, list[KeyRef]]:
+    """Return the single write, at the home key, that represents a transaction."""
+    keyspace, home = home_of(refs, keyspaces)
     client, number = id
-    return {Write(client, keyspace, number, 0, home): [*places]}
+    return {Write(client, keyspace, number, 0, home): [*refs]}
 
 
 @dataclass(slots=True, eq=False)
 class _Key:
-    under_way: int = 0
-    """Writes whose callers have gone, and which have no outcome yet."""
+    in_flight: int = 0
+    """Number of cancelled writes that have no outcome yet."""
     writes: dict[Write, None] = field(default_factory=dict)
-    """Those of which nobody knows whether they have happened."""
+    """Writes whose outcome is unknown."""
 
 
 class Unfinished:
     def __init__(self) -> None:
         self.keys: dict[str, dict[bytes | None, _Key]] = {}
-        """By keyspace and key: writes of these have to wait."""
-        self.left: dict[int, tuple[Any, Place]] = {}
-        """By their ids: tokens of writes whose callers have gone, until they have an outcome."""
-        self.writes: dict[Write, list[Place]] = {}
-        """Of which nobody knows whether they have happened, with all that each writes; the oldest first."""
-        self._wanted: dict[Write, None] = {}
-        """Those to be ended."""
-        self._ending: set[Write] = set()
+        """Blocked keys, by keyspace."""
+        self.cancelled: dict[int, tuple[Any, KeyRef]] = {}
+        """id(handle) -> handle and key of each cancelled write that has no outcome yet."""
+        self.writes: dict[Write, list[KeyRef]] = {}
+        """Writes whose outcome is unknown, with their keys, oldest first."""
+        self._due: dict[Write, None] = {}
+        """Writes to resolve at the end of this turn."""
+        self._resolving: set[Write] = set()
 
-    def leave(self, token: Any, place: Place) -> None:
-        """The caller of a write has gone before it was told the outcome."""
-        self.left[id(token)] = token, place
-        self._at(place).under_way += 1
+    def cancel(self, handle: Any, ref: KeyRef) -> None:
+        self.cancelled[id(handle)] = handle, ref
+        self._ensure(ref).in_flight += 1
 
-    def on_outcome(self, tokens: Iterable[Any]) -> None:
-        """These operations have an outcome. If it is unknown, `add` was called before."""
-        for token in tokens:
-            left = self.left.pop(id(token), None)
-            if left is not None:
-                self._at(left[1]).under_way -= 1
-                self._let_go(left[1])
+    def is_cancelled(self, handle: Any) -> bool:
+        if type(handle) is tuple and type(handle[0]) is Collector:
+            return handle[0].is_cancelled
+        return id(handle) in self.cancelled
 
-    def add(self, writes: Mapping[Write, list[Place]]) -> None:
-        """Nobody knows whether these have happened."""
-        for write, places in writes.items():
-            self.writes[write] = places
-            for place in places:
-                self._at(place).writes[write] = None
+    def on_outcome(self, handles: Iterable[Any]) -> None:
+        """Forget the cancelled writes among these. Those with an unknown outcome have been passed to `add`."""
+        for handle in handles:
+            if id(handle) in self.cancelled:
+                _, ref = self.cancelled.pop(id(handle))
+                self._ensure(ref).in_flight -= 1
+                self._drop_if_unblocked(ref)
+
+    def add(self, writes: Mapping[Write, list[KeyRef]]) -> None:
+        """Record writes whose outcome is unknown."""
+        for write, refs in writes.items():
+            self.writes[write] = refs
+            for ref in refs:
+                self._ensure(ref).writes[write] = None
         if len(self.writes) > WRITES_MAX:
-            self._wanted |= dict.fromkeys([*self.writes][:-WRITES_MAX])
+            self._due |= dict.fromkeys([*self.writes][:-WRITES_MAX])
 
     def remove(self, writes: Iterable[Write]) -> None:
-        """They have happened or never will, or somebody waits for them again."""
+        """Forget writes that are resolved, or that a caller is retrying."""
         for write in writes:
-            self._ending.discard(write)
-            for place in self.writes.pop(write, []):
-                self._at(place).writes.pop(write, None)
-                self._let_go(place)
+            self._resolving.discard(write)
+            for ref in self.writes.pop(write, []):
+                self._ensure(ref).writes.pop(write, None)
+                self._drop_if_unblocked(ref)
 
-    def _at(self, place: Place) -> _Key:
-        keyspace, key = place
+    def _ensure(self, ref: KeyRef) -> _Key:
+        keyspace, key = ref
         return self.keys.setdefault(keyspace, {}).setdefault(key, _Key())
 
-    def _let_go(self, place: Place) -> None:
-        """Nothing waits for a key without unfinished writes."""
-        (keyspace, name), key = place, self._at(place)
-        if not (key.under_way or key.writes):
+    def _drop_if_unblocked(self, ref: KeyRef) -> None:
+        (keyspace, name), key = ref, self._ensure(ref)
+        if not (key.in_flight or key.writes):
             del self.keys[keyspace][name]
             if not self.keys[keyspace]:
                 del self.keys[keyspace]
 
-    def holds_up(self, place: Place) -> bool:
-        """Whether a write of this key has to wait. If so, what it waits for is ended."""
-        keyspace, name = place
-        keys = self.keys.get(keyspace, {})
-        names = keys if name is None else (name, None)
-        found = [keys[n] for n in names if n in keys]
-        for key in found:
-            self._wanted |= key.writes
-        return bool(found)
+    def schedule_blockers(self, refs: Iterable[KeyRef]) -> list[int]:
+        """Schedule the resolution of the writes that block these keys. Return the positions of the blocked keys."""
+        blocked = []
+        for i, (keyspace, name) in enumerate(refs):
+            keys = self.keys.get(keyspace, {})
+            found = [keys[n] for n in (keys if name is None else (name, None)) if n in keys]
+            for key in found:
+                self._due |= key.writes
+            if found:
+                blocked.append(i)
+        return blocked
 
-    def take_wanted(self) -> list[Write]:
-        """Writes that are to be ended now; `answer_to` takes the answer to each."""
-        wanted = [w for w in self._wanted if w in self.writes and w not in self._ending]
-        self._wanted = {}
-        self._ending.update(wanted)
-        return wanted
+    def take_due(self) -> list[Write]:
+        """Return the writes to resolve now. Each needs a later call of `on_abort_result`."""
+        due = [w for w in self._due if w in self.writes and w not in self._resolving]
+        self._due = {}
+        self._resolving.update(due)
+        return due
 
-    def aim(self, aborts: Batch, keyspace: str, known: Mapping[str, Keyspace]) -> None:
-        """Give the ABORT of each transaction its home key. That depends on the policy of the keyspace, which may not
-        have been known when the transaction was given up."""
-        for i, key in enumerate(aborts.keys if keyspace in known else ()):
-            places = self.writes.get(Write(aborts.client, keyspace, *aborts.identity(i), key), [])
-            if len(places) > 1:
-                _, aborts.keys[i] = home_of([(name, own or b"") for name, own in places], known)
+    def set_home_keys(
+        self, aborts: Batch, keyspace: str, keyspaces: Mapping[str, Keyspace]
+    ) -> None:
+        """Recompute the home key in each transaction's ABORT.
 
-    def answer_to(self, write: Write, now_ns: int) -> Whole:
-        return Whole(partial(self._on_ended, write), now_ns, 1)
+        The home key depends on the keyspace's policy, which may have been unknown when the write was recorded.
+        """
+        for i, key in enumerate(aborts.keys if keyspace in keyspaces else ()):
+            refs = self.writes.get(Write(aborts.client, keyspace, *aborts.identity(i), key), [])
+            if len(refs) > 1:
+                _, aborts.keys[i] = home_of([(name, own or b"") for name, own in refs], keyspaces)
 
-    def _on_ended(self, write: Write, results: list[Any]) -> None:
-        """What the group has refused will never happen. Without an answer the next write that waits asks again."""
-        if is_over(results[0]):
+    def on_abort_result(self, write: Write, results: list[Any]) -> None:
+        """Unblock the keys. If the ABORT failed, the next blocked write triggers another one."""
+        if is_resolved(results[0]):
             self.remove([write])
         else:
-            self._ending.discard(write)
+            self._resolving.discard(write)
 
 
-def ending(
-    writes: Iterable[Write], tokens: Iterable[Any], deadline_ns: int, sizes: Sizes
-) -> list[Part]:
-    """Parts that end these writes, but for those with a body."""
-    parts = []
-    pairs = [pair for pair in zip(writes, tokens, strict=True) if not pair[0].body]
+def abort_batches(
+    writes: Iterable[Write], handles: Iterable[Any], deadline_ns: int, sizes: Sizes
+) -> list[PendingBatch]:
+    """Return the ABORTs for all writes except delete_prefix."""
+    batches = []
+    pairs = [pair for pair in zip(writes, handles, strict=True) if not pair[0].body]
     pairs.sort(key=itemgetter(0))
     for (client, keyspace), group in groupby(pairs, lambda pair: pair[0][:2]):
         own, left = zip(*group, strict=True)
-        whole = Batch(
+        aborts = Batch(
             bytes([ABORT]) * len(own), [write.key for write in own], [], client,
             [write.number for write in own], [write.operation for write in own],
         )  # fmt: skip
-        for batch in split_batch(whole, sizes.batch):
-            told, left = left[: len(batch)], left[len(batch) :]
-            parts.append(
-                Part(keyspace, told, [deadline_ns] * len(batch), batch, is_one_request=True)
+        for batch in split_batch(aborts, sizes.batch):
+            taken, left = left[: len(batch)], left[len(batch) :]
+            batches.append(
+                PendingBatch(
+                    keyspace, taken, [deadline_ns] * len(batch), batch, is_one_request=True
+                )
             )
-    return parts
+    return batches
 
 
-def is_over(result: Any) -> bool:
-    """Whether the answer to ABORT says that the write has happened, or never will."""
+def is_resolved(result: Any) -> bool:
+    """Return whether the result of an ABORT shows that the write has taken effect or never will."""
     failure = from_body(result) if isinstance(result, dict) and "code" in result else None
     return failure is None or not (failure.retriable or isinstance(failure, Internal))
 
 
 def is_unknown(outcome: Any) -> bool:
-    """Whether a request, or one of its operations, may have happened or not."""
+    """Return whether the outcome of a request, or of any of its operations, is indefinite."""
     if isinstance(outcome, dict):
         results = [r for r in outcome.get("results", ()) if "code" in r]
         return any(not from_body(result).definite for result in results)

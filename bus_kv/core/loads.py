@@ -1,4 +1,4 @@
-"""How much each group and each shard has and does: what the heartbeats of its primary tell."""
+"""The size and request rate of each group and shard, derived from the heartbeats of the primaries."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import Group, Shard, ShardMap
 
 MEASURED_SHARE = 0.4
-"""Of the window: an average over less time is not told."""
+"""The fraction of the window that must be measured before a rate is reported."""
 
 
 @dataclass(slots=True)
@@ -20,14 +20,14 @@ class Load:
     keys: int = 0
     bytes: int = 0
     operations_s: float | None = None
-    """A moving average; None until it is known. It outlasts a change of the primary until that one's is known."""
+    """A moving average, or None until measured. The old rate stays until a new primary's is measured."""
     counter: tuple[Run, int] | None = None
-    """The process that counts, and the epoch."""
+    """The process and epoch that `count` belongs to."""
     count: int = 0
-    """What it has counted until `at_ns`."""
+    """The operations counted up to `at_ns`."""
     at_ns: int = 0
     operations: float = 0
-    """In the window: the older they are, the less they count. So do its seconds."""
+    """Exponentially decayed sum of operations. `seconds` decays at the same rate."""
     seconds: float = 0
 
 
@@ -36,23 +36,23 @@ class Loads:
         self._window_s = window_s
         self._by_group: dict[str, Load] = {}
         self._by_shard: dict[str, dict[str, Load]] = {}
-        """By group. The empty id stands for all shards that its primary has never told of."""
+        """Group -> shard -> load. The empty id stands for all shards that the primary has not reported."""
         self._shards: dict[str, dict[str, Shard]] = {}
-        """By group: its shards in the map when these were told."""
+        """Group -> its shards in the map at the time of the last report."""
         self._created: dict[str, int] = {}
 
     def of(self, group: str) -> Load | None:
-        """None until its primary has been heard."""
+        """Return a group's load, or None until its primary has reported."""
         return self._by_group.get(group)
 
     def current(self, group: str, map: ShardMap) -> Load | None:
-        """None until its primary has counted the shards that this map gives it."""
-        told = self._shards.get(group)
-        is_current = told is not None and [*told.values()] == map.shards_of(group)
+        """Return a group's load, or None until its primary has counted the shards that it has in this map."""
+        reported = self._shards.get(group)
+        is_current = reported is not None and [*reported.values()] == map.shards_of(group)
         return self.of(group) if is_current else None
 
     def of_shard(self, shard: Shard) -> Load | None:
-        """None until the primary has counted it with its present bounds."""
+        """Return a shard's load, or None until the primary has counted it with its current bounds."""
         if not _is_same(self._shards.get(shard.group, {}).get(shard.id), shard):
             return None
         loads = self._by_shard[shard.group]
@@ -63,16 +63,14 @@ class Loads:
             group = map.groups.get(report.id)
             if group is not None and _leads(beat, report, group):
                 if self._created.get(group.id) != group.created:
-                    self._forget(group.id)  # a deleted one had the same id
+                    self._forget(group.id)  # a deleted group had the same id
                     self._created[group.id] = group.created
-                load, counter = (
-                    self._by_group.setdefault(group.id, Load()),
-                    (beat.run, report.epoch),
-                )
-                self._take(load, (report.keys, report.bytes, report.operations), counter, now_ns)
+                load = self._by_group.setdefault(group.id, Load())
+                counter = beat.run, report.epoch
+                self._record(load, (report.keys, report.bytes, report.operations), counter, now_ns)
                 if report.shards is not None and beat.map_version >= map.map_version:
-                    self._follow(group.id, map)
-                    self._take_shards(group.id, report.shards, counter, now_ns)
+                    self._reset_changed(group.id, map)
+                    self._record_shards(group.id, report.shards, counter, now_ns)
         if len(self._by_group) > len(map.groups):
             for id in [id for id in self._by_group if id not in map.groups]:
                 self._forget(id)
@@ -81,32 +79,32 @@ class Loads:
         for known in (self._by_group, self._by_shard, self._shards, self._created):
             known.pop(group, None)
 
-    def _follow(self, group: str, map: ShardMap) -> None:
-        """A shard with other bounds, or from another group, is measured anew."""
+    def _reset_changed(self, group: str, map: ShardMap) -> None:
+        """Reset the loads of the shards that have new bounds or came from another group."""
         if self.current(group, map) is not None:
             return
         before, loads = self._shards.get(group, {}), self._by_shard.setdefault(group, {"": Load()})
         now = self._shards[group] = {shard.id: shard for shard in map.shards_of(group)}
         loads |= {id: Load() for id, shard in now.items() if not _is_same(before.get(id), shard)}
 
-    def _take_shards(
+    def _record_shards(
         self,
         group: str,
-        told: dict[str, tuple[int, int, int]],
+        reported: dict[str, tuple[int, int, int]],
         counter: tuple[Run, int],
         now_ns: int,
     ) -> None:
         before = self._by_shard[group]
         loads = self._by_shard[group] = {
-            id: before.get(id) or replace(before[""]) for id in ("", *told)
+            id: before.get(id) or replace(before[""]) for id in ("", *reported)
         }
         for id, load in loads.items():
-            self._take(load, told.get(id, (0, 0, 0)), counter, now_ns)
+            self._record(load, reported.get(id, (0, 0, 0)), counter, now_ns)
 
-    def _take(
-        self, load: Load, told: tuple[int, int, int], counter: tuple[Run, int], now_ns: int
+    def _record(
+        self, load: Load, reported: tuple[int, int, int], counter: tuple[Run, int], now_ns: int
     ) -> None:
-        load.keys, load.bytes, count = told
+        load.keys, load.bytes, count = reported
         if load.counter == counter and load.count <= count:
             passed_s = (now_ns - load.at_ns) / SECOND_NS
             kept = self._window_s / (self._window_s + passed_s)
@@ -119,8 +117,8 @@ class Loads:
         load.counter, load.count, load.at_ns = counter, count, now_ns
 
 
-def _is_same(told: Shard | None, shard: Shard) -> bool:
-    return told is not None and (told.start, told.end) == (shard.start, shard.end)
+def _is_same(reported: Shard | None, shard: Shard) -> bool:
+    return reported is not None and (reported.start, reported.end) == (shard.start, shard.end)
 
 
 def _leads(beat: Heartbeat, report: ReplicaReport, group: Group) -> bool:

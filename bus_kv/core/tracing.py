@@ -1,7 +1,6 @@
-"""The spans of a machine: each step of a traced request is told as an effect when it has ended.
+"""Tracing inside machines. A span is emitted as an effect when it ends.
 
-A machine asks for a span only where a request brings a trace context. Ids come from a secret that the machine is given,
-so a run is reproducible, and two machines make different ones.
+Span ids derive from the machine's secret. So a run is reproducible, and different machines make different ids.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from bus_kv.core.machine import Span
 from bus_kv.errors import BusKVError
-from bus_kv.protocol.tracing import split_context
+from bus_kv.protocol.codec import split_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -19,14 +18,14 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 LINKS_MAX = 128
-"""Of a span, as in OpenTelemetry's SDK."""
+"""Links per span, as in OpenTelemetry's SDK."""
 
 
 class Tracer:
     def __init__(
-        self, secret: bytes, clock: Callable[[], int], tell: Callable[[Span], None]
+        self, secret: bytes, clock: Callable[[], int], emit: Callable[[Span], None]
     ) -> None:
-        self._secret, self._clock, self._tell = secret, clock, tell
+        self._secret, self._clock, self._emit = secret, clock, emit
         self._count = 0
 
     def _new_id(self, size: int) -> str:
@@ -35,8 +34,8 @@ class Tracer:
         return blake2b(count, key=self._secret, digest_size=size).hexdigest()
 
     def begin(self, name: str, contexts: Sequence[str], attributes: dict[str, Any]) -> Span:
-        """A span that begins now, as the child of the first context. It links the others: those of requests that travel
-        together. Without any it begins a trace."""
+        """Begin a span as a child of the first context, with links to the others. Without contexts, begin a new
+        trace."""
         trace, parent = split_context(contexts[0]) if contexts else (self._new_id(16), "")
         return Span(
             name,
@@ -50,22 +49,22 @@ class Tracer:
 
     def end(self, span: Span, failure: str = "") -> None:
         span.end_ns, span.failure = self._clock(), failure
-        self._tell(span)
+        self._emit(span)
 
     def add(
         self, name: str, contexts: Sequence[str], attributes: dict[str, Any], start_ns: int,
         end_ns: int,
     ) -> Span:  # fmt: skip
-        """A span of what is over already."""
+        """Emit a span with known start and end."""
         span = self.begin(name, contexts, attributes)
         span.start_ns, span.end_ns = start_ns, end_ns
-        self._tell(span)
+        self._emit(span)
         return span
 
     def add_phases(
         self, name: str, attributes: dict[str, Any], begins_ns: dict[str, int], end_ns: int
     ) -> None:
-        """A trace of its own of what is over: a span for each phase, up to the beginning of the next one."""
+        """Emit a new trace with one span per phase. Each phase ends when the next one begins."""
         starts_ns = [*begins_ns.values()]
         whole = self.add(name, [], attributes, starts_ns[0], end_ns)
         for phase, start_ns, next_ns in zip(
@@ -76,7 +75,7 @@ class Tracer:
     def ending(
         self, span: Span, respond: Callable[[Result | BusKVError], None]
     ) -> Callable[[Result | BusKVError], None]:
-        """The same `respond`, which ends the span as well."""
+        """Wrap `respond` so that it also ends the span."""
 
         def answer(result: Result | BusKVError) -> None:
             respond(result)

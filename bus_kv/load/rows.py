@@ -1,4 +1,4 @@
-"""What `bus-kv load` makes of a file's rows: key, value and lifetime, checked, and gathered into chunks."""
+"""Validates the rows of a file, extracts key, value and TTL, and groups the rows into chunks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import KEY_BYTES_MAX
-from bus_kv.load.files import Place, RowsError
+from bus_kv.load.files import Position, RowsError
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import to_json
 
@@ -27,45 +27,45 @@ Row = tuple[bytes, bytes, int | None]
 
 
 class BadRow(RowsError):
-    """One row cannot be loaded; the message names it."""
+    """A single row is invalid."""
 
 
 @dataclass(frozen=True)
 class Shape:
-    """Which columns make a row. With `json_value` the value is the whole row as a JSON object."""
+    """The columns that hold key and value. With `json_value` the value is the whole row as a JSON object."""
 
     key_column: str = "key"
     value_column: str = "value"
     json_value: bool = False
     value_bytes_max: int = 0
-    """Largest value that the cluster takes."""
+    """Largest value that the cluster accepts."""
 
     def wanted(self) -> list[str]:
-        """Columns that may take part, in either spelling."""
+        """Return the columns to read, including their base64 variants."""
         names = (self.key_column, self.value_column)
         return [*names, *(f"{name}_b64" for name in names), "ttl_ms"]
 
     def unused(self, columns: Sequence[str]) -> list[str]:
-        """The columns that are not loaded. Raises RowsError when one that must be there is not."""
+        """Return the columns that are ignored. Raises RowsError if a required column is missing."""
         needed = [self.key_column] if self.json_value else [self.key_column, self.value_column]
         for name in needed:
             if name not in columns and f"{name}_b64" not in columns:
                 raise RowsError(
-                    f"there is no column {name!r}; there are {', '.join(columns)}: choose with "
+                    f"there is no column {name!r}; the columns are {', '.join(columns)}: use "
                     "--key-column and --value-column, or --json-value for whole rows"
                 )
         return [] if self.json_value else [n for n in columns if n not in self.wanted()]
 
     @property
     def is_plain(self) -> bool:
-        """Whether nothing was chosen: then a field without a meaning is a mistake rather than of no interest."""
+        """Whether all column options have their defaults. An unknown field is then probably a typo."""
         return (self.key_column, self.value_column, self.json_value) == ("key", "value", False)
 
     def row(self, cells: dict[str, Any], *, strict: bool) -> Row:
-        """Raises BadRow; with `strict` also for a field that has no meaning."""
+        """Extract key, value and TTL. Raises BadRow; with `strict`, unknown fields are errors too."""
         if strict and not cells.keys() <= _PLAIN_FIELDS:
             unknown = min(cells.keys() - _PLAIN_FIELDS)
-            raise BadRow(f"there is no field {unknown!r}; see --value-column, --json-value")
+            raise BadRow(f"unknown field {unknown!r}; see --value-column, --json-value")
         try:
             key = _bytes_of(cells, self.key_column)
             value = _json(cells) if self.json_value else _bytes_of(cells, self.value_column)
@@ -75,7 +75,7 @@ class Shape:
             if len(value) > self.value_bytes_max:
                 b.check_values([value], self.value_bytes_max)
         except UnicodeEncodeError:
-            raise BadRow("it holds a lone surrogate, which is no text") from None
+            raise BadRow("the text contains a lone surrogate") from None
         except BusKVError as error:
             raise BadRow(error.message) from None
         return key, value, ttl_ms
@@ -93,7 +93,7 @@ def _bytes_of(cells: dict[str, Any], name: str) -> bytes:
     if type(cell) is int:
         return str(cell).encode()
     if cell is not None:
-        raise BadRow(f"{name} is neither text nor bytes; --json-value takes whole rows")
+        raise BadRow(f"{name} is neither text nor bytes; use --json-value to store whole rows")
     encoded = cells.get(f"{name}_b64")
     if encoded is None:
         raise BadRow(f"{name} is missing")
@@ -118,12 +118,12 @@ def _json(cells: dict[str, Any]) -> bytes:
             default=_json_cell,
         )  # fmt: skip
     except ValueError as error:
-        raise BadRow(f"it cannot be written as JSON: {error}") from None
+        raise BadRow(f"cannot encode the row as JSON: {error}") from None
     return text.encode()
 
 
 def _json_cell(cell: Any) -> str:
-    """What JSON has no form for: bytes within a list, times, decimals."""
+    """Convert a value that JSON cannot represent: nested bytes, a time or a decimal."""
     if isinstance(cell, bytes):
         return base64.b64encode(cell).decode()
     return cell.isoformat() if hasattr(cell, "isoformat") else str(cell)
@@ -136,12 +136,12 @@ def _json_cell(cell: Any) -> str:
 class Chunk:
     """Rows that are written and acknowledged together."""
 
-    end: Place
+    end: Position
     rows: dict[bytes, tuple[bytes, int | None]] = field(default_factory=dict)
-    """The last row of each key counts."""
+    """Key -> (value, ttl_ms) of the last row with that key."""
     count: int = 0
     bad: list[str] = field(default_factory=list)
-    """What is wrong with the rows that were left out."""
+    """Error messages of the skipped rows."""
     size_bytes: int = 0
 
     def add(self, row: Row) -> None:
@@ -156,19 +156,21 @@ class Chunk:
         return rows >= CHUNK_ROWS_MAX or self.size_bytes >= CHUNK_BYTES_MAX
 
     def by_ttl(self) -> dict[int | None, list[tuple[bytes, bytes]]]:
-        """Pairs of key and value by their lifetime."""
+        """Group the key-value pairs by TTL."""
         groups: dict[int | None, list[tuple[bytes, bytes]]] = {}
         for key, (value, ttl_ms) in self.rows.items():
             groups.setdefault(ttl_ms, []).append((key, value))
         return groups
 
 
-def chunks(file: RowFile, shape: Shape, place: Place, *, skip_bad: bool) -> Iterator[Chunk]:
-    """The rows after `place`. A bad row raises BadRow, and the chunk it stands in is not handed out; with `skip_bad`
-    it is left out."""
+def chunks(file: RowFile, shape: Shape, position: Position, *, skip_bad: bool) -> Iterator[Chunk]:
+    """Yield the rows after `position` in chunks.
+
+    A bad row raises BadRow and discards its chunk. With `skip_bad`, only that row is skipped.
+    """
     strict = file.columns is None and shape.is_plain
-    chunk = Chunk(place)
-    for record in file.records(place):
+    chunk = Chunk(position)
+    for record in file.records(position):
         try:
             if record.problem:
                 raise BadRow(record.problem)

@@ -1,4 +1,4 @@
-"""A whole cluster as processes of this machine: for `up`, `bench`, the demo, `DistributedKVDB` and tests."""
+"""A cluster of local child processes, used by `up`, `bench`, the demo, `DistributedKVDB` and tests."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+from bus_kv.client.admin import announced
 from bus_kv.client.arguments import check_kind
-from bus_kv.client.changes import announced
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import Knobs
@@ -33,15 +33,15 @@ COORDINATOR = "c1"
 HEALTHY_DEADLINE_S = 30.0
 _NATS_DEADLINE_S = 3.0
 _POLL_INTERVAL_S = 0.05
-_ASK_TIMEOUT_S = 1.0
+_REQUEST_TIMEOUT_S = 1.0
 _FEW_NODES = {"layout_wait_s": 0.2}
-"""A cluster of fewer nodes than a group has replicas need not wait for more."""
+"""Knobs for a cluster smaller than the replication factor, which should not wait for more nodes."""
 _LOCK_NAME = "LOCK"
 _NATS_NAME = "nats-server"
 
 
 class ClusterError(BusKVError):
-    """The cluster cannot be started; the message is one line saying why."""
+    """A local cluster failed to start or to become healthy."""
 
     code, definite, message_chars_max = "CLUSTER", True, 10_000
 
@@ -52,14 +52,15 @@ class LocalCluster:
     with bus_kv.LocalCluster() as cluster:
         cluster.kill("n1")
 
-    Within `async with` the same methods are awaited. Clients reach it by `bus_kv.connect(cluster.url)`. The processes
-    end with this one, even if it is killed.
+    With `async with`, the methods that wait are coroutines. Connect with `bus_kv.connect(cluster.url)`. The child
+    processes exit with this process, even if it is killed.
 
-    `nodes` is their number, or their ids. Everything they keep and log is in `folder`, which is locked meanwhile;
-    another cluster started there later finds the data again. Without a folder they leave nothing behind. With
-    `connection` the NATS servers that it names are used instead of an own one on `port` (None: any free port). `knobs`
-    are settings of bus_kv/knobs.py for every process. Prometheus reads c1 on `metrics_port`, n1 on the next one, and so
-    on.
+    - `folder` holds data and logs. It is locked while the cluster runs, and a later cluster can reuse the data. The
+      default is a temporary folder that is removed afterwards.
+    - `nodes` is the number of nodes, or their ids.
+    - `connection` selects existing NATS servers. Otherwise one is started on `port` (default: any free port).
+    - `knobs` overrides settings of bus_kv/knobs.py in every process.
+    - `metrics_port` is the Prometheus port of c1. The nodes use the following ports.
     """
 
     def __init__(
@@ -73,14 +74,14 @@ class LocalCluster:
             [f"n{i}" for i in range(1, nodes + 1)] if isinstance(nodes, int) else [*nodes]
         )
         if not self.node_ids:
-            raise MalformedRequest("a cluster has one node at least")
+            raise MalformedRequest("a cluster needs at least one node")
         for id in self.node_ids:
             _check_id(id)
         self.children: dict[str, Child] = {}
         few = _FEW_NODES if len(self.node_ids) < Knobs().replication_factor else {}
         self._root, self._knobs = root, {**few, **(knobs or {})}
         self.metrics_ports: dict[str, int] = {}
-        """On which Prometheus reads each process."""
+        """The Prometheus port of each process."""
         if metrics_port is not None:
             ids = (COORDINATOR, *self.node_ids)
             self.metrics_ports = {id: metrics_port + i for i, id in enumerate(ids)}
@@ -92,7 +93,7 @@ class LocalCluster:
 
     @property
     def connection(self) -> ConnectOptions:
-        """How to reach it; known once started."""
+        """The connection options. Available once the cluster is started."""
         if self._connection is None:
             assert self._nats is not None
             return ConnectOptions(servers=(self._nats.url,), root=self._root)
@@ -100,11 +101,11 @@ class LocalCluster:
 
     @property
     def url(self) -> str:
-        """Its NATS servers, for clients; known once started."""
+        """The NATS URLs, separated by commas. Available once the cluster is started."""
         return ",".join(self.connection.servers)
 
     async def __aenter__(self) -> Self:
-        """Start it; it serves when this returns. Raises what `start` and `wait_healthy` do."""
+        """Start the cluster and wait until it is healthy."""
         await self.start()
         try:
             await self.wait_healthy()
@@ -124,9 +125,9 @@ class LocalCluster:
         self._background.__exit__()
 
     async def start(self) -> None:
-        """Start all processes; `wait_healthy` tells when they serve.
+        """Start all processes. Use `wait_healthy` to wait until they serve.
 
-        Raises ClusterError, and BusUnreachable or CredentialsRefused when the given NATS cannot be used.
+        Raises ClusterError. Raises BusUnreachable or CredentialsRefused if the given NATS server cannot be used.
         """
         self._lock = _lock(self.folder)
         try:
@@ -158,9 +159,9 @@ class LocalCluster:
             argv = module_argv("coordinator", *arguments)
         env = {
             **module_env(), **self.connection.env(),
-            # People read these files.
+            # Developers read these logs directly.
             "BUS_KV_LOG_FORMAT": os.environ.get("BUS_KV_LOG_FORMAT") or "text",
-            # Jaeger shows this name, and no other, beside each span.
+            # Jaeger labels spans with the service name only.
             "OTEL_SERVICE_NAME": id,
         }  # fmt: skip
         return Child(id, argv, env, self.folder / f"{id}.log", self._guard)
@@ -178,15 +179,15 @@ class LocalCluster:
             self._lock = -1
 
     async def add_node(self, id: str | None = None) -> str:
-        """Start one more node; its id, once it has joined. Raises ClusterError, and then there is no such node."""
+        """Start another node and return its id once it has joined. On ClusterError, the node is not added."""
         id = id or next(name for i in count(1) if (name := f"n{i}") not in self.children)
         _check_id(id)
         if id in self.pids:
-            raise ClusterError(f"there is a process {id} already: choose another id")
+            raise ClusterError(f"process {id} already exists: choose another id")
         self.node_ids.append(id)
         self.children[id] = self._child(id)
 
-        async def lacks(db: Client) -> str:
+        async def find_problem(db: Client) -> str:
             up = [node["id"] for node in (await db.map())["nodes"] if node["state"] == "up"]
             if id not in up:
                 return f"node {id} has not joined"
@@ -195,7 +196,7 @@ class LocalCluster:
 
         try:
             await self.children[id].start()
-            await self._until_complete(lacks, [id], HEALTHY_DEADLINE_S)
+            await self._until_complete(find_problem, [id], HEALTHY_DEADLINE_S)
         except BaseException:
             await self.children.pop(id).kill()
             self.node_ids.remove(id)
@@ -203,104 +204,105 @@ class LocalCluster:
         return id
 
     async def kill(self, id: str) -> None:
-        """End one process as a crash would (SIGKILL). It has one of the names in `pids`, here and below."""
+        """Kill a process with SIGKILL to simulate a crash. `id` is one of the names in `pids`."""
         await self._process(id).kill()
 
     async def restart(self, id: str) -> None:
-        """Start a process again, with the data it left. One that still runs is killed first."""
+        """Restart a process with its existing data. Kill it first if it is still running."""
         await self._process(id).kill()
         await self._process(id).start()
 
     def pause(self, id: str) -> None:
-        """Stop one process for now, as an overloaded machine would (SIGSTOP)."""
+        """Pause a process with SIGSTOP to simulate a stalled machine."""
         self._process(id).signal(signal.SIGSTOP)
 
     def resume(self, id: str) -> None:
-        """Let a paused process go on."""
+        """Resume a paused process."""
         self._process(id).signal(signal.SIGCONT)
 
     def _process(self, id: str) -> Child | _Nats:
         if id == _NATS_NAME and self._nats is not None:
             return self._nats
         if id not in self.children:
-            raise ClusterError(f"there is no process {id!r}: there are {', '.join(self.pids)}")
+            raise ClusterError(f"there is no process {id!r}: choose from {', '.join(self.pids)}")
         return self.children[id]
 
-    # ---- how it is ----
+    # ---- status ----
 
     @property
     def pids(self) -> dict[str, int]:
-        """Process ids by name: c1, n1, …, and nats-server if it is ours."""
+        """Process ids by name: c1, n1, …, and nats-server if the cluster started it."""
         pids = {name: child.pid for name, child in self.children.items()}
         return pids if self._nats is None else {_NATS_NAME: self._nats.pid, **pids}
 
     async def wait_healthy(self, deadline_s: float = HEALTHY_DEADLINE_S) -> dict[str, Any]:
-        """Return when every node runs, and says itself that nothing is wrong; its health reply.
+        """Wait until every node is running and reports itself healthy. Return the last health reply.
 
-        Raises ClusterError with the reasons when that has not come within `deadline_s`, or as soon
-        as no node runs.
+        Raises ClusterError with the reasons after `deadline_s`, or as soon as no node is running.
         """
         health: dict[str, Any] = {}
 
-        async def lacks(db: Client) -> str:
+        async def find_problem(db: Client) -> str:
             joined = {node["id"] for node in (await db.map())["nodes"]}
             for id in self.node_ids:
                 if self.children[id].is_running:
                     health.update(await db.call("health", {}, node=id))
                     if health["status"] != "ok" or id not in joined:
                         return "; ".join(health["reasons"]) or f"node {id} has not joined"
-                elif id in joined:  # else it was removed
-                    return f"node {id} does not run"
+                elif id in joined:  # a removed node is not in the map
+                    return f"node {id} is not running"
             return ""
 
-        await self._until_complete(lacks, self.node_ids, deadline_s)
+        await self._until_complete(find_problem, self.node_ids, deadline_s)
         return health
 
     async def _until_complete(
-        self, lacks: Callable[[Client], Awaitable[str]], nodes: Sequence[str], deadline_s: float
+        self,
+        find_problem: Callable[[Client], Awaitable[str]],
+        nodes: Sequence[str],
+        deadline_s: float,
     ) -> None:
-        """Ask what the cluster lacks until that is nothing. Raises ClusterError after the deadline, and as soon as none
-        of `nodes` runs."""
-        lacking = "no node has answered"
+        """Poll until `find_problem` returns "". Raises ClusterError at the deadline, or if all `nodes` have exited."""
+        problem = "no node has replied"
         db = Client(self.connection, Knobs(), secrets.token_hex(8))
         try:
             async with asyncio.timeout(deadline_s):
                 await db.open()
-                while lacking:
+                while problem:
                     if not any(self.children[id].is_running for id in nodes):
                         raise ClusterError("; ".join(self.obituaries().values()))
                     with suppress(BusKVError, TimeoutError):
-                        async with asyncio.timeout(_ASK_TIMEOUT_S):
-                            lacking = await lacks(db)
+                        async with asyncio.timeout(_REQUEST_TIMEOUT_S):
+                            problem = await find_problem(db)
                     await asyncio.sleep(_POLL_INTERVAL_S)
         except TimeoutError:
-            reasons = "; ".join([lacking, *self.obituaries().values()])
+            reasons = "; ".join([problem, *self.obituaries().values()])
             raise ClusterError(f"not healthy after {deadline_s:.0f} s: {reasons}") from None
         finally:
             await db.close()
 
     def obituaries(self) -> dict[str, str]:
-        """Why the processes that have ended did so, by name."""
+        """Return the exit reason of each process that has exited, by name."""
         all = {name: child.obituary() for name, child in self.children.items()}
         ended = {name: text for name, text in all.items() if text is not None}
         if self._nats is not None and not self._nats.is_running:
             self._guard.forget(self._nats.pid)
-            ended[_NATS_NAME] = f"nats-server ended (log: {self._nats.log_path})"
+            ended[_NATS_NAME] = f"nats-server exited (log: {self._nats.log_path})"
         return ended
 
     async def watch(self, tell: Callable[[str], object]) -> None:
-        """Tell of every process that ends, once, until cancelled."""
-        told: dict[str, None] = {}
+        """Report each process exit once. Runs until cancelled."""
+        reported: dict[str, None] = {}
         while True:
             for name, text in self.obituaries().items():
-                if name not in told:
-                    told[name] = None
+                if name not in reported:
+                    reported[name] = None
                     tell(text)
             await asyncio.sleep(_POLL_INTERVAL_S * 4)
 
 
 class BlockingCluster(Blocking[LocalCluster]):
-    """A `LocalCluster` for code that blocks, within `with`."""
+    """The synchronous interface of a `LocalCluster`, returned by `with`."""
 
     kill = blocking(LocalCluster.kill)
     restart = blocking(LocalCluster.restart)
@@ -312,34 +314,34 @@ class BlockingCluster(Blocking[LocalCluster]):
 
     @property
     def url(self) -> str:
-        """Its NATS servers, for clients."""
+        """The NATS URLs, separated by commas."""
         return self._target.url
 
     @property
     def connection(self) -> ConnectOptions:
-        """How to reach it."""
+        """The connection options."""
         return self._target.connection
 
     @property
     def folder(self) -> Path:
-        """Where its data and logs are."""
+        """The directory with the data and logs."""
         return self._target.folder
 
     @property
     def pids(self) -> dict[str, int]:
-        """Process ids by name: c1, n1, …, and nats-server if it is the cluster's own."""
+        """Process ids by name: c1, n1, …, and nats-server if the cluster started it."""
         return self._target.pids
 
 
 class _Nats(NatsServer):
-    """The cluster's own, under its guard."""
+    """A nats-server that is registered with the cluster's guard."""
 
     def __init__(self, folder: Path, guard: Guard, port: int | None) -> None:
         super().__init__(folder, port=port)
         self._guard = guard
 
     async def start(self) -> None:
-        """Raises ClusterError."""
+        """Start the server. Raises ClusterError."""
         try:
             await super().start()
         except NatsServerError as error:
@@ -355,11 +357,11 @@ class _Nats(NatsServer):
 def _check_id(node: str) -> None:
     check_kind("a node's id", node, str)
     if not is_id(node):
-        raise MalformedRequest("a node's id has 1 to 64 letters, digits, '-' and '_'")
+        raise MalformedRequest("a node id must consist of 1 to 64 letters, digits, '-' and '_'")
 
 
 def _lock(folder: Path) -> int:
-    """Take the folder for this process; the lock goes with it. Raises ClusterError."""
+    """Lock the folder until the returned descriptor is closed or the process exits. Raises ClusterError."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         handle = os.open(folder / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -372,6 +374,6 @@ def _lock(folder: Path) -> int:
         os.close(handle)
         raise ClusterError(
             f"data directory {folder} is in use by another cluster: "
-            "stop that, or name another --data"
+            "stop it, or use a different --data"
         ) from None
     return handle

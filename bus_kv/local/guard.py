@@ -1,9 +1,8 @@
-"""Ends the processes of a cluster when the program that started them is gone, however it went.
+"""A watchdog process that kills the processes of a cluster when their parent exits.
 
-Run as a program of its own. It reads `+PID` and `-PID` lines from stdin, which its owner holds
-open; when the owner ends, even by SIGKILL, stdin ends, and what is still on the list is killed.
-Then it removes the folder that its argument names, if there is one. Standard library only, so it
-starts fast.
+The parent writes `+PID` and `-PID` lines to the guard's stdin. When the parent exits, even by SIGKILL, stdin closes
+and the guard kills the remaining pids. It then removes the folder given as its argument, if any. The guard imports
+only the standard library, so it starts quickly.
 """
 
 import contextlib
@@ -33,7 +32,7 @@ def main() -> None:
 
 
 def _remove(folder: str) -> None:
-    """Again and again, because a process that is being killed may still write there."""
+    """Remove the folder, with retries because a dying process may still write to it."""
     for _ in range(_REMOVALS_MAX):
         shutil.rmtree(folder, ignore_errors=True)
         if not os.path.exists(folder):

@@ -1,4 +1,4 @@
-"""Jaeger beside a development cluster: the program on PATH, else a container where Docker runs."""
+"""Runs Jaeger for a development cluster, from PATH or in a Docker container."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ if TYPE_CHECKING:
 
 HOST, PAGE_PORT, OTLP_PORT = "127.0.0.1", 16686, 4318
 ENDPOINT = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", f"http://{HOST}:{OTLP_PORT}/v1/traces")
-"""The variable with which a program sends its spans there."""
+"""The environment variable that directs a program's spans to Jaeger, and its value."""
 IMAGE = "jaegertracing/jaeger:2.13.0"
-_HOW_TO_GET_IT = (
-    "download it from https://www.jaegertracing.io/download/ and put its program jaeger on PATH, "
-    "or start Docker, which fetches it"
+_INSTALL_HINT = (
+    "download it from https://www.jaegertracing.io/download/ and put jaeger on PATH, "
+    "or start Docker"
 )
 _START_S = 60.0
-"""An image may have to be fetched."""
+"""Startup timeout, long enough to pull the image."""
 _POLL_S = 0.1
 
 
 @asynccontextmanager
 async def running_jaeger(folder: Path) -> AsyncIterator[str]:
-    """The address of its page. One that runs already is used. Raises ClusterError."""
+    """Run Jaeger unless it is already running, and yield the URL of its UI. Raises ClusterError."""
     page = f"http://{HOST}:{PAGE_PORT}"
-    if await _is_there():
+    if await _is_listening():
         yield page
         return
     await asyncio.to_thread(folder.mkdir, parents=True, exist_ok=True)
@@ -40,7 +40,7 @@ async def running_jaeger(folder: Path) -> AsyncIterator[str]:
         child = Child("jaeger", await _argv(), {}, folder / "jaeger.log", guard)
         await child.start()
         try:
-            await _until_there(child)
+            await _until_listening(child)
             yield page
         finally:
             await child.stop()
@@ -50,31 +50,31 @@ async def _argv() -> list[str]:
     program, docker = shutil.which("jaeger"), shutil.which("docker")
     if program:
         return [program]
-    if docker and await _does(docker, "info"):
+    if docker and await _succeeds(docker, "info"):
         ports = [f"--publish={HOST}:{port}:{port}" for port in (PAGE_PORT, OTLP_PORT)]
         return [docker, "run", "--rm", *ports, IMAGE]
-    raise ClusterError(f"there is no Jaeger: {_HOW_TO_GET_IT}")
+    raise ClusterError(f"Jaeger was not found: {_INSTALL_HINT}")
 
 
-async def _does(*argv: str) -> bool:
+async def _succeeds(*argv: str) -> bool:
     process = await asyncio.create_subprocess_exec(
         *argv, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL
     )
     return await process.wait() == 0
 
 
-async def _until_there(child: Child) -> None:
+async def _until_listening(child: Child) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_START_S):
             while child.is_running:
-                if await _is_there():
+                if await _is_listening():
                     return
                 await asyncio.sleep(_POLL_S)
-    reason = child.obituary() or f"jaeger does not listen (log: {child.log_path})"
-    raise ClusterError(f"{reason}: {_HOW_TO_GET_IT}")
+    reason = child.obituary() or f"jaeger is not listening (log: {child.log_path})"
+    raise ClusterError(f"{reason}: {_INSTALL_HINT}")
 
 
-async def _is_there() -> bool:
+async def _is_listening() -> bool:
     for port in (PAGE_PORT, OTLP_PORT):
         try:
             _, writer = await asyncio.open_connection(HOST, port)

@@ -1,4 +1,4 @@
-"""Hand-overs and copies as the events of the map tell them. A hand-over is too short to be seen by polling."""
+"""Observes hand-overs and learners through map events. A hand-over is too short to observe by polling."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class SeenHandOver:
     began_ns: int
     bounds: dict[str, tuple[bytes, bytes | None]] = field(default_factory=dict)
-    """By shard."""
+    """Shard id -> (start, end)."""
     ended_ns: int | None = None
 
     def has(self, key: bytes) -> bool:
@@ -28,9 +28,9 @@ class SeenHandOver:
 class MapEvents:
     def __init__(self) -> None:
         self.hand_overs: dict[int, SeenHandOver] = {}
-        """By number."""
+        """The hand-overs by their number."""
         self.learners: set[tuple[str, str]] = set()
-        """(group, node). Only a learner copies data from another node."""
+        """(group, node) of every learner seen. Only a learner copies data from another node."""
         self._moving: dict[str, SeenHandOver] = {}
         self._begun = asyncio.Event()
 
@@ -53,6 +53,6 @@ class MapEvents:
                 self._begun.set()
 
     async def next_hand_over(self) -> None:
-        """Return as it begins."""
+        """Wait until the next hand-over begins."""
         self._begun.clear()
         await self._begun.wait()

@@ -1,4 +1,4 @@
-"""Child processes that log to a file, are stopped in order, and never outlive their parent."""
+"""Child processes that log to a file, stop gracefully, and never outlive their parent."""
 
 from __future__ import annotations
 
@@ -18,27 +18,24 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 _STOP_DEADLINE_S = 15.0
-"""Longer than a node takes to finish the requests it has."""
+"""Shutdown timeout, longer than a node needs to finish its requests."""
 _LOG_TAIL_BYTES = 4096
 
 
 def module_argv(module: str, *arguments: str) -> list[str]:
-    """How to run one of our programs; -P keeps a user's folder of the same name out of the way."""
+    """Return the command that runs a module. -P keeps modules in the working directory from shadowing ours."""
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
 def module_env() -> dict[str, str]:
-    """Variables with which it is found also when bus_kv runs from a checkout, not installed."""
+    """Return the environment that lets a child import bus_kv from an uninstalled checkout."""
     checkout = str(Path(bus_kv.__file__).resolve().parents[1])
     others = os.environ.get("PYTHONPATH")
     return {"PYTHONPATH": os.pathsep.join([checkout, others] if others else [checkout])}
 
 
 class Guard:
-    """A process that kills our children when we end without having stopped them.
-
-    When it ends it removes `folder`, if there is one.
-    """
+    """Controls the watchdog (guard.py), which kills leftover children and removes `folder` when this process exits."""
 
     def __init__(self, folder: Path | None = None) -> None:
         self._folders = [] if folder is None else [str(folder)]
@@ -64,19 +61,19 @@ class Guard:
             os.close(read_end)
 
     def watch(self, pid: int) -> None:
-        self._tell(f"+{pid}\n")
+        self._send(f"+{pid}\n")
 
     def forget(self, pid: int) -> None:
-        """Call it as soon as a child has ended: the system may give its pid to another process."""
-        self._tell(f"-{pid}\n")
+        """Stop watching a child. Call this as soon as the child exits, because its pid may be reused."""
+        self._send(f"-{pid}\n")
 
-    def _tell(self, line: str) -> None:
-        # Short writes to a pipe are atomic. The pipe is broken when the guard has ended.
+    def _send(self, line: str) -> None:
+        # Short writes to a pipe are atomic. The pipe is broken when the guard has exited.
         with contextlib.suppress(BrokenPipeError):
             os.write(self._pipe, line.encode())
 
     async def stop(self) -> None:
-        """Let it go; it kills what it still watches."""
+        """Stop the guard, which kills the processes that it still watches."""
         if self._process is None:
             return
         os.close(self._pipe)
@@ -86,7 +83,7 @@ class Guard:
 
 
 class Child:
-    """One process under a guard. It can be started again after its end."""
+    """A restartable child process that a guard watches."""
 
     def __init__(
         self, name: str, argv: list[str], env: Mapping[str, str], log_path: Path, guard: Guard
@@ -113,7 +110,7 @@ class Child:
             self._log_start_bytes = os.fstat(log).st_size
             self._process = await asyncio.create_subprocess_exec(
                 *self._argv, env=self._env, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                # Ctrl-C is for the parent, which stops its children in order.
+                # Only the parent receives Ctrl-C. It stops its children in order.
                 start_new_session=True,
             )  # fmt: skip
         finally:
@@ -121,36 +118,36 @@ class Child:
         self._guard.watch(self._process.pid)
 
     async def stop(self) -> None:
-        """End it in order, by force after 15 s."""
+        """Stop the process with SIGTERM, or with SIGKILL if it does not exit in time."""
         if not self.is_running:
             return
         self.signal(signal.SIGTERM)
         self.signal(signal.SIGCONT)  # it may have been paused
         try:
             async with asyncio.timeout(_STOP_DEADLINE_S):
-                await self._ended()
+                await self._wait()
         except TimeoutError:
             await self.kill()
 
     async def kill(self) -> None:
-        """End it as a crash would (SIGKILL)."""
+        """Kill the process with SIGKILL."""
         if self.is_running:
             self.signal(signal.SIGKILL)
             async with asyncio.timeout(_STOP_DEADLINE_S):
-                await self._ended()
+                await self._wait()
 
     def signal(self, number: signal.Signals) -> None:
         assert self._process is not None
         with contextlib.suppress(ProcessLookupError):
             self._process.send_signal(number)
 
-    async def _ended(self) -> None:
+    async def _wait(self) -> None:
         assert self._process is not None
         await self._process.wait()
         self._guard.forget(self._process.pid)
 
     def obituary(self) -> str | None:
-        """Why it ended, with the last line of its log; None while it runs."""
+        """Return the exit reason and the last log line, or None if the process is running."""
         if self._process is None or self._process.returncode is None:
             return None
         self._guard.forget(self._process.pid)
@@ -160,10 +157,10 @@ class Child:
         return f"{self.name} ended with {how}{f': {last}' if last else ''} (log: {self.log_path})"
 
     def _last_line(self) -> str:
-        """What it said before it ended: its own complaint if there is one."""
+        """Return the last error message in the log, or the last line if there is none."""
         with self.log_path.open("rb") as log:
             size_bytes = log.seek(0, os.SEEK_END)
             log.seek(max(self._log_start_bytes, size_bytes - _LOG_TAIL_BYTES))
             lines = log.read().decode(errors="replace").splitlines()
-        complaints = [line for line in lines if line.startswith("bus-kv: ")]
-        return (complaints or lines or [""])[-1].removeprefix("bus-kv: ")
+        errors = [line for line in lines if line.startswith("bus-kv: ")]
+        return (errors or lines or [""])[-1].removeprefix("bus-kv: ")

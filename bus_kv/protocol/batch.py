@@ -1,18 +1,19 @@
-"""The columnar batch: what the hot path carries from a client's call to the log of every member.
+"""The columnar batch, its reply, and the size limits of messages.
 
-A batch is parallel arrays over operations of one group. Per-operation Python objects exist only at the API's edge; here
-an operation is an index. Rare fields (conditions, lifetimes) are sparse maps from index to value.
+A batch carries operations from the client to the log of every member of one group. It consists of parallel arrays,
+so an operation is an index and not an object. Rare fields (conditions, TTLs) are sparse maps from index to value.
 
-An operation's identity for exactly-once is (client, number, index). A client that coalesces calls gives each its own
-number and index 0; a `batch` request gives all its operations one number and their positions as indexes.
+For exactly-once execution, an operation is identified by (client, number, index). A client that coalesces calls
+gives each a new number and index 0. The operations of a `batch` request share one number and have ascending indexes.
 """
 
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_left
 from dataclasses import dataclass, field
 from enum import Enum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from hashlib import blake2b
 from itertools import pairwise, repeat
 from typing import TYPE_CHECKING, Any, Final, NotRequired, TypeAlias, TypedDict
@@ -20,53 +21,51 @@ from zlib import crc32
 
 from bus_kv import knobs
 from bus_kv.errors import KeyTooLarge, MalformedRequest, ValueTooLarge
-from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from bus_kv.protocol.codec import Count, Difference, TraceContext, decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.commands import COMMANDS
-from bus_kv.protocol.shapes import Count, Difference, shaped
-from bus_kv.protocol.sizes import ENVELOPE_BYTES, Sizes, operation_bytes
-from bus_kv.protocol.tracing import Traces, select_traces
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
-GET, PUT, DELETE, EXPIRE, ERASE = 0, 1, 2, 3, 4
-"""Kinds of operation, beside those of COMMANDS. Only primaries write EXPIRE, and ERASE around the deletes of a
-delete_prefix."""
-CHECK, DECIDE, ABORT, LOCK = 7, 8, 9, 10
-"""Of transactions. CHECK has a condition and does nothing: it is what was read. DECIDE has the transaction's own
-identity, so it is judged once: that is the decision. ABORT is always refused. LOCK: see transactions.py."""
+GET, PUT, DELETE, EXPIRE, DELETE_PREFIX = 0, 1, 2, 3, 4
+"""Kinds of operation; commands.py adds more. Only primaries write EXPIRE and DELETE_PREFIX. A pair of DELETE_PREFIX
+operations encloses the deletes of one request."""
+CHECK, DECIDE, ABORT, TXN_STEP = 7, 8, 9, 10
+"""Kinds used by transactions. CHECK verifies a read through its condition. DECIDE carries the transaction's
+identity, so it is evaluated once, and its outcome is the decision. ABORT is always refused. For TXN_STEP see
+transactions.py."""
 GET_VERSION = 11
-"""A get without the value: the version of a key that is there; else the position of the newest deletion in its group.
-If two of them tell the same of a key, it has not changed in between."""
+"""Reads only the version of a key or, if the key is absent, the position of the group's latest deletion. If two such
+reads agree, the key did not change between them."""
 
 KIND_NAMES = {
-    GET: "get", PUT: "put", DELETE: "delete", EXPIRE: "expire", ERASE: "erase", CHECK: "check",
-    DECIDE: "txn", ABORT: "abort", LOCK: "lock", GET_VERSION: "get_version",
+    GET: "get", PUT: "put", DELETE: "delete", EXPIRE: "expire", DELETE_PREFIX: "erase", CHECK: "check",
+    DECIDE: "txn", ABORT: "abort", TXN_STEP: "lock", GET_VERSION: "get_version",
 }  # fmt: skip
-KIND_NAMES |= {kind: command.NAME for kind, command in COMMANDS.items()}
+KIND_NAMES |= {kind: command.name for kind, command in COMMANDS.items()}
 KINDS = {name: kind for kind, name in KIND_NAMES.items()}
-_ASKED = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, LOCK, GET_VERSION, *COMMANDS])
-"""Kinds that a client may ask for."""
-_NO_COMMANDS = bytes([*range(ERASE + 1), CHECK, DECIDE, ABORT, LOCK, GET_VERSION])
+_CLIENT_KINDS = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, *COMMANDS])
+"""Kinds that a client may send."""
+_NO_COMMANDS = bytes([*range(DELETE_PREFIX + 1), CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION])
 _READS = bytes([GET, GET_VERSION])
 
 # Outcome of one operation, a byte each.
 REFUSED, CREATED, REPLACED, DELETED, ABSENT = 0, 1, 2, 3, 4
 FOUND, MISSING, UNANSWERED = 5, 6, 7
-"""A get's outcome; UNANSWERED means that the reply was full: ask again for this one."""
+"""Outcomes of a get. UNANSWERED: the reply was full, and the sender must repeat this operation."""
 REPEATED, UNDONE = 8, 9
-"""In the log only. REPEATED: the operation was judged before, under the same identity, and that judgement stands.
-UNDONE: another operation of its atomic batch was refused."""
+"""Outcomes that appear only in the log. REPEATED: this identity was evaluated before, and the first result stands.
+UNDONE: another operation of the atomic batch was refused."""
 
 APPLIED = (CREATED, REPLACED, DELETED)
-"""Outcomes that changed a key, and took a seq for it."""
+"""Outcomes that change a key and use a seq."""
 
 Version: TypeAlias = tuple[int, int]
 """(epoch, seq) of the write that made a value."""
 
 
 class LeftOut(Enum):
-    """The type of an argument that was not given, where None has a meaning of its own."""
+    """Marks an omitted argument where None has another meaning."""
 
     LEFT_OUT = "left out"
 
@@ -76,11 +75,12 @@ class LeftOut(Enum):
 
 LEFT_OUT: Final = LeftOut.LEFT_OUT
 Condition: TypeAlias = Version | LeftOut | None
-"""The version that a key must have; None: it must be absent; LEFT_OUT: it does not matter."""
+"""The version that a key must have. None: the key must be absent. LEFT_OUT: no condition."""
+
+Traces: TypeAlias = list[tuple[Count, Count, TraceContext]]
+"""(first, end, context): the operations [first, end) of a batch belong to this trace. Ascending."""
 
 CONSISTENCIES = ("one", "quorum", "all")
-VALUE_BYTES_ANY = 2**63
-"""No bound: of a value that was accepted somewhere."""
 
 
 @dataclass(slots=True)
@@ -88,7 +88,7 @@ class Batch:
     kinds: bytes
     keys: list[bytes]
     values: list[bytes | None] = field(default_factory=list)
-    """One per operation when the batch holds a put, else empty."""
+    """Value of each operation; may be empty if no operation has one."""
     client: str = ""
     numbers: Sequence[int] = ()
     """Request number of each operation, ascending; empty for a batch of gets."""
@@ -100,23 +100,22 @@ class Batch:
     consistency: str = "quorum"
     atomic: bool = False
     traces: Traces = field(default_factory=list)
-    """Of sampled requests."""
     keyspaces: Sequence[str] = ()
-    """Of each operation; empty: all are of the keyspace that the request names."""
-    orders: dict[int, Any] | None = field(default=None, init=False, compare=False, repr=False)
-    """Those that were read already: see `order_of`."""
+    """Keyspace of each operation; empty if all use the keyspace of the request."""
+    steps: dict[int, Any] | None = field(default=None, init=False, compare=False, repr=False)
+    """Cache of decoded transaction steps: see `step_of`."""
 
     def __len__(self) -> int:
         return len(self.keys)
 
     @property
     def data_bytes(self) -> int:
-        """Of keys and values."""
+        """Total size of the keys and values."""
         return sum(map(len, self.keys)) + sum([len(value) for value in self.values if value])
 
     @property
     def is_read(self) -> bool:
-        """It changes nothing and is not logged."""
+        """Whether the batch only reads. Such a batch is not logged."""
         return not self.kinds.translate(None, _READS)
 
     @property
@@ -125,29 +124,29 @@ class Batch:
 
     @property
     def is_bundle(self) -> bool:
-        """It holds several transactions of one client. Each begins with its DECIDE, and is atomic by itself."""
+        """Whether the batch holds several transactions. Each starts with its DECIDE and is atomic by itself."""
         return self.atomic and self.kinds.count(DECIDE) > 1
 
     def transactions(self) -> list[range]:
-        """The operations of each transaction of a bundle."""
+        """Return the index range of each transaction in a bundle."""
         firsts = [i for i, kind in enumerate(self.kinds) if kind == DECIDE]
         return [*map(range, firsts, [*firsts[1:], len(self)])]
 
     def with_keys(self, keys: list[bytes]) -> Batch:
-        """The same operations on these keys, which are of no keyspace."""
+        """Return the same operations with these keys and without keyspace names."""
         batch = Batch(
             self.kinds, keys, self.values, self.client, self.numbers, self.indexes, self.conditions,
             self.ttls_ms, self.consistency, self.atomic, self.traces,
         )  # fmt: skip
-        batch.orders = self.orders
+        batch.steps = self.steps
         return batch
 
     def identity(self, i: int) -> tuple[int, int]:
-        """(number, index) of operation i."""
+        """Return (number, index) of operation `i`."""
         return self.numbers[i], self.indexes[i] if self.indexes else 0
 
     def select(self, positions: Sequence[int]) -> Batch:
-        """The batch of the operations at `positions` alone, identities kept."""
+        """Return a batch of the operations at `positions`. They keep their identities."""
         return Batch(
             kinds=bytes([self.kinds[i] for i in positions]),
             keys=[self.keys[i] for i in positions],
@@ -155,8 +154,8 @@ class Batch:
             client=self.client,
             numbers=[self.numbers[i] for i in positions] if self.numbers else (),
             indexes=[self.indexes[i] for i in positions] if self.indexes else (),
-            conditions={n: self.conditions[i] for n, i in _present(positions, self.conditions)},
-            ttls_ms={n: self.ttls_ms[i] for n, i in _present(positions, self.ttls_ms)},
+            conditions=_select_sparse(self.conditions, positions),
+            ttls_ms=_select_sparse(self.ttls_ms, positions),
             traces=select_traces(self.traces, positions) if self.traces else [],
             consistency=self.consistency,
             atomic=self.atomic,
@@ -164,7 +163,7 @@ class Batch:
         )
 
     def encode(self) -> bytes:
-        """The bytes that travel and are logged; what is at its default is left out."""
+        """Return the bytes for the wire and the log. Empty fields are omitted."""
         numbers: Any = self.numbers
         if numbers and numbers[-1] - numbers[0] == len(numbers) - 1 and not self.indexes:
             numbers = numbers[0]
@@ -187,12 +186,51 @@ class Batch:
         return encode_cbor(body)
 
 
+def joined(*batches: Batch) -> Batch:
+    """Concatenate batches without identities into one atomic batch, which takes the first trace.
+
+    Either all batches name their keyspaces, or none does.
+    """
+    result, trace = Batch(b"", [], atomic=True), ""
+    for batch in batches:
+        shift = len(result.keys)
+        result.kinds += batch.kinds
+        result.keys += batch.keys
+        result.keyspaces = [*result.keyspaces, *batch.keyspaces] if batch.keyspaces else ()
+        result.values += batch.values or repeat(None, len(batch))
+        for i, condition in batch.conditions.items():
+            result.conditions[i + shift] = condition
+        for i, ttl_ms in batch.ttls_ms.items():
+            result.ttls_ms[i + shift] = ttl_ms
+        if batch.traces:
+            trace = trace or batch.traces[0][2]
+    result.traces = [(0, len(result), trace)] if trace else []
+    return result
+
+
+def split_batch(batch: Batch, bytes_max: int) -> list[Batch]:
+    """Split a batch into consecutive batches of at most `bytes_max` encoded bytes. An atomic batch stays whole."""
+    values = batch.values or [None] * len(batch)
+    sizes = [*map(operation_bytes, batch.keys, values)]
+    bytes_max -= ENVELOPE_BYTES
+    if batch.atomic or sum(sizes) <= bytes_max:
+        return [batch]
+    pieces: list[list[int]] = [[]]
+    room = bytes_max
+    for i, size in enumerate(sizes):
+        if size > room and pieces[-1]:
+            pieces.append([])
+            room = bytes_max
+        pieces[-1].append(i)
+        room -= size
+    return [batch.select(piece) for piece in pieces]
+
+
 DIGEST_BYTES = 4
-"""Of an operation."""
 
 
 def digests(batch: Batch) -> bytes:
-    """Four bytes for each operation, by which a repeat is told from another operation under the same identity."""
+    """Return a checksum per operation, to distinguish a retry from a different operation with the same identity."""
     values: Any = batch.values or repeat(b"")
     if None in batch.values:
         values = [value or b"" for value in batch.values]
@@ -205,28 +243,36 @@ def digests(batch: Batch) -> bytes:
 
 @lru_cache(maxsize=4096)
 def shown_client(client: str) -> str | None:
-    """The hash of a client id that history and the operation log show: the id itself gives access to its requests."""
+    """Return the hash that history and the operation log show for a client. The id would expose its requests."""
     return blake2b(client.encode(), digest_size=8).hexdigest() if client else None
 
 
-def _present(positions: Sequence[int], sparse: dict[int, Any]) -> Iterator[tuple[int, int]]:
-    return ((n, i) for n, i in enumerate(positions) if i in sparse) if sparse else iter(())
+def select_traces(traces: Traces, positions: Sequence[int]) -> Traces:
+    """Return the traces of the operations at these ascending positions, renumbered from 0."""
+    runs = [(bisect_left(positions, a), bisect_left(positions, z), c) for a, z, c in traces]
+    return [run for run in runs if run[0] < run[1]]
 
 
-_FIELDS = {
-    "kinds", "keys", "values", "client", "numbers", "indexes",
-    "conditions", "ttls_ms", "traces", "consistency", "atomic", "keyspaces",
-}  # fmt: skip
+def _select_sparse(column: dict[int, Any], positions: Sequence[int]) -> dict[int, Any]:
+    return {n: column[i] for n, i in enumerate(positions) if i in column} if column else {}
+
+
+# ---- decoding and validation ----
+
+_FIELDS = {name for name, column in Batch.__dataclass_fields__.items() if column.init}
 
 
 def decode_batch(body: bytes) -> Batch:
-    """Decode without judging the contents: for bytes that `check_batch` has passed once."""
+    """Decode a batch. Untrusted input must also pass `check_batch` or `check_logged`. Raises MalformedRequest."""
     fields = decode_cbor(body)
     if not fields.keys() <= _FIELDS:
         raise MalformedRequest(f"unknown field {min(map(str, fields.keys() - _FIELDS))} in batch")
     for name in ("conditions", "ttls_ms"):
         if name in fields:
-            fields[name] = _from_pairs(fields[name])
+            try:
+                fields[name] = dict(fields[name])  # pairs, because maps on the wire have text keys
+            except (TypeError, ValueError):
+                raise MalformedRequest(f"{name} must be a list of [operation, value]") from None
     if "traces" in fields:
         fields["traces"] = shaped(fields["traces"], Traces)
     batch = Batch(**{"kinds": b"", "keys": [], **fields})
@@ -237,34 +283,27 @@ def decode_batch(body: bytes) -> Batch:
     return batch
 
 
-def _from_pairs(pairs: Any) -> dict[Any, Any]:
-    """A sparse map travels as a list of pairs: maps on the wire have text names only."""
-    try:
-        return dict(pairs)
-    except (TypeError, ValueError):
-        raise MalformedRequest("a sparse field is a list of [operation, value]") from None
-
-
 def check_batch(batch: Batch, sizes: Sizes) -> None:
-    """Refuse a batch that is not whole: MalformedRequest, KeyTooLarge, ValueTooLarge.
+    """Validate a client's batch. Raises MalformedRequest, KeyTooLarge, ValueTooLarge.
 
-    Every test runs over a column at C speed; which operation is at fault is looked for only when one is.
+    The log stores the client's bytes unchanged, so a stricter check shared with `check_logged` could reject an
+    existing log. In the common cases each check runs over a whole column in C.
     """
     count = len(batch.keys)
     _require(0 < count <= sizes.operations, f"a batch holds 1 to {sizes.operations} operations")
     _check_columns(batch)
-    _require(not batch.kinds.translate(None, _ASKED), "unknown kind of operation")
+    _require(not batch.kinds.translate(None, _CLIENT_KINDS), "unknown kind of operation")
     is_mixed = GET_VERSION in batch.kinds and len({*batch.kinds}) > 1
-    _require(not is_mixed, "reads of versions come alone")
-    _require(batch.consistency in CONSISTENCIES, "consistency is one of one, quorum, all")
-    _require(type(batch.atomic) is bool, "atomic is true or false")
+    _require(not is_mixed, "get_version cannot be mixed with other operations")
+    _require(batch.consistency in CONSISTENCIES, "consistency must be one, quorum or all")
+    _require(type(batch.atomic) is bool, "atomic must be true or false")
     if batch.keyspaces != ():
         names = batch.keyspaces
-        is_whole = type(names) is list and len(names) == count and {*map(type, names)} == {str}
-        _require(is_whole, "keyspaces do not match keys")
+        is_valid = type(names) is list and len(names) == count and {*map(type, names)} == {str}
+        _require(is_valid, "keyspaces do not match keys")
     if batch.kinds.count(DECIDE) > 1:
         is_plain = batch.atomic and batch.kinds[0] == DECIDE and may_share(batch.kinds)
-        _require(is_plain, "transactions that come together only check and write")
+        _require(is_plain, "bundled transactions may only check and write")
     check_keys(batch.keys)
     _check_values(batch, batch.kinds, sizes.value)
     _check_identity(batch, count)
@@ -272,14 +311,14 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
 
 
 def may_share(kinds: bytes) -> bool:
-    """Whether a transaction with such operations may be part of a bundle."""
-    return not (GET in kinds or LOCK in kinds or ABORT in kinds)
+    """Return whether a transaction with these kinds of operation may join a bundle."""
+    return not (GET in kinds or TXN_STEP in kinds or ABORT in kinds)
 
 
 def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
-    """Refuse a batch of another node's log that could not be applied here: MalformedRequest.
+    """Raise MalformedRequest if a batch from a log entry cannot be applied.
 
-    Its primary has checked it as a request, or has written it itself: then it has no client.
+    A batch that the primary generated itself, such as expirations, has no client.
     """
     count = len(batch.keys)
     _require(0 < count == len(outcomes), "outcomes do not match keys")
@@ -291,24 +330,24 @@ def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
         _require(fits, "outcomes do not match kinds")
     kinds = batch.kinds
     if batch.has_commands:
-        # What a command has written is there as the value of a put.
+        # The result of a command is logged like the value of a put.
         kinds = bytes([w or kind for w, kind in zip(wrote, kinds, strict=True)])
-    _check_values(batch, kinds, VALUE_BYTES_ANY)
+    _check_values(batch, kinds, 2**63)  # the primary has applied its own size limit
     if batch.client or batch.numbers:
         _check_identity(batch, count)
     _check_sparse(batch, count)
 
 
 _WRITES = bytes([GET, PUT, DELETE, DELETE, GET, PUT, PUT, *[GET] * 5, *[PUT] * 244])
-"""What an operation of each kind writes, told as a kind."""
+"""Translation table: kind -> its effect if applied, which is PUT, DELETE, or GET for none."""
 _WROTE = bytes([GET, PUT, PUT, DELETE, *[GET] * 252])
-"""And what it has written, by its outcome."""
+"""Translation table: outcome -> its effect, in the terms of `_WRITES`."""
 
 
 def _check_columns(batch: Batch) -> None:
     count = len(batch.keys)
     _require(type(batch.kinds) is bytes and len(batch.kinds) == count, "kinds do not match keys")
-    _require(set(map(type, batch.keys)) == {bytes}, "keys are byte strings")
+    _require(set(map(type, batch.keys)) == {bytes}, "keys must be byte strings")
 
 
 def check_keys(keys: Sequence[bytes]) -> None:
@@ -329,16 +368,16 @@ def check_values(values: Sequence[bytes], value_bytes_max: int) -> None:
 
 
 def _check_values(batch: Batch, kinds: bytes, value_bytes_max: int) -> None:
-    """Puts have values; what a command takes may be one."""
+    """Check that every put has a value. Commands and transaction steps may have one."""
     count, puts = len(kinds), kinds.count(PUT)
     if not batch.values:
         return _require(not puts, "a put has no value")
     _require(type(batch.values) is list and len(batch.values) == count, "values do not match keys")
     if puts == count:
-        _require(set(map(type, batch.values)) == {bytes}, "a put's value is a byte string")
+        _require(set(map(type, batch.values)) == {bytes}, "a put's value must be a byte string")
         return check_values(batch.values, value_bytes_max)  # type: ignore[arg-type]
     for kind, value in zip(kinds, batch.values, strict=True):
-        has_value = kind == PUT or (kind > ERASE and value is not None)
+        has_value = kind == PUT or (kind > DELETE_PREFIX and value is not None)
         _require(type(value) is (bytes if has_value else type(None)), "only puts have values")
     return check_values([v for v in batch.values if v is not None], value_bytes_max)
 
@@ -346,42 +385,37 @@ def _check_values(batch: Batch, kinds: bytes, value_bytes_max: int) -> None:
 def _check_identity(batch: Batch, count: int) -> None:
     if batch.is_read:
         return
-    _require(type(batch.client) is str and is_client(batch.client), "client is 1 to 64 characters")
+    is_named = type(batch.client) is str and 0 < len(batch.client) <= knobs.CLIENT_CHARS_MAX
+    _require(is_named, "client must have 1 to 64 characters")
     numbers = batch.numbers
     _require(type(numbers) in (list, range) and len(numbers) == count, "numbers do not match keys")
     if type(numbers) is list:
-        _require(set(map(type, numbers)) == {int}, "numbers are integers")
+        _require(set(map(type, numbers)) == {int}, "numbers must be integers")
     ends = numbers if type(numbers) is list else (numbers[0], numbers[-1])
-    _require(min(ends) >= 0 and max(ends) <= knobs.NUMBER_MAX, "numbers are unsigned 64 bit")
+    _require(min(ends) >= 0 and max(ends) <= knobs.NUMBER_MAX, "numbers must be unsigned 64 bit")
     indexes = batch.indexes
     if indexes:
         _require(type(indexes) is list and len(indexes) == count, "indexes do not match keys")
-        _require(set(map(type, indexes)) == {int}, "indexes are integers")
-        _require(min(indexes) >= 0 and max(indexes) < 2**32, "indexes are unsigned 32 bit")
+        _require(set(map(type, indexes)) == {int}, "indexes must be integers")
+        _require(min(indexes) >= 0 and max(indexes) < 2**32, "indexes must be unsigned 32 bit")
         ascending = list(zip(numbers, indexes, strict=True))
-        _require(all(a < b for a, b in pairwise(ascending)), "not ascending")
+        _require(all(a < b for a, b in pairwise(ascending)), "identities must ascend")
     elif type(numbers) is list:
-        _require(sorted(set(numbers)) == numbers, "numbers are ascending, each once")
-
-
-def is_client(client: str) -> bool:
-    return 0 < len(client) <= knobs.CLIENT_CHARS_MAX
+        _require(sorted(set(numbers)) == numbers, "numbers must be ascending, each once")
 
 
 def _check_sparse(batch: Batch, count: int) -> None:
-    _require(type(batch.conditions) is dict and type(batch.ttls_ms) is dict, "not a map")
     for i, condition in batch.conditions.items():
-        _require(
-            type(i) is int and 0 <= i < count and batch.kinds[i] != GET, "condition of no write"
-        )
+        is_write = type(i) is int and 0 <= i < count and batch.kinds[i] != GET
+        _require(is_write, "a condition must belong to a write")
         if condition is not None:
             batch.conditions[i] = as_version(condition)
     if CHECK in batch.kinds:
         checks = [i for i, kind in enumerate(batch.kinds) if kind == CHECK]
         _require(batch.conditions.keys() >= {*checks}, "a check has no condition")
     for i, ttl_ms in batch.ttls_ms.items():
-        lasts = type(i) is int and 0 <= i < count and _WRITES[batch.kinds[i]] == PUT
-        _require(lasts, "lifetime of no put")
+        is_put = type(i) is int and 0 <= i < count and _WRITES[batch.kinds[i]] == PUT
+        _require(is_put, "a TTL must belong to a put")
         check_ttl(ttl_ms)
     end = 0
     for first, next_end, _ in batch.traces:
@@ -392,16 +426,16 @@ def _check_sparse(batch: Batch, count: int) -> None:
 def check_ttl(ttl_ms: Any) -> None:
     _require(
         type(ttl_ms) is int and 0 < ttl_ms <= knobs.TTL_MS_MAX,
-        f"ttl_ms is a whole number of milliseconds from 1 to {knobs.TTL_MS_MAX}",
+        f"ttl_ms must be a whole number of milliseconds from 1 to {knobs.TTL_MS_MAX}",
     )
 
 
 def as_version(value: Any) -> Version:
-    """`[epoch, seq]` as a version. Raises MalformedRequest."""
-    whole = type(value) in (list, tuple) and len(value) == 2
+    """Convert `[epoch, seq]` to a version. Raises MalformedRequest."""
+    is_pair = type(value) in (list, tuple) and len(value) == 2
     _require(
-        whole and all(type(n) is int and 0 <= n < 2**63 for n in value),
-        "a version is [epoch, seq], two whole numbers",
+        is_pair and all(type(n) is int and 0 <= n < 2**63 for n in value),
+        "a version must be [epoch, seq], two whole numbers",
     )
     return (value[0], value[1])
 
@@ -411,50 +445,12 @@ def _require(condition: bool, message: str) -> None:
         raise MalformedRequest(message)
 
 
-_NOTHING: list[bytes | None] = [None]
-
-
-def joined(*batches: Batch) -> Batch:
-    """The operations of all, which have no identity yet, as one atomic batch in one trace. All name their keyspaces, or
-    none does."""
-    whole, trace = Batch(b"", [], atomic=True), ""
-    for batch in batches:
-        shift = len(whole.keys)
-        whole.kinds += batch.kinds
-        whole.keys += batch.keys
-        whole.keyspaces = [*whole.keyspaces, *batch.keyspaces] if batch.keyspaces else ()
-        whole.values += batch.values or _NOTHING * len(batch)
-        for i, condition in batch.conditions.items():
-            whole.conditions[i + shift] = condition
-        for i, ttl_ms in batch.ttls_ms.items():
-            whole.ttls_ms[i + shift] = ttl_ms
-        if batch.traces:
-            trace = trace or batch.traces[0][2]
-    whole.traces = [(0, len(whole), trace)] if trace else []
-    return whole
-
-
-def split_batch(batch: Batch, bytes_max: int) -> list[Batch]:
-    """Cut a batch into batches that encode to at most `bytes_max` each, in order. An atomic one is never cut."""
-    values = batch.values or [None] * len(batch)
-    sizes = [*map(operation_bytes, batch.keys, values)]
-    bytes_max -= ENVELOPE_BYTES
-    if batch.atomic or sum(sizes) <= bytes_max:
-        return [batch]
-    pieces: list[list[int]] = [[]]
-    room = bytes_max
-    for i, size in enumerate(sizes):
-        if size > room and pieces[-1]:
-            pieces.append([])
-            room = bytes_max
-        pieces[-1].append(i)
-        room -= size
-    return [batch.select(piece) for piece in pieces]
+# ---- replies ----
 
 
 @dataclass(slots=True)
 class BatchReply:
-    """Outcomes of a batch, columnar as well. `failures` holds wire bodies of what was refused, by operation."""
+    """The columnar results of a batch. `failures` maps each refused operation to its error body."""
 
     outcomes: bytes
     epochs: int | list[int]
@@ -473,7 +469,7 @@ class BatchReply:
         return (epoch, seq) if seq else None
 
     def cut(self, count: int) -> None:
-        """Leave the answers to the operations behind the first `count` out."""
+        """Keep only the results of the first `count` operations."""
         self.outcomes = self.outcomes[:count]
         self.epochs = self.epochs if isinstance(self.epochs, int) else self.epochs[:count]
         self.seqs = self.seqs if isinstance(self.seqs, int) else self.seqs[:count]
@@ -482,7 +478,6 @@ class BatchReply:
         self.failures = {i: failure for i, failure in self.failures.items() if i < count}
 
     def versions(self) -> list[Version | None]:
-        """Every operation's version."""
         count = len(self.outcomes)
         seqs = range(self.seqs, self.seqs + count) if isinstance(self.seqs, int) else self.seqs
         epochs = [self.epochs] * count if isinstance(self.epochs, int) else self.epochs
@@ -510,18 +505,94 @@ class _Reply(TypedDict):
 
 
 def check_reply(wire: Any, count: int) -> dict[str, Any]:
-    """The `batch` field of the answer to so many operations, if it is whole. Raises MalformedRequest."""
+    """Validate the `batch` field of a reply to `count` operations. Raises MalformedRequest."""
     reply: dict[str, Any] = {**shaped(wire, _Reply)}
     columns = [reply["outcomes"], reply["epochs"], reply["seqs"], reply.get("values", count)]
     lengths = [count if type(column) is int else len(column) for column in columns]
-    _require(lengths == [count] * 4, "the answer is to other operations")
-    _require("values" in reply or FOUND not in reply["outcomes"], "the answer lacks its values")
+    _require(lengths == [count] * 4, "the reply has the wrong number of results")
+    _require("values" in reply or FOUND not in reply["outcomes"], "the reply lacks its values")
+    for index, _ in reply.get("failures", ()):
+        _require(index < count, "a failure names no operation")
     return reply
 
 
 def decode_batch_reply(wire: dict[str, Any]) -> BatchReply:
-    """Read the `batch` field of a group's answer."""
+    """Convert the validated `batch` field of a reply."""
     for name in ("expires_at", "failures"):
         if name in wire:
             wire[name] = dict(wire[name])
     return BatchReply(**wire)
+
+
+# ---- sizes ----
+
+MAX_PAYLOAD_BYTES_MIN = 65_536
+"""Smallest supported max_payload. A key alone may take 4 KiB."""
+HEADERS_BYTES = 1024
+"""Space for headers: an error's text and code, and a trace context."""
+ENVELOPE_BYTES = 512
+"""Space for field names, group, client and epoch around a batch, or around the batches of an entry."""
+RESULT_BYTES = 320
+"""Longest result of a write, or failure of one operation, in either codec."""
+RESULT_VALUE_BYTES = 128
+"""Share of RESULT_BYTES for the value that a command returns."""
+OPERATION_BYTES = 80
+"""Largest overhead of an operation in a batch: kind, number, index, condition, TTL, and the key's prefix and hash."""
+TRACE_BYTES = 72
+"""Size of one trace in a batch. The envelope has space for one."""
+READ_BYTES = 48
+"""Overhead of a get's result: outcome, version and expiry time."""
+UNANSWERED_BYTES = 4
+"""Size of an UNANSWERED get in a reply."""
+DECISION_BYTES = 5
+"""Size of an operation's outcome and digest in an entry."""
+ENTRY_BYTES = 9
+"""Size of the CBOR length prefix of an entry in a list."""
+ITEM_BYTES = 64
+"""Overhead of an item in a page of a scan."""
+
+
+@dataclass(frozen=True)
+class Sizes:
+    """Size limits derived from the NATS server's max_payload.
+
+    An accepted request must fit into every later message about it: a value into a batch with the largest key, a batch
+    and its outcomes into an entry, an entry into a message, and the results of a batch into a reply.
+    """
+
+    max_payload: int
+
+    @cached_property
+    def message(self) -> int:
+        """Largest message body."""
+        return self.max_payload - HEADERS_BYTES
+
+    @cached_property
+    def entry(self) -> int:
+        """Largest total size of an entry's batches, outcomes and digests."""
+        return self.message - ENVELOPE_BYTES
+
+    @cached_property
+    def batch(self) -> int:
+        """Largest encoded batch."""
+        return self.entry - DECISION_BYTES * self.operations - ENVELOPE_BYTES
+
+    @cached_property
+    def value(self) -> int:
+        """Largest value."""
+        return self.batch - knobs.KEY_BYTES_MAX - OPERATION_BYTES - ENVELOPE_BYTES
+
+    @cached_property
+    def operations(self) -> int:
+        """Most operations in one message: their results fit into one reply."""
+        return min(knobs.OPS_MAX, self.entry // RESULT_BYTES)
+
+    @cached_property
+    def page(self) -> int:
+        """Largest total size of the items in a page. It is half a message because JSON may double the size."""
+        return self.entry // 2
+
+
+def operation_bytes(key: bytes, value: bytes | None) -> int:
+    """Return an upper bound of an operation's size in a batch."""
+    return len(key) + len(value or b"") + OPERATION_BYTES

@@ -1,33 +1,34 @@
-"""Bodies on the bus: strict JSON and CBOR, told apart by the first byte.
+"""Message bodies: strict JSON and CBOR, the types and bounds of their fields, and trace contexts.
 
-JSON when the body is empty (it stands for `{}`) or starts with `{`; CBOR when it starts with a map (0xa0–0xbf). What
-does not decode entirely and unambiguously is refused here, so that every later layer sees a plain dict with text
-names: trailing bytes, duplicate names, CBOR tags, NaN and infinities, lone surrogates, deep nesting.
+A body is JSON if it starts with `{` or is empty (which means `{}`), and CBOR if it starts with a map (0xa0–0xbf).
+The decoders refuse trailing bytes, duplicate names, CBOR tags, JSON's NaN and infinities, lone surrogates and deep
+nesting.
 
-Byte fields have one shape inside the program, `bytes` under the plain name. In JSON they are UTF-8 text under that
-name or base64 under `<name>_b64`; in CBOR they are byte strings, text being accepted.
+Inside the program a byte field is always `bytes`. In JSON it is UTF-8 text, or base64 under `<name>_b64`. In CBOR it
+is a byte string or text.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
 import io
 import json
+import re
 from enum import Enum
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeAlias, TypeVar
 
 import cbor2
 import msgspec
+from msgspec import Meta
 
 from bus_kv.errors import MalformedRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 BYTE_FIELDS = frozenset({"key", "value", "start", "end", "prefix"})
 """Names whose values are bytes."""
-_BYTE_NAMES = BYTE_FIELDS | {f"{name}_b64" for name in BYTE_FIELDS}
+_BASE64_FIELDS = {f"{name}_b64": name for name in BYTE_FIELDS}
 
 _DEPTH_MAX = 8
 """Deepest nesting of containers in a body; the deepest legal request has four."""
@@ -36,7 +37,7 @@ _TAGS = (
 )  # fmt: skip
 """Tags that cbor2 would turn into values; every other tag reaches `tag_hook`."""
 _encode_json = msgspec.json.Encoder(enc_hook=str).encode
-"""What another process has said and JSON has no form for becomes text."""
+"""Values that JSON cannot represent become text. Another process may have sent them in CBOR."""
 
 
 class Codec(Enum):
@@ -45,7 +46,7 @@ class Codec(Enum):
 
 
 def codec_of(body: bytes) -> Codec:
-    """The codec to answer `body` in, decodable or not; JSON when it cannot be told."""
+    """Return the codec for the reply to `body`, even if `body` is malformed. The default is JSON."""
     return Codec.CBOR if body and 0xA0 <= body[0] <= 0xBF else Codec.JSON
 
 
@@ -81,7 +82,7 @@ def decode_cbor(body: bytes) -> dict[str, Any]:
 
 
 def encode_cbor(value: Any) -> bytes:
-    """Raises TypeError for what has no form in CBOR, MalformedRequest for text with a lone surrogate."""
+    """Encode as CBOR. Raises TypeError for an unsupported type, MalformedRequest for a lone surrogate."""
     try:
         return cbor2.dumps(value)
     except UnicodeEncodeError:
@@ -101,7 +102,7 @@ def encode_json(value: dict[str, Any]) -> bytes:
 
 
 def to_json(value: Any) -> Any:
-    """The same value as JSON can hold it."""
+    """Return the value with all bytes converted to text or base64."""
     if isinstance(value, dict):
         return dict(_json_item(name, item) for name, item in value.items())
     if isinstance(value, list | tuple):
@@ -110,7 +111,7 @@ def to_json(value: Any) -> Any:
 
 
 def _json_cell(item: Any) -> Any:
-    """An item of a list has no name that could say what it is: bytes that are no text become {"b64": …}."""
+    """Convert a list item. It has no name to append `_b64` to, so bytes that are not UTF-8 become {"b64": …}."""
     if not isinstance(item, bytes):
         return to_json(item)
     try:
@@ -138,22 +139,20 @@ _REFUSED_TAGS = dict.fromkeys(_TAGS, _refuse_tag)
 def _decode_json(body: bytes) -> dict[str, Any]:
     try:
         text = body.decode()
-        value = JSON_DECODER.decode(text)
+        value: dict[str, Any] = JSON_DECODER.decode(text)  # an object, because it starts with "{"
         if "\\u" in text:
             json.dumps(value, ensure_ascii=False).encode()
     except UnicodeEncodeError:
         raise MalformedRequest("the JSON text holds a lone surrogate") from None
     except (ValueError, RecursionError) as error:
         raise MalformedRequest(f"the body is not valid JSON: {error}") from None
-    if type(value) is not dict:
-        raise MalformedRequest("the body is not a JSON object")
     return value
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     value = dict(pairs)
     if len(value) != len(pairs):
-        raise ValueError("a name stands twice in one object")
+        raise ValueError("a name appears twice in one object")
     return value
 
 
@@ -162,7 +161,7 @@ def _refuse_constant(name: str) -> NoReturn:
 
 
 JSON_DECODER = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_refuse_constant)
-"""msgspec is faster, but takes a name that stands twice."""
+"""The standard library's decoder. msgspec is faster but accepts duplicate names."""
 
 
 def _from_json(value: Any, depth: int) -> Any:
@@ -174,28 +173,19 @@ def _from_json(value: Any, depth: int) -> Any:
         return [_from_json(item, depth - 1) for item in value]
     result: dict[str, Any] = {}
     for name, item in value.items():
-        if name in _BYTE_NAMES:
-            plain, decoded = _json_field(name, item, depth - 1)
-        else:
-            plain, decoded = name, item
-            if isinstance(item, list | dict):
-                decoded = _from_json(item, depth - 1)
-        if plain in result:
-            raise MalformedRequest(f"{plain} and {plain}_b64 are both given")
-        result[plain] = decoded
+        if name in _BASE64_FIELDS:
+            try:
+                name, item = _BASE64_FIELDS[name], base64.b64decode(item, validate=True)
+            except (TypeError, ValueError):
+                raise MalformedRequest(f"{name} is not base64 text") from None
+        elif name in BYTE_FIELDS and isinstance(item, str):
+            item = item.encode()
+        elif isinstance(item, list | dict):
+            item = _from_json(item, depth - 1)
+        if name in result:
+            raise MalformedRequest(f"{name} and {name}_b64 are both given")
+        result[name] = item
     return result
-
-
-def _json_field(name: str, item: Any, depth: int) -> tuple[str, Any]:
-    if name in BYTE_FIELDS and isinstance(item, str):
-        return name, item.encode()
-    plain = name.removesuffix("_b64")
-    if plain == name:
-        return name, _from_json(item, depth)
-    try:
-        return plain, base64.b64decode(item, validate=True)
-    except (binascii.Error, TypeError, ValueError):
-        raise MalformedRequest(f"{name} is not base64 text") from None
 
 
 def _text_to_bytes(value: Any) -> Any:
@@ -211,19 +201,78 @@ def _text_to_bytes(value: Any) -> Any:
     }
 
 
-def join_answers(codec: Codec, places: list[int], answers: list[bytes]) -> bytes:
-    """{"places": […], "answers": […]} of answers that are encoded already."""
+def join_replies(codec: Codec, indexes: list[int], replies: list[bytes]) -> bytes:
+    """Build {"places": indexes, "answers": replies} from encoded replies."""
     if codec is Codec.JSON:
-        return b'{"places":%s,"answers":[%s]}' % (str(places).encode(), b",".join(answers))
-    return b"".join([_PLACES, encode_cbor(places), _ANSWERS, cbor_array(answers)])
+        return b'{"places":%s,"answers":[%s]}' % (str(indexes).encode(), b",".join(replies))
+    return b"".join([_PLACES, encode_cbor(indexes), _ANSWERS, cbor_array(replies)])
 
 
 def cbor_array(items: Sequence[bytes]) -> bytes:
-    """An array of items that are encoded already."""
-    # Its head is that of the number of its items, with another major type.
+    """Build a CBOR array from encoded items."""
+    # An array's head is encoded like the integer of its length, with major type 4.
     head = bytearray(encode_cbor(len(items)))
     head[0] |= 0x80
     return b"".join([head, *items])
 
 
 _PLACES, _ANSWERS = b"\xa2" + encode_cbor("places"), encode_cbor("answers")
+
+
+# ---- shapes: the types and bounds of fields ----
+
+T = TypeVar("T")
+
+COUNT_MAX = 2**62 - 1
+"""Upper bound of epochs, positions and counters. It leaves headroom below the 2**63 of SQLite, DuckDB and Arrow."""
+TIME_MS_MAX = 253_402_300_799_999
+"""The end of the year 9999. Later times cannot be formatted."""
+
+Count: TypeAlias = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
+RequestNumber: TypeAlias = Annotated[int, Meta(ge=0)]
+"""The number in a request_id, up to 2**64 - 1."""
+Weight: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
+"""A node's weight. It is a divisor, so it cannot be 0."""
+Difference: TypeAlias = Annotated[int, Meta(ge=-COUNT_MAX, le=COUNT_MAX)]
+TimeMs: TypeAlias = Annotated[int, Meta(ge=0, le=TIME_MS_MAX)]
+Id: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\Z")]
+"""The name of a shard, group, node or keyspace. It is safe to use in a subject."""
+Text: TypeAlias = Annotated[str, Meta(max_length=256)]
+"""A short string, such as an epoch token or an incarnation."""
+Position: TypeAlias = tuple[Count, Count]
+"""(epoch, seq)."""
+Promise: TypeAlias = tuple[Count, Text]
+"""(epoch, epoch token)."""
+
+TraceContext: TypeAlias = Annotated[str, Meta(pattern=r"^00-[0-9a-f]{32}-[0-9a-f]{16}-01\Z")]
+"""A W3C trace context, "00-<trace>-<span>-01", from the header `traceparent` or from a batch. Only the contexts of
+sampled requests are propagated."""
+
+
+def shaped(value: Any, shape: type[T]) -> T:
+    """Convert a decoded value to a type and drop unknown fields. Raises MalformedRequest, which names the field."""
+    try:
+        return msgspec.convert(value, shape, builtin_types=(bytes,))
+    except msgspec.ValidationError as error:
+        raise MalformedRequest(str(error).replace("$.", "")) from None
+
+
+# ---- trace contexts ----
+
+TRACE_HEADER = "traceparent"
+_W3C = re.compile(
+    r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(?:\Z|-)"
+)
+
+
+def context_in(headers: Mapping[str, str]) -> str:
+    """Return the trace context of a message, or "" if it has none or is not sampled."""
+    match = _W3C.match(headers.get(TRACE_HEADER, ""))
+    if match is None or not int(match[3], 16) & 1:
+        return ""
+    return f"00-{match[1]}-{match[2]}-01"
+
+
+def split_context(context: str) -> tuple[str, str]:
+    """Return (trace id, span id)."""
+    return context[3:35], context[36:52]

@@ -1,8 +1,7 @@
-"""The log entry: one group-committed step of one group, and the unit that replicas exchange.
+"""The log entry: the unit of group commit and of replication.
 
-An entry is a list of records. A record has a header, the primary's decisions, and a body, a client's bytes unchanged.
-Every member logs the same bytes. The log stores, compares and sends entries; what their records say is the store's to
-read.
+An entry is a list of records. A record's header holds the primary's decisions, and its body the encoded batch. Every
+member logs the same bytes. The log stores, compares and sends entries; the store interprets their records.
 """
 
 from __future__ import annotations
@@ -13,26 +12,29 @@ from typing import Annotated, Any, TypeAlias, TypedDict
 from msgspec import Meta
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import decode_cbor, encode_cbor
-from bus_kv.protocol.shapes import Count, Id, Position, TimeMs, shaped
+from bus_kv.protocol.codec import Count, Id, Position, TimeMs, decode_cbor, encode_cbor, shaped
 
 OPENING, DISCARDED, WRITE, RANGES = 1, 2, 3, 4
-"""Kinds of records. OPENING begins an epoch; its header is the group's record in the map. DISCARDED tells of entries
-that were taken out of some replica's log; its header has their bytes. WRITE is a batch (protocol/logged.py). RANGES
-changes which tokens the group has; its header is a RangesChange."""
+"""Kinds of record:
+
+- OPENING starts an epoch. Its header is the group's record in the map.
+- DISCARDED reports entries that a replica rolled back. Its header holds their bytes.
+- WRITE is a batch (logged.py).
+- RANGES changes the tokens that the group owns. Its header is a RangesChange.
+"""
 ALONE = (OPENING, DISCARDED, RANGES)
-"""Kinds that have an entry to themselves: they are about the group, and no client waits for them."""
+"""Kinds that never share an entry. They concern the whole group, and no client waits for them."""
 
 
 @dataclass(slots=True)
-class Record:
+class LogRecord:
     kind: int
     header: Any
     body: bytes = b""
     seqs: int = 1
-    """How many positions of the log it takes."""
+    """Number of log positions that the record uses."""
     decided: Any = field(default=None, compare=False, repr=False)
-    """What the store has made of it already; in memory only."""
+    """Cache of the decoded record. It is not logged."""
 
 
 @dataclass(slots=True)
@@ -40,13 +42,13 @@ class Entry:
     group: str
     epoch: int
     first: int
-    """The first position that its records take."""
+    """Seq of the first record."""
     last: int
     previous: tuple[int, int]
-    """(epoch, last seq) of the entry before it: what log matching compares (R2)."""
+    """(epoch, last seq) of the preceding entry, for log matching (R2)."""
     time_ms: int
-    """Log time: milliseconds since the Unix epoch, less than in the entry before only if it opens an epoch (R5)."""
-    records: list[Record] = field(default_factory=list)
+    """Log time in milliseconds since the Unix epoch. It can decrease only at an OPENING (R5)."""
+    records: list[LogRecord] = field(default_factory=list)
 
     def encode(self) -> bytes:
         header = [
@@ -66,18 +68,18 @@ class _Fields(TypedDict):
 
 
 def decode_entry(body: bytes) -> Entry:
-    """Raises MalformedRequest when the bytes are no entry. What its records say is not looked at."""
+    """Decode an entry without interpreting its records. Raises MalformedRequest."""
     fields = shaped(decode_cbor(body), _Fields)
     group, epoch, first, last, previous, time_ms, records = fields["header"]
     if len(records) != len(fields["bodies"]):
         raise MalformedRequest("headers do not match bodies")
-    made = [
-        Record(kind, header, own, seqs)
-        for (kind, seqs, header), own in zip(records, fields["bodies"], strict=True)
+    decoded = [
+        LogRecord(kind, header, data, seqs)
+        for (kind, seqs, header), data in zip(records, fields["bodies"], strict=True)
     ]
-    if len(made) > 1 and any([record.kind == RANGES for record in made]):
-        raise MalformedRequest("a change of ranges has an entry to itself")
-    seqs = [record.seqs for record in made]
+    if len(decoded) > 1 and any([record.kind == RANGES for record in decoded]):
+        raise MalformedRequest("a change of ranges must be alone in its entry")
+    seqs = [record.seqs for record in decoded]
     if 0 in seqs or (first, last) != (previous[1] + 1, previous[1] + sum(seqs)):
         raise MalformedRequest("the records do not follow the entry before them")
-    return Entry(group, epoch, first, last, previous, time_ms, made)
+    return Entry(group, epoch, first, last, previous, time_ms, decoded)

@@ -1,10 +1,9 @@
-"""The shape of every message between the processes of a cluster, and the one place where it is checked.
+"""The shapes of all messages between the processes of a cluster, and their validation.
 
-`decode` gives a message in which every field is there, of its kind and within bounds, or raises MalformedRequest with
-the name of the field. Machines trust the result. Unknown fields are dropped, because a newer process may send them. A
-new field has to be added here.
+`decode` checks the presence, type and bounds of every field, so machines can rely on them. It drops unknown fields,
+because a newer process may send them. A new field must therefore be added here.
 
-Heartbeats, changes of the map and suspicions are JSON, so that people can read them; all others are CBOR.
+Events (heartbeats, map changes, suspicions) are JSON so that people can read them. All other messages are CBOR.
 """
 
 from __future__ import annotations
@@ -16,9 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from bus_kv.errors import BusKVError, MalformedRequest
-from bus_kv.protocol.codec import decode_body, decode_cbor, encode_cbor
-from bus_kv.protocol.ranges import NO_HAND_OVER, HandOver, Ranges
-from bus_kv.protocol.shapes import (
+from bus_kv.protocol.codec import (
     Count,
     Difference,
     Id,
@@ -28,57 +25,61 @@ from bus_kv.protocol.shapes import (
     TimeMs,
     TraceContext,
     Weight,
+    decode_body,
+    decode_cbor,
+    encode_cbor,
     shaped,
 )
+from bus_kv.protocol.ranges import NO_HAND_OVER, HandOver, Ranges
 from bus_kv.protocol.shard_map import (
+    DeletedRange,
     Group,
     Keyspace,
     Node,
     Settings,
-    Was,
     group_from_document,
     shard_from_public,
 )  # fmt: skip
 
 EPOCHS_AHEAD_MAX = 1_000_000
-"""How far an epoch may be ahead of the newest in the local map: no process misses so many takeovers. Coordinators go
-above every promised epoch, so a promise within this bound does no lasting harm."""
+"""How far an epoch may exceed the newest one in the local map. No process misses this many takeovers. Coordinators
+choose epochs above every promise, so a forged promise within this bound does no lasting harm."""
 
 HEARTBEAT_REQUEST = encode_cbor({"type": "beat"})
-"""A coordinator's request for a heartbeat now."""
+"""A request for an immediate heartbeat."""
 PROBE = encode_cbor({"type": "probe"})
-"""The same without the replicas, for a node that is suspected: it may have too much to do already."""
+"""A request for a heartbeat without replica reports. It is cheaper, because a suspected node may be overloaded."""
 
 Run: TypeAlias = tuple[TimeMs, Text]
-"""One life of a process: (start in ms since the Unix epoch, random). A greater one started later."""
+"""Identifies one start of a process: (time in ms since the Unix epoch, random text). Later starts compare greater."""
 
 # ---- heartbeats ----
 
 
 @dataclass(slots=True)
 class ReplicaReport:
-    """What a node says about one of its replicas."""
+    """The state of one replica, as its node reports it."""
 
     id: Id
     epoch: Count
-    """The promised epoch, and its token."""
+    """The promised epoch; `token` is its epoch token."""
     token: Text
     status: Text
     last: Position
     commit_seq: Count
     flushed: Count
-    """Seq up to which the state on disk has it."""
+    """Last seq that is flushed to the state on disk."""
     keys: Count
     bytes: Count
     operations: Count
-    """Answered since the process started."""
+    """Operations served since the process started."""
     clock_ms: TimeMs = 0
-    """What a primary writes into its log as the time, if it wrote now; 0 when it is none."""
+    """Current log time of a primary; 0 on other replicas."""
     copied: Annotated[float, Meta(ge=0, le=1)] = 0.0
-    """The part of a snapshot that a learner has, while it takes one."""
+    """Fraction of the snapshot that a learner has fetched."""
     shards: dict[Id, tuple[Count, Count, Count]] | None = None
-    """The primary's estimates of (keys, bytes, operations) by shard, without shards that have none of these. None: it
-    is no primary, or has not counted since the bounds have changed."""
+    """The primary's estimates of (keys, bytes, operations) per shard, omitting all-zero shards. None on other
+    replicas, and until the primary has recounted after a change of bounds."""
 
 
 @dataclass(slots=True)
@@ -87,27 +88,26 @@ class Heartbeat:
     incarnation: Text
     run: Run
     leaving: bool = False
-    """The last one of a process that shuts down."""
+    """Whether the process is shutting down."""
     zone: Text | None = None
     weight: Weight = 1
     version: Text = ""
     value_bytes_max: Count = 0
     map_version: Count = 0
     clock_ms: TimeMs = 0
-    """What the system's clock says; 0 when that is not known."""
+    """The node's wall clock; 0 if unknown."""
     trouble: str = ""
-    """Why the node cannot write; empty: it can."""
+    """The reason why the node cannot write; empty if it can."""
     groups: list[ReplicaReport] = field(default_factory=list)
     cpu: Annotated[float, Meta(ge=0, le=1)] = 0.0
-    """The part of one core that the thread which serves requests has used lately."""
+    """Fraction of a core that the serving thread used recently."""
     idle_cores: Annotated[float, Meta(ge=0, le=10**6)] = 0.0
-    """Of its machine, in that time; 0 when that is not known."""
+    """Idle cores of the node's machine in the same period; 0 if unknown."""
     _by_id: dict[str, ReplicaReport] | None = field(
         default=None, init=False, compare=False, repr=False
     )
 
     def report(self, group: str) -> ReplicaReport | None:
-        """What it says about the replica of a group."""
         if self._by_id is None:
             self._by_id = {report.id: report for report in self.groups}
         return self._by_id.get(group)
@@ -121,9 +121,9 @@ _decoder = msgspec.json.Decoder(Heartbeat)
 
 
 def decode_heartbeat(body: bytes) -> Heartbeat:
-    """A heartbeat, or the answer to HEARTBEAT_REQUEST or PROBE. Raises MalformedRequest.
+    """Decode a heartbeat, or the reply to HEARTBEAT_REQUEST or PROBE. Raises MalformedRequest.
 
-    It may tell of thousands of shards, so it is read in one go and not by `decode_body`.
+    A heartbeat may list thousands of shards, so this bypasses the slower `decode_body`.
     """
     try:
         return _decoder.decode(body)
@@ -131,45 +131,43 @@ def decode_heartbeat(body: bytes) -> Heartbeat:
         raise MalformedRequest(str(error).replace("$.", "")) from None
 
 
-# ---- questions to a node, and what replicas tell each other ----
+# ---- requests to a node, and messages between replicas ----
 
 
 GroupRecord: TypeAlias = dict[str, Any]
-"""A group as the map's document has it: see `checked_group`."""
+"""A group in the format of the map's document: see `checked_group`."""
 
 
-class _Replica(TypedDict):
-    """Of one group, in one epoch."""
-
+class _Message(TypedDict):
     type: str
+
+
+class _AboutGroup(_Message):
     group: Id
+
+
+class _Replica(_AboutGroup):
     epoch: Count
     token: Text
 
 
-class _Hello(TypedDict):
-    type: str
+class _Hello(_Message):
     run: Run
 
 
-class _Seal(TypedDict):
-    type: str
+class _Configuration(_Message):
     record: GroupRecord
+
+
+class _Seal(_Configuration):
     incarnation: Text
 
 
-class _Open(TypedDict):
-    type: str
-    record: GroupRecord
+class _Open(_Configuration):
     best: Position
     source: tuple[Id, Text]
     time: NotRequired[tuple[TimeMs, bool]]
-    """The time, and whether a majority of the clocks show it."""
-
-
-class _Active(TypedDict):
-    type: str
-    record: GroupRecord
+    """The current time, and whether a majority of the clocks agree on it."""
 
 
 class _Fetch(_Replica):
@@ -184,38 +182,32 @@ class _RolledBack(_Replica):
 class _Snapshot(_Replica):
     incarnation: Text
     part: Text
-    """Empty: the group itself is asked for."""
+    """The part to fetch; empty for the group itself."""
     last: Position | None
-    place: _Place | None
+    place: _SnapshotCursor | None
 
 
-_Place: TypeAlias = tuple[
+_SnapshotCursor: TypeAlias = tuple[
     Literal["kv", "oplog", "traces", "txns", "requests", "clients"], Count,
     Annotated[int, Meta(gt=0, le=2**31)], list[Any] | None,
 ]  # fmt: skip
-"""Where a chunk of a snapshot begins: see nodes/storage/state_snapshot.py."""
+"""The start of a snapshot chunk, as nodes/storage defines it."""
 
 
-_Piece = TypedDict("_Piece", {"type": str, "number": Count, "from": Count})
+_FetchPiece = TypedDict("_FetchPiece", {"type": str, "number": Count, "from": Count})
 
 
-class _Sql(TypedDict):
-    type: str
+class _Sql(_Message):
     groups: Annotated[dict[Id, Count], Meta(min_length=1)]
-    """Each with `ShardMap.handed`."""
+    """Group -> its `ShardMap.handed`."""
     query: str
     trace: NotRequired[TraceContext]
 
 
-class _Items(TypedDict):
+class _Items(_Message):
     """Several messages in one."""
 
-    type: str
     items: list[dict[str, Any]]
-
-
-class _Plain(TypedDict):
-    type: str
 
 
 _Head = TypedDict(
@@ -225,7 +217,7 @@ _Head = TypedDict(
         "round": Count, "at": Count, "fully_replicated": Count, "created": Count,
     },
 )  # fmt: skip
-"""Of what a primary says to its replicas."""
+"""The fields common to all messages from a primary to its replicas."""
 
 
 class _Append(_Head):
@@ -244,145 +236,121 @@ class _Matched(_Replica):
     at: tuple[Count, Count]
 
 
-class _Here(TypedDict):
-    type: str
-    group: Id
-
-
-# ---- answers ----
+# ---- replies ----
 
 
 class _Sealed(_Replica):
     last: Position
 
 
-class _Refused(TypedDict):
-    type: str
+class _Refused(_Message):
     reason: NotRequired[str]
     promised: NotRequired[Promise]
-    """More than was asked for."""
+    """The replica's promise, if it supersedes the requested one."""
     unreached: NotRequired[Promise]
-    """The attempt whose primary cannot get the longest log."""
+    """The attempt whose primary cannot get the newest log."""
     forgotten: NotRequired[GroupRecord]
-    """What the replica knows and the map that asks does not."""
+    """A configuration that the replica knows but the requester's map has lost."""
 
 
-class _PromisedMore(TypedDict):
-    type: str
-    group: Id
+class _PromisedMore(_AboutGroup):
     promised: Promise
 
 
 class Copy(TypedDict):
-    """A copy of a group's log, for a forced recovery."""
+    """A replica that is a candidate for a forced recovery."""
 
     group: Id
     epoch: Count
-    """The promised one."""
+    """The promised epoch."""
     last: Position
-    """(0, 0): the copy is of no use, because a snapshot has begun and not ended."""
+    """End of the log; (0, 0) if an unfinished snapshot has made the replica unusable."""
     time_ms: TimeMs
-    """Log time at its end."""
+    """Log time of the last entry."""
     is_whole: bool
-    """False: a snapshot that it has taken may lack something, unless it was a member since."""
+    """False if the replica's snapshot may be incomplete, unless the replica has since been a member."""
 
 
-class _Remembered(TypedDict):
-    type: str
+class _Remembered(_Message):
     map: dict[str, Any]
     records: list[GroupRecord]
 
 
-class _Copies(TypedDict):
-    type: str
+class _Copies(_Message):
     copies: list[Copy]
 
 
-class _Entries(TypedDict):
-    type: str
+class _Entries(_Message):
     entries: list[bytes]
     last: Position
 
 
-class _Elsewhere(TypedDict):
-    type: str
+class _Elsewhere(_Message):
     have: Position
 
 
-class _MiddleOf(TypedDict):
-    type: str
-    group: Id
+class _FindMiddle(_AboutGroup):
     start: bytes
     end: bytes
-    """Tokens."""
+    """The bounds are tokens."""
     by_load: bool
 
 
 class RangesChange(NamedTuple):
-    """A group loses tokens (LOSS) and gains others (GAIN), as the map of this version says."""
+    """An order from the map with this version: the group loses some tokens (LOSS) and gains others (GAIN)."""
 
     version: int
     lose: Ranges
     gain: Ranges
     hand_over: HandOver = NO_HAND_OVER
-    """Without one, lost tokens are deleted and gained ones begin empty. With one, the change is its loss or its
-    gain."""
+    """The hand-over that the loss or gain belongs to. Without one, lost ranges are deleted and gained ranges start
+    empty."""
 
 
 _HandOver: TypeAlias = tuple[Count, Text, Text, list[bytes], Count]
 
 
-class _ChangeRanges(TypedDict):
-    type: str
-    group: Id
+class _ChangeRanges(_AboutGroup):
     created: Count
-    """`Group.begun`: an order is not for another group with the same id."""
+    """`Group.begun`, so that another group with the same id does not execute the order."""
     change: list[Any]
     """See `checked_change`."""
 
 
-class _Ranges(TypedDict):
-    """The change of this version is committed, and the group has these ranges."""
+class _Ranges(_Message):
+    """Confirms that the change with this version is committed, and reports the group's ranges."""
 
-    type: str
     version: Count
     ranges: list[bytes]
     handed: _HandOver
-    """The last one in its log."""
+    """The last hand-over in the group's log."""
 
 
-class _HasPart(TypedDict):
-    """The node answers as soon as the part is on its disk, or its copy of the taker has gained it (H4). It refuses
-    after half a second."""
+class _AwaitPart(_Message):
+    """The node replies once the part is on its disk or its replica of the taker has gained it (H4). It refuses after
+    half a second."""
 
-    type: str
     number: Count
 
 
-class _HadPart(TypedDict):
-    type: str
+class _PartStored(_Message):
     handed: _HandOver
 
 
-class _CountOf(TypedDict):
-    type: str
-    group: Id
+class _CountKeys(_AboutGroup):
     ranges: list[bytes]
 
 
-class _Count(TypedDict):
-    type: str
+class _Count(_Message):
     keys: Count
 
 
-class _Middle(TypedDict):
-    type: str
+class _Middle(_Message):
     key: bytes | None
-    """A token. None: the range has less than two keys, or one key has most of the load."""
+    """The token to split at. None if the range has fewer than two keys, or one key has most of the load."""
 
 
-class _Noted(TypedDict):
-    type: str
+class _Noted(_Message):
     lost: list[Count]
 
 
@@ -403,62 +371,59 @@ class _Mark(TypedDict):
     inherited: list[tuple[Count, Count, Count, bool, Count]]
 
 
-class _Chunk(TypedDict):
-    type: str
+class _Chunk(_Message):
     mark: _Mark
     parts: list[Text]
-    """That the group has given, and that the source still has."""
+    """Parts that the group has handed over and the source still stores."""
     table: str
     chunk: bytes
     checksum: Count
-    place: _Place | None
+    place: _SnapshotCursor | None
 
 
-class _Large(TypedDict):
-    """An answer that has to be fetched in pieces."""
+class _Large(_Message):
+    """Announces a reply that must be fetched in pieces."""
 
-    type: str
     node: Id
     number: Count
     bytes: Count
 
 
-class _Part(TypedDict):
-    type: str
+class _Piece(_Message):
     piece: bytes
 
 
 Shapes: TypeAlias = dict[str, Any]
 """Type of a message -> its shape."""
 
-QUESTIONS: Shapes = {
+NODE_REQUESTS: Shapes = {
     "hello": _Hello, "seal": _Seal, "open": _Open,
-    "active": _Active, "fetch": _Fetch, "rolled_back": _RolledBack, "snapshot": _Snapshot,
-    "told": _Items, "remembered": _Plain, "sql": _Sql,
-    "piece": _Piece, "middle": _MiddleOf, "copies": _Plain, "ranges": _ChangeRanges,
-    "count": _CountOf, "part": _HasPart,
+    "active": _Configuration, "fetch": _Fetch, "rolled_back": _RolledBack, "snapshot": _Snapshot,
+    "told": _Items, "remembered": _Message, "sql": _Sql,
+    "piece": _FetchPiece, "middle": _FindMiddle, "copies": _Message, "ranges": _ChangeRanges,
+    "count": _CountKeys, "part": _AwaitPart,
 }  # fmt: skip
-"""What comes to a node's inbox."""
+"""Messages to a node's inbox."""
 APPEND: Shapes = {"append": _Append}
-TOLD: Shapes = {
-    "matched": _Matched, "read_index": _Head, "here": _Here, "refused": _PromisedMore,
+NOTICES: Shapes = {
+    "matched": _Matched, "read_index": _Head, "here": _AboutGroup, "refused": _PromisedMore,
 }  # fmt: skip
-"""What replicas tell each other, several in one message."""
-ANSWERS: Shapes = {
+"""Notices between replicas. One "told" message carries several."""
+REPLIES: Shapes = {
     "here": _Hello, "sealed": _Sealed, "opened": _Replica, "refused": _Refused, "ranges": _Ranges,
-    "count": _Count, "part": _HadPart,
-    "remembered": _Remembered, "copies": _Copies, "entries": _Entries, "elsewhere": _Elsewhere, "trimmed": _Plain,
-    "noted": _Noted, "middle": _Middle, "chunk": _Chunk, "large": _Large, "piece": _Part,
+    "count": _Count, "part": _PartStored,
+    "remembered": _Remembered, "copies": _Copies, "entries": _Entries, "elsewhere": _Elsewhere, "trimmed": _Message,
+    "noted": _Noted, "middle": _Middle, "chunk": _Chunk, "large": _Large, "piece": _Piece,
 }  # fmt: skip
 
 
 def decode(body: bytes, shapes: Shapes) -> dict[str, Any]:
-    """A CBOR message of one of these types; a group's record in it is a Group. Raises MalformedRequest."""
+    """Decode and `check` a CBOR message. Raises MalformedRequest."""
     return check(decode_cbor(body), shapes)
 
 
 def check(fields: dict[str, Any], shapes: Shapes) -> dict[str, Any]:
-    """The same for a message that is decoded, or that was within another one."""
+    """Validate a decoded message against its shape, and convert its `record` to a Group. Raises MalformedRequest."""
     kind = fields.get("type")
     shape = shapes.get(kind) if type(kind) is str else None
     if shape is None:
@@ -470,14 +435,14 @@ def check(fields: dict[str, Any], shapes: Shapes) -> dict[str, Any]:
 
 
 def checked_group(record: Any) -> Group:
-    """Raises MalformedRequest when the record contradicts itself."""
+    """Convert a group record. Raises MalformedRequest if it is invalid or inconsistent."""
     try:
         group = group_from_document(record)
     except (KeyError, ValueError) as error:
-        raise MalformedRequest(f"the record of a group: {error}") from None
+        raise MalformedRequest(f"invalid group record: {error}") from None
     nodes = [member.node for member in (*group.members, *group.learners)]
     if group.member(group.primary) is None or len({*nodes}) < len(nodes):
-        raise MalformedRequest("the record's primary is no member, or a node is there twice")
+        raise MalformedRequest("the group's primary is not a member, or a node is listed twice")
     return group
 
 
@@ -485,7 +450,7 @@ def checked_ranges(bounds: list[bytes]) -> Ranges:
     """Raises MalformedRequest."""
     ranges = Ranges(bounds)
     if not ranges.is_valid:
-        raise MalformedRequest("the bounds of ranges are pairs, and ascend")
+        raise MalformedRequest("range bounds must be ascending pairs")
     return ranges
 
 
@@ -496,12 +461,12 @@ def checked_hand_over(fields: Any) -> HandOver:
 
 
 def checked_change(fields: Any) -> RangesChange:
-    """Read a RangesChange that was encoded. Raises MalformedRequest."""
-    version, lose, gain, told = shaped(fields, tuple[Count, list[bytes], list[bytes], Any])
-    handed = checked_hand_over(told)
+    """Convert the wire form of a RangesChange. Raises MalformedRequest."""
+    version, lose, gain, hand_over = shaped(fields, tuple[Count, list[bytes], list[bytes], Any])
+    handed = checked_hand_over(hand_over)
     change = RangesChange(version, checked_ranges(lose), checked_ranges(gain), handed)
     if handed.number and not (handed.ranges and {change.lose, change.gain} == {handed.ranges, ()}):
-        raise MalformedRequest("a hand-over loses its ranges or gains them, and nothing else")
+        raise MalformedRequest("a hand-over must either lose or gain exactly its ranges")
     if change.lose & change.gain:
         raise MalformedRequest("a range is lost and gained at once")
     return change
@@ -533,11 +498,11 @@ class _Change(TypedDict):
     settings: Settings | None
     lost_epochs: Position
     merged: dict[Id, Id] | None
-    was: list[Was] | None
+    was: list[DeletedRange] | None
 
 
 SpanMs: TypeAlias = Annotated[int, Meta(gt=0, lt=10**13)]
-"""Other times do not fit into a span."""
+"""A time in milliseconds that a trace span can represent."""
 OperationKind: TypeAlias = Literal["copy", "drain", "merge", "move", "shards", "split"]
 
 _Operation = TypedDict(
@@ -557,8 +522,8 @@ _Operation = TypedDict(
         "duration_ms": Count | None,
     },
 )
-"""What a coordinator tells of an operation. The first fields are those of core/operations.py. `times_ms` has when each
-phase began, in order; `duration_ms` is None until the end."""
+"""A coordinator's report on an operation (core/operations.py). `times_ms` holds the start of each phase, in order.
+`duration_ms` is None until the operation ends."""
 
 
 def decode_operation(body: bytes) -> dict[str, Any]:
@@ -572,30 +537,21 @@ def decode_suspicion(body: bytes) -> Suspicion:
 
 
 def decode_change(body: bytes) -> dict[str, Any]:
-    """A change of the map as `shard_map.delta` makes it, with its records as objects. Raises MalformedRequest."""
+    """Decode a `shard_map.delta` and convert its records to objects. Raises MalformedRequest."""
     change = shaped(decode_body(body)[1], _Change)
     try:
         shards = [*map(shard_from_public, change["shards"])]
-    except (KeyError, ValueError) as error:
-        raise MalformedRequest(f"the record of a shard: {error!r}") from None
-    groups = [*map(_changed_group, change["groups"])]
-    return {**change, "groups": groups, "shards": shards}
-
-
-def _changed_group(entry: dict[str, Any]) -> Group:
-    try:
-        incarnations = entry["incarnations"]
-        roles = {
-            role: [{"node": node, "incarnation": incarnations[node]} for node in entry[role]]
-            for role in ("members", "learners")
-        }
-    except (KeyError, TypeError) as error:
-        raise MalformedRequest(f"members of a group: {error!r}") from None
-    return checked_group(entry | roles)
+        for group in change["groups"]:
+            disks = group["incarnations"]
+            for role in ("members", "learners"):
+                group[role] = [{"node": node, "incarnation": disks[node]} for node in group[role]]
+    except (KeyError, TypeError, ValueError) as error:
+        raise MalformedRequest(f"invalid shard or group record: {error!r}") from None
+    return {**change, "groups": [*map(checked_group, change["groups"])], "shards": shards}
 
 
 def failure_headers(error: BusKVError) -> dict[str, str]:
-    """The two headers of every failure (ADR-32); header text is ASCII and one line."""
+    """Return the two error headers of ADR-32. Header text must be one line of ASCII."""
     text = f"{error.code}: {error.message}".encode("ascii", "replace").decode()
     printable = "".join(c if " " <= c <= "~" else " " for c in text)
     return {

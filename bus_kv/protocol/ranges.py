@@ -1,8 +1,8 @@
-"""Tokens, which put the keys of all keyspaces into one order, and sets of ranges over them.
+"""Tokens, which order the keys of all keyspaces, and sets of token ranges.
 
-A token is the prefix of a keyspace and the position of a key in that keyspace. The position is the key itself (policy
-`range`), or the key behind its hash (policy `hash`). Shards and cursors are bounded by positions. Logs, memory and disk
-know tokens only, and treat them as keys.
+A token is a keyspace's prefix followed by a key's position. The position is the key itself (policy `range`), or the
+key's hash followed by the key (policy `hash`). Shard bounds and cursors are positions. Logs, memory and disk store
+only tokens and treat them as keys.
 """
 
 from __future__ import annotations
@@ -19,32 +19,32 @@ PREFIX_BYTES = 4
 HASH_BYTES = 8
 KEYSPACE_NUMBER_MAX = 2**31 - 2
 NO_KEYSPACE = bytes(PREFIX_BYTES)
-"""The prefix of tokens that stand for no key. Steps of transactions have them, and every group accepts them."""
+"""Prefix of the placeholder tokens in transaction steps. Every group accepts them."""
 
 
 def prefix_of(number: int, policy: str) -> bytes:
-    """The first bytes of a keyspace's tokens. The lowest bit is the policy, so a token can be read without the map."""
+    """Return the prefix of a keyspace. Its lowest bit is the policy, so a token can be decoded without the map."""
     return (2 * number + (policy == "hash")).to_bytes(PREFIX_BYTES)
 
 
 def keyspace_in(token: bytes) -> tuple[int, str]:
-    """The number and the policy of a token's keyspace."""
+    """Return the number and policy of a token's keyspace."""
     number, is_hashed = divmod(int.from_bytes(token[:PREFIX_BYTES]), 2)
     return number, "hash" if is_hashed else "range"
 
 
 def position_of(policy: str, key: bytes) -> bytes:
-    """Where a key lies in its keyspace: at itself, or behind its 8-byte blake2b hash (big-endian)."""
+    """Return the position of a key in a keyspace with this policy."""
     return key if policy == "range" else blake2b(key, digest_size=HASH_BYTES).digest() + key
 
 
 def key_in(token: bytes) -> bytes:
-    """The key as its user knows it."""
+    """Return the user's key, without prefix and hash."""
     return token[PREFIX_BYTES + HASH_BYTES * (token[PREFIX_BYTES - 1] & 1) :]
 
 
 def token_range(prefix: bytes, start: bytes = b"", end: bytes | None = None) -> tuple[bytes, bytes]:
-    """The tokens of the positions [start, end) of a keyspace. `end` None is the end of the keyspace."""
+    """Convert the positions [start, end) to tokens. An `end` of None is the end of the keyspace."""
     following = (int.from_bytes(prefix) + 1).to_bytes(PREFIX_BYTES)
     return prefix + start, following if end is None else prefix + end
 
@@ -56,7 +56,7 @@ class Ranges(tuple[bytes, ...]):
 
     @classmethod
     def of(cls, pairs: Iterable[tuple[bytes, bytes]]) -> Ranges:
-        """The union of these ranges, which may be empty, overlap, and come in any order."""
+        """Return the union of these ranges. They may be empty, overlapping or unsorted."""
         bounds: list[bytes] = []
         for start, end in sorted(pairs):
             if bounds and start <= bounds[-1]:
@@ -67,7 +67,7 @@ class Ranges(tuple[bytes, ...]):
 
     @property
     def is_valid(self) -> bool:
-        """Whether bounds from a message are pairs and ascend."""
+        """Whether the bounds are ascending pairs. Bounds from a message may not be."""
         return len(self) % 2 == 0 and all(low < high for low, high in pairwise(self))
 
     @property
@@ -78,14 +78,14 @@ class Ranges(tuple[bytes, ...]):
         return bisect_right(self, token) % 2 == 1
 
     def has_all(self, tokens: Sequence[bytes]) -> bool:
-        """Tokens of one range cost one search together."""
+        """Return whether the set contains all tokens. One search suffices if they lie in the same range."""
         if not tokens:
             return True
         at = bisect_right(self, min(tokens))
         return at % 2 == 1 and (max(tokens) < self[at] or all(map(self.has, tokens)))
 
     def covers(self, start: bytes, end: bytes) -> bool:
-        """Whether it has every token of [start, end)."""
+        """Return whether the set contains all of [start, end)."""
         at = bisect_right(self, start)
         return end <= start or (at % 2 == 1 and end <= self[at])
 
@@ -108,7 +108,7 @@ ALL_TOKENS = Ranges([NO_KEYSPACE, b"\xff" * PREFIX_BYTES])
 
 
 class HandOver(NamedTuple):
-    """Tokens go from one group to another with all that belongs to them. A group has one hand-over at a time, so their
+    """The transfer of token ranges and their data between two groups. A group has one hand-over at a time, so the
     numbers ascend in its log."""
 
     number: int = 0
@@ -116,7 +116,7 @@ class HandOver(NamedTuple):
     taker: str = ""
     ranges: Ranges = NO_TOKENS
     epoch: int = 0
-    """Of the loss in the giver's log; 0 in the order to lose."""
+    """Epoch of the loss in the giver's log; 0 until the loss is logged."""
 
     @property
     def part(self) -> str:
@@ -128,5 +128,5 @@ NO_HAND_OVER = HandOver()
 
 
 def is_part(name: str) -> bool:
-    """Whether a name in the state is that of a part, and not the id of a group."""
+    """Return whether a name in the state denotes a part rather than a group."""
     return "/" in name

@@ -1,30 +1,25 @@
-"""The verbs of REQUESTS.md: a decoded body becomes a typed request, or MalformedRequest names what is wrong."""
+"""The verbs of REQUESTS.md: parsing a decoded body into a typed request, and formatting the result of an operation.
+
+A msgspec struct declares the fields, types and limits of each verb. The parsers add the rules that span fields.
+"""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
+
+from msgspec import UNSET, Meta, Struct, UnsetType, ValidationError, convert
 
 from bus_kv import knobs
-from bus_kv.errors import (
-    KeyspaceUnknown,
-    KeyTooLarge,
-    MalformedRequest,
-    ShardUnknown,
-    UnknownVerb,
-)  # fmt: skip
+from bus_kv.errors import KeyspaceUnknown, KeyTooLarge, MalformedRequest, ShardUnknown, UnknownVerb
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, BatchReply
-from bus_kv.protocol.commands import COMMANDS
-from bus_kv.protocol.fields import Fields
+from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.ranges import HASH_BYTES, position_of
 from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from bus_kv.protocol.sizes import Sizes
+    from collections.abc import Sequence
 
 RequestId: TypeAlias = tuple[str, int]
 """(client, number)."""
@@ -36,7 +31,7 @@ _REQUEST_ID = re.compile(r"(?P<client>.{1,64}):(?P<number>[0-9]{1,20})\Z", re.DO
 
 @dataclass(slots=True)
 class DataRequest:
-    """get, put, delete or batch: operations that have no identity yet."""
+    """A single operation, batch, txn or cancel. Its batch has no identity yet."""
 
     verb: str
     keyspace: str
@@ -44,18 +39,18 @@ class DataRequest:
     request_id: RequestId | None
     batch: Batch
     reads: int = 0
-    """So many operations at the beginning only check what a transaction has read."""
+    """Number of leading operations that only check a transaction's reads."""
     keyspaces: Sequence[str] = ()
-    """Of each operation, when a transaction has keys of several."""
+    """Keyspace of each operation, if a transaction spans several."""
     piece: tuple[int, int] | None = None
-    """(number, count): it is a piece of a transaction that is larger than a message."""
+    """(number, count) if this is one piece of a transaction that is larger than a message."""
 
 
 @dataclass(slots=True)
 class ScanRequest:
-    """Keys of [start, end), or of `prefix`, from the low or the high end. `end` None is the end of the keyspace.
+    """A scan of [start, end). An `end` of None is the end of the keyspace.
 
-    Once the keyspace is known (`locate`), the range is one of positions; within a replica, one of tokens.
+    The bounds are keys at first, positions after `locate`, and tokens inside a replica.
     """
 
     keyspace: str
@@ -67,11 +62,11 @@ class ScanRequest:
     keys_only: bool = False
     count_only: bool = False
     erase: RequestId | None = None
-    """Delete what is found instead of returning it, as this request (a batch's `delete_prefix`)."""
+    """Request id of a `delete_prefix`, which deletes the keys found. ("", 0): the gateway assigns an id."""
     keys: KeyRange | None = None
-    """Of a hash keyspace: only these keys are meant, wherever their tokens lie."""
+    """Filter on the keys in a hash keyspace, where positions are not in key order."""
     cursor: tuple[str, bytes] | None = None
-    """What the scan goes on with: see `_read_cursor`."""
+    """The decoded cursor, (kind, position or key), until `locate` applies it."""
     verb: str = field(default="scan", init=False)
 
     def to_wire(self) -> dict[str, Any]:
@@ -86,7 +81,7 @@ class ScanRequest:
 
 @dataclass(slots=True)
 class HistoryRequest:
-    """Versions of a key, newest first, those before `before`."""
+    """A query for the versions of a key older than `before`, newest first."""
 
     keyspace: str
     key: bytes
@@ -101,7 +96,7 @@ class HistoryRequest:
 
 @dataclass(slots=True)
 class ReceiptRequest:
-    """The status of the write with this version: see `ReplicatedLog.write_status`."""
+    """A query for the status of the write with this version: see `ReplicatedLog.write_status`."""
 
     keyspace: str
     shard: str
@@ -125,138 +120,344 @@ class InfoRequest:
 
     verb: str
     cached: bool = False
-    """map only: answer from the node's own copy, for a client that cannot reach the store through any node."""
+    """Whether `map` returns the node's cached map, for use while the map's store is unreachable."""
 
 
 PageRequest: TypeAlias = ScanRequest | HistoryRequest
-"""What one shard answers a page at a time."""
 ShardRequest: TypeAlias = PageRequest | ReceiptRequest
-"""What goes to one shard as it is."""
+"""Requests that a gateway forwards without making a batch of them."""
 Request: TypeAlias = DataRequest | ShardRequest | SqlRequest | InfoRequest
 
 
+# ---- the fields of each verb ----
+# A default outside its field's limits, such as `ttl_ms = 0`, means that the field was omitted.
+
+_Key = Annotated[bytes, Meta(min_length=1, max_length=knobs.KEY_BYTES_MAX)]
+_Text = Annotated[str, Meta(min_length=1)]
+_TtlMs = Annotated[int, Meta(gt=0, le=knobs.TTL_MS_MAX)]
+_Limit = Annotated[int, Meta(gt=0, le=knobs.SCAN_LIMIT_MAX)]
+_Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+_Version = tuple[_Number, _Number]
+
+
+class _Common(Struct):
+    keyspace: _Text = "default"
+    consistency: Annotated[str, Meta(pattern=r"^(one|quorum|all)\Z")] = ""
+    request_id: _Text = ""
+
+
+class _Fields(Struct, forbid_unknown_fields=True):
+    pass
+
+
+class _Keyed(_Fields):
+    key: _Key
+
+
+class _Write(_Keyed, kw_only=True):
+    if_version: _Version | UnsetType | None = UNSET
+
+
+class _Put(_Write):
+    value: bytes
+    ttl_ms: _TtlMs = 0
+    if_absent: bool = False
+
+
+class _Touch(_Write):
+    ttl_ms: _TtlMs | None
+
+
+class _Incr(_Write):
+    by: int | Annotated[str, Meta(pattern=r"^-?[0-9]+\Z")] = 1
+    """May be text, because CBOR without tags and many languages have no integers above 64 bits."""
+    ttl_ms: _TtlMs = 0
+
+
+class _Batch(_Fields):
+    ops: list[Any]
+    atomic: bool = False
+
+
+class _DeletePrefix(_Fields):
+    prefix: bytes
+
+
+class _Txn(_Fields):
+    reads: list[Any] = []
+    ops: list[Any] = []
+    piece: tuple[int, int] | UnsetType = UNSET
+
+
+class _Read(_Keyed):
+    version: _Version | None
+
+
+class _Cancel(_Keyed):
+    index: Annotated[int, Meta(ge=0, lt=knobs.OPS_MAX)] = 0
+
+
+class _Range(_Fields):
+    start: bytes = b""
+    end: bytes | UnsetType = UNSET
+
+    def bounds(self) -> KeyRange:
+        return self.start, None if self.end is UNSET else self.end
+
+
+class _Page(_Range):
+    limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
+    reverse: bool = False
+    keys_only: bool = False
+    count_only: bool = False
+
+    def request(self, keyspace: str, consistency: str | None) -> ScanRequest:
+        start, end = self.bounds()
+        flags = self.reverse, self.keys_only, self.count_only
+        return ScanRequest(keyspace, consistency, start, end, self.limit, *flags)
+
+
+class _Scan(_Page):
+    prefix: bytes = b""
+    cursor: str | None = None
+
+
+class _ShardScan(_Page):
+    consistency: str | None = None
+    erase: list[Any] | None = None
+    keys: Any = None
+
+
+class _History(_Keyed):
+    limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
+    cursor: Annotated[str, Meta(pattern=r"^\d+\.\d+\Z", max_length=39)] | None = None
+
+
+class _ShardHistory(_Keyed):
+    limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
+    before: _Version | None = None
+
+
+class _Receipt(_Fields):
+    shard: _Text
+    version: _Version
+
+
+class _Sql(_Fields):
+    query: _Text
+
+
+class _Map(_Fields):
+    cached: bool = False
+
+
+_OPERATIONS: dict[str, type[_Keyed]] = {
+    "get": _Keyed, "put": _Put, "delete": _Write, "touch": _Touch, "incr": _Incr,
+}  # fmt: skip
+OPERATIONS = tuple(_OPERATIONS)
+"""Operations that a batch may contain. Each is also a verb."""
+ROUTED = (*OPERATIONS, "batch", "txn", "cancel", "scan", "history", "receipt")
+"""Verbs that a gateway forwards to a group."""
+VERBS = (*ROUTED, "sql", "health", "stats", "map")
+
+_EXPECTED = {
+    **dict.fromkeys(["key", "value", "start", "end", "prefix"], "text or bytes"),
+    **dict.fromkeys(["keyspace", "shard", "query"], "non-empty text"),
+    **dict.fromkeys(["version", "if_version", "before"], "[epoch, seq], two whole numbers"),
+    **dict.fromkeys(["if_absent", "atomic", "reverse", "keys_only"], "true or false"),
+    "consistency": "one, quorum or all",
+    "request_id": "'<client>:<number>', a name of 1 to 64 characters and an unsigned 64-bit number",
+    "ttl_ms": f"a whole number of milliseconds from 1 to {knobs.TTL_MS_MAX}",
+    "limit": f"a whole number from 1 to {knobs.SCAN_LIMIT_MAX}",
+    "index": f"the index of an operation in its batch, below {knobs.OPS_MAX}",
+    "piece": f"[number, count], with 1 <= number <= count <= {knobs.TXN_PIECES_MAX}",
+    "by": "a decimal integer",
+    "cursor": "the cursor of the previous page",
+}
+"""Descriptions for error messages, where msgspec's own would not help a user."""
+
+Shape = TypeVar("Shape", bound=Struct)
+
+
+def _read(fields: Any, shape: type[Shape], what: str) -> Shape:
+    """Convert a map to its struct. Raises MalformedRequest, which names the field and `what`, or KeyTooLarge."""
+    try:
+        return convert(fields, shape, builtin_types=(bytes,))
+    except ValidationError as error:
+        problem, _, path = str(error).partition(" - at `$.")
+    if type(fields) is not dict or not all(type(name) is str for name in fields):
+        raise MalformedRequest(f"{what} must be a map with text field names")
+    if issubclass(shape, _Keyed) and type(fields.get("key")) is bytes:
+        b.check_keys([fields["key"]])
+    unknown = [name for name in fields if name not in shape.__struct_fields__]
+    if unknown and issubclass(shape, _Fields):
+        raise MalformedRequest(f"{what} has no field {unknown[0]!r}")
+    if missing := re.search(r"missing required field `(\w+)`", problem):
+        article = "" if missing[1] in ("ops", "ttl_ms") else "a "
+        raise MalformedRequest(f"{what} needs {article}{missing[1]}")
+    name = re.split(r"\W", path)[0]
+    advice = f"must be {_EXPECTED[name]}" if name in _EXPECTED else f"is invalid: {problem}"
+    raise MalformedRequest(f"{name} of {what} {advice}")
+
+
+def _without(fields: dict[str, Any], *names: str) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if name not in names}
+
+
+# ---- requests to any node ----
+
+
 def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
-    """Raises UnknownVerb, MalformedRequest, KeyTooLarge, ValueTooLarge, KeyspaceUnknown, ShardUnknown."""
-    parse = _PARSERS.get(verb)
-    if parse is None:
-        raise UnknownVerb(f"there is no verb {verb!r}; there are {', '.join(VERBS)}")
-    request = parse(verb, body)
-    if isinstance(request, DataRequest):
-        b.check_values([v for v in request.batch.values if v is not None], sizes.value)
-        if len(request.batch) > sizes.operations:
-            raise MalformedRequest(f"ops holds at most {sizes.operations} operations")
+    """Parse the body of `bkv.<verb>`. Raises a RequestError."""
+    if verb not in VERBS:
+        raise UnknownVerb(f"there is no verb {verb!r}; the verbs are {', '.join(VERBS)}")
+    keyspace, consistency, request_id = parse_common(body, verb)
+    fields = _without(body, *_Common.__struct_fields__)
+    match verb:
+        case "scan":
+            return _scan(_read(fields, _Scan, verb), keyspace, consistency)
+        case "history":
+            history = _read(fields, _History, verb)
+            cursor = history.cursor
+            before = b.as_version([*map(int, cursor.split("."))]) if cursor else None
+            return HistoryRequest(keyspace, history.key, history.limit, before, consistency)
+        case "receipt":
+            receipt = _read(fields, _Receipt, verb)
+            if not is_id(receipt.shard):
+                raise ShardUnknown(f"there is no shard {receipt.shard!r}")
+            # The keyspace's default does not apply: at ONE a single replica would speak for all.
+            return ReceiptRequest(keyspace, receipt.shard, receipt.version, consistency or "quorum")
+        case "sql":
+            return SqlRequest(_read(fields, _Sql, verb).query)
+        case "map":
+            return InfoRequest(verb, _read(fields, _Map, verb).cached)
+        case "health" | "stats":
+            _read(fields, _Fields, verb)
+            return InfoRequest(verb)
+
+    request = DataRequest(verb, keyspace, consistency, request_id, Batch(b"", []))
+    if verb in _OPERATIONS:
+        _add_operation(request.batch, verb, fields, verb)
+    elif verb == "batch":
+        batch = _read(fields, _Batch, verb)
+        if any(type(op) is dict and op.get("op") == "delete_prefix" for op in batch.ops):
+            return _delete_prefix(batch.ops, request)
+        request.batch = parse_operations(batch.ops)
+        request.batch.atomic = batch.atomic
+    elif verb == "txn":
+        _add_txn(request, _read(fields, _Txn, verb))
+    else:
+        request.batch = _cancel(fields, request_id)
+    b.check_values([value for value in request.batch.values if value is not None], sizes.value)
+    if len(request.batch) > sizes.operations:
+        raise MalformedRequest(f"ops may have at most {sizes.operations} operations")
     return request
+
+
+def parse_common(body: dict[str, Any], what: str) -> tuple[str, str | None, RequestId | None]:
+    """Return (keyspace, consistency, request_id), ignoring other fields. Raises MalformedRequest, KeyspaceUnknown."""
+    common = _read(body, _Common, what)
+    if not is_id(common.keyspace):
+        raise KeyspaceUnknown(f"there is no keyspace {common.keyspace!r}")
+    request_id = parse_request_id(common.request_id) if common.request_id else None
+    return common.keyspace, common.consistency or None, request_id
 
 
 def parse_request_id(text: Any) -> RequestId:
     match = _REQUEST_ID.match(text) if type(text) is str else None
     if match is None or int(match["number"]) > knobs.NUMBER_MAX:
-        raise MalformedRequest(
-            "request_id is '<client>:<number>', a client of 1 to 64 characters and an unsigned 64-bit number"
-        )
+        raise MalformedRequest(f"request_id must be {_EXPECTED['request_id']}")
     return match["client"], int(match["number"])
 
 
-def _key(fields: Fields) -> bytes:
-    key: bytes | None = fields.take("key", bytes)
-    if key is None:
-        raise MalformedRequest(f"{fields.what} needs a key")
-    b.check_keys([key])
-    return key
+def parse_operations(operations: Any) -> Batch:
+    """Parse the field `ops` into a batch without an identity. Raises MalformedRequest, KeyTooLarge."""
+    if type(operations) is not list or not 0 < len(operations) <= knobs.OPS_MAX:
+        raise MalformedRequest(f"ops must be a list of 1 to {knobs.OPS_MAX} operations")
+    batch = Batch(b"", [])
+    for i, operation in enumerate(operations):
+        what = f"operation {i}"
+        if type(operation) is not dict or operation.get("op") not in OPERATIONS:
+            raise MalformedRequest(f"{what} must be a map with an op: {', '.join(OPERATIONS)}")
+        try:
+            _add_operation(batch, operation["op"], _without(operation, "op"), what)
+        except KeyTooLarge as error:
+            raise KeyTooLarge(f"{what}: {error.message}") from None
+    return batch
 
 
-def _common(fields: Fields) -> tuple[str, str | None, RequestId | None]:
-    keyspace = fields.take("keyspace", str, "default")
-    if not keyspace:
-        raise MalformedRequest(f"keyspace of {fields.what} is empty")
-    if not is_id(keyspace):
-        raise KeyspaceUnknown(f"there is no keyspace {keyspace!r}")
-    consistency = fields.take("consistency", str)
-    if consistency is not None and consistency not in b.CONSISTENCIES:
-        raise MalformedRequest(f"consistency {consistency!r} is not one of one, quorum, all")
-    request_id = fields.take("request_id", str)
-    return keyspace, consistency, None if request_id is None else parse_request_id(request_id)
+def _add_operation(batch: Batch, verb: str, fields: dict[str, Any], what: str) -> None:
+    operation = _read(fields, _OPERATIONS[verb], what)
+    i, value = len(batch.keys), None
+    if isinstance(operation, _Write) and operation.if_version is not UNSET:
+        batch.conditions[i] = operation.if_version
+    if isinstance(operation, _Put):
+        value = operation.value
+        if operation.if_absent:
+            if i in batch.conditions:
+                raise MalformedRequest(f"{what} has both if_absent and if_version; keep one")
+            batch.conditions[i] = None
+    elif isinstance(operation, _Incr):
+        value = str(operation.by).encode()
+    if ttl_ms := fields.get("ttl_ms"):
+        batch.ttls_ms[i] = ttl_ms
+    batch.kinds += b.KINDS[verb].to_bytes()
+    batch.keys.append(operation.key)
+    batch.values.append(value)
 
 
-def parse_common(body: dict[str, Any], what: str) -> tuple[str, str | None, RequestId | None]:
-    """(keyspace, consistency, request_id) of a request that has other fields too. Raises MalformedRequest."""
-    return _common(Fields(body, what))
-
-
-def _single(verb: str, body: dict[str, Any]) -> DataRequest:
-    fields = Fields(body, verb)
-    keyspace, consistency, request_id = _common(fields)
-    batch = Batch(kinds=bytes([b.KINDS[verb]]), keys=[])
-    _add_operation(batch, verb, fields)
-    fields.finish()
-    return DataRequest(verb, keyspace, consistency, request_id, batch)
-
-
-def _cancel(verb: str, body: dict[str, Any]) -> DataRequest:
-    """ABORT under the identity of the request that is to be cancelled."""
-    fields = Fields(body, verb)
-    keyspace, consistency, request_id = _common(fields)
+def _cancel(fields: dict[str, Any], request_id: RequestId | None) -> Batch:
+    """Return the ABORT that uses up the identity of the cancelled request."""
     if request_id is None:
-        raise MalformedRequest("cancel needs the request_id of the request that is to be cancelled")
-    batch = Batch(bytes([b.ABORT]), [_key(fields)], indexes=[fields.take("index", int, 0)])
-    fields.finish()
-    if not 0 <= batch.indexes[0] < knobs.OPS_MAX:
-        raise MalformedRequest(
-            f"index is the place of an operation in a batch, below {knobs.OPS_MAX}"
-        )
-    return DataRequest(verb, keyspace, consistency, request_id, batch)
+        raise MalformedRequest("cancel needs the request_id of the request to cancel")
+    cancel = _read(fields, _Cancel, "cancel")
+    return Batch(bytes([b.ABORT]), [cancel.key], indexes=[cancel.index])
 
 
-def _batch(verb: str, body: dict[str, Any]) -> DataRequest | ScanRequest:
-    fields = Fields(body, verb)
-    keyspace, consistency, request_id = _common(fields)
-    operations = fields.take("ops", list)
-    atomic = fields.take("atomic", bool, False)
-    fields.finish()
-    if operations and any(_is_delete_prefix(operation) for operation in operations):
-        if len(operations) > 1:
-            raise MalformedRequest("delete_prefix is the only operation of its batch")
-        return _delete_prefix(operations[0], keyspace, consistency, request_id)
-    batch = parse_operations(operations)
-    batch.atomic = atomic
-    return DataRequest(verb, keyspace, consistency, request_id, batch)
-
-
-def _txn(verb: str, body: dict[str, Any]) -> DataRequest:
-    """A transaction is an atomic batch that begins with checks of what it has read."""
-    fields = Fields(body, verb)
-    keyspace, consistency, request_id = _common(fields)
-    reads, operations = fields.take("reads", list, []), fields.take("ops", list, [])
-    piece = _piece(fields, request_id)
-    fields.finish()
-    if not 0 < len(reads) + len(operations) <= knobs.OPS_MAX:
-        raise MalformedRequest(f"txn has 1 to {knobs.OPS_MAX} reads and ops")
-    keyspaces = [_own_keyspace(item, keyspace) for item in (*reads, *operations)]
-    batch = parse_operations(operations) if operations else Batch(b"", [], [])
-    checks = Batch(bytes([b.CHECK]) * len(reads), [], [None] * len(reads))
-    for i, read in enumerate(reads):
-        if type(read) is not dict:
-            raise MalformedRequest(f"read {i} is not a map")
-        fields = Fields(read, f"read {i}")
-        checks.keys.append(_key(fields))
-        fields.need("version")
-        version = fields.take_nullable("version", list)
-        checks.conditions[i] = None if version is None else b.as_version(version)
-        fields.finish()
-    whole = b.joined(checks, batch)
-    is_one = len({*keyspaces}) == 1
-    return DataRequest(
-        verb, keyspaces[0] if is_one else keyspace, consistency, request_id, whole, len(reads),
-        () if is_one else keyspaces, piece,
+def _delete_prefix(operations: list[Any], request: DataRequest) -> ScanRequest:
+    if len(operations) > 1:
+        raise MalformedRequest("delete_prefix must be the only operation of its batch")
+    prefix = _read(_without(operations[0], "op"), _DeletePrefix, "delete_prefix").prefix
+    if not prefix:
+        raise MalformedRequest("delete_prefix needs a prefix")
+    b.check_keys([prefix])
+    return ScanRequest(
+        request.keyspace, request.consistency, prefix, prefix_end(prefix),
+        knobs.DELETE_PREFIX_KEYS_MAX, keys_only=True, erase=request.request_id or ("", 0),
     )  # fmt: skip
 
 
+def _add_txn(request: DataRequest, txn: _Txn) -> None:
+    """Fill in a transaction: an atomic batch that starts with one CHECK for each read."""
+    if txn.piece is not UNSET:
+        if not 0 < txn.piece[0] <= txn.piece[1] <= knobs.TXN_PIECES_MAX:
+            raise MalformedRequest(f"piece must be {_EXPECTED['piece']}")
+        if request.request_id is None:
+            raise MalformedRequest("a transaction in pieces needs a request_id")
+        request.piece = txn.piece
+    items = [*txn.reads, *txn.ops]
+    if not 0 < len(items) <= knobs.OPS_MAX:
+        raise MalformedRequest(f"txn needs 1 to {knobs.OPS_MAX} reads and ops")
+    keyspaces = [item.pop("keyspace", request.keyspace) for item in items if type(item) is dict]
+    if not all(type(name) is str and is_id(name) for name in keyspaces):
+        raise MalformedRequest("keyspace of a read or an operation must be the name of a keyspace")
+    operations = parse_operations(txn.ops) if txn.ops else Batch(b"", [])
+    reads = [_read(read, _Read, f"read {i}") for i, read in enumerate(txn.reads)]
+    checks = Batch(bytes([b.CHECK]) * len(reads), [read.key for read in reads])
+    checks.conditions = {i: read.version for i, read in enumerate(reads)}
+    request.batch, request.reads = b.joined(checks, operations), len(reads)
+    if len({*keyspaces}) == 1:
+        request.keyspace = keyspaces[0]
+    else:
+        request.keyspaces = keyspaces
+
+
 class CheckedTxn(dict[str, Any]):
-    """The fields of a `txn` of puts and deletes that the Python client has made of checked arguments. To parse them
-    would take as long as all else that the client does for the transaction."""
+    """The body of a `txn` of puts and deletes whose arguments the Python client has already validated. The client
+    skips `parse_request` for it, which would be a large share of its CPU time per transaction."""
 
     def request(self) -> DataRequest:
-        """What `parse_request` makes of them, but for the request_id."""
+        """Return the same request as `parse_request`, without the request_id."""
         keyspace, reads, operations = self["keyspace"], self["reads"], self["ops"]
         batch, keyspaces, kinds = Batch(b"", [], atomic=True), [], bytearray()
         for i, item in enumerate([*reads, *operations]):
@@ -275,113 +476,30 @@ class CheckedTxn(dict[str, Any]):
         return DataRequest("txn", keyspace, None, None, batch, len(reads), keyspaces)
 
 
-def _piece(fields: Fields, id: RequestId | None) -> tuple[int, int] | None:
-    piece: list[Any] | None = fields.take("piece", list)
-    if piece is None:
-        return None
-    if [*map(type, piece)] != [int, int] or not 0 < piece[0] <= piece[1] <= knobs.TXN_PIECES_MAX:
-        raise MalformedRequest(f"piece is [number, count], up to {knobs.TXN_PIECES_MAX}")
-    if id is None:
-        raise MalformedRequest("a transaction in pieces needs a request_id")
-    return piece[0], piece[1]
+# ---- scans and their cursors ----
+
+_FORWARD, _REVERSE, _AT_KEY = "f", "r", "k"
+"""The first character of a cursor. A position follows in hex, or a key after `_AT_KEY`."""
 
 
-def _own_keyspace(item: Any, keyspace: str) -> str:
-    """Take the keyspace out of a read or an operation of a transaction; without one it is that of the request."""
-    named = item.pop("keyspace", keyspace) if type(item) is dict else keyspace
-    if type(named) is not str or not is_id(named):
-        raise MalformedRequest("keyspace is not the name of one")
-    return named
-
-
-def _is_delete_prefix(operation: Any) -> bool:
-    return type(operation) is dict and operation.get("op") == "delete_prefix"
-
-
-def _delete_prefix(
-    operation: dict[str, Any], keyspace: str, consistency: str | None, id: RequestId | None
-) -> ScanRequest:
-    fields = Fields(operation, "operation 0")
-    fields.take("op", str)
-    prefix = fields.take("prefix", bytes)
-    if not prefix:
-        raise MalformedRequest("delete_prefix needs a prefix")
-    b.check_keys([prefix])
-    fields.finish()
-    return ScanRequest(
-        keyspace, consistency, prefix, prefix_end(prefix), knobs.ERASE_KEYS_MAX, keys_only=True,
-        erase=id or ("", 0),
-    )  # fmt: skip
-
-
-def parse_operations(operations: Any) -> Batch:
-    """The `ops` of a batch or of a shard request, as a batch without identity. Raises MalformedRequest."""
-    if type(operations) is not list or not 0 < len(operations) <= knobs.OPS_MAX:
-        raise MalformedRequest(f"ops is a list of 1 to {knobs.OPS_MAX} operations")
-    batch = Batch(kinds=b"", keys=[])
-    kinds = bytearray()
-    for i, operation in enumerate(operations):
-        if type(operation) is not dict:
-            raise MalformedRequest(f"operation {i} is not a map")
-        fields = Fields(operation, f"operation {i}")
-        verb = fields.take("op", str)
-        if verb not in OPERATIONS:
-            raise MalformedRequest(f"op of operation {i} is not one of {', '.join(OPERATIONS)}")
+def _scan(scan: _Scan, keyspace: str, consistency: str | None) -> ScanRequest:
+    request = scan.request(keyspace, consistency)
+    if scan.prefix:
+        request.start = max(request.start, scan.prefix)
+        request.end = _lower_end(request.end, prefix_end(scan.prefix))
+    if scan.cursor is not None:
         try:
-            _add_operation(batch, verb, fields)
-        except KeyTooLarge as error:
-            raise KeyTooLarge(f"operation {i}: {error.message}") from None
-        fields.finish()
-        kinds.append(b.KINDS[verb])
-    batch.kinds = bytes(kinds)
-    return batch
-
-
-def _add_operation(batch: Batch, verb: str, fields: Fields) -> None:
-    i, kind = len(batch.keys), b.KINDS[verb]
-    batch.keys.append(_key(fields))
-    value, ttl_ms = None, None
-    if kind == b.PUT:
-        value, ttl_ms = fields.take("value", bytes), fields.take("ttl_ms", int)
-        if value is None:
-            raise MalformedRequest(f"{fields.what} needs a value")
-    elif kind in COMMANDS:
-        value, ttl_ms = COMMANDS[kind].parse(fields)
-    batch.values.append(value)
-    if kind != b.GET:
-        _add_condition(batch, i, verb, fields)
-    if ttl_ms is not None:
-        b.check_ttl(ttl_ms)
-        batch.ttls_ms[i] = ttl_ms
-
-
-def _add_condition(batch: Batch, i: int, verb: str, fields: Fields) -> None:
-    if_version = fields.take_nullable("if_version", list)
-    if_absent = fields.take("if_absent", bool, False) if verb == "put" else False
-    if if_absent and "if_version" in fields.body:
-        raise MalformedRequest(f"{fields.what} has both if_absent and if_version")
-    if if_absent or "if_version" in fields.body:
-        batch.conditions[i] = None if if_version is None else b.as_version(if_version)
-
-
-def _scan(verb: str, body: dict[str, Any]) -> ScanRequest:
-    fields = Fields(body, verb)
-    keyspace, consistency, _ = _common(fields)
-    request = ScanRequest(keyspace, consistency)
-    cursor = fields.take_nullable("cursor", str)
-    read_range(request, fields.take)
-    prefix = fields.take("prefix", bytes)
-    fields.finish()
-    if prefix:
-        request.start = max(request.start, prefix)
-        request.end = _least(request.end, prefix_end(prefix))
-    if cursor is not None:
-        request.cursor = _read_cursor(cursor, request.reverse)
+            kind, position = scan.cursor[:1], bytes.fromhex(scan.cursor[1:])
+        except ValueError:
+            kind, position = "", b""
+        if kind not in (_AT_KEY, _REVERSE if scan.reverse else _FORWARD):
+            raise MalformedRequest("cursor must come from a scan with the same fields")
+        request.cursor = kind, position
     return request
 
 
 def locate(request: ScanRequest, policy: str) -> None:
-    """Say which positions are to be looked at: in a keyspace with this policy, from the cursor on."""
+    """Convert the request's bounds to positions under this keyspace policy, and apply its cursor."""
     if policy == "hash":
         if request.start or request.end is not None:
             request.keys = request.start, request.end
@@ -392,194 +510,89 @@ def locate(request: ScanRequest, policy: str) -> None:
     if kind == _AT_KEY:
         position = position_of(policy, position) + (b"\0" if request.reverse else b"")
     if request.reverse:
-        request.end = _least(request.end, position)
+        request.end = _lower_end(request.end, position)
     else:
         request.start = max(request.start, position)
 
 
-def read_range(request: ScanRequest, take: Callable[..., Any]) -> None:
-    """Fill in what a scan and its form on a shard's subject have in common."""
-    request.start = take("start", bytes, b"")
-    request.end = take("end", bytes)
-    request.limit = _limit(take)
-    request.reverse = take("reverse", bool, False)
-    request.keys_only = take("keys_only", bool, False)
-    request.count_only = take("count_only", bool, False)
-
-
-def _limit(take: Callable[..., Any]) -> int:
-    limit: int = take("limit", int, knobs.SCAN_LIMIT_DEFAULT)
-    if not 1 <= limit <= knobs.SCAN_LIMIT_MAX:
-        raise MalformedRequest(f"limit is from 1 to {knobs.SCAN_LIMIT_MAX}")
-    return limit
-
-
-def parse_shard_scan(body: Any) -> ScanRequest:
-    """The `scan` field of a shard request."""
-    if type(body) is not dict:
-        raise MalformedRequest("scan is not a map")
-    fields = Fields({k: v for k, v in body.items() if v is not None}, "scan")
-    request = ScanRequest("default", fields.take("consistency", str))
-    read_range(request, fields.take)
-    erase, keys = fields.take("erase", list), fields.take("keys", dict)
-    fields.finish()
-    if keys is not None:
-        bounds = Fields({k: v for k, v in keys.items() if v is not None}, "keys")
-        request.keys = bounds.take("start", bytes, b""), bounds.take("end", bytes)
-        bounds.finish()
-    if erase is not None:
-        request.erase = parse_request_id(":".join(map(str, erase)))
-        prefix = request.start + (request.keys[0] if request.keys else b"")
-        if request.count_only or len(prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
-            raise MalformedRequest("erase takes a start that is a key, and no count_only")
-        request.limit = min(request.limit, knobs.ERASE_KEYS_MAX)
-    return request
-
-
-def _history(verb: str, body: dict[str, Any]) -> HistoryRequest:
-    fields = Fields(body, verb)
-    keyspace, consistency, _ = _common(fields)
-    cursor = fields.take_nullable("cursor", str)
-    request = HistoryRequest(keyspace, _key(fields), _limit(fields.take), None, consistency)
-    fields.finish()
-    if cursor is not None:
-        epoch, _, seq = cursor.partition(".")
-        if not (epoch.isdecimal() and seq.isdecimal() and len(cursor) < 40):
-            raise MalformedRequest("cursor is not one that history has returned")
-        request.before = b.as_version([int(epoch), int(seq)])
-    return request
-
-
-def parse_shard_history(body: Any) -> HistoryRequest:
-    """The `history` field of a shard request."""
-    if type(body) is not dict:
-        raise MalformedRequest("history is not a map")
-    fields = Fields({k: v for k, v in body.items() if v is not None}, "history")
-    request = HistoryRequest("default", _key(fields), _limit(fields.take))
-    before = fields.take("before", list)
-    fields.finish()
-    request.before = None if before is None else b.as_version(before)
-    return request
-
-
-def _receipt(verb: str, body: dict[str, Any]) -> ReceiptRequest:
-    fields = Fields(body, verb)
-    keyspace, consistency, _ = _common(fields)
-    shard = fields.take("shard", str)
-    version = fields.take("version", list)
-    fields.finish()
-    if not shard:
-        raise MalformedRequest("receipt needs a shard")
-    if version is None:
-        raise MalformedRequest("receipt needs a version, [epoch, seq]")
-    if not is_id(shard):
-        raise ShardUnknown(f"there is no shard {shard!r}")
-    # A keyspace at ONE is no reason to take one replica's word for what all of them have.
-    return ReceiptRequest(keyspace, shard, b.as_version(version), consistency or "quorum")
-
-
-def parse_shard_receipt(shard: str, version: Any) -> ReceiptRequest:
-    """The `receipt` field of a shard request."""
-    return ReceiptRequest("default", shard, b.as_version(version))
-
-
-def _sql(verb: str, body: dict[str, Any]) -> SqlRequest:
-    fields = Fields(body, verb)
-    _common(fields)
-    query: str | None = fields.take("query", str)
-    fields.finish()
-    if not query:
-        raise MalformedRequest("sql needs a query")
-    return SqlRequest(query)
-
-
-def _least(a: bytes | None, other: bytes | None) -> bytes | None:
-    return min((x for x in (a, other) if x is not None), default=None)
+def _lower_end(*ends: bytes | None) -> bytes | None:
+    return min((end for end in ends if end is not None), default=None)
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """The first key after every key with this prefix; None when that is the end of all keys."""
+    """Return the first key after all keys with this prefix, or None if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
-_AT_KEY = "k"
-
-
 def make_cursor(request: ScanRequest, position: bytes) -> str:
-    """Where the next page begins: `position` is its lowest one, or in reverse its exclusive highest."""
-    return ("r" if request.reverse else "f") + position.hex()
+    """Return the cursor of the page that starts at `position`, or in reverse ends just before it."""
+    return (_REVERSE if request.reverse else _FORWARD) + position.hex()
 
 
 def cursor_at(key: bytes) -> str:
-    """The cursor of a page that goes on with this key, in either direction and whatever the policy."""
+    """Return a cursor that resumes at this key, in either direction and under either policy."""
     return _AT_KEY + key.hex()
 
 
-def _read_cursor(cursor: str, reverse: bool) -> tuple[str, bytes]:
-    """The kind of a cursor, and its position or key. Raises MalformedRequest."""
-    try:
-        kind, position = cursor[:1], bytes.fromhex(cursor[1:])
-    except ValueError:
-        kind, position = "", b""
-    if kind not in (_AT_KEY, "r" if reverse else "f"):
-        raise MalformedRequest("cursor is not one that a scan with the same fields has returned")
-    return kind, position
+# ---- requests to one group ----
 
 
-def _info(verb: str, body: dict[str, Any]) -> InfoRequest:
-    fields = Fields(body, verb)
-    _common(fields)
-    cached = fields.take("cached", bool, False) if verb == "map" else False
-    fields.finish()
-    return InfoRequest(verb, cached)
+def parse_shard_scan(body: Any) -> ScanRequest:
+    """Parse the field `scan` of a shard request."""
+    scan = _read(_without_nulls(body), _ShardScan, "scan")
+    request = scan.request("default", scan.consistency)
+    if scan.keys is not None:
+        request.keys = _read(_without_nulls(scan.keys), _Range, "keys").bounds()
+    if scan.erase is not None:
+        request.erase = parse_request_id(":".join(map(str, scan.erase)))
+        prefix = request.start + (request.keys[0] if request.keys else b"")
+        if request.count_only or len(prefix) > knobs.KEY_BYTES_MAX + HASH_BYTES:
+            raise MalformedRequest("erase takes a start that is a key, and no count_only")
+        request.limit = min(request.limit, knobs.DELETE_PREFIX_KEYS_MAX)
+    return request
 
 
-OPERATIONS = ("get", "put", "delete", *[command.NAME for command in COMMANDS.values()])
-"""What a batch may hold; each is a verb as well."""
-_PARSERS: dict[str, Callable[[str, dict[str, Any]], Request]] = {
-    **dict.fromkeys(OPERATIONS, _single), "batch": _batch, "txn": _txn, "cancel": _cancel,
-    "scan": _scan,
-    "history": _history, "receipt": _receipt, "sql": _sql,
-    "health": _info, "stats": _info, "map": _info,
-}  # fmt: skip
+def parse_shard_history(body: Any) -> HistoryRequest:
+    """Parse the field `history` of a shard request."""
+    history = _read(_without_nulls(body), _ShardHistory, "history")
+    return HistoryRequest("default", history.key, history.limit, history.before)
 
 
-VERBS = tuple(_PARSERS)
-"""What any node answers."""
-ROUTED = (*OPERATIONS, "batch", "txn", "cancel", "scan", "history", "receipt")
-"""Of these, what it answers with the help of a shard."""
+def parse_shard_receipt(shard: str, version: Any) -> ReceiptRequest:
+    """Parse the field `receipt` of a shard request."""
+    return ReceiptRequest("default", shard, b.as_version(version))
+
+
+def _without_nulls(body: Any) -> Any:
+    return {k: v for k, v in body.items() if v is not None} if type(body) is dict else body
+
+
+# ---- results ----
 
 
 def result_of(batch: Batch, reply: BatchReply, i: int, shard: str, node: str) -> dict[str, Any]:
-    """The reply of REQUESTS.md to one operation of a batch; a failed one is its failure body."""
+    """Return the result of operation `i` as REQUESTS.md describes it, or its failure body."""
     if i in reply.failures:
         return reply.failures[i]
-    version = reply.version(i)
-    if batch.kinds[i] == b.GET:
-        return _get_result(batch, reply, i, shard, node)
+    outcome, version = reply.outcomes[i], reply.version(i)
+    value = reply.values[i] if reply.values else None
     if batch.kinds[i] == b.GET_VERSION:
-        at = None if version is None else list(version)
-        return {"found": reply.outcomes[i] == b.FOUND, "version": at, "shard": shard}
-    told = reply.values[i] if reply.values else None
-    # What a transaction writes in several shards has no version yet.
-    is_known = version is not None or reply.outcomes[i] not in b.APPLIED
-    return {
-        **({} if told is None else {"value": told}),
-        **({"version": version and list(version)} if is_known else {}),
-        "shard": shard,
-        "consistency": batch.consistency,
-        "found": reply.outcomes[i] in (b.REPLACED, b.DELETED),
-    }
-
-
-def _get_result(batch: Batch, reply: BatchReply, i: int, shard: str, node: str) -> dict[str, Any]:
-    result: dict[str, Any] = {"key": batch.keys[i], "found": reply.outcomes[i] == b.FOUND}
-    version = reply.version(i)
-    if result["found"]:
-        assert reply.values is not None
-        # What a transaction reads of its own writes has no version yet.
-        result |= {"value": reply.values[i]} | ({"version": list(version)} if version else {})
+        return {"found": outcome == b.FOUND, "version": version and [*version], "shard": shard}
+    if batch.kinds[i] != b.GET:
+        # A write of a transaction over several groups may have no version yet.
+        is_known = version is not None or outcome not in b.APPLIED
+        return {
+            **({} if value is None else {"value": value}),
+            **({"version": version and [*version]} if is_known else {}),
+            "shard": shard,
+            "consistency": batch.consistency,
+            "found": outcome in (b.REPLACED, b.DELETED),
+        }
+    result: dict[str, Any] = {"key": batch.keys[i], "found": outcome == b.FOUND}
+    if outcome == b.FOUND:
+        # A transaction that reads its own write gets no version.
+        result |= {"value": value} | ({"version": [*version]} if version else {})
         if i in reply.expires_at:
             result["expires_at"] = reply.expires_at[i]
     result |= {"shard": shard, "node": node, "consistency": batch.consistency}

@@ -1,11 +1,13 @@
-"""The shard map: which nodes hold which keys under which epoch (design rules: DESIGN.md, "Authority").
+"""The shard map: which nodes hold which keys in which epoch.
 
-A *group* is a replicated log with members, an epoch and a primary; a cluster has few. A *shard* is a named range of a
-keyspace that the map gives to one group; a cluster may have thousands.
+A *group* is a replicated log with members, an epoch and a primary; a cluster has few. A *shard* is a named range of
+a keyspace, assigned to one group; a cluster may have thousands.
 
-One JSON document in the store, readable by people. It is immutable here: a change is a new ShardMap made with
-`dataclasses.replace`, and only a coordinator's compare-and-set makes it true. `map_version` grows by one per change.
-`last_epoch` counts what must never be given twice: epochs of all groups, and numbers of keyspaces and shards.
+A ShardMap is immutable. A changed map takes effect when a coordinator's compare-and-set stores it, and has the next
+`map_version`. `last_epoch` is the counter for numbers that must never repeat, such as epochs and keyspace numbers.
+
+The map has three wire forms: the public map for clients, the delta in `event.map`, and the JSON document in the
+store.
 """
 
 from __future__ import annotations
@@ -19,14 +21,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, TypeVar
 
 from msgspec import Meta, to_builtins
 
-from bus_kv.knobs import REPLICATION_FACTOR_MAX
+from bus_kv.knobs import REPLICATION_FACTOR_MAX, Knobs
+from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped
 from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, prefix_of, token_range
-from bus_kv.protocol.shapes import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
-
-    from bus_kv.knobs import Knobs
 
 
 T = TypeVar("T")
@@ -36,7 +36,6 @@ KeyspaceNumber = Annotated[int, Meta(gt=0, le=KEYSPACE_NUMBER_MAX)]
 Factor = Annotated[int, Meta(gt=0, le=REPLICATION_FACTOR_MAX)]
 
 GROUPS_MAX = 64
-"""The greatest value of the setting `groups`."""
 
 
 class GroupState(StrEnum):
@@ -56,7 +55,6 @@ class ShardState(StrEnum):
 
 class NodeState(StrEnum):
     UP = "up"
-    SUSPECT = "suspect"
     DOWN = "down"
     DRAINING = "draining"
     DRAINED = "drained"
@@ -64,7 +62,7 @@ class NodeState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A replica's identity: a node, and the incarnation of the disk it answered from (R8)."""
+    """A replica's identity: its node and the incarnation of that node's disk (R8)."""
 
     node: Id
     incarnation: Text
@@ -72,21 +70,21 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """A configuration that was ACTIVE: what a later one must seal."""
+    """A configuration that was ACTIVE. Its successor must seal it."""
 
     epoch: Count
     token: Text
     members: tuple[Member, ...]
     primary: Text = ""
-    """Its disk has all that this configuration has committed (R3). Empty: an older version has written the record."""
+    """The primary, whose disk has every committed entry (R3). Empty in records from older releases."""
 
     @property
     def quorum(self) -> int:
-        """W: how many members made a write durable at QUORUM."""
+        """W, the size of a majority."""
         return len(self.members) // 2 + 1
 
     def is_sealed_by(self, promised: Collection[Member]) -> bool:
-        """Whether it can commit nothing more, once these have promised a later epoch: n−W+1 members have."""
+        """Return whether n−W+1 members have promised a later epoch, so that nothing more can be committed."""
         return sum(member in promised for member in self.members) > len(self.members) - self.quorum
 
 
@@ -95,47 +93,47 @@ class Group:
     id: Id
     epoch: Annotated[int, Meta(gt=0)]
     token: Text
-    """Random per attempt: tells two attempts apart that a coordinator never learned the outcome of."""
+    """The random epoch token. It distinguishes attempts whose outcome the coordinator never learned."""
     members: Annotated[tuple[Member, ...], Meta(min_length=1)]
     primary: Id
     state: GroupState
     last_active: Configuration | None = None
     attempts: tuple[Promise, ...] = ()
-    """(epoch, token) tried since last_active, unfinished."""
+    """Unfinished attempts since `last_active`."""
     learners: tuple[Member, ...] = ()
     move: tuple[str, str] | None = None
-    """(from, to): a replica is to move from one node to another."""
+    """(from node, to node) of a pending replica move."""
     created: Count = 0
-    """Its first epoch. A copy that has promised less is of a deleted group that had the same id."""
+    """The first epoch. A replica with a lower promise belongs to a deleted group with the same id."""
     factor: Factor = 3
-    """How many members it should have: the replication factor of the keyspaces in it."""
+    """Target number of members: the replication factor of the group's keyspaces."""
     reconcile: Literal["", "map", "log"] = ""
-    """Map and log may disagree about its ranges, and this one is right: the map after a forced recovery, the log after
+    """The side that wins if map and log disagree about the ranges: the map after a forced recovery, the log after
     the map was restored (R10)."""
     recovered: Count = 0
-    """The epoch for which an operator has had one copy opened, as no other could be. 0: never."""
+    """Epoch of the last forced recovery; 0 if there was none."""
     carries: tuple[Id, Id] | None = None
-    """(from, to): it is there only to take shards from one group to another one that has other members."""
+    """(from group, to group) if this group exists only to carry shards between groups with different members."""
 
     def member(self, node: str) -> Member | None:
         return next((m for m in self.members if m.node == node), None)
 
     @property
     def served_epoch(self) -> int:
-        """The last one that was ACTIVE; 0 when there was none."""
+        """The last epoch that was ACTIVE; 0 if there was none."""
         if self.state is GroupState.ACTIVE:
             return self.epoch
         return self.last_active.epoch if self.last_active else 0
 
     @property
     def begun(self) -> int:
-        """The epoch that a copy has promised at least. Others are of a deleted group that had the same id, or from
-        before a forced recovery: there the log may have other entries in the place of theirs."""
+        """The lowest promise of a valid replica. A replica with a lower promise belongs to a deleted group with the
+        same id, or predates a forced recovery and may have a diverged log."""
         return max(self.created, self.recovered if self.served_epoch >= self.recovered else 0)
 
     @property
     def quorum(self) -> int:
-        """W: how many members make a write durable at QUORUM."""
+        """W, the size of a majority."""
         return len(self.members) // 2 + 1
 
 
@@ -149,20 +147,20 @@ class Shard:
     group: Id
     state: ShardState = ShardState.OK
     since: Count = 0
-    """The version of the map that has given it a state other than OK."""
+    """The map version in which the shard left the state OK."""
     taker: Text = ""
-    """While it is MOVING: the group that gets it."""
+    """The receiving group, while the shard is MOVING."""
     number: Count = 0
-    """Of that hand-over. Shards that move together share it."""
+    """Number of the current hand-over. Shards that move together share it."""
     to: Text = ""
-    """The group in which it is wanted. The way there may take two hand-overs."""
+    """The target group. Reaching it may take two hand-overs."""
     is_auto: bool = False
-    """An automatic split has made its lower bound, so an automatic merge may remove that."""
+    """Whether an automatic split created the lower bound, so that an automatic merge may remove it."""
 
 
 @dataclass(frozen=True, slots=True)
-class Was:
-    """A deleted range. Its group remembers the requests for it, so it is created again only there (H8)."""
+class DeletedRange:
+    """A deleted range. Its group still stores the results of its requests, so it is recreated only there (H8)."""
 
     keyspace: Id
     number: KeyspaceNumber
@@ -190,7 +188,7 @@ class Node:
     zone: Text | None = None
     weight: Weight = 1
     clock_ahead_ms: Difference = 0
-    """How far its clock was ahead of what most show when that was found to be too much; negative: behind."""
+    """Offset from the majority's clocks, recorded when it exceeds the limit. Negative for a slow clock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,9 +197,9 @@ class Keyspace:
     replication_factor: Factor = 3
     consistency: Annotated[str, Meta(pattern=r"^(one|quorum|all)\Z")] = "quorum"
     number: KeyspaceNumber = 1
-    """Tells its tokens from those of other keyspaces. 1 is that of `default`."""
+    """Determines the prefix of the keyspace's tokens. `default` has number 1."""
     is_deleted: bool = False
-    """It leaves the map with the last of its shards."""
+    """Whether the keyspace leaves the map together with its last shard."""
 
     @property
     def prefix(self) -> bytes:
@@ -219,36 +217,36 @@ class Keyspace:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What holds for the whole cluster and can be changed while it runs."""
+    """Cluster-wide settings that `bus-kv config set` changes at run time. `Knobs` describes those that it shares."""
 
     heartbeat_interval_s: Annotated[float, Meta(gt=0, le=10**6)]
     heartbeat_misses_max: Annotated[int, Meta(gt=0, le=10**6)]
-    """A node is down after this many intervals without a heartbeat."""
     heartbeat_good_min: Annotated[int, Meta(gt=0, le=10**6)]
-    """A node that was down is preferred as a primary again after this many heartbeats in a row."""
     auto_failover: bool = True
-    """False: another node becomes primary only when an operator says so."""
+    """Whether a failed primary is replaced without an operator's command."""
     auto_balance: bool = True
-    """False: shards, replicas and primaries move only when an operator says so."""
     split_mb: Annotated[int, Meta(ge=0, le=10**9)] = 256
-    """A shard with more megabytes of keys and values is split in the middle; 0: only when an operator says so."""
+    """Size of keys and values above which a shard is split in the middle; 0 disables this."""
     split_load: Annotated[int, Meta(ge=0, le=10**9)] = 5000
-    """A shard that answers more operations per second for some time is split; 0: only when an operator says so."""
+    """Sustained operations per second above which a shard is split; 0 disables this."""
     groups: Annotated[int, Meta(ge=0, le=GROUPS_MAX)] = 0
-    """Shards are spread over so many groups of each replication factor; 0: as many as the nodes need."""
+
+
+def _grouped(pairs: Iterable[tuple[T, Shard]]) -> dict[T, list[Shard]]:
+    grouped: dict[T, list[Shard]] = {}
+    for key, shard in pairs:
+        grouped.setdefault(key, []).append(shard)
+    return grouped
 
 
 class _Shards(dict[str, Shard]):
-    """Shards by id, and indexes over them. Maps with the same shards share it, so a takeover builds no index again."""
+    """Shards by id, with lazy indexes. Maps with the same shards share one instance, so a takeover rebuilds none."""
 
     @cached_property
     def ordered(self) -> dict[str, tuple[list[bytes], list[Shard]]]:
-        ordered: dict[str, tuple[list[bytes], list[Shard]]] = {}
-        for shard in sorted(self.values(), key=lambda s: (s.keyspace, s.start)):
-            starts, shards = ordered.setdefault(shard.keyspace, ([], []))
-            starts.append(shard.start)
-            shards.append(shard)
-        return ordered
+        shards = sorted(self.values(), key=lambda s: (s.keyspace, s.start))
+        by_keyspace = _grouped((s.keyspace, s) for s in shards)
+        return {name: ([s.start for s in own], own) for name, own in by_keyspace.items()}
 
     @cached_property
     def stretches(self) -> dict[str, tuple[list[bytes], list[Stretch]]]:
@@ -265,11 +263,7 @@ class _Shards(dict[str, Shard]):
 
     @cached_property
     def by_group(self) -> dict[str, list[Shard]]:
-        by_group: dict[str, list[Shard]] = {}
-        for _, shards in self.ordered.values():
-            for shard in shards:
-                by_group.setdefault(shard.group, []).append(shard)
-        return by_group
+        return _grouped((s.group, s) for _, shards in self.ordered.values() for s in shards)
 
     @cached_property
     def changing(self) -> list[Shard]:
@@ -277,19 +271,12 @@ class _Shards(dict[str, Shard]):
 
     @cached_property
     def moving(self) -> dict[str, list[Shard]]:
-        moving: dict[str, list[Shard]] = {}
-        for shard in self.changing:
-            for group in (shard.group, shard.taker) if shard.taker else ():
-                moving.setdefault(group, []).append(shard)
-        return moving
+        return _grouped((id, s) for s in self.changing if s.taker for id in (s.group, s.taker))
 
     @cached_property
-    def ways(self) -> dict[tuple[str, str], list[Shard]]:
-        ways: dict[tuple[str, str], list[Shard]] = {}
-        for shard in self.values():
-            if shard.to:
-                ways.setdefault((shard.group, shard.to), []).append(shard)
-        return dict(sorted(ways.items()))
+    def routes(self) -> dict[tuple[str, str], list[Shard]]:
+        routes = _grouped(((s.group, s.to), s) for s in self.values() if s.to)
+        return dict(sorted(routes.items()))
 
     @cached_property
     def document(self) -> dict[str, Any]:
@@ -301,7 +288,7 @@ class ShardMap:
     map_version: Count = 0
     last_epoch: Count = 0
     writer: str = ""
-    """Random per change: a coordinator finds here whether an unanswered compare-and-set was its own."""
+    """A random id per change, by which a coordinator recognizes its compare-and-set after a lost reply."""
     keyspaces: dict[str, Keyspace] = field(default_factory=dict)
     groups: dict[str, Group] = field(default_factory=dict)
     shards: dict[str, Shard] = field(default_factory=dict)
@@ -309,10 +296,10 @@ class ShardMap:
     settings: Settings | None = None
     """None before the first layout."""
     lost_epochs: tuple[Count, Count] = (0, 0)
-    """(after, up to): epochs that a map may have given which its store has lost (R10)."""
+    """The epochs (after, up to] that a map lost by the store may have assigned (R10)."""
     merged: dict[Id, Id] = field(default_factory=dict)
-    """Shard -> the one that has its keys since a merge: receipts name shards."""
-    was: tuple[Was, ...] = ()
+    """Merged shard -> the shard that now owns its keys. Receipts may still name the former."""
+    was: tuple[DeletedRange, ...] = ()
 
     def __post_init__(self) -> None:
         if type(self.shards) is not _Shards:
@@ -331,20 +318,20 @@ class ShardMap:
 
     @property
     def moving(self) -> dict[str, list[Shard]]:
-        """Giver, and taker -> the shards of its hand-over."""
+        """Giver or taker -> the shards of its hand-over."""
         return self._index.moving
 
     @property
-    def ways(self) -> dict[tuple[str, str], list[Shard]]:
-        """(group, to) -> the shards that are wanted there."""
-        return self._index.ways
+    def routes(self) -> dict[tuple[str, str], list[Shard]]:
+        """(current group, target group) -> the shards on that route."""
+        return self._index.routes
 
     def ordered(self, keyspace: str) -> list[Shard]:
-        """The keyspace's shards in order of their ranges."""
+        """Return the keyspace's shards in range order."""
         return self._index.ordered.get(keyspace, ([], []))[1]
 
     def shard_of(self, keyspace: str, key: bytes) -> Shard | None:
-        """The shard that owns a key; None when it lies outside every shard, or there is no such keyspace."""
+        """Return the shard that owns a key, or None if there is no such shard or keyspace."""
         known = self.keyspaces.get(keyspace)
         return self.shard_at(keyspace, position_of(known.policy, key)) if known else None
 
@@ -352,7 +339,7 @@ class ShardMap:
         return _owner(self._index.ordered.get(keyspace), position)
 
     def shard_ids(self, keyspace: str, keys: Sequence[bytes]) -> list[str]:
-        """The id of each key's shard, for keys that all have one."""
+        """Return the id of each key's shard. Every key must have a shard."""
         starts, shards = self._index.ordered.get(keyspace, ([], []))
         if len(shards) < 2:
             return [shards[0].id if shards else ""] * len(keys)
@@ -361,17 +348,16 @@ class ShardMap:
         return [shards[bisect_right(starts, key) - 1].id for key in keys]
 
     def stretches(self, keyspace: str) -> list[Stretch]:
-        """In order of their ranges."""
+        """Return the keyspace's stretches in range order."""
         return self._index.stretches.get(keyspace, ([], []))[1]
 
     def stretch_of(self, keyspace: str, key: bytes) -> Stretch | None:
-        """None where `shard_of` is None."""
         known = self.keyspaces.get(keyspace)
         index = self._index.stretches.get(keyspace)
         return _owner(index, position_of(known.policy, key)) if known else None
 
     def tokens_of(self, shard: Shard) -> tuple[bytes, bytes]:
-        """Its range as the log of its group knows it."""
+        """Return the shard's range as tokens."""
         return token_range(self.keyspaces[shard.keyspace].prefix, shard.start, shard.end)
 
     def ranges_of(self, shards: Iterable[Shard]) -> Ranges:
@@ -380,23 +366,23 @@ class ShardMap:
     # ---- groups ----
 
     def group_of(self, shard: str) -> Group:
-        """Raises KeyError when there is no such shard."""
         return self.groups[self.shards[shard].group]
 
     def shards_of(self, group: str) -> list[Shard]:
-        """By keyspace and range."""
+        """Return the group's shards, sorted by keyspace and range."""
         return self._index.by_group.get(group, [])
 
     def handed(self, group: str) -> int:
-        """This map has the outcome of the group's hand-overs up to this number. A log with a later one has other keys
-        than the map says."""
+        """Return the number up to which this map reflects the group's hand-overs. A log with a later hand-over owns
+        different keys than the map says."""
         numbers = [s.number for s in self.changing if s.number and group in (s.group, s.taker)]
         return min(numbers) - 1 if numbers else self.last_epoch
 
     def has_deleted(self, group: str, epoch: int) -> bool:
-        """Whether a copy of a group that has promised this epoch is worth nothing, as the group is deleted.
+        """Return whether a replica that promised this epoch belongs to a deleted group.
 
-        An epoch that this map has given is of a group that it has, or had. So this also holds for every later map.
+        Every epoch that the map assigned belongs to a current or former group, so True also holds for all later
+        maps.
         """
         if group in self.groups:
             return epoch < self.groups[group].begun
@@ -404,22 +390,22 @@ class ShardMap:
         return epoch <= self.last_epoch and not after < epoch <= last
 
     def has_recovered_without(self, group: str, epoch: int) -> bool:
-        """Whether a copy that has promised this epoch is from before a forced recovery of the same group."""
+        """Return whether a replica that promised this epoch predates a forced recovery of the same group."""
         known = self.groups.get(group)
         return known is not None and known.created <= epoch < known.begun
 
     def nodes_of(self, group: Group) -> list[Node]:
-        """The nodes of its members."""
+        """Return the nodes of the group's members."""
         return [self.nodes[m.node] for m in group.members if m.node in self.nodes]
 
-    # ---- the whole ----
+    # ---- the whole map ----
 
     def changed(self, **changes: Any) -> ShardMap:
-        """The next version of the map, with these fields replaced."""
+        """Return the next version of the map, with these fields replaced."""
         return replace(self, map_version=self.map_version + 1, **changes)
 
     def public(self) -> dict[str, Any]:
-        """The map as clients see it, shards in start order."""
+        """Return the map as clients see it."""
         shards = [shard for _, own in self._index.ordered.values() for shard in own]
         return {
             "map_version": self.map_version,
@@ -431,7 +417,7 @@ class ShardMap:
         }
 
     def public_shards(self, shards: Iterable[Shard]) -> list[dict[str, Any]]:
-        """Each with epoch, state and roles of its group. One that is not OK is `frozen`, and `change` says why."""
+        """Return the shards with their groups' roles. A shard that is not OK is `frozen`, and `change` says why."""
         roles = {id: _roles(group) for id, group in self.groups.items()}
         return [
             {
@@ -455,10 +441,7 @@ def _owner(index: tuple[list[bytes], list[Owner]] | None, position: bytes) -> Ow
 
 
 def from_public(fields: dict[str, Any]) -> ShardMap:
-    """The reply to `map` (CBOR) as far as a client needs it: without what only nodes and coordinators need.
-
-    Raises KeyError, TypeError or ValueError when it is none.
-    """
+    """Build a client's map from the CBOR reply to `map`. Raises KeyError, TypeError or ValueError."""
     groups = {
         g["id"]: Group(
             g["id"], g["epoch"], "", tuple(Member(node, "") for node in g["members"]), g["primary"],
@@ -481,7 +464,7 @@ def shard_from_public(fields: dict[str, Any]) -> Shard:
 
 
 def _checked(map: ShardMap) -> ShardMap:
-    """Raises ValueError when its records contradict each other."""
+    """Return the map. Raises ValueError if its records contradict each other."""
     for id, group in map.groups.items():
         if group.id != id or not group.member(group.primary):
             raise ValueError(f"group {id!r} does not fit into the map")
@@ -493,7 +476,7 @@ def _checked(map: ShardMap) -> ShardMap:
 
 
 def settings_of(map: ShardMap, knobs: Knobs) -> Settings:
-    """The map's, or those with which a fresh cluster begins."""
+    """Return the map's settings, or the initial settings of a new cluster."""
     return map.settings or Settings(
         knobs.heartbeat_interval_s, knobs.heartbeat_misses_max, knobs.heartbeat_good_min,
         auto_balance=bool(knobs.auto_balance), groups=knobs.groups,
@@ -531,7 +514,7 @@ def _roles(group: Group) -> dict[str, Any]:
 
 
 def changed_records(old: Mapping[str, T], new: Mapping[str, T]) -> dict[str, T]:
-    """Those of `new` that `old` has not the same."""
+    """Return the records of `new` that are missing or different in `old`."""
     if old is new:
         return {}
     return {id: r for id, r in new.items() if old.get(id) is not r and old.get(id) != r}
@@ -542,11 +525,9 @@ def _removed(old: Mapping[str, T], new: Mapping[str, T]) -> list[str]:
 
 
 def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
-    """What `event.map` carries: the changed records, and the version they follow. `writers` tell that one from another
-    map of the same version, which there may be after the store has lost some (R10).
+    """Return the body of `event.map`: the changed records, with the public fields and those that nodes need.
 
-    Records have the fields of the public map, and what nodes need beside them. A takeover changes one group and no
-    shard.
+    `writers` distinguishes maps with the same version, which can exist after the store has lost changes (R10).
     """
     shards = new.public_shards(changed_records(old.shards, new.shards).values())
     for shard in shards:
@@ -577,8 +558,7 @@ def _delta_group(group: Group) -> dict[str, Any]:
 
 
 def apply_delta(old: ShardMap, change: dict[str, Any]) -> ShardMap | None:
-    """The map after a change (`decode_change`); None when earlier changes are missing, or when it does not fit. An old
-    change has no effect."""
+    """Apply a decoded delta, or ignore a stale one. Return None if it does not follow `old` or is inconsistent."""
     if change["map_version"] <= old.map_version:
         return old
     before, writer = change["writers"]
@@ -611,12 +591,12 @@ def _updated(old: dict[str, T], changed: dict[str, T], removed: list[str]) -> di
 
 
 def to_document(map: ShardMap) -> dict[str, Any]:
-    """The document of the store, JSON-ready."""
+    """Return the JSON document for the store."""
     return {**document_change(map, map), "shards": {**map._index.document}}
 
 
 def document_change(old: ShardMap, new: ShardMap) -> dict[str, Any]:
-    """The document of `new` with those shards only that `old` has not the same; None in place of one that is gone."""
+    """Return the document of `new` with only the shards that differ from `old`. A removed shard is None."""
     changed = changed_records(old.shards, new.shards)
     gone = dict.fromkeys(_removed(old.shards, new.shards))
     return {
@@ -630,16 +610,12 @@ def document_change(old: ShardMap, new: ShardMap) -> dict[str, Any]:
         "settings": new.settings and asdict(new.settings),
         "lost_epochs": new.lost_epochs,
         "merged": new.merged,
-        "was": [*map(_was_to_document, new.was)],
+        "was": [{**asdict(r), "start": _text(r.start), "end": _text(r.end)} for r in new.was],
     }
 
 
 def from_document(document: dict[str, Any]) -> ShardMap:
-    """Read the store's document.
-
-    Any client of the bus may have written it. Raises KeyError, TypeError, ValueError or AttributeError when it is
-    invalid.
-    """
+    """Parse the store's document, which is untrusted. Raises KeyError, TypeError, ValueError or AttributeError."""
     groups = {id: group_from_document(group) for id, group in document["groups"].items()}
     shards = {id: {**_with_bounds(s), "id": id} for id, s in document["shards"].items()}
     was = [*map(_with_bounds, document["was"])]
@@ -648,9 +624,9 @@ def from_document(document: dict[str, Any]) -> ShardMap:
 
 
 def stored_map(document: dict[str, Any] | None, known: ShardMap | None = None) -> ShardMap:
-    """The map of the store. Nothing there, or what is no map, is one that has forgotten everything (R10).
+    """Return the stored map, or an empty map if the document is missing or invalid (R10).
 
-    Shards, which may be thousands, are not read again if they are those of `known`.
+    There may be thousands of shards, so those of `known` are reused if they are unchanged.
     """
     try:
         if known and document and document["shards"] == known._index.document:
@@ -671,7 +647,7 @@ def group_from_document(document: dict[str, Any]) -> Group:
 
 
 def _rare(shard: Shard) -> dict[str, Any]:
-    """Those of its fields that most shards lack."""
+    """Return the optional fields that are set."""
     names = ("since", "taker", "number", "to", "is_auto")
     return {name: value for name in names if (value := getattr(shard, name))}
 
@@ -684,23 +660,19 @@ def _shard_to_document(shard: Shard) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _was_to_document(was: Was) -> dict[str, Any]:
-    return {**asdict(was), "start": _text(was.start), "end": _text(was.end)}
-
-
 def _with_bounds(document: dict[str, Any]) -> dict[str, Any]:
     return {**document, "start": _bytes(document["start"]), "end": _bytes(document["end"])}
 
 
 def _read(document: dict[str, Any], shape: type[T]) -> T:
-    """A document has all fields, also those with a default."""
+    """Convert a document. Raises KeyError if any field is missing, even one with a default."""
     for known in fields(shape):  # type: ignore[arg-type]
         document[known.name]
     return shaped(document, shape)
 
 
 _BASE64 = "base64:"
-"""Marks a bound in the document that is not UTF-8, or that begins like this mark."""
+"""Prefix of an encoded bound. A bound is encoded if it is not UTF-8 or starts with this prefix."""
 
 
 def _text(bound: bytes | None) -> str | None:
@@ -714,7 +686,7 @@ def _text(bound: bytes | None) -> str | None:
 
 
 def _bytes(text: Any) -> Any:
-    """The bound that `_text` has written. Any other value stays as it is, for `_read` to refuse."""
+    """Invert `_text`. Other types pass through, so that `_read` refuses them."""
     if not isinstance(text, str):
         return text
     if text.startswith(_BASE64):

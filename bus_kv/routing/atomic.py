@@ -1,8 +1,8 @@
-"""Requests of several operations that all happen, or none does.
+"""Atomic requests whose keys are all in one group.
 
-If one group has all the keys, of whatever shards and keyspaces, it judges them as one batch. Transactions that begin
-together share that batch, a bundle. Else, and if its log does not take them at once, a node carries the request out:
-see nodes/DESIGN.md, "Transactions".
+The group evaluates such a request as one batch. Transactions that start in the same turn share a batch, called a
+bundle. A request that spans groups or exceeds one batch is coordinated by a node instead: see nodes/DESIGN.md,
+"Transactions".
 """
 
 from __future__ import annotations
@@ -20,11 +20,10 @@ from bus_kv.errors import (
     from_body,
 )
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.batch import ENVELOPE_BYTES, OPERATION_BYTES, Batch
 from bus_kv.protocol.requests import result_of
-from bus_kv.protocol.sizes import ENVELOPE_BYTES, OPERATION_BYTES
 from bus_kv.protocol.transactions import fingerprint, home_of, written
-from bus_kv.routing.part import Part
+from bus_kv.routing.pending import PendingBatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,123 +35,125 @@ if TYPE_CHECKING:
     Result: TypeAlias = dict[str, Any] | BusKVError
 
 FIRST_INDEX = 2
-"""Of the client's first operation in an atomic batch; the decision has those before it."""
+"""Index of the client's first operation in an atomic batch. Lower indexes are reserved for the decision."""
 
 
 @dataclass(slots=True)
-class Whole:
-    """Operations that are answered together. Each has the token (whole, its place)."""
+class Collector:
+    """Gathers the results of one request. The handle of each operation is (collector, position)."""
 
-    answer: Callable[[list[Any]], None]
+    on_done: Callable[[list[Any]], None]
     since_ns: int
     missing: int
-    is_left: bool = False
-    """Nobody waits for the answer any more."""
+    is_cancelled: bool = False
     results: list[Any] = field(init=False)
 
     def __post_init__(self) -> None:
         self.results = [None] * self.missing
 
-    def tokens(self) -> list[Any]:
-        return [(self, place) for place in range(self.missing)]
+    def handles(self) -> list[Any]:
+        return [(self, position) for position in range(self.missing)]
 
-    def take(self, place: int, outcome: Any) -> None:
-        self.results[place] = outcome.to_body() if isinstance(outcome, BusKVError) else outcome
+    def set_result(self, position: int, outcome: Any) -> None:
+        self.results[position] = outcome.to_body() if isinstance(outcome, BusKVError) else outcome
         self.missing -= 1
         if not self.missing:
-            self.answer(self.results)
+            self.on_done(self.results)
 
 
-def judge(
-    router: Router, request: DataRequest, id: RequestId, answer: Callable[[Result], None],
+def submit_atomic(
+    router: Router, request: DataRequest, id: RequestId, on_done: Callable[[Result], None],
     now_ns: int,
-) -> Whole | None:  # fmt: skip
-    """Have the group that has all the keys judge an atomic request; `answer` gets its results, or why it has not
-    happened. None: no group has all of them, or its log does not take them at once."""
+) -> Collector | None:  # fmt: skip
+    """Send an atomic request to the group that owns its keys. `on_done` receives the reply or the error.
+
+    Return None, and send nothing, if the request spans groups or exceeds one batch.
+    """
     batch, count, is_txn = request.batch, len(request.batch), request.verb == "txn"
-    known, keyspaces = router.map, request.keyspaces or [request.keyspace] * count
-    assert known is not None
-    stretches = {*map(known.stretch_of, keyspaces, batch.keys)}
+    shard_map, keyspaces = router.map, request.keyspaces or [request.keyspace] * count
+    assert shard_map is not None
+    stretches = {*map(shard_map.stretch_of, keyspaces, batch.keys)}
     group, *others = {stretch and stretch.group for stretch in stretches}
-    if group is None or others or request.keyspace not in known.keyspaces:
+    if group is None or others or request.keyspace not in shard_map.keyspaces:
         return None
-    heads, batch.keyspaces = 0, request.keyspaces
+    offset, batch.keyspaces = 0, request.keyspaces
     if batch.kinds.count(b.GET) < count:
-        # Its own judgement is the decision, wherever the keys lie when it is repeated.
-        keyspace, home = home_of(written(batch, keyspaces), known.keyspaces)
+        # Record the decision at the home key, where a retry finds it even if the keys have moved apart.
+        keyspace, home = home_of(written(batch, keyspaces), shard_map.keyspaces)
         decide = Batch(bytes([b.DECIDE]), [home], [fingerprint(request)])
         decide.keyspaces = request.keyspaces and [keyspace]
         batch = b.joined(decide, batch)
-        batch.indexes, heads = [0, *range(FIRST_INDEX, FIRST_INDEX + count)], 1
+        batch.indexes, offset = [0, *range(FIRST_INDEX, FIRST_INDEX + count)], 1
     size = batch.data_bytes + OPERATION_BYTES * len(batch) + sum(map(len, batch.keyspaces))
     if len(batch) > router.sizes.operations or size + ENVELOPE_BYTES > router.sizes.batch:
         return None
     batch.client, number = id
     batch.numbers, batch.indexes = [number] * len(batch), batch.indexes or [*range(count)]
-    batch.consistency = request.consistency or known.keyspaces[request.keyspace].consistency
+    batch.consistency = request.consistency or shard_map.keyspaces[request.keyspace].consistency
     batch.atomic = True
-    then = partial(_answer_judged, answer, heads, request.reads if is_txn else None)
+    on_results = partial(_on_results, on_done, offset, request.reads if is_txn else None)
     if b.may_share(batch.kinds) and all([stretch and stretch.is_ok for stretch in stretches]):
-        whole = Whole(then, now_ns, len(batch))
-        if router.submit_transaction(group, request.keyspace, batch, whole.tokens(), now_ns):
-            return whole
-    return execute(router, request.keyspace, batch, then, now_ns)
+        collector = Collector(on_results, now_ns, len(batch))
+        if router.submit_transaction(group, request.keyspace, batch, collector.handles(), now_ns):
+            return collector
+    return execute(router, request.keyspace, batch, on_results, now_ns)
 
 
 def execute(
-    router: Router, keyspace: str, batch: Batch, then: Callable[[list[Any]], None], now_ns: int,
+    router: Router, keyspace: str, batch: Batch, on_done: Callable[[list[Any]], None], now_ns: int,
     group: str = "",
-) -> Whole:  # fmt: skip
-    """Have a group execute an atomic batch that has an identity: this one, or the one that has its keys. `then` gets a
-    result for each operation."""
-    whole, deadlines_ns = Whole(then, now_ns, len(batch)), [now_ns + router.timeout_ns] * len(batch)
-    part = Part(keyspace, whole.tokens(), deadlines_ns, batch, only_group=group)
-    part.at_one = batch.consistency == "one" and part.is_read
-    part.is_one_request = True
-    router.submit(part, now_ns)
-    return whole
+) -> Collector:  # fmt: skip
+    """Send a numbered atomic batch to `group`, or to the owner of its keys. `on_done` gets one result per operation."""
+    collector = Collector(on_done, now_ns, len(batch))
+    deadlines_ns = [now_ns + router.timeout_ns] * len(batch)
+    pending = PendingBatch(keyspace, collector.handles(), deadlines_ns, batch, only_group=group)
+    pending.at_one = batch.consistency == "one" and pending.is_read
+    pending.is_one_request = True
+    router.submit(pending, now_ns)
+    return collector
 
 
-def _answer_judged(
-    answer: Callable[[Result], None], heads: int, reads: int | None, results: list[Any]
+def _on_results(
+    on_done: Callable[[Result], None], offset: int, reads: int | None, results: list[Any]
 ) -> None:
-    """`reads`: so many results of a transaction are about what it has read. None: it is a batch, which has a result for
-    each operation also if nothing was done."""
-    failure = failure_of(results, heads)
+    """Build the reply. `reads` is the size of a transaction's read set, or None for an atomic batch.
+
+    The reply to an atomic batch has one result per operation even if the batch was refused.
+    """
+    failure = failure_of(results, offset)
     if reads is None and not isinstance(failure, WrongShard):
-        return answer({"results": results[heads:]})
+        return on_done({"results": results[offset:]})
     if failure is not None:
         is_refused = isinstance(failure, PreconditionFailed)
-        return answer(Conflict(failure.message) if is_refused else failure)
-    return answer(committed(results[heads:], reads or 0))
+        return on_done(Conflict(failure.message) if is_refused else failure)
+    return on_done(committed(results[offset:], reads or 0))
 
 
 def committed(results: list[Any], reads: int) -> dict[str, Any]:
-    """The answer to a transaction."""
+    """Return the reply to a committed transaction, without the results of its read checks."""
     return {"committed": True, "results": results[reads:]}
 
 
-def failure_of(results: list[Any], heads: int) -> BusKVError | None:
-    """Why an atomic batch was not done; so many operations stand before those of its client."""
+def failure_of(results: list[Any], offset: int) -> BusKVError | None:
+    """Return why an atomic batch was refused, if it was. The client's operations start at `offset`."""
     if "code" not in results[0]:
         return None
     cause = results[0].get("cause")
-    place = 0 if cause is None else heads + cause
-    return from_body(results[place if place < len(results) else 0])
+    position = 0 if cause is None else offset + cause
+    return from_body(results[position if position < len(results) else 0])
 
 
-def told(part: Part, reply: BatchReply) -> list[Any]:
-    """The results of a part's operations as they stand on the wire."""
-    batch = part.batch
-    assert batch is not None
+def wire_results(pending: PendingBatch, reply: BatchReply) -> list[Any]:
+    """Return the result of each operation in wire format."""
+    batch = pending.batch
     results: list[Any] = [
-        result_of(batch, reply, i, shard, part.answered_by) for i, shard in enumerate(part.shards())
+        result_of(batch, reply, i, shard, pending.replied_by)
+        for i, shard in enumerate(pending.shards())
     ]
-    if part.is_one_request and b.UNANSWERED in reply.outcomes:
+    if pending.is_one_request and b.UNANSWERED in reply.outcomes:
         for i, outcome in enumerate(reply.outcomes):
-            results[i] = _too_much() if outcome == b.UNANSWERED else results[i]
+            if outcome == b.UNANSWERED:
+                results[i] = ValueTooLarge(
+                    "the values do not fit into one reply; ask for fewer keys"
+                )
     return results
-
-
-def _too_much() -> BusKVError:
-    return ValueTooLarge("the values do not fit into one reply; ask for fewer keys at once")

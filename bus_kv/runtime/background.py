@@ -1,4 +1,4 @@
-"""Async code for callers that block."""
+"""Background threads, and a bridge from blocking code to asyncio."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import wraps
 from inspect import iscoroutine, signature
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
 from bus_kv.errors import ClientClosed, OutcomeUnknown
-from bus_kv.runtime.threads import NamedThread
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -26,47 +26,57 @@ T = TypeVar("T")
 Result = TypeVar("Result")
 
 ITEMS_MAX = 64
-"""So many items of an asynchronous iterator change threads at once. Each may have as much as a message holds."""
-_CLOSED = "it is closed: open a new one"
-_FORKED = "it belongs to the process that this one was forked from: open a new one"
+"""Items of an async iterator that are passed between threads at once. Each may be as large as a message."""
+_CLOSED = "the client is closed: open a new one"
+_FORKED = "the client belongs to the process that this one was forked from: open a new one"
+
+
+class NamedThread(threading.Thread):
+    """A thread whose name also appears in /proc, where `top -H` and `bus-kv bench --profile` read it."""
+
+    def run(self) -> None:
+        comm = Path(f"/proc/self/task/{threading.get_native_id()}/comm")
+        with suppress(OSError):
+            comm.write_bytes(self.name.encode()[:15])  # Linux's length limit
+        super().run()
 
 
 class Background(Generic[T]):
-    """An async context manager that code which blocks enters and leaves, once.
+    """Runs an async context manager on an event loop in a dedicated thread. It can be entered once.
 
-    It lives on an event loop in a thread of its own. `run` and `submit` run coroutines there, for any thread. Ctrl-C
-    ends the wait at once; what was waited for is cancelled, but leaving goes on.
+    Any thread may call `run` and `submit`. Ctrl-C interrupts the caller's wait and cancels the awaited work, but
+    does not cancel a shutdown.
     """
 
     def __init__(self, context: AbstractAsyncContextManager[T]) -> None:
         self._context = context
-        self._entered, self._left = Future[T](), Future[None]()
+        self._entered, self._exited = Future[T](), Future[None]()
         self._lock = threading.Lock()
         self._pid = os.getpid()
-        self._is_over = False
+        self._is_closed = False
         self._thread = NamedThread(target=self._run, name="bus_kv", daemon=True)
         self._loop: asyncio.AbstractEventLoop
-        self._life: asyncio.Task[Any] | None = None
+        self._main_task: asyncio.Task[Any] | None = None
 
     def __enter__(self) -> T:
         self._thread.start()
         try:
             return self._entered.result()
         except BaseException:
-            self._end()
+            self._close()
             raise
 
     def __exit__(self, *_: object) -> None:
         if self._pid == os.getpid():
-            self._end()
-            self._left.result()
+            self._close()
+            self._exited.result()
 
     def submit(self, work: Coroutine[Any, Any, Result]) -> Future[Result]:
-        """Raises ClientClosed when it is closed, or of another process."""
-        is_forked = self._pid != os.getpid()  # it has no thread, and maybe a lock that nobody opens
+        """Schedule a coroutine. Raises ClientClosed after the exit, or in a forked process."""
+        is_forked = self._pid != os.getpid()  # a fork has no thread; its lock may be stuck
         if not is_forked:
             with self._lock:
-                if not self._is_over:
+                if not self._is_closed:
                     return asyncio.run_coroutine_threadsafe(work, self._loop)
         work.close()
         raise ClientClosed(_FORKED if is_forked else _CLOSED)
@@ -74,10 +84,9 @@ class Background(Generic[T]):
     def run(
         self, work: Coroutine[Any, Any, Result], calls: SimpleQueue[Call | None] | None = None
     ) -> Result:
-        """Return what the coroutine returns. Raises what it raises, and what `submit` does.
+        """Run a coroutine and return its result. Meanwhile, execute the functions that it puts into `calls`.
 
-        What the coroutine puts into `calls` is called meanwhile, in this thread. The loop's own thread runs the
-        callbacks of futures, and would wait for itself: RuntimeError.
+        Raises RuntimeError in a future's callback, where the loop's thread would wait for itself.
         """
         if threading.current_thread() is self._thread:
             work.close()
@@ -90,14 +99,12 @@ class Background(Generic[T]):
                     call()
             return future.result()
         except CancelledError:
-            raise OutcomeUnknown(
-                "it was closed before the call had ended", retriable=False
-            ) from None
+            raise OutcomeUnknown("the client was closed during the call", retriable=False) from None
         finally:
             future.cancel()
 
     def iterate(self, items: AsyncIterator[Result]) -> Iterator[Result]:
-        """The items, a few at a time. Raises what `run` does."""
+        """Yield the items of an async iterator, fetching several at a time."""
 
         async def take() -> list[Result]:
             taken = []
@@ -110,26 +117,26 @@ class Background(Generic[T]):
         while taken := self.run(take()):
             yield from taken
 
-    def _end(self) -> None:
-        """Take on no more work, and leave. Once: a second cancellation would cut that short."""
+    def _close(self) -> None:
+        """Refuse new work and start the shutdown. Cancel only once: a second cancellation would interrupt it."""
         with self._lock:
-            if self._life is not None and not self._is_over:
-                self._loop.call_soon_threadsafe(self._life.cancel)
-            self._is_over = True
+            if self._main_task is not None and not self._is_closed:
+                self._loop.call_soon_threadsafe(self._main_task.cancel)
+            self._is_closed = True
 
     def _run(self) -> None:
         try:
-            asyncio.run(self._live())
+            asyncio.run(self._main())
         except BaseException as error:
-            (self._left if self._entered.done() else self._entered).set_exception(error)
+            (self._exited if self._entered.done() else self._entered).set_exception(error)
         else:
-            self._left.set_result(None)
+            self._exited.set_result(None)
 
-    async def _live(self) -> None:
+    async def _main(self) -> None:
         with self._lock:
-            if self._is_over:
+            if self._is_closed:
                 return
-            self._loop, self._life = asyncio.get_running_loop(), asyncio.current_task()
+            self._loop, self._main_task = asyncio.get_running_loop(), asyncio.current_task()
         try:
             async with self._context as value:
                 self._entered.set_result(value)
@@ -137,11 +144,11 @@ class Background(Generic[T]):
                     await self._loop.create_future()
         finally:
             with self._lock:
-                self._is_over = True
+                self._is_closed = True
 
 
 class Blocking(Generic[T]):
-    """An object of a `Background` for code that blocks. Its class has the methods that `blocking` makes."""
+    """Base class of blocking proxies. Subclasses define their methods with `blocking`."""
 
     def __init__(self, target: T, background: Background[Any]) -> None:
         self._target, self._background = target, background
@@ -164,14 +171,13 @@ def blocking(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
 
 
 def blocking(method: Callable[..., Any]) -> Callable[..., Any]:
-    """The method of an asyncio class as one that blocks, with its arguments, types and help. `_call` of the class that
-    gets it calls the method, and waits."""
+    """Return a blocking version of a method, with the same signature and docstring. It delegates to `self._call`."""
 
     @wraps(method)
     def call(self: Any, *arguments: Any, **options: Any) -> Any:
         return self._call(method, *arguments, **options)
 
-    told = signature(method)
-    returns = str(told.return_annotation).removeprefix("Async")  # an Iterator
-    call.__signature__ = told.replace(return_annotation=returns)  # type: ignore[attr-defined]
+    original = signature(method)
+    returns = str(original.return_annotation).removeprefix("Async")  # an Iterator
+    call.__signature__ = original.replace(return_annotation=returns)  # type: ignore[attr-defined]
     return call

@@ -1,7 +1,7 @@
-"""The one clock: nanoseconds since the Unix epoch that never go back within a process.
+"""The clock of a process: nanoseconds since the Unix epoch that never go back.
 
-Deadlines count on it, so it does not follow when the system's clock is set. What that says is another number: nodes
-tell it in heartbeats, and a coordinator finds out which clocks are right (coordinator/machine/clocks.py).
+Deadlines use it, so it ignores changes of the system clock. Nodes report the system clock separately in heartbeats,
+and the coordinator determines which clocks are right.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 import time
 
 _UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Linux's CLOCK_MONOTONIC stands still while the machine is suspended; elsewhere it does not."""
+"""On Linux, CLOCK_MONOTONIC stops while the machine is suspended."""
 
 
 def uptime_ns() -> int:
-    """Nanoseconds since some moment, the time included for which the machine was suspended."""
+    """Return monotonic nanoseconds that include the time of suspension."""
     return time.clock_gettime_ns(_UPTIME)
 
 
@@ -28,5 +28,5 @@ class Clock:
 
 
 def system_ms() -> int:
-    """Milliseconds since the Unix epoch as the system has them now; it may be set to anything at any time."""
+    """Return the system clock in milliseconds since the Unix epoch. It may jump at any time."""
     return time.time_ns() // 1_000_000

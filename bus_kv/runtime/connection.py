@@ -1,38 +1,38 @@
-"""How a process reaches NATS: addresses, credentials and TLS from flags, environment and file.
+"""Connection options for NATS: addresses, credentials and TLS.
 
-One option has one name everywhere: `tls_ca` in the file is `BUS_KV_TLS_CA` in the environment and
-`--tls-ca` on the command line. Flags win over the environment, the environment over the file, the
-file over the defaults. Credentials are one choice of three (`creds`, `nkey`, `user` with
-`password`): the highest place that names any of them decides which, and what lower places say of
-the others is ignored, so `--user` works in a shell that exports `BUS_KV_CREDS`.
+An option has the same name in each source: `--tls-ca` as a flag, `BUS_KV_TLS_CA` in the environment, `tls_ca` in the
+file. That is also the order of precedence. The first source that names a credential (`creds`, `nkey`, or `user` and
+`password`) selects the method, so `--user` works in a shell that exports `BUS_KV_CREDS`.
 """
 
 import base64
 import re
 import ssl
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn, Self
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import urlsplit
 
-OPTIONS = (
-    "nats",
-    "root",
-    "creds",
-    "nkey",
-    "user",
-    "password",
-    "tls_ca",
-    "tls_cert",
-    "tls_key",
-    "tls_hostname",
-    "js_domain",
-    "inbox_prefix",
-)
+OPTIONS = {
+    "nats": "NATS servers, comma-separated URLs (default nats://127.0.0.1:4222)",
+    "root": "first token(s) of every subject (default bkv)",
+    "creds": "credentials file (JWT and seed)",
+    "nkey": "file with an nkey seed",
+    "user": "user name",
+    "password": "password; prefer the variable BUS_KV_PASSWORD",
+    "tls_ca": "certificate authority to trust (PEM)",
+    "tls_cert": "client certificate (PEM)",
+    "tls_key": "key of the client certificate (PEM)",
+    "tls_hostname": "name expected in the server's certificate (default: its address)",
+    "js_domain": "JetStream domain of the map's bucket",
+    "inbox_prefix": "prefix of reply subjects (default _INBOX)",
+}
+"""The connection options and their help texts."""
 SERVER_OPTIONS = ("metrics_port",)
-"""What only server processes take, from the same places."""
+"""Additional options of server processes, read from the same sources."""
 _PATHS = ("creds", "nkey", "tls_ca", "tls_cert", "tls_key")
 _METHODS = (frozenset({"creds"}), frozenset({"nkey"}), frozenset({"user", "password"}))
 _CREDENTIALS = frozenset().union(*_METHODS)
@@ -45,18 +45,16 @@ _USER_SEED = re.compile(r"\bSU[A-Z2-7]{56}\b")
 
 
 class ConnectionConfigError(ValueError):
-    """The options cannot be used as given; the message is one line saying what to change."""
+    """Invalid options. The one-line message says what to change."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectOptions:
-    """Everything a process needs to reach NATS; immutable and checked when made.
+    """Validated options for connecting to NATS. Raises ConnectionConfigError. Only `nats_kwargs` opens files.
 
-    `servers` are full URLs (`nats://host:port` or `tls://host:port`; a missing scheme or port is
-    filled in). `root` may contain dots. `nkey` is a file with a user seed. `name` labels the
-    connection in the server's monitoring and is the one field no place but the program sets.
-
-    Raises ConnectionConfigError. Files are not opened before `nats_kwargs`.
+    `servers` are URLs (`nats://host:port` or `tls://host:port`); scheme and port are optional. `root` may contain
+    dots. `nkey` is a file with a user seed. `name` labels the connection in the server's monitoring; only code sets
+    it.
     """
 
     servers: tuple[str, ...] = (f"nats://127.0.0.1:{_PORT_DEFAULT}",)
@@ -74,7 +72,6 @@ class ConnectOptions:
     name: str | None = None
 
     def __post_init__(self) -> None:
-        # A frozen instance stores its normal form this one way.
         object.__setattr__(self, "servers", tuple(_server_url(text) for text in self.servers))
         if not self.servers:
             raise ConnectionConfigError("nats: the list of servers is empty: give at least one URL")
@@ -82,27 +79,37 @@ class ConnectOptions:
         _check_tokens("inbox_prefix", self.inbox_prefix)
         if f"{self.inbox_prefix}.".startswith(f"{self.root}."):
             raise ConnectionConfigError(
-                f"inbox_prefix: no answer goes to {self.inbox_prefix}, which is under the root "
+                f"inbox_prefix: replies cannot go to {self.inbox_prefix}, which is under the root "
                 f"{self.root}: choose another"
             )
         if self.js_domain is not None:
             _check_tokens("js_domain", self.js_domain)
-        self._check_credentials()
-        self._check_tls()
+        methods = [name for name in ("creds", "nkey", "user") if getattr(self, name) is not None]
+        if len(methods) > 1:
+            raise ConnectionConfigError(
+                f"{' and '.join(methods)} are given together: keep one of creds, nkey or user"
+            )
+        if self.password is not None and methods and methods != ["user"]:
+            raise ConnectionConfigError(
+                f"{methods[0]} and password are given together: a password goes with user"
+            )
+        for pair in (("user", "password"), ("tls_cert", "tls_key")):
+            for present, missing in (pair, pair[::-1]):
+                if getattr(self, present) is not None and getattr(self, missing) is None:
+                    raise ConnectionConfigError(f"{present} is given without {missing}: give both")
 
     @classmethod
     def load(
         cls, *, config: Path | None, env: Mapping[str, str], flags: Mapping[str, object]
     ) -> Self:
-        """The options in effect, merged from flags, `BUS_KV_*` environment, file and defaults.
+        """Merge flags, `BUS_KV_*` variables, the file and the defaults. Raises ConnectionConfigError.
 
-        `config` is the TOML file (`BUS_KV_CONFIG` if None). `flags` are keyed by option name; None
-        means not given. `nats` is a comma-separated text or a list. An empty variable counts as
-        not set. Relative paths in the file start at the file's folder.
-
-        Raises ConnectionConfigError.
+        `config` is the TOML file (default: `BUS_KV_CONFIG`); paths in it are relative to its folder. A flag that is
+        None and an empty variable count as unset. `nats` is a list or comma-separated text.
         """
-        given = _merge(_given_flags(flags), _given_env(env, OPTIONS), _given_file(config, env))
+        given = {name: value for name, value in flags.items() if value is not None}
+        _check_known(given, "flags", OPTIONS)
+        given = _merge(given, _given_env(env, OPTIONS), _given_file(config, env))
         values: dict[str, Any] = {
             name: _value(name, given[name]) for name in OPTIONS if name in given
         }
@@ -112,14 +119,14 @@ class ConnectOptions:
 
     @property
     def addresses(self) -> str:
-        """The servers as `host:port, host:port`, for messages: never with a password."""
-        return ", ".join(_address(url) for url in self.servers)
+        """The servers as `host:port, host:port`, without passwords, for use in messages."""
+        return ", ".join(urlsplit(url).netloc.rpartition("@")[2] for url in self.servers)
 
     @property
-    def who(self) -> str:
-        """The user, for messages."""
+    def user_label(self) -> str:
+        """A description of the user for error messages."""
         url = urlsplit(self.servers[0])
-        name = self.user or (url.username if url.password else None)  # alone it is a token
+        name = self.user or (url.username if url.password else None)  # a lone name is a secret
         file = self.creds or self.nkey
         return f"user {name}" if name else f"the user of {file}" if file else "this user"
 
@@ -130,10 +137,9 @@ class ConnectOptions:
         return any(named) or any(url.startswith("tls://") for url in self.servers)
 
     def nats_kwargs(self) -> dict[str, Any]:
-        """Keyword arguments for `nats.connect`: addresses and credentials.
+        """Return the keyword arguments for `nats.connect`. Raises ConnectionConfigError.
 
-        Opens every file named, so that a wrong one is reported here and not by a connection that
-        retries for ever. Raises ConnectionConfigError.
+        This opens every file, so that a bad one fails here and not in an endless reconnect loop.
         """
         kwargs: dict[str, Any] = {
             "servers": list(self.servers),
@@ -145,10 +151,16 @@ class ConnectOptions:
             kwargs["tls"] = self._ssl_context()
         if self.tls_hostname is not None:
             kwargs["tls_hostname"] = self.tls_hostname
-        return kwargs | self._credential_kwargs()
+        if self.creds is not None:
+            kwargs |= _creds_kwargs(self.creds)
+        elif self.nkey is not None:
+            kwargs["nkeys_seed_str"] = _read_seed("nkey", self.nkey)
+        elif self.user is not None:
+            kwargs |= {"user": self.user, "password": self.password}
+        return kwargs
 
     def argv(self) -> list[str]:
-        """Flags that, together with `env`, give a child process these very options."""
+        """Return the flags that, together with `env`, pass these options to a child process."""
         flags: list[str] = []
         for name, text in self._texts().items():
             if text and name not in self._secrets():
@@ -156,10 +168,9 @@ class ConnectOptions:
         return flags
 
     def env(self) -> dict[str, str]:
-        """Variables to set for a child process, besides `argv`: secrets, which `ps` must not show.
+        """Return the variables for a child process: the secrets, which `ps` must not show.
 
-        Every other option, and the file, is set to nothing, so that the child takes none from the
-        environment it inherits.
+        All other options are set to empty, so that the child inherits none.
         """
         texts, secrets = self._texts(), self._secrets()
         shown = {name: text if name in secrets else "" for name, text in texts.items()}
@@ -175,56 +186,39 @@ class ConnectOptions:
         in_url = any("@" in url for url in self.servers)
         return frozenset({"password", "nats"} if in_url else {"password"})
 
-    def _check_credentials(self) -> None:
-        named = [name for name in ("creds", "nkey", "user") if getattr(self, name) is not None]
-        if len(named) > 1:
-            raise ConnectionConfigError(
-                f"{' and '.join(named)} are given together: keep one of creds, nkey or user"
-            )
-        if self.password is not None and named and named != ["user"]:
-            raise ConnectionConfigError(
-                f"{named[0]} and password are given together: a password goes with user"
-            )
-        if (self.user is None) != (self.password is None):
-            missing, present = ("password", "user") if self.user else ("user", "password")
-            raise ConnectionConfigError(f"{present} is given without {missing}: give both")
-
-    def _check_tls(self) -> None:
-        if (self.tls_cert is None) != (self.tls_key is None):
-            missing, present = ("tls_key", "tls_cert") if self.tls_cert else ("tls_cert", "tls_key")
-            raise ConnectionConfigError(f"{present} is given without {missing}: give both")
-
-    def _credential_kwargs(self) -> dict[str, Any]:
-        if self.creds is not None:
-            return _creds_kwargs(self.creds)
-        if self.nkey is not None:
-            return {"nkeys_seed_str": _read_seed("nkey", self.nkey)}
-        if self.user is not None:
-            return {"user": self.user, "password": self.password}
-        return {}
-
     def _ssl_context(self) -> ssl.SSLContext:
-        context = _trusting(self.tls_ca)
-        if self.tls_cert is not None and self.tls_key is not None:
-            _load_cert(context, self.tls_cert, self.tls_key)
+        ca, cert, key = self.tls_ca, self.tls_cert, self.tls_key
+
+        def refuse_encrypted() -> NoReturn:
+            # Otherwise OpenSSL prompts for the passphrase on the terminal.
+            raise ConnectionConfigError(f"tls_key: {key} is encrypted: remove its passphrase")
+
+        for name, path in (("tls_ca", ca), ("tls_cert", cert), ("tls_key", key)):
+            if path is not None:
+                _read_text(name, path)  # OpenSSL's own error does not name the file
+        try:
+            context = ssl.create_default_context(cafile=ca)
+        except ssl.SSLError:
+            raise ConnectionConfigError(f"tls_ca: {ca} holds no certificate in PEM form") from None
+        try:
+            if cert is not None:
+                context.load_cert_chain(cert, key, password=refuse_encrypted)
+        except ssl.SSLError as cause:
+            raise ConnectionConfigError(
+                f"tls_cert: {cert} and tls_key: {key} are not a matching PEM pair: {cause.reason}"
+            ) from None
         return context
 
 
 def server_option(
     name: str, *, config: Path | None, env: Mapping[str, str], flag: object
 ) -> object:
-    """One of SERVER_OPTIONS, found as `ConnectOptions.load` finds its own; None when it is not given."""
+    """Return one of SERVER_OPTIONS, or None if it is unset. The precedence is that of `ConnectOptions.load`."""
     flags = {} if flag is None else {name: flag}
     return _merge(flags, _given_env(env, SERVER_OPTIONS), _given_file(config, env)).get(name)
 
 
-def _given_flags(flags: Mapping[str, object]) -> dict[str, object]:
-    given = {name: value for name, value in flags.items() if value is not None}
-    _check_known(given, "flags", OPTIONS)
-    return given
-
-
-def _given_env(env: Mapping[str, str], names: tuple[str, ...]) -> dict[str, object]:
+def _given_env(env: Mapping[str, str], names: Collection[str]) -> dict[str, object]:
     return {name: env[_variable(name)] for name in names if env.get(_variable(name))}
 
 
@@ -235,10 +229,8 @@ def _variable(option: str) -> str:
 def _given_file(config: Path | None, env: Mapping[str, str]) -> dict[str, object]:
     if config is None and env.get("BUS_KV_CONFIG"):
         config = Path(env["BUS_KV_CONFIG"]).expanduser()
-    return {} if config is None else _read_file(config)
-
-
-def _read_file(config: Path) -> dict[str, object]:
+    if config is None:
+        return {}
     try:
         document: dict[str, object] = tomllib.loads(_read_text("config", config))
     except tomllib.TOMLDecodeError as cause:
@@ -253,18 +245,20 @@ def _read_file(config: Path) -> dict[str, object]:
     return given
 
 
-def _check_known(given: Mapping[str, object], place: str, names: tuple[str, ...]) -> None:
+def _check_known(given: Mapping[str, object], source: str, names: Collection[str]) -> None:
     for name in given:
         if name not in names:
             known = ", ".join(names)
-            raise ConnectionConfigError(f"{place}: unknown option {name!r}; known are {known}")
+            raise ConnectionConfigError(
+                f"{source}: unknown option {name!r}; the options are {known}"
+            )
 
 
-def _merge(*places: dict[str, object]) -> dict[str, object]:
-    """The value of each option from the first place that gives one; highest place first."""
+def _merge(*sources: dict[str, object]) -> dict[str, object]:
+    """Take each option from the first source that sets it."""
     merged: dict[str, object] = {}
     accepted: frozenset[str] = frozenset()
-    for given in places:
+    for given in sources:
         named = (method for method in _METHODS if not method.isdisjoint(given))
         accepted = accepted or frozenset().union(*named)
         for name, value in given.items():
@@ -275,11 +269,14 @@ def _merge(*places: dict[str, object]) -> dict[str, object]:
 
 def _value(name: str, value: object) -> object:
     if name == "nats":
-        return _server_list(value)
+        urls = value.split(",") if isinstance(value, str) else value
+        if not isinstance(urls, list | tuple) or not all(isinstance(url, str) for url in urls):
+            raise ConnectionConfigError(f"nats: must be a URL or a list of URLs, not {value!r}")
+        return tuple(url.strip() for url in urls if url.strip())
     if name in _PATHS:
         return _path(name, value)
     if not isinstance(value, str) or not value:
-        raise ConnectionConfigError(f"{name}: must be a text that is not empty")
+        raise ConnectionConfigError(f"{name}: must be non-empty text")
     return value
 
 
@@ -289,39 +286,18 @@ def _path(name: str, value: object) -> Path:
     return Path(value).expanduser()
 
 
-def _server_list(value: object) -> tuple[str, ...]:
-    texts = value.split(",") if isinstance(value, str) else value
-    if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
-        raise ConnectionConfigError(f"nats: must be a URL or a list of URLs, not {value!r}")
-    return tuple(text.strip() for text in texts if text.strip())
-
-
 def _server_url(text: str) -> str:
-    parts = _split_url(text if "://" in text else "nats://" + text)
-    if parts is None or parts.scheme not in ("nats", "tls"):
-        # What stands before the @ may be a password.
-        shown = text.rpartition("@")[2]
-        raise ConnectionConfigError(
-            f"nats: {shown!r} is no server address: write nats://host:4222 or tls://host:4222"
-        )
-    netloc = parts.netloc if parts.port is not None else f"{parts.netloc}:{_PORT_DEFAULT}"
-    return f"{parts.scheme}://{netloc}"
-
-
-def _split_url(url: str) -> SplitResult | None:
-    """The URL's parts; None unless it is scheme, host and perhaps port and user, nothing else."""
-    try:
-        parts = urlsplit(url)
-        port_ok = parts.port is None or parts.port > 0
-    except ValueError:
-        return None
-    extra = parts.path.strip("/") or parts.query or parts.fragment
-    odd = re.search(r"[\s,]|:$", parts.netloc)
-    return parts if parts.hostname and port_ok and not odd and not extra else None
-
-
-def _address(url: str) -> str:
-    return urlsplit(url).netloc.rpartition("@")[2]
+    """Return the URL with its scheme and port filled in. It may name a user, but no path or query."""
+    with suppress(ValueError):
+        url = urlsplit(text if "://" in text else "nats://" + text)
+        extra = url.path.strip("/") or url.query or url.fragment
+        is_host = url.hostname and url.port != 0 and not re.search(r"[\s,]|:$", url.netloc)
+        if url.scheme in ("nats", "tls") and is_host and not extra:
+            return f"{url.scheme}://{url.netloc}" + ("" if url.port else f":{_PORT_DEFAULT}")
+    shown = text.rpartition("@")[2]  # omit a password
+    raise ConnectionConfigError(
+        f"nats: {shown!r} is not a server address: write nats://host:4222 or tls://host:4222"
+    )
 
 
 def _check_tokens(name: str, text: str) -> None:
@@ -358,17 +334,21 @@ def _read_jwt(path: Path) -> str:
 
 
 def _creds_kwargs(path: Path) -> dict[str, Any]:
-    """Callbacks that read the file at every connect, so that renewed credentials take effect.
+    """Return callbacks that reread the file on every connect, so that renewed credentials take effect.
 
-    nats-py's own reader never returns when the file holds no JWT, and its reconnect loop survives
-    only errors of its own and OSError, which a file caught half-written must therefore be.
+    nats-py's reader hangs on a file without a JWT. Its reconnect loop survives only NATS errors and OSError, so a
+    half-written file must raise OSError.
     """
 
     def jwt() -> bytes:
         return _retriable(lambda: _read_jwt(path)).encode()
 
     def signature(nonce: str) -> bytes:
-        return _sign(_retriable(lambda: _read_seed("creds", path)), nonce)
+        # Imported late because it loads a cryptography library.
+        import nkeys  # type: ignore[import-untyped, unused-ignore]
+
+        seed = _retriable(lambda: _read_seed("creds", path))
+        return base64.b64encode(nkeys.from_seed(bytearray(seed, "ascii")).sign(nonce.encode()))
 
     _read_jwt(path)
     _read_seed("creds", path)
@@ -380,34 +360,3 @@ def _retriable(read: Callable[[], str]) -> str:
         return read()
     except ConnectionConfigError as cause:
         raise OSError(str(cause)) from cause
-
-
-def _sign(seed: str, nonce: str) -> bytes:
-    # Imported late: only credentials need it, and it loads a cryptography library.
-    import nkeys  # type: ignore[import-untyped, unused-ignore]
-
-    return base64.b64encode(nkeys.from_seed(bytearray(seed, "ascii")).sign(nonce.encode()))
-
-
-def _trusting(ca: Path | None) -> ssl.SSLContext:
-    if ca is not None:
-        _read_text("tls_ca", ca)
-    try:
-        return ssl.create_default_context(cafile=ca)
-    except ssl.SSLError:
-        raise ConnectionConfigError(f"tls_ca: {ca} holds no certificate in PEM form") from None
-
-
-def _load_cert(context: ssl.SSLContext, cert: Path, key: Path) -> None:
-    def refuse_encrypted() -> NoReturn:
-        # Otherwise OpenSSL asks for the passphrase on the terminal.
-        raise ConnectionConfigError(f"tls_key: {key} is encrypted: give a key without passphrase")
-
-    _read_text("tls_cert", cert)
-    _read_text("tls_key", key)
-    try:
-        context.load_cert_chain(cert, key, password=refuse_encrypted)
-    except ssl.SSLError as cause:
-        raise ConnectionConfigError(
-            f"tls_cert: {cert} and tls_key: {key} are no matching PEM pair: {cause.reason}"
-        ) from None

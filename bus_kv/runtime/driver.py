@@ -1,7 +1,7 @@
-"""The driver: runs one machine on the real bus, clock, log and store.
+"""The driver runs one machine on the real bus, clock, log and store.
 
-One task runs the turns (`bus_kv.core.machine.turn`) and performs what each Ready asks for, in order. Everything that
-happens elsewhere (messages, durable appends, answers of the store) is offered as an event and wakes it.
+One task runs the turns and performs their effects in order. Messages and results from disk and store enter through
+`offer`, which wakes that task.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Protocol
 
-from bus_kv.core.inbox import REQUESTS, Inbox, turn
+from bus_kv.core.disk import DiscardedRead, LogRead, Trim
 from bus_kv.core.machine import (
-    DiscardedRead,
+    REQUESTS,
     Halt,
-    LogRead,
+    Inbox,
     Note,
     Publish,
     Received,
@@ -24,9 +24,9 @@ from bus_kv.core.machine import (
     Stored,
     StoreGet,
     Subscribe,
-    Trim,
     Warn,
-)  # fmt: skip
+    turn,
+)
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.runtime.nats_bus import BusError
@@ -34,7 +34,8 @@ from bus_kv.runtime.nats_bus import BusError
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from bus_kv.core.machine import Append, Event, Flush, Machine, Query
+    from bus_kv.core.disk import Append, Flush, Query
+    from bus_kv.core.machine import Event, Machine
     from bus_kv.runtime.clock import Clock
     from bus_kv.runtime.nats_bus import MapStore, NatsBus, Subscription
 
@@ -43,24 +44,24 @@ log = logging.getLogger("bus_kv")
 LATE_NS = 50 * MILLISECOND_NS
 LATE_PAUSE_S = 0.002
 REQUESTS_AT_ONCE = 200
-"""After reading so many, or refusing so many, everything else has its turn: probes, above all."""
+"""The driver yields after reading or refusing this many requests, so that probes are answered in time."""
 _NOTHING = Inbox(0, 0)
 
 
 class Log(Protocol):
     def append(self, append: Append) -> None:
-        """Make it durable; completion is offered as AppendCompleted, in order."""
+        """Make the rows durable. `AppendCompleted` events follow in order."""
 
     def read(self, read: LogRead | DiscardedRead) -> None:
-        """Read entries back; the answer is offered as Answered."""
+        """Read entries. The result is an `Answered` event."""
 
     def trim(self, trim: Trim) -> None:
-        """Forget entries when there is time."""
+        """Delete old entries in the background."""
 
 
 class State(Protocol):
     def submit(self, effect: Flush | Query) -> None:
-        """Never blocks; the answer is offered as Answered."""
+        """Queue an effect without blocking. The result is an `Answered` event."""
 
 
 class Driver:
@@ -78,10 +79,15 @@ class Driver:
         after_turn: Callable[[], None] = lambda: None,
         trace: Callable[[Span], None] = lambda _: None,
     ) -> None:  # fmt: skip
-        """`requests` is the connection on which requests come, if any do; `subjects` maps a channel to (name ->
-        subject, queue group) for Subscribe; `refuse` answers a request that finds the inbox full or has waited there
-        for too long, `express` one that cannot wait for a turn; `after_turn` is called when the effects of one have
-        left; `trace` takes the spans of traced requests."""
+        """Create a driver.
+
+        - `requests`: a second connection, for incoming requests.
+        - `subjects`: for `Subscribe`, channel -> (function from name to subject, queue group).
+        - `refuse`: replies to a request that finds the inbox full or has waited too long.
+        - `express`: replies to a message that must not wait for a turn, such as a probe.
+        - `after_turn`: called when a turn's effects are performed.
+        - `trace`: receives finished spans.
+        """
         self.machine = machine
         self.halt: Halt | None = None
         self._bus, self._clock, self._store, self._log = bus, clock, store, log
@@ -91,48 +97,47 @@ class Driver:
         self._refuse, self._express, self._after_turn = refuse, express, after_turn
         self._trace = trace
         self._inbox = Inbox(inbox_messages_max, inbox_wait_ms * MILLISECOND_NS)
-        self._read = 0
-        """Requests that have come."""
+        self._received = 0
+        """The number of requests received."""
         self._deadline_ns: int | None = None
-        """The machine's; None when it is to be asked again."""
+        """Cache of the machine's next deadline."""
         self._wake = asyncio.Event()
         self._turned = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = 0
-        """When it rings; it is left alone when the machine's deadline moves away, which most often it does."""
+        """When the timer fires. It is not reset if the deadline moves later, which is the common case."""
         self._has_appended = False
-        """In the last turn."""
+        """Whether the last turn appended to the log."""
         self._subscriptions: dict[tuple[str, str], Subscription] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
     def waiting(self) -> int:
-        """Events that wait for a turn."""
+        """The number of events in the inbox."""
         return len(self._inbox)
 
     # ---- events in ----
 
     def offer(self, event: Event) -> Publish | None:
-        """Hand an event to the next turn. A request that finds the inbox full, or that is answered at once, is not
-        taken: the answer to it is returned."""
+        """Queue an event for the next turn. If it is refused or answered at once, return the reply instead."""
         if self._express is not None and isinstance(event, Received):
-            answer = self._express(event)
-            if answer is not None:
-                return answer
+            reply = self._express(event)
+            if reply is not None:
+                return reply
         if self._inbox.add(event, self._clock.now_ns()):
             self._wake.set()
             return None
-        assert isinstance(event, Received), "the own answers are always taken"
+        assert isinstance(event, Received), "only messages from the bus are refused"
         return self._refuse(event) if self._refuse else None
 
     def wake(self) -> None:
-        """Run a turn soon: the machine was told something directly."""
+        """Schedule a turn, after a direct call to the machine."""
         self._wake.set()
 
     async def listen(
         self, channel: str, subject: str, queue: str = "", is_optional: bool = False
     ) -> Subscription:
-        """Feed a subject's messages to the machine as Received(channel, last token of the subject)."""
+        """Subscribe to a subject and feed its messages to the machine as `Received` events."""
 
         async def on_message(message: Any) -> None:
             subject, body, reply = message.subject, message.data, message.reply
@@ -142,8 +147,8 @@ class Driver:
             if refusal is not None:
                 await self._perform(refusal)
             if channel in REQUESTS:
-                self._read += 1
-                if self._read % REQUESTS_AT_ONCE == 0:
+                self._received += 1
+                if self._received % REQUESTS_AT_ONCE == 0:
                     await asyncio.sleep(0)
 
         return await self._bus_of(channel).subscribe(subject, on_message, queue, is_optional)
@@ -152,7 +157,7 @@ class Driver:
         return self._requests if channel in REQUESTS else self._bus
 
     def replace(self, machine: Machine) -> None:
-        """Go on with another machine when `run` is called next; what was offered to the former one is dropped."""
+        """Use another machine from the next `run` on. Queued events are dropped."""
         self.machine = machine
         self._inbox.clear()
         self._deadline_ns = None
@@ -164,13 +169,13 @@ class Driver:
         while self.halt is None:
             await self._wait()
             if self._inbox.requests:
-                await self._refuse_all(self._inbox.take_forgotten(self._clock.now_ns()))
+                await self._refuse_all(self._inbox.take_abandoned(self._clock.now_ns()))
             await self._turn(self._inbox)
             self._after_turn()
             if self._inbox.requests:
                 await self._refuse_all(self._inbox.take_late(self._clock.now_ns()))
             if self._inbox:
-                await self._breathe()
+                await self._yield_to_callers()
         return self.halt
 
     async def _refuse_all(self, requests: list[Received]) -> None:
@@ -181,10 +186,10 @@ class Driver:
             if count % REQUESTS_AT_ONCE == 0:
                 await asyncio.sleep(0)
 
-    async def _breathe(self) -> None:
-        """Between two turns of a full inbox, let answered callers continue, and send their next requests at once.
+    async def _yield_to_callers(self) -> None:
+        """Let callers that got a reply run between turns and send their next requests at once.
 
-        Otherwise requests that arrive together stay together, and client and node take turns at waiting.
+        Otherwise requests that arrive together stay together, and client and node take turns waiting.
         """
         await asyncio.sleep(0)
         await self._turn(_NOTHING)
@@ -199,11 +204,11 @@ class Driver:
             if isinstance(effect, Subscribe) and not effect.active:
                 self._take_subscription(effect.channel, effect.name, leaving)
             elif isinstance(effect, LogRead | DiscardedRead):
-                reads.append(effect)  # what it asks for may be in the append
+                reads.append(effect)  # after the append, which may have the entries
             else:
                 await self._perform(effect)
         if ready.effects:
-            self._bus.send()  # from here on the log's thread wants the interpreter, too
+            self._bus.send()  # before the log's thread competes for the GIL
         self._has_appended = ready.append is not None
         if ready.append is not None:
             self._disk.append(ready.append)
@@ -213,7 +218,7 @@ class Driver:
             for bus, subscriptions in leaving.items():
                 # Requests that have arrived are still answered.
                 self._spawn(bus.drain(*subscriptions))
-            await asyncio.sleep(0)  # they leave before a subject is subscribed to anew
+            await asyncio.sleep(0)  # unsubscribe before a later turn subscribes again
         self._turned.set()
 
     @property
@@ -222,24 +227,24 @@ class Driver:
         return self._log
 
     async def _wait(self) -> None:
-        """Until something was offered or the machine's deadline has come."""
-        if not (self._is_offered or self.machine.is_settled):
+        """Run deferred work if nothing else waits. Then wait for an event or for the machine's deadline."""
+        if self.machine.has_deferred and not self._has_work:
             if self._has_appended:
-                await asyncio.sleep(0)  # the log's thread goes first: it has an fsync to begin
-            if not self._is_offered and self.machine.settle(self._clock.now_ns()):
+                await asyncio.sleep(0)  # let the log's thread start its fsync first
+            if not self._has_work and self.machine.run_deferred(self._clock.now_ns()):
                 self._wake.set()
-        if not self._is_offered:
+        if not self._has_work:
             deadline_ns = self._next_ns()
             if deadline_ns < NEVER_NS:
-                self._ring_at(deadline_ns)
+                self._wake_at(deadline_ns)
             await self._wake.wait()
             if self._clock.now_ns() - deadline_ns > LATE_NS:
-                # This process was held up. Answers wait in its socket: read them before a node is declared silent.
+                # This process was paused. Read the replies in its socket before declaring a node silent.
                 await asyncio.sleep(LATE_PAUSE_S)
         self._wake.clear()
 
     @property
-    def _is_offered(self) -> bool:
+    def _has_work(self) -> bool:
         return self._wake.is_set() or bool(self._inbox)
 
     def _next_ns(self) -> int:
@@ -247,17 +252,17 @@ class Driver:
             self._deadline_ns = self.machine.next_deadline_ns()
         return self._deadline_ns
 
-    def _ring_at(self, deadline_ns: int) -> None:
-        """Wake the machine then, or sooner."""
+    def _wake_at(self, deadline_ns: int) -> None:
+        """Wake the driver at `deadline_ns` or earlier."""
         if self._timer is not None:
             if self._timer_ns <= deadline_ns:
                 return
             self._timer.cancel()
         delay_s = max((deadline_ns - self._clock.now_ns()) / 1e9, 0.0)
         self._timer_ns = deadline_ns
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._ring)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         self._wake.set()
 
@@ -269,11 +274,11 @@ class Driver:
                 await self._bus.ask(correlation, subject, body, headers)
             case StoreGet(correlation, key):
                 assert self._store is not None
-                self._spawn(self._ask(correlation, self._store.get(correlation, key)))
+                self._spawn(self._await_store(correlation, self._store.get(correlation, key)))
             case StoreCas(correlation, key, revision, document):
                 assert self._store is not None
-                question = self._store.cas(correlation, key, revision, document)
-                self._spawn(self._ask(correlation, question))
+                call = self._store.cas(correlation, key, revision, document)
+                self._spawn(self._await_store(correlation, call))
             case Subscribe():
                 await self._subscribe(effect)
             case Halt():
@@ -294,10 +299,10 @@ class Driver:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _ask(self, correlation: int, question: Coroutine[Any, Any, Event]) -> None:
-        """The machine waits for this answer: whatever goes wrong is one, too."""
+    async def _await_store(self, correlation: int, call: Coroutine[Any, Any, Event]) -> None:
+        """Offer the store's result. The machine waits for one, so an exception becomes a result too."""
         try:
-            self.offer(await question)
+            self.offer(await call)
         except Exception as error:
             self.offer(Stored(correlation, failure=repr(error)))
 
@@ -325,11 +330,11 @@ class Driver:
 
     @property
     def is_idle(self) -> bool:
-        """Nothing waits for a turn, and no question to the store is open."""
+        """Whether no event waits and no request to the store is in flight."""
         return not (self._wake.is_set() or self._inbox or self._tasks)
 
     async def drain(self, channels: tuple[str, ...], deadline_s: float) -> None:
-        """Stop taking new messages on these channels and let the turns finish what has come in."""
+        """Unsubscribe from these channels. Messages that have already arrived are still delivered."""
         leaving: dict[NatsBus, list[Subscription]] = {}
         for channel, name in [key for key in self._subscriptions if key[0] in channels]:
             self._take_subscription(channel, name, leaving)

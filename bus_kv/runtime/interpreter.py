@@ -1,7 +1,7 @@
-"""Which Python to run on: how it was built makes a difference of a quarter to a third in speed.
+"""Checks whether this Python is suitable. An unoptimized build is a quarter to a third slower.
 
-Imports nothing but the standard library, so that set-up can ask each Python it finds by running this file with it. The
-exit code tells whether it will do: 0 well, 3 slowly, anything else not.
+Set-up runs this file with each Python that it finds, so it imports only the standard library. The exit code is FIT
+or SLOW; any other code means unusable.
 """
 
 import importlib.util
@@ -11,11 +11,11 @@ import sysconfig
 FIT, SLOW, UNFIT = 0, 3, 4
 VERSION_MIN = (3, 11)
 SYSTEM_PREFIX = "/usr"
-"""The Pythons of a system are optimized, but not all of them report it."""
+"""System Pythons are optimized, although some do not report it."""
 
 
 def is_optimized() -> bool:
-    """Whether it was built with profile-guided optimizations. pyenv builds without them by default."""
+    """Return whether this Python was built with profile-guided optimization, which pyenv omits by default."""
     arguments = sysconfig.get_config_var("CONFIG_ARGS") or ""
     return "--enable-optimizations" in arguments or sys.base_prefix == SYSTEM_PREFIX
 

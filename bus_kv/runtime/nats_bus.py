@@ -1,8 +1,8 @@
-"""NATS: the only module that imports its client library, but for the bench's jetstream_kv.py.
+"""The connection to NATS. Only this module and the benchmark's plain_clients.py import nats-py.
 
-`NatsBus` is one connection: it publishes, subscribes with callbacks that never wait, and leads answers back by a
-correlation number in the reply subject. A connection that is lost comes back by itself, for ever; what is published
-meanwhile is dropped, not kept, because a message that arrives late is worth less than a retry that knows the time.
+`NatsBus` publishes, subscribes with non-blocking callbacks, and matches replies to requests by a correlation number
+in the reply subject. It reconnects indefinitely. Messages published while disconnected are dropped; their senders
+retry if they still need to.
 
 `MapStore` is the JetStream key-value bucket with the shard map and the coordinators' lease.
 """
@@ -30,7 +30,7 @@ from nats.js.errors import (
     ServiceUnavailableError,
 )  # fmt: skip
 
-from bus_kv.core.dropped import Dropped
+from bus_kv.core.counters import Dropped
 from bus_kv.core.machine import Responded, Stored
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import SECOND_NS
@@ -53,24 +53,24 @@ log = logging.getLogger("bus_kv.bus")
 
 RECONNECT_WAIT_S = 0.25
 PING_INTERVAL_S = 5
-STANDSTILL_NS = 30 * SECOND_NS
-"""A connection without an answered ping for this long means that this process, or the machine, stood still."""
+PAUSE_NS_MAX = 30 * SECOND_NS
+"""If a live connection has seen no pong for this long, the process or the machine was paused."""
 SUBSCRIPTION_MESSAGES_MAX = 65_536
-"""Deep enough that our own bounded inbox always fills first: callbacks never wait."""
+"""Large enough that the driver's bounded inbox always fills first."""
 TOO_FEW_SERVERS, NO_LEADER = 10005, 10008
 TRANSIENT_CODES = (TOO_FEW_SERVERS, NO_LEADER)
-"""What JetStream says while servers are starting."""
+"""JetStream's error codes while servers are starting."""
 OTHER_CONFIG = 10058
-"""A stream of this name is there, and is set otherwise."""
+"""JetStream's error code for an existing stream with a different configuration."""
 KEPT_PER_SUBJECT = 30
 KEPT_BYTES_MAX = 16 << 20
 KEPT_AGE_S = 30 * 24 * 3600.0
 WRONG_SEQUENCE_CODES = (10071, 10164)
-"""JetStream's two ways to say that a compare-and-set lost."""
+"""JetStream's error codes for a failed compare-and-set."""
 
 
 class BusError(BusKVError):
-    """The bus refused something; the message says what to do."""
+    """NATS refused an operation. The message says what to do."""
 
     code, message_chars_max = "NATS_REFUSED", 10_000
 
@@ -88,95 +88,89 @@ class CredentialsRefused(BusError):
 
 
 class _Client(NatsClient):
-    """nats-py, with a shorter way in and out: its own leads over queues and tasks, which cost a message as much as all
-    that is done with it. And it refuses to go on in clear text when TLS was asked for: nats-py alone would send the
-    credentials unprotected."""
+    """The nats-py client with three changes.
+
+    - It bypasses nats-py's queues and tasks, which would double the cost of a message.
+    - It refuses a plaintext connection if TLS was requested. nats-py would send the credentials unprotected.
+    - It drops buffered messages after the process was paused.
+    """
 
     wants_tls = False
 
     def __init__(self, root: str = "", dropped: Dropped | None = None) -> None:
         super().__init__()
         self._dropped = dropped or Dropped()
-        self._no_inboxes = (b"$", f"{root}.".encode())
+        self._forbidden_reply_prefixes = (b"$", f"{root}.".encode())
         """No reply subject may begin with these. Otherwise a client could make this process write to JetStream, or send
         messages to the cluster in its name."""
-        self._listeners: dict[int, OnMessage] = {}
+        self.listeners: dict[int, OnMessage] = {}
+        """Subscription id -> callback, which is called as soon as a message is read."""
         self._writer: Any = None
-        self._will_write = False
+        self._write_scheduled = False
         self._renewing: asyncio.Task[None] | None = None
-        self.heard_ns = 0
-        """When a ping was answered last, or the connection was made."""
+        self.last_pong_ns = 0
+        """Time of the last pong, or of the connect."""
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         if self.wants_tls and initial_connection and not info.get("tls_required"):
             raise SecureConnWantedError
         if initial_connection:
-            self.heard_ns = uptime_ns()
-            self._ps.reset()  # nats-py may have read on after it noticed that the former one was lost
+            self.last_pong_ns = uptime_ns()
+            self._ps.reset()  # the parser may hold bytes from the previous connection
         await super()._process_info(info, initial_connection)
 
-    # ---- a new connection ----
+    # ---- reconnecting and receiving ----
 
-    def stood_still(self) -> bool:
-        """Whether received and unsent messages may be too old.
-
-        A copy of a request may be executed only while its id is remembered.
-        """
-        return uptime_ns() - self.heard_ns > STANDSTILL_NS
+    def was_paused(self) -> bool:
+        """Return whether buffered messages may be too old: a duplicate is safe only while its id is remembered."""
+        return uptime_ns() - self.last_pong_ns > PAUSE_NS_MAX
 
     async def _process_pong(self) -> None:
-        if self.stood_still():
+        if self.was_paused():
             return await self.renew()
-        self.heard_ns = uptime_ns()
+        self.last_pong_ns = uptime_ns()
         if self._pongs and self._pongs[0].done():
-            # Its flush gave up. nats-py would fail here, and read nothing more.
+            # The flush that sent this ping was cancelled. nats-py would raise here and stop reading.
             self._pongs[0] = asyncio.Future()
         return await super()._process_pong()
 
     async def renew(self) -> None:
-        """Connect again: what the server, the kernel and this process still hold for this connection is dropped."""
+        """Reconnect, to drop the messages that the server, the kernel and this process have buffered."""
         if self.is_connected:
-            log.warning("NATS: this process stood still; what came before is dropped")
+            log.warning("NATS: this process was paused; dropping buffered messages")
             writer: Any = getattr(self._transport, "_io_writer", None)
             if writer is not None:
                 writer.transport.abort()
             await self._process_op_err(StaleConnectionError())
 
     async def _attempt_reconnect(self) -> None:
-        # Subscriptions are renewed by themselves, and messages would arrive late.
+        # Buffered messages would arrive late. nats-py renews the subscriptions itself.
         self._pending, self._pending_data_size = [], 0
         await super()._attempt_reconnect()
 
-    def deliver_to(self, sid: int, on_message: OnMessage) -> None:
-        """Call the listener of a subscription as soon as a message is read."""
-        self._listeners[sid] = on_message
-
     async def leave(self, subscription: NatsSubscription) -> None:
-        """Have the server send no new messages; those that are on their way are still told, until `forget`."""
-        self._subs.pop(subscription._id, None)  # else nats-py would renew it with the connection
+        """Unsubscribe. Messages in flight are still delivered until the listener is removed."""
+        self._subs.pop(subscription._id, None)  # otherwise nats-py renews it on reconnect
         subscription._stop_processing()
         if self.is_connected:
             await self._send_unsubscribe(subscription._id)
 
-    def forget(self, subscription: NatsSubscription) -> None:
-        self._listeners.pop(subscription._id, None)
-
     async def _process_msg(
         self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes
     ) -> None:
-        on_message = self._listeners.get(sid)
+        on_message = self.listeners.get(sid)
         if on_message is None:
             return await super()._process_msg(sid, subject, reply, data, headers)
-        if self.stood_still():
+        if self.was_paused():
             return await self.renew()
         self.stats["in_msgs"] += 1
         self.stats["in_bytes"] += len(data)
-        if reply.startswith(self._no_inboxes):
-            return self._drop(f"a reply goes to an inbox, not to {reply[:100]!r}")
+        if reply.startswith(self._forbidden_reply_prefixes):
+            return self._drop(f"the reply subject must be an inbox, not {reply[:100]!r}")
         try:
             header = await self._process_headers(headers) if headers else None
         except (ValueError, IndexError):
-            return self._drop("its headers are none")
+            return self._drop("invalid headers")
         try:
             await on_message(self._build_message(sid, subject, reply, data, header))
         except Exception as error:
@@ -187,23 +181,23 @@ class _Client(NatsClient):
         for warning in self._dropped.note("NATS", MalformedRequest(reason)):
             log.warning("%s", warning.message)
 
-    # ---- out ----
+    # ---- sending ----
 
     async def _flush_pending(self, force_flush: bool = False) -> Any:
-        """Published messages leave when the running task yields, or when `write` is called."""
+        """Schedule a `write` for when the running task yields."""
         if force_flush:
             return await super()._flush_pending(force_flush=True)
-        if not self._will_write:
-            self._will_write = True
+        if not self._write_scheduled:
+            self._write_scheduled = True
             asyncio.get_running_loop().call_soon(self.write)
         return None
 
     def write(self) -> None:
-        """Hand what was published to the socket, now. What that does not take is nats-py's to send."""
-        self._will_write = False
+        """Write the published messages to the socket now. If the socket is busy, leave them to nats-py's flusher."""
+        self._write_scheduled = False
         if not self._pending_data_size:
             return
-        if self.is_connected and self.stood_still():
+        if self.is_connected and self.was_paused():
             self._pending, self._pending_data_size = [], 0
             self._renewing = asyncio.get_running_loop().create_task(self.renew())
             return
@@ -211,14 +205,14 @@ class _Client(NatsClient):
         try:
             if writer and self.is_connected and not writer.transport.get_write_buffer_size():
                 if writer is not self._writer:
-                    # Else the loop would keep it until it has nothing else to do.
+                    # Otherwise the event loop buffers the data until it is idle.
                     writer.transport.set_write_buffer_limits(high=0)
                     self._writer = writer
                 pending, self._pending, self._pending_data_size = self._pending, [], 0
                 writer.writelines(pending)
                 return
         except (OSError, RuntimeError) as error:
-            # The connection is lost, which nats-py will notice; so is what was sent just before.
+            # The connection is lost, and these messages with it. nats-py will notice.
             log.debug("not sent: %r", error)
             return
         if self._flush_queue is not None and self._flush_queue.empty():
@@ -226,7 +220,7 @@ class _Client(NatsClient):
 
 
 class NatsBus:
-    """One connection to the bus, for ever: see `open`."""
+    """A NATS connection that reconnects until it is closed."""
 
     def __init__(
         self, options: ConnectOptions, on_restored: Callable[[], None] | None = None
@@ -234,7 +228,7 @@ class NatsBus:
         self._options = options
         self._on_restored = on_restored or (lambda: None)
         self._inbox = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
-        self._rights = Rights(options.who, self._inbox)
+        self._rights = Rights(options.user_label, self._inbox)
         self._on_response: Callable[[Responded], object] = lambda _: None
         self._dropped = Dropped()
         self._client = _Client()
@@ -243,10 +237,7 @@ class NatsBus:
         self._opened = self._closing = False
 
     async def open(self, deadline_s: float = 10.0) -> None:
-        """Connect within `deadline_s`; from then on the connection comes back by itself whenever it is lost.
-
-        Raises BusUnreachable when no server answers in time, CredentialsRefused as soon as a server refuses them.
-        """
+        """Connect. Raises BusUnreachable after `deadline_s`, or CredentialsRefused immediately."""
         client, errors = _Client(self._options.root, self._dropped), list[Exception]()
         client.wants_tls = self._options.uses_tls
 
@@ -280,25 +271,25 @@ class NatsBus:
         except (CredentialsRefused, asyncio.CancelledError):
             await self._abandon(client)
             raise
-        client._error_cb = self._on_error  # the only way to be quiet after opening
+        client._error_cb = self._on_error  # nats-py has no public setter
         self._client, self._opened = client, True
 
     async def _abandon(self, client: _Client) -> None:
-        client._closed_cb = client._disconnected_cb = None  # this client never was ours
+        client._closed_cb = client._disconnected_cb = None  # closing must not trigger a reopen
         client._error_cb = self._on_error
         with contextlib.suppress(TimeoutError, NatsError, OSError):
             async with asyncio.timeout(1.0):
                 await client.close()
 
     async def _on_error(self, error: Exception) -> None:
-        for answer in self._rights.on_error(error):
-            self._on_response(answer)
-        may_do_without = any(s.is_optional and s.is_named_in(error) for s in self._subscriptions)
-        level = logging.DEBUG if may_do_without else logging.WARNING
+        for reply in self._rights.on_error(error):
+            self._on_response(reply)
+        is_optional = any(s.is_optional and s.is_named_in(error) for s in self._subscriptions)
+        level = logging.DEBUG if is_optional else logging.WARNING
         log.log(level, "NATS: %s", error or type(error).__name__)
 
     async def _on_disconnected(self) -> None:
-        self._rights.no_answers = None
+        self._rights.inbox_refusal = None
         if not self._closing:
             log.warning("NATS: connection lost; connecting again")
 
@@ -307,7 +298,7 @@ class NatsBus:
         self._on_restored()
 
     async def _on_closed(self) -> None:
-        """The server ended the connection for good as nats-py sees it (`-ERR`); for us nothing is for good."""
+        """Open a new connection, because nats-py does not reconnect after a fatal `-ERR`."""
         if not self._closing and self._reopening is None:
             self._reopening = asyncio.get_running_loop().create_task(self._reopen())
 
@@ -316,7 +307,7 @@ class NatsBus:
             try:
                 await self.open()
                 for subscription in list(self._subscriptions):
-                    if subscription in self._subscriptions:  # still: it may have ended meanwhile
+                    if subscription in self._subscriptions:  # it may have ended during an await
                         await subscription.start(self._client)
                 self._reopening = None
                 if self._client.is_closed:
@@ -340,14 +331,14 @@ class NatsBus:
         return bool(self._client._server_info.get("cluster"))  # no public accessor
 
     def jetstream(self, timeout_s: float, unacknowledged_max: int = 4000) -> JetStreamContext:
-        """JetStream on this connection; `unacknowledged_max` bounds what `publish_async` has under way."""
+        """Return a JetStream context. `unacknowledged_max` limits the messages that `publish_async` has in flight."""
         return self._client.jetstream(
             domain=self._options.js_domain, timeout=timeout_s,
             publish_async_max_pending=unacknowledged_max,
         )  # fmt: skip
 
     async def request(self, subject: str, body: bytes, timeout_s: float) -> bytes:
-        """nats-py's own request, as the benchmarks need it. Raises BusError."""
+        """Send a request through nats-py's standard path, for benchmarks. Raises BusError."""
         try:
             message = await self._client.request(subject, body, timeout_s)
         except (NatsError, TimeoutError, OSError) as error:
@@ -357,8 +348,8 @@ class NatsBus:
     def reply_subject(self, correlation: int) -> str:
         return f"{self._inbox}.{correlation}"
 
-    async def answer_to(self, on_response: Callable[[Responded], object]) -> None:
-        """Lead the answers to our requests to `on_response`. Raises Forbidden if this user cannot receive any."""
+    async def receive_replies(self, on_response: Callable[[Responded], object]) -> None:
+        """Pass all replies to `on_response`. Raises Forbidden if the user may not subscribe to the inbox."""
         prefix = len(self._inbox) + 1
         self._on_response = on_response
 
@@ -367,21 +358,21 @@ class NatsBus:
             no_responders = not message.data and headers and headers.get("Status") == "503"
             correlation = message.subject[prefix:]
             if correlation.isdecimal() and len(correlation) < 20:
-                self._rights.on_answer(int(correlation))
+                self._rights.on_reply(int(correlation))
                 on_response(Responded(int(correlation), None if no_responders else message.data))
 
         await self.subscribe(f"{self._inbox}.*", on_message)
         with contextlib.suppress(BusError):
             await self.flush()
-        if self._rights.no_answers is not None:
-            raise self._rights.no_answers
+        if self._rights.inbox_refusal is not None:
+            raise self._rights.inbox_refusal
 
     async def ask(
         self, correlation: int, subject: str, body: bytes, headers: Mapping[str, str] | None = None
     ) -> None:
-        """Send a request, whose answer comes as Responded. If the user may not send it, that is the answer."""
-        if self._rights.no_answers is not None:
-            refusal = encode_cbor(self._rights.no_answers.to_body())
+        """Send a request. Its reply, or a permission error, arrives as a Responded event."""
+        if self._rights.inbox_refusal is not None:
+            refusal = encode_cbor(self._rights.inbox_refusal.to_body())
             self._on_response(Responded(correlation, refusal))
             return
         self._rights.on_request(correlation, subject)
@@ -391,38 +382,40 @@ class NatsBus:
         self, subject: str, body: bytes, *, reply: str = "",
         headers: Mapping[str, str] | None = None,
     ) -> None:  # fmt: skip
-        """Send, at most once. Without a connection the message is dropped: its sender retries by its own clock."""
+        """Send a message at most once. Without a connection, drop it."""
         if not self._client.is_connected:
             return
         try:
             await self._client.publish(subject, body, reply, dict(headers) if headers else None)
         except MaxPayloadError:
-            log.error("%d bytes are too many for one message to %s: not sent", len(body), subject)
+            log.error(
+                "a message of %d bytes to %s exceeds max_payload: not sent", len(body), subject
+            )
         except (NatsError, OSError) as error:
             log.debug("not sent to %s: %r", subject, error)
 
     def send(self) -> None:
-        """What was published leaves now, not when the loop has nothing else to do."""
+        """Write the published messages now, without waiting for the event loop."""
         self._client.write()
 
     async def subscribe(
         self, subject: str, on_message: OnMessage, queue: str = "", is_optional: bool = False
     ) -> Subscription:
-        """Call `on_message` for each message, one at a time; also after the connection was lost and came back.
+        """Call `on_message` for each message, one at a time. The subscription survives reconnects.
 
-        The server may forbid an optional subscription: that is logged at debug level only.
+        If the server forbids an optional subscription, that is logged only at debug level.
         """
         subscription = Subscription(subject, on_message, queue, is_optional)
         self._subscriptions[subscription] = None
         try:
             await subscription.start(self._client)
         except NatsError as error:
-            # Closed just now: reopening starts every subscription that is known.
+            # The connection has just closed. `_reopen` will start the subscription.
             log.debug("not subscribed to %s yet: %r", subject, error)
         return subscription
 
     async def drain(self, *subscriptions: Subscription) -> None:
-        """Take no new messages, and return when those that came in have been handled."""
+        """Unsubscribe, and wait until the messages in flight have been delivered."""
         started = [each.started for each in subscriptions if each.started is not None]
         for subscription in subscriptions:
             self._subscriptions.pop(subscription, None)
@@ -430,17 +423,15 @@ class NatsBus:
             with contextlib.suppress(BusError, NatsError):
                 for client, handle in started:
                     await client.leave(handle)
-                await (
-                    self.flush()
-                )  # the server has seen the ends, and has sent all that came before
+                await self.flush()  # messages sent before the unsubscribe arrive before the pong
         finally:
             for client, handle in started:
-                client.forget(handle)
+                client.listeners.pop(handle._id, None)
 
     async def flush(self, deadline_s: float = 2.0) -> None:
-        """Return when the server has seen everything sent before. Raises BusError.
+        """Wait until the server has received everything sent so far. Raises BusError.
 
-        Twice, because nats-py's PING overtakes commands that are still in its queue.
+        This takes two round trips, because nats-py's PING overtakes its queued commands.
         """
         try:
             async with asyncio.timeout(deadline_s):
@@ -455,10 +446,9 @@ class NatsBus:
     async def kept_events(
         self, stream: str, subject: str, timeout_s: float
     ) -> list[tuple[str, bytes]]:
-        """Have JetStream keep the newest events of a subject from now on; those it has, oldest first: (subject, body).
+        """Ensure that a stream retains recent events, and return them as (subject, body), oldest first.
 
-        In memory, on every server: they are worth remembering, and no disk has to wait for them. Raises BusError when
-        it is refused or takes too long.
+        The stream is replicated in memory, so it adds no disk writes. Raises BusError.
         """
         jetstream = self.jetstream(timeout_s)
         config = StreamConfig(
@@ -469,7 +459,7 @@ class NatsBus:
         messages: list[Any] = []
         try:
             async with asyncio.timeout(2 * timeout_s):
-                if not await _keep(jetstream, config):
+                if not await _ensure_stream(jetstream, config):
                     return []
                 reader = await jetstream.subscribe(subject, stream=stream, ordered_consumer=True)
                 try:
@@ -489,22 +479,22 @@ class NatsBus:
             self._reopening.cancel()
         if not self._opened:
             return
-        # uvloop says RuntimeError of a transport that is closing while the server is away.
+        # uvloop raises RuntimeError for a closing transport while the server is down.
         with contextlib.suppress(TimeoutError, NatsError, OSError, RuntimeError):
             async with asyncio.timeout(2.0):
                 await self._client.close()
 
 
-async def _keep(jetstream: JetStreamContext, config: StreamConfig) -> int:
-    """Make the stream unless it is there; how many messages it has."""
+async def _ensure_stream(jetstream: JetStreamContext, config: StreamConfig) -> int:
+    """Create the stream if it does not exist, and return its number of messages."""
     try:
         kept = await jetstream.add_stream(config)
     except APIError as error:
         if error.err_code == TOO_FEW_SERVERS and config.num_replicas != 1:
-            return await _keep(jetstream, config.evolve(num_replicas=1))
+            return await _ensure_stream(jetstream, config.evolve(num_replicas=1))
         if error.err_code != OTHER_CONFIG:
             raise
-        kept = await jetstream.stream_info(config.name or "")  # of another release, or moved
+        kept = await jetstream.stream_info(config.name or "")  # accept its configuration
     return kept.state.messages
 
 
@@ -527,45 +517,52 @@ class Subscription:
             self._subject, self._queue, cb=self._on_message,
             pending_msgs_limit=SUBSCRIPTION_MESSAGES_MAX, pending_bytes_limit=1 << 30,
         )  # fmt: skip
-        client.deliver_to(handle._id, self._on_message)
+        client.listeners[handle._id] = self._on_message
         self.started = client, handle
 
     def is_named_in(self, error: Exception) -> bool:
-        """Whether the server refused this very subject; nats-py tells its words in small letters."""
+        """Return whether an error names this subject. nats-py converts the server's text to lower case."""
         return f'"{self._subject}"'.lower() in str(error).lower()
 
 
 class MapStore:
-    """Compare-and-set on JSON documents in one JetStream bucket. Answers are events; only success proves anything."""
+    """Compare-and-set on JSON documents in a JetStream bucket. A write that reports a failure may have happened."""
 
     def __init__(self, bus: NatsBus, bucket: str, timeout_s: float) -> None:
         self._bus = bus
         self._bucket = bucket
         self._timeout_s = timeout_s
 
-    async def prepare(self, patience_s: float = 30.0) -> None:
-        """Create the bucket unless it is there, with three replicas in a cluster of servers.
+    async def prepare(self, timeout_s: float = 30.0) -> None:
+        """Create the bucket if it does not exist. Raises BusError without JetStream, or without a leader in time.
 
-        Raises BusError when JetStream is not there, or has had no leader for `patience_s`. Servers that have just
-        started are waited for; where there are fewer than three for a third of that time, one replica has to do.
+        In a NATS cluster the bucket gets three replicas, or one if too few servers are up for a third of
+        `timeout_s`.
         """
         loop = asyncio.get_running_loop()
         began_s, few_since_s = loop.time(), loop.time()
         while True:
-            has_enough = self._bus.is_clustered and loop.time() - few_since_s < patience_s / 3
+            has_enough = self._bus.is_clustered and loop.time() - few_since_s < timeout_s / 3
             failure, code = await self._try_to_open(3 if has_enough else 1)
             if not failure:
                 return
-            if code not in TRANSIENT_CODES or loop.time() - began_s > patience_s:
+            if code not in TRANSIENT_CODES or loop.time() - began_s > timeout_s:
                 raise BusError(f"JetStream bucket {self._bucket} cannot be used: {failure}")
             if code != TOO_FEW_SERVERS:
                 few_since_s = loop.time()
             await asyncio.sleep(0.5)
 
     async def _try_to_open(self, replicas: int) -> tuple[str, int | None]:
-        """Why it failed (empty: it has not), and JetStream's number for that."""
+        """Open or create the bucket. Return the error text ("" on success) and JetStream's error code."""
+        config = KeyValueConfig(
+            self._bucket, description="bus_kv shard map and coordinators' lease", history=1,
+            storage=StorageType.FILE, replicas=replicas, direct=False,
+        )  # fmt: skip
         try:
-            await self._open_or_create(replicas)
+            try:
+                await self._open_bucket()
+            except (BucketNotFoundError, NotFoundError):
+                await self._bus.jetstream(self._timeout_s).create_key_value(config)
         except ServiceUnavailableError as error:
             if error.err_code in TRANSIENT_CODES:
                 return _reason(error), error.err_code
@@ -576,24 +573,13 @@ class MapStore:
             return _reason(error), NO_LEADER if self._bus.is_clustered else None
         return "", None
 
-    async def _open_or_create(self, replicas: int) -> None:
-        jetstream = self._bus.jetstream(self._timeout_s)
-        try:
-            await jetstream.key_value(self._bucket)
-        except (BucketNotFoundError, NotFoundError):
-            config = KeyValueConfig(
-                self._bucket, description="bus_kv shard map and coordinators' lease", history=1,
-                storage=StorageType.FILE, replicas=replicas, direct=False,
-            )  # fmt: skip
-            await jetstream.create_key_value(config)
-
-    async def _bucket_now(self) -> KeyValue:
+    async def _open_bucket(self) -> KeyValue:
         return await self._bus.jetstream(self._timeout_s).key_value(self._bucket)
 
     async def get(self, correlation: int, key: str) -> Stored:
-        """Read through the stream's leader."""
+        """Read from the stream's leader. A value that is not a JSON object is reported as an empty document."""
         try:
-            entry = await (await self._bucket_now()).get(key)
+            entry = await (await self._open_bucket()).get(key)
         except KeyNotFoundError as error:
             # A deleted key has a revision, which the next compare-and-set has to name.
             return Stored(correlation, error.entry.revision if error.entry else 0)
@@ -601,14 +587,18 @@ class MapStore:
             return Stored(correlation)
         except (NatsError, TimeoutError, OSError) as error:
             return Stored(correlation, failure=_reason(error))
-        return _stored(correlation, entry.revision or 0, entry.value or b"")
+        try:
+            document = json.loads(entry.value or b"")
+        except (ValueError, RecursionError):
+            document = None
+        return Stored(correlation, entry.revision or 0, document if type(document) is dict else {})
 
     async def cas(
         self, correlation: int, key: str, revision: int, document: dict[str, Any]
     ) -> Stored:
         try:
             body = json.dumps(document, separators=(",", ":")).encode()
-            written = await (await self._bucket_now()).update(key, body, last=revision)
+            written = await (await self._open_bucket()).update(key, body, last=revision)
         except KeyWrongLastSequenceError as error:
             return Stored(correlation, failure=_reason(error), conflict=True)
         except (BucketNotFoundError, NotFoundError):
@@ -621,15 +611,6 @@ class MapStore:
         except (NatsError, TimeoutError, OSError) as error:
             return Stored(correlation, failure=_reason(error))
         return Stored(correlation, written, document)
-
-
-def _stored(correlation: int, revision: int, value: bytes) -> Stored:
-    """A value that is no JSON object is reported as an empty document."""
-    try:
-        document = json.loads(value)
-    except (ValueError, RecursionError):
-        document = None
-    return Stored(correlation, revision, document if type(document) is dict else {})
 
 
 def _reason(error: Exception) -> str:

@@ -1,7 +1,6 @@
-"""Where the program nats-server is, and getting it when it is nowhere.
+"""Finds or fetches the nats-server program.
 
-Imports nothing but the standard library, so that set-up can run this file on its own:
-`python bus_kv/runtime/nats_program.py --get` prints the server it found or fetched.
+Set-up runs `python bus_kv/runtime/nats_program.py --get`, so this file imports only the standard library.
 """
 
 import argparse
@@ -17,9 +16,9 @@ from pathlib import Path
 Version = tuple[int, int, int]
 
 TOOLS = Path(__file__).resolve().parents[2] / ".tools" / "bin"
-"""Where a checkout keeps the programs that set-up fetched."""
+"""Folder for the programs that set-up fetches."""
 _SBIN = ("/usr/local/sbin", "/usr/sbin", "/sbin")
-"""Where Debian puts servers; a user's PATH does not name these folders."""
+"""Debian's folders for servers, which are not on a user's PATH."""
 
 _SERVER_MODULE = "github.com/nats-io/nats-server/v2@v2.12.15"
 _CLI_MODULE = "github.com/nats-io/natscli/nats@v0.4.0"
@@ -31,11 +30,11 @@ _BUILD_TIMEOUT_S = 1200.0
 
 
 class NatsServerError(Exception):
-    """nats-server cannot be used; the message is one line saying why or what to do."""
+    """nats-server cannot be used. The one-line message says why, or what to do."""
 
 
 class NatsServerMissing(NatsServerError):
-    """No nats-server here, and none to be had."""
+    """nats-server is not installed and could not be fetched."""
 
     def __init__(self) -> None:
         go_version = ".".join(map(str, _GO_VERSION_MIN))
@@ -48,10 +47,7 @@ class NatsServerMissing(NatsServerError):
 
 
 def find_nats_server() -> Path | None:
-    """The program: $NATS_SERVER, on PATH, in a folder for servers, or fetched by set-up.
-
-    Raises NatsServerError if $NATS_SERVER does not name a program.
-    """
+    """Search $NATS_SERVER, PATH, the sbin folders and TOOLS. Raises NatsServerError for an invalid $NATS_SERVER."""
     named = os.environ.get("NATS_SERVER")
     if not named:
         return _find("nats-server")
@@ -62,41 +58,33 @@ def find_nats_server() -> Path | None:
 
 
 def find_nats_cli() -> Path | None:
-    """The `nats` command, which is useful and never needed."""
+    """Return the path of the optional `nats` command."""
     return _find("nats")
 
 
 def get_nats_server(log: Callable[[str], None]) -> Path:
-    """The program, fetched into `TOOLS` if there is none: built by Go, else Debian's.
-
-    May take minutes; `log` is told what is being done. Raises NatsServerMissing.
-    """
+    """Find nats-server, build it with Go, or unpack Debian's. May take minutes. Raises NatsServerMissing."""
     found = find_nats_server() or _go_install(_SERVER_MODULE, log) or _apt_download(log)
     if found is None:
         raise NatsServerMissing
     return found
 
 
-def get_nats_cli(log: Callable[[str], None]) -> Path | None:
-    """The `nats` command, built by Go if there is none; None if that fails."""
-    return find_nats_cli() or _go_install(_CLI_MODULE, log)
-
-
 def server_version(path: Path) -> Version:
-    """What `nats-server --version` says, such as (2, 12, 15). Raises NatsServerError."""
+    """Return the program's version, such as (2, 12, 15). Raises NatsServerError."""
     try:
         text = _run([path, "--version"], timeout_s=_QUERY_TIMEOUT_S)
     except _CommandFailed as failed:
         raise NatsServerError(f"{path} does not run: {failed}") from failed
     match = re.search(r"\bv?(\d+)\.(\d+)\.(\d+)", text)
     if match is None:
-        raise NatsServerError(f"{path} is no nats-server: its --version says {text[:80]!r}")
+        raise NatsServerError(f"{path} is not nats-server: its --version says {text[:80]!r}")
     major, minor, patch = map(int, match.groups())
     return major, minor, patch
 
 
 def docker_answers() -> bool:
-    """Whether the `docker` command is here and reaches its daemon."""
+    """Return whether `docker` is installed and reaches its daemon."""
     try:
         _run(["docker", "info"], timeout_s=_QUERY_TIMEOUT_S)
     except _CommandFailed:
@@ -115,19 +103,13 @@ def _run(
     env: Mapping[str, str] | None = None,
     folder: Path | None = None,
 ) -> str:
-    """What the command wrote to stdout. Raises _CommandFailed with its last line of complaint."""
+    """Run a command and return its stdout. Raises _CommandFailed with the last line of its error output."""
     try:
         done = subprocess.run(
-            argv,
-            env=env,
-            cwd=folder,
-            timeout=timeout_s,
-            capture_output=True,
-            text=True,
-            check=False,
+            argv, env=env, cwd=folder, timeout=timeout_s, capture_output=True, text=True
         )
     except subprocess.TimeoutExpired:
-        raise _CommandFailed(f"no end after {timeout_s:.0f} s") from None
+        raise _CommandFailed(f"timed out after {timeout_s:.0f} s") from None
     except OSError as error:
         raise _CommandFailed(error.strerror or str(error)) from error
     if done.returncode != 0:
@@ -167,7 +149,7 @@ def _go_version(go: str) -> tuple[int, ...]:
 
 
 def _apt_download(log: Callable[[str], None]) -> Path | None:
-    """Debian's package, unpacked and not installed: that needs no rights and starts no service."""
+    """Unpack Debian's package. Unlike installing it, this needs no privileges and starts no service."""
     if shutil.which("apt-get") is None or shutil.which("dpkg-deb") is None:
         return None
     log("fetching Debian's nats-server with apt-get")
@@ -203,21 +185,21 @@ def main() -> int:
     parser.add_argument("--get", action="store_true", required=True, help=main.__doc__)
     parser.parse_args()
     try:
-        server = get_nats_server(_tell)
+        server = get_nats_server(_report)
         version = ".".join(map(str, server_version(server)))
     except NatsServerMissing as missing:
-        _tell(str(missing))
-        # The tests can do without: with a running server, or with one in a container.
+        _report(str(missing))
+        # The tests can use a running server or a container instead.
         return 0 if os.environ.get("NATS_URL") or docker_answers() else 1
     except NatsServerError as error:
-        _tell(str(error))
+        _report(str(error))
         return 1
-    cli = get_nats_cli(_tell)
-    _tell(f"nats-server {version} is {server}" + (f", nats is {cli}" if cli else ""))
+    cli = find_nats_cli() or _go_install(_CLI_MODULE, _report)
+    _report(f"nats-server {version} is {server}" + (f", nats is {cli}" if cli else ""))
     return 0
 
 
-def _tell(line: str) -> None:
+def _report(line: str) -> None:
     print(f"make setup: {line}", file=sys.stderr, flush=True)
 
 

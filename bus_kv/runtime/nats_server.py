@@ -1,9 +1,8 @@
-"""nats-server processes for development clusters, measurements and tests: their configuration and their life."""
+"""Configures, starts and stops nats-server for development clusters, benchmarks and tests."""
 
 import asyncio
 import contextlib
 import json
-import os
 import re
 import signal
 import socket
@@ -37,10 +36,10 @@ _POLL_INTERVAL_S = 0.02
 def write_config(
     version: Version, *, port: int, store_dir: Path, extra: str = "", sync_always: bool = True
 ) -> str:
-    """The configuration of a development server of this version; nats.conf tells the reasons.
+    """Return the configuration of a development server. nats.conf explains the values.
 
-    `port` -1 lets the server choose. `extra` is appended as it is. Without `sync_always`, and in
-    servers too old for it, JetStream acknowledges what is not on disk yet.
+    With `port` -1 the server chooses one. `extra` is appended verbatim. Without `sync_always`, and on older servers,
+    JetStream acknowledges writes before they are on disk.
     """
     always = sync_always and version >= SYNC_ALWAYS_VERSION_MIN
     sync = "sync_interval: always" if always else ""
@@ -62,11 +61,11 @@ jetstream {{
 
 
 def next_free_port(first: int = DEFAULT_PORT) -> int:
-    """The first free port from `first` on. Raises NatsServerError."""
+    """Return the first free port at or above `first`. Raises NatsServerError."""
     end = min(first + _PORTS_TRIED_MAX, _PORT_END)
     for port in range(first, end):
         with socket.socket() as probe:
-            # As the server does, so that a port it has just left counts as free.
+            # The server sets this option too, so a port that it has just released counts as free.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind((_HOST, port))
@@ -77,28 +76,23 @@ def next_free_port(first: int = DEFAULT_PORT) -> int:
 
 
 async def read_info(host: str, port: int) -> dict[str, Any]:
-    """The INFO with which a NATS server greets. Raises OSError if no NATS server answers there.
-
-    The caller sets the deadline.
-    """
+    """Return a NATS server's INFO greeting. Raises OSError. The caller must set a timeout."""
     reader, writer = await asyncio.open_connection(host, port, limit=_INFO_BYTES_MAX)
     try:
         line = await reader.readline()
     finally:
         writer.close()
     if not line.startswith(b"INFO "):
-        raise ConnectionError(f"{host}:{port} is no NATS server")
+        raise ConnectionError(f"{host}:{port} is not a NATS server")
     info: dict[str, Any] = json.loads(line[len(b"INFO ") :])
     return info
 
 
 class NatsServer:
-    """One nats-server process with JetStream; port and data stay the same through a restart.
+    """A nats-server process with JetStream. It keeps its port and data across restarts.
 
-    Its configuration, log and data are in `folder`. Without `port` the first start takes a free
-    one. `extra` is added to the configuration and `sync_always` goes into it (`write_config`);
-    `config` is a file used instead of it, whose relative paths start at `folder`. Use it as an
-    async context manager, or call `start` and `stop`.
+    `folder` holds the configuration, log and data. `port` defaults to a free one. `extra` and `sync_always` go to
+    `write_config`. `config` replaces the generated configuration; its paths are relative to `folder`.
     """
 
     def __init__(
@@ -111,7 +105,7 @@ class NatsServer:
         self._extra, self._sync_always, self._config = extra, sync_always, config
         self._process: asyncio.subprocess.Process | None = None
         self.version: Version = (0, 0, 0)
-        """Of the program; known once started."""
+        """The server's version, set by `start`."""
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -132,7 +126,7 @@ class NatsServer:
 
     @property
     def pid(self) -> int:
-        """Of the process that runs, or ran last."""
+        """Id of the current or most recent process."""
         assert self._process is not None
         return self._process.pid
 
@@ -141,18 +135,29 @@ class NatsServer:
         return self._process is not None and self._process.returncode is None
 
     async def start(self) -> None:
-        """Start it and wait until it accepts clients.
-
-        Raises NatsServerMissing, and NatsServerError with the end of its log if it does not come
-        up in 10 s.
-        """
+        """Start the server and wait up to 10 s until it accepts clients. Raises NatsServerError, quoting its log."""
         assert not self.is_running
         binary = self._binary or find_nats_server()
         if binary is None:
             raise NatsServerMissing
         self.version = await asyncio.to_thread(server_version, binary)
-        log_start_bytes = self._prepare()
-        self._process = await self._spawn(binary)
+        config, port = self.folder / "nats.conf", self._port or -1
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            for stale in self.folder.glob("*.ports"):
+                stale.unlink()
+            config.write_text(self._config_text())
+            log = self.log_path.open("ab")
+        except OSError as error:
+            raise NatsServerError(f"cannot write to {self.folder}: {error.strerror}") from error
+        with log:
+            log_start_bytes = log.tell()
+            self._process = await asyncio.create_subprocess_exec(
+                str(binary.absolute()), "--config", str(config), "--addr", _HOST,
+                "--port", str(port), "--ports_file_dir", str(self.folder),
+                cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                start_new_session=True,  # Ctrl-C goes to the parent, which stops the server last
+            )  # fmt: skip
         try:
             async with asyncio.timeout(_START_TIMEOUT_S):
                 self._port = await self._ready(self._process)
@@ -164,18 +169,17 @@ class NatsServer:
             raise
 
     async def stop(self) -> None:
-        """End it in order, by force after 10 s. Does nothing when it does not run."""
+        """Shut the server down if it is running. Kill it after 10 s."""
         try:
             await self.end(signal.SIGTERM)
         except TimeoutError:
             await self.kill()
 
     async def kill(self) -> None:
-        """End it as a crash would (SIGKILL). Does nothing when it does not run."""
         await self.end(signal.SIGKILL)
 
     async def end(self, number: signal.Signals) -> None:
-        """End it by this signal. Raises TimeoutError after 10 s."""
+        """Send a signal and wait for the exit. Raises TimeoutError after 10 s."""
         self.signal(number)
         self.signal(signal.SIGCONT)  # it may have been paused
         if self._process is not None:
@@ -183,30 +187,8 @@ class NatsServer:
                 await self._process.wait()
 
     def signal(self, number: signal.Signals) -> None:
-        """Does nothing when it does not run."""
         if self._process is not None and self._process.returncode is None:
             self._process.send_signal(number)
-
-    async def restart(self) -> None:
-        """Stop it if it runs, and start it on the same port with the same data."""
-        await self.stop()
-        await self.start()
-
-    def _prepare(self) -> int:
-        """Write what the process needs; the log's length in bytes before it."""
-        try:
-            self.folder.mkdir(parents=True, exist_ok=True)
-            for stale in self.folder.glob("*.ports"):
-                stale.unlink()
-            self._config_path.write_text(self._config_text())
-            with self.log_path.open("ab") as log:
-                return log.tell()
-        except OSError as error:
-            raise NatsServerError(f"cannot write to {self.folder}: {error.strerror}") from error
-
-    @property
-    def _config_path(self) -> Path:
-        return self.folder / "nats.conf"
 
     def _config_text(self) -> str:
         if self._config is not None:
@@ -216,41 +198,16 @@ class NatsServer:
             extra=self._extra, sync_always=self._sync_always,
         )  # fmt: skip
 
-    def _argv(self, binary: Path) -> list[str]:
-        return [
-            str(binary.absolute()),
-            *("--config", str(self._config_path)),
-            *("--addr", _HOST, "--port", str(self._port or -1)),
-            *("--ports_file_dir", str(self.folder)),
-        ]
-
-    async def _spawn(self, binary: Path) -> asyncio.subprocess.Process:
-        log = os.open(self.log_path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-        try:
-            return await asyncio.create_subprocess_exec(
-                *self._argv(binary), cwd=self.folder,
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                start_new_session=True,  # Ctrl-C is for the parent, which stops it last
-            )  # fmt: skip
-        finally:
-            os.close(log)
-
     async def _ready(self, process: asyncio.subprocess.Process) -> int:
-        """The port on which this very process accepts clients."""
-        while (port := self._announced_port(process.pid)) is None:
-            if process.returncode is not None:
-                raise NatsServerError
+        """Wait until this process accepts clients, and return its port."""
+        while process.returncode is None:
+            for path in self.folder.glob(f"*_{process.pid}.ports"):
+                with contextlib.suppress(json.JSONDecodeError):  # the file may be half written
+                    port = int(json.loads(path.read_text())["nats"][0].rpartition(":")[2])
+                    await read_info(_HOST, port)
+                    return port
             await asyncio.sleep(_POLL_INTERVAL_S)
-        await read_info(_HOST, port)
-        return port
-
-    def _announced_port(self, pid: int) -> int | None:
-        for path in self.folder.glob(f"*_{pid}.ports"):
-            try:
-                return int(json.loads(path.read_text())["nats"][0].rpartition(":")[2])
-            except json.JSONDecodeError:
-                return None  # Still being written.
-        return None
+        raise NatsServerError
 
     def _failure(self, log_start_bytes: int) -> str:
         with self.log_path.open("rb") as log:
@@ -265,7 +222,7 @@ class NatsServer:
 
 
 class NatsCluster:
-    """Servers of this machine that replicate JetStream among themselves, each as `NatsServer` has it."""
+    """Local NATS servers that form a JetStream cluster."""
 
     def __init__(self, folder: Path, *, size: int = 3, sync_always: bool = True) -> None:
         ports = _free_ports(size)
@@ -287,12 +244,10 @@ class NatsCluster:
 
     @property
     def urls(self) -> tuple[str, ...]:
-        """Of all servers, known once started."""
         return tuple(server.url for server in self.servers)
 
     @property
     def version(self) -> Version:
-        """Of the program, known once started."""
         return self.servers[0].version
 
     @property
@@ -301,10 +256,7 @@ class NatsCluster:
         return {server.name: server.pid for server in self.servers}
 
     async def start(self) -> None:
-        """Start all and wait until they accept clients; JetStream elects its leader after that.
-
-        Raises as `NatsServer.start`.
-        """
+        """Start all servers. JetStream elects its leader after this returns. Raises NatsServerError."""
         try:
             for server in self.servers:
                 await server.start()
@@ -317,7 +269,7 @@ class NatsCluster:
 
 
 def _free_ports(count: int) -> list[int]:
-    """Ports for routes, which every server has to know before any of them runs."""
+    """Pick the ports for routes. Every server must know all of them before it starts."""
     with contextlib.ExitStack() as stack:
         probes = [stack.enter_context(socket.socket()) for _ in range(count)]
         for probe in probes:

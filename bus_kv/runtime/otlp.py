@@ -1,7 +1,4 @@
-"""Export over OTLP/HTTP, as the standard OTEL_* variables say: whether, from which process, and how spans leave.
-
-Without them nothing is exported, and nothing of the OpenTelemetry SDK is loaded.
-"""
+"""OTLP/HTTP export, configured by the standard OTEL_* variables. Without them the OpenTelemetry SDK is not loaded."""
 
 from __future__ import annotations
 
@@ -24,20 +21,20 @@ if TYPE_CHECKING:
 log = logging.getLogger("bus_kv.traces")
 
 _FLUSH_S = 2.0
-"""How long the end of a process waits for a collector to take the last spans."""
+"""How long an exiting process waits for the collector to accept the last spans."""
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A process that exports."""
+    """The identity of an exporting process."""
 
     service: str
     id: str
     version: str
 
 
-def is_otlp_asked(env: Mapping[str, str], signal: str = "METRICS") -> bool:
-    """Whether they name a collector for METRICS or TRACES, or the exporter `otlp`."""
+def is_otlp_enabled(env: Mapping[str, str], signal: str = "METRICS") -> bool:
+    """Return whether the environment enables OTLP export of METRICS or TRACES."""
     if env.get("OTEL_SDK_DISABLED", "").lower() == "true":
         return False
     exporters = env.get(f"OTEL_{signal}_EXPORTER", "")
@@ -48,7 +45,7 @@ def is_otlp_asked(env: Mapping[str, str], signal: str = "METRICS") -> bool:
 
 
 def resource_of(source: Source) -> Resource:
-    """OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES win."""
+    """Describe the process. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES take precedence."""
     from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 
     own = {
@@ -59,8 +56,8 @@ def resource_of(source: Source) -> Resource:
 
 
 def trace_calls(service: str) -> None:
-    """Have the client trace the calls of this program: a command is its own host."""
-    if not is_otlp_asked(os.environ, "TRACES"):
+    """Install a tracer provider for a CLI command. Applications install their own."""
+    if not is_otlp_enabled(os.environ, "TRACES"):
         return
     from opentelemetry import trace
     from opentelemetry.sdk.trace import TracerProvider
@@ -79,13 +76,13 @@ def span_processor() -> BatchSpanProcessor:
         def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
             result = super().export(spans)
             if result is not SpanExportResult.SUCCESS:
-                log.warning("spans are lost: the collector does not take them")
+                log.warning("spans are lost: the collector does not accept them")
             return result
 
     processor = BatchSpanProcessor(Exporter())
 
     def flush() -> None:
-        """Not the SDK's shutdown, which waits for half a minute when the collector is away."""
+        """Flush with a timeout. The SDK's shutdown would block for 30 s if the collector is down."""
         flushing = threading.Thread(target=processor.force_flush, daemon=True)
         flushing.start()
         flushing.join(_FLUSH_S)

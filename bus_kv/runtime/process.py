@@ -1,20 +1,25 @@
-"""What every server process does around its driver: arguments, signals, exit codes, one clear line on failure."""
+"""Code shared by the node and coordinator programs: signals, exit codes, options and garbage collection."""
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import signal
 import sys
-from typing import TYPE_CHECKING
+from dataclasses import fields, replace
+from pathlib import Path
+from time import perf_counter_ns
+from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import Forbidden
-from bus_kv.runtime import collector
-from bus_kv.runtime.connection import ConnectionConfigError
+from bus_kv.knobs import MILLISECOND_NS, Knobs
+from bus_kv.runtime.connection import OPTIONS, ConnectionConfigError, ConnectOptions, server_option
 from bus_kv.runtime.nats_bus import BusError, BusUnreachable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    import argparse
+    from collections.abc import Callable, Coroutine, Mapping
 
 log = logging.getLogger("bus_kv.process")
 
@@ -24,20 +29,24 @@ OK, FAILED, USAGE, UNREACHABLE = 0, 1, 2, 3
 
 
 class ProcessError(Exception):
-    """The process cannot go on; the message is for the operator."""
+    """A fatal error, with a message for the operator."""
 
 
 def run_process(main: Callable[[asyncio.Event], Coroutine[None, None, int]]) -> int:
     """Run `main(stop)` on uvloop; `stop` is set by SIGINT or SIGTERM. Returns the exit code."""
     import uvloop
 
+    async def with_signals() -> int:
+        return await main(stop_event())
+
     if not __debug__:
         sys.exit("bus_kv: do not run with -O: its assertions guard your data")
-    # A commit's thread gets the interpreter back soon, also while a turn is busy.
+    # Let the log's thread get the GIL quickly, even during a busy turn.
     sys.setswitchinterval(0.0002)
-    collector.begin()
+    gc.freeze()  # objects from start-up live forever, so collections skip them
+    gc.set_threshold(*GC_THRESHOLDS)
     try:
-        return uvloop.run(_with_signals(main))
+        return uvloop.run(with_signals())
     except BusUnreachable as error:
         return _fail(error, UNREACHABLE)
     except (BusError, Forbidden, ProcessError, ConnectionConfigError) as error:
@@ -45,7 +54,7 @@ def run_process(main: Callable[[asyncio.Event], Coroutine[None, None, int]]) -> 
     except KeyboardInterrupt:
         return OK
     except Exception as error:
-        # A broken invariant: stop rather than serve on; the log at debug level says where.
+        # An invariant is broken, so it is safer to stop than to keep serving.
         log.debug("internal failure", exc_info=True)
         return _fail(
             f"internal failure, this process stops: {error!r}; "
@@ -53,15 +62,11 @@ def run_process(main: Callable[[asyncio.Event], Coroutine[None, None, int]]) -> 
             FAILED,
         )
     finally:
-        collector.end()
-
-
-async def _with_signals(main: Callable[[asyncio.Event], Coroutine[None, None, int]]) -> int:
-    return await main(stop_event())
+        gc.unfreeze()  # otherwise libraries report leaked objects at exit
 
 
 def stop_event() -> asyncio.Event:
-    """An event that SIGINT and SIGTERM set."""
+    """Return an event that SIGINT and SIGTERM set."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -70,7 +75,7 @@ def stop_event() -> asyncio.Event:
 
 
 async def unless_stopped(task: Coroutine[None, None, None], stop: asyncio.Event) -> bool:
-    """Run `task` to its end, or until `stop`; False when it was stopped. Raises what the task raises."""
+    """Run `task` until it finishes (True) or `stop` is set (False)."""
     work = asyncio.ensure_future(task)
     stopping = asyncio.ensure_future(stop.wait())
     await asyncio.wait([work, stopping], return_when=asyncio.FIRST_COMPLETED)
@@ -79,7 +84,7 @@ async def unless_stopped(task: Coroutine[None, None, None], stop: asyncio.Event)
         work.result()
         return True
     for _ in range(STOP_TRIES):
-        # Once may not do: wait_for, by which nats-py connects, loses one that meets the end of what it waits for.
+        # nats-py connects with wait_for, which swallows a cancellation that coincides with completion.
         work.cancel()
         if (await asyncio.wait([work], timeout=STOP_TRY_S))[0]:
             break
@@ -89,3 +94,91 @@ async def unless_stopped(task: Coroutine[None, None, None], stop: asyncio.Event)
 def _fail(error: Exception | str, code: int) -> int:
     print(f"bus-kv: {error}", file=sys.stderr, flush=True)
     return code
+
+
+# ---- options of both server programs ----
+
+
+def add_connection(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("connection (also BUS_KV_* in the environment, or --config)")
+    group.add_argument("--config", type=Path, help="TOML file with these options")
+    for option, text in OPTIONS.items():
+        group.add_argument(f"--{option.replace('_', '-')}", help=text)
+
+
+def add_server_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--metrics-port",
+        help="port on which Prometheus reads metrics (default none; also BUS_KV_METRICS_PORT, or --config)",
+    )
+    parser.add_argument(
+        "--knob", action="append", default=[], metavar="NAME=VALUE",
+        help="a setting from bus_kv/knobs.py, for example heartbeat_interval_s=1",
+    )  # fmt: skip
+
+
+def metrics_port_of(arguments: argparse.Namespace, env: Mapping[str, str]) -> int | None:
+    """Raises ConnectionConfigError."""
+    flag = arguments.metrics_port
+    port = server_option("metrics_port", config=arguments.config, env=env, flag=flag)
+    if port is None:
+        return None
+    if not str(port).isdecimal() or not 0 < int(str(port)) < 1 << 16:
+        raise ConnectionConfigError(f"metrics_port: must be a port, 1 to 65535, not {port!r}")
+    return int(str(port))
+
+
+def connection_of(
+    arguments: argparse.Namespace, env: Mapping[str, str], name: str
+) -> ConnectOptions:
+    """Raises ConnectionConfigError."""
+    flags = {option: getattr(arguments, option) for option in OPTIONS}
+    return replace(ConnectOptions.load(config=arguments.config, env=env, flags=flags), name=name)
+
+
+def knobs_of(arguments: argparse.Namespace) -> Knobs:
+    """Return the settings given with `--knob`. Raises ValueError with a message for the operator."""
+    types: dict[str, type] = {field.name: type(field.default) for field in fields(Knobs)}
+    changes: dict[str, Any] = {}
+    for text in arguments.knob:
+        name, _, value = text.partition("=")
+        if name not in types:
+            raise ValueError(f"there is no knob {name!r}; see bus_kv/knobs.py")
+        try:
+            number = changes[name] = float(value) if types[name] is float else int(value)
+        except ValueError:
+            raise ValueError(f"knob {name} takes a number, not {value!r}") from None
+        is_switched_off = types[name] is bool and number == 0
+        if not (0 < number < float("inf") or is_switched_off):
+            raise ValueError(f"knob {name} must be greater than 0, not {value}")
+    return Knobs(**changes)
+
+
+# ---- garbage collection ----
+
+GC_THRESHOLDS = (10_000, 10, 1000)
+"""Python's automatic collection still handles the oldest generation, and objects allocated between turns."""
+GC_INTERVAL_NS = 5 * MILLISECOND_NS
+GC_OLDER_EVERY = 16
+"""One in this many collections includes the middle generation."""
+
+
+class Collector:
+    """Collects the young generation every few milliseconds, after a turn.
+
+    Python starts a collection when allocations exceed deallocations by a threshold. A node frees about one record for
+    each that it allocates, so Python alone would rarely collect, and then pause for 10 ms to scan tens of thousands.
+    Frequent collections are short and find the objects in the CPU cache. A record is scanned only once.
+    """
+
+    def __init__(self) -> None:
+        self._collected_ns = 0
+        self._collections = 0
+
+    def after_turn(self) -> None:
+        now_ns = perf_counter_ns()
+        if now_ns - self._collected_ns < GC_INTERVAL_NS:
+            return
+        self._collected_ns = now_ns
+        self._collections += 1
+        gc.collect(1 if self._collections % GC_OLDER_EVERY == 0 else 0)

@@ -1,90 +1,214 @@
-"""What the active coordinator knows beside the map: heartbeats, outages, attempts, and what operators want."""
+"""A coordinator's in-memory knowledge of the cluster. Together with the map, it is the input of `next_map`.
+
+None of it is persistent. A new coordinator rebuilds it from heartbeats and replies.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from bus_kv.core.loads import Loads
-from bus_kv.knobs import Knobs
-from coordinator.machine.clocks import Clocks
-from coordinator.machine.passage import Passage, key_of
-from coordinator.machine.patience import Patience
+from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.protocol.shard_map import GroupState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
-    from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+    from bus_kv.protocol.messages import Heartbeat, ReplicaReport, Run
     from bus_kv.protocol.ranges import HandOver, Ranges
-    from bus_kv.protocol.shard_map import (
-        Group,
-        Keyspace,
-        Member,
-        ShardMap,
-    )  # fmt: skip
+    from bus_kv.protocol.shard_map import Group, Member, Shard, ShardMap
 
     Change: TypeAlias = Callable[[ShardMap, "ClusterView", Callable[[], str]], ShardMap]
-    """The map as an operator wants it; the same map while it is so already, or cannot be yet. Changes that wait
-    together share a version, which `next_map` sets."""
+    """Applies a requested change. Returns the same map if the change is in effect or has to wait."""
+
+Condition: TypeAlias = Literal["hot shard", "small shards", "busy group", "spare group"]
+Action: TypeAlias = Literal["move", "split", "split by load", "merge", "merge again"]
+ALL_MEMBERS_NS = SECOND_NS
+"""How long a gain waits for all members of the taker before a majority is enough (H4)."""
+OVERDUE_NS = 3 * SECOND_NS
+"""Time after the loss at which a taker without the part is reconfigured around the nodes that have it."""
 
 
-@dataclass(frozen=True, slots=True)
-class NewKeyspace:
-    settings: Keyspace
-    bounds: tuple[bytes, ...]
-    """Keys at which one shard ends and the next begins."""
-    group: str | None = None
+class Clocks:
+    """Compares the clocks of the nodes and the coordinator, as offsets from the machine's monotonic time."""
+
+    def __init__(self, skew_max_ms: int = Knobs().clock_skew_max_ms) -> None:
+        self._skew_max_ms = skew_max_ms
+        self._offsets: dict[str, tuple[Run, int, int]] = {}
+        """Node -> its process, and its clock offset in the last two heartbeats. A delayed heartbeat makes a clock
+        look slow, so the greater offset counts."""
+        self.ahead_ms = 0
+        """The median offset. With an even number of clocks it is the lower one, so that no record expires early."""
+        self.is_agreed = False
+        """Whether a majority of all clocks is near the median. Unknown clocks count against it."""
+        self.off: dict[str, int] = {}
+        """Node with a wrong clock -> milliseconds ahead of the median."""
+
+    def on_heartbeat(self, beat: Heartbeat, now_ms: int) -> None:
+        if beat.clock_ms:
+            ahead_ms = beat.clock_ms - now_ms
+            run, _, before_ms = self._offsets.get(beat.node, (beat.run, 0, ahead_ms))
+            self._offsets[beat.node] = (
+                beat.run,
+                before_ms if run == beat.run else ahead_ms,
+                ahead_ms,
+            )
+
+    def compare(self, own_ahead_ms: int, nodes: int) -> None:
+        """Find the wrong clocks in a cluster of this many nodes."""
+        ahead_ms = {node: max(last_two) for node, (_, *last_two) in sorted(self._offsets.items())}
+        votes = sorted([own_ahead_ms, *ahead_ms.values()])
+        self.ahead_ms = votes[(len(votes) - 1) // 2]
+        near = [ms for ms in votes if abs(ms - self.ahead_ms) <= self._skew_max_ms]
+        self.is_agreed = 2 * len(near) > max(len(votes), nodes + 1)
+        off = {node: ms - self.ahead_ms for node, ms in ahead_ms.items()}
+        # Hysteresis: a clock near the limit must not cause repeated changes of primary.
+        self.off = {
+            node: ms for node, ms in off.items()
+            if abs(ms) > self._skew_max_ms // (2 if node in self.off else 1)
+        }  # fmt: skip
+
+    def is_log_off(self, beat: Heartbeat, report: ReplicaReport) -> bool:
+        """Return whether a primary's log time differs from the agreed time."""
+        if not (self.is_agreed and report.clock_ms and beat.node in self._offsets):
+            return False
+        log_ahead_ms = report.clock_ms - beat.clock_ms + max(self._offsets[beat.node][1:])
+        return abs(log_ahead_ms - self.ahead_ms) > self._skew_max_ms
 
 
-@dataclass(frozen=True, slots=True)
-class NewShard:
-    id: str
-    keyspace: str
-    start: bytes
-    end: bytes | None
-    group: str | None = None
+class Delays:
+    """Time for the planners, which have no clock: sustained conditions, and temporarily blocked actions."""
+
+    def __init__(self) -> None:
+        self._now_ns = 0
+        self._due_ns: dict[Condition, dict[str, int]] = {}
+        self._blocked_ns: dict[tuple[Action, str], int] = {}
+
+    def on_tick(self, now_ns: int) -> None:
+        self._now_ns = now_ns
+        self._blocked_ns = {key: ns for key, ns in self._blocked_ns.items() if now_ns < ns}
+
+    def observe(self, condition: Condition, ids: Iterable[str], wait_s: float) -> None:
+        """Record that the condition now holds for exactly these ids. The wait of every other id is reset."""
+        known, due_ns = self._due_ns.get(condition, {}), self._now_ns + int(wait_s * SECOND_NS)
+        self._due_ns[condition] = {id: min(known.get(id, due_ns), due_ns) for id in ids}
+
+    def sustained(self, condition: Condition) -> list[str]:
+        """Return the ids for which the condition has held for the whole wait."""
+        return [id for id, ns in self._due_ns.get(condition, {}).items() if ns <= self._now_ns]
+
+    def block(self, action: Action, shards: Iterable[str], for_s: float) -> None:
+        for id in shards:
+            self._blocked_ns[action, id] = self._now_ns + int(for_s * SECOND_NS)
+
+    def allows(self, action: Action, shard: str) -> bool:
+        return (action, shard) not in self._blocked_ns
+
+
+@dataclass(slots=True)
+class HandOverProgress:
+    """The replies that the coordinator has received about one hand-over."""
+
+    ordered: HandOver
+    """The hand-over as recorded in the map, without an epoch."""
+    loss: HandOver | None = None
+    """The hand-over as committed in the giver's log."""
+    lost_ns: int = 0
+    """When the coordinator learned of the loss."""
+    waited_ns: int = 0
+    """Time since `lost_ns`."""
+    parts: dict[Member, HandOver | None] = field(default_factory=dict)
+    """Disk -> the part that it holds or has gained. None: it reported no part after the part was overdue."""
+    has_giver_replied: bool = False
+    is_gained: bool = False
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.waited_ns >= OVERDUE_NS
+
+    def is_about(self, handed: HandOver) -> bool:
+        return handed._replace(epoch=0) == self.ordered
+
+    def note_loss(self, handed: HandOver, now_ns: int) -> None:
+        if self.loss is None:
+            self.lost_ns = now_ns
+        self.loss = handed
+
+    def part_for(self, taker: Group) -> HandOver | None:
+        """Return the part on the taker's primary. Parts can differ if a recovered giver has repeated its loss."""
+        primary = taker.member(taker.primary)
+        return self.parts.get(primary) if primary else None
+
+    def holders(self, taker: Group) -> tuple[Member, ...]:
+        """Return the members that could log the gain."""
+        part = self.part_for(taker)
+        return tuple(m for m in taker.members if (own := self.parts.get(m)) and part in (None, own))
+
+    def may_gain(self, taker: Group) -> bool:
+        """Check H4. A member without the part cannot accept the entries after the gain."""
+        needed = len(taker.members) if self.waited_ns < ALL_MEMBERS_NS else taker.quorum
+        return self.part_for(taker) is not None and len(self.holders(taker)) >= needed
+
+    def needs_epoch(self, giver: Group, taker: Group) -> bool:
+        """Return whether the taker's epoch is too low for the committed loss, or for a loss logged now."""
+        loss = self.part_for(taker) or self.loss
+        if loss is None and giver.state is not GroupState.ACTIVE:
+            return False
+        return not is_epoch_above(taker, (loss or giver).epoch)
+
+
+def is_epoch_above(taker: Group, epoch: int) -> bool:
+    """Check H1 and H5, which give a later write of a key a greater version."""
+    return taker.epoch > epoch
+
+
+def hand_over_key(shard: Shard, map: ShardMap) -> tuple[Any, ...]:
+    """Identify a hand-over. The key changes when a log or the map is replaced, which discards the progress."""
+    giver, taker = map.groups[shard.group], map.groups[shard.taker]
+    logs = [(group.id, group.created, group.recovered) for group in (giver, taker)]
+    return shard.number, shard.since, map.lost_epochs, *logs
 
 
 class Confirmed(NamedTuple):
-    """A log's answer to an order about its ranges."""
+    """A primary's confirmation of an order about its ranges."""
 
-    history: tuple[Any, ...]
-    """See hand_over.py."""
+    generation: tuple[Any, ...]
+    """The result of `ranges.generation_of` when the order was sent."""
     version: int
-    """Of the order."""
+    """The map version of the order."""
     ranges: Ranges
     handed: HandOver
-    """The last one in the log."""
+    """The last hand-over in the log."""
 
 
 @dataclass(slots=True)
 class ClusterView:
-    """What the active coordinator knows beside the map."""
+    """Heartbeats, node health, work in progress, and pending operator requests."""
 
     beats: dict[str, Heartbeat] = field(default_factory=dict)
     """Newest heartbeat of every node."""
     former: dict[str, Heartbeat] = field(default_factory=dict)
-    """Node -> the last heartbeat of the disk that it had before."""
+    """Node -> the last heartbeat from its previous disk."""
     down: set[str] = field(default_factory=set)
-    """Nodes that are down; only asked for members, never iterated, like the next two."""
+    """Nodes that the detector has declared down."""
     on_probation: set[str] = field(default_factory=set)
-    """Nodes that were down a short while ago: others are preferred as primaries."""
+    """Nodes that were down recently. Other nodes are preferred as primaries."""
     full: set[str] = field(default_factory=set)
-    """Nodes that cannot write at the moment, for want of space."""
+    """Nodes whose disk is full."""
     quarantined: set[str] = field(default_factory=set)
-    """Nodes that go down again and again: they are given nothing new to learn for now."""
+    """Flapping nodes, which get no new replicas for now."""
     heard_ns: Callable[[str], int] = lambda _: 0
-    """When a node gave a sign of life last."""
-    fell_ns: Callable[[str], int] = lambda _: 0
-    """When a node went down last."""
-    down_ns: Callable[[str], int] = lambda _: 0
-    """For how long a node has been down."""
+    """Time of a node's last sign of life."""
+    down_at_ns: Callable[[str], int] = lambda _: 0
+    """Time at which a node was last declared down."""
+    downtime_ns: Callable[[str], int] = lambda _: 0
     ask: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = (
-        lambda _node, _question, _then: None
+        lambda *_: None
     )
-    """Ask a node; `then` gets its answer, or None when it refuses or is late."""
+    """Sends a query to a node. The callback gets the reply, or None after a refusal or a timeout."""
     now_ms: int = 0
-    """What most clocks show."""
+    """The median time of all clocks."""
     dedup_window_ms: int = Knobs().dedup_window_ms
     since_ns: dict[str, int] = field(default_factory=dict)
     """Group -> when this coordinator saw its epoch begin."""
@@ -93,98 +217,107 @@ class ClusterView:
     balance_bytes_min: int = Knobs().balance_bytes_min
     balance_load_min: int = Knobs().balance_load_min
     auto_failover: bool = True
-    """False: another node becomes primary only when an operator says so."""
     auto_balance: bool = True
-    """False: shards, replicas and primaries move only when an operator says so."""
     is_balancing: bool = False
-    """An operator has said so: until the load is even."""
-    patience: Patience = field(default_factory=Patience)
+    """Whether an operator's `rebalance` is still in progress."""
+    delays: Delays = field(default_factory=Delays)
     has_room: bool = True
-    """The map is small enough for automatic splits."""
-    level_version: int | None = None
-    """Of the map for which the last tick has found nothing to balance. Heartbeats do not make the planners run then."""
+    """Whether the map is small enough for automatic splits."""
+    balanced_version: int | None = None
+    """The map version that the last tick found balanced. Heartbeats do not rerun the planners for it."""
     layout_due: bool = False
-    """The wait for more nodes is over."""
+    """Whether a new cluster has waited long enough for more nodes."""
     opened: dict[str, tuple[int, str]] = field(default_factory=dict)
     """Group -> attempt of this coordinator whose opening entry is durable."""
     confirmed: dict[str, Confirmed] = field(default_factory=dict)
-    """Group -> the last answer of its log."""
-    passages: dict[tuple[Any, ...], Passage] = field(default_factory=dict)
-    """The hand-overs that this coordinator is driving, by `key_of`."""
-    running: dict[str, tuple[int, str]] = field(default_factory=dict)
+    """Group -> its last confirmation."""
+    hand_overs: dict[tuple[Any, ...], HandOverProgress] = field(default_factory=dict)
+    """The hand-overs that this coordinator is driving, by `hand_over_key`."""
+    not_to_replace: dict[str, tuple[int, str]] = field(default_factory=dict)
     """Group -> attempt that this coordinator is driving."""
     epoch_floor: int = 0
-    """Greatest epoch that a replica has refused with: go above it."""
-    forgotten: set[str] = field(default_factory=set)
-    """Groups whose replicas know more than the map: nothing is done until the map is restored (R10)."""
-    unreached: set[str] = field(default_factory=set)
-    """Groups whose longest log does not lead to that of a better candidate: only the one that has it can be primary."""
-    failovers: set[str] = field(default_factory=set)
-    """Groups whose primary is to be replaced because an operator says so."""
+    """The greatest promise with which a replica has refused an attempt. New epochs are greater (I1)."""
+    lost_from_map: set[str] = field(default_factory=set)
+    """Groups whose replicas know more than the map. They are not changed until the map is restored (R10)."""
+    log_gaps: set[str] = field(default_factory=set)
+    """Groups whose chosen primary could not fetch the newest log. The holder of that log must be the primary."""
+    requested_failovers: set[str] = field(default_factory=set)
+    """Groups for which an operator has requested a failover."""
     transfers: dict[str, str] = field(default_factory=dict)
     """Group -> member that an operator wants as its primary."""
     changes: dict[tuple[str, str], Change] = field(default_factory=dict)
-    """(verb, what it is about) -> change of the map that an operator wants."""
-    moves: dict[str, tuple[str, str] | None] = field(default_factory=dict)
-    """Group -> (from, to) as an operator wants it; None: no move."""
+    """(verb, object) -> pending change of the map."""
+    moves: dict[str, tuple[str, str]] = field(default_factory=dict)
+    """Group -> (from, to) of a replica move that an operator has requested."""
     drains: dict[str, bool] = field(default_factory=dict)
-    """Node -> whether an operator wants it to have no replica."""
+    """Node -> True for a pending `drain`, False for a pending `undrain`."""
     restoring: bool = False
-    """An operator wants the nodes' newest map as the map."""
+    """Whether an operator has requested `restore`."""
     newest: ShardMap | None = None
-    """The newest map that a node has told, or that this coordinator has read before the store lost it."""
+    """The newest map that a node has reported, or that this coordinator read before the store lost it."""
     records: dict[str, Group] = field(default_factory=dict)
-    """Group -> its newest ACTIVE record that a replica has told."""
-
-    @property
-    def balances(self) -> bool:
-        """Whether replicas and primaries may move for an even load."""
-        return self.auto_balance or self.is_balancing
+    """Group -> the newest ACTIVE record that a replica has reported."""
 
     def is_behind(self, map: ShardMap) -> bool:
-        """Whether a node has seen a newer map, or a replica knows more than this one (R10)."""
+        """Return whether a node has seen a newer map, or a replica knows more than this map (R10)."""
         versions = [beat.map_version for beat in self.beats.values()]
-        return max(versions, default=0) > map.map_version or bool(self.forgotten)
+        return max(versions, default=0) > map.map_version or bool(self.lost_from_map)
 
-    def passage(self, group: str, map: ShardMap) -> Passage | None:
-        """What is known of the hand-over that a group takes part in."""
-        return self.passages.get(key_of(map.moving[group][0], map)) if group in map.moving else None
+    def hand_over(self, group: str, map: ShardMap) -> HandOverProgress | None:
+        """Return the progress of the hand-over in which a group is the giver or the taker."""
+        return (
+            self.hand_overs.get(hand_over_key(map.moving[group][0], map))
+            if group in map.moving
+            else None
+        )
 
     def remember(self, map: ShardMap) -> None:
-        """Keep this map if it is the newest that a node knows (R10)."""
+        """Keep this map for a restore if it is the newest so far (R10)."""
         if self.newest is None or map.map_version > self.newest.map_version:
             self.newest = map
 
-    def hears(self, member: Member) -> bool:
-        """Whether this very replica's process is there."""
+    def is_up(self, member: Member) -> bool:
+        """Return whether the member's node is up with the same disk."""
         beat = self.beats.get(member.node)
         return (
             beat is not None and beat.incarnation == member.incarnation
             and member.node not in self.down
         )  # fmt: skip
 
-    def misses(self, member: Member) -> bool:
-        """Whether this very replica's process is known to be gone.
+    def is_missing(self, member: Member) -> bool:
+        """Return whether the member's node is down or has another disk.
 
-        A node that was not heard yet is neither up nor missing: a new coordinator takes no node for dead.
+        A node without any heartbeat is neither up nor missing, so a new coordinator presumes no node dead.
         """
         beat = self.beats.get(member.node)
         is_another = beat is not None and beat.incarnation != member.incarnation
         return is_another or member.node in self.down
 
     def keeps_wrong_time(self, group: Group) -> bool:
-        """Whether the primary's log has another time than most clocks show: the next epoch begins with theirs."""
-        member = group.member(group.primary)
-        report = self.report(group.id, member) if member else None
+        """Return whether the group needs a new epoch to correct its log time."""
+        report = self.primary_report(group)
         return report is not None and self.clocks.is_log_off(self.beats[group.primary], report)
 
     def is_fresh(self, group: str, member: Member) -> bool:
-        """Whether a node gave a sign of life after the group's epoch had begun."""
+        """Return whether the node has been heard from since the group's epoch began."""
         return self.heard_ns(member.node) >= self.since_ns.get(group, 0)
 
     def report(self, group: str, member: Member) -> ReplicaReport | None:
-        """What a member says about its replica, if it still is the one that the map means (R8)."""
+        """Return a member's last report on its replica, unless the node has another disk now (R8)."""
         beat = self.beats.get(member.node)
         if beat is None or beat.incarnation != member.incarnation:
             return None
         return beat.report(group)
+
+    def primary_report(self, group: Group) -> ReplicaReport | None:
+        primary = group.member(group.primary)
+        return self.report(group.id, primary) if primary else None
+
+    def ask_for_middle(
+        self, shard: Shard, by_load: bool, map: ShardMap,
+        on_reply: Callable[[dict[str, Any] | None], None],
+    ) -> None:  # fmt: skip
+        """Ask the primary for the key that halves a shard's keys or its load."""
+        start, end = map.tokens_of(shard)
+        query = {"type": "middle", "group": shard.group, "start": start, "end": end}
+        self.ask(map.groups[shard.group].primary, {**query, "by_load": by_load}, on_reply)

@@ -1,43 +1,52 @@
-"""Decides which nodes are up, from their heartbeats, and from probes when a process suspects a node.
+"""Failure detection. `Detector` decides which nodes are down; `Monitor` handles its messages.
 
-A node is down after too many intervals without a heartbeat, or at once when it is suspected and answers no probe. It is
-there again with its first sign of life, but *on probation* until it has beaten some times in a row: others are
-preferred as primaries. One that goes down again and again is also *quarantined*, for longer each time: it becomes no
-learner. So is one that had no space a moment ago: it may have none again in the next.
+A node is declared down when it is suspected and replies to no probe, or when it misses too many heartbeats. It is up
+again with its first sign of life, but stays *on probation* for a few heartbeats: other nodes are preferred as
+primaries. A node that flaps or recently had a full disk is also *quarantined*: it does not become a learner.
 
-All of this is about speed. A node that is taken for dead and is not loses its part by the map, like any other.
+Safety does not depend on the detector. A node that is wrongly declared down only loses its roles.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 from bus_kv.core.timers import NEVER_NS
+from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.messages import EPOCHS_AHEAD_MAX, HEARTBEAT_REQUEST, PROBE, decode_heartbeat
+from coordinator.machine.roles import new_epochs
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.messages import Heartbeat, Run
-    from bus_kv.protocol.shard_map import Settings
+    from bus_kv.protocol.shard_map import Settings, ShardMap
+    from coordinator.machine.context import Context
+
+PROBE_TIMEOUT_NS = 150 * MILLISECOND_NS
+"""The last probe gets twice this time. After "no responders" the next probe follows sooner."""
 
 OUTAGES_WINDOW = 60
-"""Intervals for which an outage is remembered."""
+"""Heartbeat intervals for which an outage counts toward a quarantine."""
 QUARANTINE_MAX = 2
-"""Intervals that a flapping node is quarantined at most: a group without its third member is the greater risk."""
-TOLD_PROBES = 2
-"""A suspicion is announced with this probe. Most nodes that are only busy answer the first one."""
+"""The longest quarantine, in heartbeat intervals. It is short because an under-replicated group is the greater risk."""
+ANNOUNCE_AT_PROBE = 2
+"""The probe with which a suspicion is published. A node that is merely busy usually replies to the first."""
 LATE_NS = SECOND_NS // 2
-"""A coordinator that is so late for its own deadline was paused, and received nothing meanwhile."""
+"""A coordinator that misses a deadline by more than this assumes that it was paused."""
 GRACE_NS = 20 * MILLISECOND_NS
-"""A coordinator that is late by this for the end of a probe reads its socket first: the answer may wait there."""
-DEAF_NS = 2 * SECOND_NS
-"""After that the others get so much time to be back, too."""
+"""A coordinator that misses a probe deadline by more than this first reads its socket, which may hold the reply."""
+RESUME_NS = 2 * SECOND_NS
+"""How long suspicions are ignored after a pause or a reconnect, so that the nodes can reconnect too."""
 
 
 @dataclass(slots=True)
 class Suspicion:
-    """A process got no answer from a node."""
+    """A report that a node did not reply, and the state of its probes."""
 
     node: str
     by: str
@@ -45,31 +54,31 @@ class Suspicion:
     at_ns: int
     probes: int = 0
     due_ns: int = 0
-    """When the next probe is sent, or the last one given up."""
+    """Deadline of the current probe."""
     has_grace: bool = False
-    """The coordinator was late for that, and waits a little longer."""
+    """Whether the deadline was extended by GRACE_NS."""
 
 
 @dataclass(slots=True)
 class Outage:
-    """A node went down."""
+    """When and why a node was declared down."""
 
     node: str
     at_ns: int
     since_ns: int
-    """When it was heard last, or when it was suspected."""
+    """Time of the last heartbeat, or of the suspicion."""
     cause: str
     suspicion: Suspicion | None = None
 
 
 @dataclass(slots=True)
-class _Seen:
+class _NodeRecord:
     waited_ns: int
-    """Since when the next heartbeat is waited for."""
+    """Start of the heartbeat timeout."""
     heard_ns: int = 0
     run: Run | None = None
     good: int = 0
-    """Heartbeats in a row since it was down."""
+    """Heartbeats since the node was last down."""
     good_ns: int = 0
     outages_ns: list[int] = field(default_factory=list)
     quarantined_until_ns: int = 0
@@ -83,81 +92,118 @@ class Detector:
         self.on_probation: set[str] = set()
         self.quarantined: set[str] = set()
         self.outages: dict[str, Outage] = {}
-        """The last one of each node that has had one."""
+        """Node -> its last outage."""
         self.suspicions: dict[str, Suspicion] = {}
         """Nodes that are being probed."""
-        self._seen: dict[str, _Seen] = {}
+        self._seen: dict[str, _NodeRecord] = {}
         self._probes: list[str] = []
-        self._news: list[tuple[Suspicion, bool]] = []
-        self._deaf_until_ns = 0
+        self._announcements: list[tuple[Suspicion, bool]] = []
+        self._ignore_until_ns = 0
 
     @property
-    def _interval_ns(self) -> int:
+    def interval_ns(self) -> int:
         return int(self.settings.heartbeat_interval_s * SECOND_NS)
 
     @property
-    def _patience_ns(self) -> int:
-        return self._interval_ns * self.settings.heartbeat_misses_max
+    def _timeout_ns(self) -> int:
+        return self.interval_ns * self.settings.heartbeat_misses_max
 
     def heard_ns(self, node: str) -> int:
-        """When it gave a sign of life last; 0 never."""
+        """Return the time of the node's last sign of life, or 0."""
         seen = self._seen.get(node)
         return seen.heard_ns if seen else 0
 
-    def fell_ns(self, node: str) -> int:
-        """When it went down last; 0 never."""
+    def down_at_ns(self, node: str) -> int:
+        """Return the time at which the node was last declared down, or 0."""
         outage = self.outages.get(node)
         return outage.at_ns if outage else 0
 
-    # ---- signs of life ----
-
     def expect(self, node: str, now_ns: int) -> None:
-        """The map has this node: it is waited for from now on, unless it was heard before."""
-        self._seen.setdefault(node, _Seen(now_ns, good=self.settings.heartbeat_good_min))
+        """Start the heartbeat timeout of a node, unless the node is already known."""
+        self._seen.setdefault(node, _NodeRecord(now_ns, good=self.settings.heartbeat_good_min))
 
     def forget(self, node: str) -> None:
-        """The map has this node no more."""
         for known in (self._seen, self.outages, self.suspicions):
             known.pop(node, None)
         for nodes in (self.down, self.on_probation, self.quarantined):
             nodes.discard(node)
 
-    def on_heartbeat(self, beat: Heartbeat, now_ns: int, asked: bool = False) -> None:
-        """A heartbeat, or the answer to a question for one, which proves no more than that the node is there."""
-        self.expect(beat.node, now_ns)
-        seen = self._seen[beat.node]
-        self._clear(beat.node)
-        if seen.run not in (None, beat.run) and beat.node not in self.down:
-            self._fall(beat.node, "it has restarted", seen.heard_ns, now_ns)
-        seen.run = beat.run
-        if beat.leaving:
-            self._fall(beat.node, "it has said goodbye", now_ns, now_ns, is_orderly=True)
+    # ---- suspected, probed, declared down ----
+
+    def on_suspicion(self, node: str, by: str, reason: str, now_ns: int) -> None:
+        """Start probing a node that a process has reported as silent."""
+        known = node in self._seen and node not in self.down
+        if not known or node in self.suspicions or now_ns < self._ignore_until_ns:
             return
-        if beat.node in self.down:
-            self._come_back(beat.node, seen, now_ns)
-        if not asked and now_ns - seen.good_ns >= self._interval_ns // 2:
-            seen.good, seen.good_ns = seen.good + 1, now_ns
-        seen.heard_ns = seen.waited_ns = now_ns
-        if beat.trouble:
-            seen.quarantined_until_ns = now_ns + QUARANTINE_MAX * self._interval_ns
-        self._prove(beat.node, seen, now_ns)
+        suspicion = Suspicion(node, by, reason, now_ns)
+        self.suspicions[node] = suspicion
+        self._probe(suspicion, now_ns)
 
-    def _come_back(self, node: str, seen: _Seen, now_ns: int) -> None:
-        self.down.discard(node)
-        window_ns = OUTAGES_WINDOW * self._interval_ns
-        seen.outages_ns = [at_ns for at_ns in seen.outages_ns if now_ns - at_ns < window_ns]
-        count = len(seen.outages_ns)
-        if count > 1:
-            intervals = min(2 ** min(count - 2, 10), QUARANTINE_MAX)
-            seen.quarantined_until_ns = now_ns + intervals * self._interval_ns
+    def _probe(self, suspicion: Suspicion, now_ns: int) -> None:
+        suspicion.probes += 1
+        if suspicion.probes == ANNOUNCE_AT_PROBE:
+            self._announcements.append((suspicion, True))
+        is_last = suspicion.probes >= self._knobs.probes_max
+        suspicion.due_ns = now_ns + PROBE_TIMEOUT_NS * (2 if is_last else 1)
+        suspicion.has_grace = False
+        self._probes.append(suspicion.node)
 
-    def _prove(self, node: str, seen: _Seen, now_ns: int) -> None:
-        is_quarantined = now_ns < seen.quarantined_until_ns
-        is_proven = seen.good >= self.settings.heartbeat_good_min and not is_quarantined
-        (self.quarantined.add if is_quarantined else self.quarantined.discard)(node)
-        (self.on_probation.discard if is_proven else self.on_probation.add)(node)
+    def take_probes(self) -> list[str]:
+        """Return and clear the nodes to probe now."""
+        probes, self._probes = self._probes, []
+        return probes
 
-    def _fall(
+    def take_announcements(self) -> list[tuple[Suspicion, bool]]:
+        """Return and clear the suspicions to publish: True when raised, False when dismissed."""
+        news, self._announcements = self._announcements, []
+        return news
+
+    def on_no_responders(self, node: str, now_ns: int) -> None:
+        """Shorten the wait, because the probe had no receiver."""
+        suspicion = self.suspicions.get(node)
+        if suspicion is None:
+            return
+        if suspicion.probes >= self._knobs.probes_max:
+            return self._confirm(suspicion, now_ns)
+        suspicion.due_ns = min(suspicion.due_ns, now_ns + PROBE_TIMEOUT_NS // 3)
+        return None
+
+    def next_deadline_ns(self) -> int:
+        candidates = [suspicion.due_ns for suspicion in self.suspicions.values()]
+        for node, seen in self._seen.items():
+            if node not in self.down:
+                candidates.append(seen.waited_ns + self._timeout_ns)
+            if node in self.quarantined:
+                candidates.append(seen.quarantined_until_ns)
+        return min(candidates, default=NEVER_NS)
+
+    def on_deadline(self, now_ns: int) -> bool:
+        """Handle expired probes, heartbeat timeouts and quarantines. Return whether any was due."""
+        deadline_ns = self.next_deadline_ns()
+        if now_ns < deadline_ns:
+            return False
+        if now_ns - deadline_ns > LATE_NS:
+            self.on_resume(now_ns)
+        for suspicion in [s for s in self.suspicions.values() if s.due_ns <= now_ns]:
+            if now_ns - suspicion.due_ns > GRACE_NS and not suspicion.has_grace:
+                suspicion.due_ns, suspicion.has_grace = now_ns + GRACE_NS, True
+            elif suspicion.probes < self._knobs.probes_max:
+                self._probe(suspicion, now_ns)
+            else:
+                self._confirm(suspicion, now_ns)
+        for node, seen in self._seen.items():
+            if node not in self.down and now_ns - seen.waited_ns >= self._timeout_ns:
+                misses = self.settings.heartbeat_misses_max
+                self._declare_down(node, f"missed {misses} heartbeats", seen.waited_ns, now_ns)
+            elif node in self.quarantined and node not in self.down:
+                self._update_probation(node, seen, now_ns)
+        return True
+
+    def _confirm(self, suspicion: Suspicion, now_ns: int) -> None:
+        cause = f"no reply to {suspicion.probes} probes"
+        self._declare_down(suspicion.node, cause, suspicion.at_ns, now_ns)
+
+    def _declare_down(
         self, node: str, cause: str, since_ns: int, now_ns: int, is_orderly: bool = False
     ) -> None:
         seen = self._seen[node]
@@ -170,94 +216,165 @@ class Detector:
         suspicion = self.suspicions.pop(node, None)
         self.outages[node] = Outage(node, now_ns, since_ns, cause, suspicion)
 
-    # ---- suspicions ----
+    # ---- up again ----
 
-    def on_suspicion(self, node: str, by: str, reason: str, now_ns: int) -> None:
-        """A process reports that a node does not answer. Probe the node, if it is known and not down."""
-        known = node in self._seen and node not in self.down
-        if not known or node in self.suspicions or now_ns < self._deaf_until_ns:
+    def on_heartbeat(self, beat: Heartbeat, now_ns: int, asked: bool = False) -> None:
+        """Record a sign of life. A reply to a request (`asked`) does not count toward the end of a probation."""
+        self.expect(beat.node, now_ns)
+        seen = self._seen[beat.node]
+        self._dismiss(beat.node)
+        if seen.run not in (None, beat.run) and beat.node not in self.down:
+            self._declare_down(beat.node, "it restarted", seen.heard_ns, now_ns)
+        seen.run = beat.run
+        if beat.leaving:
+            self._declare_down(beat.node, "it shut down", now_ns, now_ns, is_orderly=True)
             return
-        suspicion = Suspicion(node, by, reason, now_ns)
-        self.suspicions[node] = suspicion
-        self._probe(suspicion, now_ns)
+        if beat.node in self.down:
+            self._declare_up(beat.node, seen, now_ns)
+        if not asked and now_ns - seen.good_ns >= self.interval_ns // 2:
+            seen.good, seen.good_ns = seen.good + 1, now_ns
+        seen.heard_ns = seen.waited_ns = now_ns
+        if beat.trouble:
+            seen.quarantined_until_ns = now_ns + QUARANTINE_MAX * self.interval_ns
+        self._update_probation(beat.node, seen, now_ns)
 
-    def _probe(self, suspicion: Suspicion, now_ns: int) -> None:
-        suspicion.probes += 1
-        if suspicion.probes == TOLD_PROBES:
-            self._news.append((suspicion, True))
-        is_last = suspicion.probes >= self._knobs.probes_max
-        wait_ns = self._knobs.probe_wait_ms * MILLISECOND_NS
-        suspicion.due_ns = now_ns + (2 * wait_ns if is_last else wait_ns)
-        suspicion.has_grace = False
-        self._probes.append(suspicion.node)
-
-    def on_no_responders(self, node: str, now_ns: int) -> None:
-        """The probe has no receiver, so there is no need to wait for an answer."""
-        suspicion = self.suspicions.get(node)
-        if suspicion is None:
-            return
-        if suspicion.probes >= self._knobs.probes_max:
-            return self._give_up(suspicion, now_ns)
-        pause_ns = self._knobs.probe_wait_ms * MILLISECOND_NS // 3
-        suspicion.due_ns = min(suspicion.due_ns, now_ns + pause_ns)
-        return None
-
-    def _give_up(self, suspicion: Suspicion, now_ns: int) -> None:
-        cause = f"it has answered none of {suspicion.probes} probes"
-        self._fall(suspicion.node, cause, suspicion.at_ns, now_ns)
-
-    def _clear(self, node: str) -> None:
+    def _dismiss(self, node: str) -> None:
         suspicion = self.suspicions.pop(node, None)
-        if suspicion is not None and suspicion.probes >= TOLD_PROBES:
-            self._news.append((suspicion, False))
+        if suspicion is not None and suspicion.probes >= ANNOUNCE_AT_PROBE:
+            self._announcements.append((suspicion, False))
 
-    def take_probes(self) -> list[str]:
-        """Nodes to be asked for a heartbeat now."""
-        probes, self._probes = self._probes, []
-        return probes
+    def _declare_up(self, node: str, seen: _NodeRecord, now_ns: int) -> None:
+        self.down.discard(node)
+        window_ns = OUTAGES_WINDOW * self.interval_ns
+        seen.outages_ns = [at_ns for at_ns in seen.outages_ns if now_ns - at_ns < window_ns]
+        count = len(seen.outages_ns)
+        if count > 1:
+            intervals = min(2 ** min(count - 2, 10), QUARANTINE_MAX)
+            seen.quarantined_until_ns = now_ns + intervals * self.interval_ns
 
-    def take_news(self) -> list[tuple[Suspicion, bool]]:
-        """Suspicions that are worth telling (True), and those of them that have turned out to be wrong (False)."""
-        news, self._news = self._news, []
-        return news
+    def _update_probation(self, node: str, seen: _NodeRecord, now_ns: int) -> None:
+        is_quarantined = now_ns < seen.quarantined_until_ns
+        is_proven = seen.good >= self.settings.heartbeat_good_min and not is_quarantined
+        (self.quarantined.add if is_quarantined else self.quarantined.discard)(node)
+        (self.on_probation.discard if is_proven else self.on_probation.add)(node)
 
-    # ---- time ----
-
-    def was_away(self, now_ns: int) -> None:
-        """This process was paused or disconnected. Restart the timeouts of all nodes."""
-        self._deaf_until_ns = now_ns + DEAF_NS
+    def on_resume(self, now_ns: int) -> None:
+        """Restart the timeouts of all nodes after this process was paused or disconnected."""
+        self._ignore_until_ns = now_ns + RESUME_NS
         for node in [*self.suspicions]:
-            self._clear(node)
+            self._dismiss(node)
         for seen in self._seen.values():
             seen.waited_ns = now_ns
 
-    def next_deadline_ns(self) -> int:
-        candidates = [suspicion.due_ns for suspicion in self.suspicions.values()]
-        for node, seen in self._seen.items():
-            if node not in self.down:
-                candidates.append(seen.waited_ns + self._patience_ns)
-            if node in self.quarantined:
-                candidates.append(seen.quarantined_until_ns)
-        return min(candidates, default=NEVER_NS)
 
-    def on_deadline(self, now_ns: int) -> bool:
-        """Returns whether anything was due."""
-        deadline_ns = self.next_deadline_ns()
-        if now_ns < deadline_ns:
-            return False
-        if now_ns - deadline_ns > LATE_NS:
-            self.was_away(now_ns)
-        for suspicion in [s for s in self.suspicions.values() if s.due_ns <= now_ns]:
-            if now_ns - suspicion.due_ns > GRACE_NS and not suspicion.has_grace:
-                suspicion.due_ns, suspicion.has_grace = now_ns + GRACE_NS, True
-            elif suspicion.probes < self._knobs.probes_max:
-                self._probe(suspicion, now_ns)
-            else:
-                self._give_up(suspicion, now_ns)
-        for node, seen in self._seen.items():
-            if node not in self.down and now_ns - seen.waited_ns >= self._patience_ns:
-                misses = self.settings.heartbeat_misses_max
-                self._fall(node, f"{misses} heartbeats are missing", seen.waited_ns, now_ns)
-            elif node in self.quarantined and node not in self.down:
-                self._prove(node, seen, now_ns)
-        return True
+class Monitor:
+    """Sends probes and heartbeat requests, and feeds valid heartbeats to the detector and the cluster view."""
+
+    def __init__(
+        self, context: Context, detector: Detector, on_accepted: Callable[[Heartbeat], None]
+    ) -> None:
+        self._context, self._detector, self._on_accepted = context, detector, on_accepted
+        self.first_heartbeat_ns = NEVER_NS
+        self._replaced: dict[str, tuple[str, Run]] = {}
+        """Node -> its last incarnation and process before it got a new disk or left the map."""
+        # The view shares the detector's sets, so it is always current.
+        self._view = view = context.view
+        view.down, view.on_probation = detector.down, detector.on_probation
+        view.quarantined = detector.quarantined
+        view.heard_ns, view.down_at_ns = detector.heard_ns, detector.down_at_ns
+        view.downtime_ns = lambda node: context.now_ns - detector.down_at_ns(node)
+
+    def send_probes(self) -> None:
+        for node in self._detector.take_probes():
+            self._context.request(node, PROBE, partial(self._on_probe_reply, node))
+
+    def _on_probe_reply(self, node: str, body: bytes | None) -> None:
+        if body is None:
+            return self._on_no_responders(node)
+        beat = decode_heartbeat(body)
+        if beat.node != node or not self._is_known_process(beat) or beat.trouble or beat.leaving:
+            return self.poll(node)  # the reply to a probe does not list the replicas
+        known = self._view.beats[node]
+        known.map_version = max(known.map_version, beat.map_version)
+        return self._detector.on_heartbeat(beat, self._context.now_ns, asked=True)
+
+    def _on_no_responders(self, node: str) -> None:
+        context = self._context
+        self._detector.on_suspicion(node, context.config.id, "no responders", context.now_ns)
+        self._detector.on_no_responders(node, context.now_ns)
+
+    def on_heartbeat(self, beat: Heartbeat) -> None:
+        if self._is_known_process(beat):
+            self._accept(beat, is_periodic=True)
+        else:
+            # Any client can publish a heartbeat. Only a reply proves that the node has a new process or disk.
+            self.poll(beat.node, is_periodic=True)
+
+    def _is_known_process(self, beat: Heartbeat) -> bool:
+        known = self._view.beats.get(beat.node)
+        return known is not None and (known.incarnation, known.run) == (beat.incarnation, beat.run)
+
+    def poll(self, node: str, is_periodic: bool = False) -> None:
+        """Request a full heartbeat. With `is_periodic`, the reply counts toward the end of a probation."""
+
+        def on_body(body: bytes | None) -> None:
+            if body is None:
+                self._on_no_responders(node)
+            elif (beat := decode_heartbeat(body)).node == node:
+                self._accept(beat, is_periodic)
+
+        self._context.request(node, HEARTBEAT_REQUEST, on_body)
+
+    def _accept(self, beat: Heartbeat, is_periodic: bool) -> None:
+        context, view, map = self._context, self._view, self._context.map
+        if self._is_outdated(beat):
+            return
+        known = view.beats.get(beat.node)
+        if known is not None and known.incarnation != beat.incarnation:
+            self._replaced[beat.node] = (known.incarnation, known.run)
+            view.former[beat.node] = known
+        promised = max([report.epoch for report in beat.groups], default=0)
+        if map is not None and map.map_version and promised > map.last_epoch + EPOCHS_AHEAD_MAX:
+            error = MalformedRequest(f"no map can have assigned epoch {promised}")
+            context.emit(*context.dropped.note("heartbeat", error))
+            return
+        view.beats[beat.node] = beat
+        (view.full.add if beat.trouble else view.full.discard)(beat.node)
+        self._detector.on_heartbeat(beat, context.now_ns, asked=not is_periodic)
+        view.clocks.on_heartbeat(beat, context.now_ns // MILLISECOND_NS)
+        if not beat.leaving:
+            self.first_heartbeat_ns = min(self.first_heartbeat_ns, context.now_ns)
+        self._on_accepted(beat)
+
+    def _is_outdated(self, beat: Heartbeat) -> bool:
+        """Return whether the sender was replaced or removed. Start times are comparable only on the same disk."""
+        known = self._view.beats.get(beat.node)
+        if known is not None and known.incarnation == beat.incarnation:
+            return beat.run < known.run
+        incarnation, run = self._replaced.get(beat.node, ("", beat.run))
+        return incarnation == beat.incarnation and beat.run <= run
+
+    def on_first_map(self, map: ShardMap) -> None:
+        """Poll all nodes, because loads are not recorded without a map."""
+        for node, beat in sorted(self._view.beats.items()):
+            if node not in map.nodes and 0 < beat.map_version <= map.map_version:
+                # The node may have been removed since this heartbeat. It joins only if it replies.
+                del self._view.beats[node]
+                self._detector.forget(node)
+            self.poll(node)
+
+    def on_map(self, old: ShardMap, new: ShardMap) -> None:
+        """Forget removed nodes, and expect heartbeats from new nodes and new members."""
+        view, now_ns = self._view, self._context.now_ns
+        if new.map_version > old.map_version:  # otherwise the store has lost these nodes
+            for node in sorted(old.nodes.keys() - new.nodes.keys()):
+                view.former.pop(node, None)
+                if beat := view.beats.pop(node, None):
+                    self._replaced[node] = (beat.incarnation, beat.run)
+                self._detector.forget(node)
+        for node in new.nodes:
+            self._detector.expect(node, now_ns)
+        for group in new_epochs(old, new):
+            view.since_ns[group.id] = now_ns
+            for member in (*group.members, *group.learners):
+                self._detector.expect(member.node, now_ns)

@@ -1,229 +1,378 @@
-"""Brings the logs to the ranges that the map gives their groups (DESIGN.md, "Creation and deletion").
+"""Moves shards between groups (DESIGN.md, "Moves between groups"). The sections follow the order of events.
 
-A shard is NEW or DELETED in the map first (H1). The primary of its group gets an order, and answers when its log has
-committed that (H2). Then the shard is OK, or leaves the map (H6). A MOVING shard needs two logs: travel.py records it,
-and passages.py sends its orders.
+Shards with the same group and target share a *route* and move together. A hand-over copies nothing, so the taker
+must be on the giver's nodes. Shards reach other nodes in a *carrier*: a temporary group that starts with the giver's
+members and whose replicas then move to the target's nodes.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-from bus_kv.errors import MalformedRequest
-from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.messages import checked_ranges
-from bus_kv.protocol.ranges import (
-    ALL_TOKENS,
-    KEYSPACE_NUMBER_MAX,
-    NO_HAND_OVER,
-    NO_TOKENS,
-    PREFIX_BYTES,
-    HandOver,
-    Ranges,
-    keyspace_in,
-    prefix_of,
-    token_range,
+from bus_kv.core.timers import NEVER_NS
+from bus_kv.errors import PreconditionFailed, ShardUnavailable, ShardUnknown
+from bus_kv.protocol.messages import checked_hand_over
+from bus_kv.protocol.ranges import NO_TOKENS, HandOver
+from bus_kv.protocol.shard_map import GROUPS_MAX, GroupState, Member, NodeState, ShardState
+from coordinator.machine.cluster_view import HandOverProgress, hand_over_key, is_epoch_above
+from coordinator.machine.layout import with_merge
+from coordinator.machine.node_balance import MOVES_MAX
+from coordinator.machine.ranges import AT_REST, REFUSAL_RETRY_NS, awaits_logs, order_of, with_shards
+from coordinator.machine.roles import (
+    Roles,
+    awaits_shards,
+    can_take,
+    fittest,
+    is_stopped,
+    next_epoch,
+    reconfigured,
+    with_group,
+    with_record,
 )
-from bus_kv.protocol.shard_map import GroupState, Member, Shard, ShardState, Was
-from coordinator.machine.groups import busy_groups, with_record
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable
 
-    from bus_kv.protocol.shard_map import Group, ShardMap
-    from coordinator.machine.cluster_view import ClusterView, Confirmed
-    from coordinator.machine.passage import Passage
+    from bus_kv.protocol.shard_map import Group, Shard, ShardMap
+    from coordinator.machine.cluster_view import ClusterView
 
-REFUSED_NS = 50 * MILLISECOND_NS
-"""An order that a primary has refused is repeated after this: the map may still be on its way there."""
-AT_REST: dict[str, Any] = {"state": ShardState.OK, "since": 0, "taker": "", "number": 0}
+    Ask: TypeAlias = Callable[[str, dict[str, Any], Callable[[dict[str, Any]], None]], object]
 
 
-def with_shards(shards: Collection[Shard], map: ShardMap, **fields: Any) -> ShardMap:
-    """The map in which these have other fields."""
-    changed = {shard.id: replace(shard, **fields) for shard in shards}
-    return replace(map, shards=map.shards | changed) if changed else map
+# ---- set the target group ----
 
 
-def hand_overs(map: ShardMap) -> list[list[Shard]]:
-    """The shards of each one that is under way."""
-    return [shards for id, shards in sorted(map.moving.items()) if shards[0].group == id]
+def destination(shard: Shard) -> str:
+    return shard.to or shard.taker or shard.group
 
 
-def is_unsure(map: ShardMap) -> bool:
-    """Whether it is restored, and some log may have other ranges than it says (R10)."""
-    return any(group.reconcile == "log" for group in map.groups.values())
+def with_target(
+    id: str, target: str, map: ShardMap, view: ClusterView, token: Callable[[], str]
+) -> ShardMap:
+    """Set a shard's target group, creating it if needed. Raises a BusKVError if the shard cannot move there."""
+    shard = map.shards.get(id)
+    if shard is None or shard.state is ShardState.DELETED:
+        raise ShardUnknown(f"there is no shard {id!r} any more; see `bus-kv shards list`")
+    if destination(shard) == target:
+        return map
+    factor = map.keyspaces[shard.keyspace].replication_factor
+    if target not in map.groups:
+        map = with_group(target, _roles_beside(shard, target, map, view), factor, map, view, token)
+    if map.groups[target].factor != factor:
+        raise PreconditionFailed(
+            f"group {target} has the replication factor {map.groups[target].factor}, and keyspace "
+            f"{shard.keyspace} has {factor}: name another one of `bus-kv groups list`, or an unused id"
+        )
+    _check_route(shard, target, map, view)
+    return with_shards([shard], map, to=target)
 
 
-def waiting_groups(map: ShardMap) -> list[Group]:
-    """Those that are served, and whose logs have to confirm something."""
-    ids = {shard.group for shard in map.changing if not shard.taker}
-    groups = [group for id, group in sorted(map.groups.items()) if id in ids or group.reconcile]
-    return [group for group in groups if group.state is GroupState.ACTIVE]
+def _roles_beside(shard: Shard, id: str, map: ShardMap, view: ClusterView) -> Roles:
+    """Return the roles of a new group on the shard's nodes. The node that leads the fewest groups is primary."""
+    members, led = map.groups[shard.group].members, [g.primary for g in map.groups.values()]
+    primary = min([member.node for member in fittest(members, view)], key=led.count)
+    if id in map.shards or led.count(primary) >= GROUPS_MAX:
+        why = f"{id} is a shard" if id in map.shards else "the nodes have too many groups"
+        raise PreconditionFailed(f"{why}: name one of `bus-kv groups list`")
+    return Roles(members, primary)
 
 
-def order_for(group: Group, map: ShardMap) -> dict[str, Any]:
-    """What is created and deleted."""
-    return order_of(group, map, *_to_lose_and_gain(group, map, map.map_version), NO_HAND_OVER)
+def _check_route(shard: Shard, target: str, map: ShardMap, view: ClusterView) -> None:
+    if reason := obstacle(shard.group, target, map, view):
+        raise ShardUnavailable(f"shard {shard.id} cannot move, as {reason}: see `bus-kv status`")
 
 
-def order_of(
-    group: Group, map: ShardMap, lose: Ranges, gain: Ranges, handed: HandOver
-) -> dict[str, Any]:
-    """Ranges and version are of the same map, so a log can tell a late order (H2)."""
-    change = [map.map_version, [*lose], [*gain], [*handed[:3], [*handed.ranges], handed.epoch]]
-    return {"type": "ranges", "group": group.id, "created": group.begun, "change": change}
+def without_targets(id: str, map: ShardMap) -> ShardMap:
+    """Cancel the move of a shard, or of all shards of a group, and the group's replica move.
+
+    A hand-over that has begun continues.
+    """
+    shards = [map.shards[id]] if id in map.shards else map.shards_of(id)
+    group = map.groups.get(shards[0].group if shards else id)
+    map = with_shards([shard for shard in shards if shard.to], map, to="")
+    # Other shards may still need the carrier to move.
+    if group is None or group.carries or not group.move:
+        return map
+    return with_record(replace(group, move=None), map)
 
 
-def _to_lose_and_gain(group: Group, map: ShardMap, version: int) -> tuple[Ranges, Ranges]:
-    """As far as the map had it in that version. Only its hand-over loses or gains a MOVING shard."""
-    if group.reconcile == "log":
-        return NO_TOKENS, NO_TOKENS
-    if group.reconcile == "map":
-        own = [s for s in map.shards_of(group.id) if s.state in (ShardState.OK, ShardState.NEW)]
-        return ALL_TOKENS - map.ranges_of([*own, *map.moving.get(group.id, ())]), map.ranges_of(own)
-    deleted, new = _ordered(group, map, version)
-    return map.ranges_of(deleted), map.ranges_of(new)
+class Merge:
+    """Moves the right shard to the group of its left neighbour, then merges the two."""
+
+    def __init__(self, left: str, right: str) -> None:
+        self._left, self._right, self._is_moving = left, right, False
+
+    def change(self, map: ShardMap, view: ClusterView, _token: Callable[[], str]) -> ShardMap:
+        """Apply the next step. Raises PreconditionFailed, ShardUnavailable."""
+        map = with_merge(self._left, self._right, map)
+        left, right = map.shards.get(self._left), map.shards.get(self._right)
+        if left is None or right is None or ShardState.DELETED in (left.state, right.state):
+            return map
+        target = destination(left)
+        if destination(right) == target:
+            self._is_moving = True
+            return map
+        if self._is_moving:
+            raise PreconditionFailed(
+                f"shard {right.id} is no longer moving to the group of {left.id}: see `bus-kv operations`"
+            )
+        _check_route(right, target, map, view)
+        return with_shards([right], map, to=target)
 
 
-def _ordered(group: Group, map: ShardMap, version: int) -> tuple[list[Shard], list[Shard]]:
-    """The DELETED and the NEW shards of an order."""
-    shards = [s for s in map.changing if s.group == group.id and s.since <= version]
-    deleted = [shard for shard in shards if shard.state is ShardState.DELETED]
-    return deleted, [shard for shard in shards if shard.state is ShardState.NEW]
+# ---- record the hand-over (H1) ----
 
 
-def history_of(group: Group, map: ShardMap) -> tuple[Any, ...]:
-    """The answer to an order counts while this stays the same: no recovery and no restored map has come between."""
-    return group.created, group.recovered, group.reconcile, map.lost_epochs
+def with_shard_moves(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+    """Advance every route by one step, and cancel the routes that cannot finish."""
+    if awaits_logs(map) or view.lost_from_map:
+        return map
+    for (giver, target), shards in map.routes.items():
+        if giver == target or obstacle(giver, target, map, view):
+            map = with_shards([s for s in shards if not s.taker], map, to="")
+    for group in map.groups.values():
+        if group.carries and not _has_to_carry(group, group.carries, map):
+            map = with_record(replace(group, carries=None, move=None), map)
+    # Reserve both groups while the taker opens an epoch. Otherwise routes could outbid each other's epochs forever.
+    kept: set[str] = set()
+    for giver, target in map.routes:
+        carriers = (group for group in map.groups.values() if group.carries == (giver, target))
+        taker = next(carriers, map.groups.get(target))
+        if taker is not None and not kept & {giver, taker.id}:
+            map = _advance_route(map.groups[giver], taker, target, map, view, token)
+            if map.groups[taker.id].state is not GroupState.ACTIVE:
+                kept |= {giver, taker.id}
+    return map
 
 
-def told_ranges(bounds: list[bytes]) -> Ranges:
-    """The ranges in an answer, which may become shards. Raises MalformedRequest."""
-    ranges = checked_ranges(bounds)
-    for start, end in ranges.pairs:
-        first, last = keyspace_in(start)[0], keyspace_in(end)[0]
-        # A number has one policy, so the tokens of at most two keyspaces adjoin.
-        is_wide = first < 1 or last > min(first + 1, KEYSPACE_NUMBER_MAX)
-        if is_wide or min(len(start), len(end)) < PREFIX_BYTES:
-            raise MalformedRequest("no map can have given these ranges")
-    return ranges
+def obstacle(giver: str, target: str, map: ShardMap, view: ClusterView) -> str:
+    """Return why shards cannot move from the giver to the target, or "" if they can."""
+    group = map.groups.get(target)
+    if group is None or group.carries:
+        return f"group {target} is gone or is a temporary carrier"
+    if is_stopped(group, view):
+        return f"group {target} has stopped"
+    lacking = [m.node for m in group.members if m not in map.groups[giver].members]
+    unfit = [node for node in lacking if not can_take(node, map, view)]
+    if unfit and _is_steady(group, map, view):
+        return f"node {unfit[0]} of group {target} is full, is being drained or has a wrong clock"
+    return ""
 
 
-def answer_of(group: Group, map: ShardMap, view: ClusterView) -> Confirmed | None:
-    """The last one of its log, if that still counts."""
-    answer = view.confirmed.get(group.id)
-    if answer is None or answer.history != history_of(group, map):
-        return None
-    return answer if answer.version <= map.map_version else None
+def can_hand_over(giver: Group, taker: Group) -> bool:
+    """Check H1: the part exists only on the giver's disks."""
+    return all(member in giver.members for member in taker.members)
 
 
-def with_ends(map: ShardMap, view: ClusterView) -> ShardMap:
-    """The map with all that logs have confirmed (H6)."""
-    for group in waiting_groups(map):
-        answer = answer_of(group, map, view)
-        if answer is None or group.reconcile == "log":
-            continue
-        lose, gain = _to_lose_and_gain(group, map, answer.version)
-        if gain - answer.ranges or lose & answer.ranges:
-            continue  # the answer to another order: a store that forgets gives a version twice (R10)
-        deleted, new = _ordered(group, map, answer.version)
-        map = without_records(deleted, with_shards(new, map, **AT_REST), view)
-        map = with_record(replace(group, reconcile=""), map) if group.reconcile else map
+def is_free(group: Group, map: ShardMap) -> bool:
+    """Check H1: a group has no other hand-over and no unconfirmed range."""
+    return not any(group.id in (shard.group, shard.taker) for shard in map.changing)
+
+
+def _is_steady(group: Group, map: ShardMap, view: ClusterView) -> bool:
+    """Return whether a group serves and its members are not about to change. Repairs and drains come first."""
+    if group.state is not GroupState.ACTIVE or group.learners or group.move or group.reconcile:
+        return False
+    if len(group.members) > group.factor or not all(view.is_up(m) for m in group.members):
+        return False
+    staying = [node for node in map.nodes_of(group) if node.state is NodeState.UP]
+    has_spare = any(can_take(id, map, view) and not group.member(id) for id in map.nodes)
+    return len(staying) == group.factor or not has_spare or awaits_shards(group, map)
+
+
+def _has_to_carry(carrier: Group, route: tuple[str, str], map: ShardMap) -> bool:
+    """Return whether a carrier is still needed. If not, it becomes an ordinary group, removed when empty (H9)."""
+    if carrier.id in map.moving or (carrier.id, route[1]) in map.routes:
+        return True
+    return route in map.routes and can_hand_over(map.groups[route[0]], carrier)
+
+
+def _advance_route(
+    giver: Group, taker: Group, target: str, map: ShardMap, view: ClusterView,
+    token: Callable[[], str],
+) -> ShardMap:  # fmt: skip
+    if not all(is_free(group, map) and _is_steady(group, map, view) for group in (giver, taker)):
+        return map
+    if can_hand_over(giver, taker):
+        if is_epoch_above(taker, giver.epoch):
+            return _begin_hand_over(map.routes[giver.id, target], taker, map)
+        roles = Roles(taker.members, taker.primary)
+        return with_record(reconfigured(taker, roles, next_epoch(map, view), token()), map)
+    if taker.carries:
+        return map  # the carrier has left with other shards; wait for the next one
+    if giver.carries and giver.carries[1] == target:
+        return _advance_carrier(giver, taker, map)
+    ids = (f"t{number}" for number in count(next_epoch(map, view)))
+    id = next(id for id in ids if id not in map.groups and id not in map.shards)
+    # Prefer a primary that is also in the target, to save a change of primary.
+    leaders = [m.node for m in giver.members if m in taker.members] or [giver.primary]
+    map = with_group(id, Roles(giver.members, leaders[0]), giver.factor, map, view, token)
+    return with_record(replace(map.groups[id], carries=(giver.id, target)), map)
+
+
+def _begin_hand_over(shards: list[Shard], taker: Group, map: ShardMap) -> ShardMap:
+    giver = map.groups[shards[0].group]
+    assert can_hand_over(giver, taker), "H1: the taker is on the giver's nodes"
+    assert is_epoch_above(taker, giver.epoch), "H1: the taker has the higher epoch"
+    number = map.last_epoch + 1
+    return with_shards(
+        shards, replace(map, last_epoch=number), state=ShardState.MOVING, since=map.map_version + 1,
+        taker=taker.id, number=number,
+    )  # fmt: skip
+
+
+def _advance_carrier(carrier: Group, target: Group, map: ShardMap) -> ShardMap:
+    """Move one replica to a node of the target. If all are there already, grow the carrier."""
+    lacking = [m.node for m in target.members if m not in carrier.members]
+    extra = [m.node for m in carrier.members if m not in target.members]
+    if not extra:
+        return with_record(replace(carrier, factor=len(target.members)), map)
+    if sum(group.move is not None for group in map.groups.values()) >= MOVES_MAX:
+        return map
+    source = min(extra, key=lambda node: node == carrier.primary)
+    return with_record(replace(carrier, move=(source, lacking[0])), map)
+
+
+# ---- order the loss and the gain (H2, H4, H5) ----
+
+
+class HandOverDriver:
+    """Orders the loss, asks for the part, and orders the gain. Each message is resent until it gets a reply."""
+
+    def __init__(
+        self, view: ClusterView, ask: Ask, now_ns: Callable[[], int], retry_ns: int
+    ) -> None:
+        self._view, self._ask, self._now_ns, self._retry_ns = view, ask, now_ns, retry_ns
+        self._retry_at_ns: dict[tuple[Any, ...], int] = {}
+        """(hand-over number, receiver) -> earliest time to resend."""
+
+    def drive(self, map: ShardMap | None) -> int:
+        """Send the orders and queries that are due. Return the time of the next retry."""
+        view, now_ns = self._view, self._now_ns()
+        known, view.hand_overs = view.hand_overs, {}
+        self._retry_at_ns = {key: ns for key, ns in self._retry_at_ns.items() if ns > now_ns}
+        if map is None or not map.moving or view.is_behind(map) or awaits_logs(map):
+            return NEVER_NS
+        for shards in hand_overs(map):
+            first, key = shards[0], hand_over_key(shards[0], map)
+            progress = view.hand_overs[key] = known.get(key) or HandOverProgress(
+                HandOver(first.number, first.group, first.taker, map.ranges_of(shards))
+            )
+            progress.waited_ns = now_ns - progress.lost_ns if progress.loss else 0
+            if not progress.is_gained:
+                self._drive(progress, map.groups[first.group], map.groups[first.taker], map)
+        return min(self._retry_at_ns.values(), default=NEVER_NS)
+
+    def _drive(self, progress: HandOverProgress, giver: Group, taker: Group, map: ShardMap) -> None:
+        # Order the loss only when the gain can follow, so that the keys stay available until then.
+        is_ready = self._is_served(taker) and not progress.needs_epoch(giver, taker)
+        has_to_lose = is_ready and progress.loss is None
+        if giver.recovered > progress.ordered.number:
+            # The recovered log may lack the loss, and would then accept writes that the part lacks.
+            has_to_lose = not progress.has_giver_replied
+        if has_to_lose and self._is_served(giver):
+            self._order(progress, giver, progress.ordered, map)
+        if is_ready and progress.loss is not None and progress.may_gain(taker):
+            self._order(progress, taker, progress.part_for(taker) or progress.loss, map)
+        asked = taker.members
+        if progress.is_overdue or not self._is_served(giver):
+            asked = tuple(Member(id, node.incarnation) for id, node in sorted(map.nodes.items()))
+        for member in filter(self._view.is_up, asked):
+            number = progress.ordered.number
+            if not progress.parts.get(member) and self._claim_send((number, member)):
+                on_reply = partial(self._on_part, progress, member, progress.is_overdue)
+                self._ask(member.node, {"type": "part", "number": number}, on_reply)
+
+    def _is_served(self, group: Group) -> bool:
+        primary = group.member(group.primary)
+        return (
+            group.state is GroupState.ACTIVE and primary is not None and self._view.is_up(primary)
+        )
+
+    def _claim_send(self, key: tuple[Any, ...]) -> bool:
+        """Return whether a message may be sent now. If so, start its retry interval."""
+        is_due = key not in self._retry_at_ns
+        self._retry_at_ns.setdefault(key, self._now_ns() + self._retry_ns)
+        return is_due
+
+    def _order(
+        self, progress: HandOverProgress, group: Group, handed: HandOver, map: ShardMap
+    ) -> None:
+        if group.id != handed.giver:
+            assert progress.may_gain(group), "H4: the primary and a majority have the part"
+            assert is_epoch_above(group, handed.epoch), "H5: the gain has the higher epoch"
+        if self._claim_send((handed.number, group.epoch, group.id)):
+            lose = handed.ranges if group.id == handed.giver else NO_TOKENS
+            order = order_of(group, map, lose, handed.ranges - lose, handed)
+            self._ask(group.primary, order, partial(self._on_reply, progress, group))
+
+    def _on_reply(self, progress: HandOverProgress, group: Group, fields: dict[str, Any]) -> None:
+        number, is_gain = progress.ordered.number, group.id == progress.ordered.taker
+        if fields["type"] != "ranges":
+            self._retry_at_ns[number, group.epoch, group.id] = self._now_ns() + REFUSAL_RETRY_NS
+            # A node that has restarted may have lost its part.
+            for member in group.members if is_gain else ():
+                progress.parts.pop(member, None)
+                self._retry_at_ns.pop((number, member), None)
+        elif progress.is_about(handed := checked_hand_over(fields["handed"])):
+            progress.note_loss(handed, self._now_ns())
+            progress.has_giver_replied |= not is_gain
+            progress.is_gained |= is_gain
+
+    def _on_part(
+        self, progress: HandOverProgress, member: Member, was_overdue: bool, fields: dict[str, Any]
+    ) -> None:
+        if fields["type"] == "part" and progress.is_about(
+            handed := checked_hand_over(fields["handed"])
+        ):
+            progress.note_loss(handed, self._now_ns())  # only a committed loss makes a part
+            progress.parts[member] = handed
+        elif was_overdue:
+            progress.parts.setdefault(member, None)
+
+
+# ---- record the end (H6) ----
+
+
+def with_finished_hand_overs(map: ShardMap, view: ClusterView) -> ShardMap:
+    """Assign moving shards to their taker once it has committed the gain, or once the part is lost."""
     for shards in hand_overs(map):
-        passage = view.passage(shards[0].group, map)
-        if passage and has_arrived(passage):
+        progress = view.hand_over(shards[0].group, map)
+        if progress and has_arrived(progress):
             map = _with_taker(shards, map, AT_REST)
-        elif passage and _is_part_lost(passage, map, view):
+        elif progress and _is_part_lost(progress, map, view):
             empty = {"state": ShardState.NEW, "since": map.map_version + 1}
             map = _with_taker(shards, map, AT_REST | empty)
     return map
 
 
-def has_arrived(passage: Passage) -> bool:
-    """H6. Nodes drop their parts after the end."""
-    return passage.is_gained
+def hand_overs(map: ShardMap) -> list[list[Shard]]:
+    """Return the shards of each hand-over in progress."""
+    return [shards for id, shards in sorted(map.moving.items()) if shards[0].group == id]
 
 
-def _is_part_lost(passage: Passage, map: ShardMap, view: ClusterView) -> bool:
-    """Whether an operator has given up disks of one of the groups, and no node that is left has the part."""
-    number, giver, taker, *_ = passage.ordered
+def has_arrived(progress: HandOverProgress) -> bool:
+    """Check H6. Ending any earlier would lose data, because nodes then drop the part."""
+    assert progress.loss or not progress.is_gained, "H6: the loss precedes the gain"
+    return progress.is_gained
+
+
+def _is_part_lost(progress: HandOverProgress, map: ShardMap, view: ClusterView) -> bool:
+    """Return whether an operator has declared disks of either group lost, and no remaining node has the part."""
+    number, giver, taker, *_ = progress.ordered
     if max(map.groups[giver].begun, map.groups[taker].begun) <= number:
         return False
     disks = [Member(id, node.incarnation) for id, node in map.nodes.items() if id not in view.down]
     disks += [*map.groups[giver].members, *map.groups[taker].members]
-    return all(disk in passage.parts and not passage.parts[disk] for disk in disks)
+    return all(disk in progress.parts and not progress.parts[disk] for disk in disks)
 
 
 def _with_taker(shards: list[Shard], map: ShardMap, fields: dict[str, Any]) -> ShardMap:
     giver, taker = map.groups[shards[0].group], shards[0].taker
-    if giver.recovered > shards[0].number:  # its log may be from before the loss
+    if giver.recovered > shards[0].number:  # its log may predate the loss
         map = with_record(replace(giver, reconcile="map"), map)
     shards = [replace(shard, to="") if shard.to == taker else shard for shard in shards]
     return with_shards(shards, map, group=taker, **fields)
-
-
-def without_records(gone: Collection[Shard], map: ShardMap, view: ClusterView) -> ShardMap:
-    """The map without shards that no log has. It remembers their groups as long as those remember requests (H8)."""
-    if not gone:
-        return map
-    # A range that was deleted before and has moved since has taken its requests along.
-    was = [rest for old in map.was for rest in _outside(old, gone, map)]
-    until_ms = view.now_ms + view.dedup_window_ms
-    for s in gone:
-        known = map.keyspaces[s.keyspace]
-        was.append(Was(s.keyspace, known.number, known.policy, s.start, s.end, s.group, until_ms))
-    ids = {shard.id for shard in gone}
-    shards = {id: shard for id, shard in map.shards.items() if id not in ids}
-    merged = {id: heir for id, heir in map.merged.items() if heir not in ids}
-    return replace(map, shards=shards, merged=merged, was=_joined(was))
-
-
-def _outside(was: Was, gone: Collection[Shard], map: ShardMap) -> list[Was]:
-    """What is left of it beside these shards of other groups."""
-    prefix = prefix_of(was.number, was.policy)
-    others = map.ranges_of([s for s in gone if s.keyspace == was.keyspace and s.group != was.group])
-    rest = Ranges(token_range(prefix, was.start, was.end)) - others
-    return [
-        replace(was, start=start[PREFIX_BYTES:], end=end[PREFIX_BYTES:] or None)
-        for start, end in rest.pairs
-    ]
-
-
-def _joined(entries: list[Was]) -> tuple[Was, ...]:
-    """Ranges of one group that touch take the room of one, until the later time."""
-    joined: list[Was] = []
-    for was in sorted(entries, key=lambda w: (w.keyspace, w.number, w.group, w.start)):
-        last = joined[-1] if joined else was
-        is_alike = (last.keyspace, last.number, last.group) == (was.keyspace, was.number, was.group)
-        if joined and is_alike and (last.end is None or was.start <= last.end):
-            end = last.end and was.end and max(last.end, was.end)
-            joined[-1] = replace(last, end=end, until_ms=max(last.until_ms, was.until_ms))
-        else:
-            joined.append(was)
-    return tuple(joined)
-
-
-def named_groups(map: ShardMap) -> set[str]:
-    """H9: those that have to stay."""
-    used = [id for id in map.groups if map.shards_of(id)]
-    return {*used, *busy_groups(map), *[was.group for was in map.was]}
-
-
-def without_unused(map: ShardMap, view: ClusterView) -> ShardMap:
-    """The map without deleted ranges whose requests are forgotten, and without groups (H9) and deleted keyspaces that
-    nothing names."""
-    # Before the nodes are heard the time may be wrong, and the map one that its store has set back (R10).
-    now_ms = view.now_ms if all(id in view.beats or id in view.down for id in map.nodes) else 0
-    was = tuple([w for w in map.was if w.until_ms > now_ms and w.group in map.groups])
-    map = map if was == map.was else replace(map, was=was)
-    keyspaces = {
-        name: k for name, k in map.keyspaces.items() if not k.is_deleted or map.ordered(name)
-    }
-    # A log that has yet to answer a restored map may have lost a range to an empty group.
-    named = {*map.groups} if is_unsure(map) else named_groups(map)
-    groups = {id: group for id, group in map.groups.items() if id in named}
-    if (keyspaces, groups) == (map.keyspaces, map.groups):
-        return map
-    return replace(map, keyspaces=keyspaces, groups=groups)

@@ -1,7 +1,7 @@
-"""Logs an EXPIRE for each record that has ended, in the background (R5).
+"""The primary's background task that logs an EXPIRE for each expired record (R5).
 
-A record is absent without it, as soon as log time has reached its end. By the EXPIRE history, SQL and the disk know. Of
-records that end together the first one makes all absent, because its entry brings log time to their end.
+A record is absent as soon as log time reaches its `expires_at`. The EXPIRE removes it from disk and shows in history
+and SQL. Its entry also advances log time, so the first EXPIRE hides all records that are due.
 """
 
 from __future__ import annotations
@@ -9,86 +9,79 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import Expiring, Unread
+from bus_kv.core.disk import Expiring, Unread
 from bus_kv.core.timers import NEVER_NS
 from nodes.kv.cache import UNKNOWN
-from nodes.kv.lifetimes import NEVER_MS, RETRY_MS
+from nodes.kv.ttl import NEVER_MS, RETRY_MS
 
 if TYPE_CHECKING:
-    from nodes.kv.lifetimes import Ending
-    from nodes.kv.lookup import Known
+    from nodes.kv.read import Known
     from nodes.kv.store import Store
+    from nodes.kv.ttl import Expiration
 
 
 class Expiry:
-    """Works while the replica is primary."""
-
     def __init__(self, store: Store) -> None:
         self._store = store
         self._last = 0
-        """Up to this seq the log has what was logged here."""
+        """The seq of the last EXPIRE that this task has logged."""
 
     def next_ns(self) -> int:
-        """What was logged is committed before more follows, so it never keeps requests from the log."""
+        """Return when `expire` is due. Each round waits for the previous commit, so it never crowds out requests."""
         store = self._store
-        next_ms = store.lifetimes.next_ms()
-        is_under_way = store.lifetimes.is_begun and store.applied < self._last
-        return NEVER_NS if is_under_way or next_ms == NEVER_MS else store.journal.ns_at(next_ms)
+        next_ms = store.expiries.next_ms()
+        is_in_flight = store.expiries.is_begun and store.applied < self._last
+        return NEVER_NS if is_in_flight or next_ms == NEVER_MS else store.log.ns_at(next_ms)
 
     def expire(self) -> None:
-        """Log what has ended, a bounded number at a time."""
-        store, lifetimes = self._store, self._store.lifetimes
-        if not lifetimes.is_begun:
-            lifetimes.begin(store.unflushed(), is_all=not store.flusher.mark.last)
+        """Refill the queue from disk if needed, and log a bounded number of expired records."""
+        store, queue = self._store, self._store.expiries
+        if not queue.is_begun:
+            queue.begin(store.unflushed(), is_all=not store.flusher.mark.last)
             self._last = 0
         if store.applied < self._last:
             return
-        time_ms = store.journal.clock_ms
-        if lifetimes.needs_more and lifetimes.ask_ms <= time_ms:
-            self._ask()
-        ended = lifetimes.take_ended(time_ms, store.knobs.expire_batch_operations_max)
-        newest = self._newest(ended, time_ms)
+        time_ms = store.log.clock_ms
+        if queue.needs_more and queue.query_ms <= time_ms:
+            queue.query_ms = NEVER_MS
+            query = Expiring(0, store.group, queue.reach, queue.ahead)
+            store.ask(query, partial(self._on_rows, store.rollbacks, store.table.flushes))
+        expired = queue.take_expired(time_ms, store.knobs.expire_batch_operations_max)
+        newest = self._newest(expired, time_ms)
         if newest:
             store.expire(newest)
-            self._last = store.journal.last[1]
+            self._last = store.log.last[1]
 
-    def _newest(self, ended: list[Ending], time_ms: int) -> dict[bytes, Known]:
-        """Those that were not written again since, without any that a transaction holds."""
+    def _newest(self, expired: list[Expiration], time_ms: int) -> dict[bytes, Known]:
+        """Return the records that were not overwritten. Postpone those whose keys are held or not served."""
         store = self._store
         newest: dict[bytes, Known] = {}
-        held: list[Ending] = []
-        records = store.latest([key for _, key, *_ in ended])
-        for ending, record in zip(ended, records, strict=True):
-            ends_ms, key, seq, epoch, value_bytes = ending
-            if record is UNKNOWN:  # then it is the one on disk
-                record = (Unread(value_bytes), epoch, seq, ends_ms)
+        postponed: list[Expiration] = []
+        records, _ = store.latest([key for _, key, *_ in expired])
+        for item, record in zip(expired, records, strict=True):
+            expires_at, key, seq, epoch, value_bytes = item
+            if record is UNKNOWN:  # no newer write exists, or it would be in memory
+                record = (Unread(value_bytes), epoch, seq, expires_at)
             if record is None or record[1:3] != (epoch, seq) or not store.ranges.committed.has(key):
                 continue
-            if store.locks.end.holds_key(key) or not store.ranges.served.has(key):  # (R11)
-                held.append(ending)
+            if store.locks.end.holds_key(key) or not store.ranges.served.has(key):  # T6, R11
+                postponed.append(item)
             else:
                 newest[key] = record
-        if held:
-            store.lifetimes.hold(held, time_ms)
+        if postponed:
+            store.expiries.postpone(postponed, time_ms)
         return newest
-
-    def _ask(self) -> None:
-        """Read from disk what ends next."""
-        store, lifetimes = self._store, self._store.lifetimes
-        lifetimes.ask_ms = NEVER_MS
-        query = Expiring(0, store.group, lifetimes.reach, lifetimes.ahead)
-        store.ask(query, partial(self._on_rows, store.rollbacks, store.table.flushes))
 
     def _on_rows(self, rollbacks: int, flushes: int, rows: list[Any], failure: str | None) -> None:
         store = self._store
         if rollbacks != store.rollbacks:
-            return  # it is no primary any more, or again
-        lifetimes = store.lifetimes
+            return  # the query belongs to an earlier epoch
+        queue = store.expiries
         if failure is not None:
-            lifetimes.ask_ms = store.journal.clock_ms + RETRY_MS
+            queue.query_ms = store.log.clock_ms + RETRY_MS
             return
-        lifetimes.ask_ms = 0
+        queue.query_ms = 0
         if flushes == store.table.flushes:
-            lifetimes.extend(rows)
-        else:  # the answer may lack what was flushed since (F3)
+            queue.extend(rows)
+        else:  # the rows may lack records that were flushed meanwhile (F3)
             store.table.reads_repeated = True

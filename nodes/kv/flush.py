@@ -1,83 +1,107 @@
-"""Decides when committed operations go to disk, and what of the log is no longer needed then.
+"""Decides when committed entries are written to the state on disk, and when the log may be trimmed.
 
-There is one flush at a time. It carries everything committed up to a mark, the mark with it, so after a crash the log
-is replayed from exactly there. What is too much for one goes in several, entry by entry. The log keeps the newest
-`log_keep_bytes` before the flush, for replicas that catch up, and all entries since the last checkpoint of the state:
-they are replayed much faster than the write-ahead log of the state.
+A flush writes all entries up to a mark, and the mark itself, in one transaction. After a crash the log is replayed
+from that mark (F1). One flush is in flight at a time; a large backlog is split between entries.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import Flush, Mark, Trim
+from bus_kv.core.disk import Flush, Mark, Trim
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
-from nodes.kv.spent import Spent
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.write import logged_writes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.knobs import Knobs
-    from nodes.kv.cache import Table
-    from nodes.kv.lifetimes import Lifetimes
+    from bus_kv.protocol.logged import LoggedBatch
+    from nodes.kv.cache import Table, Writes
     from nodes.kv.ownership import Ownership
-    from nodes.kv.records import Committed
+    from nodes.kv.ttl import ExpiryQueue
+
+READS_FIRST_NS = 1000 * MILLISECOND_NS
+"""After a flush has forced a disk read to restart, the next flush waits up to this long for the read."""
 
 
 KEPT_STEPS = 4096
-"""Small entries are counted together: the log forgets what it keeps in so many steps."""
-
-
+"""Granularity of trimming: small entries are tracked together, in about this many steps per `log_keep_bytes`."""
 FLUSH_MEMORY_SHARE = 16
-"""Of DuckDB's memory, one flush carries no more than this part: writing it takes several times its bytes."""
+"""A flush is limited to DuckDB's memory divided by this, because writing it takes several times its size."""
+RECORDS_PER_TURN = 4000
+"""Flushed records freed per turn. This exceeds the writes of a turn and takes less than a millisecond."""
+
+
+@dataclass(slots=True)
+class Committed:
+    """A committed entry that waits for its flush."""
+
+    batches: list[LoggedBatch] = field(default_factory=list)
+    discarded: list[LoggedBatch] = field(default_factory=list)
+    """Batches that the entry reports as rolled back."""
+    size: int = 0
+    end: Mark = field(default_factory=Mark)
+    """The group's mark after the entry."""
+    lost: Ranges = NO_TOKENS
+    gives: bool = False
+    takes: bool = False
+    """Whether the entry is the loss, or the gain, of a hand-over."""
+
+    @property
+    def ends_flush(self) -> bool:
+        """Whether rows change their owner, which is possible only at the end of a flush."""
+        return bool(self.lost) or self.gives or self.takes
 
 
 class Flusher:
     def __init__(
-        self, group: str, mark: Mark, table: Table, lifetimes: Lifetimes, ranges: Ownership,
+        self, group: str, mark: Mark, table: Table, expiries: ExpiryQueue, ranges: Ownership,
         knobs: Knobs, ask: Callable[[Any, Any], None], phase: float = 0.0,
-        on_handed: Callable[[Flush, Any], None] = lambda _flush, _told: None,
+        on_handed: Callable[[Flush, Any], None] = lambda _flush, _result: None,
     ) -> None:  # fmt: skip
-        """`phase` is the part of an interval after which this node flushes, so that members do not flush at the same
-        time: W of them are enough to acknowledge a write. `on_handed` gets what the state tells of a part."""
+        """Start at `mark`. `on_handed` receives the result of a flush that gives or takes a part.
+
+        `phase`, from 0 to 1, shifts this node's flushes within the interval. The members thus flush at different
+        times, and a majority stays free to acknowledge writes.
+        """
         self._on_handed, self._is_urgent = on_handed, False
         self.mark = mark
-        """Up to where the disk has it all."""
+        """The mark of the last completed flush."""
         self.checkpointed = 0
-        """Up to where the disk has it without the state's write-ahead log."""
+        """The last seq in a checkpoint of the state."""
         self.bytes = 0
-        """Of committed batches that the disk does not have."""
+        """The size of the committed entries that are not flushed."""
         self.replicas = 1
-        """So many replicas of the node share its bounds."""
+        """The number of replicas that share the node's limits."""
         self._group, self._ranges = group, ranges
-        self._table, self._lifetimes, self._knobs, self._ask = table, lifetimes, knobs, ask
+        self._table, self._expiries, self._knobs, self._ask = table, expiries, knobs, ask
         self._waiting: deque[Committed] = deque()
         self._flush_bytes_max = min(
             2 * knobs.flush_bytes, (knobs.duckdb_memory_mb << 20) // FLUSH_MEMORY_SHARE
         )  # fmt: skip
         self._end = mark
         self._since_ns: int | None = None
-        """When the first of what waits was committed."""
+        """The commit time of the oldest waiting entry."""
         self._busy = False
-        self._hold_ns = 0
+        self._delay_until_ns = 0
         self.interval_ns = knobs.flush_interval_ms * MILLISECOND_NS
         self._offset_ns = int(self.interval_ns * phase)
-        self._patience = 1 + phase
-        """The first flush by size is that much larger."""
+        self._size_factor = 1 + phase
+        """Scales `flush_bytes` for the first flush, which staggers the members under heavy load too."""
         self._barriers: list[tuple[int, Callable[[], None]]] = []
         self._kept: deque[tuple[int, int]] = deque()
-        """(last seq, bytes) of entries that the log still has, oldest first."""
+        """(last seq, bytes) of the entries in the log, oldest first."""
         self.kept_bytes = 0
-        """Of these entries."""
-        self._spent = Spent()
+        self._garbage: deque[Writes] = deque()
 
     def add(self, committed: Committed, now_ns: int) -> None:
-        """An entry was committed; its writes are in the table."""
+        """Queue a committed entry whose writes are already in the table."""
         self._waiting.append(committed)
         self._end, entry_bytes = committed.end, committed.size
         self.bytes += entry_bytes
@@ -88,72 +112,69 @@ class Flusher:
         if self._since_ns is None:
             self._since_ns = now_ns
         if committed.lost or committed.gives:
-            self.hurry()  # until then no group can serve the range
+            self.hurry()  # no group can serve the range before this flush
 
-    def hurry(self, then: Callable[[], None] = lambda: None) -> None:
-        """A barrier for a change of ranges."""
+    def hurry(self, on_done: Callable[[], None] = lambda: None) -> None:
+        """Set a barrier for a change of ranges. Its flush takes priority over the state's upkeep."""
         self._is_urgent = bool(self._waiting)
-        self.barrier(then)
+        self.barrier(on_done)
 
     @property
     def is_awaited(self) -> bool:
         return bool(self._barriers)
 
-    def barrier(self, then: Callable[[], None]) -> None:
-        """Call when everything committed until now is on disk."""
+    def barrier(self, on_done: Callable[[], None]) -> None:
+        """Call `on_done` when all entries committed so far are on disk."""
         if self._end.last == self.mark.last:
-            return then()
-        self._barriers.append((self._end.last, then))
+            return on_done()
+        self._barriers.append((self._end.last, on_done))
 
     @property
     def is_full(self) -> bool:
-        """Too much waits for the disk: no more writes for now."""
+        """Whether the backlog is so large that writes must be refused."""
         return self.bytes * self.replicas > self._knobs.unflushed_bytes_max
 
     def next_ns(self) -> int:
-        """When a flush is due by age; at once if something waits for it."""
+        """Return when the next flush is due by age or because of a barrier."""
         if self._since_ns is None or self._busy:
             return NEVER_NS
         if self._barriers:
             return self._since_ns
         waited_ns = self._since_ns + self.interval_ns // 2
         due_ns = waited_ns + (self._offset_ns - waited_ns) % self.interval_ns
-        return max(due_ns, self._hold_ns)
+        return max(due_ns, self._delay_until_ns)
 
     def end_turn(self, now_ns: int) -> None:
-        self._spent.release_some()
-        self._flush_if_due(now_ns)
-
-    def _flush_if_due(self, now_ns: int) -> None:
-        """Flush by age or size. After a flush made a read repeat itself that read comes first, while there is room."""
+        """Start a flush if one is due by age or size, or if a barrier waits for it."""
+        free_some(self._garbage)
+        # A flush has invalidated a read (F3). Delay the next flush, so that the repeated read can finish.
         if self._table.reads_repeated:
             self._table.reads_repeated = False
-            self._hold_ns = now_ns + self._knobs.reads_first_ms * MILLISECOND_NS
+            self._delay_until_ns = now_ns + READS_FIRST_NS
         due_ns = self.next_ns()
         if due_ns == NEVER_NS:
             return
         size, knobs = self.bytes * self.replicas, self._knobs
-        held = now_ns < self._hold_ns and size < knobs.unflushed_bytes_max // 2
-        due = now_ns >= due_ns or size >= knobs.flush_bytes * self._patience
-        if self._barriers or (due and not held):
+        is_delayed = now_ns < self._delay_until_ns and size < knobs.unflushed_bytes_max // 2
+        due = now_ns >= due_ns or size >= knobs.flush_bytes * self._size_factor
+        if self._barriers or (due and not is_delayed):
             self._flush()
 
     def _flush(self) -> None:
+        assert not self._busy, "F1: flushes reach the disk one at a time, in log order"
         taken, flushed_bytes = self._take()
         batches = [logged for entry in taken for logged in entry.batches]
-        self._busy, self._patience = True, 1
+        self._busy, self._size_factor = True, 1
         if not self._waiting:
             self._since_ns = None
             records = self._table.freeze()
         else:
-            # The newest record of a key may be of an entry behind the mark, and the only one that the table has.
-            records = {}
-            for logged in batches:
-                records.update(logged_writes(logged))
+            # The table has only the newest record of each key, which may belong to an entry after this flush.
+            records = logged_writes(*batches)
             self._table.freeze(
                 records, [logged for entry in self._waiting for logged in entry.batches]
             )
-        # A snapshot may lack rows that a loss behind it has to count. So the state counts again once it is whole.
+        # A snapshot may lack rows that its source lost during the transfer, so keys are recounted at `whole_seq`.
         end, whole_seq = taken[-1].end, self.mark.whole_seq
         flush = Flush(
             0, self._group, records, batches,
@@ -166,7 +187,7 @@ class Flusher:
         self._ask(flush, partial(self._on_flushed, flush))
 
     def _take(self) -> tuple[list[Committed], int]:
-        """The oldest entries, as many as one flush carries, and their bytes."""
+        """Remove as many of the oldest entries as fit into one flush. Return them and their size."""
         taken = [self._waiting.popleft()]
         size = taken[0].size
         while (
@@ -179,29 +200,32 @@ class Flusher:
         return taken, size
 
     def _on_flushed(self, flush: Flush, rows: list[Any], failure: str | None) -> None:
-        assert failure is None, "a flush is tried until it is done"
+        assert failure is None, "the disk retries a flush until it succeeds"
         self._busy = False
         self.mark = mark = rows[0]
+        assert mark.last == flush.mark.last, "F1: the state is the log up to the mark"
         if flush.lost or flush.takes or flush.recount:
-            self._lose(flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes)
+            self._correct_sizes(
+                flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes
+            )
         self.bytes -= flush.size
         records = self._table.flushed()
-        self._lifetimes.flushed((mark.epoch, mark.last), records)
-        self._spent.add(records)
+        self._expiries.flushed((mark.epoch, mark.last), records)
+        self._garbage.append(records)
         if flush.lost:
             self._table.forget(flush.lost)
-            self._lifetimes.lose(flush.lost)
+            self._expiries.lose(flush.lost)
         if flush.gives or flush.takes:
             self._on_handed(flush, rows[1])
         self._table.forget_now(self._ranges.committed)
         self._ranges.flushed(mark)
-        reached = [then for last, then in self._barriers if last <= mark.last]
-        self._barriers = [(last, then) for last, then in self._barriers if last > mark.last]
-        for then in reached:
-            then()
+        reached = [on_done for last, on_done in self._barriers if last <= mark.last]
+        self._barriers = [(last, on_done) for last, on_done in self._barriers if last > mark.last]
+        for on_done in reached:
+            on_done()
 
-    def _lose(self, keys: int, data_bytes: int) -> None:
-        """The state has so many keys less, or more, than what was committed since has counted."""
+    def _correct_sizes(self, keys: int, data_bytes: int) -> None:
+        """Subtract the difference between the totals in memory and those that the disk has counted."""
         self._table.keys -= keys
         self._table.data_bytes -= data_bytes
         for committed in self._waiting:
@@ -210,16 +234,16 @@ class Flusher:
                 end, keys=end.keys - keys, data_bytes=end.data_bytes - data_bytes
             )
 
-    def trim(self, others_have: int, is_fetched: bool = False) -> Trim | None:
-        """What the log may forget: entries behind the mark, the oldest first, once it keeps more than it should.
+    def trim(self, lowest_match: int, is_fetched: bool = False) -> Trim | None:
+        """Release the oldest flushed entries beyond `log_keep_bytes`, and return the effect that deletes them.
 
-        Entries that another member lacks (after `others_have`) or that no checkpoint has stay until the log is very
-        long. While another replica fetches entries, the log may become longer still.
+        Entries stay up to a higher limit if a replica lacks them (after `lowest_match`) or no checkpoint has them:
+        the log replays much faster than DuckDB's WAL. The limit is higher still while a replica fetches.
         """
         last = 0
         knobs, replicas = self._knobs, self.replicas
         bytes_max = max(knobs.log_bytes_max, knobs.log_fetched_bytes_max * is_fetched) // replicas
-        spare = min(others_have, self.checkpointed)
+        spare = min(lowest_match, self.checkpointed)
         while len(self._kept) > 1 and self.kept_bytes > knobs.log_keep_bytes // replicas:
             seq, size = self._kept[0]
             is_wanted = seq > spare and self.kept_bytes <= bytes_max
@@ -228,4 +252,14 @@ class Flusher:
             last = seq
             self._kept.popleft()
             self.kept_bytes -= size
+        assert last <= self.mark.last, "F2: only flushed entries are trimmed"
         return Trim(self._group, last) if last else None
+
+
+def free_some(garbage: deque[Writes]) -> None:
+    """Free up to RECORDS_PER_TURN records. Freeing a whole flush at once would stall the event loop."""
+    room = RECORDS_PER_TURN
+    while garbage and len(garbage[0]) <= room:
+        room -= len(garbage.popleft())
+    for _ in range(room if garbage else 0):
+        garbage[0].popitem()

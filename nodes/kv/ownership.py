@@ -1,19 +1,32 @@
-"""Which tokens a group has. Its log decides that, never the map (R11).
+"""The tokens that a group owns, the state that it inherits with them, and the load on them.
 
-A gain counts from its commit, a loss from its append. A range that is gained again is not served before memory and disk
-have forgotten what it had, so it begins empty. A part is not served before the disk has given its rows to the group.
+The log determines ownership, never the map. A gain counts from its commit, a loss from its append (R11). A regained
+range is served only after its old records are gone, and a part only after the disk has given its rows to the group.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TYPE_CHECKING
 
+from bus_kv.core.disk import Ended, Inherited
+from bus_kv.errors import BusKVError, WrongShard
+from bus_kv.protocol.entry import RANGES, Entry
+from bus_kv.protocol.messages import checked_change
 from bus_kv.protocol.ranges import NO_TOKENS
 
 if TYPE_CHECKING:
-    from bus_kv.core.machine import Mark
+    from collections.abc import Sequence
+
+    from bus_kv.core.disk import Mark
     from bus_kv.protocol.messages import RangesChange
     from bus_kv.protocol.ranges import Ranges
+
+EPOCHS_MAX = 1000
+"""Most inherited epochs kept. Receipts of older epochs become `unknown` once their own group is deleted."""
+SAMPLE_KEYS = 200
+STRIDE = 89
+"""The sampled index advances by this much per batch. A fixed index would be biased if batches are sorted."""
 
 
 class Ownership:
@@ -22,17 +35,17 @@ class Ownership:
         self.handed = mark.handed
         """The last committed hand-over."""
         self.served = mark.ranges
-        """The tokens that requests may have."""
+        """The tokens that requests may use."""
         self.losses = 0
-        """How often `served` has shrunk. A page that was begun before may have lost keys."""
+        """The number of times `served` has shrunk. A page is invalid if this changes while it is read."""
         self._appended: list[RangesChange] = []
-        """By this primary, and not committed."""
+        """Uncommitted changes that this primary has appended."""
         self._unflushed: list[tuple[int, Ranges]] = []
-        """Committed losses, and gains of parts, behind the mark, with their seqs."""
+        """(seq, tokens) of the committed losses and hand-overs after the mark."""
 
     @property
     def end(self) -> Ranges:
-        """At the end of the primary's log."""
+        """The tokens owned at the end of the primary's log."""
         ranges = self.committed
         for change in self._appended:
             ranges = (ranges - change.lose) | change.gain
@@ -40,17 +53,17 @@ class Ownership:
 
     @property
     def last_number(self) -> int:
-        """Of the last hand-over in the primary's log."""
+        """The number of the last hand-over in the primary's log."""
         return max([self.handed.number, *[change.hand_over.number for change in self._appended]])
 
     @property
     def version(self) -> int:
-        """Of the last change in the primary's log. An order from an older map is refused (H2)."""
+        """The map version of the last change in the primary's log. An order from an older map is refused (H2)."""
         return self._appended[-1].version if self._appended else self.committed_version
 
     @property
     def stale(self) -> Ranges:
-        """Tokens of which memory or disk may still have lost records, or lack gained ones."""
+        """Tokens for which memory or disk may still have lost records, or lack gained ones."""
         stale = NO_TOKENS
         for _, lost in self._unflushed:
             stale |= lost
@@ -58,15 +71,16 @@ class Ownership:
 
     @property
     def is_changing(self) -> bool:
-        """Whether any are stale."""
+        """Whether any tokens are stale."""
         return bool(self._unflushed)
 
     def append(self, change: RangesChange) -> None:
         self._appended.append(change)
         self._update()
+        assert not self.served & change.lose, "R11: a loss counts from its append"
 
     def commit(self, change: RangesChange, seq: int) -> Ranges:
-        """Returns the tokens that are lost by it."""
+        """Apply a committed change and return the lost tokens."""
         del self._appended[:1]
         lost = change.lose & self.committed
         self.committed = (self.committed - lost) | change.gain
@@ -93,3 +107,63 @@ class Ownership:
             served -= change.lose
         self.losses += (self.served - served) != NO_TOKENS
         self.served = served
+        assert not served - self.committed, "R11: a gain counts from its commit"
+
+
+def outside(group: str) -> BusKVError:
+    return WrongShard(f"a key lies outside the shards of group {group}; read the map")
+
+
+def part_gained_by(entry: Entry) -> str:
+    """Return the name of the part that the entry gains, or an empty string. Raises MalformedRequest."""
+    if entry.records[0].kind != RANGES:
+        return ""
+    change = checked_change(entry.records[0].header)
+    return change.hand_over.part if change.gain and change.hand_over.number else ""
+
+
+def inherited_expirations(part: Mark) -> tuple[Ended, ...]:
+    """Return the bounds that keep a part's expired records expired, even if the taker's log time lags."""
+    before = [past._replace(ranges=past.ranges & part.ranges) for past in part.set_back]
+    return (*[p for p in before if p.ranges], Ended(part.epoch + 1, part.time_ms, part.ranges))
+
+
+def inherited_epochs(part: Mark, known: tuple[Inherited, ...], seq: int) -> tuple[Inherited, ...]:
+    """Return `known` extended by the epochs of a part that is gained at `seq`."""
+    ends = [*(first for _, first in part.lineage[1:]), part.last + 1]
+    gained = [past._replace(gained_seq=seq) for past in part.inherited]
+    gained += [
+        Inherited(epoch, first, end, epoch < part.epoch, seq)
+        for (epoch, first), end in zip(part.lineage, ends, strict=True)
+    ]
+    # The last item of each epoch wins: the most complete one or, in a tie, the one known before.
+    ranked = sorted([*gained, *known], key=lambda past: (past.epoch, past.is_over, past.end))
+    return tuple({past.epoch: past for past in ranked}.values())[-EPOCHS_MAX:]
+
+
+class KeySample:
+    """A sample of recently requested keys. It estimates the load of each shard, and where to split one."""
+
+    def __init__(self) -> None:
+        self._sample: deque[tuple[bytes, int]] = deque(maxlen=SAMPLE_KEYS)
+        """Sampled keys, each weighted with the length of its batch."""
+        self._batches = self._taken = 0
+
+    def add(self, keys: Sequence[bytes]) -> None:
+        """Sample one key of a batch."""
+        self._batches += 1
+        self._sample.append((keys[self._batches * STRIDE % len(keys)], len(keys)))
+
+    def take_new(self) -> list[tuple[bytes, int]]:
+        """Return the keys sampled since the last call."""
+        count, self._taken = self._batches - self._taken, self._batches
+        return [*self._sample][-count:] if count else []
+
+    def middle(self, start: bytes, end: bytes) -> bytes | None:
+        """Return the key that best halves the range's load, or None if one side would get less than a quarter."""
+        keys = sorted([key for key, _ in self._sample if start <= key < end])
+        count = len(keys)
+        firsts = [
+            i for i in range(1, count) if keys[i] != keys[i - 1] and abs(2 * i - count) <= count / 2
+        ]
+        return keys[min(firsts, key=lambda i: abs(2 * i - count))] if firsts else None

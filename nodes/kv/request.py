@@ -1,45 +1,100 @@
-"""One request to one group, from the message to its answer."""
+"""One request to one group, from its arrival to its reply."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.protocol.batch import Batch
+from bus_kv.errors import ConsistencyNotMet
+from bus_kv.protocol.batch import APPLIED, Batch, BatchReply
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.core.machine import Span
+    from bus_kv.protocol.codec import Codec
     from bus_kv.protocol.requests import ShardRequest
 
 
 @dataclass(slots=True)
+class ReplyTo:
+    """Where and how to send a reply on the bus."""
+
+    subject: str
+    codec: Codec
+    endpoint: str
+    """The name under which the reply is counted: a verb, or "shard"."""
+    arrived_ns: int
+    index: int | None = None
+    """The position of the request in a message that carries several."""
+    ops: tuple[Batch, list[str]] | None = None
+    """For the readable form `ops`: the batch with the client's keys, and the shard of each key."""
+    span: Span | None = None
+    """The gateway's span, which ends with the reply."""
+
+
+@dataclass(slots=True)
 class Request:
+    """A batch or a query. It carries all that its reply needs as data."""
+
     batch: Batch
+    """Empty for a query."""
     raw: bytes
-    """The batch, encoded: that is what the log keeps."""
+    """The encoded batch, as the log stores it."""
     epoch: int | None
-    """Of the group, as the client knows it; None: gets that any replica may answer."""
+    """The group's epoch in the sender's map. None for gets that any member may serve."""
     deadline_ns: int
-    respond: Callable[[Any], None]
-    """Gets a BatchReply, or the fields that answer a question, or a BusKVError."""
+    on_reply: Callable[[Request, Any], None]
+    """`Requests.reply` (nodes/server/requests.py), except for requests that the primary makes itself."""
+    reply_to: ReplyTo | Callable[[Any], None] | None = None
+    """A sender on the bus, or a callback of the local gateway."""
+    query: ShardRequest | None = None
+    """A scan, a delete_prefix, a history, or the state of a receipt."""
+    last_hand_over: int | None = None
+    """The group's last hand-over in the sender's map, if the request is about all keys of the group."""
     trace: str = ""
-    """The context of the span that ends with the answer; empty: it is not traced."""
-    question: ShardRequest | None = None
-    """A page or the state of a write is asked for; the batch is empty then."""
-    told_count: int | None = None
-    """Only so many operations have been asked for: the others were held before."""
-    handed: int | None = None
-    """It is about all keys that the group has by its sender's map: see `ShardMap.handed`."""
+    """The trace context. Empty if the request is not traced."""
+
+    # Set during processing, and read by `Requests.reply`.
+    admitted_ns: int = 0
+    counted_as: tuple[str, str, int] | None = None
+    """(operation, consistency level, number of operations) for the metrics."""
+    span: Span | None = None
+    timer: int = 0
+    """The key of the timer that answers a query if the disk is late."""
+    reply_at_quorum: BatchReply | None = None
+    """For a write at ALL: the reply to send if only a majority acknowledges."""
+    is_answered: bool = False
+
+    @classmethod
+    def for_query(
+        cls, query: ShardRequest, epoch: int, deadline_ns: int,
+        on_reply: Callable[[Request, Any], None], trace: str = "",
+    ) -> Request:  # fmt: skip
+        return cls(Batch(b"", []), b"", epoch, deadline_ns, on_reply, query=query, trace=trace)
 
     @property
     def is_read(self) -> bool:
-        """Or a question."""
+        """Whether this is a batch of gets, or a query."""
         return self.batch.is_read
 
-    @classmethod
-    def ask(
-        cls, question: ShardRequest, epoch: int, deadline_ns: int, respond: Callable[[Any], None],
-        trace: str = "",
-    ) -> Request:  # fmt: skip
-        return cls(Batch(b"", []), b"", epoch, deadline_ns, respond, trace, question)
+    def respond(self, result: Any) -> None:
+        """End the request with a BatchReply, the fields of a query's result, or a BusKVError."""
+        if self.is_answered:
+            assert self.timer, "only a query that has timed out gets a second result"
+            return
+        self.is_answered = True
+        if self.reply_at_quorum is not None and isinstance(result, ConsistencyNotMet):
+            result = mark_quorum_only(self.reply_at_quorum, result.message)
+        self.on_reply(self, result)
+
+
+def mark_quorum_only(reply: BatchReply, reason: str) -> BatchReply:
+    """Report CONSISTENCY_NOT_MET for each applied write of a batch at ALL (R4)."""
+    for i, outcome in enumerate(reply.outcomes):
+        version = reply.version(i)
+        if outcome in APPLIED and version is not None:
+            message = f"committed at quorum; {reason}"
+            failure = ConsistencyNotMet(message, met="quorum", version=list(version))
+            reply.failures[i] = failure.to_body()
+    return reply

@@ -1,201 +1,382 @@
-"""A replica as backup or learner: takes the primary's entries, joins them to its log, and says what matches (R1, R2).
+"""The role of a backup or learner.
 
-What is acknowledged is durable and known to equal the primary's log; what is committed is what the primary has said, as
-far as that is durable here. Entries that come before those they follow wait until these are fetched.
+`Follower` appends the primary's entries, and acknowledges those that are durable and match the primary's log (R1, R2).
+`CatchUp` fetches missed entries. `Discarded` reports the entries that a conflict has truncated.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
+from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
+from bus_kv.core.disk import DiscardedRead, EntryRow
+from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.shard_map import Member
-from nodes.replication.catch_up import CatchUp
-from nodes.replication.status import LEADING, Status
+from nodes.replication.local_log import LEADING, UNKNOWN_SEQ, Status, refusal
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.protocol.entry import Entry
-    from bus_kv.protocol.shard_map import Group
-    from nodes.replication.local_log import LocalLog
-    from nodes.replication.tail import Position
+    from nodes.replication.local_log import LocalLog, Position, Reply
 
-AHEAD_BYTES_MAX = 8 << 20
-"""Entries that arrived before those they follow, kept while these are fetched."""
+EARLY_BYTES_MAX = 8 << 20
+"""Limit of the entries that are buffered while their predecessors are fetched."""
+BLOCKED_RETRY_NS = 100 * MILLISECOND_NS
+BLOCKED_NS_MAX = 2 * SECOND_NS
+"""Time after which a replica that cannot accept an entry needs a snapshot."""
+SHORT_LOG_SEQS = 1000
+"""A blocked learner with a shorter log has little to lose, and takes the snapshot at once."""
+REPORT_RETRY_NS = 2 * SECOND_NS
+VERSIONS_MAX = 100
+"""Limit of the versions that a rollback event lists."""
 
 
 class Follower:
     def __init__(self, log: LocalLog, promise: Callable[[int, str], None]) -> None:
-        """`promise`: `ReplicatedLog.promise`."""
         self._log, self._promise = log, promise
-        self.catch_up = CatchUp(log, self.take_fetched)
+        self.catch_up = CatchUp(log, self.on_fetched)
+        self.discarded = Discarded(log, lambda: log.node if log.status in LEADING else self.primary)
+        self.primary = self._primary_incarnation = ""
         self.heard_ns = 0
-        """When the primary was last heard."""
+        """Arrival time of the primary's latest message."""
         self.fresh_ns = 0
-        """When, by the own clock, all that was committed anywhere was committed here; 0: not yet in this life."""
-        self._since_ns = 0
-        """The own clock in the first acknowledgement of this life."""
-        self.primary = self._incarnation = ""
-        """Of the promised epoch, with the incarnation of its disk."""
+        """Latest time at which this replica is known to have had every committed entry; 0 after a restart."""
+        self._first_ack_ns = 0
+        """Time of the first acknowledgement. The primary echoes it, which identifies this process's clock."""
         self.begin_epoch()
 
     def begin_epoch(self) -> None:
-        """Another epoch was promised: nothing is known about its primary's log."""
+        """Forget everything about the previous primary's log."""
         self._matched = 0
-        """Seq up to which the own log is known to equal the primary's, in the promised epoch."""
+        """Seq up to which the local log is known to equal the primary's."""
         self._primary_commit = 0
-        self._told_ns = 0
-        """When, by the own clock, nothing was committed beyond that."""
-        self._heard_ns = 0
-        """The primary's clock in its newest message."""
+        self._primary_commit_ns = 0
+        """A local time at which nothing after `_primary_commit` was committed."""
+        self._primary_clock_ns = 0
         self._round = 0
-        """The primary's newest read-index round."""
-        self._ahead: deque[tuple[Position, list[bytes]]] = deque()
-        """What came before the entries that it follows: (place before it, entries), in order of arrival."""
-        self._ahead_bytes = 0
+        """The primary's latest read-index round."""
+        self._early: deque[tuple[Position, list[bytes]]] = deque()
+        """(previous position, entries) of the messages that arrived before their predecessors."""
+        self._early_bytes = 0
+
+    def greet_primary(self) -> None:
+        """Request a keepalive if this replica belongs to the group but has not heard from the primary."""
+        log, group = self._log, self._log.group
+        assert group.primary != log.node
+        is_named = log.own in (*group.members, *group.learners)
+        if is_named and log.status in (Status.NO_ROLE, Status.PROMISED):
+            log.environment.send(group.primary, {"type": "here", "group": group.id})
 
     def on_append(self, fields: dict[str, Any]) -> None:
-        """Entries, the primary's commit_seq and its read-index round (R1, R2)."""
+        """Handle the primary's entries or keepalive. Raises MalformedRequest."""
         if not self._follow(fields):
             return
-        log = self._log
+        log, previous, bodies = self._log, fields["previous"], fields["entries"]
         self._primary_commit = max(self._primary_commit, fields["commit"])
-        since_ns, seen_ns = fields["seen"].get(log.node, (0, 0))
-        if since_ns == self._since_ns:
-            self._told_ns = max(self._told_ns, seen_ns)
-        log.fully_replicated_seq = max(log.fully_replicated_seq, fields.get("fully_replicated", 0))
+        self._track_freshness(fields)
         is_new_round = fields["round"] > self._round
         self._round = max(self._round, fields["round"])
-        previous = fields["previous"]
-        log.heard_end(previous[1])
-        end = self._join(previous, fields["entries"])
+
+        end = self._append(previous, bodies)
         if end is None:
-            self._keep_ahead(previous, fields["entries"])
-            self.catch_up.start(Member(self.primary, self._incarnation))
+            self._buffer_early(previous, bodies)
+            self.catch_up.start(Member(self.primary, self._primary_incarnation))
         else:
             self._matched = max(self._matched, end[1])
         if is_new_round or self._matched <= log.durable_seq:
-            self.acknowledge()  # else soon, when what has come is durable
+            self.acknowledge()  # otherwise `ReplicatedLog.on_durable` acknowledges
 
     def on_read_index(self, fields: dict[str, Any]) -> bool:
-        """A read-index round alone: say that nothing higher is promised (R5). Returns whether the
-        turn has to check the replica."""
-        before, is_first = (self._log.promised, self._log.status), False
+        """Confirm that no higher epoch is promised (R5). Return whether the end of the turn has work to do."""
+        before, became_readable = (self._log.promised, self._log.status), False
         if self._follow(fields):
             self._round = max(self._round, fields["round"])
-            is_first = self.acknowledge()
-        return is_first or before != (self._log.promised, self._log.status)
+            became_readable = self.acknowledge()
+        return became_readable or before != (self._log.promised, self._log.status)
 
     def _follow(self, fields: dict[str, Any]) -> bool:
-        """Whether what a primary says is for this replica, and of the epoch that it takes part in from now on (R1)."""
+        """Accept the sender as the primary, promising its epoch if that is new (R1). Return False to ignore it."""
         log = self._log
-        epoch, token, primary = fields["epoch"], fields["token"], fields["from"]
+        attempt, primary = (fields["epoch"], fields["token"]), fields["from"]
         if fields["to"].get(log.node) != log.incarnation or primary == log.node:
             return False
         if log.promised[0] < fields["created"]:
-            return False  # this log is no part of the group: `Group.begun`
-        if epoch < log.promised[0] or (epoch == log.promised[0] and token != log.promised[1]):
-            answer = {"type": "refused", "group": log.group.id, "promised": log.promised}
-            log.environment.tell(primary, answer)
-            return False
-        if (epoch, token) != log.promised:
-            self._promise(epoch, token)
+            return False  # this log predates the group: see `Group.begun`
+        if attempt != log.promised:
+            if not log.may_promise(*attempt):
+                notice = {"type": "refused", "group": log.group.id, "promised": log.promised}
+                log.environment.send(primary, notice)
+                return False
+            self._promise(*attempt)
         if log.status in LEADING:
             return False
         log.status = Status.FOLLOWING
         self.primary, self.heard_ns = primary, log.now_ns
-        self._incarnation = fields["to"].get(primary, "")
-        self._heard_ns = max(self._heard_ns, fields["at"])
+        self._primary_incarnation = fields["to"].get(primary, "")
+        self._primary_clock_ns = max(self._primary_clock_ns, fields["at"])
         return True
 
-    def greet(self, group: Group) -> None:
-        """Ask the primary of this record for a keepalive, if the replica has not heard from a primary yet."""
-        log = self._log
-        is_named = log.own in group.members or log.own in group.learners
-        is_alone = log.status in (Status.RESTARTED, Status.PROMISED)
-        if is_named and is_alone and group.primary != log.node:
-            log.environment.tell(group.primary, {"type": "here", "group": group.id})
+    def _append(self, previous: Position, bodies: list[bytes]) -> Position | None:
+        """Append entries after `previous` and truncate conflicting ones (R2). Raises MalformedRequest.
 
-    def take_fetched(self, after: Position, bodies: list[bytes]) -> Position | None:
-        """Entries that were fetched, to stand behind `after`; None when the own log has no such place any more."""
+        Return the position up to which both logs now match, or None if this log does not contain `previous`.
+        """
+        log, tail = self._log, self._log.tail
+        entries, end = [decode_entry(body) for body in bodies], previous
+        for entry in entries:
+            if entry.group != log.group.id or entry.previous != end:
+                raise MalformedRequest(f"entry {entry.first} of {entry.group} does not follow")
+            end = (entry.epoch, entry.last)
+        if entries and end[0] > log.promised[0]:
+            raise MalformedRequest("R1: an entry of an epoch that is not promised")
+        index = tail.count_up_to(previous)
+        if index is None or log.last[1] < log.base_seq:
+            return None
+        for entry, body in zip(entries, bodies, strict=True):
+            if entry.last <= log.applied_seq:
+                continue
+            if index == len(tail.entries) or tail.entries[index].end != (entry.epoch, entry.last):
+                if entry.previous != (tail.entries[index - 1].end if index else tail.base):
+                    raise MalformedRequest("an entry starts inside the committed log")
+                if not log.check_ready(entry):
+                    return entry.previous
+                if index < len(tail.entries):
+                    log.truncate(index)
+                    self.discarded.schedule_report()
+                log.append_received(entry, body)
+            index += 1
+        return end
+
+    def acknowledge(self) -> bool:
+        """Report the durable, matching part of the log, and commit as much of it as the primary has (R2).
+
+        Return whether the replica has just become fresh enough to serve reads at ONE.
+        """
         log = self._log
-        end = self._join(after, bodies)
-        while self._ahead and end is not None:
-            previous, waiting = self._ahead[0]
-            joined = self._join(previous, waiting)
-            if joined is None:
-                break
-            end = max(end, joined)
-            self._ahead.popleft()
-            self._ahead_bytes -= sum(map(len, waiting))
-        if end is not None and log.status is Status.FOLLOWING:
+        if log.status is not Status.FOLLOWING or log.durable_promise != log.promised:
+            return False  # the promise has to be durable first (R1)
+        match = min(self._matched, log.durable_seq)
+        log.mark_committed(min(self._primary_commit, match))
+        was_readable = self.fresh_ns > 0
+        self._first_ack_ns = self._first_ack_ns or log.now_ns
+        if match >= self._primary_commit:
+            self.fresh_ns = max(self.fresh_ns, self._primary_commit_ns)
+        epoch, token = log.promised
+        acknowledgement = {
+            "type": "matched", "group": log.group.id, "epoch": epoch, "token": token,
+            "node": log.node, "incarnation": log.incarnation, "match": match,
+            "round": self._round, "heard": self._primary_clock_ns,
+            "at": (self._first_ack_ns, log.now_ns),
+        }  # fmt: skip
+        log.environment.send(self.primary, acknowledgement)
+        return self.fresh_ns > 0 and not was_readable
+
+    def _track_freshness(self, fields: dict[str, Any]) -> None:
+        """Update the record of how fresh and how complete this replica's data is.
+
+        Each side echoes the other's clock (`at`): the primary in `seen`, a backup in `heard`. So a replica learns the
+        age of its data without synchronized clocks.
+        """
+        log = self._log
+        first_ack_ns, commit_ns = fields["seen"].get(log.node, (0, 0))
+        if first_ack_ns == self._first_ack_ns:
+            self._primary_commit_ns = max(self._primary_commit_ns, commit_ns)
+        log.fully_replicated_seq = max(log.fully_replicated_seq, fields["fully_replicated"])
+        if log.whole_seq == UNKNOWN_SEQ:
+            log.whole_seq = fields["previous"][1]  # no earlier snapshot has holes after this seq
+
+    # ---- gaps ----
+
+    def _buffer_early(self, previous: Position, bodies: list[bytes]) -> None:
+        if bodies:
+            self._early.append((previous, bodies))
+            self._early_bytes += sum(map(len, bodies))
+        if self._early_bytes > EARLY_BYTES_MAX:
+            self._early.clear()
+            self._early_bytes = 0
+
+    def on_fetched(self, after: Position, bodies: list[bytes]) -> Position | None:
+        """Append fetched entries, then the buffered ones that follow them. The result is that of `_append`."""
+        end = self._append(after, bodies)
+        if end is None:
+            return None
+        while self._early and (early_end := self._append(*self._early[0])):
+            end = max(end, early_end)
+            self._early_bytes -= sum(map(len, self._early.popleft()[1]))
+        if self._log.status is Status.FOLLOWING:
             self._matched = max(self._matched, end[1])
             self.acknowledge()
         return end
 
-    def _join(self, previous: Position, bodies: list[bytes]) -> Position | None:
-        """Put entries behind the place `previous`, truncating what conflicts; returns the end of what now matches."""
-        log = self._log
-        entries = [decode_entry(body) for body in bodies]
-        _check_chain(log.group.id, previous, entries)
-        if entries and entries[-1].epoch > log.promised[0]:
-            raise MalformedRequest("R1: an entry of an epoch that is not promised")
-        at = log.tail.find(previous)
-        if at is None or log.last[1] < log.base_seq:
+
+@dataclass(slots=True)
+class _Fetch:
+    source: Member
+    goal: Position | None
+    on_reached: Callable[[], None]
+    on_failed: Callable[[], None]
+
+
+class CatchUp:
+    """Fetches missing entries from another replica, starting at the last position that both logs share.
+
+    Lagging backups and learners fetch from the primary; a new primary fetches the newest sealed log. One request is in
+    flight at a time.
+    """
+
+    def __init__(
+        self, log: LocalLog, append: Callable[[Position, list[bytes]], Position | None]
+    ) -> None:
+        self._log, self._append = log, append
+        self._fetch: _Fetch | None = None
+        self._request_number = 0
+        """Number of the request in flight. Replies to earlier requests are ignored."""
+        self.retry_ns = NEVER_NS
+
+    def start(
+        self,
+        source: Member,
+        goal: Position | None = None,
+        on_reached: Callable[[], None] = lambda: None,
+        on_failed: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Fetch up to `goal`, or to the end of the source's log. Do nothing if that is already in progress."""
+        assert self._log.status not in LEADING, "R7: a primary catches up before it opens its epoch"
+        if self._fetch is not None and (self._fetch.source, self._fetch.goal) == (source, goal):
             return None
-        held = log.tail.entries
-        for entry, body in zip(entries, bodies, strict=True):
-            previous = (entry.epoch, entry.last)
-            if entry.last <= log.commit_seq:
-                continue
-            if at == len(held) or held[at].end != previous:
-                if entry.previous != (held[at - 1].end if at else log.tail.base):
-                    raise MalformedRequest("an entry begins within what is committed")
-                if not log.may_append(entry):
-                    return entry.previous
-                if at < len(held):
-                    log.truncate(at)
-                log.append_received(entry, body)
-            at += 1
-        return previous
+        self._fetch = _Fetch(source, goal, on_reached, on_failed)
+        if self._log.last[1] < self._log.base_seq:  # emptied, or in the middle of a snapshot
+            return self._fail(self._fetch)
+        return self._request(self._fetch, self._log.last)
 
-    def _keep_ahead(self, previous: Position, bodies: list[bytes]) -> None:
-        if bodies:
-            self._ahead.append((previous, bodies))
-            self._ahead_bytes += sum(map(len, bodies))
-        if self._ahead_bytes > AHEAD_BYTES_MAX:
-            self._ahead.clear()
-            self._ahead_bytes = 0
+    def stop(self) -> None:
+        self._fetch, self.retry_ns = None, NEVER_NS
 
-    def acknowledge(self) -> bool:
-        """Tell the primary what is durable of what matches; commit as far as it has said, after that (R1, R2). Whether
-        it is the first time in this life that all of that is here, so that it can be read."""
+    def on_deadline(self, now_ns: int) -> None:
+        if self._fetch is not None and self.retry_ns <= now_ns:
+            self._request(self._fetch, self._log.last)
+
+    def _request(self, fetch: _Fetch, after: Position) -> None:
         log = self._log
-        if log.status is not Status.FOLLOWING or log.durable_promise != log.promised:
-            return False
-        match = min(self._matched, log.durable_seq)
-        log.commit_soon(min(self._primary_commit, match))
-        had_all = self.fresh_ns > 0
-        self._since_ns = self._since_ns or log.now_ns
-        if match >= self._primary_commit:
-            self.fresh_ns = max(self.fresh_ns, self._told_ns)
-        epoch, token = log.promised
-        answer = {
-            "type": "matched", "group": log.group.id, "epoch": epoch, "token": token,
-            "node": log.node, "incarnation": log.incarnation, "match": match,
-            "round": self._round, "heard": self._heard_ns,
-            "at": (self._since_ns, log.now_ns),
-        }  # fmt: skip
-        log.environment.tell(self.primary, answer)
-        return self.fresh_ns > 0 and not had_all
+        self._request_number += 1
+        self.retry_ns = log.now_ns + log.knobs.pull_retry_ms * MILLISECOND_NS
+        request = log.message("fetch", incarnation=fetch.source.incarnation, after=after)
+        on_reply = partial(self._on_reply, self._request_number, after)
+        log.environment.request(fetch.source.node, request, on_reply)
+
+    def _on_reply(self, number: int, after: Position, reply: dict[str, Any]) -> None:
+        """Handle the result of `reply_to_fetch`. A refusal is retried at the deadline."""
+        log, fetch = self._log, self._fetch
+        if number != self._request_number or fetch is None:
+            return
+        if reply["type"] == "trimmed":
+            self._fail(fetch)
+        elif reply["type"] == "elsewhere":
+            earlier = log.tail.at_or_before(reply["have"])
+            if earlier != after:
+                self._request(fetch, earlier)
+        elif reply["type"] == "entries":
+            end = self._append(after, reply["entries"])
+            has_all = end is None or end >= reply["last"]
+            if has_all if fetch.goal is None else log.last >= fetch.goal:
+                self.stop()
+                fetch.on_reached()
+            elif log.blocked_ns:
+                self.retry_ns = log.now_ns + BLOCKED_RETRY_NS
+                is_new = log.is_learner and log.last[1] < SHORT_LOG_SEQS
+                if is_new or log.now_ns - log.blocked_ns > BLOCKED_NS_MAX:
+                    self._fail(fetch)
+            elif reply["entries"]:
+                self._request(fetch, end or log.last)
+
+    def _fail(self, fetch: _Fetch) -> None:
+        """Give up: the source has trimmed the entries, or they cannot be applied here."""
+        self.stop()
+        if fetch.goal is not None:
+            fetch.on_failed()
+        elif self._log.is_learner:
+            self._log.environment.start_snapshot(fetch.source)
+        else:
+            self._log.needs_snapshot = True
 
 
-def _check_chain(group: str, previous: Position, entries: list[Entry]) -> None:
-    """Raises MalformedRequest when the entries do not follow one another."""
-    for entry in entries:
-        if entry.group != group or entry.previous != previous:
-            raise MalformedRequest(f"entry {entry.first} of group {entry.group} does not follow")
-        previous = (entry.epoch, entry.last)
+def reply_to_fetch(
+    log: LocalLog, attempt: tuple[int, str], after: Position, reply: Reply, rows: list[Any],
+    failure: str | None,
+) -> None:  # fmt: skip
+    """Send the result of a `LogRead` to a replica that is catching up. This runs on the source."""
+    if failure is None and log.promised != attempt:
+        failure = "another epoch has begun"  # the log may have been truncated before the read
+    if failure is not None:
+        return reply(refusal(failure))
+    nearest, entries = rows
+    start = decode_entry(entries[0].body).previous if entries else after
+    nearest = start if nearest is None else tuple(nearest)
+    if nearest == after:
+        return reply({"type": "entries", "entries": [e.body for e in entries], "last": log.last})
+    if nearest[0] <= after[0] and nearest[1] <= after[1]:  # the logs diverge before `after`
+        return reply({"type": "elsewhere", "have": nearest})
+    return reply({"type": "trimmed"})
+
+
+class Discarded:
+    """Reports truncated entries, which stay on disk until the group's log records their rollback.
+
+    An entry is lost once another one is committed at its seq (R2). The replica then sends it to the primary
+    (`ReplicatedLog.log_rollback`). After the reply it announces the rollback and deletes the entry.
+    """
+
+    def __init__(self, log: LocalLog, primary: Callable[[], str]) -> None:
+        self._log, self._primary = log, primary
+        self.is_due = False
+        """Whether there may be unreported entries."""
+        self._reported = 0
+        """Row number up to which the next read deletes the entries."""
+        self._report_number = 0
+        """Number of the report in flight. Replies to earlier reports are ignored."""
+        self._retry_ns = 0
+
+    def schedule_report(self) -> None:
+        self.is_due, self._retry_ns = True, 0
+
+    def next_ns(self) -> int:
+        may_report = self.is_due and self._log.status in (Status.FOLLOWING, Status.ACTIVE)
+        return self._retry_ns if may_report else NEVER_NS
+
+    def report_if_due(self) -> None:
+        log = self._log
+        if self.next_ns() > log.now_ns:
+            return
+        self._report_number += 1
+        self._retry_ns = log.now_ns + REPORT_RETRY_NS
+        query = DiscardedRead(0, log.group.id, self._reported, log.entry_bytes_max)
+        log.environment.query_disk(query, partial(self._on_rows, self._report_number))
+
+    def _on_rows(self, number: int, rows: list[tuple[int, EntryRow]], failure: str | None) -> None:
+        if number != self._report_number or failure is not None:
+            return
+        log, bodies = self._log, [row.body for _, row in rows]
+        self.is_due = bool(rows)
+        if replaced := [*takewhile(lambda b: decode_entry(b).first <= log.applied_seq, bodies)]:
+            report = log.message("rolled_back", entries=replaced)
+            on_reply = partial(self._on_reply, number, rows[len(replaced) - 1][0], replaced)
+            log.environment.request(self._primary(), report, on_reply)
+
+    def _on_reply(self, number: int, row: int, bodies: list[bytes], reply: dict[str, Any]) -> None:
+        if number != self._report_number or reply["type"] != "noted":
+            return
+        log = self._log
+        lost = [decode_entry(bodies[i]) for i in reply["lost"] if i < len(bodies)]
+        if versions := [(e.epoch, seq) for e in lost for seq in range(e.first, e.last + 1)]:
+            event = {
+                "group": log.group.id, "type": "rolled_back", "node": log.node, "epoch": log.epoch,
+                "versions": versions[:VERSIONS_MAX], "count": len(versions),
+            }  # fmt: skip
+            log.environment.announce(event)
+        self._reported, self._retry_ns = row, 0

@@ -1,73 +1,141 @@
-"""The log of one group as one node has it: its entries, what it has promised, what is durable here and committed.
+"""One node's log of one group: its entries, its promise, and how far it is durable and committed.
 
-It knows no other copy. `ReplicatedLog` adds the part that this copy plays in the epoch.
+Operations are numbered by seq, and an entry holds one or more of them. These seqs are always in order:
+
+    applied_seq  <=  _commit_seq  <=  durable_seq  <=  last[1]
+    (in the store)   (committed)      (on this disk)   (appended)
+
+This module has the state that both roles share. log.py adds the primary's role, follower.py that of a backup.
 """
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-from bus_kv.core.machine import EntryRow, ReplicaRow, Truncation
-from bus_kv.protocol.entry import OPENING, Entry, Record, decode_entry
-from bus_kv.protocol.shard_map import (
-    GroupState,
-    Member,
-    group_to_document,
-)  # fmt: skip
-from nodes.replication.status import Status
-from nodes.replication.tail import Tail
+from bus_kv.core.disk import EntryRow, ReplicaRow, Truncation
+from bus_kv.protocol.entry import OPENING, Entry, LogRecord, decode_entry
+from bus_kv.protocol.shard_map import GroupState, Member
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
-    from bus_kv.core.machine import Mark
+    from bus_kv.core.disk import Mark
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.shapes import TraceContext
+    from bus_kv.protocol.codec import TraceContext
     from bus_kv.protocol.shard_map import Group
-    from nodes.replication.tail import Position
 
-NOT_KNOWN_SEQ = 2**62
+Position: TypeAlias = tuple[int, int]
+"""(epoch, last seq) of an entry. Two logs that share a position are equal up to it (R2)."""
+Reply: TypeAlias = Callable[[dict[str, Any]], None]
+"""Callback that takes the reply to a request between nodes."""
+
+UNKNOWN_SEQ = 2**62
+NOT_PRIMARY = "this replica is not the primary"
+
+
+def refusal(reason: str, **details: Any) -> dict[str, Any]:
+    return {"type": "refused", "reason": reason, **details}
+
+
+class Status(StrEnum):
+    NO_ROLE = "restarted"
+    """No role, after a restart or after stepping down."""
+    PROMISED = "promised"
+    """Sealed: refuses all older epochs (R1)."""
+    FOLLOWING = "following"
+    """Backup or learner of the promised epoch."""
+    OPENING = "opening"
+    """Primary whose opening entry is not on its disk yet."""
+    OPENED = "opened"
+    """Primary that replicates its opening entry and waits for the map to say ACTIVE."""
+    ACTIVE = "active"
+    """Primary that serves requests."""
+
+
+LEADING = (Status.OPENING, Status.OPENED, Status.ACTIVE)
 
 
 class StateMachine(Protocol):
-    """What the log knows of the store."""
+    """The log's view of the store."""
 
-    def read(self, record: Record, epoch: int, first: int, time_ms: int) -> Any:
-        """What a record of another node says, kept in `record.decided`. Raises MalformedRequest when it could not be
-        applied here."""
+    def read(self, record: LogRecord, epoch: int, first: int, time_ms: int) -> Any:
+        """Decode a received record for `record.decided`. Raises MalformedRequest if it could not be applied."""
 
     def is_ready_for(self, entry: Entry) -> bool:
-        """False: the entry needs something that this node may get later. Raises MalformedRequest."""
+        """Return False if the entry needs data that this node does not have yet. Raises MalformedRequest."""
 
     def apply(self, entry: Entry, lineage: Sequence[Position]) -> None:
-        """An entry is committed. `lineage` has the place of every opening entry up to here. A state machine that
-        stores the entry stores the lineage, too."""
+        """Apply a committed entry. `lineage` must be persisted with it."""
 
     def rollback(self, reason: str) -> None:
-        """What was appended here and is not committed may be truncated."""
+        """Forget uncommitted records, because they may be truncated."""
 
 
 @dataclass(slots=True)
 class Environment:
-    """The ways out of a log; what comes back is told to the callbacks."""
+    """The log's access to disk, clock and bus."""
 
-    ask: Callable[[Any, Any], None]
-    """Put a question to the disk."""
+    query_disk: Callable[[Any, Any], None]
     clock: Callable[[], int]
-    """The time of the step, in nanoseconds."""
-    tell: Callable[[str, dict[str, Any]], None] = lambda _node, _fields: None
-    """Send to a node's inbox; what is told in one turn travels together."""
-    call: Callable[[str, dict[str, Any], Callable[[dict[str, Any]], None]], None] = (
-        lambda _node, _fields, _then: None
-    )
-    """Ask a node; no answer may ever come."""
-    load: Callable[[Member], None] = lambda _source: None
-    """Fetch a snapshot from the primary: no log reaches back to where this one ends."""
+    """Return the time of the current step, in nanoseconds."""
+    send: Callable[[str, dict[str, Any]], None] = lambda _node, _fields: None
+    """Send a one-way message to a node at the end of the turn."""
+    request: Callable[[str, dict[str, Any], Reply], None] = lambda _node, _fields, _on_reply: None
+    """Send a request to a node. The reply may never arrive."""
+    start_snapshot: Callable[[Member], None] = lambda _source: None
     announce: Callable[[dict[str, Any]], None] = lambda _event: None
-    """Say on the bus what has become of the group."""
+    """Publish a failover event of the group."""
     trace: Callable[[str, TraceContext], None] = lambda _name, _context: None
-    """A record of a sampled request is at the end of the log: a span of this name lasts until it is durable."""
+    """Start a span that ends when this turn's entries are durable."""
+
+
+@dataclass(slots=True)
+class TailEntry:
+    entry: Entry
+    size: int
+    """Bytes of its records."""
+
+    @property
+    def end(self) -> Position:
+        return self.entry.epoch, self.entry.last
+
+
+class Tail:
+    """The entries after `base`, the last applied position. Only these can differ between replicas."""
+
+    def __init__(self, base: Position) -> None:
+        self.base = base
+        self.entries: deque[TailEntry] = deque()
+        self.bytes = 0
+
+    @property
+    def end(self) -> Position:
+        return self.entries[-1].end if self.entries else self.base
+
+    def append(self, entry: Entry, size: int) -> TailEntry:
+        item = TailEntry(entry, size)
+        self.entries.append(item)
+        self.bytes += size
+        return item
+
+    def count_up_to(self, position: Position) -> int | None:
+        """Return the number of entries up to `position`, or None if no entry ends there."""
+        if position == self.end:
+            return len(self.entries)
+        if position[1] < self.base[1] or position == self.base:
+            return 0  # committed entries are the same in every log
+        return next((i for i, item in enumerate(self.entries, 1) if item.end == position), None)
+
+    def at_or_before(self, position: Position) -> Position:
+        """Return the last position whose epoch and seq do not exceed `position`, or else the base."""
+        for item in reversed(self.entries):
+            if item.end[0] <= position[0] and item.end[1] <= position[1]:
+                return item.end
+        return self.base
 
 
 class LocalLog:
@@ -75,53 +143,51 @@ class LocalLog:
         self, group: Group, own: Member, applied: Mark, machine: StateMachine, knobs: Knobs,
         entry_bytes_max: int, environment: Environment,
     ) -> None:  # fmt: skip
-        """`applied`: up to where the state machine has the log."""
         self.group = group
         self.own, self.node, self.incarnation = own, own.node, own.incarnation
         self.knobs, self.entry_bytes_max, self.environment = knobs, entry_bytes_max, environment
         self._machine = machine
-        self.status = Status.RESTARTED
-        self.promised: tuple[int, str] = (0, "")
+
+        self.status = Status.NO_ROLE
+        self.promised = self.durable_promise = (0, "")
+        """(epoch, epoch token)."""
         self.opened_epoch = 0
-        self.base_seq = applied.last
-        """Where the own log begins, after a snapshot."""
-        self.whole_seq = 0
-        """Up to here a snapshot may have holes that the log behind it fills. After a restart that is not known: it is
-        the end of the primary's log, as soon as that is heard."""
-        self.needs_snapshot = False
-        """No log reaches back to where this one ends, and a member must not throw its own away: only as a learner."""
-        self.blocked_ns = 0
-        """Since when the state machine is not ready for the next entry; 0: it is."""
+        """The last epoch in which this replica was the primary."""
+
         self.tail = Tail((applied.epoch, applied.last))
-        self.commit_seq = applied.last
-        self._committed_seq = applied.last
-        """Known to be committed: applied when what this turn says has left."""
+        self.applied_seq = self._commit_seq = self.durable_seq = applied.last
+        self.time_ms = self._applied_time_ms = applied.time_ms
+        """Log time of the last entry, and of the last applied entry."""
         self.uncommitted_ns = 0
-        """By the own clock, a time at which what is applied next was not committed anywhere."""
-        self.durable_seq = applied.last
-        self.time_ms = applied.time_ms
-        """Log time at the end of the log."""
+        """A local time at which the next entry to apply was not committed anywhere."""
         self.lineage = [*applied.lineage]
-        """(epoch, seq) of every committed opening entry: which epochs are part of the log, and from where."""
+        """Positions of all committed opening entries."""
         self.members_for_all = 1
-        """min(the group's factor, nodes of the map): how many members ALL takes (R4)."""
+        """Number of members that ALL requires: the group's factor, or the number of nodes if that is less (R4)."""
         self.fully_replicated_seq = 0
-        """Up to here every member of an epoch with so many members has had the log, as far as primaries have said."""
-        self._base_time_ms = applied.time_ms
+        """Highest seq known to have met ALL."""
+
+        self.base_seq = applied.last
+        """Seq after which the log starts; a snapshot contains the rest."""
+        self.whole_seq = 0
+        """Seq up to which the log must be applied to fill the holes of a snapshot."""
+        self.needs_snapshot = False
+        """Whether this member cannot catch up from any log. It has to become a learner first (R8)."""
+        self.blocked_ns = 0
+        """Time since which the state machine is not ready for the next entry, or 0."""
+
         self._rows: list[EntryRow | Truncation] = []
-        """What the disk has to do at the end of the turn."""
+        """Disk writes of this turn."""
         self._row_changed = False
-        self.durable_promise = (0, "")
+        """Whether this turn has to write the `ReplicaRow`."""
         self._truncations = 0
 
     @property
     def last(self) -> Position:
-        """(epoch, seq) of the end of the log, appended or still in memory."""
         return self.tail.end
 
     @property
     def epoch(self) -> int:
-        """The epoch that is promised: records are appended under it."""
         return self.promised[0]
 
     @property
@@ -129,119 +195,125 @@ class LocalLog:
         return self.environment.clock()
 
     @property
+    def is_active(self) -> bool:
+        return self.status is Status.ACTIVE
+
+    @property
     def is_learner(self) -> bool:
-        """A learner of the epoch that it has promised, and that is ACTIVE: nothing it has is counted on."""
+        """Whether the promised epoch is ACTIVE with this replica as a learner, so no quorum relies on it."""
         current = (self.group.epoch, self.group.token) == self.promised
         return current and self.group.state is GroupState.ACTIVE and self.own in self.group.learners
 
     @property
     def is_whole(self) -> bool:
-        """Whether what is committed here has no holes."""
-        return self.commit_seq >= self.whole_seq
+        return self.applied_seq >= self.whole_seq
 
-    # ---- the disk ----
+    def may_promise(self, epoch: int, token: str) -> bool:
+        """Return whether an attempt is the promised one or has a higher epoch (R1)."""
+        return (epoch, token) == self.promised or epoch > self.promised[0]
 
-    def heard_end(self, seq: int) -> None:
-        """The primary's log has come at least so far: no snapshot of it was taken further on before."""
-        if self.whole_seq == NOT_KNOWN_SEQ:
-            self.whole_seq = seq
+    def message(self, type: str, **fields: Any) -> dict[str, Any]:
+        """Return a message that names the group and the promised attempt."""
+        epoch, token = self.promised
+        return {"type": type, "group": self.group.id, "epoch": epoch, "token": token, **fields}
+
+    # ---- startup ----
+
+    def restore(self, row: ReplicaRow) -> None:
+        """Load the persistent state. Call this before `replay`."""
+        assert self.status is Status.NO_ROLE
+        assert not self.tail.entries
+        self.promised = self.durable_promise = (row.promised_epoch, row.promised_token)
+        self.opened_epoch, self.base_seq = row.opened_epoch, row.base_seq
+        if row.base_seq:
+            self.whole_seq = UNKNOWN_SEQ  # see `Follower.on_append`
 
     def replay(self, row: EntryRow) -> None:
-        """Take an entry from the own disk at start. What of it is committed, the next primary will say.
-
-        Raises ValueError when it is not the one that follows.
-        """
+        """Load an entry from disk as uncommitted. Raises ValueError if it is not the next one."""
+        assert self.status is Status.NO_ROLE
         entry = decode_entry(row.body)
         if (entry.group, entry.epoch, entry.last) != (row.group, row.epoch, row.last):
-            raise ValueError(f"entry {row.last} of group {row.group} is another one")
+            raise ValueError(f"entry {row.last} of group {row.group} does not match its row")
         if entry.previous != self.last:
             raise ValueError(f"the log of group {row.group} has a gap before {entry.first}")
         self.tail.append(entry, len(row.body))
         self.time_ms, self.durable_seq = entry.time_ms, entry.last
 
-    def row(self) -> ReplicaRow:
-        return ReplicaRow(
-            self.group.id, *self.promised, self.opened_epoch, group_to_document(self.group),
-            self.base_seq,
-        )  # fmt: skip
+    # ---- entries from another replica ----
 
-    # ---- entries of another log ----
-
-    def may_append(self, entry: Entry) -> bool:
-        """Raises MalformedRequest."""
+    def check_ready(self, entry: Entry) -> bool:
+        """Return whether the state machine accepts the entry, and update `blocked_ns`. Raises MalformedRequest."""
         is_ready = self._machine.is_ready_for(entry)
         if is_ready and self.blocked_ns:
-            self.needs_snapshot = False  # what it has waited for has come after all
+            self.needs_snapshot = False  # the missing data has arrived after all
         self.blocked_ns = 0 if is_ready else self.blocked_ns or self.now_ns
         return is_ready
 
     def append_received(self, entry: Entry, body: bytes) -> None:
-        """Put an entry of the primary at the end of the log, the bytes as they came. Raises MalformedRequest."""
+        """Append another replica's entry, byte for byte. Raises MalformedRequest."""
+        assert entry.previous == self.last, "R2: an entry directly follows its predecessor"
         first = entry.first
         for record in entry.records:
             record.decided = self._machine.read(record, entry.epoch, first, entry.time_ms)
             first += record.seqs
+        assert first == entry.last + 1, "the records fill the entry's seqs"
         self.tail.append(entry, len(body))
         self.time_ms = entry.time_ms
         self._rows.append(EntryRow(self.group.id, entry.last, entry.epoch, body))
 
     def truncate(self, count: int) -> None:
-        """Give up the uncommitted entries behind the first `count`: another log was chosen (R2)."""
-        gone = self.tail.truncate(count)
-        assert gone[0].first > self.commit_seq, "R2: never truncate below commit_seq"
-        assert gone[-1].epoch <= self.promised[0], "R2: a lower epoch never truncates a higher one"
-        last = self.last[1]
-        self._rows.append(Truncation(self.group.id, last))
-        self._truncations += 1
-        self.durable_seq = min(self.durable_seq, last)
+        """Keep the first `count` entries of the tail. The others conflict with the chosen log (R2)."""
         entries = self.tail.entries
-        self.time_ms = entries[-1].entry.time_ms if entries else self._base_time_ms
+        assert entries[count].entry.first > self.applied_seq, "R2: never truncate below commit_seq"
+        assert self.last[0] <= self.epoch, "R2: a lower epoch never truncates a higher one"
+        while len(entries) > count:
+            self.tail.bytes -= entries.pop().size
+        self._rows.append(Truncation(self.group.id, self.last[1]))
+        self._truncations += 1
+        self.durable_seq = min(self.durable_seq, self.last[1])
+        self.time_ms = entries[-1].entry.time_ms if entries else self._applied_time_ms
 
-    # ---- what is committed ----
+    # ---- committed entries ----
 
-    def commit_soon(self, seq: int) -> None:
-        """Everything up to `seq` is committed. Waiting requests are answered first; `settle` applies the entries."""
-        self._committed_seq = max(self._committed_seq, seq)
+    def mark_committed(self, seq: int) -> None:
+        """Note that the log is committed up to `seq`. Applying is deferred, so that replies leave first."""
+        self._commit_seq = max(self._commit_seq, seq)
 
     @property
-    def is_settled(self) -> bool:
-        """Nothing is left for `settle`."""
-        return self._committed_seq <= self.commit_seq
+    def is_applied(self) -> bool:
+        """Whether all committed entries are applied."""
+        return self._commit_seq <= self.applied_seq
 
-    def settle(self) -> None:
-        """Apply what is committed, before the state machine is used again."""
-        if self.is_settled:
+    def apply_committed(self) -> None:
+        """Apply the committed entries. Call this before using the state machine."""
+        if self._commit_seq <= self.applied_seq:
             return
-        for held in self.tail.take_committed(self._committed_seq):
-            entry = held.entry
+        tail, seq = self.tail, self._commit_seq
+        while tail.entries and tail.entries[0].entry.last <= seq:
+            item = tail.entries.popleft()
+            entry = item.entry
+            assert entry.first == tail.base[1] + 1, "F1: entries are applied in order, each once"
+            tail.bytes -= item.size
+            tail.base, self._applied_time_ms = item.end, entry.time_ms
             if entry.records[0].kind == OPENING:
                 self.lineage.append((entry.epoch, entry.first))
-            self._base_time_ms = entry.time_ms
             self._machine.apply(entry, self.lineage)
-            self.commit_seq = entry.last
-        self._committed_seq = self.commit_seq
+            self.applied_seq = entry.last
+        assert tail.entries or tail.bytes == 0
+        self._commit_seq = self.applied_seq
 
     def write_status(self, version: Position) -> str:
-        """What became of a write: "primary", "quorum", "all", "rolled_back" or "unknown" (R4).
+        """Return the status of a write: "primary", "quorum", "all", "rolled_back" or "unknown" (R4).
 
-        "all": it has been durable on every member of a configuration with enough members for ALL. The status stays
-        "all" when a member is replaced. Only a primary that dies before it tells the others makes it "quorum" again.
+        "all" survives the replacement of a member. It reverts to "quorum" only if the primary dies before it has sent
+        `fully_replicated_seq` to the others.
         """
         epoch, seq = version
-        if epoch == self.group.epoch and self.commit_seq < seq <= self.last[1]:
+        if epoch == self.group.epoch and self.applied_seq < seq <= self.last[1]:
             return "primary" if seq <= self.durable_seq else "unknown"
-        if _is_within(version, self.lineage, self.commit_seq + 1):
-            return "all" if seq <= self.fully_replicated_seq else "quorum"
+        end = self.applied_seq + 1
+        for opened_epoch, opening in reversed(self.lineage):
+            if opened_epoch == epoch and opening < seq < end:
+                return "all" if seq <= self.fully_replicated_seq else "quorum"
+            end = opening
         return "rolled_back" if self.group.created <= epoch < self.group.epoch else "unknown"
-
-
-def _is_within(version: Position, lineage: Sequence[Position], end: int) -> bool:
-    """Whether a write is part of the log in which epochs begin so, and that ends before the seq `end`."""
-    epoch, seq = version
-    ends = [*(first for _, first in lineage[1:]), end]
-    return any(
-        [
-            own == epoch and first < seq < last
-            for (own, first), last in zip(lineage, ends, strict=True)
-        ]
-    )

@@ -1,21 +1,25 @@
-"""One node's copy of the replicated log of one group: what of it is committed, and its part in the epoch (R1–R8).
+"""The replicated log of one group, and the primary's role in it.
 
-Theory of operation. A copy is in one epoch at a time, the one that it has promised. As the primary it puts records at
-the end of the log: the entries of a turn go to its own disk and, at once, to the other copies; `Progress` counts how
-far their durable logs match, and what W members have is committed. As a backup (`Follower`) it takes entries whose
-predecessor it has (R2), fetches what it missed (`CatchUp`), truncates what conflicts, and acknowledges what is durable.
-Committed entries are applied to the state machine, in order, each once; everything beyond is in the `Tail`.
+A replica takes part in one epoch at a time: the one that it has promised. It becomes that epoch's primary through
+`promise`, `open` and `activate` (nodes/server/takeover.py), and never resumes an epoch that it has left (R7).
 
-A primary serves only while ACTIVE: its opening entry is durable on W members and it knows that the map names its
-(epoch, token) ACTIVE. It gets there by `open` and `activate`, and leaves by `promise`. It never resumes an epoch (R7).
+On the primary a write passes these methods, which appear below in the same order:
+
+1. `append` adds the record to an entry in memory, and `reply_when_durable` queues the reply.
+2. At the end of the turn `take_rows` passes the entry to the disk, and `take_messages` to the backups (follower.py).
+3. `on_durable` and `on_acknowledgement` record how far each replica's disk has the log.
+4. `_commit_and_reply` commits the entries that W members, a majority, have. Then it sends the queued replies.
+
+After the replies have left, `apply_committed` updates the store. R1–R11 are the invariants in nodes/DESIGN.md.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import EntryRow, ReplicaRow, Truncation
+from bus_kv.core.disk import EntryRow, ReplicaRow, Truncation
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import (
     BusKVError,
@@ -26,25 +30,19 @@ from bus_kv.errors import (
     ShardUnavailable,
 )
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, Entry, Record, decode_entry
+from bus_kv.protocol.batch import ENTRY_BYTES
+from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, Entry, LogRecord, decode_entry
 from bus_kv.protocol.shard_map import Member, group_to_document
-from nodes.replication.discarded import ROLLED_BACK, Discarded
 from nodes.replication.follower import Follower
-from nodes.replication.local_log import LocalLog
-from nodes.replication.progress import Progress
-from nodes.replication.status import LEADING, Status
-from nodes.replication.waiters import Waiters, Waiting
+from nodes.replication.local_log import LEADING, LocalLog, Status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.machine import Mark
+    from bus_kv.core.disk import Mark
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.shard_map import Group
-    from nodes.replication.local_log import Environment, StateMachine
-
-ANY_ROUND = 2**62
-NOT_KNOWN_SEQ = 2**62
+    from nodes.replication.local_log import Environment, Position, Reply, StateMachine
 
 
 class ReplicatedLog(LocalLog):
@@ -54,54 +52,24 @@ class ReplicatedLog(LocalLog):
     ) -> None:  # fmt: skip
         super().__init__(group, own, applied, machine, knobs, entry_bytes_max, environment)
         self.progress: Progress | None = None
-        """Set while this is the primary of the promised epoch."""
+        """Set while this replica is the primary."""
         self.follower = Follower(self, self.promise)
-        self.catch_up = self.follower.catch_up
-        self.discarded = Discarded(self, self._ask_primary)
-        self._ahead_ms = 0
-        """How far the clock of the own epoch is ahead of the machine's time."""
-        self._undecided = 0
-        """Entries at the end of the tail that records may still join."""
-        self._handed: deque[tuple[int, int, tuple[int, str]]] = deque()
-        """(last seq, truncations, promise) of what the disk is making durable."""
+        self.catch_up, self.discarded = self.follower.catch_up, self.follower.discarded
+        self._clock_offset_ms = 0
+        """Log time minus local time in this primary's epoch."""
+        self._new_entries = 0
+        """Number of entries appended in this turn. They are not encoded yet."""
+        self._disk_writes: deque[tuple[int, int, tuple[int, str]]] = deque()
+        """(last seq, truncation count, promise) of each disk write in flight."""
         self._on_opened: Callable[[], None] | None = None
-        self._ones, self._writes, self._reads, self._alls = (Waiters() for _ in range(4))
-        self._queues = (self._ones, self._writes, self._reads, self._alls)
+        self._queues = [Waiters() for _ in range(4)]
+        self._await_disk, self._await_commit, self._await_round, self._await_all = self._queues
 
-    @property
-    def primary(self) -> str:
-        """The primary of the promised epoch, if it is known."""
-        return self.follower.primary if self.progress is None else self.node
-
-    def _ask_primary(self, fields: dict[str, Any], then: Callable[[dict[str, Any]], None]) -> None:
-        self.environment.call(self.primary, fields, then)
-
-    # ---- life cycle ----
-
-    def restore(self, row: ReplicaRow) -> None:
-        """Take up what the disk remembers, before `replay`."""
-        self.promised = self.durable_promise = (row.promised_epoch, row.promised_token)
-        self.opened_epoch, self.base_seq = row.opened_epoch, row.base_seq
-        if row.base_seq:
-            self.whole_seq = NOT_KNOWN_SEQ
-
-    def succeed(self, old: ReplicatedLog, base_seq: int) -> None:
-        """Take the place of a learner's log that is thrown away; what it promised stays promised (R1)."""
-        old.catch_up.stop()  # a late answer does not concern this log
-        self.promised, self.durable_promise = old.promised, old.durable_promise
-        self.opened_epoch, self.base_seq = old.opened_epoch, base_seq
-        self.members_for_all = old.members_for_all
-        self.fully_replicated_seq = old.fully_replicated_seq
-        if old.last[1] > old.commit_seq or old.discarded.is_due:
-            # Entries at its end may be committed elsewhere.
-            self._rows.append(Truncation(self.group.id, old.commit_seq))
-            self.discarded.found()
-        self._rows.append(Truncation(self.group.id, 0, keep=False))
-        self._row_changed = True
+    # ---- a takeover: promise, open, activate ----
 
     def promise(self, epoch: int, token: str) -> None:
-        """Take part in nothing older from now on. It has to be durable before it is answered (R1)."""
-        assert (epoch, token) == self.promised or epoch > self.promised[0], "R1: promises only grow"
+        """Refuse all earlier attempts from now on. The caller must not reply until this is durable (R1)."""
+        assert self.may_promise(epoch, token), "R1: promises only grow"
         if (epoch, token) != self.promised:
             self.promised = (epoch, token)
             self.follower.begin_epoch()
@@ -112,288 +80,285 @@ class ReplicatedLog(LocalLog):
         self._row_changed = True
 
     def step_down(self, reason: str) -> None:
-        """No longer part of the epoch. What its primary has not committed may be truncated."""
+        """Give up the current role. The next epoch decides the fate of uncommitted entries."""
         if self.status is Status.ACTIVE:
             self.follower.fresh_ns = self.fresh_ns
         if self.progress is not None:
-            self._close_entries()
+            self._encode_entries()
             self.progress = self._on_opened = None
         self.fail_waiting(reason)
-        if self.status in LEADING or self.status is Status.FOLLOWING:
-            self.status = Status.RESTARTED
+        if self.status is not Status.PROMISED:
+            self.status = Status.NO_ROLE
 
     def open(
-        self, group: Group, time_ms: int, opened: Callable[[], None] | None = None,
-        is_agreed: bool = False,
+        self, group: Group, time_ms: int, on_opened: Callable[[], None] | None = None,
+        is_time_agreed: bool = False,
     ) -> None:  # fmt: skip
-        """Begin `group.epoch` as its primary with an opening entry; at most once per epoch (step 3, R7).
+        """Become the primary and append the opening entry. Call `on_opened` when it is durable on W members.
 
-        Its clock begins at `time_ms`. `is_agreed`: a majority of clocks show that; then a log that is too far ahead of
-        it goes back to it (R5). `opened` is called once that entry is durable on W of its members.
+        Log time continues from `time_ms`. It may go back only if a majority of clocks agrees on that time (R5).
         """
+        assert group.id == self.group.id
         assert group.epoch > self.opened_epoch, "R7: an epoch is opened once"
+        assert self.own in group.members, "R3: the primary is a member"
         self.promise(group.epoch, group.token)
-        self.group = group
-        self.opened_epoch = group.epoch
-        self.status = Status.OPENING
-        self._ahead_ms = time_ms - self.now_ns // 1_000_000
-        if is_agreed and self.time_ms - time_ms > self.knobs.clock_skew_max_ms:
+        self.group, self.opened_epoch, self.status = group, group.epoch, Status.OPENING
+        self._clock_offset_ms = time_ms - self.now_ns // MILLISECOND_NS
+        if is_time_agreed and self.time_ms - time_ms > self.knobs.clock_skew_max_ms:
             self.time_ms = time_ms
-        self.append(Record(OPENING, group_to_document(group), decided=group), 0)
-        self.progress = Progress(group, self.node, self.knobs, self.last[1])
-        self.progress.fully_replicated_seq = self.fully_replicated_seq
-        self._on_opened = opened
+        opening = self.append(LogRecord(OPENING, group_to_document(group), decided=group), 0)
+        self.progress = Progress(self, opening)
+        self._on_opened = on_opened
 
     @property
-    def has_followed(self) -> bool:
-        """A backup, or one that was in this life and waits for the next primary: what is committed here was all of it
-        not long ago, and an answer at ONE says how long."""
-        return self.status in (Status.FOLLOWING, Status.PROMISED) and self.follower.fresh_ns > 0
-
-    @property
-    def is_active(self) -> bool:
-        """Whether it serves."""
-        return self.status is Status.ACTIVE
-
-    @property
-    def is_opened(self) -> bool:
-        """The opening entry is durable on W members: the map may say ACTIVE."""
+    def opening_has_quorum(self) -> bool:
+        """Whether the opening entry is durable on W members, including this one."""
         progress = self.progress
         if progress is None or self.status is Status.OPENING:
             return False
         return progress.quorum(progress.match) >= progress.opening
 
     def activate(self, group: Group) -> None:
-        """The map says that this attempt is ACTIVE: serve (step 4)."""
-        assert self.is_opened, "step 4: serve only after the opening entry is durable on W members"
-        assert (group.epoch, group.token) == self.promised, "step 4: only the own attempt counts"
+        """Start serving: the map has marked this attempt ACTIVE. This commits the entries of earlier epochs."""
         assert self.progress is not None
+        assert self.opening_has_quorum, (
+            "R3: serve only after the opening entry is durable on W members"
+        )
+        assert (group.epoch, group.token) == self.promised, "R7: only the promised attempt serves"
+        assert self.opened_epoch == group.epoch, "R7: only the replica that opened an epoch serves"
         self.group = self.progress.group = group
         self.status = Status.ACTIVE
-        self._row_changed = True  # what it knows to be ACTIVE, the disk remembers (R10)
+        self._row_changed = True  # persist the ACTIVE record (R10)
         self._on_opened = None
-        self._release()
-        self.settle()
-        assert self.commit_seq >= self.progress.opening, "R5: reads begin at the opening entry"
+        self._commit_and_reply()
+        self.apply_committed()
+        assert self.applied_seq >= self.progress.opening, "R5: reads begin at the opening entry"
 
-    @property
-    def fresh_ns(self) -> int:
-        """When, by the own clock, all that was committed anywhere was committed here."""
-        progress = self.progress
-        if progress is not None and self.is_active and self._committed_seq >= progress.opening:
-            return progress.confirmed_ns(self.now_ns)
-        return self.follower.fresh_ns
+    # ---- a write, 1: append the record and queue the reply ----
 
-    @property
-    def age_ms(self) -> int:
-        """How long ago that was; never less than the truth."""
-        return self.ms_since(self.fresh_ns)
-
-    def ms_since(self, ns: int) -> int:
-        """Rounded up."""
-        return -(-(self.now_ns - ns) // MILLISECOND_NS)
-
-    def commit_soon(self, seq: int) -> None:
-        assert seq <= self.durable_seq, "R3: nothing is committed without the own disk"
-        # If entries already wait to be applied, the time from before these stays.
-        if self._committed_seq <= self.commit_seq < seq:
-            self.uncommitted_ns = self.fresh_ns
-        super().commit_soon(seq)
-
-    # ---- the primary's records ----
-
-    @property
-    def clock_ms(self) -> int:
-        """Log time now: it goes on from where the epoch began, whatever the system's clock is set to meanwhile."""
-        return max(self.time_ms, self.now_ns // 1_000_000 + self._ahead_ms)
-
-    def ns_at(self, time_ms: int) -> int:
-        """When the machine's time is, by which log time has come so far."""
-        return (time_ms - self._ahead_ms) * 1_000_000
-
-    def append(self, record: Record, size: int) -> int:
-        """Put a record of `size` bytes at the end of the log; the first seq that it takes. Records of one turn share an
-        entry, unless they are of a kind that stands alone."""
+    def append(self, record: LogRecord, size: int) -> int:
+        """Append a record of `size` bytes and return its first seq. Records of a turn share an entry if they can."""
         self.time_ms = self.clock_ms
-        held = self.tail.entries[-1] if self._undecided else None
+        item = self.tail.entries[-1] if self._new_entries else None
         if (
-            held is None
-            or held.entry.records[-1].kind in ALONE
+            item is None
+            or item.entry.records[-1].kind in ALONE
             or record.kind in ALONE
-            or held.entry.time_ms != self.time_ms
-            or held.size + size > self.entry_bytes_max
+            or item.entry.time_ms != self.time_ms
+            or item.size + size > self.entry_bytes_max
         ):
+            assert self.status in LEADING, "R7: only the primary appends records"
             epoch, first = self.epoch, self.last[1] + 1
             entry = Entry(self.group.id, epoch, first, first - 1, self.last, self.time_ms)
-            held = self.tail.append(entry, 0)
-            self._undecided += 1
-        first = held.entry.last + 1
-        held.entry.records.append(record)
-        held.entry.last += record.seqs
-        held.size += size
+            item = self.tail.append(entry, 0)
+            self._new_entries += 1
+        first = item.entry.last + 1
+        item.entry.records.append(record)
+        item.entry.last += record.seqs
+        item.size += size
         self.tail.bytes += size
         return first
 
-    def _close_entries(self) -> None:
-        """What was appended since the last turn leaves, to the disk and to the other copies."""
-        entries = self.tail.entries
-        for at in range(len(entries) - self._undecided, len(entries)):
-            entry = entries[at].entry
+    def reply_when_durable(
+        self, level: str, deadline_ns: int, respond: Callable[[Any], None], reply: Any
+    ) -> None:
+        """Call `respond(reply)` once everything appended so far is as durable as `level` requires (R3, R4)."""
+        queues = {"one": self._await_disk, "quorum": self._await_commit, "all": self._await_all}
+        queues[level].add(Waiting(self.last[1], 0, deadline_ns, respond, reply, is_read=False))
+
+    # ---- 2: pass the entries to the disk and to the backups ----
+
+    def take_rows(self) -> tuple[list[EntryRow | Truncation], ReplicaRow | None]:
+        """Return this turn's entries and changed promise. The caller writes them atomically and calls `on_durable`."""
+        if self._new_entries:
+            self._encode_entries()
+        entries, self._rows, replica_row = self._rows, [], None
+        if self._row_changed:
+            id, record = self.group.id, group_to_document(self.group)
+            replica_row = ReplicaRow(id, *self.promised, self.opened_epoch, record, self.base_seq)
+            self._row_changed = False
+        if entries or replica_row:
+            last_seq = self.last[1]
+            assert self.applied_seq <= last_seq
+            assert self.durable_seq <= last_seq
+            self._disk_writes.append((last_seq, self._truncations, self.promised))
+        return entries, replica_row
+
+    def _encode_entries(self) -> None:
+        """Encode this turn's entries. The disk and the backups get the same bytes."""
+        for i in range(-self._new_entries, 0):
+            entry = self.tail.entries[i].entry
             body = entry.encode()
             self._rows.append(EntryRow(self.group.id, entry.last, entry.epoch, body))
             if self.progress is not None:
-                self.progress.send_entry(entry.previous, body)
-        self._undecided = 0
-
-    def take_rows(self) -> tuple[list[EntryRow | Truncation], ReplicaRow | None]:
-        """What the disk has to do, in one transaction; when there is anything, `on_durable` follows once."""
-        if self._undecided:
-            self._close_entries()
-        rows, self._rows = self._rows, []
-        row = self.row() if self._row_changed else None
-        self._row_changed = False
-        if rows or row:
-            self._handed.append((self.last[1], self._truncations, self.promised))
-        return rows, row
+                self.progress.unsent.append((entry.previous, body))
+        self._new_entries = 0
 
     def take_messages(self) -> list[dict[str, Any]]:
-        """What the primary publishes to the other copies: nothing of an epoch before its opening is durable.
-
-        What only some of them need is told to these.
-        """
+        """Return the messages to publish to the other replicas. They do not wait for the local disk."""
         if self.progress is None or self.status is Status.OPENING:
+            # Fsync the opening entry before sending it. Otherwise a restart could open the epoch again (R7).
             return []
-        question = self.progress.take_question(self.now_ns)
-        if question is not None:
-            for node in question[0]:
-                self.environment.tell(node, question[1])
-        return self.progress.take_messages(
-            self.now_ns, self.last, self._committed_seq, self.entry_bytes_max
-        )
+        return self.progress.take_messages(self.now_ns, self._commit_seq)
+
+    # ---- 3: learn how far each disk has the log ----
 
     def on_durable(self) -> bool:
-        """The oldest append is durable. Returns whether the turn has to check the log."""
-        seq, truncations, self.durable_promise = self._handed.popleft()
-        if truncations == self._truncations:
-            # Else the log was truncated since, and how far it is durable the next one will tell.
+        """Handle the completion of the oldest disk write. Return whether the end of the turn has work to do."""
+        seq, truncations, self.durable_promise = self._disk_writes.popleft()
+        if truncations == self._truncations:  # otherwise `seq` may name a truncated entry
+            assert seq >= self.durable_seq, "disk writes complete in order"
             self.durable_seq = seq
         if self.progress is None:
             return self.follower.acknowledge()
-        is_opened = self.status is Status.OPENING and self.durable_seq >= self.progress.opening
-        if is_opened:
+        is_opening_durable = (
+            self.status is Status.OPENING and self.durable_seq >= self.progress.opening
+        )
+        if is_opening_durable:
+            assert self.durable_promise == self.promised, "R1: the promise precedes the opening"
             self.status = Status.OPENED
         self.progress.match[self.node] = self.durable_seq
-        return self._release() or is_opened
+        return self._commit_and_reply() or is_opening_durable
 
-    def on_answer(self, fields: dict[str, Any]) -> bool:
-        """A copy of the own epoch tells how far it matches and which read index round it has seen. Returns
-        whether the turn has to check the log."""
+    def on_acknowledgement(self, fields: dict[str, Any]) -> bool:
+        """Handle the result of `Follower.acknowledge`. Return whether the end of the turn has work to do."""
         progress = self.progress
         if progress is None or (fields["epoch"], fields["token"]) != self.promised:
             return False
-        if not progress.on_answer(fields, self.now_ns):
+        if progress.incarnations.get(fields["node"]) != fields["incarnation"]:  # R8
             return False
-        return self._release() or progress.next_ns() <= self.now_ns
+        progress.on_acknowledgement(fields, self.now_ns)
+        return self._commit_and_reply() or progress.next_ns() <= self.now_ns
 
-    def _release(self) -> bool:
-        """Commit entries and answer requests where that is possible now. Returns whether there were answers: they may
-        lead to further requests to this log."""
+    # ---- 4: commit and reply ----
+
+    def _commit_and_reply(self) -> bool:
+        """Advance the commit and send the replies that are now safe. Return whether there were any."""
         progress = self.progress
         assert progress is not None
-        is_told = False
-        if self._on_opened is not None and self.is_opened:
-            opened, self._on_opened, is_told = self._on_opened, None, True
-            opened()
+        has_replied = False
+        if self._on_opened is not None and self.opening_has_quorum:
+            on_opened, self._on_opened, has_replied = self._on_opened, None, True
+            on_opened()
         if self.status is not Status.ACTIVE:
-            return is_told
-        # Not beyond the own disk (R3): so this disk alone has all that was acknowledged, and the state never holds more
-        # than the log beside it.
+            return has_replied
+        # The majority must include the primary (R3). Then this disk alone has every acknowledged write, and the state
+        # is never ahead of the local log.
         seq = min(progress.quorum(progress.match), self.durable_seq)
         if seq >= progress.opening:
-            self.commit_soon(seq)
-        if self._ones:
-            is_told |= self._ones.release(self.durable_seq, ANY_ROUND)
-        if self._writes:
-            is_told |= self._writes.release(self._committed_seq, ANY_ROUND)
-        if self._reads:
-            rounds = progress.quorum(progress.rounds)
-            is_told |= self._reads.release(self._committed_seq, rounds)
-        all_seq = min(self._committed_seq, progress.all(progress.match))
+            self.mark_committed(seq)
+        if self._await_disk:
+            has_replied |= self._await_disk.release(self.durable_seq)
+        if self._await_commit:
+            has_replied |= self._await_commit.release(self._commit_seq)
+        if self._await_round:
+            round = progress.quorum(progress.rounds)
+            has_replied |= self._await_round.release(self._commit_seq, round)
+        all_seq = min(self._commit_seq, progress.all(progress.match))
         if (
             all_seq > self.fully_replicated_seq
             and len(progress.group.members) >= self.members_for_all
         ):
-            self.fully_replicated_seq = progress.fully_replicated_seq = all_seq
-        if self._alls:
-            is_told |= self._alls.release(all_seq, progress.all(progress.rounds))
-        return is_told
+            self.fully_replicated_seq = all_seq
+        if self._await_all:
+            has_replied |= self._await_all.release(all_seq, progress.all(progress.rounds))
+        return has_replied
 
-    # ---- answers ----
+    def mark_committed(self, seq: int) -> None:
+        assert seq <= self.durable_seq, "R3: nothing commits without the local disk"
+        # If entries already wait to be applied, keep their earlier time.
+        if self._commit_seq <= self.applied_seq < seq:
+            self.uncommitted_ns = self.fresh_ns
+        super().mark_committed(seq)
 
-    def when(
-        self, level: str, deadline_ns: int, respond: Callable[[Any], None], reply: Any
-    ) -> None:
-        """Answer when the log, as it is now, is as durable as asked for (R4)."""
-        queue = {"one": self._ones, "quorum": self._writes, "all": self._alls}[level]
-        queue.add(Waiting(self.last[1], 0, deadline_ns, respond, reply, False))
+    # ---- a read: confirm that this replica is still the primary ----
 
-    def begin_round(self, level: str) -> int:
-        """Have the members confirm at the end of this turn; the number of the round, 0 when a read needs none."""
+    def request_round(self, level: str) -> int:
+        """Schedule a read-index round for the end of this turn. Return its number, or 0 if a read needs none."""
         progress = self.progress
         if level == "one" or progress is None or len(progress.group.members) == 1:
             return 0
         return progress.want_round(of_all=level == "all")
 
-    def confirm(
+    def reply_when_confirmed(
         self, level: str, deadline_ns: int, respond: Callable[[Any], None], reply: Any,
         seq: int, is_read: bool = True, round: int = 0,
     ) -> None:  # fmt: skip
-        """Answer once `seq` is committed and so many members have confirmed, in a round that begins after now, that no
-        later epoch can have begun (R5); or in `round`, which `begin_round` gave to the request.
+        """Call `respond(reply)` once `seq` is committed and a read-index round has completed (R5).
 
-        `is_read` False: the answer tells of a write's outcome.
+        In a round the members confirm that they have promised no later epoch. It must begin after the request has
+        arrived: pass the result of `request_round`, or 0 for a new round.
         """
         if level == "one":
             return respond(reply)
         progress = self.progress
         if progress is None or not self.is_active:
             return respond(NotPrimary(f"group {self.group.id} has another primary; read the map"))
-        if len(progress.group.members) == 1:
-            if seq <= self.commit_seq:
+        if len(progress.group.members) == 1:  # a single member needs no round
+            if seq <= self.applied_seq:
                 return respond(reply)
-            # A single member confirms its own reads. Writes and reads are answered in one order.
-            self._writes.add(Waiting(seq, 0, deadline_ns, respond, reply, is_read))
-            return None
-        queue = self._alls if level == "all" else self._reads
-        new_round = 0 if round else progress.want_round(of_all=level == "all")
-        queue.add(Waiting(seq, round or new_round, deadline_ns, respond, reply, is_read))
+            return self._await_commit.add(Waiting(seq, 0, deadline_ns, respond, reply, is_read))
+        queue = self._await_all if level == "all" else self._await_round
+        awaited = round or progress.want_round(of_all=level == "all")
+        queue.add(Waiting(seq, awaited, deadline_ns, respond, reply, is_read))
         if round and len(queue) == 1:
-            self._release()  # while the disk was read, the members may all have confirmed
+            self._commit_and_reply()  # the round may have completed during a disk read
         return None
 
+    # ---- timeouts and failures ----
+
+    def next_deadline_ns(self) -> int:
+        may_send = self.status is not Status.OPENING
+        return min(
+            self._await_disk.next_ns, self._await_commit.next_ns, self._await_round.next_ns,
+            self._await_all.next_ns, self.catch_up.retry_ns, self.discarded.next_ns(),
+            self.progress.next_ns() if self.progress is not None and may_send else NEVER_NS,
+        )  # fmt: skip
+
+    def on_deadline(self, now_ns: int) -> None:
+        for queue in self._queues:
+            for waiting in queue.take_late(now_ns):
+                if queue is self._await_all and waiting.seq <= self.applied_seq:
+                    unmet = "confirms; read with quorum" if waiting.is_read else "has it"
+                    waiting.respond(ConsistencyNotMet(f"not every member {unmet}", met="quorum"))
+                else:
+                    waiting.fail(self.group.id, "too few members answer")
+        self.catch_up.on_deadline(now_ns)
+
     def fail_waiting(self, reason: str) -> None:
-        """Answer all that waits: its outcome is for the next epoch to tell."""
         self._machine.rollback(reason)
         for queue in self._queues:
             for waiting in queue.take_all():
-                waiting.respond(_failure(waiting, self.group.id, reason))
+                waiting.fail(self.group.id, reason)
 
-    @property
-    def others_have(self) -> int:
-        """Up to where every other copy of the epoch has the log."""
-        return min(self.progress.match.values()) if self.progress else self.commit_seq
+    # ---- discarded entries ----
 
-    # ---- what was truncated ----
+    def inherit_from(self, old: ReplicatedLog, base_seq: int) -> None:
+        """Replace a log that is being discarded, and keep its promise (R1)."""
+        assert old.is_learner or old.status is Status.PROMISED, "R8: a member keeps its log"
+        assert self.promised == (0, ""), "only a new log inherits"
+        old.catch_up.stop()
+        self.promised, self.durable_promise = old.promised, old.durable_promise
+        self.opened_epoch, self.base_seq = old.opened_epoch, base_seq
+        self.members_for_all = old.members_for_all
+        self.fully_replicated_seq = old.fully_replicated_seq
+        if old.last[1] > old.applied_seq or old.discarded.is_due:
+            # Only the primary knows whether the uncommitted entries are lost.
+            self._rows.append(Truncation(self.group.id, old.applied_seq))
+            self.discarded.schedule_report()
+        self._rows.append(Truncation(self.group.id, 0, keep=False))
+        self._row_changed = True
 
-    def truncate(self, count: int) -> None:
-        super().truncate(count)
-        self.discarded.found()
-
-    def note_discarded(self, bodies: list[bytes], reply: Callable[[dict[str, Any]], None]) -> None:
-        """Tell every copy, by a record, which entries were taken out of one; answered once that is committed, with
-        what is lost indeed. Raises MalformedRequest."""
-        entries = [decode_entry(body) for body in bodies]
-        lost = [at for at, entry in enumerate(entries) if self._is_lost(entry)]
+    def log_rollback(self, bodies: list[bytes], reply: Reply) -> None:
+        """Log which of a replica's discarded entries are lost, and reply on commit. Raises MalformedRequest."""
+        assert self.is_active
+        lost = []
+        for i, entry in enumerate(map(decode_entry, bodies)):
+            if entry.epoch >= self.group.epoch or entry.group != self.group.id:
+                raise MalformedRequest("such an entry cannot have been discarded")
+            status = self.write_status((entry.epoch, entry.first))
+            if entry.records[0].kind not in ALONE and status == "rolled_back":
+                lost.append(i)
         noted = {"type": "noted", "lost": lost}
         if not lost:
             return reply(noted)
@@ -401,49 +366,249 @@ class ReplicatedLog(LocalLog):
         def respond(result: dict[str, Any] | BusKVError) -> None:
             reply({"type": "refused"} if isinstance(result, BusKVError) else result)
 
-        record = Record(DISCARDED, [bodies[at] for at in lost])
+        record = LogRecord(DISCARDED, [bodies[i] for i in lost])
         record.decided = self._machine.read(record, 0, 0, 0)
-        self.append(record, sum([len(bodies[at]) for at in lost]))
+        self.append(record, sum([len(bodies[i]) for i in lost]))
         deadline_ns = self.now_ns + self.knobs.answer_within_ms * MILLISECOND_NS
-        return self.when("quorum", deadline_ns, respond, noted)
+        return self.reply_when_durable("quorum", deadline_ns, respond, noted)
 
-    def _is_lost(self, entry: Entry) -> bool:
-        if entry.epoch >= self.group.epoch or entry.group != self.group.id:
-            raise MalformedRequest("such an entry cannot have been discarded")
-        return (
-            entry.records[0].kind not in ALONE
-            and self.write_status((entry.epoch, entry.first)) == ROLLED_BACK
-        )
+    # ---- status and time ----
 
-    # ---- the turn ----
-
-    def next_deadline_ns(self) -> int:
-        """NEVER_NS: nothing is to be done unless something comes."""
-        is_leading = self.progress is not None and self.status is not Status.OPENING
-        return min(
-            self._ones.next_ns, self._writes.next_ns, self._reads.next_ns, self._alls.next_ns,
-            self.catch_up.next_ns(), self.discarded.next_ns(),
-            self.progress.next_ns() if self.progress is not None and is_leading else NEVER_NS,
-        )  # fmt: skip
+    @property
+    def primary(self) -> str:
+        """The last known primary, or ""."""
+        return self.follower.primary if self.progress is None else self.node
 
     @property
     def waiting_count(self) -> int:
         return sum(map(len, self._queues))
 
-    def on_deadline(self, now_ns: int) -> None:
-        for queue in self._queues:
-            for waiting in queue.take_late(now_ns):
-                waiting.respond(self._late(waiting, is_all=queue is self._alls))
-        self.catch_up.on_deadline(now_ns)
+    @property
+    def lowest_match(self) -> int:
+        """Seq up to which every replica has the log; `applied_seq` on a backup."""
+        return min(self.progress.match.values()) if self.progress else self.applied_seq
 
-    def _late(self, waiting: Waiting[Any], is_all: bool) -> BusKVError:
-        if not is_all or waiting.seq > self.commit_seq:
-            return _failure(waiting, self.group.id, "too few members answer")
-        lacks = "confirms; read with quorum" if waiting.is_read else "has it"
-        return ConsistencyNotMet(f"not every member {lacks}", met="quorum")
+    @property
+    def has_followed(self) -> bool:
+        """Whether this replica is a backup or is sealed, and knows the age of its data."""
+        return self.status in (Status.FOLLOWING, Status.PROMISED) and self.follower.fresh_ns > 0
+
+    @property
+    def fresh_ns(self) -> int:
+        """Latest local time at which this replica is known to have had every committed entry."""
+        progress = self.progress
+        if progress is not None and self.is_active and self._commit_seq >= progress.opening:
+            return progress.confirmed_ns(self.now_ns)
+        return self.follower.fresh_ns
+
+    @property
+    def age_ms(self) -> int:
+        """Upper bound of the staleness of this replica's data."""
+        return self.ms_since(self.fresh_ns)
+
+    def ms_since(self, ns: int) -> int:
+        """Return the milliseconds since a local time, rounded up."""
+        return -(-(self.now_ns - ns) // MILLISECOND_NS)
+
+    @property
+    def clock_ms(self) -> int:
+        """Current log time. Changes of the system clock during the epoch do not affect it."""
+        return max(self.time_ms, self.now_ns // MILLISECOND_NS + self._clock_offset_ms)
+
+    def ns_at(self, time_ms: int) -> int:
+        """Convert a log time to local time."""
+        return (time_ms - self._clock_offset_ms) * MILLISECOND_NS
 
 
-def _failure(waiting: Waiting[Any], group: str, reason: str) -> BusKVError:
-    if waiting.is_read:
-        return ShardUnavailable(f"group {group}: {reason}; send it again")
-    return OutcomeUnknown(f"{reason}; send it again with the same request_id")
+class Progress:
+    """The primary's knowledge of the replicas in its epoch, and its messages to them.
+
+    `match` and `rounds` only grow, so a lost or duplicated acknowledgement does no harm. The clocks of different nodes
+    are never compared: each message carries its sender's time, and the other side echoes it.
+    """
+
+    def __init__(self, log: LocalLog, opening: int) -> None:
+        self._log, group = log, log.group
+        self.group = group
+        self.opening = opening
+        """Seq of the opening entry. Earlier entries commit only together with it (R3)."""
+        self._members = [member.node for member in group.members]
+        self._backups = [node for node in self._members if node != log.node]
+        self.incarnations = {m.node: m.incarnation for m in (*group.members, *group.learners)}
+        self.match = dict.fromkeys(self.incarnations, 0)
+        """Node -> seq up to which its durable log equals the primary's."""
+        self.rounds = dict.fromkeys(self.incarnations, 0)
+        """Node -> latest read-index round that it has confirmed."""
+        self._heard_ns = dict.fromkeys(self.incarnations, 0)
+        """Node -> send time of the latest message that it has acknowledged."""
+        self._clocks: dict[str, tuple[int, int, int]] = {}
+        """Node -> (its time in its first acknowledgement, its time in the latest, arrival time of the latest)."""
+        self.round = 0
+        self._round_wanted = self._all_wanted = False
+        self.unsent: list[tuple[Position, bytes]] = []
+        """(previous position, encoded entry)."""
+        self._keepalive_ns = 0
+        self._pause_ms = log.knobs.keepalive_ms
+        """Keepalive interval while acknowledgements are missing. It doubles, to avoid flooding a slow node."""
+
+    # ---- sending ----
+
+    def next_ns(self) -> int:
+        """Return the time of the next keepalive."""
+        return NEVER_NS if len(self.incarnations) == 1 else self._keepalive_ns
+
+    def request_keepalive(self) -> None:
+        """Send a message to all replicas at the end of this turn."""
+        self._keepalive_ns = 0
+
+    def want_round(self, of_all: bool = False) -> int:
+        """Return the number of the next read-index round, which begins at the end of this turn."""
+        self._round_wanted = True
+        self._all_wanted |= of_all
+        return self.round + 1
+
+    def take_messages(self, now_ns: int, commit_seq: int) -> list[dict[str, Any]]:
+        """Return the unsent entries, packed into messages, or a keepalive if one is due."""
+        if self._round_wanted:
+            self._begin_round(now_ns)
+        if not self.unsent and now_ns < self._keepalive_ns:
+            return []
+        log, unsent, self.unsent = self._log, self.unsent, []
+        if len(self.incarnations) == 1:
+            return []
+        # Until the opening entry commits, more may be committed than this primary knows.
+        seen = self._freshness(now_ns) if commit_seq >= self.opening else {}
+        header = {**self._header("append", now_ns), "seen": seen, "commit": commit_seq}
+        messages = [] if unsent else [{**header, "previous": log.last, "entries": []}]
+        room = 0
+        for previous, body in unsent:
+            if len(body) + ENTRY_BYTES > room:
+                messages.append({**header, "previous": previous, "entries": []})
+                room = log.entry_bytes_max
+            messages[-1]["entries"].append(body)
+            room -= len(body) + ENTRY_BYTES
+
+        is_idle = (
+            not unsent
+            and commit_seq == log.last[1] == self.all(self.match)
+            and self.quorum(self.rounds) == self.round
+        )
+        idle_ms = log.knobs.keepalive_idle_ms
+        self._pause_ms = log.knobs.keepalive_ms if unsent else min(2 * self._pause_ms, idle_ms)
+        self._keepalive_ns = now_ns + (idle_ms if is_idle else self._pause_ms) * MILLISECOND_NS
+        return messages
+
+    def _begin_round(self, now_ns: int) -> None:
+        self._round_wanted = False
+        self.round += 1
+        self.rounds[self._log.node] = self.round
+        if self._all_wanted or self.unsent:  # the message to all replicas carries the round
+            self._all_wanted = False
+            self.request_keepalive()
+            return
+        # Contact only the W-1 most responsive backups. If one stays silent, the next keepalive reaches the others.
+        self._pause_ms = self._log.knobs.keepalive_ms
+        self._keepalive_ns = min(self._keepalive_ns, now_ns + self._pause_ms * MILLISECOND_NS)
+        backups = sorted(self._backups, key=lambda n: (-self.rounds[n], -self.match[n], n))
+        for node in backups[: self.group.quorum - 1]:
+            self._log.environment.send(node, self._header("read_index", now_ns))
+
+    def _header(self, type: str, now_ns: int) -> dict[str, Any]:
+        log, group = self._log, self.group
+        assert (group.epoch, group.token) == log.promised, "R1: a sealed primary sends nothing"
+        return {
+            "type": type, "group": group.id, "epoch": group.epoch, "token": group.token,
+            "from": log.node, "to": self.incarnations, "round": self.round, "at": now_ns,
+            "fully_replicated": log.fully_replicated_seq, "created": group.begun,
+        }  # fmt: skip
+
+    def _freshness(self, now_ns: int) -> dict[str, tuple[int, int]]:
+        """Return, in each replica's clock, its first acknowledgement and a time when the commit seq was current."""
+        confirmed_ns = self.confirmed_ns(now_ns)
+        return {
+            node: (first_ns, latest_ns - max(0, arrival_ns - confirmed_ns))
+            for node, (first_ns, latest_ns, arrival_ns) in self._clocks.items()
+        }
+
+    # ---- acknowledgements ----
+
+    def on_acknowledgement(self, fields: dict[str, Any], now_ns: int) -> None:
+        node = fields["node"]
+        self.match[node] = max(self.match[node], fields["match"])
+        self.rounds[node] = max(self.rounds[node], fields["round"])
+        self._heard_ns[node] = max(self._heard_ns[node], fields["heard"])
+        if node not in self._clocks:
+            self.request_keepalive()  # the replica cannot serve reads until its time is echoed
+        self._clocks[node] = (*fields["at"], now_ns)
+
+    def quorum(self, values: dict[str, int]) -> int:
+        """Return the highest value that W members have reached."""
+        return sorted([values[node] for node in self._members])[-self.group.quorum]
+
+    def all(self, values: dict[str, int]) -> int:
+        """Return the highest value that every member has reached."""
+        return min([values[node] for node in self._members])
+
+    def confirmed_ns(self, now_ns: int) -> int:
+        """Return the latest time at which W members are known to have followed this primary."""
+        return self.quorum({**self._heard_ns, self._log.node: now_ns})
+
+    def backups_heard_ns(self) -> dict[str, int]:
+        """Return the send time of the latest acknowledged message, for each backup that has acknowledged any."""
+        return {node: self._heard_ns[node] for node in self._backups if self._heard_ns[node]}
+
+
+@dataclass(slots=True)
+class Waiting:
+    """A finished reply that waits for the log to reach `seq` and for a read-index round (0: none)."""
+
+    seq: int
+    round: int
+    deadline_ns: int
+    respond: Callable[[Any], None]
+    reply: Any
+    is_read: bool
+
+    def fail(self, group: str, reason: str) -> None:
+        if self.is_read:
+            self.respond(ShardUnavailable(f"group {group}: {reason}; send it again"))
+        else:
+            self.respond(OutcomeUnknown(f"{reason}; send it again with the same request_id"))
+
+
+class Waiters:
+    """Waiting replies, released in arrival order. Deadlines are unordered: a retried request has less time left."""
+
+    def __init__(self) -> None:
+        self._queue: deque[Waiting] = deque()
+        self.next_ns = NEVER_NS
+        """Lower bound of all deadlines."""
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    def add(self, waiting: Waiting) -> None:
+        self.next_ns = min(self.next_ns, waiting.deadline_ns)
+        self._queue.append(waiting)
+
+    def release(self, seq: int, round: int = 0) -> bool:
+        """Send the replies that wait for at most this seq and round. Return whether there were any."""
+        queue, has_replied = self._queue, False
+        while queue and queue[0].seq <= seq and queue[0].round <= round:
+            waiting, has_replied = queue.popleft(), True
+            if not queue:
+                self.next_ns = NEVER_NS
+            waiting.respond(waiting.reply)
+        return has_replied
+
+    def take_late(self, now_ns: int) -> list[Waiting]:
+        if self.next_ns > now_ns:
+            return []
+        late = [w for w in self._queue if w.deadline_ns <= now_ns]
+        self._queue = deque(w for w in self._queue if w.deadline_ns > now_ns)
+        self.next_ns = min((w.deadline_ns for w in self._queue), default=NEVER_NS)
+        return late
+
+    def take_all(self) -> list[Waiting]:
+        taken, self._queue, self.next_ns = [*self._queue], deque(), NEVER_NS
+        return taken

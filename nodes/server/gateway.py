@@ -1,8 +1,7 @@
-"""The any-node verbs: a router for clients that know nothing of shards, which answers in their codec and time.
+"""The gateway routes `bkv.<verb>` requests for clients that do not have the shard map.
 
-Requests of one operation that come in the same turn travel together, as if one client had sent them so. What a client
-has sent together, or names by a request_id, keeps its identity; its results are merged into one answer. What the own
-replica can answer goes there directly.
+Single operations without a request_id share the router's lanes, as if one client had sent them. Other requests keep
+their own request id and bypass the lanes. A batch for a local replica does not go over the bus.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from bus_kv.core.machine import Publish, Request
 from bus_kv.errors import (
     BusKVError,
-    KeyspaceUnknown,
     Overloaded,
     PreconditionFailed,
     ShardUnavailable,
@@ -23,9 +21,9 @@ from bus_kv.errors import (
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, split_batch
 from bus_kv.protocol.requests import DataRequest, ScanRequest, locate
-from bus_kv.routing.atomic import Whole, judge, told
-from bus_kv.routing.part import Part
-from bus_kv.routing.router import Router
+from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
+from bus_kv.routing.pending import PendingBatch
+from bus_kv.routing.router import Router, no_keyspace
 from nodes.kv.request import Request as ReplicaRequest
 from nodes.server.pages import Page
 
@@ -35,64 +33,68 @@ if TYPE_CHECKING:
     from bus_kv.protocol.batch import BatchReply
     from bus_kv.protocol.messages import Heartbeat
     from bus_kv.protocol.requests import ShardRequest
-    from bus_kv.protocol.shard_map import Keyspace
-    from nodes.server.admission import Admission
     from nodes.server.context import Context
+    from nodes.server.requests import Requests
 
     Result: TypeAlias = dict[str, Any] | BusKVError
 
 OPERATIONS_MIN = 16
 GROWTH, REDUCTION = 1.01, 0.8
-"""How the number of operations under way follows each answer, and the first refusal of those sent together."""
+"""Factors applied to the concurrency limit after a reply, and after OVERLOADED."""
 
 
 @dataclass(slots=True)
 class Call:
-    """One client request on its way; `answer` gets its result or its failure, once."""
+    """A client request in progress. It serves as the router's handle."""
 
-    answer: Callable[[Result], None]
+    respond: Callable[[Result], None]
     since_ns: int
     size: int = 0
     """Bytes of keys and values."""
 
 
 class Gateway(Router):
-    def __init__(self, node: Context, admission: Admission) -> None:
+    def __init__(self, node: Context, requests: Requests) -> None:
         super().__init__(
             node.config.id, node.config.subjects, node.knobs, node.sizes,
-            timeout_ns=node.answer_within_ns, pending_max=2 * node.knobs.calls_max,
+            timeout_ns=node.answer_within_ns, outstanding_max=2 * node.knobs.calls_max,
             is_gateway=True,
         )  # fmt: skip
         self.map = node.map
-        self._node, self._admission = node, admission
+        self._node, self._requests = node, requests
         self._bytes = 0
-        """Keys and values of the requests under way."""
+        """Bytes of keys and values in the requests in progress."""
         self._operations_max = float(node.knobs.calls_max)
-        """So many operations at once: fewer while a primary refuses some of them."""
+        """The adaptive limit of concurrent operations."""
         self._reduced_ns = 0
-        """When that became fewer."""
-        self.carry_out: Callable[[DataRequest, tuple[str, int], Callable[[Result], None]], None]
-        """A transaction over several groups."""
+        """Time of the last reduction. Refusals of older requests do not reduce the limit again."""
+        self.start_transaction: Callable[
+            [DataRequest, tuple[str, int], Callable[[Result], None]], None
+        ]
+        """Starts a transaction that spans groups. Set by the node."""
 
     def start(
-        self, request: DataRequest | ShardRequest, now_ns: int, answer: Callable[[Result], None],
+        self, request: DataRequest | ShardRequest, now_ns: int, respond: Callable[[Result], None],
         trace: str = "",
     ) -> None:  # fmt: skip
-        """Take on a request. `answer` is called once, within `answer_within_ms`."""
+        """Route a request. `respond` is called exactly once."""
         if self.is_full:
-            return answer(Overloaded("this node has too many requests under way; send it again"))
+            return respond(Overloaded("this node has too many requests in progress; send it again"))
         keyspace = self._node.map.keyspaces.get(request.keyspace)
         if keyspace is None:
-            return answer(self.no_keyspace(request.keyspace))
+            not_ready = ShardUnavailable("no shard is laid out yet; send it again in a moment")
+            return respond(no_keyspace(request.keyspace) if self._node.map.keyspaces else not_ready)
         request.consistency = request.consistency or keyspace.consistency
         if not isinstance(request, DataRequest):
             if isinstance(request, ScanRequest):
-                self._prepare(request, keyspace)
-            return self._ask_page(Page(request, trace), Call(answer, now_ns), now_ns)
+                locate(request, keyspace.policy)
+                if request.erase == ("", 0):  # a delete_prefix without a request_id
+                    request.erase = self._node.request_ids.next()
+            return self._start_page(Page(request, trace), Call(respond, now_ns), now_ns)
         batch = request.batch
         if request.verb == "cancel":
-            answer = partial(_answer_cancel, answer)
-        call = Call(answer, now_ns, batch.data_bytes)
+            respond = partial(_respond_to_cancel, respond)
+        call = Call(respond, now_ns, batch.data_bytes)
         self._bytes += call.size
         if batch.atomic:
             return self._start_atomic(request, call, now_ns, trace)
@@ -108,87 +110,81 @@ class Gateway(Router):
             batch.kinds[0], key, value, call, now_ns, *scope, condition, ttl_ms, trace
         )
 
-    def _prepare(self, request: ScanRequest, keyspace: Keyspace) -> None:
-        locate(request, keyspace.policy)
-        if request.erase == ("", 0):
-            request.erase = self._node.request_ids.next()
-
-    def no_keyspace(self, keyspace: str) -> BusKVError:
-        if not self._node.map.keyspaces:
-            return ShardUnavailable("no shard is laid out yet; send it again in a moment")
-        return KeyspaceUnknown(f"there is no keyspace {keyspace!r}; see `bus-kv keyspaces list`")
-
     def _start_atomic(self, request: DataRequest, call: Call, now_ns: int, trace: str) -> None:
-        """All of it happens, or nothing: in one group as one batch, else as a transaction."""
+        """Execute an atomic request as one batch if possible, otherwise as a distributed transaction."""
         id, batch = request.request_id or self._node.request_ids.next(), request.batch
         batch.traces = [(0, len(batch), trace)] if trace else []
 
-        end = partial(self._answer, call)
+        finish = partial(self._respond, call)
 
-        def on_judged(result: Result) -> None:
+        def on_result(result: Result) -> None:
             has_time = self._node.now_ns - now_ns < self.timeout_ns // 2
-            if isinstance(result, WrongShard) and has_time:  # a move has parted its keys
-                return self.carry_out(request, id, end)
-            return end(result)
+            if isinstance(result, WrongShard) and has_time:  # a move has separated its keys
+                return self.start_transaction(request, id, finish)
+            return finish(result)
 
-        if not judge(self, request, id, on_judged, now_ns):
-            self.carry_out(request, id, end)
+        if not submit_atomic(self, request, id, on_result, now_ns):
+            self.start_transaction(request, id, finish)
 
     def _start_batch(self, request: DataRequest, call: Call, now_ns: int) -> None:
-        """Operations with an identity of their own: the client's, or one that they share."""
+        """Route operations that share one request id."""
         batch, count = request.batch, len(request.batch)
         batch.consistency = request.consistency or ""
         batch.client, number = request.request_id or self._node.request_ids.next()
         batch.numbers = [number] * count
-        tokens: list[Any] = [call]
+        handles: list[Any] = [call]
         if request.verb == "batch":
             batch.indexes = [*range(count)]
-            whole = Whole(lambda results: self._answer(call, {"results": results}), now_ns, count)
-            tokens = [(whole, place) for place in range(count)]
-        # Gets among writes may have to see them.
+            collector = Collector(
+                lambda results: self._respond(call, {"results": results}), now_ns, count
+            )
+            handles = collector.handles()
+        # Gets in a batch with writes go to the primary, because they must see those writes.
         at_one = batch.consistency == "one" and batch.kinds.count(b.GET) == count
         deadlines_ns = [now_ns + self.timeout_ns] * count
         for piece in split_batch(batch, self.sizes.batch):
-            own, tokens = tokens[: len(piece)], tokens[len(piece) :]
-            part = Part(request.keyspace, own, deadlines_ns[: len(piece)], piece, at_one=at_one)
-            part.is_one_request = request.verb == "batch"
-            self.submit(part, now_ns)
-        return None
+            own, handles = handles[: len(piece)], handles[len(piece) :]
+            pending = PendingBatch(
+                request.keyspace, own, deadlines_ns[: len(piece)], piece, at_one=at_one
+            )
+            pending.is_one_request = request.verb == "batch"
+            self.submit(pending, now_ns)
 
-    def _ask_page(self, page: Page, call: Call, now_ns: int) -> None:
-        def answer(outcome: Result) -> None:
+    def _start_page(self, page: Page, call: Call, now_ns: int) -> None:
+        def respond(outcome: Result) -> None:
             result = page.result(outcome)
             if result is None:
-                self._ask_page(page, call, now_ns)
+                self._start_page(page, call, now_ns)
             else:
-                call.answer(result)
+                call.respond(result)
 
         deadline_ns = now_ns + self.timeout_ns
-        part = Part(page.request.keyspace, [Call(answer, now_ns)], [deadline_ns], question=page)
-        self.submit(part, self._node.now_ns)
+        pending = PendingBatch(
+            page.request.keyspace, [Call(respond, now_ns)], [deadline_ns], query=page
+        )
+        self.submit(pending, self._node.now_ns)
 
     # ---- load ----
 
     @property
     def is_busy(self) -> bool:
-        return self.pending > 0
+        return self.outstanding > 0
 
     @property
     def is_full(self) -> bool:
-        """Whether it takes no more requests for now."""
-        is_long = self.pending >= self._operations_max
-        return is_long or self._bytes > self._knobs.parked_bytes_max
+        is_at_limit = self.outstanding >= self._operations_max
+        return is_at_limit or self._bytes > self._knobs.parked_bytes_max
 
     def _adapt(self, since_ns: int, is_refused: bool) -> None:
-        """Ask overloaded primaries for about as much as they can do: what they refuse costs them time, too."""
+        """Adjust the concurrency limit to the primaries' capacity, because refusing a request also costs them time."""
         if not is_refused:
             self._operations_max = min(self._operations_max * GROWTH, self._knobs.calls_max)
         elif since_ns > self._reduced_ns:
             self._reduced_ns = self._node.now_ns
-            used = min(self._operations_max, self.pending)
+            used = min(self._operations_max, self.outstanding)
             self._operations_max = max(used * REDUCTION, OPERATIONS_MIN)
 
-    # ---- as a router ----
+    # ---- hooks of the router ----
 
     def _request(self, subject: str, body: bytes) -> int:
         correlation = self._node.next_correlation()
@@ -198,76 +194,77 @@ class Gateway(Router):
     def _publish(self, subject: str, body: bytes) -> None:
         self._node.add_effect(Publish(subject, body))
 
-    def _fetch_map(self, now_ns: int, *, is_old: bool = False, anew: bool = False) -> None:
-        del now_ns, is_old, anew
+    def _refresh_map(self, now_ns: int, is_stale: bool = False, from_store: bool = False) -> None:
         self._node.fetch_map()
 
-    def _identify(self, count: int) -> tuple[str, Sequence[int]]:
+    def _next_request_ids(self, count: int) -> tuple[str, Sequence[int]]:
         ids = [self._node.request_ids.next() for _ in range(count)]
         return ids[0][0], [number for _, number in ids]
 
-    def _drop(self, error: Exception) -> None:
+    def _on_unreadable(self, error: Exception) -> None:
         self._node.drop(
             "answer", error if isinstance(error, BusKVError) else BusKVError(repr(error))
         )
 
-    def _asks_here(self, part: Part) -> bool:
-        is_read_here = part.anywhere and self._node.reading(part.group) is not None
-        if part.node != self._name and not is_read_here:
-            return False
-        self._alarms.set(part.id, part.give_up_ns, part)  # the own replica is never silent
-        self._admission.admit(part.group, part.keyspace, self._own_request(part))
+    def _submit_locally(self, pending: PendingBatch) -> bool:
+        node, reply = self._node, self._requests.reply
+        if pending.node != self._name:
+            replica = node.replicas.try_use(pending.group) if pending.to_any_replica else None
+            if replica is None or not replica.serves_at_one:
+                return False
+        self._timers.start(pending.id, pending.give_up_ns, pending)  # never suspect this node
+        pending.replied_by = self._name
+        deadline_ns = node.now_ns + (pending.give_up_ns - node.now_ns) * 4 // 5
+        if isinstance(page := pending.query, Page):
+            request = ReplicaRequest.for_query(
+                page.group_request, pending.epoch, deadline_ns, reply
+            )
+            request.last_hand_over, request.trace = page.handed, page.trace
+        else:
+            epoch = None if pending.to_any_replica else pending.epoch
+            request = ReplicaRequest(pending.batch, b"", epoch, deadline_ns, reply)
+        request.reply_to = partial(self._on_local_reply, pending, pending.id)
+        self._requests.admit(pending.group, pending.keyspace, request)
         return True
 
-    def _own_request(self, part: Part) -> ReplicaRequest:
-        node, answered = self._node, partial(self._on_own_answer, part, part.id)
-        part.answered_by = self._name
-        deadline_ns = node.now_ns + (part.give_up_ns - node.now_ns) * 4 // 5
-        if isinstance(part.question, Page):
-            page = part.question
-            request = ReplicaRequest.ask(page.part, part.epoch, deadline_ns, answered, page.trace)
-            request.handed = page.handed
-            return request
-        assert part.batch is not None
-        epoch = None if part.anywhere else part.epoch
-        return ReplicaRequest(part.batch, b"", epoch, deadline_ns, answered)
-
-    def _on_own_answer(
-        self, part: Part, id: int, answer: BatchReply | dict[str, Any] | BusKVError
+    def _on_local_reply(
+        self, pending: PendingBatch, id: int, reply: BatchReply | dict[str, Any] | BusKVError
     ) -> None:
-        if isinstance(answer, dict | BusKVError):
-            return self.on_answer(part, id, answer, self._node.now_ns)
-        return self.on_answer(part, id, (answer, self._results(part, answer)), self._node.now_ns)
+        if pending.id != id:  # the attempt was abandoned
+            return
+        if isinstance(reply, dict | BusKVError):
+            return self._on_reply(pending, reply, self._node.now_ns)
+        self._on_reply(pending, (reply, wire_results(pending, reply)), self._node.now_ns)
 
-    def _results(self, part: Part, reply: BatchReply) -> list[Any]:
-        return told(part, reply)
+    def _results(self, pending: PendingBatch, reply: BatchReply) -> list[Any]:
+        return wire_results(pending, reply)
 
-    def _done(self, tokens: Sequence[Any], outcomes: Sequence[Any]) -> None:
-        first = tokens[0][0] if type(tokens[0]) is tuple else tokens[0]
+    def _deliver(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
+        first = handles[0][0] if type(handles[0]) is tuple else handles[0]
         self._adapt(first.since_ns, isinstance(outcomes[0], Overloaded))
-        for token, outcome in zip(tokens, outcomes, strict=True):
-            if type(token) is tuple:
-                whole, place = token
-                whole.take(place, outcome)
+        for handle, outcome in zip(handles, outcomes, strict=True):
+            if type(handle) is tuple:
+                collector, position = handle
+                collector.set_result(position, outcome)
             else:
-                self._answer(token, outcome)
+                self._respond(handle, outcome)
 
-    def _answer(self, call: Call, result: Result) -> None:
+    def _respond(self, call: Call, result: Result) -> None:
         self._bytes -= call.size
-        call.answer(result)
+        call.respond(result)
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
-        """The node is up, and so are the groups that it serves, even if no client asks this gateway for them."""
+        """Clear suspicions of the sender and its active groups. Without traffic, nothing else would clear them."""
         self.on_sign_of_life(beat.node, self._node.now_ns)
-        for report in beat.groups if self.silent else ():
+        for report in beat.groups if self.peers.silent_groups else ():
             group = self._node.map.groups.get(report.id)
             if report.status == "active" and group is not None and group.primary == beat.node:
-                self.silent.pop(report.id, None)
+                self.peers.silent_groups.pop(report.id, None)
 
 
-def _answer_cancel(answer: Callable[[Result], None], result: Result) -> None:
-    """What the group has refused never happens; any other result is that of the request."""
+def _respond_to_cancel(respond: Callable[[Result], None], result: Result) -> None:
+    """Translate the result of an ABORT. A refusal means that the request will never take effect."""
     if isinstance(result, PreconditionFailed):
-        answer({"state": "cancelled"})
+        respond({"state": "cancelled"})
     else:
-        answer({"state": "done", **result} if isinstance(result, dict) else result)
+        respond({"state": "done", **result} if isinstance(result, dict) else result)

@@ -1,4 +1,4 @@
-"""Questions of a gateway's client that one group answers: a page of a scan or of a history, what became of a write."""
+"""Gateway requests that go to one group at a time: scan, delete_prefix, history and receipt."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from bus_kv.errors import MalformedRequest, NoShard, ShardUnknown
+from bus_kv.protocol.codec import Count, Position, shaped
 from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest, make_cursor
-from bus_kv.protocol.shapes import Count, Position, shaped
 
 if TYPE_CHECKING:
     from bus_kv.errors import BusKVError
     from bus_kv.protocol.requests import ShardRequest
-    from bus_kv.protocol.shard_map import ShardMap, Stretch, Was
+    from bus_kv.protocol.shard_map import DeletedRange, ShardMap, Stretch
 
 
 class _ScanPage(TypedDict):
@@ -35,31 +35,36 @@ class _State(TypedDict):
 
 
 class Page:
-    """As a router's question. A scan goes from stretch to stretch. A delete_prefix goes from group to group, because a
-    group judges its request_id once. So does a receipt, until a group knows its epoch."""
+    """A `Query` for the router.
+
+    A scan reads one stretch per request. A delete_prefix visits whole groups, because a group evaluates a request_id
+    only once. A receipt visits groups until one of them knows its epoch.
+    """
 
     def __init__(self, request: ShardRequest, trace: str = "") -> None:
         self.request, self.trace = request, trace
-        self.part = request
-        """What the group is asked."""
-        self._beyond: bytes | None = None
-        """Where a scan goes on behind that; None: nowhere."""
+        self.group_request = request
+        """The request for the current group. A scan is clipped to one stretch."""
+        self._resume_at: bytes | None = None
+        """Position at which the scan continues after that stretch, if it does."""
         self._groups: list[str] = []
+        """Groups still to visit, starting with the current one."""
         self._empty: set[str] = set()
-        """The groups that it is still for, and those that had nothing to delete or to tell."""
+        """Groups that had nothing to delete, or did not know the receipt's epoch."""
         self.handed: int | None = None
+        """Number of the current group's latest hand-over in the map; set for a delete_prefix."""
         self._stretches: list[Stretch] = []
         self._is_skipped = False
-        """Of a delete_prefix: the map that it follows, and whether a group has left keys for the next request."""
+        """Whether a group has left keys of a delete_prefix for the next request."""
         self._is_lost = False
-        """A forced recovery may have lost the whole epoch of a receipt."""
+        """Whether a forced recovery may have lost the receipt's entire epoch."""
 
     @property
     def request_id(self) -> str | None:
         erase = self.request.erase if isinstance(self.request, ScanRequest) else None
         return None if erase is None else f"{erase[0]}:{erase[1]}"
 
-    def group_in(self, map: ShardMap) -> str | None:
+    def route(self, map: ShardMap) -> str | None:
         request = self.request
         if isinstance(request, ReceiptRequest):
             return self._group_for_receipt(request, map)
@@ -68,19 +73,19 @@ class Page:
             return shard.group if shard else None
         found = [s for s in map.stretches(request.keyspace) if _overlap(s, request)]
         if request.erase is not None:
-            # A group whose shard is deleted may have judged this request before (H8).
+            # The group of a deleted shard may have evaluated this request already (H8).
             was = [w for w in map.was if w.keyspace == request.keyspace and _overlap(w, request)]
             if found != self._stretches:  # keys may have moved to a group that had none
                 self._stretches, self._empty = found, set()
-            # In the order of keys: wherever they move, a repeat meets only groups that know the request.
-            places = [(s.start, s.group) for s in found] + [(w.start, w.group) for w in was]
-            group = self._next_of([id for _, id in sorted(places)], map)
+            # Use key order, so that after any move a retry visits only groups that know the request.
+            owners = [(s.start, s.group) for s in found] + [(w.start, w.group) for w in was]
+            group = self._plan_visits([id for _, id in sorted(owners)], map)
             self.handed = map.handed(group) if group else None
             return group
         if not found:
             return None
         stretch = found[-1 if request.reverse else 0]
-        self.part, self._beyond = within(request, stretch.start, stretch.end)
+        self.group_request, self._resume_at = within(request, stretch.start, stretch.end)
         return stretch.group
 
     def _group_for_receipt(self, request: ReceiptRequest, map: ShardMap) -> str | None:
@@ -89,20 +94,20 @@ class Page:
             return None
         group = map.groups[shard.group]
         self._is_lost = group.created <= request.version[0] < group.recovered
-        return self._next_of([group.id, *sorted(map.groups)], map) or group.id
+        return self._plan_visits([group.id, *sorted(map.groups)], map) or group.id
 
-    def _next_of(self, ids: list[str], map: ShardMap) -> str | None:
+    def _plan_visits(self, ids: list[str], map: ShardMap) -> str | None:
         left = map.groups.keys() - self._empty
         self._groups = [id for id in dict.fromkeys(ids) if id in left]
         return self._groups[0] if self._groups else None
 
-    def _goes_on(self) -> bool:
-        """The group has nothing. Returns whether another one is left to be asked."""
+    def _skip_group(self) -> bool:
+        """Mark the current group as empty. Return whether another group remains."""
         self._empty.update(self._groups[:1])
         return len(self._groups) > 1
 
     def fields(self) -> dict[str, Any]:
-        request = self.part
+        request = self.group_request
         fields: dict[str, Any] = {
             request.verb: request.to_wire(),
             "consistency": request.consistency,
@@ -122,56 +127,56 @@ class Page:
             raise MalformedRequest(f"a page without {wanted}")
         return page
 
-    def result(self, answer: dict[str, Any] | BusKVError) -> dict[str, Any] | BusKVError | None:
-        """What to tell the client; None: the next group is to be asked."""
+    def result(self, reply: dict[str, Any] | BusKVError) -> dict[str, Any] | BusKVError | None:
+        """Convert a group's reply to the client's. Return None if the next group must be queried."""
         request = self.request
         if isinstance(request, ReceiptRequest):
-            return self._state(request, answer)
+            return self._receipt_result(request, reply)
         if isinstance(request, HistoryRequest):
-            if isinstance(answer, dict):
-                position = answer.pop("next")
-                answer["cursor"] = None if position is None else f"{position[0]}.{position[1]}"
-            return answer
-        if isinstance(answer, NoShard):  # the scan has come to its end
-            self._beyond, self._groups = None, []
+            if isinstance(reply, dict):
+                position = reply.pop("next")
+                reply["cursor"] = None if position is None else f"{position[0]}.{position[1]}"
+            return reply
+        if isinstance(reply, NoShard):  # no shard overlaps the rest of the range
+            self._resume_at, self._groups = None, []
             empty: dict[str, Any] = {"count": 0} if request.count_only else {"items": []}
-            answer = {"next": None, **({"deleted": 0, "version": None} if request.erase else empty)}
-        if not isinstance(answer, dict):
-            return answer
-        position = answer.pop("next")
+            reply = {"next": None, **({"deleted": 0, "version": None} if request.erase else empty)}
+        if not isinstance(reply, dict):
+            return reply
+        position = reply.pop("next")
         if not request.erase:
-            position = self._beyond if position is None else position
-            answer["cursor"] = None if position is None else make_cursor(request, position)
-            return answer
-        self._is_skipped |= answer.pop("skipped", False)
-        if not answer["deleted"] and position is None and self._goes_on():
+            position = self._resume_at if position is None else position
+            reply["cursor"] = None if position is None else make_cursor(request, position)
+            return reply
+        self._is_skipped |= reply.pop("skipped", False)
+        if not reply["deleted"] and position is None and self._skip_group():
             return None
         has_more = position is not None or len(self._groups) > 1 or self._is_skipped
-        return {"results": [{**answer, "more": has_more}]}
+        return {"results": [{**reply, "more": has_more}]}
 
-    def _state(
-        self, request: ReceiptRequest, answer: dict[str, Any] | BusKVError
+    def _receipt_result(
+        self, request: ReceiptRequest, reply: dict[str, Any] | BusKVError
     ) -> dict[str, Any] | BusKVError | None:
-        if isinstance(answer, NoShard):
+        if isinstance(reply, NoShard):
             return ShardUnknown(f"there is no shard {request.shard!r}; see `bus-kv shards list`")
-        if answer != {"state": "unknown"}:
-            return answer
-        if self._goes_on():
+        if reply != {"state": "unknown"}:
+            return reply
+        if self._skip_group():
             return None
-        return {"state": "rolled_back"} if self._is_lost else answer
+        return {"state": "rolled_back"} if self._is_lost else reply
 
 
 def within(
     request: ScanRequest, start: bytes, end: bytes | None
 ) -> tuple[ScanRequest, bytes | None]:
-    """The part of a scan that lies in [start, end), and where the scan goes on behind it; None: nowhere."""
+    """Clip a scan to [start, end). Also return the position at which it continues, or None."""
     ends = [bound for bound in (request.end, end) if bound is not None]
-    part = replace(request, start=max(request.start, start), end=min(ends, default=None))
+    clipped = replace(request, start=max(request.start, start), end=min(ends, default=None))
     if request.reverse:
-        return part, part.start if part.start != request.start else None
-    return part, part.end if part.end != request.end else None
+        return clipped, clipped.start if clipped.start != request.start else None
+    return clipped, clipped.end if clipped.end != request.end else None
 
 
-def _overlap(stretch: Stretch | Was, request: ScanRequest) -> bool:
+def _overlap(stretch: Stretch | DeletedRange, request: ScanRequest) -> bool:
     begins_before = request.end is None or stretch.start < request.end
     return begins_before and (stretch.end is None or request.start < stretch.end)

@@ -1,44 +1,44 @@
-"""Transactions that only read, over several groups: they hold no keys (DESIGN.md, "Transactions").
+"""Read-only transactions over several groups, which hold no keys (T8).
 
-The gateway reads all keys and their versions, then the versions again. If no version has changed, there was a moment in
-between at which all keys had these values. A committed transaction is seen in all groups or in none, because reads of
-keys that it is about to write wait until it has.
+The node reads all values and versions, and then the versions again. If no version has changed, all keys had these
+values at one moment in between. A committed transaction is seen in all groups or in none, because reads wait for its
+holds.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.errors import BusKVError, Conflict, from_body
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, split_batch
-from bus_kv.routing.atomic import Whole
-from bus_kv.routing.part import Part
+from bus_kv.routing.atomic import Collector
+from bus_kv.routing.pending import PendingBatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from bus_kv.protocol.requests import DataRequest
-    from bus_kv.protocol.transactions import Place
+    from bus_kv.protocol.transactions import QualifiedKey
     from nodes.server.context import Context
     from nodes.server.gateway import Gateway
 
-    Answer: TypeAlias = Callable[[dict[str, Any] | BusKVError], None]
+    Respond: TypeAlias = Callable[[dict[str, Any] | BusKVError], None]
 
 TRIES_MAX = 3
-"""After so many the keys are held, else others that write them all the time would keep it from its end."""
+"""After this many tries the transaction holds its keys, so that frequent writers cannot starve it."""
 
 
 @dataclass(slots=True)
 class _Reading:
     batch: Batch
-    """Gets, and checks of what was read before."""
-    places: Sequence[Place]
-    """Of each operation: its key and keyspace."""
-    answer: Answer
-    hold: Callable[[], None]
+    """Gets, and checks of versions that the client has read."""
+    keys: Sequence[QualifiedKey]
+    respond: Respond
+    fall_back: Callable[[], None]
     tries: int = 0
 
     @property
@@ -50,36 +50,33 @@ class ReadOnlyTransactions:
     def __init__(self, node: Context, gateway: Gateway) -> None:
         self._node, self._gateway = node, gateway
 
-    def start(self, request: DataRequest, answer: Answer, hold: Callable[[], None]) -> None:
-        """`answer` gets a result for each operation, or Conflict if a check fails; or `hold` is called instead."""
+    def start(self, request: DataRequest, respond: Respond, fall_back: Callable[[], None]) -> None:
+        """Reply with one result per operation, or Conflict if a check fails. Call `fall_back` after TRIES_MAX."""
         batch = request.batch
         names = request.keyspaces or [request.keyspace] * len(batch)
-        self._read(_Reading(batch, [*zip(names, batch.keys, strict=True)], answer, hold))
+        self._read(_Reading(batch, [*zip(names, batch.keys, strict=True)], respond, fall_back))
 
     def _read(self, reading: _Reading) -> None:
         reading.tries += 1
         if reading.tries > TRIES_MAX:
-            return reading.hold()
-        gets = [
-            place
-            for place, kind in zip(reading.places, reading.batch.kinds, strict=True)
-            if kind == b.GET
-        ]
-        asked = [(b.GET_VERSION, reading.places), (b.GET, gets)]
-        return self._ask(asked, reading.trace, partial(self._read_versions_again, reading))
+            return reading.fall_back()
+        gets = [reading.keys[i] for i, kind in enumerate(reading.batch.kinds) if kind == b.GET]
+        wanted = [(b.GET_VERSION, reading.keys), (b.GET, gets)]
+        return self._send_reads(wanted, reading.trace, partial(self._read_versions_again, reading))
 
     def _read_versions_again(self, reading: _Reading, results: list[Any]) -> None:
-        versions, gets = results[: len(reading.places)], results[len(reading.places) :]
+        versions, gets = results[: len(reading.keys)], results[len(reading.keys) :]
         compare = partial(self._compare, reading, versions, gets)
-        self._ask([(b.GET_VERSION, reading.places)], reading.trace, compare)
+        self._send_reads([(b.GET_VERSION, reading.keys)], reading.trace, compare)
 
     def _compare(
         self, reading: _Reading, before: list[Any], gets: list[Any], versions: list[Any]
     ) -> None:
+        assert len(before) == len(versions) == len(reading.batch), "T8: every key is read twice"
         failures = [result for result in before + versions if "code" in result]
         failures += [result for result in gets if result.get("retry")]
         if failures:
-            return reading.answer(from_body(failures[0]))
+            return reading.respond(from_body(failures[0]))
         if before != versions:
             return self._read(reading)
         results, read = [], iter(gets)
@@ -92,34 +89,30 @@ class ReadOnlyTransactions:
             else:
                 wanted = reading.batch.conditions[i]
                 if (version and tuple(version)) != wanted:
-                    return reading.answer(Conflict("a key has changed; read it again"))
+                    return reading.respond(Conflict("a key has changed; read it again"))
                 results.append({})
-        return reading.answer({"results": results})
+        return reading.respond({"results": results})
 
-    def _ask(
-        self, asked: Sequence[tuple[int, Sequence[Place]]], trace: str,
-        then: Callable[[list[Any]], None],
+    def _send_reads(
+        self, wanted: Sequence[tuple[int, Sequence[QualifiedKey]]], trace: str,
+        on_results: Callable[[list[Any]], None],
     ) -> None:  # fmt: skip
-        """Read these keys, or their versions, in whatever groups they lie; `then` gets a result for each."""
+        """Read each (kind, keys) at QUORUM from any groups. `on_results` gets one result per key, in order."""
         now_ns, sizes = self._node.now_ns, self._node.sizes
-        whole = Whole(then, now_ns, sum([len(places) for _, places in asked]))
-        first = 0
-        parts: list[Part] = []
-        for kind, places in asked:
-            for keyspace in dict.fromkeys([name for name, _ in places]):
-                own = [i for i, (name, _) in enumerate(places) if name == keyspace]
-                for at in range(0, len(own), sizes.operations):
-                    taken = own[at : at + sizes.operations]
-                    keys = [places[i][1] for i in taken]
-                    batch = Batch(bytes([kind]) * len(keys), keys, consistency="quorum")
-                    batch.traces = [(0, len(keys), trace)] if trace else []
-                    tokens = [(whole, first + i) for i in taken]
-                    for piece in split_batch(batch, sizes.batch):
-                        deadlines_ns = [now_ns + self._gateway.timeout_ns] * len(piece)
-                        part = Part(keyspace, tokens[: len(piece)], deadlines_ns, piece)
-                        part.is_one_request = True
-                        parts.append(part)
-                        tokens = tokens[len(piece) :]
-            first += len(places)
-        for part in parts:
-            self._gateway.submit(part, now_ns)
+        reads = [(kind, *key) for kind, keys in wanted for key in keys]
+        batches: dict[tuple[int, str], list[int]] = {}
+        for i, (kind, keyspace, _) in enumerate(reads):
+            batches.setdefault((kind, keyspace), []).append(i)
+        collector = Collector(on_results, now_ns, len(reads))
+        for (kind, keyspace), indexes in batches.items():
+            handles = ((collector, i) for i in indexes)
+            for at in range(0, len(indexes), sizes.operations):
+                keys = [reads[i][2] for i in indexes[at : at + sizes.operations]]
+                batch = Batch(bytes([kind]) * len(keys), keys, consistency="quorum")
+                batch.traces = [(0, len(keys), trace)] if trace else []
+                for piece in split_batch(batch, sizes.batch):
+                    deadlines_ns = [now_ns + self._gateway.timeout_ns] * len(piece)
+                    taken = [*islice(handles, len(piece))]
+                    pending = PendingBatch(keyspace, taken, deadlines_ns, piece)
+                    pending.is_one_request = True
+                    self._gateway.submit(pending, now_ns)

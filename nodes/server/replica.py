@@ -1,56 +1,49 @@
-"""A node's copy of one group: a replicated log and the key-value store that it feeds.
+"""A node's replica of one group: a replicated log, and the key-value store that the log feeds.
 
-Here a request meets both. It is let in once, by role and epoch; the store judges it; and it is answered when the
-log is as safe as the request asks for.
+`Replica.submit` checks role, epoch and load. The store evaluates the request. The log holds the reply back until the
+request's consistency level is met.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import (
     BusKVError,
-    ConsistencyNotMet,
     NotPrimary,
     OutcomeUnknown,
     Overloaded,
     StaleEpoch,
-)  # fmt: skip
-from bus_kv.knobs import MILLISECOND_NS
+    from_body,
+)
+from bus_kv.knobs import MILLISECOND_NS, TAIL_BYTES_MAX, Knobs
 from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.logged import applied_count
-from bus_kv.protocol.ranges import Ranges
-from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest
-from nodes.kv.erase import erased, erasing
+from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges
+from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest, ShardRequest
 from nodes.kv.expiry import Expiry
-from nodes.kv.history import History
-from nodes.kv.repeats import held_by_another, outside
+from nodes.kv.locks import held_by_another
+from nodes.kv.ownership import outside
+from nodes.kv.request import Request, mark_quorum_only
 from nodes.kv.scan import Scans
 from nodes.kv.store import Recovered, Store
 from nodes.replication.log import ReplicatedLog
-from nodes.server.receipts import answer_receipt
 from nodes.server.shard_sizes import ShardSizes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.machine import Trim
-    from bus_kv.knobs import Knobs
-    from bus_kv.protocol.batch import BatchReply
+    from bus_kv.core.disk import Trim
     from bus_kv.protocol.messages import RangesChange
-    from bus_kv.protocol.requests import ShardRequest
     from bus_kv.protocol.shard_map import Group, Member
-    from bus_kv.protocol.sizes import Sizes
-    from nodes.kv.request import Request
     from nodes.replication.local_log import Environment
 
-    RespondPage: TypeAlias = Callable[[dict[str, Any] | BusKVError], None]
-
 FETCH_TRIES = 4
-"""A replica that has not asked for this many retry pauses has stopped fetching."""
+"""Another replica counts as fetching until it has been silent for this many retry intervals."""
 
 
 class Replica:
@@ -58,41 +51,96 @@ class Replica:
         self, group: Group, own: Member, knobs: Knobs, sizes: Sizes, recovered: Recovered,
         environment: Environment,
     ) -> None:  # fmt: skip
+        self.id, self._own, self._knobs = group.id, own, knobs
+        # Members flush at different times, so that a majority is always free to acknowledge.
+        nodes = [member.node for member in (*group.members, *group.learners)]
+        flush_phase = nodes.index(own.node) / len(nodes) if own.node in nodes else 0.0
         self.store = Store(
-            group.id, recovered, knobs, sizes, environment.ask, environment.clock,
-            _phase(group, own.node), environment.trace,
+            group.id, recovered, knobs, sizes, environment.query_disk, environment.clock,
+            flush_phase, environment.trace,
         )  # fmt: skip
-        self._scans, self._history = Scans(self.store, environment.clock), History(self.store)
-        self._expiry = Expiry(self.store)
-        self.shard_sizes = ShardSizes(self.store, environment.clock)
         self.log = ReplicatedLog(
             group, own, recovered.mark, self.store, knobs, sizes.entry, environment
         )
-        self.store.journal = self.log
+        self.store.log = self.log
+        self._scans = Scans(self.store, environment.clock)
+        self._expiry = Expiry(self.store)
+        self.shard_sizes = ShardSizes(self.store, environment.clock)
         self.copied = 0.0
-        """The part of a snapshot that is here, while one is on its way."""
-        self._knobs = knobs
+        """The fraction of a snapshot that has arrived."""
         self._fetched_until_ns = 0
-        self._soon: list[Callable[[], None]] = []
-        self._due: list[Callable[[], None]] = []
-        """What to do when what this turn says has left; and what to do now that it has."""
-        self._erasing: list[Callable[[], None]] = []
-        """The next steps of delete_prefix. They write to the log, so they need a turn."""
+        self._after_turn: list[Callable[[], None]] = []
+        """Work that waits until this turn's messages are sent."""
+        self._deferred: list[Callable[[], None]] = []
+        """The `_after_turn` of the last turn, ready to run."""
+        self._next_turn: list[Callable[[], None]] = []
+        """Steps of delete_prefix. They append to the log, so they have to run inside a turn."""
+
+    # ---- batches ----
+
+    def submit(self, request: Request) -> None:
+        """Execute a validated request. It gets its reply by its deadline."""
+        self.run_deferred()  # a reply's callback may submit before committed entries are applied
+        refusal = self.not_serving(request.epoch) or (None if request.is_read else self._overload())
+        if refusal is not None:
+            request.respond(refusal)
+        elif request.query is not None:
+            self._query(request, request.query)
+        elif not request.is_read:
+            self.store.execute(request, partial(self._on_written, request))
+        elif round := self.log.request_round(request.batch.consistency):
+            # Send the read-index round first, and read while the members confirm it.
+            on_read = partial(self._on_read, request, round)
+            self._after_turn.append(partial(self.store.execute, request, on_read))
+        else:
+            self.store.execute(request, partial(self._on_read, request, 0))
+
+    def _on_written(self, request: Request, reply: BatchReply, is_appended: bool) -> None:
+        """Queue the reply to a write until the log is as durable as the request asks (R3, R4)."""
+        log, level = self.log, request.batch.consistency
+        if level == "all":
+            request.reply_at_quorum = reply
+            members, needed = len(log.group.members), log.members_for_all
+            if members < needed:
+                level = "quorum"
+                mark_quorum_only(reply, f"ALL takes {needed} members and the group has {members}")
+        if level == "one" and applied_count(reply.outcomes) < len(reply.outcomes):
+            level = "quorum"  # a refusal reveals data, which has to be committed first (R5)
+        if is_appended:
+            # The commit of a new entry confirms the epoch, so no read-index round is needed.
+            log.reply_when_durable(level, request.deadline_ns, request.respond, reply)
+        else:
+            log.reply_when_confirmed(
+                level, request.deadline_ns, request.respond, reply, log.last[1], is_read=False
+            )
+
+    def _on_read(self, request: Request, round: int, reply: BatchReply, _: bool) -> None:
+        """Queue the reply to gets until the members have confirmed the epoch (R5). ONE does not wait."""
+        log, level = self.log, request.batch.consistency
+        if level == "one":
+            known_ns = min(log.fresh_ns, self.store.locks.complete_ns(request.batch))
+            reply.read = (log.tail.base[0], log.applied_seq, log.ms_since(known_ns))
+        log.reply_when_confirmed(
+            level, request.deadline_ns, request.respond, reply, log.applied_seq, round=round
+        )
+
+    # ---- refusals ----
 
     @property
-    def id(self) -> str:
-        return self.log.group.id
-
-    # ---- roles ----
+    def serves_at_one(self) -> bool:
+        """Whether this is the primary, or a member with complete data. Learners and former members do not serve."""
+        if not self.log.has_followed:
+            return self.log.is_active
+        return self.log.is_whole and self._own in self.log.group.members
 
     def not_serving(self, epoch: int | None) -> BusKVError | None:
-        """Why this replica cannot answer; `epoch` None: any replica will do, a stale answer too."""
+        """Return the reason why this replica cannot serve a request for `epoch`. None stands for a get at ONE."""
         log = self.log
         if epoch is None and log.has_followed:
             return None
-        if epoch is not None and not self.refuses_for_good(epoch):
+        if epoch is not None and not self.is_refusal_definite(epoch):
             return OutcomeUnknown(
-                f"what becomes of epoch {epoch} of group {self.id} is not known here"
+                f"another node may serve epoch {epoch} of group {self.id}; read the map"
             )
         if not log.is_active:
             return NotPrimary(f"node {log.node} does not serve group {self.id}; read the map")
@@ -100,251 +148,326 @@ class Replica:
             return StaleEpoch(f"group {self.id} is at epoch {log.group.epoch}; read the map")
         return None
 
-    def refuses_for_good(self, epoch: int) -> bool:
-        """Whether no replica executes a request for this epoch after this one has refused it.
+    def is_refusal_definite(self, epoch: int) -> bool:
+        """Return whether no other replica can execute a request for `epoch` that this one refuses.
 
-        The primary of a later epoch may do it; and that of an earlier one, until this replica is known to be ACTIVE:
-        should its attempt come to nothing, the earlier log may still be the one that is chosen.
+        Two primaries may receive the same message. A later epoch belongs to the other one. So does an earlier epoch,
+        until this replica is ACTIVE: if its takeover fails, the earlier primary's log may still be chosen.
         """
         is_over = epoch < self.log.opened_epoch and self.log.is_active
         return is_over or epoch == self.log.opened_epoch
 
     def _overload(self) -> BusKVError | None:
-        """The bounds of what waits for the log and for the disk."""
         log, knobs = self.log, self._knobs
         if (
-            log.last[1] - log.commit_seq > knobs.tail_operations_max
-            or log.tail.bytes > knobs.tail_bytes_max
+            log.last[1] - log.applied_seq > knobs.tail_operations_max
+            or log.tail.bytes > TAIL_BYTES_MAX
             or log.waiting_count > knobs.calls_max
         ):
-            return Overloaded(f"group {self.id} has too many writes under way; send it again")
+            return Overloaded(f"group {self.id} has too many writes in progress; send it again")
         return self.store.overload()
-
-    # ---- requests ----
-
-    def submit(self, request: Request) -> None:
-        """Answer a checked batch by its deadline; with OUTCOME_UNKNOWN if something was appended and is not safe."""
-        self.settle()  # a request that is sent from an answer finds the replica unsettled
-        refusal = self.not_serving(request.epoch) or (None if request.is_read else self._overload())
-        if refusal is not None:
-            return request.respond(refusal)
-        if request.question is not None:
-            return self._ask(request, request.question)
-        round = self.log.begin_round(request.batch.consistency) if request.is_read else 0
-        answer = partial(self._answer_read, request, round) if request.is_read else None
-        execute = partial(self.store.execute, request, answer or partial(self._answer, request))
-        if round:
-            # The members confirm while the answer is made.
-            self._soon.append(execute)
-        else:
-            execute()
-        return None
-
-    def _answer_read(self, request: Request, round: int, reply: BatchReply, _: bool) -> None:
-        """Answer gets from what is committed now, once this is known to be the newest (R5)."""
-        log, level = self.log, request.batch.consistency
-        if level == "one":
-            known_ns = min(log.fresh_ns, self.store.locks.complete_ns(request.batch))
-            reply.read = (log.tail.base[0], log.commit_seq, log.ms_since(known_ns))
-        log.confirm(level, request.deadline_ns, request.respond, reply, log.commit_seq, round=round)
-
-    def _answer(self, request: Request, reply: BatchReply, has_grown: bool) -> None:
-        """Answer a write when the log is as durable as it asks for (R4)."""
-        log, level, respond = self.log, request.batch.consistency, request.respond
-        if level == "all":
-            members, wanted = len(log.group.members), log.members_for_all
-            if members < wanted:
-                level = "quorum"
-                _note_not_met(reply, f"ALL takes {wanted} members and the group has {members}")
-            respond = partial(_answer_all, respond, reply)
-        if level == "one" and applied_count(reply.outcomes) < len(reply.outcomes):
-            # What was refused or done before tells about data: that has to be committed (R5).
-            level = "quorum"
-        if has_grown:
-            # An own entry that commits confirms the epoch as a round would.
-            return log.when(level, request.deadline_ns, respond, reply)
-        end = log.last[1]
-        return log.confirm(level, request.deadline_ns, respond, reply, end, is_read=False)
-
-    # ---- questions ----
-
-    def _ask(self, request: Request, question: ShardRequest) -> None:
-        if isinstance(question, ReceiptRequest):
-            if self.log.waiting_count > self._knobs.calls_max:
-                return request.respond(Overloaded(f"group {self.id} has too many requests"))
-            self.store.operations += 1
-            return answer_receipt(self.log, self.store, request, question)
-        store, level = self.store, question.consistency or "quorum"
-        respond = partial(self._confirm, request, level, store.ranges.losses)
-        if isinstance(question, HistoryRequest):
-            if not store.ranges.served.has(question.key):
-                return request.respond(outside(self.id))
-            return self._history.read(question, respond)
-        assert question.end is not None, "a range of tokens has an end"
-        asked = Ranges.of([(question.start, question.end)])
-        if question.erase is not None:  # it is for all that the group has of the range
-            asked &= store.ranges.committed
-        if not all(store.ranges.served.covers(*pair) for pair in asked.pairs):
-            return request.respond(outside(self.id))
-        if level != "one" and store.locks.committed.has_writes_in(question.start, question.end):
-            return request.respond(held_by_another())
-        if question.erase is not None:
-            return self._find(request, question, asked.pairs)
-        return self._scans.scan(question, respond, request.deadline_ns)
-
-    def _confirm(
-        self, request: Request, level: str, losses: int, page: dict[str, Any] | BusKVError
-    ) -> None:
-        """Answer with a page once it is known that no later epoch had begun (R5), unless the group has lost a range
-        since the page was begun."""
-        refusal = self.not_serving(request.epoch)
-        if refusal is None and losses != self.store.ranges.losses:
-            refusal = self.store.unavailable("a shard was moved or deleted")
-        if refusal is not None or isinstance(page, BusKVError):
-            return request.respond(refusal or page)
-        # The disk may take its time; the others may not.
-        patience_ns = self._knobs.answer_within_ms * MILLISECOND_NS * 4 // 5
-        until_ns = min(request.deadline_ns, self.log.now_ns + patience_ns)
-        return self.log.confirm(level, until_ns, request.respond, page, self.log.commit_seq)
-
-    def _find(
-        self, request: Request, question: ScanRequest, ranges: list[tuple[bytes, bytes]]
-    ) -> None:
-        """Look for keys to delete in the first of these ranges."""
-        then = partial(self._erase, request, question, ranges[1:])
-        if not ranges:
-            return then({"items": [], "next": None})
-        start, end = ranges[0]
-        return self._scans.scan(replace(question, start=start, end=end), then, request.deadline_ns)
-
-    def _erase(
-        self, request: Request, question: ScanRequest, rest: list[tuple[bytes, bytes]],
-        page: dict[str, Any] | BusKVError,
-    ) -> None:  # fmt: skip
-        """Delete the keys of the first page that has any, as one request. `rest`: the ranges behind that of `page`."""
-        if isinstance(page, BusKVError):
-            return request.respond(page)
-        if rest and not page["items"] and page["next"] is None:
-            # Not at once: there may be thousands of empty ranges.
-            return self._erasing.append(partial(self._find, request, question, rest))
-        batch = erasing(question, {**page, "next": rest[0][0]} if rest else page)
-        batch.traces = [(0, len(batch), request.trace)] if request.trace else []
-        may_be_gained = len(batch) > 1 and bool(self.store.inherited)
-        answer = partial(_answer_erased, question, may_be_gained, request.respond)
-        deletion = replace(request, batch=batch, raw=batch.encode(), respond=answer, question=None)
-        return self.submit(deletion)
-
-    # ---- ranges ----
-
-    def change_ranges(
-        self, change: RangesChange, then: Callable[[BusKVError | None], None]
-    ) -> None:
-        """Log a loss and a gain, as the active primary. `then` is called when both are in effect, or with a failure."""
-        self.store.change_ranges(change)
-        self.when_changed(then)
-
-    def when_changed(self, then: Callable[[BusKVError | None], None]) -> None:
-        """Call when the changes of ranges that the log has are committed, what they gain is served, and what they
-        give is a part."""
-
-        def on_commit(failure: BusKVError | None) -> None:
-            if failure is not None:
-                return then(failure)
-            if self.log.progress is not None:
-                self.log.progress.keep_alive()  # the other replicas flush once they know
-            return self._soon.append(when_served)  # answers come before entries are applied
-
-        def when_served() -> None:
-            ranges = self.store.ranges
-            if ranges.stale & (ranges.committed | ranges.handed.ranges):
-                return self.store.flusher.barrier(partial(then, None))
-            return then(None)
-
-        deadline_ns = self.log.now_ns + self._knobs.answer_within_ms * MILLISECOND_NS
-        self.log.confirm("quorum", deadline_ns, on_commit, None, self.log.last[1])
 
     # ---- the turn ----
 
-    def note_fetch(self) -> None:
-        """Another replica is fetching the log or a snapshot; while it does, the log does not leave it behind."""
-        patience_ns = FETCH_TRIES * self._knobs.snapshot_retry_ms * MILLISECOND_NS
-        self._fetched_until_ns = self.log.now_ns + patience_ns
-
-    def make_due(self) -> None:
-        """What this turn says is about to leave: what was to be done soon is due."""
-        self._due += self._soon
-        self._soon = []
-
-    @property
-    def is_settled(self) -> bool:
-        """Nothing is left for `settle`."""
-        return not self._due and self.log.is_settled
-
-    def settle(self) -> None:
-        """Apply what is committed and do the postponed work, before the replica is used again."""
-        self.log.settle()
-        if self._due:
-            due, self._due = self._due, []
-            for work in due:
-                work()
-
     def end_turn(self) -> Trim | None:
-        """Ask the disk for what was missed in this turn, flush what is due; what the log may forget."""
+        """Start this turn's disk reads and a flush that is due. Return how far the log may be trimmed."""
         log = self.log
         self.make_due()
         self.store.end_turn(log.is_active)
-        log.discarded.tell_if_due()
-        return self.store.flusher.trim(log.others_have, log.now_ns < self._fetched_until_ns)
+        log.discarded.report_if_due()
+        return self.store.flusher.trim(log.lowest_match, log.now_ns < self._fetched_until_ns)
 
-    def next_deadline_ns(self) -> int:
-        """NEVER_NS: nothing is to be done unless something comes."""
-        if self._soon or self._erasing:
-            return self.log.now_ns  # work that was postponed while the replica settled
-        expiry_ns = self._expiry.next_ns() if self.log.is_active else NEVER_NS
-        return min(self.log.next_deadline_ns(), self.store.next_deadline_ns(), expiry_ns)
+    def make_due(self) -> None:
+        """Release the work that waited for this turn's messages."""
+        self._deferred += self._after_turn
+        self._after_turn = []
+
+    @property
+    def has_deferred(self) -> bool:
+        return bool(self._deferred) or not self.log.is_applied
+
+    def run_deferred(self) -> None:
+        """Apply committed entries and run the deferred work. This precedes every use of the replica."""
+        self.log.apply_committed()
+        if self._deferred:
+            deferred, self._deferred = self._deferred, []
+            for work in deferred:
+                work()
+
+    def note_fetch(self) -> None:
+        """Keep the log for a while, because another replica is fetching it or a snapshot."""
+        timeout_ns = FETCH_TRIES * self._knobs.snapshot_retry_ms * MILLISECOND_NS
+        self._fetched_until_ns = self.log.now_ns + timeout_ns
 
     @property
     def is_waiting(self) -> bool:
-        """Whether an answer waits for the log, for other replicas or for the disk."""
-        is_soon = bool(self._soon or self._due or self._erasing)
-        return self.log.waiting_count > 0 or self.store.is_waiting or is_soon
+        """Whether a reply waits for the log, for other replicas or for the disk."""
+        has_work = bool(self._after_turn or self._deferred or self._next_turn)
+        return self.log.waiting_count > 0 or self.store.is_waiting or has_work
+
+    def next_deadline_ns(self) -> int:
+        if self._after_turn or self._next_turn:
+            return self.log.now_ns
+        expiry_ns = self._expiry.next_ns() if self.log.is_active else NEVER_NS
+        return min(self.log.next_deadline_ns(), self.store.next_deadline_ns(), expiry_ns)
 
     def on_deadline(self, now_ns: int) -> None:
         self.log.on_deadline(now_ns)
         self.store.on_deadline(now_ns)
-        steps, self._erasing = self._erasing, []
+        steps, self._next_turn = self._next_turn, []
         for step in steps:
             step()
         if self.log.is_active:
             self._expiry.expire()
 
+    # ---- queries: scan, history, receipt ----
 
-def _answer_all(
-    respond: Callable[[Any], None], reply: BatchReply, result: BatchReply | BusKVError
-) -> None:
-    """A write at ALL that came no further than to a majority is told what was met, operation by operation."""
-    if isinstance(result, ConsistencyNotMet):
-        _note_not_met(reply, result.message)
-        result = reply
-    respond(result)
+    def _query(self, request: Request, query: ShardRequest) -> None:
+        log, store, level = self.log, self.store, query.consistency or "quorum"
+        if isinstance(query, ReceiptRequest):
+            if log.waiting_count > self._knobs.calls_max:
+                return request.respond(Overloaded(f"group {self.id} has too many requests"))
+            store.operations += 1
+            on_confirmed = partial(self._reply_to_receipt, request, query.version)
+            return log.reply_when_confirmed(
+                level, request.deadline_ns, on_confirmed, None, log.applied_seq
+            )
+        on_page = partial(self._on_page, request, level, store.ranges.losses)
+        if isinstance(query, HistoryRequest):
+            if not store.ranges.served.has(query.key):
+                return request.respond(outside(self.id))
+            return self._scans.history(query, on_page)
+        assert query.end is not None, "a range of tokens has an end"
+        wanted = Ranges.of([(query.start, query.end)])
+        if query.erase is not None:  # delete_prefix covers whatever the group has of the range
+            wanted &= store.ranges.committed
+        if not all(store.ranges.served.covers(*pair) for pair in wanted.pairs):
+            return request.respond(outside(self.id))
+        if level != "one" and store.locks.committed.has_writes_in(query.start, query.end):
+            return request.respond(held_by_another())
+        if query.erase is not None:
+            return self._find_keys(request, query, wanted.pairs)
+        return self._scans.scan(query, on_page, request.deadline_ns)
+
+    def _on_page(
+        self, request: Request, level: str, losses: int, page: dict[str, Any] | BusKVError
+    ) -> None:
+        """Queue a page until the members have confirmed the epoch (R5). `losses` is the count from before the read."""
+        log, refusal = self.log, self.not_serving(request.epoch)
+        if refusal is None and losses != self.store.ranges.losses:
+            refusal = self.store.unavailable("a shard was moved or deleted")
+        if refusal is not None or isinstance(page, BusKVError):
+            return request.respond(refusal or page)
+        # The long deadline of a page is for the disk. The members get the usual time.
+        timeout_ns = self._knobs.answer_within_ms * MILLISECOND_NS * 4 // 5
+        deadline_ns = min(request.deadline_ns, log.now_ns + timeout_ns)
+        log.reply_when_confirmed(level, deadline_ns, request.respond, page, log.applied_seq)
+
+    def _reply_to_receipt(
+        self, request: Request, version: tuple[int, int], failure: BusKVError | None
+    ) -> None:
+        """Report the state of a write. It is read after the epoch is confirmed, so it contradicts no earlier reply."""
+        if failure is not None:
+            return request.respond(failure)
+        log, (epoch, seq) = self.log, version
+        inherited = next((past for past in self.store.inherited if past.epoch == epoch), None)
+        if any(opened == epoch for opened, _ in log.lineage):
+            state = log.write_status(version)
+        elif inherited is not None and inherited.first < seq < inherited.end:
+            state = "all" if inherited.gained_seq <= log.fully_replicated_seq else "quorum"
+        else:
+            state = "rolled_back" if inherited is not None and inherited.is_over else "unknown"
+        request.respond({"state": state})
+
+    # ---- delete_prefix: find a page of keys, then delete them in one batch ----
+
+    def _find_keys(
+        self, request: Request, query: ScanRequest, ranges: list[tuple[bytes, bytes]]
+    ) -> None:
+        on_page = partial(self._delete_keys, request, query, ranges[1:])
+        if not ranges:
+            return on_page({"items": [], "next": None})
+        start, end = ranges[0]
+        self._scans.scan(replace(query, start=start, end=end), on_page, request.deadline_ns)
+
+    def _delete_keys(
+        self, request: Request, query: ScanRequest, rest: list[tuple[bytes, bytes]],
+        page: dict[str, Any] | BusKVError,
+    ) -> None:  # fmt: skip
+        """Delete the keys of `page`. If it has none, continue with the ranges in `rest`."""
+        if isinstance(page, BusKVError):
+            return request.respond(page)
+        if rest and not page["items"] and page["next"] is None:
+            # One range per turn: there may be thousands of empty ones.
+            return self._next_turn.append(partial(self._find_keys, request, query, rest))
+        batch = delete_prefix_batch(query, {**page, "next": rest[0][0]} if rest else page)
+        batch.traces = [(0, len(batch), request.trace)] if request.trace else []
+        may_be_gained = len(batch) > 1 and bool(self.store.inherited)
+
+        def on_deleted(_: Request, reply: BatchReply | BusKVError) -> None:
+            request.respond(delete_prefix_result(query, reply, may_be_gained))
+
+        deletion = Request(batch, batch.encode(), request.epoch, request.deadline_ns, on_deleted)
+        deletion.trace, deletion.last_hand_over = request.trace, request.last_hand_over
+        self.submit(deletion)
+
+    # ---- ranges ----
+
+    def change_ranges(
+        self, change: RangesChange, on_done: Callable[[BusKVError | None], None]
+    ) -> None:
+        """Append a change of ranges, as the active primary, and call `when_changed`."""
+        self.store.change_ranges(change)
+        self.when_changed(on_done)
+
+    def when_changed(self, on_done: Callable[[BusKVError | None], None]) -> None:
+        """Call `on_done` once all changes of ranges in the log are committed, and flushed where they need a flush."""
+
+        def on_committed(failure: BusKVError | None) -> None:
+            if failure is not None:
+                return on_done(failure)
+            if self.log.progress is not None:
+                self.log.progress.request_keepalive()  # backups flush when they learn of the commit
+            self._after_turn.append(on_applied)
+
+        def on_applied() -> None:
+            ranges = self.store.ranges
+            if ranges.stale & (ranges.committed | ranges.handed.ranges):
+                return self.store.flusher.barrier(partial(on_done, None))
+            on_done(None)
+
+        deadline_ns = self.log.now_ns + self._knobs.answer_within_ms * MILLISECOND_NS
+        self.log.reply_when_confirmed("quorum", deadline_ns, on_committed, None, self.log.last[1])
 
 
-def _answer_erased(
-    request: ScanRequest, may_be_gained: bool, respond: RespondPage, reply: BatchReply | BusKVError
-) -> None:
-    respond(erased(request, reply, may_be_gained))
+def delete_prefix_batch(query: ScanRequest, page: dict[str, Any]) -> Batch:
+    """Return the batch that deletes the keys of a page, under the request's id.
+
+    It begins with a marker that names the prefix. A repeated request finds other keys, so the group recognizes it by
+    the marker and returns the first result (R6). A second marker at the end records that more keys remain.
+    """
+    assert query.erase is not None
+    client, number = query.erase
+    prefix, _ = query.keys or (b"", None)
+    marker = (b.DELETE_PREFIX, NO_KEYSPACE + query.start + prefix)
+    operations = [marker, *[(b.DELETE, item["key"]) for item in page["items"]]]
+    if page["next"] is not None:
+        operations.append(marker)
+    kinds, keys = zip(*operations, strict=True)
+    return Batch(
+        bytes(kinds), [*keys], client=client, numbers=[number] * len(keys),
+        indexes=[*range(len(keys))], consistency=query.consistency or "quorum", atomic=True,
+    )  # fmt: skip
 
 
-def _note_not_met(reply: BatchReply, reason: str) -> None:
-    for i, outcome in enumerate(reply.outcomes):
-        version = reply.version(i)
-        if outcome in b.APPLIED and version is not None:
-            message = f"committed at quorum; {reason}"
-            failure = ConsistencyNotMet(message, met="quorum", version=list(version))
-            reply.failures[i] = failure.to_body()
+def delete_prefix_result(
+    query: ScanRequest, reply: BatchReply | BusKVError, may_be_gained: bool
+) -> dict[str, Any] | BusKVError:
+    """Return the number of deleted keys, the last version, and where to continue.
+
+    `may_be_gained` means that the scan found keys that a hand-over may have brought. If the first execution found none,
+    they are reported as `skipped` and stay, because this may be a late duplicate of the request.
+    """
+    if isinstance(reply, BusKVError):
+        return reply
+    if reply.failures:
+        return from_body(next(iter(reply.failures.values())))
+    versions = [version for version in reply.versions() if version is not None]
+    has_more = len(reply.outcomes) > 1 and reply.outcomes[-1] == b.MISSING
+    return {
+        "deleted": reply.outcomes.count(b.DELETED),
+        "version": [*versions[-1]] if versions else None,
+        "next": query.start if has_more else None,
+        **({"skipped": True} if may_be_gained and len(reply.outcomes) == 1 else {}),
+    }
 
 
-def _phase(group: Group, node: str) -> float:
-    """The node's place among the members and learners of the group, from 0 to 1."""
-    nodes = [member.node for member in (*group.members, *group.learners)]
-    return nodes.index(node) / len(nodes) if node in nodes else 0.0
+class Replicas(dict[str, Replica]):
+    """The replicas of a node, by group.
+
+    A plain look-up is for reading a replica's status. Code that changes a replica or reads its data calls `use`. The
+    end of a turn processes only the replicas that were used, so an idle group costs one check per turn.
+    """
+
+    def __init__(self) -> None:
+        self._dirty: dict[str, None] = {}
+        """The groups that the end of this turn processes."""
+        self.deferred: dict[str, None] = {}
+        """The groups with work deferred from the last turn."""
+        self._deadlines_ns: dict[str, int] = {}
+        """Cache of `Replica.next_deadline_ns`."""
+
+    def put(self, replica: Replica) -> None:
+        self[replica.id] = replica
+        self._share_limits()
+        self.use(replica.id)
+
+    def remove(self, group: str) -> None:
+        for groups in (self, self._dirty, self.deferred, self._deadlines_ns):
+            groups.pop(group, None)
+        self._share_limits()
+
+    def _share_limits(self) -> None:
+        for replica in self.values():
+            replica.store.share_with(len(self))
+
+    def use(self, group: str) -> Replica:
+        """Bring a replica up to date, mark it dirty and return it."""
+        replica = self[group]
+        self.mark_dirty(group)
+        self.deferred.pop(group, None)
+        replica.run_deferred()
+        return replica
+
+    def try_use(self, group: str) -> Replica | None:
+        """Call `use` if this node has a replica of the group."""
+        return self.use(group) if group in self else None
+
+    def use_primary(self, group: str) -> Replica | None:
+        """Call `try_use`, and return the replica only if it is the active primary."""
+        replica = self.try_use(group)
+        return replica if replica is not None and replica.log.is_active else None
+
+    def use_for_ack(self, group: str) -> Replica | None:
+        """Call `use` only if work is deferred: most acknowledgements just change a number.
+
+        The caller calls `mark_dirty` if the acknowledgement has further effects.
+        """
+        return self.use(group) if group in self.deferred else self.get(group)
+
+    def mark_dirty(self, group: str) -> None:
+        self._dirty[group] = None
+        self._deadlines_ns.pop(group, None)
+
+    # ---- the turn ----
+
+    def take_dirty(self) -> list[Replica]:
+        """Return the replicas that the end of this turn has to process."""
+        for group in [*self.deferred]:
+            self.use(group)
+        dirty, self._dirty = self._dirty, {}
+        for group in dirty:
+            self._deadlines_ns.pop(group, None)
+        return [self[group] for group in dirty]
+
+    def end_turn(self) -> None:
+        self.deferred = {group: None for group, replica in self.items() if replica.has_deferred}
+
+    def run_deferred(self) -> None:
+        for group in [*self.deferred]:
+            self.use(group).store.loader.start_lookup()  # the next turn may be far away
+
+    @property
+    def is_busy(self) -> bool:
+        return any(replica.is_waiting for replica in self.values())
+
+    def next_deadline_ns(self) -> int:
+        for group, replica in self.items():
+            if group not in self._deadlines_ns:
+                self._deadlines_ns[group] = replica.next_deadline_ns()
+        return min(self._deadlines_ns.values(), default=NEVER_NS)
+
+    def on_deadline(self, now_ns: int) -> None:
+        self.next_deadline_ns()
+        for group in [group for group in self if self._deadlines_ns[group] <= now_ns]:
+            self.use(group).on_deadline(now_ns)

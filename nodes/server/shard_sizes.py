@@ -1,5 +1,7 @@
-"""Keys, bytes and operations of each shard of a group, for heartbeats. They are estimates, so that a write does no work
-for its shard: the primary counts on disk now and then, and divides the operations by a sample of the keys."""
+"""Estimates the keys, bytes and operations of each shard of a group, for heartbeats.
+
+Writes do no work per shard. The primary counts on disk periodically and apportions operations by a sample of keys.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,7 @@ from bisect import bisect_right
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import RangeSizes
+from bus_kv.core.disk import RangeSizes
 from bus_kv.core.timers import NEVER_NS
 
 if TYPE_CHECKING:
@@ -16,8 +18,8 @@ if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import Shard, ShardMap
     from nodes.kv.store import Store
 
-PAUSE = 50
-"""A count reads all keys. The pause after it is so many times as long as it took."""
+PAUSE_FACTOR = 50
+"""A count reads all keys, so the pause after it is this many times its duration."""
 
 
 class ShardSizes:
@@ -25,16 +27,16 @@ class ShardSizes:
         self._store, self._clock = store, clock
         self._shards: list[Shard] = []
         self._bounds: list[tuple[bytes, bytes, str]] = []
-        """Tokens and id of each, ascending."""
+        """(start token, end token, id) of each shard, ascending."""
         self._sizes: dict[str, tuple[int, int]] | None = None
-        """Of those that have keys. None: not counted with these bounds."""
+        """(keys, bytes) of each non-empty shard, or None until the current bounds are counted."""
         self._counted_seq = self._next_ns = 0
         self._operations: dict[str, float] = {}
         self._divided = 0
-        """So many of the store's operations are in these numbers."""
+        """The number of the store's operations that are included in `_operations`."""
 
     def report(self, map: ShardMap) -> dict[str, tuple[int, int, int]] | None:
-        """See `ReplicaReport.shards`."""
+        """Return (keys, bytes, operations) by shard, or None if a count is pending."""
         self._follow(map)
         self._divide_operations()
         table, sizes = self._store.table, self._sizes
@@ -47,15 +49,15 @@ class ShardSizes:
             for id in [*sizes, *self._operations]
         }
 
-    def count_if_due(self, map: ShardMap, tell: Callable[[], None]) -> None:
-        """`tell` is called when shards with new bounds have their numbers."""
+    def count_if_due(self, map: ShardMap, on_counted: Callable[[], None]) -> None:
+        """Start a count if one is due. Call `on_counted` after the first count with new bounds."""
         self._follow(map)
         flusher = self._store.flusher
         if not self._needs_count or self._next_ns == NEVER_NS or self._store.group in map.moving:
             return
         if self._sizes is None:
             self._next_ns = NEVER_NS
-            flusher.barrier(partial(self._count, tell))
+            flusher.barrier(partial(self._count, on_counted))
         elif self._counted_seq != flusher.mark.last and self._next_ns <= self._clock():
             self._next_ns = NEVER_NS
             self._count(lambda: None)
@@ -76,21 +78,21 @@ class ShardSizes:
 
     def _divide_operations(self) -> None:
         count, self._divided = self._store.operations - self._divided, self._store.operations
-        sample = self._store.asked.take_new() if self._bounds else []
+        sample = self._store.key_sample.take_new() if self._bounds else []
         total = sum([weight for _, weight in sample])
         for token, weight in sample:
             *_, id = self._bounds[bisect_right(self._bounds, token, key=lambda b: b[0]) - 1]
             self._operations[id] = self._operations.get(id, 0) + count * weight / total
 
-    def _count(self, then: Callable[[], None]) -> None:
+    def _count(self, on_counted: Callable[[], None]) -> None:
         bounds, seq, since_ns = self._bounds, self._store.flusher.mark.last, self._clock()
 
         def on_rows(rows: list[Any], failure: str | None) -> None:
-            self._next_ns = self._clock() + PAUSE * (self._clock() - since_ns)
+            self._next_ns = self._clock() + PAUSE_FACTOR * (self._clock() - since_ns)
             if failure is None and bounds is self._bounds:
                 named = zip(bounds, rows, strict=True)
                 self._sizes = {id: (keys, size) for (*_, id), (keys, size) in named if keys}
                 self._counted_seq = seq
-                then()
+                on_counted()
 
         self._store.ask(RangeSizes(0, self._store.group, [b[:2] for b in bounds]), on_rows)

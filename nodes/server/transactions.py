@@ -1,15 +1,21 @@
-"""Carries out transactions whose keys lie in several groups (DESIGN.md, "Transactions").
+"""Two-phase commit for transactions over several groups (DESIGN.md, "Transactions").
 
-The node that a client has asked holds the keys elsewhere, has the home group decide, answers, and settles. Every step
-is an atomic batch for one group, which the gateway sends until it has an outcome. If that node dies, the primaries that
-have holds or decisions left finish it.
+The node that receives the request drives the transaction. This file follows its steps:
+
+1. Hold: each participant group evaluates its operations and locks their keys.
+2. Decide: the home group commits the transaction together with its own operations, or records an abort.
+3. Reply to the client.
+4. Settle: the participants apply or drop their holds. Then the home group forgets the decision.
+
+Each step is an atomic batch for one group, which the gateway sends and retries. kv/locks.py is the groups' side. If the
+driving node dies, the primaries finish the transaction; see "recovery" below.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
-from itertools import chain, groupby
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.errors import (
@@ -27,548 +33,527 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, joined, split_batch
+from bus_kv.protocol.batch import Batch, joined, operation_bytes, split_batch
 from bus_kv.protocol.ranges import NO_KEYSPACE, position_of
 from bus_kv.protocol.shard_map import NodeState, ShardState
-from bus_kv.protocol.sizes import operation_bytes
 from bus_kv.protocol.transactions import (
     ABORTED,
-    DECIDED,
+    COMMITTED,
+    FORGET,
     HOLD,
     NONE_LEFT,
     SETTLE,
-    SETTLED,
-    Order,
+    Step,
     fingerprint,
     home_of,
     written,
 )  # fmt: skip
 from bus_kv.routing.atomic import FIRST_INDEX, committed, execute, failure_of
 from bus_kv.routing.router import shard_of
-from nodes.kv.repeats import not_kept
 from nodes.kv.request import Request
-from nodes.server.context import TimedPart
+from nodes.kv.write import not_kept
+from nodes.server.context import TimedComponent
 from nodes.server.read_only import ReadOnlyTransactions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from bus_kv.protocol.batch import BatchReply
     from bus_kv.protocol.requests import DataRequest
     from bus_kv.protocol.shard_map import ShardMap
-    from bus_kv.protocol.transactions import Place
+    from bus_kv.protocol.transactions import QualifiedKey
     from nodes.server.context import Context
     from nodes.server.gateway import Gateway
     from nodes.server.replica import Replica
 
     Result: TypeAlias = dict[str, Any] | BusKVError
-    Answer: TypeAlias = Callable[[Result], None]
+    Respond: TypeAlias = Callable[[Result], None]
     GroupId: TypeAlias = tuple[str, int]
-    """Id and first epoch."""
+    """A group's id and first epoch. The epoch distinguishes it from a later group with the same id."""
 
-HELD_NS = 250 * MILLISECOND_NS
-"""A hold that is older may be of a node that has died: its home is asked."""
+HOLD_TIMEOUT_NS = 250 * MILLISECOND_NS
+"""A participant queries the decision for a hold that is older than this."""
+DECISION_TIMEOUT_NS = SECOND_NS
+"""The home group's primary settles a decision that is older than this."""
+LIVE_NODE_FACTOR = 8
+"""Multiplies both timeouts while the driving node is up. It may only be slow, and a query aborts its transaction."""
 ORPHAN_MS = 5000
-"""If the home group is deleted, a hold waits for so long: nodes that had the group may know that it was committed."""
-SETTLING_NS = SECOND_NS
-"""A decision that is older is settled by its home."""
-CARRIED_OUT = 8
-"""Both are so many times as long, and longer for a large transaction, while the node that carries it out is up. It may
-only be slow, and a transaction that is ended for that begins again."""
-ORDER_BYTES, GROUP_BYTES = 1536, 80
-"""What an order takes in an entry beside keys, at most, and for each of its groups."""
+"""How long a hold waits if its home group is deleted. A former member may still know of a commit."""
+RETRY_NS = 50 * MILLISECOND_NS
+FORGET_NS, FORGET_COUNT_MAX = 20 * MILLISECOND_NS, 256
+"""FORGET steps are collected for this long and sent in batches of up to this size."""
+STEP_BYTES, GROUP_BYTES = 1536, 80
+"""Upper bounds of an encoded step without its keys, and of each group that it names."""
 SHARDS_MAX = 8
-"""An order names so many shards, for the views of SQL."""
+"""Most shards that a step names for the SQL views."""
 NO_KEY = b"-"
-"""The key of an operation that is about no key."""
-FORGET, AGAIN = "forget/", "again/"
-"""Timers beside those of groups, whose ids have no such sign."""
-AGAIN_NS = 50 * MILLISECOND_NS
-"""A group that could not settle is told again after this. So long an attempt that has met a move pauses."""
-FORGET_NS = 20 * MILLISECOND_NS
-FORGOTTEN_MAX = 256
-"""Settled decisions are forgotten together, so many at once."""
+"""Placeholder key of an operation that addresses a whole group."""
+FORGET_TIMER, RETRY_TIMER = "forget/", "retry/"
+"""Timer names. The other timers are named after groups, whose ids contain no slash."""
 
 
 @dataclass(slots=True)
-class _Run:
-    """One attempt to carry out a transaction."""
-
-    id: str
-    txn: tuple[str, int]
-    home: Place
-    batch: Batch
-    fingerprint: bytes
-    answer: Answer
+class _Transaction:
+    request: DataRequest
+    id: tuple[str, int]
+    respond: Respond
     since_ns: int
-    """Of the first attempt."""
-    again: Callable[[], None]
-    """Begins the next one."""
-    own: Sequence[int] = ()
-    """Operations of the home group."""
-    held: list[list[list[int]]] = field(default_factory=list)
-    """Operations of each other group, in pieces that its log takes. Those of the home group are held, too, if the entry
-    with the decision has no room for them."""
-    results: list[Any] = field(default_factory=list)
-    missing: int = 0
-    """Groups that have not voted."""
-    refusal: BusKVError | None = None
-    refused: bytes = b""
-    """The token that it is about."""
-    groups: list[GroupId] = field(default_factory=list)
-    """The home, then that of each of `held`."""
-    shards: list[str] = field(default_factory=list)
 
-    def order(self, what: str, **fields: Any) -> Order:
-        fields["trace"] = self.batch.traces[0][2] if self.batch.traces else None
-        fields["pieces"] = max(map(len, self.held), default=1)
-        return Order(what, self.txn, self.id, self.home, self.groups, shards=self.shards, **fields)
+    def reply(self, result: Result) -> None:
+        """Reply in the format of the verb. An atomic `batch` has one result per operation even if it is refused."""
+        if self.request.verb == "txn":
+            if isinstance(result, PreconditionFailed):
+                result = Conflict(result.message)
+            elif not isinstance(result, BusKVError):
+                result = committed(result["results"], self.request.reads)
+        elif isinstance(result, DataError) and result.is_final:
+            failure = type(result)(f"nothing was done: {result.message}")
+            result = {"results": [failure.to_body()] * len(self.request.batch)}
+        self.respond(result)
 
 
 @dataclass(slots=True)
-class _Settling:
-    order: Order
-    missing: int = 1
-    """Groups that have not done it yet, and one until all have been told."""
-    has_failed: bool = False
-    """A group cannot do it now: it or the home will see to it."""
+class _Attempt:
+    """One attempt to commit a transaction. Operations are identified by their index in the request."""
+
+    txn: _Transaction
+    step: Step
+    """The HOLD step. The other steps are derived from it."""
+    at_home: list[int]
+    """The operations that the home group executes with the decision."""
+    held: list[list[list[int]]]
+    """The operations of each participant, in pieces that fit into a log entry."""
+    results: list[Any]
+    votes: int = 0
+    refusal: BusKVError | None = None
+    refused_token: bytes = b""
 
 
-class Transactions(TimedPart):
+class Transactions(TimedComponent):
     def __init__(self, node: Context, gateway: Gateway) -> None:
         super().__init__(node)
         self._gateway, self._read_only = gateway, ReadOnlyTransactions(node, gateway)
-        self._runs: dict[str, _Run] = {}
+        self._attempts: set[str] = set()
+        """The attempts that this node drives, until it replies."""
+        self._settling: dict[str, list[bool]] = {}
+        """For each attempt in step 4, the success of each participant that has finished."""
+        self._to_restart: list[_Transaction] = []
+        self._to_resend: list[tuple[Step, GroupId]] = []
+        self._to_forget: list[Step] = []
         self._seen_ns: dict[str, dict[str, int]] = {}
-        """Group -> run -> when a hold or decision of it was seen there first."""
-        self._settling: set[str] = set()
-        """Runs of which groups are being told."""
-        self._later: list[tuple[_Settling, Callable[[], None]]] = []
-        """What groups are to be told again."""
-        self._paused: list[_Run] = []
-        """Attempts that a move has ended."""
-        self._settled: list[Order] = []
-        """Decisions that their homes may forget soon."""
+        """When recovery first saw a hold or decision, by group and attempt."""
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._runs or self._paused)
+        return bool(self._attempts or self._to_restart)
 
-    # ---- for a client ----
-
-    def start(self, request: DataRequest, txn: tuple[str, int], answer: Answer) -> None:
-        answer = partial(_answer_client, request, answer)
-        begin = partial(self._begin, request, txn, answer, self._node.now_ns)
+    def start(self, request: DataRequest, id: tuple[str, int], respond: Respond) -> None:
+        txn = _Transaction(request, id, respond, self._node.now_ns)
         if {*request.batch.kinds} <= {b.GET, b.CHECK}:
-            self._read_only.start(request, answer, begin)
+            self._read_only.start(request, txn.reply, partial(self._begin, txn))
         else:
-            begin()
+            self._begin(txn)
 
-    def _begin(
-        self, request: DataRequest, txn: tuple[str, int], answer: Answer, since_ns: int
-    ) -> None:
+    def _begin(self, txn: _Transaction) -> None:
         try:
-            run = self._plan(request, txn, answer, since_ns)
+            attempt = self._plan(txn)
         except BusKVError as refusal:
-            return answer(refusal)
-        self._runs[run.id] = run
-        run.missing = len(run.held)
-        for group, pieces in zip(run.groups[1:], run.held, strict=True):
-            self._hold(run, group, pieces)
-        return None if run.held else self._decide(run)
+            txn.reply(refusal)
+            return
+        self._attempts.add(attempt.step.attempt)
+        for group, pieces in zip(attempt.step.groups[1:], attempt.held, strict=True):
+            self._hold(attempt, group, pieces)
+        if not attempt.held:
+            self._commit(attempt)
 
-    def _plan(
-        self, request: DataRequest, txn: tuple[str, int], answer: Answer, since_ns: int
-    ) -> _Run:
-        """What each group has to do. Raises KeyspaceUnknown, NoShard, ValueTooLarge."""
-        batch, map = request.batch, self._node.map
+    def _plan(self, txn: _Transaction) -> _Attempt:
+        """Divide the operations among the groups. Raises KeyspaceUnknown, NoShard or ValueTooLarge."""
+        request, batch, map = txn.request, txn.request.batch, self._node.map
         batch.keyspaces = request.keyspaces or [request.keyspace] * len(batch)
         home = home_of(written(batch, batch.keyspaces), map.keyspaces)
-        first = shard_of(home[1], home[0], map)
-        shards = [shard_of(*place, map) for place in zip(batch.keys, batch.keyspaces, strict=True)]
-        parts: dict[str, list[int]] = {}
+        home_shard = shard_of(home[1], home[0], map)
+        shards = [shard_of(*key, map) for key in zip(batch.keys, batch.keyspaces, strict=True)]
+        by_group: dict[str, list[int]] = {}
         for i, shard in enumerate(shards):
-            parts.setdefault(shard.group, []).append(i)
+            by_group.setdefault(shard.group, []).append(i)
+        assert home_shard.group in by_group, "T1: the home group owns a key of the transaction"
         client, number = self._node.request_ids.next()
-        id = f"{self._node.config.id}/{client}:{number}"
-        again = partial(self._begin, request, txn, answer, since_ns)
-        run = _Run(id, txn, home, batch, fingerprint(request), answer, since_ns, again)
-        pieces = {group: self._cut(batch, positions) for group, positions in parts.items()}
-        if len(pieces[first.group]) == 1:
-            run.own = sorted(pieces.pop(first.group)[0])
-        run.held, run.results = [*pieces.values()], [None] * len(batch)
-        run.groups = [(group, map.groups[group].created) for group in (first.group, *pieces)]
-        run.shards = [*dict.fromkeys([shard.id for shard in (first, *shards)])][:SHARDS_MAX]
-        return run
+        held = {group: self._split(batch, indexes) for group, indexes in by_group.items()}
+        # If its operations do not fit beside the decision, the home group is a participant too.
+        at_home = sorted(held.pop(home_shard.group)[0]) if len(held[home_shard.group]) == 1 else []
+        step = Step(
+            HOLD,
+            txn.id,
+            attempt=f"{self._node.config.id}/{client}:{number}",
+            home=home,
+            groups=[(group, map.groups[group].created) for group in (home_shard.group, *held)],
+            shards=[*dict.fromkeys([shard.id for shard in (home_shard, *shards)])][:SHARDS_MAX],
+            trace=batch.traces[0][2] if batch.traces else None,
+            pieces=max([len(pieces) for pieces in held.values()], default=1),
+        )
+        return _Attempt(txn, step, at_home, [*held.values()], [None] * len(batch))
 
-    def _room(self, batch: Batch) -> tuple[int, int]:
-        """(bytes, number) of a transaction's operations that fit into a log entry beside an order."""
-        sizes, longest = self._node.sizes, max(map(len, batch.keys))
-        count = min(self._node.knobs.hold_operations_max, sizes.operations - 2)
-        return sizes.batch - ORDER_BYTES - GROUP_BYTES * len(
-            self._node.map.groups
-        ) - 3 * longest, count
-
-    def _cut(self, batch: Batch, positions: Sequence[int]) -> list[list[int]]:
-        """Operations of a group in pieces that its log takes; those on one key stay together. Raises ValueTooLarge."""
-        room, count_max = self._room(batch)
-        if len(positions) <= count_max and sum(_sizes(batch, positions)) <= room:
-            return [[*positions]]
+    def _split(self, batch: Batch, indexes: list[int]) -> list[list[int]]:
+        """Split a group's operations into pieces that fit into a log entry. Operations on one key stay together."""
+        node, longest = self._node, max(map(len, batch.keys))
+        room = node.sizes.batch - STEP_BYTES - GROUP_BYTES * len(node.map.groups) - 3 * longest
+        count_max = min(node.knobs.hold_operations_max, node.sizes.operations - FIRST_INDEX)
+        if len(indexes) <= count_max and _size(batch, indexes) <= room:
+            return [indexes]
         pieces: list[list[int]] = [[]]
         used = 0
-        places = [*zip(batch.keyspaces, batch.keys, strict=True)]
-        in_order = sorted(positions, key=places.__getitem__)
-        for own in [[*same] for _, same in groupby(in_order, places.__getitem__)]:
-            size = sum(_sizes(batch, own))
+        key_of = [*zip(batch.keyspaces, batch.keys, strict=True)].__getitem__
+        for _, [*same_key] in groupby(sorted(indexes, key=key_of), key_of):
+            size = _size(batch, same_key)
             if size > room:
                 raise ValueTooLarge("a value is too large for a transaction over several groups")
-            if pieces[-1] and (used + size > room or len(pieces[-1]) + len(own) > count_max):
+            if pieces[-1] and (used + size > room or len(pieces[-1]) + len(same_key) > count_max):
                 pieces.append([])
                 used = 0
-            pieces[-1] += own
+            pieces[-1] += same_key
             used += size
         return pieces
 
-    def _hold(self, run: _Run, group: GroupId, pieces: Sequence[list[int]]) -> None:
-        """One piece after the other: a log takes only so much at once."""
-        held = run.batch.select(pieces[0])
-        lock = _one(b.LOCK, (held.keyspaces[0], held.keys[0]), run.order(HOLD).encode())
-        self._send(group, joined(lock, held), partial(self._on_vote, run, group, pieces))
+    # ---- step 1: hold ----
+
+    def _hold(self, attempt: _Attempt, group: GroupId, pieces: list[list[int]]) -> None:
+        """Send a participant the first of its remaining pieces. Sending all at once could overload its log."""
+        held = attempt.txn.request.batch.select(pieces[0])
+        head = _single(b.TXN_STEP, (held.keyspaces[0], held.keys[0]), attempt.step.encode())
+        self._send(group, joined(head, held), partial(self._on_vote, attempt, group, pieces))
 
     def _on_vote(
-        self, run: _Run, group: GroupId, pieces: Sequence[list[int]], results: list[Any]
+        self, attempt: _Attempt, group: GroupId, pieces: list[list[int]], results: list[Any]
     ) -> None:
+        assert attempt.votes < len(attempt.held), "T2: each participant votes once"
         refusal = failure_of(results, 1)
         if refusal is None:
             for i, result in zip(pieces[0], results[1:], strict=True):
-                run.results[i] = result
-        elif run.refusal is None:
-            self._note_refusal(run, refusal, results, pieces[0])
-        if pieces[1:] and run.refusal is None:
-            return self._hold(run, group, pieces[1:])
-        run.missing -= 1
-        if not run.missing:
-            self._decide(run) if run.refusal is None else self._abort(run)
-        return None
+                attempt.results[i] = result
+        elif attempt.refusal is None:
+            self._record_refusal(attempt, refusal, results[0].get("cause"), pieces[0])
+        if pieces[1:] and attempt.refusal is None:
+            return self._hold(attempt, group, pieces[1:])
+        attempt.votes += 1
+        if attempt.votes < len(attempt.held):
+            return None
+        return self._commit(attempt) if attempt.refusal is None else self._abort(attempt)
 
-    def _note_refusal(
-        self, run: _Run, refusal: BusKVError, results: list[Any], positions: Sequence[int]
+    def _record_refusal(
+        self, attempt: _Attempt, refusal: BusKVError, cause: Any, indexes: list[int]
     ) -> None:
-        """Keep why a group has refused the operations at these positions."""
-        run.refusal, cause = refusal, results[0].get("cause")
-        if type(cause) is int and 0 <= cause < len(positions):
-            keyspace = self._node.map.keyspaces.get(run.batch.keyspaces[positions[cause]])
-            run.refused = keyspace.token_of(run.batch.keys[positions[cause]]) if keyspace else b""
+        attempt.refusal, batch = refusal, attempt.txn.request.batch
+        if type(cause) is int and 0 <= cause < len(indexes):
+            i = indexes[cause]
+            keyspace = self._node.map.keyspaces.get(batch.keyspaces[i])
+            attempt.refused_token = keyspace.token_of(batch.keys[i]) if keyspace else b""
 
-    def _decide(self, run: _Run) -> None:
-        """Have the home group do its part, if that can be, and remember what is to be settled."""
-        home, order = run.home, run.order(DECIDED, took_ms=self._took_ms(run))
-        head = joined(_one(b.DECIDE, home, run.fingerprint), _one(b.LOCK, home, order.encode()))
-        batch = joined(head, run.batch.select(run.own)) if run.own else head
-        indexes = [0, 1, *(FIRST_INDEX + i for i in run.own)]
-        self._send(run.groups[0], batch, partial(self._on_decided, run), run.txn, indexes)
+    # ---- step 2: decide ----
 
-    def _on_decided(self, run: _Run, results: list[Any]) -> None:
-        failure = failure_of(results, 2)
+    def _commit(self, attempt: _Attempt) -> None:
+        """Ask the home group to commit. It refuses if one of its own operations fails, or after an earlier abort."""
+        assert (attempt.votes, attempt.refusal) == (len(attempt.held), None), "T3: all voted yes"
+        step, request = self._decision(attempt, COMMITTED), attempt.txn.request
+        decide = _single(b.DECIDE, step.home, fingerprint(request))
+        batch = joined(decide, _single(b.TXN_STEP, step.home, step.encode()))
+        if attempt.at_home:
+            batch = joined(batch, request.batch.select(attempt.at_home))
+        batch.indexes = [0, 1, *(FIRST_INDEX + i for i in attempt.at_home)]
+        self._send(step.groups[0], batch, partial(self._on_commit_reply, attempt), step.txn)
+
+    def _decision(self, attempt: _Attempt, kind: str) -> Step:
+        took_ms = (self._node.now_ns - attempt.txn.since_ns) // MILLISECOND_NS
+        return attempt.step._replace(kind=kind, took_ms=took_ms, refused=attempt.refused_token)
+
+    def _on_commit_reply(self, attempt: _Attempt, results: list[Any]) -> None:
+        failure = failure_of(results, FIRST_INDEX)
         if failure is None:
-            for i, result in zip(run.own, results[2:], strict=True):
-                run.results[i] = result
-            is_first = "code" not in results[1]
-            for i in () if is_first else chain(*[chain(*pieces) for pieces in run.held]):
-                run.results[i] = not_kept().to_body()  # another attempt was, and was told
-            self._end(run, {"results": run.results})
-            self._settle(run, commit=is_first)
+            has_won = "code" not in results[1]
+            if not has_won:  # another attempt committed first, so these votes are void
+                attempt.results = [not_kept().to_body() for _ in attempt.results]
+            for i, result in zip(attempt.at_home, results[FIRST_INDEX:], strict=True):
+                attempt.results[i] = result
+            self._reply(attempt, {"results": attempt.results})
+            self._settle(attempt, commit=has_won)
         elif isinstance(failure, PreconditionFailed):
-            self._end(run, failure)
-            self._settle(run, commit=False)
-        elif failure.definite:  # it was not judged
-            self._note_refusal(run, failure, results, run.own)
-            self._abort(run)
+            self._reply(attempt, failure)
+            self._settle(attempt, commit=False)
+        elif failure.definite:  # the home group did not evaluate the batch
+            self._record_refusal(attempt, failure, results[0].get("cause"), attempt.at_home)
+            self._abort(attempt)
         else:
-            self._end(run, failure)  # whoever has a hold of it will ask what has become of it
+            self._reply(attempt, failure)  # the outcome is unknown, so recovery settles the holds
 
-    def _abort(self, run: _Run) -> None:
-        """Have the home group decide that it does not happen. It may have been committed before."""
-        if isinstance(run.refusal, Overloaded):
-            # Load is no judgement. Only this attempt ends, so the client can send the same request again.
-            self._end(run, run.refusal)
-            return self._settle(run, commit=False)
-        if isinstance(run.refusal, WrongShard | NoShard):
-            return self._begin_again(run)
-        order = run.order(ABORTED, refused=run.refused, took_ms=self._took_ms(run))
-        return self._ask(order, partial(self._on_aborted, run))
-
-    def _begin_again(self, run: _Run) -> None:
-        """A key is not where this attempt has planned it, and the attempt is not decided. Its holds go at once, because
-        a move may wait for them."""
-        node = self._node
-        node.fetch_map()
-        if node.now_ns + AGAIN_NS < run.since_ns + node.answer_within_ns:
-            self._paused.append(self._runs.pop(run.id))
-            self._timers.start_once(AGAIN, node.now_ns + AGAIN_NS)
+    def _abort(self, attempt: _Attempt) -> None:
+        """End an attempt that a group has refused."""
+        if isinstance(attempt.refusal, Overloaded):
+            # The transaction stays undecided, so the client can send the same request again.
+            self._reply(attempt, attempt.refusal)
+            self._settle(attempt, commit=False)
+        elif isinstance(attempt.refusal, WrongShard | NoShard):
+            self._restart(attempt)
         else:
-            self._end(run, WrongShard("a shard of the transaction is changing; send it again"))
-        self._settle(run, commit=False)
+            step = self._decision(attempt, ABORTED)
+            self._abort_unless_decided(step, partial(self._on_abort_reply, attempt))
 
-    def _took_ms(self, run: _Run) -> int:
-        return (self._node.now_ns - run.since_ns) // MILLISECOND_NS
+    def _abort_unless_decided(
+        self, step: Step, on_decision: Callable[[str | None, BusKVError | None], None]
+    ) -> None:
+        """Query the decision. If there is none, the home group records an abort (T5).
 
-    def _on_aborted(self, run: _Run, winner: str | None, failure: BusKVError | None) -> None:
-        refusal = run.refusal
-        if isinstance(failure, WrongShard | NoShard):
-            return self._begin_again(run)
-        if failure is not None:
-            self._end(run, failure)
-        elif isinstance(refusal, RequestError):
-            self._end(run, refusal)
-        elif winner is not None:
-            self._end(run, {"results": [not_kept().to_body()] * len(run.batch)})
-        elif isinstance(refusal, PreconditionFailed):
-            self._end(run, refusal)
-        elif isinstance(refusal, Conflict) or refusal is None:
-            self._end(run, Conflict(refusal.message if refusal else "it was given up"))
-        else:
-            self._end(run, Conflict(f"a group could not take part: {refusal.message}"))
-        if failure is None:  # else it may be committed: every group with a hold of it will ask
-            self._settle(run, commit=winner == run.id)
-        return None
-
-    def _end(self, run: _Run, result: Result) -> None:
-        self._runs.pop(run.id, None)
-        run.answer(result)
-
-    # ---- what is decided ----
-
-    def _ask(self, order: Order, then: Callable[[str | None, BusKVError | None], None]) -> None:
-        """Ask what was decided, or have it decided that nothing happens. `then` gets the run that was committed, empty
-        if all of it is settled; None if it was not committed."""
+        `on_decision` gets the winner and the failure of the query, if any. The winner is the id of the committed
+        attempt, "" if that attempt is already settled, or None if the transaction is aborted.
+        """
 
         def on_results(results: list[Any]) -> None:
-            first, failure = results[0], failure_of(results, 1)
+            failure = failure_of(results, 1)
             if failure is None:
-                return then(bytes(first.get("value") or b"").decode(), None)
-            return then(None, None if isinstance(failure, PreconditionFailed) else failure)
+                return on_decision(bytes(results[0].get("value") or b"").decode(), None)
+            return on_decision(None, None if isinstance(failure, PreconditionFailed) else failure)
 
-        group, home = self._judge_of(order)
+        assert step.kind == ABORTED, "T5: a query never commits"
+        group, home = self._current_home(step)
         if home is None:
-            order = order._replace(handed=self._node.map.handed(group[0]))
-        batch = joined(_one(b.DECIDE, home), _one(b.ABORT, home, order.encode()))
-        batch.traces = order.traces(2)
-        self._send(group, batch, on_results, order.txn)
+            step = step._replace(handed=self._node.map.handed(group[0]))
+        batch = joined(_single(b.DECIDE, home), _single(b.ABORT, home, step.encode()))
+        batch.traces = step.traces(2)
+        self._send(group, batch, on_results, step.txn)
 
-    def _judge_of(self, order: Order) -> tuple[GroupId, Place | None]:
-        """The group that knows the request_id of a transaction, and the home key unless that is deleted (T5).
+    def _on_abort_reply(
+        self, attempt: _Attempt, winner: str | None, failure: BusKVError | None
+    ) -> None:
+        if isinstance(failure, WrongShard | NoShard):
+            return self._restart(attempt)
+        if failure is not None:
+            return self._reply(attempt, failure)  # recovery settles the holds
+        refusal = attempt.refusal
+        assert refusal is not None
+        if winner is not None and not isinstance(refusal, RequestError):
+            self._reply(attempt, {"results": [not_kept().to_body()] * len(attempt.results)})
+        elif isinstance(refusal, RequestError | PreconditionFailed):
+            self._reply(attempt, refusal)
+        elif isinstance(refusal, Conflict):
+            self._reply(attempt, Conflict(refusal.message))  # no longer retriable
+        else:
+            self._reply(attempt, Conflict(f"a group could not take part: {refusal.message}"))
+        return self._settle(attempt, commit=winner == attempt.step.attempt)
 
-        The id goes where the home key goes, and stays where it is deleted. The key does not move while a decision is
-        unsettled. But once `was` has ended, a deleted key may be created anywhere.
+    def _restart(self, attempt: _Attempt) -> None:
+        """Plan again because a key has moved (T7). The holds are dropped now, since a hand-over may wait for them."""
+        node = self._node
+        node.fetch_map()
+        if node.now_ns + RETRY_NS < attempt.txn.since_ns + node.answer_within_ns:
+            self._attempts.remove(attempt.step.attempt)
+            self._to_restart.append(attempt.txn)
+            self._timers.start_once(RETRY_TIMER, node.now_ns + RETRY_NS)
+        else:
+            self._reply(
+                attempt, WrongShard("a shard of the transaction is changing; send it again")
+            )
+        self._settle(attempt, commit=False)
+
+    # ---- step 3: reply ----
+
+    def _reply(self, attempt: _Attempt, result: Result) -> None:
+        self._attempts.discard(attempt.step.attempt)
+        attempt.txn.reply(result)
+
+    # ---- step 4: settle ----
+
+    def _settle(self, attempt: _Attempt, *, commit: bool) -> None:
+        self._settle_all(attempt.step._replace(kind=SETTLE, commit=commit))
+
+    def _settle_all(self, step: Step) -> None:
+        """Make every participant apply or drop its holds. Recovery starts here too."""
+        if step.attempt in self._settling:
+            return
+        self._settling[step.attempt] = []
+        for group in step.groups[1:]:
+            self._send_settle(step, group)
+        if not step.groups[1:]:
+            self._finish(step)
+
+    def _send_settle(self, step: Step, group: GroupId) -> None:
+        batch = _single(b.TXN_STEP, None, step.encode())
+        batch.traces = step.traces(1)
+        self._send(group, batch, partial(self._on_settle_reply, step, group))
+
+    def _on_settle_reply(self, step: Step, group: GroupId, results: list[Any]) -> None:
+        failure = failure_of(results, 1)
+        if failure is not None and failure.retriable:
+            self._to_resend.append((step, group))
+            self._timers.start_once(RETRY_TIMER, self._node.now_ns + RETRY_NS)
+        elif failure is None and results[0].get("value") != NONE_LEFT:
+            # The group has another hold, or this was a repeat, whose reply has no count.
+            self._send_settle(step, group)
+        else:
+            finished = self._settling[step.attempt]
+            finished.append(failure is None or isinstance(failure, NoShard))
+            if len(finished) == len(step.groups[1:]):
+                self._finish(step)
+
+    def _finish(self, step: Step) -> None:
+        """Let the home group forget a commit if every participant has settled. Otherwise recovery tries again."""
+        finished = self._settling.pop(step.attempt)
+        assert len(finished) == len(step.groups[1:]), "T4: a decision outlives its holds"
+        if step.commit and all(finished):
+            self._to_forget.append(Step(FORGET, step.txn, step.attempt, step.home, step.groups[:1]))
+            self._timers.start_once(FORGET_TIMER, self._node.now_ns + FORGET_NS)
+
+    def _forget(self) -> None:
+        count = min(FORGET_COUNT_MAX, self._node.sizes.operations)
+        steps, self._to_forget = self._to_forget[:count], self._to_forget[count:]
+        if self._to_forget:
+            self._timers.start_once(FORGET_TIMER, self._node.now_ns)
+        for home in dict.fromkeys([step.groups[0] for step in steps]):
+            values: list[bytes | None] = [s.encode() for s in steps if s.groups[0] == home]
+            batch = Batch(bytes([b.TXN_STEP]) * len(values), [NO_KEY] * len(values), values)
+            for piece in split_batch(batch, self._node.sizes.batch):
+                self._send(home, piece, lambda _results: None)  # recovery handles a failure
+
+    def on_deadline(self, now_ns: int) -> None:
+        for timer in self._timers.pop_due(now_ns):
+            if timer == FORGET_TIMER:
+                self._forget()
+            elif timer == RETRY_TIMER:
+                txns, self._to_restart = self._to_restart, []
+                for txn in txns:
+                    self._begin(txn)
+                settles, self._to_resend = self._to_resend, []
+                for step, group in settles:
+                    self._send_settle(step, group)
+            else:
+                self._recover(timer, now_ns)
+
+    # ---- recovery: primaries finish abandoned transactions ----
+
+    def watch(self, replica: Replica) -> None:
+        """Schedule a recovery check if the replica is a primary with holds or decisions."""
+        if replica.store.locks and replica.log.is_active:
+            self._timers.start_once(replica.id, self._node.now_ns + HOLD_TIMEOUT_NS)
+
+    def _recover(self, group: str, now_ns: int) -> None:
+        replica = self._node.replicas.use_primary(group)
+        before_ns = self._seen_ns.pop(group, {})
+        if replica is None or not replica.store.locks:
+            return
+        self._timers.start(group, now_ns + HOLD_TIMEOUT_NS)
+        table = replica.store.locks.committed
+        holds, decisions = [hold for hold, _ in table.holds.values()], [*table.decisions.values()]
+        ids = [hold.step.attempt for hold in holds] + [step.attempt for step in decisions]
+        seen_ns = self._seen_ns[group] = {id: before_ns.get(id, now_ns) for id in ids}
+        for hold in holds:
+            if self._claim_if_idle(seen_ns, hold.step, HOLD_TIMEOUT_NS):
+                took_ms = max(replica.log.clock_ms - hold.time_ms, 0)
+                step = hold.step._replace(kind=ABORTED, took_ms=took_ms)
+                self._abort_unless_decided(step, partial(self._on_recovered_decision, group, step))
+        for step in decisions:
+            if self._claim_if_idle(seen_ns, step, DECISION_TIMEOUT_NS):
+                self._settle_all(step._replace(kind=SETTLE, commit=True))
+
+    def _claim_if_idle(self, seen_ns: dict[str, int], step: Step, timeout_ns: int) -> bool:
+        """Return whether the attempt needs recovery now. If so, it is due again after `timeout_ns`."""
+        now_ns, node = self._node.now_ns, self._node.map.nodes.get(step.attempt.partition("/")[0])
+        is_up = node is not None and node.state is not NodeState.DOWN
+        idle_ns = timeout_ns * (LIVE_NODE_FACTOR + step.pieces if is_up else 1)
+        if now_ns - seen_ns[step.attempt] < idle_ns:
+            return False
+        seen_ns[step.attempt] = now_ns - idle_ns + timeout_ns
+        return step.attempt not in self._attempts
+
+    def _on_recovered_decision(
+        self, group: str, step: Step, winner: str | None, failure: BusKVError | None
+    ) -> None:
+        is_orphan = isinstance(failure, NoShard | KeyspaceUnknown)
+        if is_orphan and (step.took_ms < ORPHAN_MS or self._exists(step.groups[0])):
+            return
+        # A forgotten request id counts as an abort: the home group keeps a commit until it is settled (T4).
+        if failure is None or not failure.retriable:
+            self._settle_locally(group, step._replace(kind=SETTLE, commit=winner == step.attempt))
+
+    def _settle_locally(self, group: str, step: Step) -> None:
+        """Settle an attempt's holds one by one, as long as this node is the group's primary."""
+
+        def on_reply(_: Request, reply: BatchReply | BusKVError) -> None:
+            if not isinstance(reply, BusKVError) and reply.values not in (None, [NONE_LEFT]):
+                self._settle_locally(group, step)
+
+        replica = self._node.replicas.use_primary(group)
+        if replica is None:
+            return
+        batch = Batch(bytes([b.TXN_STEP]), [NO_KEYSPACE + NO_KEY], [step.encode()], atomic=True)
+        batch.client, number = self._node.request_ids.next()
+        batch.numbers, batch.indexes, batch.traces = [number], [0], step.traces(1)
+        deadline_ns = self._node.now_ns + self._node.answer_within_ns
+        epoch = replica.log.group.epoch
+        replica.submit(Request(batch, batch.encode(), epoch, deadline_ns, on_reply))
+
+    def on_map(self, map: ShardMap) -> None:
+        """Settle the commits of deleted home groups, which participants can no longer query."""
+        for replica in self._node.replicas.values():
+            decisions = replica.store.locks.committed.decisions
+            epoch = replica.log.promised[0]
+            if map.has_recovered_without(replica.id, epoch):
+                continue  # the group may have decided differently since its forced recovery
+            if decisions and map.has_deleted(replica.id, epoch):
+                for step in decisions.values():
+                    self._settle_all(step._replace(kind=SETTLE, commit=True))
+
+    # ---- addressing groups ----
+
+    def _current_home(self, step: Step) -> tuple[GroupId, QualifiedKey | None]:
+        """Return the group that knows the transaction's request id, and the home key unless its shard is deleted (T5).
+
+        The id moves with the home key, and stays in the group that deletes the key's shard. After the dedup window a
+        deleted range may be created in any group, so an old hold queries its original home.
         """
-        map, (name, key) = self._node.map, order.home
+        map, (name, key), original = self._node.map, step.home, step.groups[0]
         shard = map.shard_of(name, key)
         former = [
             was.group for was in map.was
             if was.keyspace == name and was.group in map.groups
             and was.start <= (at := position_of(was.policy, key)) and (not was.end or at < was.end)
         ]  # fmt: skip
-        former.sort(key=lambda id: id != order.groups[0][0])
+        former.sort(key=lambda id: id != original[0])
         id = shard.group if shard else next(iter(former), "")
-        is_old = order.took_ms > self._node.knobs.dedup_window_ms * 0.9
-        if not id or not self._exists(order.groups[0]) or (is_old and id != order.groups[0][0]):
-            return order.groups[0], None
+        is_old = step.took_ms > self._node.knobs.dedup_window_ms * 0.9
+        if not id or not self._exists(original) or (is_old and id != original[0]):
+            return original, None
         is_served = shard is not None and shard.state in (ShardState.OK, ShardState.MOVING)
-        return (id, map.groups[id].created), order.home if is_served else None
+        return (id, map.groups[id].created), step.home if is_served else None
 
     def _exists(self, group: GroupId) -> bool:
         known = self._node.map.groups.get(group[0])
         return known is not None and known.created == group[1]
 
-    def _settle(self, run: _Run, *, commit: bool) -> None:
-        self._settle_all(run.order(SETTLE, commit=commit))
-
-    def _settle_all(self, order: Order) -> None:
-        """Tell the groups that have holds, until all have done it; then the home group may forget the decision."""
-        if order.run in self._settling:
-            return
-        self._settling.add(order.run)
-        settling = _Settling(order)
-        for group in order.groups[1:]:
-            self._settle_one(settling, group)
-        self._done(settling)
-
-    def _settle_one(self, settling: _Settling, group: GroupId) -> None:
-        batch = _one(b.LOCK, None, settling.order.encode())
-        batch.traces = settling.order.traces(1)
-        settling.missing += 1
-        self._send(group, batch, partial(self._on_settled, settling, group))
-
-    def _on_settled(self, settling: _Settling, group: GroupId, results: list[Any]) -> None:
-        failure, again = failure_of(results, 1), partial(self._settle_one, settling, group)
-        if failure is not None and failure.retriable:
-            self._later.append((settling, again))
-            return self._timers.start_once(AGAIN, self._node.now_ns + AGAIN_NS)
-        if failure is None and results[0].get("value") != NONE_LEFT:
-            again()  # there is another hold; or this was the answer to a repeat, which does not tell
-        settling.has_failed |= failure is not None and not isinstance(failure, NoShard)
-        return self._done(settling)
-
-    def _try_again(self) -> None:
-        paused, self._paused = self._paused, []
-        for run in paused:
-            run.again()
-        later, self._later = self._later, []
-        for settling, again in later:
-            again()
-            self._done(settling)
-
-    def _done(self, settling: _Settling) -> None:
-        """One step less to wait for. After the last one the home may forget the decision, together with others."""
-        settling.missing -= 1
-        if settling.missing:
-            return
-        order = settling.order
-        self._settling.discard(order.run)
-        if order.commit and not settling.has_failed:
-            self._settled.append(Order(SETTLED, order.txn, order.run, order.home, order.groups[:1]))
-            self._timers.start_once(FORGET, self._node.now_ns + FORGET_NS)
-
-    def _forget(self) -> None:
-        count = min(FORGOTTEN_MAX, self._node.sizes.operations)
-        orders, self._settled = self._settled[:count], self._settled[count:]
-        if self._settled:
-            self._timers.start_once(FORGET, self._node.now_ns)
-        for home in dict.fromkeys([order.groups[0] for order in orders]):
-            own: list[bytes | None] = [o.encode() for o in orders if o.groups[0] == home]
-            batch = Batch(bytes([b.LOCK]) * len(own), [NO_KEY] * len(own), own)
-            for piece in split_batch(batch, self._node.sizes.batch):
-                # What is not forgotten now is settled once more.
-                self._send(home, piece, lambda _results: None)
-
     def _send(
-        self, group: GroupId, batch: Batch, then: Callable[[list[Any]], None],
-        id: tuple[str, int] | None = None, indexes: Sequence[int] = (),
+        self, group: GroupId, batch: Batch, on_results: Callable[[list[Any]], None],
+        id: tuple[str, int] | None = None,
     ) -> None:  # fmt: skip
-        """Have a group execute an atomic batch, as a request of this node if it has no id. NO_SHARD: the group is
-        deleted."""
-        (name, created), map = group, self._node.map
+        """Send an atomic batch to a group under `id`, or under a new request id. A deleted group yields NO_SHARD."""
+        name, created = group
         if not self._exists(group):
             failure: BusKVError = NoShard(f"the shards of group {name} are deleted")
-            if created > map.last_epoch:
+            if created > self._node.map.last_epoch:
                 self._node.fetch_map()
                 failure = ShardUnavailable(f"group {name} is not known here yet; send it again")
-            then([failure.to_body()] * len(batch))
+            on_results([failure.to_body()] * len(batch))
             return
         keyspace = batch.keyspaces[0] if batch.keyspaces else ""
         batch.keyspaces = batch.keyspaces if len({*batch.keyspaces}) > 1 else ()
         batch.client, number = id or self._node.request_ids.next()
-        batch.numbers, batch.indexes = [number] * len(batch), indexes or [*range(len(batch))]
+        batch.numbers, batch.indexes = [number] * len(batch), batch.indexes or [*range(len(batch))]
         batch.consistency, batch.atomic = "quorum", True
-        execute(self._gateway, keyspace, batch, then, self._node.now_ns, name)
-
-    # ---- what others have left ----
-
-    def look(self, replica: Replica) -> None:
-        """After a turn: watch what is held or decided in this group."""
-        if replica.store.locks and replica.log.is_active:
-            self._timers.start_once(replica.id, self._node.now_ns + HELD_NS)
-
-    def on_deadline(self, now_ns: int) -> None:
-        for group in self._timers.pop_due(now_ns):
-            if group in (FORGET, AGAIN):
-                self._forget() if group == FORGET else self._try_again()
-                continue
-            replica = self._node.serving(group)
-            before_ns = self._seen_ns.pop(group, {})
-            if replica is None or not replica.store.locks:
-                continue
-            self._timers.start(group, now_ns + HELD_NS)
-            held = replica.store.locks.committed
-            runs = [hold.order.run for hold, _ in held.holds.values()]
-            runs += [decision.run for decision in held.decisions.values()]
-            seen_ns = self._seen_ns[group] = {run: before_ns.get(run, now_ns) for run in runs}
-            for hold, _ in [*held.holds.values()]:
-                if self._is_left(seen_ns, hold.order, HELD_NS):
-                    took_ms = max(replica.log.clock_ms - hold.time_ms, 0)
-                    order = hold.order._replace(what=ABORTED, took_ms=took_ms)
-                    self._resolve(group, order)
-            for decision in [*held.decisions.values()]:
-                if self._is_left(seen_ns, decision, SETTLING_NS):
-                    self._settle_decided(decision)
-
-    def on_map(self, map: ShardMap) -> None:
-        """Nobody can ask a deleted group what it has decided: each node that had it settles that."""
-        for replica in self._node.replicas.values():
-            decisions = replica.store.locks.committed.decisions
-            epoch = replica.log.promised[0]
-            if map.has_recovered_without(replica.id, epoch):
-                continue  # the group may have decided otherwise since
-            if decisions and map.has_deleted(replica.id, epoch):
-                for decision in decisions.values():
-                    self._settle_decided(decision)
-
-    def _settle_decided(self, order: Order) -> None:
-        self._settle_all(order._replace(what=SETTLE, commit=True))
-
-    def _is_left(self, seen_ns: dict[str, int], order: Order, patience_ns: int) -> bool:
-        """Whether nobody has cared for a run for so long."""
-        run = order.run
-        now_ns, node = self._node.now_ns, self._node.map.nodes.get(run.partition("/")[0])
-        is_up = node is not None and node.state is not NodeState.DOWN
-        first_ns = patience_ns * (CARRIED_OUT + order.pieces if is_up else 1)
-        is_late = now_ns - seen_ns[run] >= first_ns
-        if is_late:
-            # From now on as often as for a dead node.
-            seen_ns[run] = now_ns - first_ns + patience_ns
-        return is_late and run not in self._runs
-
-    def _resolve(self, group: str, order: Order) -> None:
-        """Settle a hold by what its home has decided."""
-
-        def on_decision(winner: str | None, failure: BusKVError | None) -> None:
-            is_orphan = isinstance(failure, NoShard | KeyspaceUnknown)
-            if is_orphan and (order.took_ms < ORPHAN_MS or self._exists(order.groups[0])):
-                return
-            if failure is None or not failure.retriable:  # what is forgotten has long been settled
-                settle_one(order._replace(what=SETTLE, commit=winner == order.run))
-
-        def settle_one(settle: Order) -> None:
-            replica = self._node.serving(group)
-            if replica is None:
-                return
-            batch = Batch(bytes([b.LOCK]), [NO_KEYSPACE + NO_KEY], [settle.encode()])
-            batch.client, number = self._node.request_ids.next()
-            batch.numbers, batch.indexes, batch.atomic = [number], [0], True
-            batch.traces = order.traces(1)
-            deadline_ns = self._node.now_ns + self._node.answer_within_ns
-            epoch, answered = replica.log.group.epoch, partial(on_settled, settle)
-            replica.submit(Request(batch, batch.encode(), epoch, deadline_ns, answered))
-
-        def on_settled(settle: Order, reply: BatchReply | BusKVError) -> None:
-            if not isinstance(reply, BusKVError) and reply.values not in (None, [NONE_LEFT]):
-                settle_one(settle)  # the next hold
-
-        self._ask(order, on_decision)
+        execute(self._gateway, keyspace, batch, on_results, self._node.now_ns, name)
 
 
-def _answer_client(request: DataRequest, answer: Callable[[Result], None], result: Result) -> None:
-    """A batch has a result for each operation, also when nothing was done."""
-    if request.verb == "txn":
-        if isinstance(result, PreconditionFailed):
-            result = Conflict(result.message)
-        elif not isinstance(result, BusKVError):
-            result = committed(result["results"], request.reads)
-    elif isinstance(result, DataError) and result.is_judged:
-        failure = type(result)(f"nothing was done: {result.message}")
-        result = {"results": [failure.to_body()] * len(request.batch)}
-    answer(result)
+def _size(batch: Batch, indexes: list[int]) -> int:
+    keys, values, keyspaces = batch.keys, batch.values, batch.keyspaces
+    return sum([operation_bytes(keys[i], values[i]) + len(keyspaces[i]) for i in indexes])
 
 
-def _sizes(batch: Batch, positions: Sequence[int]) -> list[int]:
-    return [
-        operation_bytes(batch.keys[i], batch.values[i]) + len(batch.keyspaces[i]) for i in positions
-    ]
-
-
-def _one(kind: int, place: Place | None, value: bytes | None = None) -> Batch:
-    """A batch of one operation."""
-    if place is None:
+def _single(kind: int, key: QualifiedKey | None, value: bytes | None = None) -> Batch:
+    """Return a batch of one operation."""
+    if key is None:
         return Batch(bytes([kind]), [NO_KEY], [value])
-    return Batch(bytes([kind]), [place[1]], [value], keyspaces=[place[0]])
+    return Batch(bytes([kind]), [key[1]], [value], keyspaces=[key[0]])

@@ -1,71 +1,71 @@
-"""How the replicas of a node reach other nodes: what they publish, tell and ask.
-
-What several groups have to tell one node in a turn travels in one message.
-"""
+"""The replicas' access to the bus: `Transport` sends to other nodes, and `Subscriptions` follows their roles."""
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import Publish, Truncation
-from bus_kv.knobs import SECOND_NS
+from bus_kv.core.disk import EntryRow, Truncation
+from bus_kv.core.machine import Effect, Publish, Subscribe
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_cbor, encode_json
+from nodes.replication.local_log import Status
+from nodes.server.context import Context, TimedComponent
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.machine import Effect, EntryRow
-    from nodes.server.context import Context
+    from bus_kv.protocol.shard_map import Shard
     from nodes.server.replica import Replica
 
-    Then = Callable[[dict[str, Any]], None]
+    OnReply = Callable[[dict[str, Any]], None]
 
-CALL_NS = 10 * SECOND_NS
-"""Answers of other nodes are not expected any more after this."""
+REQUEST_TIMEOUT_NS = 10 * SECOND_NS
+"""Timeout of a request to another node."""
 
-ITEM_BYTES = 1 << 10
-"""What one replica tells another takes no more."""
+NOTICE_BYTES = 1 << 10
+"""Upper bound of the size of one notice."""
 
 KEPT_MAX = 4
-"""Large answers that are kept. If one is gone, the node that asked repeats its question."""
+"""The number of oversized replies that are kept. If one is gone, the other node repeats its request."""
 
 
 class Transport:
     def __init__(self, node: Context) -> None:
         self._node = node
-        self._tells: dict[str, dict[tuple[str, str], dict[str, Any]]] = {}
-        """Node -> (type, group) -> what it is told at the end of the turn."""
+        self._notices: dict[str, dict[tuple[str, str], dict[str, Any]]] = {}
+        """Node -> (type, group) -> notice. All notices for a node share a message at the end of the turn."""
         self._appends: list[Effect] = []
-        """What primaries publish to their replicas at the end of the turn."""
-        self._calls: dict[int, tuple[int, Then]] = {}
-        """Questions to other nodes: (deadline, callback)."""
+        """Messages from the local primaries to their backups."""
+        self._calls: dict[int, tuple[int, OnReply]] = {}
+        """Requests to other nodes: correlation -> (deadline, callback)."""
         self._kept: dict[int, bytes] = {}
-        """Large answers that wait to be fetched, by number."""
+        """Oversized replies that wait to be fetched, by number."""
         self._count = 0
 
-    def tell(self, node: str, fields: dict[str, Any]) -> None:
-        """At the end of the turn; of the same type and group only the last."""
-        self._tells.setdefault(node, {})[(fields["type"], fields["group"])] = fields
+    def send(self, node: str, fields: dict[str, Any]) -> None:
+        """Queue a notice, such as an acknowledgement. It replaces an earlier one of the same type and group."""
+        self._notices.setdefault(node, {})[(fields["type"], fields["group"])] = fields
 
-    def call(self, node: str, fields: dict[str, Any], then: Then) -> None:
-        """Ask a node; `then` gets its answer if one comes soon."""
+    def request(self, node: str, fields: dict[str, Any], on_reply: OnReply) -> None:
+        """Send a request. `on_reply` is not called if no reply arrives, so the caller retries by itself."""
         self._calls = {c: call for c, call in self._calls.items() if call[0] > self._node.now_ns}
         correlation = self._node.request_node(node, encode_cbor(fields))
-        self._calls[correlation] = (self._node.now_ns + CALL_NS, then)
+        self._calls[correlation] = (self._node.now_ns + REQUEST_TIMEOUT_NS, on_reply)
 
-    def take_call(self, correlation: int) -> Then | None:
-        """The callback for this answer."""
+    def take_call(self, correlation: int) -> OnReply | None:
+        """Remove and return the callback for a reply."""
         call = self._calls.pop(correlation, None)
         return call[1] if call else None
 
-    def end_turn(self, replica: Replica) -> None:
-        """Take what the primary has for its replicas: one message reaches them all."""
-        for message in replica.log.take_messages():
-            subject = self._node.config.subjects.group_replicate(replica.id)
+    def replicate(self, group: str, messages: list[dict[str, Any]]) -> None:
+        """Queue a primary's new entries. One message reaches all backups."""
+        for message in messages:
+            subject = self._node.config.subjects.group_replicate(group)
             self._appends.append(Publish(subject, encode_cbor(message)))
 
     def announce_truncations(self, rows: list[EntryRow | Truncation]) -> list[Effect]:
-        """What this node takes out of its log, because another log was chosen, is said on the bus."""
+        """Return an event for each truncation that a takeover has caused."""
         config = self._node.config
         return [
             Publish(
@@ -77,24 +77,24 @@ class Transport:
         ]
 
     def take_messages(self) -> list[Effect]:
-        """What this turn has for other nodes."""
+        """Return this turn's messages to other nodes."""
         effects, self._appends = self._appends, []
-        tells, self._tells = self._tells, {}
-        for node, told in tells.items():
-            subject, items = self._node.config.subjects.node_inbox(node), [*told.values()]
-            count = self._node.sizes.message // ITEM_BYTES
+        notices, self._notices = self._notices, {}
+        for node, queued in notices.items():
+            subject, items = self._node.config.subjects.node_inbox(node), [*queued.values()]
+            count = self._node.sizes.message // NOTICE_BYTES
             for at in range(0, len(items), count):
                 message = {"type": "told", "items": items[at : at + count]}
                 effects.append(Publish(subject, encode_cbor(message)))
         return effects
 
-    # ---- answers that are larger than a message ----
+    # ---- replies that are larger than a message ----
 
-    # What was accepted fits every later message about it, unless the NATS server carries less than it did then. Without
-    # this a replica that lacks such an entry could never catch up.
+    # This happens only after the NATS server's max_payload was reduced. A replica that lacks an older, larger entry
+    # still has to catch up.
 
     def fitting(self, body: bytes) -> bytes:
-        """An answer as it can be sent: itself, or where to fetch it."""
+        """Return the reply if it fits into a message, or else a reference for `fetch_large`."""
         if len(body) <= self._node.sizes.message:
             return body
         self._count += 1
@@ -111,16 +111,90 @@ class Transport:
         reply({"type": "piece", "piece": body[start : start + self._node.sizes.entry]})
 
     def fetch_large(
-        self, large: dict[str, Any], then: Callable[[bytes], None], have: bytes = b""
+        self, large: dict[str, Any], on_reply: Callable[[bytes], None], have: bytes = b""
     ) -> None:
-        """Ask for the rest of an answer, and hand it on when it is whole."""
+        """Fetch an oversized reply piece by piece, and pass it to `on_reply`."""
 
-        def on_piece(answer: dict[str, Any]) -> None:
-            body = have + answer["piece"]
+        def on_piece(reply: dict[str, Any]) -> None:
+            if reply["type"] != "piece":
+                return
+            body = have + reply["piece"]
             if len(body) >= large["bytes"]:
-                then(body)
-            elif answer["piece"]:
-                self.fetch_large(large, then, body)
+                on_reply(body)
+            elif reply["piece"]:
+                self.fetch_large(large, on_reply, body)
 
-        question = {"type": "piece", "number": large["number"], "from": len(have)}
-        self.call(large["node"], question, on_piece)
+        request = {"type": "piece", "number": large["number"], "from": len(have)}
+        self.request(large["node"], request, on_piece)
+
+
+CHANNELS = {
+    Status.NO_ROLE: ("replicate",),
+    Status.PROMISED: ("replicate", "read"),
+    Status.FOLLOWING: ("replicate", "read"),
+    Status.OPENING: ("replicate",),
+    Status.OPENED: ("replicate", "shard"),
+    Status.ACTIVE: ("shard", "read"),
+}
+"""The channels of a replica in each status.
+
+A primary listens for requests before it is ACTIVE, because clients learn of the activation at the same time. Until
+then it also listens on `replicate`: a group that never was ACTIVE has no members to seal, so this is how it learns
+of a later epoch.
+"""
+
+CHANGES_MAX = 250
+PAUSE_NS = 10 * MILLISECOND_NS
+"""Subscriptions change in steps, so that thousands of shards do not delay a takeover."""
+
+
+class Subscriptions(TimedComponent):
+    def __init__(self, node: Context) -> None:
+        super().__init__(node)
+        self._channels: dict[str, tuple[str, ...]] = {}
+        """The desired channels of each group."""
+        self._shards: dict[str, Shard] | None = None
+        """The shards for which `_changes` was computed. None if the channels have changed since."""
+        self._active: dict[tuple[str, str], None] = {}
+        """(channel, group or shard)"""
+        self._changes: dict[tuple[str, str], bool] = {}
+
+    def update(self, replica: Replica) -> None:
+        """Choose the channels for the replica's current status."""
+        wanted = CHANNELS[replica.log.status] if self._node.is_running else ()
+        if "read" in wanted and not replica.serves_at_one:
+            wanted = tuple([channel for channel in wanted if channel != "read"])
+        if wanted != self._channels.get(replica.id):
+            self._channels[replica.id], self._shards = wanted, None
+
+    def leave(self, group: str) -> None:
+        """Unsubscribe a replica that was removed."""
+        self._channels.pop(group, None)
+        self._shards = None
+
+    def end_turn(self) -> None:
+        map = self._node.map
+        if self._shards is map.shards:
+            return
+        self._shards = map.shards
+        wanted = {
+            (channel, name): None
+            for channel in ("replicate", "shard", "read")  # the most urgent first
+            for group, channels in self._channels.items() if channel in channels
+            for name in ([group] if channel == "replicate" else [s.id for s in map.shards_of(group)])
+        }  # fmt: skip
+        self._changes = {key: True for key in wanted if key not in self._active}
+        self._changes |= {key: False for key in self._active if key not in wanted}
+        self._change_some()
+
+    def on_deadline(self, now_ns: int) -> None:
+        for _ in self._timers.pop_due(now_ns):
+            self._change_some()
+
+    def _change_some(self) -> None:
+        for key in [*islice(self._changes, CHANGES_MAX)]:
+            is_wanted = self._changes.pop(key)
+            self._active.setdefault(key) if is_wanted else self._active.pop(key)
+            self._node.add_effect(Subscribe(*key, is_wanted))
+        if self._changes:
+            self._timers.start("change", self._node.now_ns + PAUSE_NS)

@@ -1,4 +1,4 @@
-"""Transactions that are larger than a message: a node gathers their pieces, then they begin."""
+"""Reassembles transactions that arrive in pieces because they are larger than a message."""
 
 from __future__ import annotations
 
@@ -7,22 +7,21 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.errors import BusKVError, Overloaded, ValueTooLarge
 from bus_kv.knobs import SECOND_NS, TXN_BYTES_MAX, TXN_KEYS_MAX
-from bus_kv.protocol.batch import joined
+from bus_kv.protocol.batch import OPERATION_BYTES, joined
 from bus_kv.protocol.requests import DataRequest
-from bus_kv.protocol.sizes import OPERATION_BYTES
-from nodes.server.context import TimedPart
+from nodes.server.context import TimedComponent
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from nodes.server.context import Context
 
-    Answer: TypeAlias = Callable[[dict[str, Any] | BusKVError], None]
+    Respond: TypeAlias = Callable[[dict[str, Any] | BusKVError], None]
 
 OPERATIONS_PER_KEY = 2
-"""On average: a key is read and written."""
-PATIENCE_NS = 5 * SECOND_NS
-"""What is here is forgotten when the next piece does not come within this."""
+"""A transaction typically reads and writes each key once."""
+PIECE_TIMEOUT_NS = 5 * SECOND_NS
+"""An upload is dropped if its next piece takes longer than this."""
 
 
 @dataclass(slots=True)
@@ -32,51 +31,53 @@ class _Upload:
     keys: set[bytes] = field(default_factory=set)
     operations: int = 0
     bytes: int = 0
-    """Of keys and values."""
+    """The total size of keys and values."""
 
     @property
     def memory(self) -> int:
-        """What it takes, about."""
+        """The approximate memory use in bytes."""
         return self.bytes + OPERATION_BYTES * self.operations
 
 
-class Uploads(TimedPart):
+class Uploads(TimedComponent):
     def __init__(self, node: Context) -> None:
         super().__init__(node)
         self._uploads: dict[str, _Upload] = {}
 
-    def take(self, request: DataRequest, answer: Answer) -> DataRequest | None:
-        """Keep a piece, and say that it is here. Returns the whole transaction when no piece is missing."""
+    def take(self, request: DataRequest, respond: Respond) -> DataRequest | None:
+        """Store a piece. Return the transaction if it is complete; otherwise reply to the piece and return None."""
         assert request.piece is not None
         assert request.request_id is not None
         (number, count), id = request.piece, "{}:{}".format(*request.request_id)
         upload = self._uploads.get(id)
         if upload is None or upload.count != count or number in upload.pieces:
-            upload = self._uploads[id] = _Upload(count)  # its client begins again
+            upload = self._uploads[id] = _Upload(
+                count
+            )  # a new upload, or the client has started over
         upload.pieces[number] = request
         upload.keys.update(request.batch.keys)
         upload.operations += len(request.batch)
         upload.bytes += request.batch.data_bytes
         refusal = self._refusal(upload)
         if refusal is None and len(upload.pieces) < count:
-            self._timers.start(id, self._node.now_ns + PATIENCE_NS)
-            answer({"received": number})
+            self._timers.start(id, self._node.now_ns + PIECE_TIMEOUT_NS)
+            respond({"received": number})
             return None
         self._timers.stop(id)
         del self._uploads[id]
         if refusal is not None:
-            answer(refusal)
+            respond(refusal)
             return None
-        return _whole([upload.pieces[i] for i in sorted(upload.pieces)])
+        return _assemble([upload.pieces[i] for i in sorted(upload.pieces)])
 
     def _refusal(self, upload: _Upload) -> BusKVError | None:
         is_long = upload.operations > OPERATIONS_PER_KEY * TXN_KEYS_MAX
         if is_long or len(upload.keys) > TXN_KEYS_MAX or upload.bytes > TXN_BYTES_MAX:
             return ValueTooLarge(
-                f"a transaction has up to {TXN_KEYS_MAX} keys and {TXN_BYTES_MAX >> 20} MB"
+                f"a transaction may have up to {TXN_KEYS_MAX} keys and {TXN_BYTES_MAX >> 20} MB"
             )
         if sum([u.memory for u in self._uploads.values()]) > self._node.knobs.parked_bytes_max:
-            return Overloaded("this node gathers too many large transactions; send it again")
+            return Overloaded("this node is receiving too many large transactions; send it again")
         return None
 
     def on_deadline(self, now_ns: int) -> None:
@@ -84,8 +85,8 @@ class Uploads(TimedPart):
             del self._uploads[id]
 
 
-def _whole(pieces: Sequence[DataRequest]) -> DataRequest:
-    """The transaction. Its answer has no results, which might be larger than a message."""
+def _assemble(pieces: Sequence[DataRequest]) -> DataRequest:
+    """Join the pieces. The reply to the request will omit the results, which might exceed a message."""
     first, batch = pieces[0], joined(*[piece.batch for piece in pieces])
     keyspaces = [
         name for piece in pieces for name in piece.keyspaces or [piece.keyspace] * len(piece.batch)

@@ -1,4 +1,4 @@
-"""What a node says about the cluster: health and statistics, from the map and the heartbeats of all nodes."""
+"""Builds the replies to `health` and `stats` from the map and the heartbeats of all nodes."""
 
 from __future__ import annotations
 
@@ -16,30 +16,33 @@ if TYPE_CHECKING:
     from nodes.server.presence import Beats
 
 
-HOT = 2
-"""A shard with so many times the load of the average one is hot."""
-HOT_MIN = 100
-"""With fewer operations per second none is."""
+HOT_FACTOR = 2
+"""A shard is hot if its load exceeds the average by this factor."""
+HOT_LOAD_MIN = 100
+"""Operations per second below which HOT_FACTOR does not apply."""
 
 
 def health(
     node: Context, silent: dict[str, str], store_trouble: str, beats: Beats
 ) -> dict[str, Any]:
-    """`silent` has the groups that do not answer this node, and how. `beats` has what the nodes have just said that are
-    here.
+    """Return the health report. `serving` means that every group has an active primary and W live members.
 
-    `ok` when nothing is wrong; `serving` when every group has an active primary and W members that are up."""
-    not_served = unserved(node, beats)
+    `silent` maps the groups that do not answer this node to the reason. `beats` is the result of a roll call.
+    """
+    groups = node.map.groups.values()
+    not_served = [reason for group in groups for reason in _group_reasons(node, group, beats)]
     if not node.map.keyspaces:
-        not_served.append("no shard is laid out")
+        not_served.append("the cluster has no shards yet")
     if new := [shard.id for shard in node.map.changing if shard.state is ShardState.NEW]:
         not_served.append(f"{len(new)} shards are being created: {', '.join(new[:10])}")
     not_served += [
         f"group {id} does not answer: {why}"
         for id, why in silent.items()
-        if node.serving(id) is None
+        if node.replicas.use_primary(id) is None
     ]
-    reasons = [*not_served, *_node_reasons(node, beats), *_missing_replicas(node)]
+    reasons = [*not_served, *_node_reasons(node, beats)]
+    if short := [g.id for g in groups if len(g.members) < _members_wanted(node, g)]:
+        reasons.append(f"replicas are missing in {len(short)} groups: {', '.join(short[:10])}")
     reasons += [store_trouble] if store_trouble else []
     return {
         "status": "degraded" if reasons else "ok",
@@ -55,39 +58,33 @@ def health(
 
 
 def _node_reasons(node: Context, beats: Beats) -> list[str]:
-    """What is wrong with nodes, also what no coordinator has seen yet."""
+    """Return the problems of all nodes, including those that no coordinator has noticed yet."""
     reasons = []
     for id, known in sorted(node.map.nodes.items()):
         troubles, beat = _troubles(node, id), beats.get(id)
-        if beat is None and known.state not in (NodeState.DOWN, NodeState.SUSPECT):
+        if beat is None and known.state is not NodeState.DOWN:
             troubles.append("does not answer")
         elif beat is not None and beat.incarnation != known.incarnation:
-            troubles.append("has another disk than before")
+            troubles.append("has a new disk")
         reasons += [f"node {id} {text}" for text in troubles]
     return reasons
 
 
 def _troubles(node: Context, id: str) -> list[str]:
-    """What is wrong with a node, as the map and its last heartbeat tell."""
+    """Return a node's problems according to the map and its last heartbeat."""
     known, beat = node.map.nodes[id], node.peers.get(id)
     trouble = node.trouble if id == node.config.id else beat.trouble if beat else ""
-    if known.state in (NodeState.DOWN, NodeState.SUSPECT):
+    if known.state is NodeState.DOWN:
         trouble = f"is {known.state}"
     return [text for text in (trouble, clock_trouble(known)) if text]
 
 
 def clock_trouble(node: Node) -> str:
-    """What is wrong with its clock; empty: nothing."""
+    """Describe a node's clock skew, or return "" if it has none."""
     off_s = abs(node.clock_ahead_ms) / 1000
     off = f"{off_s / 86400:,.1f} days" if off_s > 86400 else f"{off_s:,.0f} s"
     where = "ahead of" if node.clock_ahead_ms > 0 else "behind"
     return f"has a clock that is {off} {where} most others" if node.clock_ahead_ms else ""
-
-
-def unserved(node: Context, beats: Beats | None = None) -> list[str]:
-    """Why groups have no active primary or no majority, as the map tells, and the nodes if they were asked."""
-    groups = node.map.groups.values()
-    return [reason for group in groups for reason in _group_reasons(node, group, beats)]
 
 
 def unserved_shards(node: Context) -> int:
@@ -96,15 +93,9 @@ def unserved_shards(node: Context) -> int:
 
 
 def missing_replicas(node: Context) -> int:
-    """How many members all groups together lack."""
+    """Return the total number of members that the groups lack."""
     groups = node.map.groups.values()
     return sum([max(_members_wanted(node, group) - len(group.members), 0) for group in groups])
-
-
-def _missing_replicas(node: Context) -> list[str]:
-    short = [s.id for s in node.map.groups.values() if len(s.members) < _members_wanted(node, s)]
-    names = ", ".join(short[:10])
-    return [f"replicas are missing in {len(short)} groups: {names}"] if short else []
 
 
 def _members_wanted(node: Context, group: Group) -> int:
@@ -112,26 +103,24 @@ def _members_wanted(node: Context, group: Group) -> int:
 
 
 def _group_reasons(node: Context, group: Group, beats: Beats | None) -> list[str]:
+    """Return why a group does not serve, according to the map and to the roll call if there is one."""
     if group.state is not GroupState.ACTIVE:
         return [f"group {group.id} is {group.state}"]
     absences = {m.node: _absence(node, m, beats) for m in group.members}
-    if absence := absences.get(group.primary, "is none of its members"):
+    if absence := absences.get(group.primary, "is not a member"):
         return [f"primary {group.primary} of group {group.id} {absence}"]
-    if beats is not None and not _serves(beats[group.primary], group):
-        return [f"primary {group.primary} of group {group.id} does not serve it yet"]
+    if beats is not None:
+        report = beats[group.primary].report(group.id)
+        if report is None or report.status != "active":
+            return [f"primary {group.primary} of group {group.id} does not serve it yet"]
     up = sum(not absence for absence in absences.values())
     if up < group.quorum:
         return [f"group {group.id} has {up} of the {group.quorum} members it needs"]
     return []
 
 
-def _serves(beat: Heartbeat, group: Group) -> bool:
-    report = beat.report(group.id)
-    return report is not None and report.status == "active"
-
-
 def _absence(node: Context, member: Member, beats: Beats | None) -> str:
-    """Why a member does not take part; empty: it does."""
+    """Return why a member is unavailable, or "" if it is available."""
     known = node.map.nodes.get(member.node)
     if known is None or known.state not in (NodeState.UP, NodeState.DRAINING):
         return "is not up"
@@ -144,8 +133,7 @@ def _absence(node: Context, member: Member, beats: Beats | None) -> str:
 
 
 def stats(node: Context, suspects: list[dict[str, Any]]) -> dict[str, Any]:
-    """Totals, and the newest report of every node and of every group's primary; `dropped` counts the messages that this
-    node has not understood, by kind."""
+    """Return totals and the latest report of every node, group and shard. `dropped` counts malformed messages."""
     beats = node.peers | {node.config.id: heartbeat_of(node, node.replicas.values())}
     replicas = Counter(
         m.node for group in node.map.groups.values() for m in (*group.members, *group.learners)
@@ -170,14 +158,14 @@ def stats(node: Context, suspects: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def _average_latency_ms(node: Context) -> float | None:
-    """Mean time to answer of the node that is asked, since it started."""
+    """Return this node's mean reply time since it started."""
     requests = sum(e.requests for e in node.endpoints.values())
     total_ns = sum(e.processing_ns for e in node.endpoints.values())
     return round(total_ns / requests / 1e6, 3) if requests else None
 
 
 def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -> dict[str, Any]:
-    """`replicas`: without the copies of a former member, which it keeps for a while."""
+    """Describe a node. `replicas` excludes those of groups that it has left."""
     known = node.map.nodes[id]
     return {
         "id": id,
@@ -191,14 +179,14 @@ def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -
 
 
 def _shard_stats(node: Context, beats: dict[str, Heartbeat]) -> list[dict[str, Any]]:
-    """The estimates of the primaries. A shard is hot above `split_load`, or above what HOT says."""
+    """Return the primaries' estimates per shard. A shard is hot above `split_load` or far above the average."""
     shards: list[dict[str, Any]] = []
     for group in node.map.groups.values():
         primary = group.member(group.primary)
         report = _report(group, primary, beats) if primary else None
-        told = report.shards if report else None
+        sizes = report.shards if report else None
         for shard in node.map.shards_of(group.id):
-            numbers = (None, None, None) if told is None else told.get(shard.id, (0, 0, 0))
+            numbers = (None, None, None) if sizes is None else sizes.get(shard.id, (0, 0, 0))
             shards.append(
                 {
                     "id": shard.id, "group": group.id, "primary": group.primary, "epoch": group.epoch,
@@ -208,7 +196,7 @@ def _shard_stats(node: Context, beats: dict[str, Heartbeat]) -> list[dict[str, A
                 }
             )  # fmt: skip
     mean = sum([shard["load"] or 0 for shard in shards]) / max(len(shards), 1)
-    busy = max(HOT * mean, HOT_MIN)
+    busy = max(HOT_FACTOR * mean, HOT_LOAD_MIN)
     busy = min(settings_of(node.map, node.knobs).split_load or busy, busy)
     return [{**shard, "hot": (shard["load"] or 0) > busy} for shard in shards]
 
@@ -246,7 +234,7 @@ def _group_stats(node: Context, group: Group, beats: dict[str, Heartbeat]) -> di
 def _replica_stats(
     group: Group, member: Member, primary: ReplicaReport | None, beats: dict[str, Heartbeat]
 ) -> dict[str, Any]:
-    """A replica as its node's last heartbeat has it; `lag` in operations behind what the primary's has committed."""
+    """Describe a replica from its last heartbeat. `lag` counts the committed operations that it lacks."""
     report = _report(group, member, beats)
     role = "learner" if member in group.learners else "member"
     return {
@@ -261,7 +249,7 @@ def _replica_stats(
 
 
 def _report(group: Group, member: Member, beats: dict[str, Heartbeat]) -> ReplicaReport | None:
-    """What a member says about its replica, if its disk still is the one that the map means (R8)."""
+    """Return a member's report of its replica, unless the node now has another disk (R8)."""
     beat = beats.get(member.node)
     if beat is None or beat.incarnation != member.incarnation:
         return None

@@ -1,1 +1,1 @@
-"""What a node keeps on disk, and the processes that run users' SQL: they do what they are told and decide nothing."""
+"""A node's files, and the processes that run user SQL. This package executes effects and makes no decisions."""

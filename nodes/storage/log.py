@@ -1,9 +1,10 @@
-"""The replicated log on disk: SQLite in WAL mode, every commit fsynced (the only module that imports sqlite3).
+"""The log on disk: SQLite in WAL mode, with an fsync per commit.
 
-One row per entry; one row per replica for what it has promised. Appends are handed to a thread that commits all that
-has gathered in one transaction: while one fsync is under way the next one forms. A full disk stalls the thread, which
-tries again with the same rows until there is space; any other failure of the disk is fatal, because after a failed
-fsync nothing is known about what reached it.
+`append` queues rows for the log thread. The thread writes all queued rows in one transaction and reports
+`AppendCompleted`. The next transaction accumulates during the fsync (group commit).
+
+If the disk is full, the thread retries until there is space. Any other disk error is fatal, because the contents of
+the file are unknown after a failed fsync.
 """
 
 from __future__ import annotations
@@ -14,29 +15,19 @@ import json
 import os
 import secrets
 import sqlite3
+import struct
 import threading
 import zlib
-from collections import deque
+from contextlib import contextmanager, suppress
 from itertools import chain, groupby
 from time import perf_counter_ns
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.durations import Durations
-from bus_kv.core.machine import (
-    Answered,
-    Append,
-    AppendCompleted,
-    AppendStalled,
-    DiscardedRead,
-    EntryRow,
-    LogRead,
-    ReplicaRow,
-    Trim,
-    Truncation,
-)  # fmt: skip
-from bus_kv.protocol.sizes import ENTRY_BYTES
-from bus_kv.runtime.threads import NamedThread
-from nodes.storage.wal import lost_commits
+from bus_kv.core.counters import Durations
+from bus_kv.core.disk import Append, DiscardedRead, EntryRow, LogRead, ReplicaRow, Trim, Truncation
+from bus_kv.core.machine import Answered, AppendCompleted, AppendStalled
+from bus_kv.protocol.batch import ENTRY_BYTES
+from bus_kv.runtime.background import NamedThread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -47,20 +38,23 @@ LOG_NAME = "log.sqlite"
 LOCK_NAME = "LOCK"
 STALL_RETRY_S = 0.2
 TRIM_BYTES, TRIM_ENTRIES = 256 << 10, 16
-"""Entries are deleted when so much, or so many, were added: a deletion is a commit, and what is appended waits."""
-TRIM_ENTRIES_MORE = 8
+"""How much must be appended between two trims. A trim is a commit of its own, and appends wait for it."""
+TRIM_EXTRA_ENTRIES = 8
 ONE_STATEMENT_ENTRIES_MAX = 100
-"""Up to this many entries are one INSERT, a transaction by itself. Every call into SQLite lets go of the
-interpreter and has to get it back from a busy event loop; one call does that once."""
+"""Largest number of entries written by a single autocommit INSERT. Every call into SQLite releases the GIL and must
+regain it from a busy event loop, so fewer calls are faster."""
 DISCARDED_BYTES_MAX = 256 << 20
-"""Discarded entries that the node keeps until the group's log records their rollback; beyond this the oldest go."""
+"""Size limit of the table `discarded`. The oldest entries are deleted first."""
 CHECKPOINT_PAGES = 1024
-"""WAL pages after which SQLite copies them into the database file; larger means rarer and longer stalls."""
+"""WAL pages that trigger a SQLite checkpoint. A larger value gives rarer but longer stalls."""
 
-_MAP_SHARDS = """
-CREATE TABLE map_shards (shard TEXT PRIMARY KEY, record TEXT NOT NULL) WITHOUT ROWID
-"""
-_SCHEMA = f"""
+_WAL_HEADER = struct.Struct(">IIII8s8s")
+"""Magic, format, page size, checkpoint number, salts, checksums."""
+_WAL_FRAME = struct.Struct(">II8s8s")
+"""Page number, database pages after a commit (0: no commit), salts, checksums."""
+
+
+_SCHEMA = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 CREATE TABLE replicas (
     group_id TEXT PRIMARY KEY, promised_epoch INTEGER NOT NULL, promised_token TEXT NOT NULL,
@@ -75,9 +69,9 @@ CREATE TABLE discarded (
     group_id TEXT NOT NULL, last INTEGER NOT NULL, epoch INTEGER NOT NULL,
     checksum INTEGER NOT NULL, body BLOB NOT NULL
 );
-{_MAP_SHARDS};
+CREATE TABLE map_shards (shard TEXT PRIMARY KEY, record TEXT NOT NULL) WITHOUT ROWID;
 """
-"""`discarded` has the entries that a later epoch's log has replaced, until the primary has recorded their rollback."""
+"""`discarded` keeps the entries that a later epoch replaced, until the primary has recorded their rollback."""
 
 
 class DiskError(Exception):
@@ -89,346 +83,124 @@ class DiskFull(DiskError):
 
 
 class NodeLog:
-    """The log of one node. Opening locks the data directory for this process (the lock dies with it)."""
+    """The log entries and promises of all replicas on one node. Opening it locks the data directory."""
 
     def __init__(self, directory: Path, node: str) -> None:
         self.path = directory / LOG_NAME
-        self._directory = directory
         self._lock = _lock(directory)
         try:
-            self._db = self._open()
-            self.incarnation = self._identify(node)
-        except sqlite3.Error as error:
-            os.close(self._lock)
-            raise _explain(self.path, error) from None
+            with _disk_errors(self.path):
+                self._db = self._open()
+                self.incarnation = self._identify(node)
         except DiskError:
             os.close(self._lock)
             raise
         self.commits = Durations()
         self._on_event: Callable[[Any], object] = lambda _: None
         self._on_failure: Callable[[DiskError], object] = lambda _: None
-        self._queue: deque[Append] = deque()
-        self._reads: deque[LogRead | DiscardedRead] = deque()
+        self._queue: list[Append] = []
+        self._reads: list[LogRead | DiscardedRead] = []
         self._trims: dict[str, int] = {}
-        """Group -> seq up to which its entries may go."""
+        """The seq up to which entries may be deleted, by group."""
         self._added = self._added_bytes = 0
-        """Entries since some were deleted, while there are some to delete."""
+        """Entries and bytes appended since the last trim, counted only while a trim is pending."""
         self._filled = threading.Condition()
         self._closing = False
         self._thread = NamedThread(target=self._work, name="log", daemon=True)
 
-    def _open(self) -> sqlite3.Connection:
-        # The thread is the only user after `start`; before it, the opening thread is.
-        db = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
-        db.execute("PRAGMA journal_mode = WAL")
-        db.execute("PRAGMA synchronous = FULL")
-        db.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_PAGES}")
-        db.execute("PRAGMA cache_size = -8192")
-        # Some distributions build SQLite so that it overwrites what is deleted: as many pages again.
-        db.execute("PRAGMA secure_delete = OFF")
-        _, valid_frames, _ = db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-        if lost_commits(self.path.with_name(f"{LOG_NAME}-wal"), valid_frames) > 1:
-            raise _damaged(self.path, "its write-ahead log has a bad frame before whole commits")
-        return db
-
-    def _identify(self, node: str) -> str:
-        """Read or write the id of the node that owns this directory."""
-        tables = self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
-        if not tables:
-            meta = {
-                "format_version": str(FORMAT_VERSION), "node": node,
-                "incarnation": secrets.token_hex(8),
-            }  # fmt: skip
-            statements = "".join(f"{s};" for s in _SCHEMA.split(";") if s.strip())
-            values = ",".join(f"('{name}','{value}')" for name, value in meta.items())
-            self._db.executescript(f"BEGIN;{statements}INSERT INTO meta VALUES {values};COMMIT;")
-            sync_directory(self._directory)
-            sync_directory(self._directory.absolute().parent)
-            return meta["incarnation"]
-        meta = dict(self._db.execute("SELECT name, value FROM meta").fetchall())
-        if not meta.keys() >= {"format_version", "node", "incarnation"}:
-            raise _damaged(self.path, "it names no node")
-        if not meta["format_version"].isdigit():
-            raise _damaged(self.path, "it does not say its format")
-        version = int(meta["format_version"])
-        if version != FORMAT_VERSION:
-            age = "newer" if version > FORMAT_VERSION else "older"
-            raise DiskError(
-                f"{self.path} has format {version}, {age} than the {FORMAT_VERSION} this release "
-                "reads; start the release that wrote it"
-            )
-        if meta["node"] != node:
-            raise DiskError(
-                f"{self._directory} belongs to node {meta['node']}, not {node}; "
-                "use that --id or another --data"
-            )
-        return meta["incarnation"]
-
-    def next_run(self, now_ms: int) -> int:
-        """The number of this life of the process: the time, but greater than any before, whatever the clock did."""
-        try:
-            row = self._db.execute("SELECT value FROM meta WHERE name = 'run'").fetchone()
-            run = max(now_ms, int(row[0]) + 1 if row else 0)
-            self._db.execute("INSERT OR REPLACE INTO meta VALUES ('run', ?)", [str(run)])
-        except sqlite3.Error as error:
-            raise _explain(self.path, error) from None
-        return run
-
-    # ---- what was there ----
-
-    def map(self) -> dict[str, Any] | None:
-        """The newest shard map that the node has seen (R10)."""
-        try:
-            row = self._db.execute("SELECT value FROM meta WHERE name = 'map'").fetchone()
-            shards = self._db.execute("SELECT shard, record FROM map_shards").fetchall()
-        except sqlite3.Error as error:
-            raise _explain(self.path, error) from None
-        if row is None:
-            return None
-        return {**json.loads(row[0]), "shards": {id: json.loads(record) for id, record in shards}}
-
-    def replicas(self) -> list[ReplicaRow]:
-        """Every replica that this node has promised anything for. Raises DiskError."""
-        try:
-            rows = self._db.execute("SELECT * FROM replicas ORDER BY group_id").fetchall()
-        except sqlite3.Error as error:
-            raise _explain(self.path, error) from None
-        for *columns, checksum in rows:
-            if _checksum(*columns) != checksum:
-                raise _damaged(self.path, f"the row of replica {columns[0]} has a wrong checksum")
-        return [
-            ReplicaRow(group, epoch, token, opened, json.loads(record), base)
-            for group, epoch, token, opened, record, base, _ in rows
-        ]
-
-    def has_discarded(self, group: str) -> bool:
-        """Whether the group has discarded entries whose rollback is not recorded. Raises DiskError."""
-        query = "SELECT count(*) FROM (SELECT 1 FROM discarded WHERE group_id = ? LIMIT 1)"
-        try:
-            return bool(self._db.execute(query, (group,)).fetchone()[0])
-        except sqlite3.Error as error:
-            raise _explain(self.path, error) from None
-
-    def end(self, group: str) -> int:
-        """Last seq of the group's log, 0 when it is empty. Raises DiskError."""
-        query = "SELECT max(last) FROM entries WHERE group_id = ?"
-        try:
-            return self._db.execute(query, (group,)).fetchone()[0] or 0
-        except sqlite3.Error as error:
-            raise _explain(self.path, error) from None
-
-    def entries(self, group: str, after: int = 0) -> Iterator[EntryRow]:
-        """The group's log behind seq `after`, in order. Raises DiskError when an entry is not as it was written."""
-        query = (
-            "SELECT last, epoch, checksum, body FROM entries WHERE group_id = ? AND last > ? "
-            "ORDER BY last"
-        )
-        try:
-            for last, epoch, checksum, body in self._db.execute(query, (group, after)):
-                if _checksum(group, last, epoch, body) != checksum:
-                    raise _damaged(self.path, f"entry {last} of group {group} has a wrong checksum")
-                yield EntryRow(group, last, epoch, body)
-        except sqlite3.Error as error:
-            raise _explain(self.path, error) from None
-
-    # ---- appends ----
-
     def start(
         self, on_event: Callable[[Any], object], on_failure: Callable[[DiskError], object]
     ) -> None:
-        """Begin to append. Both callbacks are called from the log's thread."""
+        """Start the log thread. It calls both callbacks."""
         self._on_event, self._on_failure = on_event, on_failure
         self._thread.start()
 
+    # ---- from an append to its completion ----
+
     def append(self, append: Append) -> None:
+        """Queue an append. `AppendCompleted` with this ticket or a later one reports that it is durable."""
         with self._filled:
             self._queue.append(append)
             self._filled.notify()
 
-    @property
-    def waiting(self) -> int:
-        """What waits for the thread."""
-        return len(self._queue) + len(self._reads)
-
-    def read(self, read: LogRead | DiscardedRead) -> None:
-        """Answered once everything that was appended before is durable."""
-        with self._filled:
-            self._reads.append(read)
-            self._filled.notify()
-
-    def trim(self, trim: Trim) -> None:
-        with self._filled:
-            self._trims[trim.group] = trim.last
-
-    def close(self, deadline_s: float = 5.0) -> None:
-        """Finish what was appended, then let go of the directory."""
-        with self._filled:
-            self._closing = True
-            self._filled.notify()
-        if self._thread.is_alive():
-            self._thread.join(deadline_s)
-        if not self._thread.is_alive():
-            self._db.close()
-            os.close(self._lock)
-
     def _work(self) -> object:
+        """Run the log thread: commit everything that is queued, report it, then serve the reads."""
         while True:
             with self._filled:
                 while not self._queue and not self._reads and not self._closing:
                     self._filled.wait()
-                appends, reads = [*self._queue], [*self._reads]
-                self._queue.clear()
-                self._reads.clear()
+                appends, self._queue = self._queue, []
+                reads, self._reads = self._reads, []
             if not appends and not reads:
                 return None
             try:
                 if appends:
                     self._commit_until_done(appends)
                     self._on_event(AppendCompleted(appends[-1].ticket))
-                    self._trim_if_due(appends)
+                if appends and self._trims:
+                    with suppress(DiskFull):  # a later trim catches up
+                        self._trim_if_due(appends)
                 for read in reads:
-                    self._on_event(self._answer(read))
+                    self._on_event(self._read(read))
             except DiskError as error:
                 return self._on_failure(error)
-            except Exception as error:  # else requests would wait for this thread for ever
+            except Exception as error:  # otherwise requests would hang on a dead thread
                 return self._on_failure(DiskError(f"the log {self.path} failed: {error!r}"))
 
     def _commit_until_done(self, appends: list[Append]) -> None:
+        """Commit the appends, retrying while the disk is full. Raises DiskError."""
         while True:
             began_ns = perf_counter_ns()
             try:
                 self._commit(appends)
                 return self.commits.add(perf_counter_ns() - began_ns)
-            except DiskFull as error:
-                self._on_event(AppendStalled(str(error)))
+            except sqlite3.Error as error:
+                if self._db.in_transaction:
+                    self._db.execute("ROLLBACK")
+                problem = _explain(self.path, error)
+            if not isinstance(problem, DiskFull):
+                raise problem
+            self._on_event(AppendStalled(str(problem)))
             with self._filled:
                 if self._closing:
                     raise DiskError(f"{self.path}: closed while the disk was full")
                 self._filled.wait(STALL_RETRY_S)
 
-    def _trim_if_due(self, appends: list[Append]) -> None:
-        """Delete a few more entries than were added: soon none is left to delete, and no commit waits long for it."""
-        if not self._trims:
-            return
-        rows = [row for append in appends for row in append.entries if isinstance(row, EntryRow)]
-        self._added += len(rows)
-        self._added_bytes += sum([len(row.body) for row in rows])
-        if self._added < TRIM_ENTRIES and self._added_bytes < TRIM_BYTES:
-            return
-        count = 2 * self._added + TRIM_ENTRIES_MORE
-        self._added = self._added_bytes = 0
-        for group, last in [*self._trims.items()]:
-            try:
-                deleted = self._db.execute(
-                    "DELETE FROM entries WHERE group_id = ?1 AND last IN (SELECT last FROM entries "
-                    "WHERE group_id = ?1 AND last <= ?2 ORDER BY last LIMIT ?3)",
-                    (group, last, count),
-                ).rowcount
-            except sqlite3.Error as error:
-                problem = _explain(self.path, error)
-                if isinstance(problem, DiskFull):
-                    return  # when there is space again
-                raise problem from None
-            if deleted < count and self._trims[group] == last:
-                del self._trims[group]
-
-    def _answer(self, read: LogRead | DiscardedRead) -> Answered:
-        if isinstance(read, LogRead):
-            return Answered(read.ticket, self._read(read))
-        try:
-            return Answered(read.ticket, self._read_discarded(read))
-        except sqlite3.Error as error:
-            problem = _explain(self.path, error)
-            if isinstance(problem, DiskFull):
-                return Answered(read.ticket, failure=str(problem))
-            raise problem from None
-
-    def _read_discarded(self, read: DiscardedRead) -> list[tuple[int, EntryRow]]:
-        if read.told:
-            forget = "DELETE FROM discarded WHERE group_id = ? AND rowid <= ?"
-            self._db.execute(forget, (read.group, read.told))
-        query = "SELECT rowid, last, epoch, checksum, body FROM discarded WHERE group_id = ? ORDER BY rowid"
-        room = read.bytes_max
-        rows: list[tuple[int, EntryRow]] = []
-        for rowid, last, epoch, checksum, body in self._db.execute(query, (read.group,)):
-            room -= len(body) + ENTRY_BYTES
-            if rows and room < 0:
-                break
-            if _checksum(read.group, last, epoch, body) != checksum:
-                raise _damaged(self.path, f"the discarded entry {last} has a wrong checksum")
-            rows.append((rowid, EntryRow(read.group, last, epoch, body)))
-        return rows
-
-    def _read(self, read: LogRead) -> list[Any]:
-        epoch, seq = read.after
-        query = (
-            "SELECT epoch, last FROM entries WHERE group_id = ? AND last <= ? AND epoch <= ? "
-            "ORDER BY last DESC LIMIT 1"
-        )
-        try:
-            have = self._db.execute(query, (read.group, seq, epoch)).fetchone()
-        except sqlite3.Error as error:
-            raise _explain(self.path, error) from None
-        rows: list[EntryRow] = []
-        room = read.bytes_max
-        for row in self.entries(read.group, seq if have else 0):
-            room -= len(row.body) + ENTRY_BYTES
-            if rows and room < 0:
-                break
-            rows.append(row)
-        return [have, rows]
-
     def _commit(self, appends: list[Append]) -> None:
+        """Write the appends in one transaction. SQLite fsyncs before the commit returns (synchronous = FULL)."""
         rows = [row for append in appends for row in append.entries]
-        replicas = [
-            (*columns, _checksum(*columns))
-            for append in appends
-            for columns in map(_columns, append.replicas)
-        ]
-        maps = [append.map for append in appends if append.map is not None]
+        entries = [row for row in rows if isinstance(row, EntryRow)]
+        has_metadata = any(a.replicas or a.map or a.deleted or a.set_aside for a in appends)
+        if has_metadata or len(entries) < len(rows) or len(rows) > ONE_STATEMENT_ENTRIES_MAX:
+            self._commit_statements(appends, rows)
+        elif entries:  # the usual case; an empty append only waits for the earlier ones
+            values = ",".join(["(?,?,?,?,?)"] * len(entries))
+            columns = chain(*map(_entry_columns, entries))
+            self._db.execute(f"INSERT INTO entries VALUES {values}", [*columns])
+
+    def _commit_statements(self, appends: list[Append], rows: list[Any]) -> None:
+        """Commit the general case: entries and truncations in order, then promises, removals and the map."""
+        replicas = [_replica_columns(row) for append in appends for row in append.replicas]
         aside = [(group,) for append in appends for group in append.set_aside]
         deleted = [(group,) for append in appends for group in append.deleted]
-        if not (rows or replicas or maps or deleted or aside):
-            return  # the caller waits for earlier appends, which are durable
-        plain = not (
-            replicas or maps or deleted or aside or any(isinstance(row, Truncation) for row in rows)
-        )
-        try:
-            if plain and len(rows) <= ONE_STATEMENT_ENTRIES_MAX:
-                values = ",".join(["(?,?,?,?,?)"] * len(rows))
-                columns = chain(*map(_entry_columns, rows))  # type: ignore[arg-type]  # no truncation
-                self._db.execute(f"INSERT INTO entries VALUES {values}", [*columns])
-                return
-            self._db.execute("BEGIN IMMEDIATE")
-            for is_truncation, run in groupby(rows, lambda row: isinstance(row, Truncation)):
-                if is_truncation:
-                    self._truncate(run)  # type: ignore[arg-type]
-                else:
-                    insert = "INSERT INTO entries VALUES (?,?,?,?,?)"
-                    self._db.executemany(insert, map(_entry_columns, run))  # type: ignore[arg-type]
-            self._db.executemany("INSERT OR REPLACE INTO replicas VALUES (?,?,?,?,?,?,?)", replicas)
-            self._truncate([Truncation(group, 0) for (group,) in aside])
-            self._db.executemany("DELETE FROM replicas WHERE group_id = ?", aside)
-            for table in ("entries", "discarded", "replicas") if deleted else ():
-                self._db.executemany(f"DELETE FROM {table} WHERE group_id = ?", deleted)
-            for change in maps:
-                self._put_map(change["shards"], {**change, "shards": {}})
-            self._db.execute("COMMIT")
-            for (group,) in (*deleted, *aside):
-                self._trims.pop(group, None)
-        except sqlite3.Error as error:
-            if self._db.in_transaction:
-                self._db.execute("ROLLBACK")
-            raise _explain(self.path, error) from None
-
-    def _put_map(self, shards: dict[str, Any], head: dict[str, Any] | None) -> None:
-        """Write records of shards, None for one that is gone, and the rest of the map."""
-        gone = [(id,) for id, record in shards.items() if record is None]
-        records = [(id, json.dumps(record)) for id, record in shards.items() if record is not None]
-        self._db.executemany("DELETE FROM map_shards WHERE shard = ?", gone)
-        self._db.executemany("INSERT OR REPLACE INTO map_shards VALUES (?, ?)", records)
-        if head is not None:
-            self._db.execute("INSERT OR REPLACE INTO meta VALUES ('map', ?)", (json.dumps(head),))
+        self._db.execute("BEGIN IMMEDIATE")
+        for is_truncation, run in groupby(rows, lambda row: isinstance(row, Truncation)):
+            if is_truncation:
+                self._truncate(run)
+            else:
+                insert = "INSERT INTO entries VALUES (?,?,?,?,?)"
+                self._db.executemany(insert, map(_entry_columns, run))
+        self._db.executemany("INSERT OR REPLACE INTO replicas VALUES (?,?,?,?,?,?,?)", replicas)
+        self._truncate([Truncation(group, 0) for (group,) in aside])
+        self._db.executemany("DELETE FROM replicas WHERE group_id = ?", aside)
+        for table in ("entries", "discarded", "replicas") if deleted else ():
+            self._db.executemany(f"DELETE FROM {table} WHERE group_id = ?", deleted)
+        for append in appends:
+            if append.map:
+                self._put_map(append.map)
+        self._db.execute("COMMIT")
+        for (group,) in (*deleted, *aside):
+            self._trims.pop(group, None)
 
     def _truncate(self, truncations: Iterable[Truncation]) -> None:
         for truncation in truncations:
@@ -445,19 +217,214 @@ class NodeLog:
             (DISCARDED_BYTES_MAX,),
         )  # fmt: skip
 
+    def _put_map(self, change: dict[str, Any]) -> None:
+        """Apply a change of the shard map. The record of a removed shard is None."""
+        shards, head = change["shards"], {**change, "shards": {}}
+        gone = [(id,) for id, record in shards.items() if record is None]
+        records = [(id, json.dumps(record)) for id, record in shards.items() if record is not None]
+        self._db.executemany("DELETE FROM map_shards WHERE shard = ?", gone)
+        self._db.executemany("INSERT OR REPLACE INTO map_shards VALUES (?, ?)", records)
+        self._db.execute("INSERT OR REPLACE INTO meta VALUES ('map', ?)", (json.dumps(head),))
+
+    # ---- trims and reads ----
+
+    def trim(self, trim: Trim) -> None:
+        """Allow entries to be deleted. The log thread deletes them gradually, after later appends."""
+        with self._filled:
+            self._trims[trim.group] = trim.last
+
+    def _trim_if_due(self, appends: list[Append]) -> None:
+        """Delete about twice as many entries as were added, so the backlog shrinks and no commit waits long."""
+        rows = [row for append in appends for row in append.entries if isinstance(row, EntryRow)]
+        self._added += len(rows)
+        self._added_bytes += sum([len(row.body) for row in rows])
+        if self._added < TRIM_ENTRIES and self._added_bytes < TRIM_BYTES:
+            return
+        count = 2 * self._added + TRIM_EXTRA_ENTRIES
+        self._added = self._added_bytes = 0
+        for group, last in [*self._trims.items()]:
+            with _disk_errors(self.path):
+                deleted = self._db.execute(
+                    "DELETE FROM entries WHERE group_id = ?1 AND last IN (SELECT last FROM entries "
+                    "WHERE group_id = ?1 AND last <= ?2 ORDER BY last LIMIT ?3)",
+                    (group, last, count),
+                ).rowcount
+            if deleted < count and self._trims[group] == last:
+                del self._trims[group]
+
+    def read(self, read: LogRead | DiscardedRead) -> None:
+        """Queue a read. It runs once all earlier appends are durable."""
+        with self._filled:
+            self._reads.append(read)
+            self._filled.notify()
+
+    def _read(self, read: LogRead | DiscardedRead) -> Answered:
+        if isinstance(read, LogRead):
+            return Answered(read.ticket, self._read_entries(read))
+        try:
+            with _disk_errors(self.path):
+                return Answered(read.ticket, self._read_discarded(read))
+        except DiskFull as error:
+            return Answered(read.ticket, failure=str(error))
+
+    def _read_discarded(self, read: DiscardedRead) -> list[tuple[int, EntryRow]]:
+        if read.reported:
+            forget = "DELETE FROM discarded WHERE group_id = ? AND rowid <= ?"
+            self._db.execute(forget, (read.group, read.reported))
+        query = "SELECT rowid, last, epoch, checksum, body FROM discarded WHERE group_id = ? ORDER BY rowid"
+        room = read.bytes_max
+        rows: list[tuple[int, EntryRow]] = []
+        for rowid, last, epoch, checksum, body in self._db.execute(query, (read.group,)):
+            room -= len(body) + ENTRY_BYTES
+            if rows and room < 0:
+                break
+            if _checksum(read.group, last, epoch, body) != checksum:
+                raise _damaged(self.path, f"the discarded entry {last} has a wrong checksum")
+            rows.append((rowid, EntryRow(read.group, last, epoch, body)))
+        return rows
+
+    def _read_entries(self, read: LogRead) -> list[Any]:
+        epoch, seq = read.after
+        query = (
+            "SELECT epoch, last FROM entries WHERE group_id = ? AND last <= ? AND epoch <= ? "
+            "ORDER BY last DESC LIMIT 1"
+        )
+        with _disk_errors(self.path):
+            have = self._db.execute(query, (read.group, seq, epoch)).fetchone()
+        rows: list[EntryRow] = []
+        room = read.bytes_max
+        for row in self.entries(read.group, seq if have else 0):
+            room -= len(row.body) + ENTRY_BYTES
+            if rows and room < 0:
+                break
+            rows.append(row)
+        return [have, rows]
+
+    @property
+    def waiting(self) -> int:
+        """Number of queued appends and reads."""
+        return len(self._queue) + len(self._reads)
+
+    def close(self, deadline_s: float = 5.0) -> None:
+        """Finish the queued appends and unlock the directory."""
+        with self._filled:
+            self._closing = True
+            self._filled.notify()
+        if self._thread.is_alive():
+            self._thread.join(deadline_s)
+        if not self._thread.is_alive():
+            self._db.close()
+            os.close(self._lock)
+
+    # ---- opening and recovery, before `start`; errors are raised as DiskError ----
+
+    def _open(self) -> sqlite3.Connection:
+        # The opening thread uses the connection until `start`, and the log thread after that.
+        db = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
+        db.execute("PRAGMA journal_mode = WAL")
+        db.execute("PRAGMA synchronous = FULL")
+        db.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_PAGES}")
+        db.execute("PRAGMA cache_size = -8192")
+        # Some distributions build SQLite to overwrite deleted pages, which doubles the writes.
+        db.execute("PRAGMA secure_delete = OFF")
+        _, valid_frames, _ = db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        if _lost_commits(self.path.with_name(f"{LOG_NAME}-wal"), valid_frames) > 1:
+            raise _damaged(self.path, "its write-ahead log has a bad frame before complete commits")
+        return db
+
+    def _identify(self, node: str) -> str:
+        """Initialize a new log, or check the format and owner of an existing one. Return its incarnation."""
+        tables = self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
+        if not tables:
+            meta = {
+                "format_version": str(FORMAT_VERSION), "node": node,
+                "incarnation": secrets.token_hex(8),
+            }  # fmt: skip
+            values = ",".join(f"('{name}','{value}')" for name, value in meta.items())
+            self._db.executescript(f"BEGIN;{_SCHEMA}INSERT INTO meta VALUES {values};COMMIT;")
+            sync_directory(self.path.parent)
+            sync_directory(self.path.parent.absolute().parent)
+            return meta["incarnation"]
+        meta = dict(self._db.execute("SELECT name, value FROM meta").fetchall())
+        if not meta.keys() >= {"format_version", "node", "incarnation"}:
+            raise _damaged(self.path, "it names no node")
+        if not meta["format_version"].isdigit():
+            raise _damaged(self.path, "it has no format version")
+        check_format(self.path, int(meta["format_version"]), FORMAT_VERSION)
+        if meta["node"] != node:
+            raise DiskError(
+                f"{self.path.parent} belongs to node {meta['node']}, not {node}; "
+                "use that --id or another --data"
+            )
+        return meta["incarnation"]
+
+    def next_run(self, now_ms: int) -> int:
+        """Number this start of the process: the current time, but greater than any earlier number."""
+        with _disk_errors(self.path):
+            row = self._db.execute("SELECT value FROM meta WHERE name = 'run'").fetchone()
+            run = max(now_ms, int(row[0]) + 1 if row else 0)
+            self._db.execute("INSERT OR REPLACE INTO meta VALUES ('run', ?)", [str(run)])
+        return run
+
+    def map(self) -> dict[str, Any] | None:
+        """Return the newest shard map that the node has stored (R10)."""
+        with _disk_errors(self.path):
+            row = self._db.execute("SELECT value FROM meta WHERE name = 'map'").fetchone()
+            shards = self._db.execute("SELECT shard, record FROM map_shards").fetchall()
+        if row is None:
+            return None
+        return {**json.loads(row[0]), "shards": {id: json.loads(record) for id, record in shards}}
+
+    def replicas(self) -> list[ReplicaRow]:
+        """Return the promises of all replicas."""
+        with _disk_errors(self.path):
+            rows = self._db.execute("SELECT * FROM replicas ORDER BY group_id").fetchall()
+        for *columns, checksum in rows:
+            if _checksum(*columns) != checksum:
+                raise _damaged(self.path, f"the row of replica {columns[0]} has a wrong checksum")
+        return [
+            ReplicaRow(group, epoch, token, opened, json.loads(record), base)
+            for group, epoch, token, opened, record, base, _ in rows
+        ]
+
+    def has_discarded(self, group: str) -> bool:
+        """Return whether the group has discarded entries whose rollback is not recorded yet."""
+        query = "SELECT count(*) FROM (SELECT 1 FROM discarded WHERE group_id = ? LIMIT 1)"
+        with _disk_errors(self.path):
+            return bool(self._db.execute(query, (group,)).fetchone()[0])
+
+    def end(self, group: str) -> int:
+        """Return the last seq of the group's log, or 0 if it is empty."""
+        query = "SELECT max(last) FROM entries WHERE group_id = ?"
+        with _disk_errors(self.path):
+            return self._db.execute(query, (group,)).fetchone()[0] or 0
+
+    def entries(self, group: str, after: int = 0) -> Iterator[EntryRow]:
+        """Yield the group's entries after seq `after` in order, and verify their checksums."""
+        query = (
+            "SELECT last, epoch, checksum, body FROM entries WHERE group_id = ? AND last > ? "
+            "ORDER BY last"
+        )
+        with _disk_errors(self.path):
+            for last, epoch, checksum, body in self._db.execute(query, (group, after)):
+                if _checksum(group, last, epoch, body) != checksum:
+                    raise _damaged(self.path, f"entry {last} of group {group} has a wrong checksum")
+                yield EntryRow(group, last, epoch, body)
+
 
 def _entry_columns(row: EntryRow) -> tuple[str, int, int, int, bytes]:
     checksum = _checksum(row.group, row.last, row.epoch, row.body)
     return (row.group, row.last, row.epoch, checksum, row.body)
 
 
-def _columns(row: ReplicaRow) -> tuple[str, int, str, int, str, int]:
+def _replica_columns(row: ReplicaRow) -> tuple[str | int, ...]:
     promise = (row.promised_epoch, row.promised_token)
-    return (row.group, *promise, row.opened_epoch, json.dumps(row.record), row.base_seq)
+    columns = (row.group, *promise, row.opened_epoch, json.dumps(row.record), row.base_seq)
+    return (*columns, _checksum(*columns))
 
 
 def _checksum(*columns: str | int | bytes) -> int:
-    """CRC-32 of a row, its key included: a row in the wrong place is as wrong as a wrong byte."""
+    """Return the CRC-32 of a row. It covers the key, so it also detects a misplaced row."""
     checksum = 0
     for column in columns:
         data = column if isinstance(column, bytes) else f"{column}/".encode()
@@ -465,8 +432,31 @@ def _checksum(*columns: str | int | bytes) -> int:
     return checksum
 
 
+def _lost_commits(path: Path, valid_frames: int) -> int:
+    """Count the commits in SQLite's WAL that follow its last valid frame.
+
+    SQLite silently ends the WAL at the first bad checksum. At most one commit can follow a torn write. More commits
+    mean damage in the middle, which would lose acknowledged entries. Format:
+    https://www.sqlite.org/fileformat2.html.
+    """
+    if not path.exists():
+        return 0
+    with path.open("rb") as wal:
+        header = wal.read(_WAL_HEADER.size)
+        if len(header) < _WAL_HEADER.size:
+            return 0
+        _, _, page_bytes, _, salts, _ = _WAL_HEADER.unpack(header)
+        frame_bytes = _WAL_FRAME.size + page_bytes
+        wal.seek(max(valid_frames, 0) * frame_bytes, 1)
+        commits = 0
+        while len(frame := wal.read(frame_bytes)) == frame_bytes:
+            _, pages, frame_salts, _ = _WAL_FRAME.unpack(frame[: _WAL_FRAME.size])
+            commits += bool(pages) and frame_salts == salts
+    return commits
+
+
 def _lock(directory: Path) -> int:
-    """Take the data directory for this process; a lock of a killed process is gone with it."""
+    """Lock the data directory. The kernel releases the lock when the process dies."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
         handle = os.open(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -485,6 +475,15 @@ def _lock(directory: Path) -> int:
     return handle
 
 
+def check_format(path: Path, found: int, expected: int, advice: str = "") -> None:
+    if found != expected:
+        age = "newer" if found > expected else "older"
+        raise DiskError(
+            f"{path} has format {found}, {age} than the {expected} this release reads; "
+            f"start the release that wrote it{advice}"
+        )
+
+
 def sync_directory(directory: Path) -> None:
     handle = os.open(directory, os.O_RDONLY)
     try:
@@ -498,6 +497,14 @@ def _damaged(path: Path, reason: str) -> DiskError:
         f"the log {path} is damaged ({reason}); restore the file from a backup, or move the data "
         "directory away and start the node with an empty one"
     )
+
+
+@contextmanager
+def _disk_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.Error as error:
+        raise _explain(path, error) from None
 
 
 def _explain(path: Path, error: Exception) -> DiskError:

@@ -1,8 +1,7 @@
-"""`python -m nodes.storage.log_bench`: what a bare commit of the node's log costs, as JSON.
+"""Measure a bare commit of the node's log and print the result as JSON.
 
-`bus-kv bench` runs it beside its own measurement. Entries hold puts of the given sizes and are
-committed one after the other, each waiting for the one before it, the way a group under constant
-load fills them.
+`bus-kv bench` shows it as a baseline. Each entry holds puts of the given sizes, and each commit waits for the
+previous one, as in a group under constant load.
 """
 
 from __future__ import annotations
@@ -12,27 +11,25 @@ import json
 import queue
 import sys
 import tempfile
+from contextlib import closing
 from pathlib import Path
 from time import perf_counter_ns
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bus_kv.bench.measure import Result, Timing
-from bus_kv.core.machine import Append, EntryRow
+from bus_kv.core.disk import Append, EntryRow
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.entry import Entry
 from bus_kv.protocol.logged import LoggedBatch, write_record
 from nodes.storage.log import DiskError, NodeLog
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 COMMIT_DEADLINE_S = 30.0
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m nodes.storage.log_bench", description=__doc__)
-    parser.add_argument("--directory", type=Path, default=Path(), help="where it makes its log")
+    parser.add_argument("--directory", type=Path, default=Path(), help="directory for the log")
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--warmup", type=float, default=1.0)
     parser.add_argument("--key-bytes", type=int, default=24)
@@ -53,7 +50,7 @@ def main() -> int:
 
 
 def _body(count: int, arguments: argparse.Namespace) -> bytes:
-    """An entry as one message of `count` puts makes it."""
+    """Encode the entry for one message of `count` puts."""
     batch = Batch(
         kinds=bytes([b.PUT]) * count,
         keys=[b"k" * arguments.key_bytes] * count,
@@ -67,47 +64,29 @@ def _body(count: int, arguments: argparse.Namespace) -> bytes:
 
 
 def measure(directory: Path, body: bytes, count: int, timing: Timing) -> dict[str, Any]:
-    """`Result.to_json()` of commits of this entry. Raises DiskError, OSError."""
-    with tempfile.TemporaryDirectory(prefix=".log_bench-", dir=directory) as name:
-        log = NodeLog(Path(name), "bench")
-        try:
-            latencies_ns, seconds = _commit_for(log, body, timing)
-        finally:
-            log.close()
-    operations = count * len(latencies_ns)
-    result = Result(1, operations, seconds, sorted(latencies_ns))
-    return {"entry_operations": count, **result.to_json()}
-
-
-def _commit_for(log: NodeLog, body: bytes, timing: Timing) -> tuple[list[int], float]:
+    """Commit this entry repeatedly and return `Result.to_json()`. Raises DiskError and OSError."""
     events: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    log.start(events.put, events.put)
-    begin_ns = perf_counter_ns() + int(timing.warmup_s * 1e9)
-    end_ns = begin_ns + int(timing.seconds * 1e9)
     latencies_ns: list[int] = []
-    commit = _committer(log, body, events)
-    started_ns = ended_ns = perf_counter_ns()
-    while ended_ns < end_ns or not latencies_ns:
-        commit()
-        ended_ns = perf_counter_ns()
-        if started_ns >= begin_ns:
-            latencies_ns.append(ended_ns - started_ns)
-        started_ns = ended_ns
-    return latencies_ns, (ended_ns - begin_ns) / 1e9
-
-
-def _committer(log: NodeLog, body: bytes, events: queue.SimpleQueue[Any]) -> Callable[[], None]:
-    last = 0
-
-    def commit() -> None:
-        nonlocal last
-        last += 1
-        log.append(Append(last, [EntryRow("s1", last, 1, body)], []))
-        outcome = events.get(timeout=COMMIT_DEADLINE_S)
-        if isinstance(outcome, DiskError):
-            raise outcome
-
-    return commit
+    with (
+        tempfile.TemporaryDirectory(prefix=".log_bench-", dir=directory) as name,
+        closing(NodeLog(Path(name), "bench")) as log,
+    ):
+        log.start(events.put, events.put)
+        seq, ended_ns = 0, perf_counter_ns()
+        begin_ns = ended_ns + int(timing.warmup_s * 1e9)
+        end_ns = begin_ns + int(timing.seconds * 1e9)
+        while ended_ns < end_ns or not latencies_ns:
+            seq += 1
+            log.append(Append(seq, [EntryRow("s1", seq, 1, body)], []))
+            outcome = events.get(timeout=COMMIT_DEADLINE_S)
+            if isinstance(outcome, DiskError):
+                raise outcome
+            started_ns, ended_ns = ended_ns, perf_counter_ns()
+            if started_ns >= begin_ns:
+                latencies_ns.append(ended_ns - started_ns)
+    seconds = (ended_ns - begin_ns) / 1e9
+    result = Result(1, count * len(latencies_ns), seconds, sorted(latencies_ns))
+    return {"entry_operations": count, **result.to_json()}
 
 
 if __name__ == "__main__":

@@ -1,12 +1,14 @@
-"""Which trees of json_serialize_sql a user may run: what is not on a list here is refused.
+"""Decides whether a user's query may run.
 
-A list of what is forbidden would be shorter, and wrong with the next version of DuckDB. Trees that are small as text
-and grow without bound when they are planned (aliases of aliases, stars of stars) are weighed and refused as well:
-planning heeds no deadline.
+DuckDB's parser serializes the statement, and every node of the tree must be on an allowlist. A denylist would be
+shorter, but wrong with the next DuckDB version. Short queries whose plans grow exponentially (aliases of aliases,
+stars of stars) are weighed and refused too, because planning cannot be interrupted.
 """
 
 from __future__ import annotations
 
+import json
+import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nodes.storage.state_schema import VIEWS
@@ -14,18 +16,25 @@ from nodes.storage.state_schema import VIEWS
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.machine import Sql
+    from duckdb import DuckDBPyConnection
+
+    from bus_kv.core.disk import Sql
 
 
 def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
+TEXT_CHARS_MAX = 65_536
+BRACKETS_MAX = 500
+"""Parse time is quadratic in the nesting depth, and the parser cannot be interrupted."""
+SEMICOLONS_MAX = 4
+"""Each semicolon costs one more parse to find out whether it ends the statement."""
 DEPTH_MAX = 120
-"""Levels of the tree; a function, an operator or a bracket is two of them."""
+"""Levels of the tree. A function, an operator or a bracket takes two."""
 WEIGHT_MAX = 20_000
 RELATION_WEIGHT = 250
-"""Joins of more than some 80 relations keep the optimizer busy for longer than any deadline."""
+"""Joins of more than about 80 relations keep the optimizer busy beyond any deadline."""
 RELATION_COLUMNS = 16
 
 TABLE_FUNCTIONS = frozenset({"range", "generate_series", "unnest", "json_each", "json_tree"})
@@ -38,7 +47,7 @@ INNER_KINDS = _words(
     ORDER_MODIFIER LIMIT_MODIFIER LIMIT_PERCENT_MODIFIER DISTINCT_MODIFIER ORDER_DEFAULT ASCENDING DESCENDING
     """
 )
-"""Nodes that are harmless when what is below them is."""
+"""Nodes that are harmless if their children are."""
 
 TYPES = _words(
     """
@@ -48,7 +57,7 @@ TYPES = _words(
     utinyint uuid varchar
     """
 ) | {"double precision", "time with time zone", "timestamp with time zone"}
-"""Arrays of a fixed size are left out: a few characters would name gigabytes."""
+"""Fixed-size arrays are omitted, because a few characters could allocate gigabytes."""
 
 FUNCTIONS = _words(
     """
@@ -99,12 +108,12 @@ FUNCTIONS = _words(
     cume_dist dense_rank fill first_value lag last_value lead nth_value ntile percent_rank rank rank_dense row_number
     """
 )
-"""Left out besides everything that looks outside: what makes much out of little (repeat, lpad, printf, list_resize, the
-scalar range) and what takes the square of its input's size in one step (levenshtein and its kin)."""
+"""Omitted on purpose: functions with external access, with huge output from small input (repeat, lpad, printf,
+list_resize, the scalar range), or with quadratic cost (levenshtein and similar)."""
 
 
 class SqlRefused(Exception):
-    """A query that has no rows. `code` is SQL_REFUSED (not allowed) or SQL_FAILED (allowed, but it did not work)."""
+    """A query produced no result. `code` is SQL_REFUSED (not allowed) or SQL_FAILED (allowed, but failed)."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
@@ -130,22 +139,72 @@ def out_of_memory() -> SqlRefused:
     return SqlRefused("SQL_FAILED", message)
 
 
-def check_tree(statement: Any) -> None:
-    """Raises SqlRefused unless the statement may run."""
-    _Check().visit(statement)
+def check(cursor: DuckDBPyConnection, query: str) -> str:
+    """Return the query's single statement without trailing semicolons. Raises SqlRefused if it may not run."""
+    if len(query) > TEXT_CHARS_MAX:
+        raise refused(f"the query is longer than {TEXT_CHARS_MAX} characters: shorten it")
+    if sum(map(query.count, "([{")) > BRACKETS_MAX:
+        raise refused(f"the query has more than {BRACKETS_MAX} opening brackets: shorten it")
+    if "\0" in query:
+        raise refused("the query contains a NUL character: remove it")
+    explained = re.match(r"\s*explain\s+(analy[sz]e\b)?", query, re.IGNORECASE)
+    if explained and explained[1]:
+        raise refused("EXPLAIN ANALYZE is not allowed: use EXPLAIN")
+    # Only a SELECT can be serialized, so EXPLAIN must be followed directly by one, without options.
+    text = _without_semicolon(cursor, query[explained.end() :] if explained else query)
+    statements = _statements(cursor, text)
+    if len(statements) > 1:
+        raise refused("several statements at once: send them one by one")
+    _Check().visit(statements[0])
+    return f"EXPLAIN {text}" if explained else text
+
+
+def _without_semicolon(cursor: DuckDBPyConnection, text: str) -> str:
+    """Strip trailing semicolons, even before a comment, so that the text can be embedded in another statement.
+
+    If a cut leaves the tree unchanged, the semicolon was not inside a string.
+    """
+    text = text.rstrip("; \t\r\n")
+    tree = _serialized(cursor, text)
+    for _ in range(min(text.count(";"), SEMICOLONS_MAX)):
+        head = text.rpartition(";")[0]
+        if _serialized(cursor, head) != tree:
+            break
+        text = head
+    return text
+
+
+def _statements(cursor: DuckDBPyConnection, text: str) -> list[Any]:
+    try:
+        tree = json.loads(_serialized(cursor, text))
+    except RecursionError:
+        raise too_complex() from None
+    if tree.get("error") and tree.get("error_type") == "not implemented":
+        raise refused("only SELECT is allowed: write with put, delete, batch or txn")
+    if tree.get("error"):
+        raise SqlRefused("SQL_FAILED", f"the query does not parse: {tree.get('error_message')}")
+    if not tree.get("statements"):
+        raise SqlRefused("SQL_FAILED", "the query is empty: send a SELECT")
+    statements: list[Any] = tree["statements"]
+    return statements
+
+
+def _serialized(cursor: DuckDBPyConnection, text: str) -> str:
+    rows = cursor.execute("SELECT json_serialize_sql(?::VARCHAR)", [text]).fetchall()
+    return str(rows[0][0])
 
 
 class _Size(NamedTuple):
-    """What planning a node may amount to: expressions in all, and columns handed on; both from above."""
+    """Upper bounds on the expressions in a node's plan and on its output columns."""
 
     weight: int = 0
     columns: int = 0
 
 
 class _Check:
-    """Walks a tree of json_serialize_sql: refuses what is not known, and weighs the rest.
+    """Walks a tree of json_serialize_sql, refuses unknown nodes, and weighs the rest.
 
-    Names in scope stand for the size of what they name, so that a reference weighs as much as the planner's copy.
+    A reference to a CTE or alias weighs as much as its definition, because the planner copies the definition.
     """
 
     def __init__(self) -> None:
@@ -179,7 +238,7 @@ class _Check:
         kind = node.get("class") or node.get("type")
         size = self._known(kind, node) if isinstance(kind, str) else self._children(node)
         self._depth -= 1
-        # Sums of sums double from step to step: past the limit nothing is worth adding.
+        # Sizes can double at each level, so stop as soon as the limit is passed.
         if size.weight > WEIGHT_MAX or size.columns > WEIGHT_MAX:
             raise too_complex()
         return size
@@ -191,7 +250,7 @@ class _Check:
             return self._children(node, weight=RELATION_WEIGHT)
         if kind in INNER_KINDS:
             return self._children(node, weight=1)
-        raise refused(f"{kind.lower().replace('_', ' ')} is not allowed in a query: leave it out")
+        raise refused(f"{kind.lower().replace('_', ' ')} is not allowed in a query: remove it")
 
     def _sum(self, nodes: Any, weight: int = 0, columns: int = 0) -> _Size:
         for node in nodes:
@@ -209,7 +268,7 @@ class _Check:
         return size
 
     def _add_ctes(self, node: dict[str, Any]) -> int:
-        """Bring the node's CTEs into scope, one after the other: none sees itself, or a later one."""
+        """Bring the node's CTEs into scope in order. A CTE sees neither itself nor later ones."""
         weight = 0
         for entry in (node.get("cte_map") or {}).get("map", ()):
             size = self.visit(entry["value"])
@@ -241,7 +300,7 @@ class _Check:
     def _recursive_cte_node(self, node: dict[str, Any]) -> _Size:
         outer = self._ctes
         first = self.visit(node["left"])
-        # Only the recursive part sees the name; in the first part it would be the name of a table.
+        # Only the recursive term sees the name. In the anchor it would refer to a table.
         self._ctes = {**outer, node["cte_name"].lower(): first}
         rest = self._children({k: v for k, v in node.items() if k != "left"})
         self._ctes = outer
@@ -271,7 +330,7 @@ class _Check:
 
     def _show_ref(self, node: dict[str, Any]) -> _Size:
         if not node.get("query") or node.get("table_name"):
-            raise refused("SHOW is not allowed: DESCRIBE kv tells its columns")
+            raise refused("SHOW is not allowed: use DESCRIBE kv to list the columns")
         return self._children(node, RELATION_WEIGHT, RELATION_COLUMNS)
 
     # ---- expressions ----
@@ -279,7 +338,7 @@ class _Check:
     def _function(self, node: dict[str, Any]) -> _Size:
         name = _plain_name(node, "function_name")
         if name not in FUNCTIONS:
-            raise refused(f"function {name!r} is not allowed in a query: leave it out")
+            raise refused(f"function {name!r} is not allowed in a query: remove it")
         return self._children(node, weight=1)
 
     def _window(self, node: dict[str, Any]) -> _Size:
@@ -305,7 +364,7 @@ class _Check:
 
 
 def _plain_name(node: dict[str, Any], field: str) -> str:
-    """The name, in lower case, of something that is named without catalog and schema."""
+    """Return a name in lower case. Refuse names qualified by a catalog or schema."""
     path = (node.get("qualified_name") or {}).get("path", [])
     if len(path) > 1 or any(
         node.get(k) for k in ("catalog", "schema", "catalog_name", "schema_name")

@@ -1,16 +1,22 @@
-"""`python -m nodes.storage.sql_worker <megabytes>`: runs users' queries in processes that may be ended at any moment.
+"""`python -m nodes.storage.sql_worker <megabytes>`: runs user SQL in processes that can be killed at any time.
 
-A node starts it with its first query, with a socket as standard input. It makes DuckDB ready, opens no file, and then
-only forks: each process gets a socket to the node, over which it is asked one query at a time. What DuckDB does not
-look after the kernel does: it ends the process at the deadline (SIGALRM), whatever the process is in, and gives it no
-memory beyond its limit. The next process is there in milliseconds. As the first one has a single thread, a fork has all
-that it had. When the node ends, however that is, so does its end of the socket, and with it all of this.
+The node starts this server with a socket as standard input. The server initializes DuckDB with a single thread and
+then only forks workers, which takes milliseconds. Each worker gets its own socket to the node and runs one query at
+a time. When the node exits, for whatever reason, the socket closes and the server kills all workers.
+
+Three independent defences contain a query:
+
+1. sql_check.py accepts only one SELECT over the views, with known functions and bounded complexity.
+2. The DuckDB instance has no file access, no extensions, and a locked configuration.
+3. The worker has only the rows that the node sends. The kernel limits its time (SIGALRM) and memory (RLIMIT_DATA).
 """
 
 from __future__ import annotations
 
 import contextlib
 import gc
+import json
+import math
 import os
 import re
 import resource
@@ -27,11 +33,11 @@ import duckdb
 import pyarrow as pa
 import pyarrow.dataset
 
-from bus_kv.core.machine import Sql
+from bus_kv.core.disk import Sql
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
-from nodes.storage.sql import SqlRefused, run_query
-from nodes.storage.state_schema import COUNTED, VIEWS
+from nodes.storage.sql_check import SqlRefused, check, out_of_memory
+from nodes.storage.state_schema import COUNTED, SANDBOX, VIEWS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -39,26 +45,195 @@ if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
 NICENESS = 5
-"""Requests come first."""
+"""The node's requests take priority over SQL."""
 COUNTED_SHARE = 0.75
-"""What of the memory DuckDB may take by its own count; it does not count everything."""
+"""Share of the memory given to DuckDB's own limit, which does not count all allocations."""
 KEPT_BYTES = 64 << 20
-"""A process that has taken more than this ends after its query: it would not give it back."""
+"""A worker that has grown by more than this exits after its query, to release the memory."""
+ROWS_PER_FETCH = 64
+INT64_MIN, UINT64_MAX = -(1 << 63), (1 << 64) - 1
 ARROW_TYPES = {
     "BLOB": pa.binary(), "BOOLEAN": pa.bool_(), "BIGINT": pa.int64(), "VARCHAR": pa.string(),
     "TIMESTAMP": pa.timestamp("us"),
 }  # fmt: skip
 
 
+def main(memory_mb: int) -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a stopping node finishes its queries first
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    os.nice(NICENESS)
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")  # the OOM killer spares the node
+    control = socket.socket(fileno=sys.stdin.fileno())
+    node = _Node()
+    db = _prepare(node, memory_mb)
+    gc.freeze()
+    with contextlib.suppress(OSError):
+        control.sendall(b"r")
+        while handles := socket.recv_fds(control, 1, 1)[1]:
+            if not os.fork():
+                try:
+                    control.close()
+                    os.dup2(1, 2)  # discard out-of-memory messages
+                    node.connection = Connection(handles[0])
+                    _serve(db, node.connection, memory_mb << 20)
+                finally:
+                    os._exit(0)
+            os.close(handles[0])
+    os.killpg(0, signal.SIGKILL)
+
+
+def _prepare(node: _Node, memory_mb: int) -> DuckDBPyConnection:
+    db = duckdb.connect(
+        ":memory:",
+        config={
+            "threads": 1,
+            "async_threads": 0,
+            "memory_limit": f"{int(memory_mb * COUNTED_SHARE)}MB",
+            "temp_directory": "",
+            **SANDBOX,
+        },
+    )
+    for name, columns in VIEWS.items():
+        db.register(f"{name}_rows", _View(node, name))
+        db.execute(f"CREATE VIEW {name} AS SELECT {', '.join(columns)} FROM {name}_rows")
+    db.execute("SET enable_external_access = false")
+    db.execute("SET lock_configuration = true")
+    # Warm up, so that workers inherit everything that the first query initializes.
+    reply = _run_query(db, Sql(0, [], "SELECT 1", rows_max=1, bytes_max=8, timeout_ms=0))
+    assert "rows" in reply, reply
+    return db
+
+
+def _serve(db: DuckDBPyConnection, connection: Connection, memory_bytes: int) -> None:
+    """Run queries until the node disconnects or the process has grown too much."""
+    initial_bytes = _data_bytes()
+    limit = initial_bytes + memory_bytes
+    resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    has_grown = False
+    while not has_grown:
+        fields = decode_cbor(connection.recv_bytes())
+        left_s = (fields.pop("deadline_ns") - time.monotonic_ns()) / SECOND_NS
+        signal.setitimer(signal.ITIMER_REAL, max(left_s, 1e-6))
+        reply = _run_query(db, Sql(**fields))
+        has_grown = _data_bytes() > initial_bytes + KEPT_BYTES
+        connection.send_bytes(encode_cbor({**reply, "is_last": has_grown}))
+        signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def _data_bytes() -> int:
+    """Return the memory of this process that counts towards RLIMIT_DATA."""
+    data_pages = int(Path("/proc/self/statm").read_text().split()[5])
+    return data_pages * os.sysconf("SC_PAGE_SIZE")
+
+
+# ---- one query ----
+
+
+def _run_query(db: DuckDBPyConnection, sql: Sql) -> dict[str, Any]:
+    """Check and run a query. Return its `columns` and `rows`, or an error's `code` and `message`.
+
+    Values are None, bool, int (64 bits), float (finite), str, bytes, or lists and dicts of these without bytes.
+    """
+    try:
+        return _rows(db, check(db, sql.query), sql)
+    except SqlRefused as error:
+        return {"code": error.code, "message": error.message}
+    except (duckdb.OutOfMemoryException, MemoryError):
+        failure = out_of_memory()
+    except duckdb.Error as error:
+        lines = [line.strip() for line in str(error).splitlines() if line.strip(" ^\t")]
+        failure = SqlRefused("SQL_FAILED", lines[0] if lines else type(error).__name__)
+        if "MemoryError" in str(error):
+            failure = out_of_memory()
+    return {"code": failure.code, "message": failure.message}
+
+
+def _rows(cursor: DuckDBPyConnection, text: str, sql: Sql) -> dict[str, Any]:
+    relation = cursor.sql(text)
+    columns = list(relation.columns)
+    kinds = [str(kind) for kind in relation.types]
+    if text.startswith("EXPLAIN"):
+        cursor.execute(text)
+    else:
+        readable = ", ".join(_readable(position + 1, kind) for position, kind in enumerate(kinds))
+        cursor.execute(relation.project(readable).sql_query())
+    nested = [_is_nested(kind) for kind in kinds]
+    rows: list[Any] = []
+    size_bytes = 0
+    while batch := cursor.fetchmany(ROWS_PER_FETCH):
+        for values in batch:
+            row = [_wire(value, deep) for value, deep in zip(values, nested, strict=True)]
+            size_bytes += sum(map(_size_bytes, values))
+            rows.append(row)
+            if len(rows) > sql.rows_max or size_bytes > sql.bytes_max:
+                limits = f"{sql.rows_max} rows or {sql.bytes_max} bytes"
+                message = f"the result is larger than {limits}: add LIMIT or aggregate"
+                raise SqlRefused("SQL_FAILED", message)
+    return {"columns": columns, "rows": rows}
+
+
+def _readable(position: int, kind: str) -> str:
+    """Return an expression that converts a column for Python: nested types to JSON, exotic types to text."""
+    if _is_nested(kind):
+        return f"to_json(#{position})"
+    if kind == "TIMESTAMP WITH TIME ZONE":
+        return _iso(f"(#{position} AT TIME ZONE 'UTC')")
+    if kind.startswith("TIMESTAMP"):
+        return _iso(f"#{position}")
+    if kind.startswith(("DATE", "TIME", "INTERVAL", "UUID", "DECIMAL", "BIT", "BIGNUM")):
+        return f"CAST(#{position} AS VARCHAR)"
+    return f"#{position}"
+
+
+def _iso(timestamp: str) -> str:
+    """Return an expression for ISO 8601 text. It always has milliseconds, so that the texts sort by time."""
+    text = f"CAST({timestamp} AS VARCHAR)"
+    whole, fraction = f"split_part({text}, '.', 1)", f"split_part({text}, '.', 2)"
+    digits = f"greatest((length({fraction}) + 2) // 3 * 3, 3)::INTEGER"
+    iso = f"replace({whole}, ' ', 'T') || '.' || rpad({fraction}, {digits}, '0') || 'Z'"
+    return f"CASE WHEN isfinite({timestamp}) THEN {iso} ELSE {text} END"
+
+
+def _is_nested(kind: str) -> bool:
+    return kind.endswith("]") or kind.startswith(("STRUCT", "MAP", "UNION", "TUPLE", "VARIANT"))
+
+
+def _wire(value: Any, is_json: bool) -> Any:
+    if is_json and value is not None:
+        return json.loads(value, parse_int=_int, parse_constant=str)
+    if isinstance(value, int) and not isinstance(value, bool):
+        return _int(value)
+    if isinstance(value, float) and not math.isfinite(value):
+        return str(value)
+    return value if isinstance(value, bool | float | str | bytes | None) else str(value)
+
+
+def _int(value: str | int) -> int | str:
+    """Return an integer if it fits into 64 bits, and otherwise its text."""
+    number = int(value)
+    return number if INT64_MIN <= number <= UINT64_MAX else str(number)
+
+
+def _size_bytes(value: Any) -> int:
+    if isinstance(value, bytes):
+        return len(value)
+    return len(value.encode()) if isinstance(value, str) else 8
+
+
+# ---- reading the views from the node ----
+
+
 class _Node:
-    """The node as a process of a query sees it."""
+    """A worker's connection to the node."""
 
     def __init__(self) -> None:
         self.connection: Connection
         self._scans = 0
 
     def read(self, view: str, columns: list[str], conditions: list[Any]) -> Iterator[Any]:
-        """Arrow tables of these columns."""
+        """Yield Arrow tables with these columns."""
         self._scans += 1
         scan = {"scan": self._scans, "view": view, "columns": columns, "conditions": conditions}
         while True:
@@ -70,7 +245,7 @@ class _Node:
 
 
 class _View(pyarrow.dataset.Dataset):  # type: ignore[misc]
-    """A view of the node's. DuckDB takes it for a dataset of files, which it asks for some columns and by a filter."""
+    """A view that poses as an Arrow dataset, so that DuckDB pushes columns and filters down to it."""
 
     def __init__(self, node: _Node, name: str) -> None:
         self._node, self._name = node, name
@@ -97,7 +272,7 @@ class _Scanner:
         return pa.RecordBatchReader.from_batches(schema, self._batches())
 
     def _batches(self) -> Iterator[Any]:
-        """The node may send rows that the filter does not want."""
+        """Yield the rows that pass the filter. The node may send more than these."""
         text = "" if self._filter is None else str(self._filter)
         wanted = {*self._columns, *re.findall(r"\w+", text)}
         columns = [name for name in self._schema.names if name in wanted]
@@ -106,16 +281,14 @@ class _Scanner:
             yield from chosen.select(self._columns).to_batches()
 
 
-# ---- filters ----
-
 _STRING = r'"(?:[^"\\]|\\.)*"'
 _TERM = re.compile(rf"\((\w+) (==|!=|<=?|>=?) ({_STRING}|[-\w:. ]+)\)|is_valid\(\w+\)", re.DOTALL)
 
 
 def conditions(filter: str, schema: Any) -> list[Any]:
-    """[column, comparison, constant], which all hold for the rows that an Arrow filter in this form lets through.
+    """Extract the [column, comparison, constant] conditions that the text of an Arrow filter implies.
 
-    What is not understood is left out: then more rows come than are needed.
+    Unrecognized terms are omitted, which only makes the node send more rows.
     """
     if not re.fullmatch(r"(?:[(T)]| and )*", _TERM.sub("T", filter)):
         return []
@@ -127,7 +300,7 @@ def conditions(filter: str, schema: Any) -> list[Any]:
 
 
 def _constant(type: Any, text: str) -> Any:
-    """Raises ValueError."""
+    """Parse a constant of a filter. Raises ValueError."""
     if type == pa.int64():
         return int(text)
     if type == pa.timestamp("us"):
@@ -135,89 +308,6 @@ def _constant(type: Any, text: str) -> Any:
     if "\\" in text:
         raise ValueError("it is escaped")
     return bytes.fromhex(text[1:-1]) if type == pa.binary() else text[1:-1]
-
-
-# ---- processes ----
-
-
-def main(memory_mb: int) -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the node ends when its queries are answered
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    os.nice(NICENESS)
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")  # rather this than the node
-    control = socket.socket(fileno=sys.stdin.fileno())
-    node = _Node()
-    db = _prepare(node, memory_mb)
-    gc.freeze()
-    with contextlib.suppress(OSError):
-        control.sendall(b"r")
-        while handles := socket.recv_fds(control, 1, 1)[1]:
-            if not os.fork():
-                try:
-                    control.close()
-                    os.dup2(1, 2)  # what a process without memory writes as it ends is of no use
-                    node.connection = Connection(handles[0])
-                    _answer_all(db, node.connection, memory_mb << 20)
-                finally:
-                    os._exit(0)
-            os.close(handles[0])
-    os.killpg(0, signal.SIGKILL)
-
-
-def _prepare(node: _Node, memory_mb: int) -> DuckDBPyConnection:
-    db = duckdb.connect(
-        ":memory:",
-        config={
-            "threads": 1,
-            "async_threads": 0,
-            "memory_limit": f"{int(memory_mb * COUNTED_SHARE)}MB",
-            "temp_directory": "",
-            "autoload_known_extensions": False,
-            "autoinstall_known_extensions": False,
-            "allow_community_extensions": False,
-            "python_enable_replacements": False,
-        },
-    )
-    for name, columns in VIEWS.items():
-        db.register(f"{name}_rows", _View(node, name))
-        db.execute(f"CREATE VIEW {name} AS SELECT {', '.join(columns)} FROM {name}_rows")
-    db.execute("SET enable_external_access = false")
-    db.execute("SET lock_configuration = true")
-    # What the first query makes is there before a fork.
-    run_query(db, Sql(0, [], "SELECT 1", rows_max=1, bytes_max=8, timeout_ms=0))
-    return db
-
-
-def _answer_all(db: DuckDBPyConnection, connection: Connection, memory_bytes: int) -> None:
-    """Answer one query after the other, until the node ends it or it has grown."""
-    begun_with = _data_bytes()
-    limit = begun_with + memory_bytes
-    resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    has_grown = False
-    while not has_grown:
-        fields = decode_cbor(connection.recv_bytes())
-        left_s = (fields.pop("deadline_ns") - time.monotonic_ns()) / SECOND_NS
-        signal.setitimer(signal.ITIMER_REAL, max(left_s, 1e-6))
-        answer = _answer(db, Sql(**fields))
-        has_grown = _data_bytes() > begun_with + KEPT_BYTES
-        connection.send_bytes(encode_cbor({**answer, "is_last": has_grown}))
-        signal.setitimer(signal.ITIMER_REAL, 0)
-
-
-def _answer(db: DuckDBPyConnection, sql: Sql) -> dict[str, Any]:
-    try:
-        columns, rows = run_query(db, sql)
-    except SqlRefused as refused:
-        return {"code": refused.code, "message": refused.message}
-    return {"columns": columns, "rows": rows}
-
-
-def _data_bytes() -> int:
-    """What the process has of memory that counts towards RLIMIT_DATA."""
-    data_pages = int(Path("/proc/self/statm").read_text().split()[5])
-    return data_pages * os.sysconf("SC_PAGE_SIZE")
 
 
 if __name__ == "__main__":

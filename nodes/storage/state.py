@@ -1,10 +1,10 @@
-"""The state of a node: its groups' data and what was done to them, in DuckDB.
+"""The state of a node: the data and history of its groups, in DuckDB.
 
-Flushes are written by one thread, the machine's queries are read by two others, and a few more serve the processes that
-run users' SQL. None of them is on the way of a commit: what is acknowledged is in the log, and what a flush carries
-stays in memory until it is told to be on disk. The flushing thread looks after the file as well: it checkpoints by size
-and age of its write-ahead log, and takes out of it what is dead or older than is to be kept. A full disk stalls a
-flush, which is tried again until there is space; a file that is damaged ends the node.
+One thread writes flushes, one serves lookups, one serves pages, and SQL_THREADS feed the SQL processes. A commit
+waits for none of them: acknowledged writes are in the log, and stay in memory until their flush is durable.
+
+Between flushes the flush thread does maintenance: retention, deletion of dead rows, and checkpoints. If the disk is
+full, a flush is retried until there is space. A damaged file stops the node.
 """
 
 from __future__ import annotations
@@ -17,27 +17,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
 import duckdb
-import pyarrow as pa
 
-from bus_kv.core.durations import Durations
-from bus_kv.core.machine import (
-    Answered,
-    Checkpointed,
-    ClientsOf,
-    Drop,
-    Expiring,
-    Flush,
-    FlushStalled,
-    Load,
-    Lookup,
-    Mark,
-    RequestsOf,
-    Sql,
-)  # fmt: skip
+from bus_kv.core.counters import Durations
+from bus_kv.core.disk import ClientsOf, Drop, Expiring, Flush, Load, Lookup, Mark, RequestsOf, Sql
+from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
+from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.clock import Clock
-from bus_kv.runtime.threads import NamedThread
 from nodes.storage.log import STALL_RETRY_S, DiskError, DiskFull
 from nodes.storage.sql_check import SqlRefused
 from nodes.storage.sql_runner import SqlRunner
@@ -45,11 +32,11 @@ from nodes.storage.state_file import (
     Invalidated,
     NoMemory,
     StateFile,
+    disk_errors,
     explain,
     first_line,
+    is_bad_input,
     is_corruption,
-    is_refused,
-    set_aside,
 )
 from nodes.storage.state_flush import FlushWriter
 from nodes.storage.state_queries import NoPart, Reader, clients_of
@@ -60,57 +47,54 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from duckdb import DuckDBPyConnection
-
-    from bus_kv.core.machine import PointQuery, Query
-    from nodes.storage.state_file import GoesOn
+    from bus_kv.core.disk import PointQuery, Query
+    from nodes.storage.state_file import CanReplay
 
     OnEvent: TypeAlias = Callable[[Any], object]
     OnFailure: TypeAlias = Callable[[DiskError], object]
 
-__all__ = ["StateStore", "set_aside"]
 
 QUERIES_MAX = 4096
-"""Queries of each kind that wait for their reader; past it they are refused at once."""
+"""Capacity of each reader's queue. Further queries are refused."""
 LOOKUPS = (Lookup, RequestsOf, ClientsOf, Expiring)
-"""What reads and writes of single keys wait for. They do not wait for pages, each of which is a look at every key."""
+"""Queries that single-key operations wait for. They have their own thread, because a page scans all keys."""
 SQL_THREADS = 2
 SQL_QUERIES_MAX = 16
 FLUSHES_MAX = 1 << 16
-"""A machine has one flush per group under way, so there is always room for the next."""
+"""Capacity of the flush queue. It is never reached, because each group has at most one flush in progress."""
 RETENTION_INTERVAL_S = 60.0
 IDLE_S = 2.0
-"""How often the flushing thread looks after the file when nothing is flushed."""
+"""Maintenance interval while no flushes arrive."""
 CHECKPOINT_PAUSE = 20
-"""A checkpoint is made again after so many times its own duration: it takes a twentieth of the time, and there is never
-much to replay after a crash."""
-CHECKPOINT_REST_S = 10.0
-"""After so long without a flush the node is idle, and a checkpoint is not put off any more."""
+"""Pause after a checkpoint, as a multiple of its duration. Checkpoints take 5 % of the time, and little is left to
+replay after a crash."""
+CHECKPOINT_IDLE_S = 10.0
+"""Time without flushes that ends the pause after a checkpoint early."""
 CHECKPOINT_BYTES_MIN = 1 << 20
-"""Less than this, of the file's log or of operations, is replayed at once."""
+"""Smallest amount of WAL or of flushed operations that is worth an early checkpoint."""
 CHECKPOINT_MEMORY_SHARE = 8
-"""Rows that are not checkpointed yet are in memory: their log is checkpointed at this part of it."""
+"""Rows stay in memory until a checkpoint, so the WAL is limited to the memory divided by this number."""
 CHECKPOINT_RETRY_S = 1.0
 DELETION_PAUSE = 2
-"""The next slice of dead rows is deleted after so many times the duration of the last one."""
+"""Pause after deleting a slice of dead rows, as a multiple of its duration."""
 DELETION_RETRY_S = 2.0
 URGENT_S = 1.0
-"""Upkeep waits so long after an urgent flush: the next step of the hand-over is about to come."""
-PUT_OFF_MAX_S = 10.0
-"""Hand-overs may follow one another for ever. After so long upkeep has one turn."""
+"""Delay of maintenance after an urgent flush, because the next step of the hand-over follows soon."""
+POSTPONE_MAX_S = 10.0
+"""Longest delay of maintenance, so that a series of hand-overs cannot starve it."""
 FREED_AT_ONCE = 256
-"""Operations of a flush that is done; it takes some 50 us."""
+"""Flushed operations that are freed between two pauses (about 50 us)."""
 FREEING_PAUSE_S = 0.0005
 INTERRUPT_INTERVAL_S = 0.05
 ATTACH_TRIES_MAX = 150
-"""Every STALL_RETRY_S: longer than a user's query may run and hold on to the file."""
+"""Attempts, STALL_RETRY_S apart. Together they outlast an SQL query that still uses the file."""
 
 log = logging.getLogger("bus_kv.state")
 Item = TypeVar("Item")
 
 
 class _Inbox(Generic[Item]):
-    """A bounded queue between threads that can be closed."""
+    """A bounded, closable queue between threads."""
 
     def __init__(self, items_max: int) -> None:
         self._items: deque[Item] = deque()
@@ -127,7 +111,7 @@ class _Inbox(Generic[Item]):
             return True
 
     def take(self, timeout_s: float | None = None) -> Item | None:
-        """The next item; None when there is none in time, or ever."""
+        """Return the next item, or None on timeout or if the queue is closed."""
         with self._filled:
             self._filled.wait_for(lambda: self._items or self.is_closed, timeout_s)
             return self._items.popleft() if self._items and not self.is_closed else None
@@ -143,15 +127,18 @@ class _Inbox(Generic[Item]):
 
 
 class StateStore:
-    """One thread may use it. Opening raises DiskError when the file is damaged, of a newer format or of another log."""
+    """Executes the machine's effects on the state file. Not thread-safe.
+
+    Opening raises DiskError if the file is damaged, has another format, or belongs to another log.
+    """
 
     def __init__(
         self, directory: Path, incarnation: str, *, memory_mb: int = 768, oplog_keep_s: float,
         oplog_keep_bytes: int, dedup_window_ms: int, clients_max: int = 100_000,
         checkpoint_wal_bytes: int = 64 << 20, checkpoint_interval_s: float = 300.0,
-        sql_memory_mb: int = 1024, goes_on: GoesOn | None = None,
+        sql_memory_mb: int = 1024, can_replay: CanReplay | None = None,
     ) -> None:  # fmt: skip
-        self._file = StateFile(directory, incarnation, memory_mb, goes_on)
+        self._file = StateFile(directory, incarnation, memory_mb, can_replay)
         self.path = self._file.path
         self.flushes, self.checkpoints = Durations(), Durations()
         self._clock = Clock()
@@ -163,16 +150,16 @@ class StateStore:
         self._checkpoint_due_ns = self._clock.now_ns() + self._checkpoint_interval_ns
         self._checkpoint_not_before_ns = 0
         self._checkpoint_again_ns = 0
-        self._rests_ns = 0
-        """When nothing will have been flushed for so long that nothing more is expected."""
+        self._idle_at_ns = 0
+        """Time at which the node counts as idle unless another flush arrives."""
         self._flushed_bytes = 0
-        """Of operations, since the last checkpoint."""
+        """Bytes of operations flushed since the last checkpoint."""
         self._retention_due_ns = 0
         self._deletion_due_ns = 0
         self._urgent_until_ns = 0
-        self._looked_after_ns = self._clock.now_ns()
+        self._maintained_ns = self._clock.now_ns()
         self._taken_clients: dict[str, list[Any]] = {}
-        """Of the part that was taken last, for a flush that is tried again."""
+        """Clients of the last part taken. A retried flush needs them after the part is gone."""
         self._writer = FlushWriter(self._file)
         self._lookup_reader, self._page_reader = Reader(self._file), Reader(self._file)
         self._flushes: _Inbox[Flush | Load | Drop] = _Inbox(FLUSHES_MAX)
@@ -183,52 +170,43 @@ class StateStore:
         self._closing = threading.Event()
         self._on_event: OnEvent
         self._on_failure: OnFailure
-        works = [
-            self._flush_all, self._answer_lookups, self._answer_pages,
-            *[self._answer_sqls] * SQL_THREADS,
-        ]  # fmt: skip
-        self._threads = [
-            NamedThread(target=work, name=f"state{work.__name__}", daemon=True) for work in works
+        works: list[tuple[str, Callable[[], None]]] = [
+            ("state_flush_all", self._flush_all),
+            ("state_answer_lookups", partial(self._serve, self._lookups, self._lookup_reader)),
+            ("state_answer_pages", partial(self._serve, self._pages, self._page_reader)),
+            *[("state_answer_sqls", self._serve_sql)] * SQL_THREADS,
         ]
+        self._threads = [NamedThread(target=work, name=name, daemon=True) for name, work in works]
 
-    # ---- what was there ----
+    # ---- recovery, before `start` ----
 
     def marks(self) -> dict[str, Mark]:
-        """Up to where each group and part is on disk."""
-        return dict(self._file.known)
+        """Return the mark of each group and part."""
+        return dict(self._file.marks)
 
     def keep_only(self, groups: set[str]) -> None:
-        """Drop what deleted groups have left, before `start`. Parts stay. Raises DiskError."""
-        try:
-            for group in sorted(self._file.known.keys() - groups):
+        """Drop all other groups. Parts are kept. Raises DiskError."""
+        with disk_errors(self.path):
+            for group in sorted(self._file.marks.keys() - groups):
                 if not is_part(group):
                     self._file.drop(group)
-        except duckdb.Error as error:
-            raise explain(self.path, error) from None
 
     def clients(self) -> dict[str, list[tuple[str, int]]]:
-        """Per group, the greatest request number that is known of each client. Raises DiskError."""
-        try:
-            with self._file.cursor() as cursor:
-                holdings = self._file.holdings.items()
-                return {id: clients_of(cursor, own) for id, own in holdings if not is_part(id)}
-        except duckdb.Error as error:
-            raise explain(self.path, error) from None
+        """Return the highest known request number of each client, by group. Raises DiskError."""
+        with disk_errors(self.path), self._file.cursor() as cursor:
+            scopes = self._file.scopes.items()
+            return {id: clients_of(cursor, own) for id, own in scopes if not is_part(id)}
 
-    def cursor(self) -> DuckDBPyConnection:
-        """A connection of its own for one thread. Raises duckdb.Error."""
-        return self._file.cursor()
-
-    # ---- work for the threads ----
+    # ---- the interface of the running store ----
 
     def start(self, on_event: OnEvent, on_failure: OnFailure) -> None:
-        """Begin to work. Both callbacks are called from the threads."""
+        """Start the threads. They call both callbacks."""
         self._on_event, self._on_failure = on_event, on_failure
         for thread in self._threads:
             thread.start()
 
     def submit(self, effect: Flush | Load | Drop | Query) -> None:
-        """Never blocks; the answer is an event, which for a flush comes when it is on disk."""
+        """Queue an effect without blocking. The result arrives as an event; for a flush, once it is durable."""
         if isinstance(effect, Flush | Load | Drop):
             self._note_urgency(effect)
             taken = self._flushes.offer(effect)
@@ -241,12 +219,12 @@ class StateStore:
             self._on_event(Answered(effect.ticket, failure="the state on disk is overloaded"))
 
     def waiting(self) -> dict[str, int]:
-        """What waits for the threads."""
+        """Return the length of each queue."""
         queries = len(self._lookups) + len(self._pages)
         return {"flushes": len(self._flushes), "queries": queries, "sql": len(self._sqls)}
 
     def close(self, deadline_s: float = 5.0) -> None:
-        """Finish the flush under way, checkpoint, let go of the file. What else waits is dropped."""
+        """Finish the current flush, checkpoint, and close the file. Queued effects are dropped."""
         deadline_ns = self._clock.now_ns() + int(deadline_s * SECOND_NS)
         self._closing.set()
         for inbox in (self._flushes, self._lookups, self._pages, self._sqls):
@@ -256,7 +234,7 @@ class StateStore:
             if self._clock.now_ns() >= deadline_ns:
                 return
             for reader in (self._lookup_reader, self._page_reader):
-                reader.interrupt()  # again and again: it is forgotten between two statements
+                reader.interrupt()  # repeated, because DuckDB ignores it between statements
             for thread in self._threads:
                 thread.join(INTERRUPT_INTERVAL_S)
         self._lookup_reader.close()
@@ -266,26 +244,22 @@ class StateStore:
 
     # ---- queries ----
 
-    def _answer_lookups(self) -> None:
-        while (query := self._lookups.take()) is not None:
-            self._on_event(self._answer(query, self._lookup_reader.answer))
+    def _serve(self, queries: _Inbox[PointQuery], reader: Reader) -> None:
+        while (query := queries.take()) is not None:
+            self._on_event(self._execute(query, reader.read))
 
-    def _answer_pages(self) -> None:
-        while (query := self._pages.take()) is not None:
-            self._on_event(self._answer(query, self._page_reader.answer))
-
-    def _answer_sqls(self) -> None:
+    def _serve_sql(self) -> None:
         while (item := self._sqls.take()) is not None:
             offered_ns, query = item
             waited_ns = self._clock.now_ns() - offered_ns
             if waited_ns > query.timeout_ms * MILLISECOND_NS:
-                # The client already has an answer: its query took too long.
+                # The client has already timed out.
                 busy = "SQL_FAILED: too many queries at once; send it again later"
                 self._on_event(Answered(query.ticket, failure=busy))
                 continue
-            self._on_event(self._answer(query, partial(self._run_sql, waited_ns)))
+            self._on_event(self._execute(query, partial(self._run_sql, waited_ns)))
 
-    def _answer(self, query: Any, read: Callable[[Any], list[Any]]) -> Answered:
+    def _execute(self, query: Any, read: Callable[[Any], list[Any]]) -> Answered:
         try:
             return Answered(query.ticket, read(query))
         except SqlRefused as refused:
@@ -296,10 +270,10 @@ class StateStore:
             if is_corruption(error):
                 self._on_failure(explain(self.path, error))
             reason = first_line(error)
-        except Exception as error:  # else requests would wait for this thread for ever
+        except Exception as error:  # otherwise requests would hang on a dead thread
             log.exception("a query of the state failed")
             reason = repr(error)
-        return Answered(query.ticket, failure=f"the state on disk cannot answer: {reason}")
+        return Answered(query.ticket, failure=f"the state on disk cannot be read: {reason}")
 
     def _run_sql(self, waited_ns: int, query: Sql) -> list[Any]:
         # Closing the cursor ends its transaction.
@@ -315,20 +289,20 @@ class StateStore:
                 effect = self._flushes.take(self._idle_s())
                 if effect is not None:
                     began_ns = self._clock.now_ns()
-                    answer = self._write_until_done(effect)
+                    result = self._write_until_done(effect)
                     self.flushes.add(self._clock.now_ns() - began_ns)
-                    self._rests_ns = self._clock.now_ns() + int(CHECKPOINT_REST_S * SECOND_NS)
+                    self._idle_at_ns = self._clock.now_ns() + int(CHECKPOINT_IDLE_S * SECOND_NS)
                     self._note_urgency(effect)
-                    self._on_event(answer)
-                    self._let_go(effect)
-                self._look_after()
+                    self._on_event(result)
+                    self._free_batches(effect)
+                self._maintain()
             if self._file.wal_bytes():
                 self._checkpoint()
         except _Closed:
             log.warning("closed while the state %s could not be written", self.path)
         except DiskError as error:
             self._on_failure(error)
-        except Exception as error:  # else requests would wait for this thread for ever
+        except Exception as error:  # otherwise requests would hang on a dead thread
             log.exception("the state failed")
             self._on_failure(DiskError(f"the state {self.path} failed: {error!r}"))
 
@@ -341,43 +315,36 @@ class StateStore:
         return self._clock.now_ns() < self._urgent_until_ns
 
     def _idle_s(self) -> float:
-        """How long to wait for a flush."""
+        """Return how long to wait for a flush before the next maintenance."""
         if not any(self._file.layout.dead.values()):
             return IDLE_S
         due_ns = max(self._deletion_due_ns, self._urgent_until_ns)
         return min(max(due_ns - self._clock.now_ns(), 0) / SECOND_NS, IDLE_S)
 
     def _write_until_done(self, effect: Flush | Load | Drop) -> Answered:
-        """A failure is why a chunk of a snapshot cannot be written: another node has sent it, so it spoils nothing
-        here."""
-        told, done, failure = "", False, None
+        """Write an effect, retrying while space or memory is short.
+
+        An invalid snapshot chunk is reported as a failure and does not stop the node, because another node sent it.
+        """
         is_chunk = isinstance(effect, Load) and bool(effect.table or effect.mark)
-        rows: list[Any] = []
-        while not done:
+        stall, result = "", None
+        while result is None:
             try:
-                rows = self._write(effect)
-                done = True
-            except (pa.ArrowException, KeyError, TypeError, ValueError) as error:
-                if not is_chunk:
+                result = Answered(effect.ticket, self._write(effect))
+            except Exception as error:
+                if is_chunk and is_bad_input(error):
+                    result = Answered(effect.ticket, failure=first_line(error))
+                    log.warning("invalid snapshot chunk for %s: %s", effect.group, result.failure)
+                elif not isinstance(error, duckdb.Error):
                     raise
-                failure, done = first_line(error), True
-            except duckdb.Error as error:
-                if is_chunk and is_refused(error):
-                    failure = first_line(error)
-                    break
-                reason = self._overcome(error)
-                if reason and reason != told:
-                    told = reason
-                    self._on_event(FlushStalled(reason))
-                if reason:
+                elif reason := self._recover(error):
+                    if reason != stall:
+                        stall = reason
+                        self._on_event(FlushStalled(reason))
                     self._wait()
-        if told:
+        if stall:
             self._on_event(FlushStalled(""))
-        if failure is not None:
-            log.warning(
-                "a chunk of a snapshot of group %s is not usable: %s", effect.group, failure
-            )
-        return Answered(effect.ticket, rows, failure)
+        return result
 
     def _write(self, effect: Flush | Load | Drop) -> list[Any]:
         if isinstance(effect, Flush):
@@ -389,12 +356,12 @@ class StateStore:
         return []
 
     def _load(self, load: Load) -> None:
-        mark = self._file.known.get(load.group)
+        mark = self._file.marks.get(load.group)
         if not load.table and load.mark is None:
             self._file.clear(load.group)
             self._gain(load.group, load.ranges)
         elif mark is None or (mark.last and mark != load.mark):
-            raise ValueError("its snapshot is not under way any more")
+            raise ValueError("its snapshot is no longer in progress")
         elif load.mark is not None:
             self._writer.end_load(load.group, load.mark)
         elif load.chunk:
@@ -402,45 +369,44 @@ class StateStore:
 
     def _flush(self, flush: Flush) -> list[Any]:
         file, group, part = self._file, flush.group, flush.mark.handed.part
-        if group not in file.known:
+        if group not in file.marks:
             file.clear(group)
-        if file.known[group].last < flush.mark.last:  # else it has failed, but was durable before
+        if file.marks[group].last < flush.mark.last:  # otherwise a failed attempt was durable
             self._prepare(flush)
             self._flushed_bytes += self._writer.write(flush)
         if flush.takes:
-            return [file.known[group], self._taken_clients[part]]
-        return [file.known[group], file.known[part]] if flush.gives else [file.known[group]]
+            return [file.marks[group], self._taken_clients[part]]
+        return [file.marks[group], file.marks[part]] if flush.gives else [file.marks[group]]
 
     def _prepare(self, flush: Flush) -> None:
+        """Read the clients of a part that the flush takes, and assign a space to its other new ranges."""
         file, handed = self._file, flush.mark.handed
         ranges, own = flush.mark.ranges | flush.lost, file.layout.owners[flush.group].ranges
         if flush.takes:
-            assert file.known.get(handed.part, Mark()).last, (
-                "H5: a replica gains a part that it has"
-            )
+            assert file.marks.get(handed.part, Mark()).last, "H5: the taker has the whole part"
             ranges -= handed.ranges
             with file.cursor() as cursor:
-                self._taken_clients = {handed.part: clients_of(cursor, file.holdings[handed.part])}
+                self._taken_clients = {handed.part: clients_of(cursor, file.scopes[handed.part])}
         if ranges != own:
             self._gain(flush.group, ranges - own)
 
     def _gain(self, name: str, ranges: Ranges) -> None:
-        """Find room for ranges that begin empty. Readers know of it before rows are written there."""
+        """Assign a space to new, empty ranges. Readers see the new layout before any row is written."""
         if not ranges:
             return
         file = self._file
         space = file.layout.space_for(name, ranges, self._is_urgent)
-        while in_the_way := file.layout.dead.get(space, NO_TOKENS) & ranges:
+        while dead := file.layout.dead.get(space, NO_TOKENS) & ranges:
             if self._closing.is_set():
                 raise _Closed
-            file.delete_dead(space, in_the_way)
+            file.delete_dead(space, dead)
         is_new = space not in file.layout.dead
         file.gain(name, space, ranges)
         if is_new:
-            self._checkpoint()  # a new table is not left to the replay of the file's log
+            self._checkpoint()  # a new table must not depend on WAL replay
 
-    def _let_go(self, effect: Flush | Load | Drop) -> None:
-        """Bit by bit, with pauses: freeing all of it in one go would keep the interpreter from as many turns."""
+    def _free_batches(self, effect: Flush | Load | Drop) -> None:
+        """Free the flushed batches in small steps, so that the event loop gets the GIL in between."""
         freed = 0
         while isinstance(effect, Flush) and effect.batches and not self._closing.is_set():
             freed += len(effect.batches.pop().batch)
@@ -448,17 +414,17 @@ class StateStore:
                 freed = 0
                 time.sleep(FREEING_PAUSE_S)
 
-    def _overcome(self, error: duckdb.Error) -> str:
-        """Make it possible to try again; the reason if there has to be more space for it. Raises DiskError."""
+    def _recover(self, error: duckdb.Error) -> str:
+        """Prepare a retry. Return the reason to wait for space or memory, or "" to retry now. Raises DiskError."""
         problem = explain(self.path, error)
         if isinstance(problem, NoMemory):
-            self._checkpoint()  # what is in the file needs not be in memory
+            self._checkpoint()  # lets DuckDB evict rows from memory
             return str(problem)
         if isinstance(problem, DiskFull):
             return str(problem)
         if isinstance(problem, Invalidated):
-            log.warning("%s; reading it anew", problem)
-            self._attach_again()
+            log.warning("%s; reopening it", problem)
+            self._reattach()
             return ""
         raise problem
 
@@ -466,41 +432,45 @@ class StateStore:
         if self._closing.wait(STALL_RETRY_S):
             raise _Closed
 
-    def _attach_again(self) -> None:
-        """Read the file anew. Queries that still run on the former attachment end by their own deadlines."""
+    def _reattach(self) -> None:
+        """Reattach the file, once the queries on the old attachment have finished or timed out."""
         for _ in range(ATTACH_TRIES_MAX):
             try:
-                return self._file.attach_again()
+                return self._file.reattach()
             except duckdb.ResourceInUseException:
                 self._wait()
             except (duckdb.Error, OSError) as error:
                 raise explain(self.path, error) from None
-        raise DiskError(f"{self.path} is held by a query that does not end; start the node again")
+        raise DiskError(f"{self.path} is held by a stuck query; restart the node")
 
-    # ---- upkeep ----
+    # ---- maintenance ----
 
-    def _look_after(self) -> None:
+    def _maintain(self) -> None:
         now_ns = self._clock.now_ns()
-        can_wait = now_ns < self._looked_after_ns + PUT_OFF_MAX_S * SECOND_NS
+        can_wait = now_ns < self._maintained_ns + POSTPONE_MAX_S * SECOND_NS
         if self._is_urgent and can_wait and self._file.wal_bytes() < 2 * self._checkpoint_wal_bytes:
             return
-        self._looked_after_ns = now_ns
+        self._maintained_ns = now_ns
         if now_ns >= self._retention_due_ns:
             self._retention_due_ns = now_ns + int(RETENTION_INTERVAL_S * SECOND_NS)
-            self._keep_only()
+            try:
+                self._retention.apply(self._file)
+            except duckdb.Error as error:
+                log.warning("retention postponed: %s", first_line(error))
+                self._recover(error)
         if now_ns >= self._deletion_due_ns:
             self._delete_dead()
         wal_bytes = self._file.wal_bytes()
-        # What was appended in bulk is in the file, and next to nothing of it in the file's log.
-        much = max(wal_bytes, self._flushed_bytes) >= CHECKPOINT_BYTES_MIN
-        paused = now_ns >= min(self._checkpoint_again_ns, self._rests_ns)
+        # Bulk appends bypass the WAL, so its size alone understates the work of a replay.
+        is_worthwhile = max(wal_bytes, self._flushed_bytes) >= CHECKPOINT_BYTES_MIN
+        pause_is_over = now_ns >= min(self._checkpoint_again_ns, self._idle_at_ns)
         full = wal_bytes >= self._checkpoint_wal_bytes
-        due = full or (much and paused) or now_ns >= self._checkpoint_due_ns
+        due = full or (is_worthwhile and pause_is_over) or now_ns >= self._checkpoint_due_ns
         if due and wal_bytes and now_ns >= self._checkpoint_not_before_ns:
             self._checkpoint()
 
     def _delete_dead(self) -> None:
-        """One slice of a space that has dead rows, and all spaces without owners."""
+        """Drop all spaces without owners, and delete one slice of dead rows."""
         layout, began_ns = self._file.layout, self._clock.now_ns()
         spaces = [space for space in layout.dead if space not in layout.owned]
         spaces += [space for space in layout.owned if layout.dead[space]][:1]
@@ -511,36 +481,29 @@ class StateStore:
                 self._file.delete_dead(space, layout.dead[space])
             pause_ns = DELETION_PAUSE * (self._clock.now_ns() - began_ns)
         except duckdb.Error as error:
-            log.warning("rows of deleted shards are not taken out for now: %s", first_line(error))
-            self._overcome(error)
+            log.warning("deletion of dead rows postponed: %s", first_line(error))
+            self._recover(error)
             pause_ns = int(DELETION_RETRY_S * SECOND_NS)
         self._deletion_due_ns = self._clock.now_ns() + pause_ns
 
-    def _keep_only(self) -> None:
-        try:
-            self._retention.apply(self._file)
-        except duckdb.Error as error:
-            log.warning("old operations are not taken out for now: %s", first_line(error))
-            self._overcome(error)
-
     def _checkpoint(self) -> None:
-        """Move the write-ahead log into the file. After a failure it is tried again later; nothing is lost."""
+        """Move the WAL into the file. Without space or memory it is retried later. Raises DiskError for damage."""
         began_ns = self._clock.now_ns()
         wal_bytes = self._file.wal_bytes()
         try:
             self._file.checkpoint()
         except duckdb.TransactionException as error:
-            log.info("checkpoint put off: %s", first_line(error))
+            log.info("checkpoint postponed: %s", first_line(error))
         except OSError as error:
             problem = explain(self.path, error)
             if not isinstance(problem, DiskFull):
                 raise problem from None
-            log.warning("checkpoint put off: %s", problem)
+            log.warning("checkpoint postponed: %s", problem)
         except duckdb.Error as error:
             if is_corruption(error):
                 raise explain(self.path, error) from None
             log.warning("checkpoint of %s failed: %s", self.path, first_line(error))
-            self._attach_again()
+            self._reattach()
         else:
             ended_ns = self._clock.now_ns()
             self._flushed_bytes = 0
@@ -549,11 +512,11 @@ class StateStore:
             log.debug("checkpoint of %d bytes took %d ms; flushes waited", wal_bytes, took_ms)
             self._checkpoint_due_ns = ended_ns + self._checkpoint_interval_ns
             self._checkpoint_again_ns = ended_ns + CHECKPOINT_PAUSE * (ended_ns - began_ns)
-            marks = self._file.known.items()
+            marks = self._file.marks.items()
             self._on_event(Checkpointed({id: mark.last for id, mark in marks if not is_part(id)}))
             return
         self._checkpoint_not_before_ns = self._clock.now_ns() + int(CHECKPOINT_RETRY_S * SECOND_NS)
 
 
 class _Closed(Exception):
-    """The store is being closed: what stalls is given up."""
+    """The store is closing, so a stalled write is abandoned."""

@@ -1,10 +1,11 @@
-"""Whose rows are where. Rows change their owner by a change of the layout, and stay where they are.
+"""The layout maps rows to their owners. A hand-over changes the layout and moves no rows.
 
 An *owner* is a group or a part. A *space* is a kv table with the history of its keys. Within a space a token has one
-owner, or is dead (its rows are still to be deleted), or is free (it has no rows). Replicas on one node lag
-independently, so two owners may have the same token, in different spaces.
+owner, or is dead (its rows await deletion), or is free (it has no rows). Replicas on one node lag independently, so
+two owners may have the same token in different spaces.
 
-Requests belong to no key. They stand under the number of the owner that has written them, and others refer to them.
+Requests belong to no key. They are stored under the number of the owner that wrote them, and its heirs refer to
+them. A client's *floor* is its highest request number that retention has deleted.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import cbor2
 
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, is_part
-from nodes.storage.state_ranges import within
+from nodes.storage.state_schema import within
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -26,7 +27,7 @@ Position: TypeAlias = tuple[int, int]
 """(epoch, seq)."""
 
 SPARE_SPACES = 2
-"""So many more spaces than groups are made rather than to wait for the deletion of dead rows."""
+"""Spaces beyond one per group that may be created to avoid waiting for the deletion of dead rows."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,7 @@ class Segment:
 
     space: int
     reach: Ranges
-    """Its tokens, and the free ones around them: few bounds tell its rows from all others."""
+    """The owner's tokens, extended over adjacent free ones so that conditions need fewer bounds."""
 
     @property
     def table(self) -> str:
@@ -47,7 +48,7 @@ class Segment:
 
     @cached_property
     def own_keys(self) -> str:
-        """The condition for its records."""
+        """SQL condition for the segment's records."""
         return "true" if self.is_alone else within(self.reach)
 
     @property
@@ -56,8 +57,8 @@ class Segment:
 
 
 @dataclass(frozen=True)
-class Holding:
-    """What statements need to know of an owner."""
+class Scope:
+    """The rows that belong to one owner, as statements need to select them. See `Owner` for the fields."""
 
     number: int
     segments: tuple[Segment, ...]
@@ -65,15 +66,15 @@ class Holding:
     floors: tuple[int, ...]
 
     def between(self, start: bytes, end: bytes | None) -> list[Segment]:
-        """The segments that may have tokens of [start, end)."""
-        return [s for s in self.segments if _touches(s.reach, start, end or ALL_TOKENS[1])]
+        """Return the segments that may have tokens in [start, end)."""
+        return [s for s in self.segments if _overlaps(s.reach, start, end or ALL_TOKENS[1])]
 
     @property
     def own_requests(self) -> str:
-        """The condition for its requests. One that has come on several ways may have several rows."""
+        """SQL condition for the owner's requests. A request inherited more than once may have several rows."""
         if not self.sources:
             return f"owner = {self.number}"
-        # As lists: there may be hundreds, and DuckDB takes seconds to plan as many alternatives.
+        # Use lists: there may be hundreds of sources, and DuckDB takes seconds to plan that many ORs.
         at = f"list_position('{[*self.sources]}'::BIGINT[], owner)"
         epoch, seq = [
             f"('{[*c]}'::BIGINT[])[{at}]" for c in zip(*self.sources.values(), strict=True)
@@ -87,11 +88,11 @@ class Holding:
         return f"owner IN ({', '.join(map(str, [self.number, *self.floors]))})"
 
 
-NOTHING = Holding(0, (), {}, ())
+EMPTY_SCOPE = Scope(0, (), {}, ())
 
 
 def records_in(segments: Iterable[Segment]) -> str | None:
-    """A relation with their records; None without segments."""
+    """Return an SQL relation with the records of these segments, or None if there are no segments."""
     selects = [f"FROM {segment.table} WHERE {segment.own_keys}" for segment in segments]
     return f"({' UNION ALL '.join(selects)})" if selects else None
 
@@ -99,12 +100,12 @@ def records_in(segments: Iterable[Segment]) -> str | None:
 @dataclass(frozen=True)
 class Owner:
     number: int
-    """It is never given again."""
+    """Unique number, never reused."""
     spaces: Mapping[int, Ranges] = field(default_factory=dict)
     sources: Mapping[int, Position] = field(default_factory=dict)
-    """It knows the requests under these numbers too, up to these positions."""
+    """Inherited requests: owner number -> last position included."""
     floors: tuple[int, ...] = ()
-    """The floors under these numbers are its own too. Retention copies them before it raises any."""
+    """Numbers of the owners whose floors are inherited. Retention copies these floors before it raises any."""
 
     @cached_property
     def ranges(self) -> Ranges:
@@ -113,33 +114,33 @@ class Owner:
 
 @dataclass(frozen=True)
 class Layout:
-    """It never changes: methods return the next one."""
+    """All owners and spaces of a file. Immutable: methods return a new layout."""
 
     owners: Mapping[str, Owner] = field(default_factory=dict)
     dead: Mapping[int, Ranges] = field(default_factory=dict)
-    """Of every space."""
+    """Dead tokens by space. Every space has an entry."""
     last_number: int = 0
 
     @cached_property
     def owned(self) -> dict[int, Ranges]:
-        """The tokens that have an owner, by space. A space without any is left out: it will be dropped."""
+        """Owned tokens by space. Spaces without owners are omitted and will be dropped."""
         owners = self.owners.values()
         owned = {at: _union(o.spaces.get(at, NO_TOKENS) for o in owners) for at in self.dead}
-        return _filled(owned)
+        return _non_empty(owned)
 
-    def holding(self, name: str) -> Holding:
+    def scope(self, name: str) -> Scope:
         owner, segments = self.owners[name], []
         for space, own in sorted(owner.spaces.items()):
             others = _union([self.owned[space], self.dead[space], owner.ranges]) - own
-            gaps = [gap for gap in (ALL_TOKENS - others).pairs if _touches(own, *gap)]
+            gaps = [gap for gap in (ALL_TOKENS - others).pairs if _overlaps(own, *gap)]
             segments.append(Segment(space, Ranges.of(gaps)))
-        return Holding(owner.number, tuple(segments), owner.sources, owner.floors)
+        return Scope(owner.number, tuple(segments), owner.sources, owner.floors)
 
     def space_for(self, name: str, ranges: Ranges, is_urgent: bool) -> int:
-        """Where an owner begins these ranges. The space may be new, or have dead rows in the way.
+        """Choose the space for an owner's new ranges. It may be new, or have dead rows in these ranges.
 
-        Each further space of a group costs its flushes some statements, and each further group in a space makes scans
-        longer. So there are about as many spaces as groups.
+        Each extra space of a group adds statements to its flushes, and each extra group in a space slows down scans.
+        So the aim is one space per group.
         """
         usable = [space for space, owned in self.owned.items() if not owned & ranges]
         usable.sort(key=lambda space: bool(self.dead[space] & ranges))
@@ -156,7 +157,7 @@ class Layout:
         return replace(self, owners={**self.owners, name: owner})
 
     def cleared(self, name: str) -> Layout:
-        """It is there, and has nothing."""
+        """Create an empty owner under this name, dropping any previous one."""
         number = self.last_number + 1
         return replace(self.dropped(name), last_number=number).with_owner(name, Owner(number))
 
@@ -164,14 +165,16 @@ class Layout:
         return self.lost(name, ALL_TOKENS)._without(name) if name in self.owners else self
 
     def gained(self, name: str, space: int, ranges: Ranges) -> Layout:
-        """The ranges are free in this space."""
+        """Give an owner ranges that are free in this space."""
         owner = self.owners[name]
         layout = replace(self, dead={**self.dead, space: self.dead.get(space, NO_TOKENS)})
-        return layout.with_owner(name, replace(owner, spaces=_both(owner.spaces, {space: ranges})))
+        return layout.with_owner(
+            name, replace(owner, spaces=_merged(owner.spaces, {space: ranges}))
+        )
 
     def lost(self, name: str, ranges: Ranges) -> Layout:
         layout, spaces = self._cut(name, ranges)
-        return replace(layout, dead=_both(self.dead, spaces))
+        return replace(layout, dead=_merged(self.dead, spaces))
 
     def given(self, name: str, ranges: Ranges, part: str, last: Position) -> Layout:
         layout, spaces = self.cleared(part)._cut(name, ranges)
@@ -184,7 +187,7 @@ class Layout:
         return self._without(part).with_owner(name, _heir(taker, given, given.spaces, last))
 
     def purged(self, space: int, ranges: Ranges) -> Layout:
-        """These dead tokens have no rows any more. A space without owners is gone."""
+        """Mark dead tokens as free. Remove the space if it has no owners."""
         dead = {**self.dead, space: self.dead[space] - ranges}
         if space not in self.owned:
             del dead[space]
@@ -192,8 +195,8 @@ class Layout:
 
     def _cut(self, name: str, ranges: Ranges) -> tuple[Layout, dict[int, Ranges]]:
         owner = self.owners[name]
-        left = _filled({space: own - ranges for space, own in owner.spaces.items()})
-        cut = _filled({space: own & ranges for space, own in owner.spaces.items()})
+        left = _non_empty({space: own - ranges for space, own in owner.spaces.items()})
+        cut = _non_empty({space: own & ranges for space, own in owner.spaces.items()})
         return self.with_owner(name, replace(owner, spaces=left)), cut
 
     def _without(self, name: str) -> Layout:
@@ -217,20 +220,20 @@ def decode_layout(encoded: bytes) -> Layout:
 
 
 def _heir(owner: Owner, other: Owner, spaces: Mapping[int, Ranges], last: Position) -> Owner:
-    """The owner with these tokens, and with all requests that the other one knows at `last`."""
+    """Return `owner` with these tokens added, and with all requests that `other` knows at `last`."""
     sources = dict(owner.sources)
     for number, position in {**other.sources, other.number: last}.items():
         if number != owner.number:
             sources[number] = max(position, sources.get(number, position))
     floors = sorted({*owner.floors, *other.floors, other.number} - {owner.number})
-    return Owner(owner.number, _both(owner.spaces, spaces), sources, tuple(floors))
+    return Owner(owner.number, _merged(owner.spaces, spaces), sources, tuple(floors))
 
 
-def _both(one: Mapping[int, Ranges], other: Mapping[int, Ranges]) -> dict[int, Ranges]:
+def _merged(one: Mapping[int, Ranges], other: Mapping[int, Ranges]) -> dict[int, Ranges]:
     return {**one, **{space: one.get(space, NO_TOKENS) | more for space, more in other.items()}}
 
 
-def _filled(spaces: Mapping[int, Ranges]) -> dict[int, Ranges]:
+def _non_empty(spaces: Mapping[int, Ranges]) -> dict[int, Ranges]:
     return {space: ranges for space, ranges in spaces.items() if ranges}
 
 
@@ -238,6 +241,6 @@ def _union(several: Iterable[Ranges]) -> Ranges:
     return Ranges.of([pair for ranges in several for pair in ranges.pairs])
 
 
-def _touches(ranges: Ranges, start: bytes, end: bytes) -> bool:
+def _overlaps(ranges: Ranges, start: bytes, end: bytes) -> bool:
     at = bisect_right(ranges, start)
     return at % 2 == 1 or at < bisect_left(ranges, end)

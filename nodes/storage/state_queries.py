@@ -1,20 +1,20 @@
-"""Answers to the machine's queries, read from the state's file.
+"""Executes the machine's queries on the state file.
 
-One thread asks. A page of rows is read in pieces, each with as many rows as are likely to fit, so that large values
-neither fill the memory nor end a page before its time.
+A page is read in pieces of as many rows as are likely to fit, so that large values neither exhaust memory nor end a
+page early.
 """
 
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import count
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import cbor2
 import duckdb
 
-from bus_kv.core.machine import (
+from bus_kv.core.disk import (
     ClientsOf,
     Expiring,
     HistoryOf,
@@ -32,120 +32,139 @@ from bus_kv.core.machine import (
 )
 from bus_kv.knobs import NUMBER_MAX
 from bus_kv.protocol.ranges import PREFIX_BYTES, is_part, keyspace_in, token_range
-from nodes.storage.state_layout import NOTHING, Holding, records_in
-from nodes.storage.state_ranges import SIZES, place_among
-from nodes.storage.state_schema import OP_NAME, ROLLED_BACK, USER_KEY, in_range, key_hash
+from nodes.storage.state_layout import EMPTY_SCOPE, Scope, records_in
+from nodes.storage.state_schema import (
+    OP_NAME,
+    ROLLED_BACK,
+    SIZES,
+    USER_KEY,
+    in_range,
+    index_among,
+    key_hash,
+    unexpired,
+)
 from nodes.storage.state_snapshot import ChunkReader
-from nodes.storage.state_txns import present
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
     from duckdb import DuckDBPyConnection
 
-    from bus_kv.core.machine import PointQuery
+    from bus_kv.core.disk import PointQuery
     from nodes.storage.state_file import StateFile
 
     Row: TypeAlias = tuple[Any, ...]
 
 LOOKUP_CHUNK_KEYS = 256
-"""Keys per statement: more of them pin too much memory at once."""
+"""Keys per statement. More would pin too much memory."""
 PIECE_BYTES = 8 << 20
-"""A piece of a page has as many rows as this holds by the mean, unless `bytes_max` is less. The values that a lookup
-reads at once are not more, unless one alone is."""
+"""Target size of the values that one statement reads."""
 TOP_ROWS_MAX = 4096
-"""Rows up to which the first rows of a range are cheaper to pick in passing than to look for twice."""
+"""Largest LIMIT for which DuckDB's top-N is cheaper than two passes."""
 PIECE_ROWS_MAX = 100_000
 ROW_BYTES = 100
-"""What a row takes beside its key and value, as an estimate."""
+"""Estimated size of a row without its key and value."""
 FETCHED_ROWS = 1000
-"""They take about a millisecond, in which nothing else runs."""
+"""Rows per fetch. This holds the GIL for about a millisecond."""
 SAVED_ROWS = 2048
-"""In memory at once, while records are written to a file."""
+"""Rows in memory while records are exported to a file."""
 SAMPLE_KEYS = 20_000
-"""Among so many of them the middle key is looked for."""
+"""Sample size for the middle key."""
 REQUESTS_MAX = 10_000
-"""Batches of a client around the numbers that are asked for. If there are more, its numbers do not grow, and all counts
-as forgotten."""
-PART_KEYS = 500_000
-"""About so many keys of a walk over all of them are read at once."""
+"""Most batches of one client that may overlap the requested numbers. A client with more does not increase its
+numbers, and all its requests count as forgotten."""
+BUCKET_KEYS = 500_000
+"""Approximate number of keys that a walk reads at once."""
 
 
 @dataclass(slots=True)
 class _Walk:
-    """One walk over all keys of a group."""
+    """Progress of a walk over all keys of a group."""
 
-    parts: int
-    part: int = 0
-    """The one to be read next."""
+    buckets: int
+    bucket: int = 0
+    """The next bucket to read."""
     keys: Any = ()
     offset: int = 0
     position: int = 0
 
 
 class NoPart(Exception):
-    """A part is asked for that has been taken or dropped, or is not whole yet."""
+    """The requested part was taken or dropped, or is not complete yet."""
 
 
-def clients_of(db: DuckDBPyConnection, holding: Holding) -> list[Row]:
-    """Clients whose requests are known, with the newest number of each. Raises duckdb.Error."""
+def clients_of(db: DuckDBPyConnection, scope: Scope) -> list[Row]:
+    """Return each known client with its highest request number. Raises duckdb.Error."""
     return db.execute(
         f"""
         SELECT client, max(number) FROM (
-            SELECT client, last AS number FROM state.requests WHERE {holding.own_requests}
-            UNION ALL SELECT client, floor FROM state.clients WHERE {holding.own_floors}
+            SELECT client, last AS number FROM state.requests WHERE {scope.own_requests}
+            UNION ALL SELECT client, floor FROM state.clients WHERE {scope.own_floors}
         ) GROUP BY client
         """
     ).fetchall()
 
 
-@dataclass(slots=True)
 class Reader:
-    file: StateFile
-    _cursor: DuckDBPyConnection = field(init=False)
-    _chunks: ChunkReader = field(init=False)
-    _holding: Holding = NOTHING
-    """Of the group whose query is being answered."""
-    _walks: dict[str, _Walk] = field(default_factory=dict)
-    _positions: count[int] = field(default_factory=lambda: count(1))
+    """Executes queries on its own cursor. Each reader belongs to one thread."""
 
-    def __post_init__(self) -> None:
-        self._cursor = self.file.cursor()
+    def __init__(self, file: StateFile) -> None:
+        self.file, self._cursor = file, file.cursor()
         self._chunks = ChunkReader(self._cursor)
+        self._holding = EMPTY_SCOPE
+        """The scope of the current query's group."""
+        self._walks: dict[str, _Walk] = {}
+        self._positions = count(1)
 
-    def answer(self, query: PointQuery) -> list[Any]:
-        """Rows as the query's class says. It is read again if the group's holding has changed meanwhile. Raises
-        duckdb.Error and NoPart."""
-        while True:
-            self._holding = self.file.holdings.get(query.group, NOTHING)
-            try:
-                rows = self._answer(query)
-            except duckdb.Error:
-                if self._holding is self.file.holdings.get(query.group, NOTHING):
-                    raise
-            else:
-                if self._holding is self.file.holdings.get(query.group, NOTHING):
-                    return rows
+    def read(self, query: PointQuery) -> list[Any]:
+        """Return the rows that the query's class describes. Raises duckdb.Error and NoPart.
 
-    def _answer(self, query: PointQuery) -> list[Any]:
-        answers: dict[type, Callable[[Any], list[Any]]] = {
+        Readers take no lock. Instead, the query is repeated if the group's scope changed while it ran.
+        """
+        handlers: dict[type, Callable[[Any], list[Any]]] = {
             Lookup: self._lookup, RangeRead: self._range, RangeCount: self._count,
             KeysAfter: self._keys_after, Expiring: self._expiring, RequestsOf: self._requests_of,
             HistoryOf: self._history_of, SnapshotRead: self._chunk, MiddleKey: self._middle,
             SaveRecords: self._save, RangeSizes: self._sizes,
             ClientsOf: lambda _: clients_of(self._cursor, self._holding),
         }  # fmt: skip
-        return answers[type(query)](query)
+        while True:
+            self._holding = self.file.scopes.get(query.group, EMPTY_SCOPE)
+            try:
+                rows = handlers[type(query)](query)
+            except duckdb.Error:
+                if self._holding is self.file.scopes.get(query.group, EMPTY_SCOPE):
+                    raise
+            else:
+                if self._holding is self.file.scopes.get(query.group, EMPTY_SCOPE):
+                    return rows
 
     def _chunk(self, query: SnapshotRead) -> list[Any]:
-        mark = self.file.known.get(query.group, Mark())
+        mark = self.file.marks.get(query.group, Mark())
         if is_part(query.group) and not (mark.last and self._holding.number):
-            raise NoPart(f"it has no part {query.group}; begin the snapshot anew")
+            raise NoPart(f"it has no part {query.group}; restart the snapshot")
         return self._chunks.read(self._holding, mark, query)
 
     def _fetch(self, statement: str, parameters: list[Any]) -> list[Row]:
         return self._cursor.execute(statement, parameters).fetchall()
+
+    def interrupt(self) -> None:
+        """Interrupt the running query. Any thread may call this."""
+        with contextlib.suppress(duckdb.Error):
+            self._cursor.interrupt()
+
+    def close(self) -> None:
+        self._cursor.close()
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[None]:
+        self._cursor.execute("BEGIN TRANSACTION READ ONLY")
+        try:
+            yield
+        finally:
+            with contextlib.suppress(duckdb.Error):
+                self._cursor.execute("ROLLBACK")
 
     # ---- records ----
 
@@ -154,14 +173,14 @@ class Reader:
             return [len(query.whole)]
         rows: list[Row] = []
         for at in range(0, len(query.heads), LOOKUP_CHUNK_KEYS):
-            heads = self._of_keys("value_bytes", query.heads[at : at + LOOKUP_CHUNK_KEYS])
+            heads = self._read_keys("value_bytes", query.heads[at : at + LOOKUP_CHUNK_KEYS])
             rows += [(key, Unread(value_bytes), *rest) for key, value_bytes, *rest in heads]
         reached, room = 0, query.bytes_max
-        pace = room // (self._mean_bytes(query.group) + 1) + 1
+        piece_rows = room // (self._mean_bytes(query.group) + 1) + 1
         while reached < len(query.whole) and room > 0:
-            piece = query.whole[reached : reached + min(pace, LOOKUP_CHUNK_KEYS)]
+            piece = query.whole[reached : reached + min(piece_rows, LOOKUP_CHUNK_KEYS)]
             keys = self._readable(piece, room)
-            found = {row[0]: row for row in self._of_keys("value", keys)}
+            found = {row[0]: row for row in self._read_keys("value", keys)}
             for row in map(found.get, keys):
                 reached += 1
                 if row is not None:
@@ -169,23 +188,23 @@ class Reader:
                     room -= len(row[1])
                 if room <= 0:
                     break
-            pace *= 2
+            piece_rows *= 2
         return [reached, *rows]
 
     def _readable(self, keys: list[bytes], room: int) -> list[bytes]:
-        """The first of these keys: as many as have values that can be read at once, or come to `room`."""
+        """Return these keys, or, if their values may exceed PIECE_BYTES, the first ones that fill `room`."""
         longest = max([self.file.longest[segment.space] for segment in self._holding.segments])
         if len(keys) * longest <= PIECE_BYTES:
             return keys
-        sizes = {row[0]: row[1] for row in self._of_keys("value_bytes", keys)}
+        sizes = {row[0]: row[1] for row in self._read_keys("value_bytes", keys)}
         for i, key in enumerate(keys):
             room -= sizes.get(key, 0)
             if room <= 0:
                 return keys[: i + 1]
         return keys
 
-    def _of_keys(self, value: str, keys: list[bytes]) -> list[Row]:
-        """Records of these keys, with this column for the value: a length costs next to nothing."""
+    def _read_keys(self, value: str, keys: list[bytes]) -> list[Row]:
+        """Read the records of these keys. `value` names the column: `value`, or the much cheaper `value_bytes`."""
         rows: list[Row] = []
         for segment in self._holding.segments:
             if own := keys if segment.is_alone else [*filter(segment.reach.has, keys)]:
@@ -197,8 +216,8 @@ class Reader:
         return rows
 
     def _mean_bytes(self, group: str) -> int:
-        """Of a key and its value."""
-        mark = self.file.known.get(group, Mark())
+        """Return the mean size of a key and its value."""
+        mark = self.file.marks.get(group, Mark())
         return mark.data_bytes // max(mark.keys, 1)
 
     def _range(self, query: RangeRead) -> list[Row]:
@@ -217,110 +236,90 @@ class Reader:
     def _range_piece(
         self, query: RangeRead, table: str, after: Row | None, rows_max: int
     ) -> list[Row]:
-        """The table is not in order of keys, so this looks at all of them, and at the values of those that it takes.
+        """Read the next rows of a range. The table is unordered, so this scans all keys.
 
-        DuckDB picks few rows in passing, but would sort all for many, and read all values of several tables. Then the
-        last key is found first.
+        For a large LIMIT DuckDB would sort all rows, and for several tables it would read all values. In these cases
+        a first pass finds the last key.
         """
         beyond, order, first = ("<", "DESC", "max") if query.reverse else (">", "ASC", "min")
-        conditions, keys = self._asked(query)
+        where, keys = self._where(query)
         if after is not None:
-            conditions.append(f"key {beyond} ?")
+            where += f" AND key {beyond} ?"
             keys.append(after[0])
         value = "value" if query.values else "NULL"
-        with self._snapshot():
+        with self._transaction():
             if rows_max > TOP_ROWS_MAX or len(self._holding.between(query.start, query.end)) > 1:
-                last = self._fetch(
-                    f"SELECT {first}(key, {rows_max})[-1] FROM {table} "
-                    f"WHERE {' AND '.join(conditions)}",
-                    keys,
-                )[0][0]
+                find_last = f"SELECT {first}(key, {rows_max})[-1] FROM {table} WHERE {where}"
+                last = self._fetch(find_last, keys)[0][0]
                 if last is None:
                     return []
-                conditions.append(f"NOT key {beyond} ?")
+                where += f" AND NOT key {beyond} ?"
                 keys.append(last)
             return self._fetch(
                 f"SELECT key, {value}, epoch, seq, expires_at FROM {table} "
-                f"WHERE {' AND '.join(conditions)} ORDER BY key {order} LIMIT {rows_max}",
+                f"WHERE {where} ORDER BY key {order} LIMIT {rows_max}",
                 keys,
             )
-
-    @contextlib.contextmanager
-    def _snapshot(self) -> Iterator[None]:
-        self._cursor.execute("BEGIN TRANSACTION READ ONLY")
-        try:
-            yield
-        finally:
-            with contextlib.suppress(duckdb.Error):
-                self._cursor.execute("ROLLBACK")
 
     def _count(self, query: RangeCount) -> list[int]:
         table = records_in(self._holding.between(query.start, query.end))
         if table is None:
             return [0]
-        conditions, keys = self._asked(query)
-        where = " AND ".join(conditions)
+        where, keys = self._where(query)
         return [self._fetch(f"SELECT count(*) FROM {table} WHERE {where}", keys)[0][0]]
 
     def _expiring(self, query: Expiring) -> list[Row]:
         table = records_in(self._holding.segments)
         if table is None:
             return []
-        conditions = ["expires_at >= ?", "(expires_at > ? OR key > ?)"]
+        records = f"FROM {table} WHERE expires_at >= ? AND (expires_at > ? OR key > ?)"
         parameters = [query.after[0], *query.after]
-        with self._snapshot():
-            # As with the keys of a range, the last of them is found first: DuckDB would sort many more.
-            last = self._fetch(
-                f"SELECT min(expires_at, {query.limit})[-1] FROM {table} "
-                f"WHERE {' AND '.join(conditions)}",
-                parameters,
-            )[0][0]
+        with self._transaction():
+            # Find the last expiry time first, or DuckDB would sort many more rows.
+            find_last = f"SELECT min(expires_at, {query.limit})[-1] {records}"
+            last = self._fetch(find_last, parameters)[0][0]
             rows = self._cursor.execute(
-                f"SELECT expires_at, key, seq, epoch, value_bytes FROM {table} "
-                f"WHERE {' AND '.join([*conditions, 'expires_at <= ?'])} "
+                f"SELECT expires_at, key, seq, epoch, value_bytes {records} AND expires_at <= ? "
                 f"ORDER BY expires_at, key LIMIT {query.limit}",
                 [*parameters, last],
             )
-            # Bit by bit, as the event loop needs the interpreter.
-            return [
-                row for piece in iter(lambda: rows.fetchmany(FETCHED_ROWS), []) for row in piece
-            ]
+            pieces = iter(lambda: rows.fetchmany(FETCHED_ROWS), [])
+            return [row for piece in pieces for row in piece]
 
-    def _asked(self, query: RangeRead | RangeCount) -> tuple[list[str], list[Any]]:
-        """Conditions for the records that a query is about, and their parameters."""
-        mark = self.file.known.get(query.group, Mark())
-        conditions, keys = in_range(query.start, query.end)
-        wanted = in_range(*query.keys, USER_KEY["hash"]) if query.keys else ([], [])
-        has_not_ended, held = present(mark)
-        return [*conditions, has_not_ended, *wanted[0]], [*keys, *held, *wanted[1]]
+    def _where(self, query: RangeRead | RangeCount) -> tuple[str, list[Any]]:
+        """Return the condition for the records that a query covers, and its parameters."""
+        has_token, tokens = in_range(query.start, query.end)
+        is_live, held = unexpired(self.file.marks.get(query.group, Mark()))
+        has_key, keys = in_range(*query.keys, USER_KEY["hash"]) if query.keys else ("true", [])
+        return f"{has_token} AND {is_live} AND {has_key}", [*tokens, *held, *keys]
 
     def _sizes(self, query: RangeSizes) -> list[Row]:
         table, sizes = records_in(self._holding.segments), {}
         if table is not None:
-            place = place_among([bound for pair in query.ranges for bound in pair])
-            rows = self._fetch(f"SELECT {place}, {SIZES} FROM {table} GROUP BY 1", [])
+            index = index_among([bound for pair in query.ranges for bound in pair])
+            rows = self._fetch(f"SELECT {index}, {SIZES} FROM {table} GROUP BY 1", [])
             sizes = {row[0]: row[1:] for row in rows}
         return [sizes.get(2 * i + 1, (0, 0)) for i in range(len(query.ranges))]
 
     def _middle(self, query: MiddleKey) -> list[bytes]:
-        """Of a sample, which is all of them when they are few."""
+        """Return the median of a sample of the keys, or nothing if there are fewer than two."""
         table = records_in(self._holding.between(query.start, query.end))
         if table is None:
             return []
-        conditions, keys = in_range(query.start, query.end)
-        own = f"SELECT key FROM {table} WHERE {' AND '.join(conditions)}"
+        where, keys = in_range(query.start, query.end)
+        own = f"SELECT key FROM {table} WHERE {where}"
         middle, least = self._fetch(
             f"SELECT quantile_disc(key, 0.5), min(key) FROM ({own}) USING SAMPLE {SAMPLE_KEYS} ROWS",
             keys,
         )[0]
-        if middle == least:  # of two keys the first is the middle
-            sql = f"SELECT min(key) FROM {table} WHERE {' AND '.join([*conditions, 'key > ?'])}"
+        if middle == least:  # the median of two keys is the first one
+            sql = f"SELECT min(key) FROM {table} WHERE {where} AND key > ?"
             middle = self._fetch(sql, [*keys, least])[0][0] if least is not None else None
         return [] if middle is None else [middle]
 
     def _save(self, query: SaveRecords) -> list[str]:
-        """A file that is there already is written anew."""
-        table, mark = records_in(self._holding.segments), self.file.known.get(query.group, Mark())
+        """Export the records to one Parquet file per keyspace. Existing files are overwritten."""
+        table, mark = records_in(self._holding.segments), self.file.marks.get(query.group, Mark())
         if table is None or not mark.last:
             return []
         paths, records = [], f"FROM {table}"
@@ -336,7 +335,7 @@ class Reader:
         return [*map(str, paths)]
 
     def _write_file(self, path: Path, statement: str, parameters: list[Any]) -> None:
-        # Imported late: this happens once in the life of a cluster, if ever.
+        # Imported late, because most clusters never need it.
         import pyarrow.parquet as pq
 
         rows: Any = self._cursor.sql(statement, params=parameters).to_arrow_reader(SAVED_ROWS)
@@ -350,22 +349,24 @@ class Reader:
     # ---- all keys ----
 
     def _keys_after(self, query: KeysAfter) -> list[tuple[int, list[bytes]]]:
-        """All keys, those with the same hash in one part, and each part read at once.
+        """Return the next page of a walk over all keys, which reads one hash bucket at a time.
 
-        A snapshot that stays open for the whole walk would hold up checkpoints. A key that was there all the time is in
-        its part whenever that is read, whatever is flushed or checkpointed in between. A position names what follows; a
-        walk that is lost starts over, and keys are told again.
+        A transaction over the whole walk would block checkpoints. A key that exists throughout is in its bucket
+        whenever that is read. An unknown position restarts the walk, so keys may be returned twice.
         """
         table = records_in(self._holding.segments)
         if table is None:
             return []
         walk = self._walks.get(query.group)
         if walk is None or walk.position != query.after:
-            keys = self.file.known.get(query.group, Mark()).keys
-            walk = self._walks[query.group] = _Walk(keys // PART_KEYS + 1)
-        while walk.offset >= len(walk.keys) and walk.part < walk.parts:
-            walk.keys = self._part(table, walk.part, walk.parts)
-            walk.part, walk.offset = walk.part + 1, 0
+            keys = self.file.marks.get(query.group, Mark()).keys
+            walk = self._walks[query.group] = _Walk(keys // BUCKET_KEYS + 1)
+        while walk.offset >= len(walk.keys) and walk.bucket < walk.buckets:
+            statement = f"SELECT key FROM {table} WHERE hash(key) % {walk.buckets} = {walk.bucket}"
+            # An Arrow column takes a tenth of the memory of Python objects.
+            bucket: Any = self._cursor.sql(statement).to_arrow_table()
+            walk.keys = bucket.column(0)
+            walk.bucket, walk.offset = walk.bucket + 1, 0
         page = walk.keys[walk.offset : walk.offset + query.count].to_pylist()
         if not page:
             del self._walks[query.group]
@@ -374,41 +375,27 @@ class Reader:
         walk.position = next(self._positions)
         return [(walk.position, page)]
 
-    def _part(self, table: str, part: int, parts: int) -> Any:
-        """An Arrow column: a tenth of what the keys would take as objects."""
-        statement = f"SELECT key FROM {table} WHERE hash(key) % {parts} = {part}"
-        table_of_keys: Any = self._cursor.sql(statement).to_arrow_table()
-        return table_of_keys.column(0)
-
-    def interrupt(self) -> None:
-        """End the query under way. Any thread may ask for it."""
-        with contextlib.suppress(duckdb.Error):
-            self._cursor.interrupt()
-
-    def close(self) -> None:
-        self._cursor.close()
-
-    # ---- what was asked and done ----
+    # ---- requests and history ----
 
     def _requests_of(self, query: RequestsOf) -> list[Any]:
-        """In one snapshot: what leaves the one table has entered the other."""
-        holding = self._holding
-        once = "DISTINCT ON (epoch, first_seq)" if holding.sources else ""
-        with self._snapshot():
+        """Read a client's floor and requests in one transaction, because retention turns requests into floors."""
+        scope = self._holding
+        once = "DISTINCT ON (epoch, first_seq)" if scope.sources else ""
+        with self._transaction():
             floors = self._fetch(
-                f"SELECT max(floor) FROM state.clients WHERE {holding.own_floors} AND client = ?",
+                f"SELECT max(floor) FROM state.clients WHERE {scope.own_floors} AND client = ?",
                 [query.client],
             )
             rows = self._fetch(
                 f"SELECT {once} numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, told "
                 "FROM state.requests WHERE last >= ? AND first <= ? AND client = ? "
-                f"AND {holding.own_requests} LIMIT {REQUESTS_MAX + 1}",
+                f"AND {scope.own_requests} LIMIT {REQUESTS_MAX + 1}",
                 [query.first, query.last, query.client],
             )
         if len(rows) > REQUESTS_MAX:
             return [NUMBER_MAX]
         floor = floors[0][0]
-        return [-1 if floor is None else floor, *map(_run, rows)]
+        return [-1 if floor is None else floor, *map(_decode_request, rows)]
 
     def _history_of(self, query: HistoryOf) -> list[Row]:
         spaces = [s.space for s in self._holding.segments if s.reach.has(query.key)]
@@ -432,32 +419,36 @@ class Reader:
                 parameters,
             )
 
-        pace = min(query.bytes_max, PIECE_BYTES) // (self._mean_bytes(query.group) + ROW_BYTES)
-        return read_page(piece, pace, query.limit, query.bytes_max, lambda row: len(row[3] or b""))
+        piece_rows = min(query.bytes_max, PIECE_BYTES) // (
+            self._mean_bytes(query.group) + ROW_BYTES
+        )
+        return read_page(
+            piece, piece_rows, query.limit, query.bytes_max, lambda row: len(row[3] or b"")
+        )
 
 
 def read_page(
     piece: Callable[[Row | None, int], list[Row]],
-    pace: int,
+    piece_rows: int,
     limit: int,
     bytes_max: int,
     size: Callable[[Row], int],
 ) -> list[Row]:
-    """Rows up to `limit`, or up to the one with which their sizes come to `bytes_max`, or all there are.
+    """Read up to `limit` rows, stopping after the row that reaches `bytes_max`.
 
-    `piece(after, n)` reads the n rows that follow a row. It is asked for `pace` rows first, for more when they were
-    small, for fewer when there is no memory for them.
+    `piece(after, n)` reads the n rows after a row. n starts at `piece_rows`, doubles after each piece, and is halved
+    when memory runs out.
     """
     rows: list[Row] = []
-    pace = max(pace, 1)
+    piece_rows = max(piece_rows, 1)
     while len(rows) < limit:
-        wanted = min(pace, limit - len(rows), PIECE_ROWS_MAX)
+        wanted = min(piece_rows, limit - len(rows), PIECE_ROWS_MAX)
         try:
             read = piece(rows[-1] if rows else None, wanted)
         except duckdb.OutOfMemoryException:
             if wanted == 1:
                 raise
-            pace = wanted // 2
+            piece_rows = wanted // 2
             continue
         for row in read:
             rows.append(row)
@@ -466,22 +457,14 @@ def read_page(
                 return rows
         if len(read) < wanted:
             break
-        pace *= 2
+        piece_rows *= 2
     return rows
 
 
-def _run(row: Row) -> Row:
-    numbers, indexes, outcomes, *rest, told = row
-    return (
-        _numbers(numbers, len(outcomes)),
-        cbor2.loads(indexes) if indexes is not None else (),
-        outcomes,
-        *rest,
-        cbor2.loads(told) if told is not None else {},
-    )
-
-
-def _numbers(packed: bytes, count: int) -> Sequence[int]:
-    """What `pack_numbers` has packed."""
+def _decode_request(row: Row) -> Row:
+    packed, indexes, outcomes, *rest, returned = row
     numbers = cbor2.loads(packed)
-    return range(numbers, numbers + count) if isinstance(numbers, int) else numbers
+    if isinstance(numbers, int):  # see `_pack_numbers` in state_flush.py
+        numbers = range(numbers, numbers + len(outcomes))
+    indexes = cbor2.loads(indexes) if indexes else ()
+    return numbers, indexes, outcomes, *rest, cbor2.loads(returned) if returned else {}

@@ -1,6 +1,6 @@
-"""How long the state remembers what was done: operations by age and size, requests by the window of exactly-once.
+"""Retention deletes history by age and size, and requests once they leave the deduplication window.
 
-Ages are told by log time, so a node that slept forgets nothing that its groups still count on (R6).
+Ages are measured in log time, so a paused node deletes nothing that its groups still rely on (R6).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from nodes.storage.state_file import StateFile
     from nodes.storage.state_layout import Layout
 
-THINNED_MAX = 16
-"""Former owners whose requests are searched for copies in one pass. Flushes wait for it."""
+DEDUPLICATED_MAX = 16
+"""Former owners whose requests are deduplicated in one pass. Flushes wait for it."""
 _DROPPED_LOTS = """
 SELECT lot FROM (
     SELECT lot, if(is_loaded, -lot, owner) AS series, time_ms < $oldest_ms
@@ -27,7 +27,7 @@ SELECT lot FROM (
     FROM state.lots
 ) QUALIFY bool_or(is_due) OVER (PARTITION BY series ORDER BY lot DESC)
 """
-"""A flush takes the earlier ones of its group with it: log time may have been set back since."""
+"""A flush's lot is dropped with all earlier lots of its group, because log time may have been set back."""
 _RAISE_FLOORS = """
 INSERT INTO state.clients {}
 ON CONFLICT (owner, client) DO UPDATE SET
@@ -51,27 +51,27 @@ _NO_END = (2**63 - 1, 0)
 class Retention:
     oplog_keep_s: float
     oplog_keep_bytes: int
-    """Of all groups together; the oldest operations go first."""
+    """Limit for all groups together. The oldest operations are deleted first."""
     dedup_window_ms: int
     clients_max: int
-    """Clients per group whose greatest forgotten request number is remembered, the latest ones."""
-    _thinned: set[int] = field(default_factory=set)
-    """Former owners among whose requests copies were looked for."""
+    """Number of clients per group whose floor is kept. The most recent ones stay."""
+    _deduplicated: set[int] = field(default_factory=set)
+    """Former owners whose requests are already deduplicated."""
 
     def apply(self, file: StateFile) -> None:
-        """Take out what is no longer to be kept. Raises duckdb.Error."""
-        # By itself: no reader may still refer to the floors of another owner when they rise.
+        """Run one pass of retention. Raises duckdb.Error."""
+        # A separate transaction: readers must stop referring to another owner's floors before these rise.
         file.change(partial(_copy_floors, file.layout))
         file.change(partial(self._forget, file))
         owners = file.layout.owners.values()
         former = {n for owner in owners for n in owner.sources} - {o.number for o in owners}
-        for number in sorted(former - self._thinned, reverse=True)[:THINNED_MAX]:
-            file.do(partial(_forget_copies, file, number))
-            self._thinned.add(number)
-        self._thinned &= former
+        for number in sorted(former - self._deduplicated, reverse=True)[:DEDUPLICATED_MAX]:
+            file.do(partial(_delete_duplicates, file, number))
+            self._deduplicated.add(number)
+        self._deduplicated &= former
 
     def _forget(self, file: StateFile, db: DuckDBPyConnection) -> Change:
-        self._forget_history(db, max([mark.time_ms for mark in file.known.values()], default=0))
+        self._forget_history(db, max([mark.time_ms for mark in file.marks.values()], default=0))
         layout = self._forget_requests(file, db)
         db.execute(_FORGET_CLIENTS, [self.clients_max, [o.number for o in layout.owners.values()]])
         return Change(layout)
@@ -81,14 +81,14 @@ class Retention:
         kept = {"oldest_ms": oldest_ms, "keep_bytes": self.oplog_keep_bytes}
         for table in (*HISTORY, "lots"):
             db.execute(f"DELETE FROM state.{table} WHERE lot IN ({_DROPPED_LOTS})", kept)
-        for table in HISTORY:  # a chunk of a snapshot has rows of any age
+        for table in HISTORY:  # the lot of a snapshot chunk has rows of any age
             db.execute(f"DELETE FROM state.{table} WHERE time_ms < {oldest_ms}")
 
     def _forget_requests(self, file: StateFile, db: DuckDBPyConnection) -> Layout:
-        """A request stays while it is in the window of an owner that knows it. Then it raises the floor of each."""
+        """Delete the requests that have left the window of every owner that knows them, and raise those floors."""
         layout = file.layout
         rows = [
-            (owner.number, source, *last, file.known[name].time_ms - self.dedup_window_ms)
+            (owner.number, source, *last, file.marks[name].time_ms - self.dedup_window_ms)
             for name, owner in layout.owners.items()
             for source, last in {**owner.sources, owner.number: _NO_END}.items()
         ] or [(0, 0, 0, 0, 0)]
@@ -116,7 +116,7 @@ class Retention:
 
 
 def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> Change:
-    """In one statement, so that nobody gets what its giver has taken later."""
+    """Copy inherited floors in one statement, so that no heir gets floors that its giver inherited later."""
     pairs = [(owner.number, n) for owner in layout.owners.values() for n in owner.floors]
     if pairs:
         floors = (
@@ -128,12 +128,12 @@ def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> Change:
     return Change(replace(layout, owners=owners))
 
 
-def _forget_copies(file: StateFile, number: int, db: DuckDBPyConnection) -> None:
-    """Delete the requests of a former owner that all its heirs know from elsewhere: each snapshot brings them again."""
+def _delete_duplicates(file: StateFile, number: int, db: DuckDBPyConnection) -> None:
+    """Delete a former owner's requests that all its heirs also have elsewhere. Snapshots create such duplicates."""
     elsewhere = [
         "EXISTS (FROM state.requests AS other WHERE other.epoch = requests.epoch "
         f"AND other.first_seq = requests.first_seq AND owner <> {number} AND {heir.own_requests})"
-        for heir in file.holdings.values()
+        for heir in file.scopes.values()
         if number in heir.sources
     ]
     db.execute(f"DELETE FROM state.requests WHERE owner = {number} AND {' AND '.join(elsewhere)}")

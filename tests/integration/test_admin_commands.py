@@ -1,16 +1,13 @@
-"""Commands that change who does what, and those that show it, on clusters of real processes."""
+"""Commands that change or show primaries, members and settings."""
 
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, until
-from tests.support.command import Ran, run_module
-
-Command: TypeAlias = Callable[..., Coroutine[Any, Any, Ran]]
 
 
 @pytest.fixture
@@ -19,17 +16,8 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-@pytest.fixture
-def bus_kv(cluster: Cluster) -> Command:
-    async def run(*arguments: str, stdin: bytes = b"") -> Ran:
-        env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
-        return await run_module("bus_kv", *arguments, env=env, stdin=stdin)
-
-    return run
-
-
 async def until_whole(cluster: Cluster) -> dict[str, Any]:
-    """Return shard s1 of the map when it has its three members."""
+    """Wait until shard s1 has three members, and return its record."""
 
     async def is_whole() -> bool:
         shard = await cluster.shard()
@@ -39,95 +27,91 @@ async def until_whole(cluster: Cluster) -> dict[str, Any]:
     return await cluster.shard()
 
 
-# ---- who is primary ----
+# ---- changing the primary ----
 
 
-async def test_failover_run_has_another_member_take_over(cluster: Cluster, bus_kv: Command) -> None:
-    await bus_kv("put", "k", "v")
+async def test_failover_run_changes_the_primary(cluster: Cluster) -> None:
+    await cluster.command("put", "k", "v")
     before = await cluster.shard()
-    ran = await bus_kv("failover", "run", "s1")
+    ran = await cluster.command("failover", "run", "s1")
     after = await cluster.shard()
     assert ran.code == 0, ran.err
     assert ran.text.startswith("group g1 with shard s1 is served by n")
     assert after["primary"] != before["primary"]
     assert after["epoch"] > before["epoch"]
-    assert (await bus_kv("get", "k")).out == b"v"
+    assert (await cluster.command("get", "k")).out == b"v"
     await until_whole(cluster)
-    again = await bus_kv("failover", "run", "g1", "--json")
+    again = await cluster.command("failover", "run", "g1", "--json")
     document = again.document()
     assert document.keys() == {"id", "group", "epoch", "primary", "members", "learners"}
     assert document["primary"] != after["primary"]
 
 
-async def test_shards_transfer_makes_a_member_the_primary(
-    cluster: Cluster, bus_kv: Command
-) -> None:
+async def test_shards_transfer_makes_a_member_the_primary(cluster: Cluster) -> None:
     before = await cluster.shard()
     to = next(node for node in before["members"] if node != before["primary"])
-    ran = await bus_kv("shards", "transfer", "s1", "--to", to)
+    ran = await cluster.command("shards", "transfer", "s1", "--to", to)
     assert ran.text.startswith(f"group g1 with shard s1 is served by {to} under epoch")
     after = await cluster.shard()
     assert (after["primary"], {*after["members"]}) == (to, {"n1", "n2", "n3"})
-    same = await bus_kv("shards", "transfer", "s1", "--to", to, "--json")
+    same = await cluster.command("shards", "transfer", "s1", "--to", to, "--json")
     assert same.document()["epoch"] == after["epoch"]
 
 
-async def test_without_a_coordinator_the_exit_code_is_3(cluster: Cluster, bus_kv: Command) -> None:
+async def test_without_a_coordinator_the_exit_code_is_3(cluster: Cluster) -> None:
     cluster.kill("c1")
     for words in (
         ("failover", "run", "s1"), ("shards", "transfer", "s1", "--to", "n2"),
         ("config", "set", "consistency", "one"), ("doctor", "--restore-map", "--yes"),
     ):  # fmt: skip
-        ran = await bus_kv(*words)
+        ran = await cluster.command(*words)
         assert (ran.code, ran.out) == (3, b"")
         assert ran.err.startswith("bus-kv: UNREACHABLE: no coordinator answers")
         assert ran.err.count("\n") == 1
-    as_json = await bus_kv("failover", "run", "s1", "--json")
+    as_json = await cluster.command("failover", "run", "s1", "--json")
     assert (as_json.code, as_json.document()["code"]) == (3, "UNREACHABLE")
-    assert (await bus_kv("config", "get")).code == 0
+    assert (await cluster.command("config", "get")).code == 0
 
 
 # ---- settings ----
 
 
-async def test_config_shows_and_sets_the_default_of_requests(
-    cluster: Cluster, bus_kv: Command
-) -> None:
-    shown = (await bus_kv("config", "get", "--json")).document()
+async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -> None:
+    shown = (await cluster.command("config", "get", "--json")).document()
     assert shown == {
         "keyspace": "default", "policy": "range", "consistency": "quorum", "replication_factor": 3,
         "heartbeat_interval_s": 0.5, "heartbeat_misses_max": 3, "heartbeat_good_min": 3,
         "auto_failover": True, "auto_balance": True, "split_mb": 256,
         "split_load": 5000, "groups": 1,
     }  # fmt: skip
-    ran = await bus_kv("config", "set", "consistency", "one", "--keyspace", "default")
+    ran = await cluster.command("config", "set", "consistency", "one", "--keyspace", "default")
     assert ran.text == "consistency of keyspace default is one\n"
-    put = (await bus_kv("put", "k", "v", "--json")).document()
+    put = (await cluster.command("put", "k", "v", "--json")).document()
     assert put["consistency"] == "one"
-    reply = (await bus_kv("config", "set", "consistency", "all", "--json")).document()
+    reply = (await cluster.command("config", "set", "consistency", "all", "--json")).document()
     assert reply == {**shown, "consistency": "all"}
-    lines = (await bus_kv("config", "get")).text.splitlines()
+    lines = (await cluster.command("config", "get")).text.splitlines()
     assert ["consistency", "all"] in [line.split() for line in lines]
 
 
-async def test_config_sets_how_many_members_a_shard_has(cluster: Cluster, bus_kv: Command) -> None:
-    assert (await bus_kv("config", "set", "replication_factor", "2")).code == 0
+async def test_config_sets_how_many_members_a_shard_has(cluster: Cluster) -> None:
+    assert (await cluster.command("config", "set", "replication_factor", "2")).code == 0
 
     async def has_two() -> bool:
         return len((await cluster.shard())["members"]) == 2
 
     await until(has_two)
-    await bus_kv("put", "k", "v", "--consistency", "all")
-    assert (await bus_kv("config", "set", "replication_factor", "3")).code == 0
+    await cluster.command("put", "k", "v", "--consistency", "all")
+    assert (await cluster.command("config", "set", "replication_factor", "3")).code == 0
     await until_whole(cluster)
 
 
-# ---- what there is ----
+# ---- status ----
 
 
-async def test_status_and_shards_list_show_the_replicas(cluster: Cluster, bus_kv: Command) -> None:
-    await bus_kv("put", "k", "v")
-    (shard,) = (await bus_kv("shards", "list", "--json")).document()["shards"]
+async def test_status_and_shards_list_show_the_replicas(cluster: Cluster) -> None:
+    await cluster.command("put", "k", "v")
+    (shard,) = (await cluster.command("shards", "list", "--json")).document()["shards"]
     assert {replica["node"]: replica["role"] for replica in shard["replicas"]} == {
         "n1": "primary", "n2": "member", "n3": "member",
     }  # fmt: skip
@@ -136,10 +120,10 @@ async def test_status_and_shards_list_show_the_replicas(cluster: Cluster, bus_kv
         replica.keys() == {"node", "role", "status", "last_seq", "commit_seq", "copied", "lag"}
         for replica in shard["replicas"]
     )
-    stats = (await bus_kv("status", "--json")).document()["stats"]
+    stats = (await cluster.command("status", "--json")).document()["stats"]
     assert stats["groups"][0]["members_wanted"] == 3
     for words in (("status",), ("shards", "list"), ("groups", "list")):
-        assert "n1,n2,n3" in (await bus_kv(*words)).text
+        assert "n1,n2,n3" in (await cluster.command(*words)).text
 
     async def has_no_lag() -> bool:
         (group,) = (await cluster.bus.ok("stats"))["groups"]
@@ -149,30 +133,31 @@ async def test_status_and_shards_list_show_the_replicas(cluster: Cluster, bus_kv
     await until(has_no_lag)
 
 
-async def test_a_group_with_too_few_members_is_shown(cluster: Cluster, bus_kv: Command) -> None:
+async def test_a_group_with_too_few_members_is_shown(cluster: Cluster) -> None:
     cluster.kill("n3")
 
     async def is_short() -> bool:
         return "n3" not in (await cluster.shard())["members"]
 
     await until(is_short)
-    (shard,) = (await bus_kv("shards", "list", "--json")).document()["shards"]
+    (shard,) = (await cluster.command("shards", "list", "--json")).document()["shards"]
     assert (shard["under_replicated"], shard["members"]) == (True, ["n1", "n2"])
 
-    async def row() -> list[str]:
-        return (await bus_kv("status")).text.splitlines()[-1].split()
+    row: dict[str, str] = {}
 
-    async def is_level() -> bool:
-        """By its newest heartbeat n2 has what the primary has."""
-        return (await row())[-1] == "-"
+    async def has_no_lag() -> bool:
+        # Notes on suspected nodes may follow the table.
+        lines = [line.split() for line in (await cluster.command("status")).text.splitlines()]
+        at = next(i for i, words in enumerate(lines) if words[:2] == ["group", "shards"])
+        row.update(zip(lines[at], lines[at + 1], strict=False))
+        return row["lag"] == "-"
 
-    await until(is_level)
-    header = (await bus_kv("status")).text.splitlines()[-2].split()
-    assert dict(zip(header, await row(), strict=True)) == {
+    await until(has_no_lag)
+    assert row == {
         "group": "g1", "shards": "1", "primary": "n1", "members": "n1,n2", "learners": "-",
         "missing": "1", "lag": "-",
     }  # fmt: skip
-    ran = await bus_kv("doctor", "--json")
+    ran = await cluster.command("doctor", "--json")
     checks = {check["check"]: check for check in ran.document()["checks"]}
     assert ran.code == 1
     assert {name for name, check in checks.items() if not check["ok"]} == {"nodes", "members"}
@@ -180,40 +165,38 @@ async def test_a_group_with_too_few_members_is_shown(cluster: Cluster, bus_kv: C
     assert "g1" in checks["members"]["found"]
     cluster.restart("n3")
     await until_whole(cluster)
-    assert (await bus_kv("doctor")).code == 0
+    await cluster.until_doctor_passes()
 
 
 # ---- doctor ----
 
 
-async def test_a_map_that_the_store_has_lost_is_restored_from_the_nodes(
-    cluster: Cluster, bus_kv: Command
-) -> None:
+async def test_a_map_that_the_store_has_lost_is_restored_from_the_nodes(cluster: Cluster) -> None:
     jetstream = cluster.bus.client.jetstream()
     store = await jetstream.key_value(Subjects(cluster.root).bucket)
     old = (await store.get("map")).value
     assert old is not None
-    await bus_kv("put", "k", "v")
-    await bus_kv("failover", "run", "s1")
+    await cluster.command("put", "k", "v")
+    await cluster.command("failover", "run", "s1")
     newest = (await until_whole(cluster))["epoch"]
     cluster.kill("c1")
     await store.put("map", old)
     cluster.restart("c1")
 
     async def is_noticed() -> bool:
-        checks = (await bus_kv("doctor", "--json")).document()["checks"]
+        checks = (await cluster.command("doctor", "--json")).document()["checks"]
         return any(check["check"] == "map" and not check["ok"] for check in checks)
 
     await until(is_noticed)
-    assert "bus-kv doctor --restore-map" in (await bus_kv("doctor")).text
+    assert "bus-kv doctor --restore-map" in (await cluster.command("doctor")).text
     for stdin in (b"", b"n\n"):
-        asked = await bus_kv("doctor", "--restore-map", stdin=stdin)
+        asked = await cluster.command("doctor", "--restore-map", stdin=stdin)
         assert asked.code == 1
         assert "bus-kv: NOT_CONFIRMED: nothing was changed" in asked.err
-    restored = await bus_kv("doctor", "--restore-map", stdin=b"y\n")
+    restored = await cluster.command("doctor", "--restore-map", stdin=b"y\n")
     assert restored.code == 0, restored.err
     assert restored.text.startswith("restored: map version ")
     await cluster.wait_healthy()
     assert (await until_whole(cluster))["epoch"] >= newest
-    assert (await bus_kv("get", "k")).out == b"v"
-    assert (await bus_kv("doctor")).code == 0
+    assert (await cluster.command("get", "k")).out == b"v"
+    await cluster.until_doctor_passes()

@@ -1,4 +1,4 @@
-"""Whatever arrives on the bus: a malformed request is refused with a code that says why, and nothing else happens."""
+"""A malformed request is refused with a specific error code and has no effect."""
 
 import json
 from collections.abc import AsyncIterator
@@ -15,9 +15,9 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 DATA_VERBS = ("get", "put", "delete", "batch", "scan")
 VERBS = (*DATA_VERBS, "health", "stats", "map")
 NESTED = b"[" * 600 + b"]" * 600
-"""Deep enough to exhaust a careless interpreter, shallow enough to pass a JSON parser."""
+"""Nesting that passes a JSON parser but overflows the stack of naive recursive code."""
 REPLY_BYTES_MAX = 4096
-"""A refusal quotes at most a piece of what it refuses."""
+"""Size limit of a refusal, which may quote only the start of the request."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -29,15 +29,15 @@ async def cluster(
 
 
 @pytest_asyncio.fixture(autouse=True, loop_scope="module")
-async def nothing_happens(cluster: Cluster) -> AsyncIterator[None]:
-    """Around every test: no process ends, and no operation is written."""
+async def has_no_effect(cluster: Cluster) -> AsyncIterator[None]:
+    """Assert after each test that no process has exited and nothing was written."""
     before = await _next_seq(cluster)
     yield
     ended = cluster.exited()
     for name in ended:
         cluster.restart(name)
     await cluster.wait_healthy()
-    assert not ended, f"a message has ended {ended}"
+    assert not ended, f"a message crashed {ended}"
     assert await _next_seq(cluster) == before + 1, "something was written"
 
 
@@ -56,7 +56,7 @@ def assert_malformed(reply: Reply, says: str = "") -> None:
     assert len(reply.body) < REPLY_BYTES_MAX
 
 
-# ---- bodies that are no map, or no clear one ----
+# ---- invalid or ambiguous bodies ----
 
 NOT_JSON = {
     "array": b"[]",
@@ -135,7 +135,7 @@ NOT_CBOR = {
 
 
 @pytest.mark.parametrize("body", NOT_JSON.values(), ids=NOT_JSON.keys())
-async def test_what_is_no_clear_json_object_is_refused_in_json(bus: Bus, body: bytes) -> None:
+async def test_invalid_json_is_refused_in_json(bus: Bus, body: bytes) -> None:
     for verb in (*VERBS, "shard.s1.request"):
         reply = await bus.ask_raw(verb, body)
         assert_malformed(reply)
@@ -143,7 +143,7 @@ async def test_what_is_no_clear_json_object_is_refused_in_json(bus: Bus, body: b
 
 
 @pytest.mark.parametrize("body", NOT_CBOR.values(), ids=NOT_CBOR.keys())
-async def test_what_is_no_clear_cbor_map_is_refused_in_cbor(bus: Bus, body: bytes) -> None:
+async def test_invalid_cbor_is_refused_in_cbor(bus: Bus, body: bytes) -> None:
     for verb in (*VERBS, "shard.s1.request"):
         reply = await bus.ask_raw(verb, body)
         assert_malformed(reply)
@@ -169,7 +169,7 @@ async def test_an_unknown_verb_is_named(bus: Bus, codec: str) -> None:
 
 
 def odd(*values: Any) -> tuple[Any, ...]:
-    """Values of many types, which a type checker would have in one."""
+    """Return the values as a tuple of Any, so that mypy accepts the mixed types."""
     return values
 
 
@@ -252,8 +252,8 @@ async def test_base64_names_are_for_json_alone(bus: Bus) -> None:
 
 
 @pytest.mark.parametrize("codec", ["json", "cbor"])
-async def test_a_refusal_does_not_repeat_what_was_sent_at_length(bus: Bus, codec: str) -> None:
-    """Its headers would break the limits of a NATS message, and the node's connection with them."""
+async def test_a_refusal_truncates_long_input(bus: Bus, codec: str) -> None:
+    """Oversized headers would exceed the NATS message limit and close the node's connection."""
     long = "x" * 900_000
     for verb, fields in (
         ("get", {**KEY, long: 1}), ("get", {**KEY, "keyspace": long}),
@@ -266,7 +266,7 @@ async def test_a_refusal_does_not_repeat_what_was_sent_at_length(bus: Bus, codec
         assert len(reply.body) < REPLY_BYTES_MAX, verb
 
 
-# ---- a shard's own subject ----
+# ---- shard subjects ----
 
 OPS = [{"op": "put", **PUT}]
 SHARD_FIELDS: list[tuple[dict[str, Any], str]] = [
@@ -326,7 +326,7 @@ WRONG_COLUMNS: dict[str, list[Any]] = {
 
 
 async def test_columns_that_do_not_match_are_refused(bus: Bus) -> None:
-    # A single number stands for ascending ones.
+    # A single number is short for an ascending sequence.
     columns = [
         {**COLUMNS, "numbers": numbers, name: value}
         for name, values in WRONG_COLUMNS.items()
@@ -349,14 +349,14 @@ async def test_a_column_that_is_missing_is_noticed(bus: Bus) -> None:
 
 @pytest.mark.parametrize("raw", [b"", b"x", b"\x80", b"\xa0", cbor2.dumps(COLUMNS)[:-1],
                                  cbor2.dumps(COLUMNS) + b"\x00", b"\xa1\x01\x02"])  # fmt: skip
-async def test_a_batch_that_is_no_batch_is_refused(bus: Bus, raw: bytes) -> None:
+async def test_an_undecodable_batch_is_refused(bus: Bus, raw: bytes) -> None:
     assert_malformed(await bus.ask("shard.s1.request", codec="cbor", epoch=1, batch=raw))
 
 
 @pytest.mark.parametrize(
     ("kind", "sparse"),
     [(0, "conditions"), (0, "ttls_ms"), (2, "ttls_ms")],
-    ids=["condition of a get", "lifetime of a get", "lifetime of a delete"],
+    ids=["condition of a get", "TTL of a get", "TTL of a delete"],
 )
 async def test_a_condition_needs_the_right_operation(bus: Bus, kind: int, sparse: str) -> None:
     columns = {**COLUMNS, "kinds": bytes([kind] * 2), sparse: [[0, None if kind else 5]]}
@@ -365,7 +365,7 @@ async def test_a_condition_needs_the_right_operation(bus: Bus, kind: int, sparse
     assert_malformed(reply)
 
 
-async def test_sizes_hold_in_columns_too(bus: Bus) -> None:
+async def test_size_limits_apply_to_columns(bus: Bus) -> None:
     long_key = cbor2.dumps({**COLUMNS, "keys": [b"a", b"k" * 4097]})
     reply = await bus.ask("shard.s1.request", codec="cbor", epoch=1, batch=long_key)
     assert_failure(reply, "KEY_TOO_LARGE", 413, says="4096")
@@ -374,7 +374,7 @@ async def test_sizes_hold_in_columns_too(bus: Bus) -> None:
     assert_failure(reply, "VALUE_TOO_LARGE", 413)
 
 
-# ---- what is not a request ----
+# ---- control messages ----
 
 BEAT = {
     "node": "n9", "incarnation": "x", "run": [1, "x"], "leaving": False, "zone": None, "weight": 1,
@@ -383,12 +383,12 @@ BEAT = {
 EMPTY_OR_ODD = [b"", b"x", b"{}", b"\xa0", b"null", b'{"run":5}', b'{"key":' + NESTED + b"}"]
 
 
-async def test_junk_on_the_control_plane_ends_nothing(bus: Bus) -> None:
+async def test_junk_on_the_control_plane_crashes_no_process(bus: Bus) -> None:
     beats = [
         {**BEAT, name: junk}
         for name in ("run", "map_version", "groups", "incarnation", "weight")
         for junk in odd(None, 5, "x", [], ["a", "b"], {"a": 1}, [{"id": "g1"}])
-        # These are no junk: a newer map that exists, a node n9 that could be a member.
+        # These values are valid: a newer map version, or a new node n9.
         if (name, junk) not in (
             ("map_version", 5), ("groups", []), ("weight", 5), ("incarnation", "x")
         )

@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import bus_kv
-from bus_kv.client.changes import rebalance
+from bus_kv.client.admin import rebalance
 from bus_kv.errors import ShardUnavailable
 from tests.support.cluster import cluster_on, until
-from tests.support.command import run_module
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,6 +28,7 @@ async def write(db: Client, written: dict[str, str], stop: asyncio.Event) -> Non
         key = f"{count % 10}/{count}"
         await db.put(key, str(count), keyspace="spread")
         written[key] = str(count)
+        await asyncio.sleep(0.02)  # leaves CPU time for the moves
 
 
 async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(
@@ -108,11 +108,10 @@ async def test_rebalance_spreads_the_load_where_it_is_not_automatic(
         await cluster.admin("create_keyspace", keyspace="spread", split_at=["b", "c", "d", "e"])
         cluster.start_node("n4")
         await cluster.wait_healthy()
-        env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
 
         async def rebalance(option: str) -> dict[str, Any]:
             words = ("shards", "rebalance", option, "--json")
-            ran = await run_module("bus_kv", *words, env=env)
+            ran = await cluster.command(*words)
             assert ran.code == 0, ran.err
             moves: dict[str, Any] = ran.document()
             return moves
@@ -127,7 +126,7 @@ async def test_rebalance_spreads_the_load_where_it_is_not_automatic(
         assert await rebalance("--dry-run") == {"steps": [], "bytes": 0, "copied": 0}
 
 
-async def test_rebalance_follows_the_setting_groups(nats_url: str, tmp_path: Path) -> None:
+async def test_rebalance_follows_the_groups_setting(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=1, auto_balance=0) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
@@ -149,7 +148,6 @@ async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Pa
     async with cluster_on(
         nats_url, tmp_path, nodes=0, replication_factor=2, layout_wait_s=10
     ) as cluster:
-        env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
         cluster.start_node("n1", "--zone=a")
         cluster.start_node("n2", "--zone=a")
         cluster.start_coordinator()
@@ -157,14 +155,17 @@ async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Pa
         await cluster.admin("config", auto_balance=False)
         cluster.start_node("n3", "--zone=b")
         await cluster.wait_healthy()
-        told = await run_module("bus_kv", "doctor", env=env)
-        assert (told.code, "replicas share one in 1 of 1 groups: g1" in told.text) == (1, True)
-        assert (await run_module("bus_kv", "shards", "rebalance", "--wait", env=env)).code == 0
+        result = await cluster.command("doctor")
+        assert (result.code, "replicas share a zone in 1 of 1 groups: g1" in result.text) == (
+            1,
+            True,
+        )
+        assert (await cluster.command("shards", "rebalance", "--wait")).code == 0
         assert "n3" in (await cluster.shard())["members"]
-        assert (await run_module("bus_kv", "doctor", env=env)).code == 0
+        await cluster.until_doctor_passes()
 
 
-async def test_rebalance_gives_each_node_as_many_bytes(nats_url: str, tmp_path: Path) -> None:
+async def test_rebalance_evens_out_bytes_per_node(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=2, groups=4, balance_bytes_min=10_000) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,

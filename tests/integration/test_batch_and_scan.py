@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.support.cluster import Bus, assert_failure, cluster_on, unique
+from tests.support.cluster import Bus, assert_failure, cluster_on
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-ENOUGH_TO_MEET_EVERY_NODE = 8
-"""Either of two nodes may answer: so often that each does, but for one run in a hundred."""
+REQUESTS_TO_REACH_ALL_NODES = 8
+"""Requests needed to reach both nodes with 99 % probability."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -20,16 +20,10 @@ async def bus(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncI
         yield cluster.bus
 
 
-@pytest.fixture
-def key(request: pytest.FixtureRequest) -> str:
-    """A key of this test alone."""
-    return unique(request.node.originalname)
-
-
 # ---- batches ----
 
 
-async def test_a_batch_is_answered_in_order_and_sees_itself(bus: Bus, key: str) -> None:
+async def test_a_batch_runs_in_order_and_sees_its_own_writes(bus: Bus, key: str) -> None:
     ops = [
         {"op": "get", "key": key},
         {"op": "put", "key": key, "value": "1"},
@@ -48,7 +42,7 @@ async def test_a_batch_is_answered_in_order_and_sees_itself(bus: Bus, key: str) 
     assert (await bus.ok("get", key=key))["version"] == results[6]["version"]
 
 
-async def test_an_atomic_batch_happens_whole_or_not_at_all(bus: Bus, key: str) -> None:
+async def test_an_atomic_batch_is_all_or_nothing(bus: Bus, key: str) -> None:
     ops = [{"op": "put", "key": f"{key}-{i}", "value": "1", "if_absent": True} for i in range(3)]
     first = await bus.ok("batch", ops=ops[1:2], atomic=True)
     assert first["results"][0]["found"] is False
@@ -72,15 +66,13 @@ async def test_a_batch_holds_thousands_of_operations(bus: Bus, key: str, codec: 
     assert values == (wanted if codec == "json" else [v.encode() for v in wanted])
 
 
-async def test_a_batch_whose_reply_is_too_big_tells_which_writes_are_done(
-    bus: Bus, key: str
-) -> None:
-    """VALUE_TOO_LARGE for the whole would say that nothing was applied."""
+async def test_an_oversized_batch_reply_still_reports_its_writes(bus: Bus, key: str) -> None:
+    """VALUE_TOO_LARGE for the whole batch would wrongly imply that nothing was applied."""
     for i in range(3):
         await bus.ok("put", codec="cbor", key=f"{key}-{i}", value=b"v" * 500_000)
     ops = [{"op": "get", "key": f"{key}-{i}"} for i in range(3)]
     ops.append({"op": "put", "key": key, "value": "1"})
-    for _ in range(ENOUGH_TO_MEET_EVERY_NODE):
+    for _ in range(REQUESTS_TO_REACH_ALL_NODES):
         fields = (await bus.ask("batch", codec="cbor", ops=ops)).fields
         put = fields if "code" in fields else fields["results"][3]
         entry = await bus.ok("get", key=key)
@@ -91,7 +83,7 @@ async def test_a_batch_whose_reply_is_too_big_tells_which_writes_are_done(
 
 
 async def scan_all(bus: Bus, **fields: Any) -> list[dict[str, Any]]:
-    """All pages of a scan."""
+    """Return the items of all pages of a scan."""
     items: list[dict[str, Any]] = []
     cursor = None
     while True:
@@ -120,7 +112,7 @@ async def test_pages_of_a_scan_hold_each_key_once_in_order(
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-async def test_a_scan_takes_its_start_and_leaves_out_its_end(
+async def test_a_scan_includes_its_start_and_excludes_its_end(
     bus: Bus, key: str, reverse: bool
 ) -> None:
     keys = await filled(bus, key, 10)

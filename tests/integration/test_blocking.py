@@ -1,4 +1,4 @@
-"""`DistributedKVDB` and `LocalCluster` in programs that block."""
+"""`DistributedKVDB` and `LocalCluster` in programs without asyncio."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_change_is_in_effect_when_the_call_returns() -> None:
         db.get("k1")
 
 
-def test_a_transaction_happens_as_a_whole() -> None:
+def test_a_transaction_is_atomic() -> None:
     with DistributedKVDB() as db:
         db.initialize("node1")
         db.put("old_key", "1")
@@ -72,14 +72,14 @@ def test_a_transaction_happens_as_a_whole() -> None:
         assert db.get("key3").text == "value1"
 
 
-def test_it_has_what_the_asyncio_client_has() -> None:
-    """With the same arguments, and help that says so."""
+def test_the_blocking_client_has_all_methods_of_the_asyncio_client() -> None:
+    """Signatures and docstrings match as well."""
     own = {
         "open",
         "has_met_a_node",
         "leave_transaction",
-    }  # for `initialize`, commands and transactions
-    lacks = {name for name in vars(Client) if name[0] != "_" and not hasattr(DistributedKVDB, name)}
+    }  # internal to `initialize`, commands and transactions
+    lacks = {name for name in dir(Client) if name[0] != "_" and not hasattr(DistributedKVDB, name)}
     assert lacks == own
     assert str(signature(DistributedKVDB.history)) == str(signature(Client.history)).replace(
         "AsyncIterator", "Iterator"
@@ -87,11 +87,11 @@ def test_it_has_what_the_asyncio_client_has() -> None:
     assert DistributedKVDB.incr.__doc__ == Client.incr.__doc__
 
 
-def test_calls_of_the_asyncio_client_return_when_they_are_done() -> None:
+def test_blocking_calls_return_their_results() -> None:
     with DistributedKVDB() as db:
         db.initialize("node1")
         assert db.stats()["keys"] == 0
-        db.create_shard("all")  # nothing else has created one
+        db.create_shard("all")  # the cluster has no shard yet
         assert [db.incr("n", ttl_ms=600_000).value for _ in range(3)] == [1, 2, 3]
         assert db.touch("n", None).found
         assert [past.op for past in db.history("n")] == ["touch", "incr", "incr", "incr"]
@@ -104,11 +104,11 @@ def test_calls_of_the_asyncio_client_return_when_they_are_done() -> None:
         assert [entry.text for entry in entries] == [str(i) for i in range(1, 499)]
         assert [entry.text for entry in db.get_many(["k007", "n"])] == ["7", "3"]
         assert [row.n for row in db.sql("SELECT count(*) AS n FROM kv")] == [500]
-        with pytest.raises(TypeError, match="prefix is"):
+        with pytest.raises(TypeError, match="prefix must be"):
             db.scan(prefix=5)  # type: ignore[arg-type]
 
 
-def test_a_transaction_is_run_again_in_the_thread_of_its_caller() -> None:
+def test_a_transaction_is_retried_in_the_calling_thread() -> None:
     with DistributedKVDB() as db:
         db.initialize("node1")
         db.put("alice", "100")
@@ -118,7 +118,7 @@ def test_a_transaction_is_run_again_in_the_thread_of_its_caller() -> None:
             attempts.append(current_thread())
             left = int(tx.get("alice").text or "") - 1
             if len(attempts) == 1:
-                db.put("alice", "50")  # another one has changed it
+                db.put("alice", "50")  # a concurrent write
             tx.put("alice", str(left))
             return left
 
@@ -142,20 +142,29 @@ def failure_of(call: Callable[[], object]) -> str:
         return type(error).__name__
 
 
-def test_callbacks_and_forked_processes_are_told_that_they_cannot_wait() -> None:
-    """They waited for ever, and a callback so did all who came later."""
+def test_blocking_calls_raise_in_callbacks_and_forked_processes() -> None:
+    """A blocking call would hang there. In a callback it would also block all later calls."""
     with DistributedKVDB() as db:
         db.initialize("node1")
-        told: Queue[str] = Queue()
-        db.get_async("k").add_done_callback(lambda _: told.put(failure_of(lambda: db.get("k"))))
-        assert told.get(timeout=DEADLINE_S) == "RuntimeError"
+        failures: Queue[str] = Queue()
+
+        def on_done(_: object) -> None:
+            # A future that is already done runs the callback in the calling thread, where blocking is fine.
+            if current_thread() is caller:
+                db.get_async("k").add_done_callback(on_done)
+            else:
+                failures.put(failure_of(lambda: db.get("k")))
+
+        caller = current_thread()
+        db.get_async("k").add_done_callback(on_done)
+        assert failures.get(timeout=DEADLINE_S) == "RuntimeError"
         context = get_context("fork")
-        answers = context.Queue()
+        replies = context.Queue()
         child = context.Process(
-            target=lambda: answers.put([failure_of(lambda: db.get("k")), failure_of(db.close)])
+            target=lambda: replies.put([failure_of(lambda: db.get("k")), failure_of(db.close)])
         )
         child.start()
-        assert answers.get(timeout=DEADLINE_S) == ["ClientClosed", "None"]
+        assert replies.get(timeout=DEADLINE_S) == ["ClientClosed", "None"]
         child.join(DEADLINE_S)
         assert not db.get("k").found
 
@@ -184,7 +193,7 @@ def test_a_write_that_was_interrupted_does_not_undo_the_next_one() -> None:
         assert [entry.text for entry in db.get_many(keys)] == ["new"] * len(keys)
 
 
-def test_each_process_of_a_cluster_can_be_disturbed_by_its_name() -> None:
+def test_each_process_can_be_paused_killed_and_restarted_by_name() -> None:
     with LocalCluster(nodes=1) as cluster, DistributedKVDB() as db:
         db.initialize(servers=cluster.url)
         db.put("apple", "fruit")
@@ -199,7 +208,7 @@ def test_each_process_of_a_cluster_can_be_disturbed_by_its_name() -> None:
             cluster.wait_healthy()
             assert db.get("apple").text == "fruit"
         assert {*before.values()}.isdisjoint(cluster.pids.values())
-        with pytest.raises(BusKVError, match="there are nats-server, c1, n1"):
+        with pytest.raises(BusKVError, match="choose from nats-server, c1, n1"):
             cluster.kill("n2")
 
 

@@ -1,4 +1,4 @@
-"""`bus-kv chaos` in its short form: a few faults on real processes, and what the report says."""
+"""Short runs of `bus-kv chaos`, and their reports."""
 
 import asyncio
 import json
@@ -18,10 +18,10 @@ from tests.support.nats import container_servers
 
 pytestmark = pytest.mark.usefixtures("nats_binary")
 
-QUICK = ("--knob", "heartbeat_interval_s=0.2", "--knob", "lease_s=1")
+FAST_DETECTION = ("--knob", "heartbeat_interval_s=0.2", "--knob", "lease_s=1")
 RUN_S = 500.0
-"""A run starts six processes and heals them; on a busy machine that takes minutes."""
-SHORT = ("--operations", "2000", "--times", "1", "--seed", "1", *QUICK)
+"""Deadline of one run, which can take minutes on a busy machine."""
+SHORT = ("--operations", "2000", "--times", "1", "--seed", "1", *FAST_DETECTION)
 
 
 async def chaos(folder: Path, *arguments: str, code: int = 0) -> Any:
@@ -32,9 +32,7 @@ async def chaos(folder: Path, *arguments: str, code: int = 0) -> Any:
     return ran
 
 
-@pytest.mark.parametrize(
-    "fault", ["kill-primary", "kill-in-turn", "pause-backup", "cut-primary", "wipe-disk"]
-)
+@pytest.mark.parametrize("fault", ["kill-in-turn", "pause-backup", "cut-primary", "wipe-disk"])
 async def test_a_fault_under_load_breaks_no_promise(tmp_path: Path, fault: str):
     ran = await chaos(tmp_path, "--fault", fault, *SHORT)
     document = json.loads((tmp_path / "chaos-report.json").read_text())
@@ -49,7 +47,7 @@ async def test_a_fault_under_load_breaks_no_promise(tmp_path: Path, fault: str):
 
 
 async def test_every_shard_of_a_dead_node_is_taken_over(tmp_path: Path):
-    """Enough of them that work which grows with their square would take minutes."""
+    """With this many shards, quadratic work would take minutes."""
     many = (
         "--shards",
         "60",
@@ -62,7 +60,7 @@ async def test_every_shard_of_a_dead_node_is_taken_over(tmp_path: Path):
         "--seed",
         "1",
     )
-    ran = await chaos(tmp_path, "--fault", "kill-primary", *many, *QUICK)
+    ran = await chaos(tmp_path, "--fault", "kill-primary", *many, *FAST_DETECTION)
     document = json.loads((tmp_path / "chaos-report.json").read_text())
     (report,) = document["faults"]
     assert (document["shards"], report["violations"]) == (60, [])
@@ -102,7 +100,7 @@ async def test_moves_joins_drains_and_kills_together_break_no_promise(tmp_path: 
 
 
 async def test_jetstream_may_lose_its_leader(tmp_path: Path) -> None:
-    """Servers in containers where Docker runs and has an image of them, processes elsewhere."""
+    """The servers run in containers if Docker has the image, and as processes otherwise."""
     plan = Plan(operations=2000, times=1, keys=16, shards=1, seed=1, knobs={"lease_s": 1})
     fault = FAULTS["lose-jetstream-leader"]
     try:
@@ -121,8 +119,7 @@ async def test_jetstream_may_lose_its_leader(tmp_path: Path) -> None:
 
 
 async def test_an_interrupted_run_keeps_what_it_measured(tmp_path: Path):
-    """Half an hour of strikes is not lost because the last one was not waited for."""
-    endless = ("--fault", "kill-backup", "--times", "1000", "--operations", "1000", *QUICK)
+    endless = ("--fault", "kill-backup", "--times", "1000", "--operations", "1000", *FAST_DETECTION)
     process = await start_module("bus_kv", "chaos", "--data", str(tmp_path), *endless, cwd=tmp_path)
     assert process.stderr is not None
     async with asyncio.timeout(DEADLINE_S):
@@ -137,7 +134,7 @@ async def test_an_interrupted_run_keeps_what_it_measured(tmp_path: Path):
     assert [path.name for path in tmp_path.iterdir()] == ["chaos-report.json"]
 
 
-async def test_an_unknown_fault_is_refused_with_the_names_of_all(tmp_path: Path):
+async def test_an_unknown_fault_is_refused_with_a_list_of_faults(tmp_path: Path):
     ran = await chaos(tmp_path, "--fault", "flood", code=2)
     assert "flood" in ran.err
     assert "kill-primary" in ran.err

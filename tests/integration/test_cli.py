@@ -1,4 +1,4 @@
-"""Every command of `bus-kv` against a real cluster: what it prints, and its exit code."""
+"""The output and exit codes of `bus-kv` commands."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ class Command(Protocol):
 
 @pytest.fixture
 def bus_kv(cluster: LocalCluster) -> Command:
-    """Run a command on the cluster; keys are the test's own business."""
+    """A function that runs a command on the shared cluster. Each test must use its own keys."""
     connection = cluster.connection
     env = {"BUS_KV_NATS": connection.servers[0], "BUS_KV_ROOT": connection.root}
 
@@ -111,7 +111,7 @@ async def test_a_value_is_any_bytes_from_stdin_to_stdout(bus_kv: Command):
     assert (await bus_kv("get", "dash")).out == b"-5"
 
 
-async def test_conditions_and_lifetimes(bus_kv: Command):
+async def test_conditions_and_ttls(bus_kv: Command):
     made = (await bus_kv("put", "lock", "me", "--if-absent", "--ttl", "1h", "--json")).document()
     held = await bus_kv("put", "lock", "you", "--if-absent")
     assert held.code == 1
@@ -177,12 +177,12 @@ NO_OPERATIONS = {
 }
 
 
-async def test_a_file_that_holds_no_operations_is_told(bus_kv: Command):
+async def test_an_invalid_batch_file_is_reported(bus_kv: Command):
     rans = await asyncio.gather(*(bus_kv("batch", "-", stdin=text) for text in NO_OPERATIONS))
-    for ran, told in zip(rans, NO_OPERATIONS.values(), strict=True):
+    for ran, message in zip(rans, NO_OPERATIONS.values(), strict=True):
         assert ran.code == 1
         assert ran.err.startswith("bus-kv: MALFORMED_REQUEST: ")
-        assert told in ran.err
+        assert message in ran.err
 
 
 # ---- the cluster ----
@@ -206,7 +206,7 @@ async def test_status_shards_and_nodes(bus_kv: Command):
         assert word in ran.text
 
 
-async def test_who_is_not_there_is_named(bus_kv: Command):
+async def test_unknown_shards_and_nodes_are_reported(bus_kv: Command):
     shard = await bus_kv("failover", "run", "s9")
     assert (shard.code, shard.err) == (
         1,
@@ -219,7 +219,7 @@ async def test_who_is_not_there_is_named(bus_kv: Command):
     assert (await bus_kv("failover", "run")).code == 2
 
 
-async def test_settings_that_cannot_be_are_refused(bus_kv: Command):
+async def test_invalid_settings_are_refused(bus_kv: Command):
     wrong = [
         ("consistency", "some"), ("replication_factor", "two"), ("colour", "red"),
         ("auto_failover", "yes"), ("heartbeat_interval_s", "often"), ("heartbeat_good_min", "1.5"),
@@ -246,7 +246,7 @@ async def test_a_healthy_cluster_has_no_findings(bus_kv: Command):
     assert all(check["ok"] for check in checks)
     nothing = await bus_kv("doctor", "--restore-map", "--yes")
     assert (nothing.code, nothing.err.split(":")[1]) == (1, " MALFORMED_REQUEST")
-    assert "nothing is lost" in nothing.err
+    assert "nothing to restore" in nothing.err
 
 
 async def test_options_come_from_flags_environment_and_file(cluster: LocalCluster, tmp_path: Path):
@@ -327,7 +327,7 @@ async def test_help_and_version():
     assert "bus-kv put lock me --if-absent --ttl 60s" in rans[1].text
     assert "--data" in rans[3].text
     assert "--zone" not in rans[4].text
-    assert (await run_module("bus_kv", "version", "--json")).document()["version"]
+    assert (await run_module("bus_kv", "version", "--json", fresh=True)).document()["version"]
 
 
 # ---- bench ----
@@ -349,7 +349,16 @@ async def test_bench_of_a_given_cluster_leaves_nothing_behind(bus_kv: Command, t
 
 async def test_bench_starts_a_private_cluster(nats_binary: Path, tmp_path: Path):
     ran = await run_module(
-        *("bus_kv", *BENCH, "--distribution", "zipfian", "--json", "--data", str(tmp_path)),
+        *(
+            "bus_kv",
+            *BENCH,
+            "--distribution",
+            "zipfian",
+            "--nodes=1",
+            "--json",
+            "--data",
+            str(tmp_path),
+        ),
         env={"NATS_SERVER": str(nats_binary)},
     )
     assert ran.code == 0, ran.err
@@ -369,9 +378,9 @@ async def test_bench_starts_a_private_cluster(nats_binary: Path, tmp_path: Path)
     assert [*tmp_path.iterdir()] == []
 
 
-async def test_bench_tells_what_the_flush_costs(nats_binary: Path, tmp_path: Path):
+async def test_bench_measures_the_flush(nats_binary: Path, tmp_path: Path):
     ran = await run_module(
-        *("bus_kv", *BENCH, "get", "--flush", "--json", "--data", str(tmp_path)),
+        *("bus_kv", *BENCH, "get", "--flush", "--nodes=1", "--json", "--data", str(tmp_path)),
         env={"NATS_SERVER": str(nats_binary)},
     )
     assert ran.code == 0, ran.err
@@ -393,7 +402,7 @@ LAYOUTS = ["shards", "shards by splits", "keyspaces", "groups"]
         ("put --doubled --nodes 1", "doubled", "count", [2]),
     ],
 )
-async def test_bench_tells_what_shards_and_transactions_cost(
+async def test_bench_measures_shards_and_transactions(
     nats_binary: Path, tmp_path: Path, options: str, table: str, column: str, expected: list[Any]
 ):
     ran = await run_module(
@@ -406,7 +415,7 @@ async def test_bench_tells_what_shards_and_transactions_cost(
     assert rows[-1]["ratio"] > 0 if table == "idle" else all(r["ratio"]["min"] > 0 for r in rows)
 
 
-async def test_bench_tells_what_a_move_costs(nats_binary: Path, tmp_path: Path):
+async def test_bench_measures_a_move(nats_binary: Path, tmp_path: Path):
     ran = await run_module(
         *("bus_kv", *BENCH, "move", "--nodes=1", "--rounds=2", "--json", "--data", str(tmp_path)),
         env={"NATS_SERVER": str(nats_binary)},
@@ -420,7 +429,7 @@ async def test_bench_tells_what_a_move_costs(nats_binary: Path, tmp_path: Path):
 
 async def test_bench_compares_with_jetstream(nats_binary: Path, tmp_path: Path):
     ran = await run_module(
-        *("bus_kv", *BENCH, "put", "--jetstream", "--rounds", "1", "--json"),
+        *("bus_kv", *BENCH, "put", "--jetstream", "--nodes=1", "--rounds", "1", "--json"),
         *("--data", str(tmp_path)),
         env={"NATS_SERVER": str(nats_binary)},
     )
@@ -438,7 +447,7 @@ async def test_bench_compares_with_jetstream(nats_binary: Path, tmp_path: Path):
 
 
 @pytest.mark.skipif(not cpu.is_available(), reason="needs /proc")
-async def test_bench_tells_who_takes_the_cpu(nats_binary: Path, tmp_path: Path):
+async def test_bench_profiles_cpu_by_process_and_thread(nats_binary: Path, tmp_path: Path):
     ran = await run_module(
         *("bus_kv", *BENCH, "--seconds", "0.5", "--profile", "--json", "--data", str(tmp_path)),
         env={"NATS_SERVER": str(nats_binary)},
@@ -460,7 +469,7 @@ async def test_bench_tells_who_takes_the_cpu(nats_binary: Path, tmp_path: Path):
 
 
 async def test_bench_tables_of_comparison_and_profile(nats_binary: Path, tmp_path: Path):
-    brief = (*BENCH, "--rounds", "1", "--data", str(tmp_path))
+    brief = (*BENCH, "--nodes=1", "--rounds", "1", "--data", str(tmp_path))
     env = {"NATS_SERVER": str(nats_binary)}
     compared = await run_module("bus_kv", *brief, "get", "--jetstream", env=env)
     assert compared.code == 0, compared.err
@@ -475,12 +484,12 @@ async def test_bench_tables_of_comparison_and_profile(nats_binary: Path, tmp_pat
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        (("--jetstream", "--profile"), "--jetstream and --profile are given together"),
+        (("--jetstream", "--profile"), "--jetstream and --profile cannot be combined"),
         (("--jetstream", "scan"), "--jetstream cannot measure scan"),
-        (("--profile", "--nats", "nats://127.0.0.1:1"), "leave out --nats"),
+        (("--profile", "--nats", "nats://127.0.0.1:1"), "omit --nats"),
     ],
 )
-async def test_bench_says_what_does_not_go_together(words: tuple[str, ...], reason: str):
+async def test_bench_refuses_conflicting_options(words: tuple[str, ...], reason: str):
     ran = await run_module("bus_kv", "bench", *words)
     assert ran.code == 2
     assert reason in ran.err
@@ -494,7 +503,7 @@ Up = tuple[asyncio.subprocess.Process, dict[str, Any]]
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def start_up() -> AsyncIterator[Callable[..., Coroutine[Any, Any, Up]]]:
-    """Run `bus-kv up --json`; gives the process, and what it says when it is healthy."""
+    """A function that starts `bus-kv up --json` and returns the process and its startup report."""
     started: list[asyncio.subprocess.Process] = []
 
     async def start(data: Path, *more: str, **place: Any) -> Up:
@@ -543,10 +552,10 @@ async def test_up_keeps_data_and_leaves_no_process(start_up, tmp_path: Path):
         await until_gone(pid)
 
 
-async def test_modules_of_a_user_do_not_get_in_the_way(
+async def test_user_modules_do_not_shadow_our_packages(
     start_up, nats_url: str, root: str, tmp_path: Path
 ):
-    """They have the names of our packages, and Python finds them first."""
+    """The user's modules have the names of our packages and come first on the search path."""
     for name in ("observability", "nodes", "coordinator"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('a module of the user')")
     search = os.pathsep.join([str(tmp_path), str(REPOSITORY)])
@@ -554,13 +563,13 @@ async def test_modules_of_a_user_do_not_get_in_the_way(
     where = ("--nats", nats_url, "--root", root)
     process, _ = await start_up(tmp_path / "data", "--nodes", "1", *where, **place)
     for command in (("put", "apple", "fruit"), ("sql", "SELECT * FROM kv")):
-        ran = await run_module("bus_kv", *command, *where, **place)
+        ran = await run_module("bus_kv", *command, *where, fresh=True, **place)
         assert ran.code == 0, ran.err
     process.terminate()
     assert await ended(process) == (0, "")
 
 
-async def test_up_reports_a_death_and_goes_on(start_up, nats_url: str, root: str, tmp_path: Path):
+async def test_up_reports_a_death_and_continues(start_up, nats_url: str, root: str, tmp_path: Path):
     where = ("--nats", nats_url, "--root", root)
     process, about = await start_up(tmp_path, *where)
     assert about["processes"].keys() == {"c1", "n1", "n2", "n3"}
@@ -568,8 +577,8 @@ async def test_up_reports_a_death_and_goes_on(start_up, nats_url: str, root: str
     victim = "n3" if shards.document()["shards"][0]["primary"] != "n3" else "n2"
     os.kill(about["processes"][victim], signal.SIGKILL)
     async with asyncio.timeout(DEADLINE_S):
-        told = (await process.stderr.readline()).decode()
-    assert told.startswith(f"bus-kv: {victim} ended with signal SIGKILL")
+        message = (await process.stderr.readline()).decode()
+    assert message.startswith(f"bus-kv: {victim} ended with signal SIGKILL")
     assert (await run_module("bus_kv", "put", "apple", "fruit", *where)).code == 0
     process.terminate()
     assert await ended(process) == (0, "")
@@ -584,14 +593,14 @@ async def test_up_without_the_given_nats_is_exit_code_3(tmp_path: Path):
     assert ran.err.startswith("bus-kv: UNREACHABLE: ")
 
 
-async def test_up_without_a_place_for_data_says_so(tmp_path: Path):
+async def test_up_reports_an_unwritable_data_directory(tmp_path: Path):
     (tmp_path / "file").write_text("")
     ran = await run_module("bus_kv", "up", "--data", str(tmp_path / "file"))
     assert ran.code == 1
     assert "cannot be written" in ran.err
 
 
-async def test_a_cluster_whose_nodes_all_end_says_why(nats_url: str, root: str, tmp_path: Path):
+async def test_a_cluster_reports_why_its_nodes_exited(nats_url: str, root: str, tmp_path: Path):
     options = ConnectOptions(servers=(nats_url,), root=root)
     (tmp_path / "n1").write_text("in the way")
     with pytest.raises(ClusterError, match="n1 ended with exit code 1: data directory"):

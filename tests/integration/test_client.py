@@ -1,4 +1,4 @@
-"""The Python client on a real cluster: conditions, wrong arguments, and failures of its own."""
+"""The Python client on a real cluster: conditions, invalid arguments and internal errors."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import bus_kv
 from bus_kv.errors import BusKVError, MalformedRequest, PreconditionFailed
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.runtime.connection import ConnectOptions
-from tests.support.cluster import cluster_on, unique
+from tests.support.cluster import cluster_on
 from tests.support.command import DEADLINE_S
 
 if TYPE_CHECKING:
@@ -44,12 +44,6 @@ async def db(options: ConnectOptions) -> AsyncIterator[Client]:
         yield client
 
 
-@pytest.fixture
-def key(request: pytest.FixtureRequest) -> str:
-    """A key of this test alone."""
-    return unique(request.node.originalname)
-
-
 # ---- conditions ----
 
 
@@ -73,8 +67,8 @@ async def test_no_increment_of_a_key_that_was_absent_is_lost(
     assert (await db.get(key)).text == "50"
 
 
-async def test_touches_of_many_callers_travel_together(db: Client, key: str) -> None:
-    """Their values are more than a log entry holds."""
+async def test_concurrent_touches_are_batched(db: Client, key: str) -> None:
+    """Together the values exceed the size of a log entry."""
     keys = [f"{key}/{i}" for i in range(30)]
     await db.put_many({name: bytes(100_000) for name in keys}, ttl_ms=600_000)
     receipts = await asyncio.gather(*[db.touch(name, None) for name in (*keys, f"{key}/absent")])
@@ -84,7 +78,7 @@ async def test_touches_of_many_callers_travel_together(db: Client, key: str) -> 
     assert {(entry.value, entry.expires_at) for entry in entries} == {(bytes(100_000), None)}
 
 
-async def test_a_touch_can_name_its_request(db: Client, key: str) -> None:
+async def test_a_touch_accepts_a_request_id(db: Client, key: str) -> None:
     await db.put(key, "1", ttl_ms=600_000)
     request_id = f"{secrets.token_hex(8)}:1"
     first = await db.touch(key, None, request_id=request_id)
@@ -94,8 +88,8 @@ async def test_a_touch_can_name_its_request(db: Client, key: str) -> None:
 
 
 @pytest.mark.parametrize("keys_only", [False, True])
-async def test_a_scan_tells_lifetimes(db: Client, key: str, keys_only: bool) -> None:
-    """Whoever copies data by it would make every key immortal."""
+async def test_a_scan_reports_ttls(db: Client, key: str, keys_only: bool) -> None:
+    """Otherwise a copy made with a scan would lose all TTLs."""
     await db.put(f"{key}/mortal", "1", ttl_ms=600_000)
     await db.put(f"{key}/plain", "1")
     scanned = [entry async for entry in db.scan(prefix=key, keys_only=keys_only)]
@@ -130,20 +124,20 @@ async def test_a_rate_limit_is_one_call(db: Client, key: str, names_requests: bo
     assert (await db.get(key)).expires_at == ends
 
 
-async def test_a_delete_of_what_was_absent_spares_what_came_since(db: Client, key: str) -> None:
+async def test_a_delete_conditional_on_absence_keeps_a_new_key(db: Client, key: str) -> None:
     absent = await db.get(key)
     assert not (await db.delete(key, if_version=absent.version)).found
     await db.put(key, "1")
     with pytest.raises(PreconditionFailed):
         await db.delete(key, if_version=absent.version)
-    assert (await db.delete(key)).found, "left out, there is no condition"
+    assert (await db.delete(key)).found, "no condition by default"
 
 
 # ---- wrong arguments ----
 
 
 def wrong_calls(db: Client) -> list[tuple[type[Exception], Callable[[], Any]]]:
-    """Calls that nobody can mean, and what they raise."""
+    """Return invalid calls with the exception that each must raise."""
     kinds: list[Callable[[], Any]] = [
         *[lambda junk=junk: db.get(junk) for junk in WRONG_KINDS],
         *[lambda junk=junk: db.put("bad", junk) for junk in WRONG_KINDS],
@@ -217,7 +211,7 @@ async def outcome_of(call: Callable[[], Any]) -> Any:
 
 
 async def test_a_wrong_argument_fails_its_own_call_alone(db: Client, key: str) -> None:
-    """Each among good calls, which leave in the same message as it would."""
+    """The valid calls would share a message with the invalid ones."""
     wrong = wrong_calls(db)
     async with asyncio.timeout(DEADLINE_S):
         outcomes, _ = await asyncio.gather(
@@ -235,21 +229,21 @@ async def test_a_wrong_argument_fails_its_own_call_alone(db: Client, key: str) -
     assert not (await db.get("bad")).found
 
 
-async def test_a_mistake_that_has_a_code_tells_it(db: Client) -> None:
+async def test_a_malformed_request_is_also_a_value_error(db: Client) -> None:
     with pytest.raises(MalformedRequest) as refused:
         await db.put("bad", "1", if_absent=True, if_version=(1, 1))
     assert isinstance(refused.value, ValueError)
 
 
-# ---- failures within ----
+# ---- internal errors ----
 
 
 @pytest.mark.parametrize("breaks", ["take_ready", "step", "_send_waiting"])
-async def test_a_failure_within_ends_every_call_and_the_next_one_works(
+async def test_an_internal_error_fails_pending_calls_and_the_client_recovers(
     db: Client, key: str, breaks: str, monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
-    """Also for operations that were just being taken from one list to another."""
+    """This includes operations that were being moved between queues."""
 
     def fail(*_: Any) -> Any:
         raise RuntimeError("planted")
@@ -268,14 +262,14 @@ async def test_a_failure_within_ends_every_call_and_the_next_one_works(
         assert (await db.health())["status"] == "ok"
     gc.collect()
     errors = [record for record in caplog.records if record.levelno >= logging.ERROR]
-    assert [record.name for record in errors] == ["bus_kv.client"], "it is told once"
+    assert [record.name for record in errors] == ["bus_kv.client"], "logged once"
     assert errors[0].exc_info is None
 
 
-async def test_a_loop_that_repeats_what_is_retriable_ends_when_its_client_is_closed(
+async def test_a_retry_loop_ends_when_the_client_is_closed(
     options: ConnectOptions, key: str
 ) -> None:
-    """While a call is under way, or between two of them."""
+    """The client may close during a call or between two calls."""
 
     async def put_for_ever() -> bool:
         while True:
@@ -294,7 +288,7 @@ async def test_a_loop_that_repeats_what_is_retriable_ends_when_its_client_is_clo
         assert await put_for_ever()
 
 
-async def test_a_client_may_live_without_a_block(options: ConnectOptions, key: str) -> None:
+async def test_a_client_can_be_opened_with_await(options: ConnectOptions, key: str) -> None:
     db = await bus_kv.connect(options=options, load_balance="round_robin")
     async with db:  # it is open already
         await db.put(key, "1")

@@ -25,9 +25,9 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 KEY_BYTES_MAX = 4096
 VERBS: list[tuple[str, dict[str, Any]]] = [("get", {}), ("put", {"value": "1"}), ("delete", {})]
-"""Each with what it needs besides a key."""
-ENOUGH_TO_MEET_EVERY_NODE = 12
-"""Any of three nodes may answer: so often that each does, but for one run in a hundred."""
+"""Verbs and their required fields other than the key."""
+REQUESTS_TO_REACH_ALL_NODES = 12
+"""Requests needed to reach a given one of three nodes with 99 % probability."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -42,12 +42,6 @@ async def cluster(
 @pytest.fixture
 def bus(cluster: Cluster) -> Bus:
     return cluster.bus
-
-
-@pytest.fixture
-def key(request: pytest.FixtureRequest) -> str:
-    """A key of this test alone."""
-    return unique(request.node.originalname)
 
 
 # ---- one key ----
@@ -76,7 +70,7 @@ async def test_a_key_lives_from_put_to_delete(bus: Bus, key: str, codec: str) ->
     }  # fmt: skip
 
 
-async def test_deleting_an_absent_key_is_no_failure(bus: Bus, key: str) -> None:
+async def test_deleting_an_absent_key_succeeds(bus: Bus, key: str) -> None:
     assert await bus.ok("delete", key=key) == {
         "version": None, "shard": "s1", "consistency": "quorum", "found": False,
     }  # fmt: skip
@@ -127,7 +121,7 @@ async def test_if_version_of_an_absent_key_fails(bus: Bus, key: str) -> None:
 
 @pytest.mark.parametrize("codec", ["json", "cbor"])
 async def test_if_version_null_asks_for_an_absent_key(bus: Bus, key: str, codec: str) -> None:
-    """In a batch, too; left out, there is no condition."""
+    """This also holds in a batch. An omitted `if_version` means no condition."""
     absent: dict[str, Any] = {"codec": codec, "key": key, "if_version": None}
     assert (await bus.ok("delete", **absent))["found"] is False
     await bus.ok("put", **absent, value="1")
@@ -140,7 +134,7 @@ async def test_if_version_null_asks_for_an_absent_key(bus: Bus, key: str, codec:
     assert (await bus.ok("get", key=key))["value"] == "3"
 
 
-async def test_a_lifetime_ends(bus: Bus, cluster: Cluster, key: str) -> None:
+async def test_a_key_expires(bus: Bus, cluster: Cluster, key: str) -> None:
     await bus.ok("put", key=key, value="1", ttl_ms=200)
     expires_at = (await bus.ok("get", key=key)).get("expires_at")
     assert expires_at is None or isinstance(expires_at, int)
@@ -150,7 +144,7 @@ async def test_a_lifetime_ends(bus: Bus, cluster: Cluster, key: str) -> None:
     await bus.ok("put", key=key, value="2", if_absent=True)
 
 
-async def test_a_later_put_without_a_lifetime_stays(bus: Bus, key: str) -> None:
+async def test_a_later_put_without_a_ttl_stays(bus: Bus, key: str) -> None:
     await bus.ok("put", key=key, value="1", ttl_ms=300)
     await bus.ok("put", key=key, value="2")
     await bus.ok("put", key=key + "-marker", value="1", ttl_ms=500)
@@ -161,7 +155,7 @@ async def test_a_later_put_without_a_lifetime_stays(bus: Bus, key: str) -> None:
 
 
 @pytest.mark.parametrize("codec", ["json", "cbor"])
-async def test_touch_changes_a_lifetime_and_keeps_the_value(bus: Bus, key: str, codec: str) -> None:
+async def test_touch_changes_a_ttl_and_keeps_the_value(bus: Bus, key: str, codec: str) -> None:
     put = await bus.ok("put", key=key, value="fruit", ttl_ms=600_000)
     before = await bus.ok("get", key=key)
     touched = await bus.ok("touch", codec=codec, key=key, ttl_ms=1_200_000)
@@ -181,7 +175,7 @@ async def test_touch_changes_a_lifetime_and_keeps_the_value(bus: Bus, key: str, 
     ]  # fmt: skip
 
 
-async def test_touch_of_an_absent_key_writes_nothing_whenever_it_comes(bus: Bus, key: str) -> None:
+async def test_a_retried_touch_of_an_absent_key_writes_nothing(bus: Bus, key: str) -> None:
     touch: dict[str, Any] = {"key": key, "ttl_ms": 1, "request_id": f"{key[-40:]}:1"}
     absent = {"version": None, "shard": "s1", "consistency": "quorum", "found": False}
     assert await bus.ok("touch", **touch) == absent
@@ -202,7 +196,7 @@ async def test_touch_is_an_operation_of_a_batch(bus: Bus, key: str) -> None:
 
 
 @pytest.mark.parametrize("codec", ["json", "cbor"])
-async def test_incr_counts_on_and_keeps_the_lifetime(bus: Bus, key: str, codec: str) -> None:
+async def test_incr_adds_and_keeps_the_ttl(bus: Bus, key: str, codec: str) -> None:
     assert (await bus.ok("incr", codec=codec, key=key))["value"] in ("1", b"1")
     await bus.ok("put", key=key, value="9" * 30, ttl_ms=600_000)
     before = await bus.ok("get", key=key)
@@ -237,7 +231,7 @@ async def test_incr_is_an_operation_of_a_batch(bus: Bus, key: str) -> None:
 
 
 @pytest.mark.parametrize("verb", ["incr", "batch", "txn"])
-async def test_a_lifetime_is_for_a_counter_that_incr_creates(bus: Bus, key: str, verb: str) -> None:
+async def test_incr_sets_a_ttl_only_on_a_new_counter(bus: Bus, key: str, verb: str) -> None:
     async def incr(ttl_ms: int) -> Any:
         counting: dict[str, Any] = {"key": key, "ttl_ms": ttl_ms}
         if verb == "incr":
@@ -288,7 +282,7 @@ async def test_all_is_met_by_three_members(bus: Bus, key: str) -> None:
 
 @asynccontextmanager
 async def without_n3(nats_url: str, folder: Path, *, is_member: bool) -> AsyncIterator[Cluster]:
-    """n3 of three members is dead: the shard waits for it, or has gone on without it."""
+    """Run three nodes and kill n3. With `is_member` it stays a member; otherwise the group drops it."""
     misses_max = 1000 if is_member else 1
     async with cluster_on(nats_url, folder, nodes=3, heartbeat_misses_max=misses_max) as cluster:
         await cluster.lose("n3")
@@ -311,7 +305,7 @@ async def test_all_without_enough_members_is_written_at_quorum(
         assert reply.fields["met"] == "quorum"
         entry = await bus.ok("get", key="a")
         assert (entry["value"], entry["version"]) == ("1", reply.fields["version"])
-        # A repeat misses it again, and writes nothing.
+        # A retry fails in the same way and writes nothing.
         assert (await bus.ask("put", **put)).fields == reply.fields
         assert await bus.ok("get", key="a") == entry
         cluster.restart("n3")
@@ -325,8 +319,8 @@ async def test_all_without_enough_members_is_written_at_quorum(
         await until(is_met)
 
 
-async def test_whoever_is_asked_tells_that_all_was_not_met(nats_url: str, tmp_path: Path) -> None:
-    """Also a node that has to ask the primary, and of whatever is read."""
+async def test_every_node_reports_that_all_was_not_met(nats_url: str, tmp_path: Path) -> None:
+    """This includes reads, and nodes that forward the request to the primary."""
     requests: list[tuple[str, dict[str, Any]]] = [
         ("put", {"key": "a", "value": "2"}), ("get", {"key": "a"}), ("scan", {}),
         ("history", {"key": "a"}),
@@ -352,10 +346,10 @@ async def test_keys_have_at_most_4096_bytes(bus: Bus, key: str, codec: str) -> N
     assert (await bus.ok("get", codec=codec, key=longest))["found"] is True
 
 
-async def test_the_largest_value_is_taken_through_every_node(bus: Bus, key: str) -> None:
+async def test_every_node_accepts_the_largest_value(bus: Bus, key: str) -> None:
     value_bytes_max = (await bus.ok("health"))["value_bytes_max"]
     longest_key, value = key.ljust(KEY_BYTES_MAX, "x"), b"v" * value_bytes_max
-    for _ in range(ENOUGH_TO_MEET_EVERY_NODE):
+    for _ in range(REQUESTS_TO_REACH_ALL_NODES):
         await bus.ok("put", codec="cbor", key=longest_key, value=value, ttl_ms=60_000)
         assert (await bus.ok("get", codec="cbor", key=longest_key))["value"] == value
     reply = await bus.ask("put", codec="cbor", key=key, value=value + b"v")
@@ -363,7 +357,7 @@ async def test_the_largest_value_is_taken_through_every_node(bus: Bus, key: str)
     assert (await bus.ok("get", key=key))["found"] is False
 
 
-async def test_what_does_not_fit_into_json_is_had_in_cbor(bus: Bus, key: str) -> None:
+async def test_a_value_too_large_for_json_is_readable_in_cbor(bus: Bus, key: str) -> None:
     value = b"\xff" * 900_000
     await bus.ok("put", codec="cbor", key=key, value=value)
     reply = await bus.ask("get", key=key)
@@ -422,8 +416,8 @@ async def test_a_repeated_batch_gives_the_first_results(bus: Bus, key: str) -> N
     assert results[4]["found"] is False
 
 
-async def test_a_repeated_batch_finds_what_it_found(bus: Bus, key: str) -> None:
-    """Or says that it cannot tell: it never answers with what others have written since."""
+async def test_a_repeated_batch_returns_its_original_reads(bus: Bus, key: str) -> None:
+    """If the original result is gone, the retry says so. It never returns a later write."""
     ops = [
         {"op": "put", "key": f"{key}-a", "value": "1"}, {"op": "get", "key": f"{key}-a"},
         {"op": "get", "key": f"{key}-b"}, {"op": "get", "key": f"{key}-c"},
@@ -472,7 +466,7 @@ async def test_a_delete_that_found_nothing_deletes_nothing_later(bus: Bus, key: 
 # ---- shards ----
 
 
-async def test_a_keyspace_that_is_not_there_is_named(bus: Bus, key: str) -> None:
+async def test_an_unknown_keyspace_is_reported(bus: Bus, key: str) -> None:
     for verb, fields in VERBS:
         reply = await bus.ask(verb, keyspace="nope", key=key, **fields)
         assert_failure(reply, "KEYSPACE_UNKNOWN", 404, says="'nope'")
@@ -502,14 +496,12 @@ async def test_a_former_epoch_is_refused(bus: Bus, cluster: Cluster, key: str) -
     assert (await bus.ok("get", key=key))["found"] is False
 
 
-async def test_whoever_does_not_know_an_epoch_cannot_tell_what_its_primary_does(
-    bus: Bus, cluster: Cluster, key: str
-) -> None:
-    """A refusal for good would be wrong: the primary of that epoch may have the same request."""
+async def test_a_future_epoch_gives_outcome_unknown(bus: Bus, cluster: Cluster, key: str) -> None:
+    """A definite refusal would be wrong, because the primary of that epoch may have the same request."""
     epoch = (await cluster.shard())["epoch"] + 1
     for form in forms_of_a_request(key):
         reply = await bus.ask("shard.s1.request", epoch=epoch, **form)
-        assert_failure(reply, "OUTCOME_UNKNOWN", 504, retry=True, says="not known here")
+        assert_failure(reply, "OUTCOME_UNKNOWN", 504, retry=True, says="another node may serve")
     assert (await bus.ok("get", key=key))["found"] is False
 
 
@@ -519,7 +511,7 @@ async def test_a_message_to_a_node_without_requests_is_refused(bus: Bus, request
     assert_failure(reply, "MALFORMED_REQUEST", 400, says="needs requests")
 
 
-async def test_requests_to_a_node_are_answered_each_by_its_place(
+async def test_replies_to_a_node_message_carry_the_index_of_their_request(
     bus: Bus, cluster: Cluster, key: str
 ) -> None:
     shard = await cluster.shard()
@@ -527,16 +519,16 @@ async def test_requests_to_a_node_are_answered_each_by_its_place(
         {"shard": "s1", "epoch": shard["epoch"], "ops": [{"op": "get", "key": key}]},
         {"shard": "none", "epoch": 1, "scan": {}},
     ]
-    answers: dict[int, Any] = {}
+    replies: dict[int, Any] = {}
     inbox = await bus.client.subscribe(reply := bus.client.new_inbox())
     subject = f"{cluster.root}.node.{shard['primary']}.request"
     await bus.client.publish(subject, encode({"requests": asked}, "json"), reply=reply)
-    while len(answers) < len(asked):
-        told = decode((await inbox.next_msg(5)).data)
-        answers |= dict(zip(told["places"], told["answers"], strict=True))
+    while len(replies) < len(asked):
+        result = decode((await inbox.next_msg(5)).data)
+        replies |= dict(zip(result["places"], result["answers"], strict=True))
     await inbox.unsubscribe()
-    assert answers[0]["results"][0]["found"] is False
-    assert answers[1]["code"] == "NOT_PRIMARY"
+    assert replies[0]["results"][0]["found"] is False
+    assert replies[1]["code"] == "NOT_PRIMARY"
 
 
 def forms_of_a_request(key: str) -> list[dict[str, Any]]:
@@ -551,7 +543,7 @@ async def test_health_and_stats_count_the_cluster(bus: Bus, cluster: Cluster) ->
     assert (stats["total_nodes"], stats["healthy_nodes"], stats["total_shards"]) == (3, 3, 1)
 
 
-async def test_success_never_looks_like_a_failure_to_the_bench_of_the_cli(
+async def test_success_never_looks_like_a_failure_to_nats_bench(
     bus: Bus, cluster: Cluster, key: str
 ) -> None:
     epoch = (await cluster.shard())["epoch"]
@@ -575,10 +567,8 @@ async def test_success_never_looks_like_a_failure_to_the_bench_of_the_cli(
         assert "Nats-Service-Error" not in reply.headers
 
 
-async def test_requests_that_arrive_together_are_answered_each_by_itself(
-    bus: Bus, key: str
-) -> None:
-    """The gateway has them travel together: puts, deletes and refusals, also of one key."""
+async def test_concurrent_requests_get_separate_replies(bus: Bus, key: str) -> None:
+    """The gateway forwards them in one message, including refusals and writes of the same key."""
     await bus.ok("put", key=f"{key}-old", value="1")
     asked: list[tuple[str, dict[str, Any]]] = [
         ("put", {"key": f"{key}-a", "value": "1"}),
@@ -588,7 +578,7 @@ async def test_requests_that_arrive_together_are_answered_each_by_itself(
         ("put", {"key": f"{key}-b", "value": "3", "if_absent": True}),
         ("delete", {"key": f"{key}-absent"}),
     ]
-    for _ in range(ENOUGH_TO_MEET_EVERY_NODE):
+    for _ in range(REQUESTS_TO_REACH_ALL_NODES):
         replies = await asyncio.gather(*[bus.ask(verb, **fields) for verb, fields in asked])
         assert replies[0].fields["version"] > [0, 0]
         assert replies[1].code is None

@@ -6,42 +6,25 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-import bus_kv
 from bus_kv.errors import KeyspaceUnknown, NoShard, PreconditionFailed
-from tests.support.cluster import Cluster, assert_failure, cluster_on, until
-from tests.support.command import run_module
+from tests.support.cluster import Cluster, assert_failure, until
 from tests.support.replicas import heartbeats
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
     from bus_kv.client.client import Client
-
-
-@pytest.fixture
-async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-async def db(cluster: Cluster) -> AsyncIterator[Client]:
-    async with bus_kv.connect(cluster.url, root=cluster.root) as db:
-        yield db
 
 
 async def keys(db: Client, **fields: Any) -> list[str]:
     return [entry.key.decode() async for entry in db.scan(**fields)]
 
 
-async def test_keys_in_no_shard_are_refused_and_scans_pass_over_them(
+async def test_keys_in_no_shard_are_refused_and_scans_skip_the_gap(
     cluster: Cluster, db: Client
 ) -> None:
     await db.delete_shard("s1")
     assert (await db.create_shard("left", start="a", end="f"))["id"] == "left"
     await db.create_shard("right", start="p")
-    await db.create_shard("right", start="p")  # a repeat
+    await db.create_shard("right", start="p")  # a retry
     with pytest.raises(PreconditionFailed, match="shard left owns"):
         await db.create_shard("other", start="e", end="g")
     with pytest.raises(PreconditionFailed, match="already"):
@@ -66,7 +49,7 @@ async def test_a_shard_with_the_id_of_a_deleted_one_begins_empty_everywhere(
     with pytest.raises(PreconditionFailed, match="keys: 1"):
         await db.delete_shard("s1")
     away = "n3"
-    await cluster.lose(away)  # it does not hear of the deletion, and has its copy still
+    await cluster.lose(away)  # it misses the deletion and keeps its replica
     await db.delete_shard("s1", force=True)
     with pytest.raises(NoShard):
         await db.get("k")
@@ -112,13 +95,12 @@ async def test_a_keyspace_is_deleted_with_its_shards(cluster: Cluster, db: Clien
     assert await keys(db, keyspace="fruit") == []
 
 
-async def test_the_commands_say_what_they_have_done_and_what_to_do_first(cluster: Cluster) -> None:
+async def test_create_and_delete_commands_report_results_and_remedies(cluster: Cluster) -> None:
     async def run(line: str) -> tuple[int, str]:
-        env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
-        ran = await run_module("bus_kv", *line.split(), env=env)
+        ran = await cluster.command(*line.split())
         return ran.code, ran.text or ran.err
 
-    assert (await run("shards delete s1"))[1] == "shard s1 is deleted\n"
+    assert (await run("shards delete s1"))[1] == "deleted shard s1\n"
     assert "shard s2 is served by" in (await run("shards create s2 --start a --end m"))[1]
     code, refusal = await run("shards create s3 --start b")
     assert (code, "bus-kv shards split s2" in refusal) == (1, True)
@@ -127,9 +109,9 @@ async def test_the_commands_say_what_they_have_done_and_what_to_do_first(cluster
     assert (code, "--force" in refusal) == (1, True)
     assert (await run("shards delete s2 --force --json"))[1] == '{"shard": "s2", "keys": 1}\n'
     await run("keyspaces create logs")
-    assert (await run("keyspaces delete logs"))[1] == "keyspace logs is deleted\n"
+    assert (await run("keyspaces delete logs"))[1] == "deleted keyspace logs\n"
     await run("keyspaces create logs")
     await run("put apple fruit --keyspace logs")
-    deleted = "keyspace logs is deleted together with its keys: 1\n"
+    deleted = "deleted keyspace logs and its 1 key(s)\n"
     assert (await run("keyspaces delete logs --force"))[1] == deleted
     assert (await run("operations list"))[0] == 0

@@ -1,9 +1,8 @@
-"""A node and its data directory: whose it is, what is wrong with it, and what happens when it is full."""
+"""A node's data directory: ownership, damage and a full disk."""
 
 import contextlib
 import shutil
 import sqlite3
-import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
@@ -11,20 +10,21 @@ import pytest
 import pytest_asyncio
 
 from tests.support.cluster import Cluster, cluster_on
+from tests.support.disk import fill, mounted, refusal
 
 KEYS = 200
 LOG = "log.sqlite"
 NEVER_MS = 10**13
-"""Longer than the epoch is old: what a start has read from the log counts as waiting since then."""
+"""A flush interval that never elapses. Replayed entries count as unflushed since 1970."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def templates(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[dict[str, Path]]:
-    """Data directories of node n1 with KEYS keys: one of a process that was stopped, one of a killed one.
+    """Data directories of node n1 with KEYS keys, one after a clean stop and one after a kill.
 
-    Nothing is flushed, so a start reads every entry of the log; that is still all in the write-ahead log of SQLite.
+    Nothing is flushed, so a start replays the whole log. After the kill, all entries are still in SQLite's WAL.
     """
     folder = tmp_path_factory.mktemp("template")
     async with cluster_on(nats_url, folder, nodes=1, flush_interval_ms=NEVER_MS) as cluster:
@@ -46,18 +46,7 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def refusal(cluster: Cluster, data: Path, *options: str, id: str = "n1") -> str:
-    """Start a node on this directory, which must end with 1: the one line for its user."""
-    cluster.start_node(id, *options, data=data)
-    code, text = await cluster.wait_exit(id)
-    lines = [line for line in text.splitlines() if line.startswith("bus-kv: ")]
-    assert code == 1, text
-    assert len(lines) == 1, text
-    assert "Traceback" not in text
-    return lines[0]
-
-
-# ---- whose directory ----
+# ---- ownership ----
 
 
 async def test_a_directory_in_use_is_refused(cluster: Cluster) -> None:
@@ -89,7 +78,7 @@ async def test_the_directory_of_another_node_is_refused(
 
 
 @pytest.mark.parametrize("place", ["file", "below a file", "kernel"])
-async def test_a_directory_that_cannot_be_is_refused(
+async def test_an_unwritable_directory_is_refused(
     cluster: Cluster, tmp_path: Path, place: str
 ) -> None:
     (tmp_path / "file").touch()
@@ -104,7 +93,7 @@ async def test_a_directory_that_cannot_be_is_refused(
 
 
 def _scribble(path: Path, *, at: float, bytes_count: int = 4096) -> None:
-    """Overwrite some bytes of a file, `at` a fraction of its length."""
+    """Overwrite part of a file. `at` is a fraction of its length."""
     with path.open("r+b") as file:
         file.seek(int(path.stat().st_size * at))
         file.write(b"\x5a" * bytes_count)
@@ -153,7 +142,7 @@ async def test_a_damaged_log_is_refused(
 async def test_a_damaged_write_ahead_log_is_refused(
     cluster: Cluster, templates: dict[str, Path], tmp_path: Path
 ) -> None:
-    """SQLite alone would end its log silently at the damage, and forget what was acknowledged after it."""
+    """SQLite would silently truncate its WAL at the damage and lose acknowledged writes."""
     data = shutil.copytree(templates["killed"], tmp_path / "copy")
     _scribble(data / f"{LOG}-wal", at=0.5, bytes_count=64)
     line = await refusal(cluster, data)
@@ -175,35 +164,15 @@ async def test_a_newer_format_is_refused(
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 24 MB."""
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", str(disk)]
-    done = subprocess.run(mount, capture_output=True, text=True, check=False)
-    if done.returncode:
-        pytest.skip(f"needs the right to mount: {done.stderr.strip()}")
-    try:
+    with mounted(tmp_path / "disk", size_mb=24) as disk:
         yield disk
-    finally:
-        subprocess.run(["umount", str(disk)], check=True)
-
-
-def _fill(disk: Path, leave_bytes: int = 0) -> Path:
-    """Take all space but some."""
-    filler = disk / "filler"
-    with filler.open("wb", buffering=0) as file, contextlib.suppress(OSError):
-        while file.write(bytes(4096)):
-            pass
-    with filler.open("r+b") as file:
-        file.truncate(filler.stat().st_size - leave_bytes)
-    return filler
 
 
 @pytest.mark.parametrize("leave_bytes", [0, 8192, 24576])
 async def test_a_full_disk_at_start_is_refused(
     small_disk: Path, nats_url: str, tmp_path: Path, leave_bytes: int
 ) -> None:
-    _fill(small_disk, leave_bytes)
+    fill(small_disk, leave_bytes)
     async with cluster_on(nats_url, tmp_path / "c", nodes=0) as cluster:
         line = await refusal(cluster, small_disk / "n1")
         assert str(small_disk / "n1") in line
@@ -233,9 +202,9 @@ async def test_a_disk_that_fills_stops_writes_until_there_is_space(
 
 
 async def _write_until_full(cluster: Cluster, disk: Path) -> dict[str, list[int]]:
-    """Key -> version of each write that was acknowledged before the node says that it has no space."""
+    """Write until the node reports a full disk. Return the version of each acknowledged key."""
     acked: dict[str, list[int]] = {}
-    filler = _fill(disk, leave_bytes=1 << 20)
+    filler = fill(disk, leave_bytes=1 << 20)
     for i in range(200):
         reply = await cluster.bus.ask("put", key=f"key-{i}", value="v" * 100_000)
         if reply.code is None:
@@ -243,7 +212,7 @@ async def _write_until_full(cluster: Cluster, disk: Path) -> dict[str, list[int]
         elif reply.code == "SHARD_UNAVAILABLE":
             break
         else:
-            # The write that found no space: it waits for it, and so its outcome is open.
+            # The write that hit the full disk waits for space, so its outcome is unknown.
             assert reply.code == "OUTCOME_UNKNOWN"
     assert filler.exists()
     assert acked
@@ -256,10 +225,11 @@ async def _assert_all_there(cluster: Cluster, acked: dict[str, list[int]]) -> No
 
 
 @pytest.mark.parametrize("how", ["stop", "kill"])
-async def test_a_node_whose_disk_is_full_ends_and_starts_again_with_all_it_acknowledged(
+async def test_a_restart_after_a_full_disk_keeps_acknowledged_writes(
     small_disk: Path, nats_url: str, tmp_path: Path, how: str
 ) -> None:
     async with cluster_on(nats_url, tmp_path / "c", nodes=0) as cluster:
+        cluster.fresh = how == "stop"
         cluster.start_node("n1", data=small_disk / "n1")
         cluster.start_coordinator()
         await cluster.wait_healthy()
@@ -273,8 +243,8 @@ async def test_a_node_whose_disk_is_full_ends_and_starts_again_with_all_it_ackno
         await _assert_all_there(cluster, acked)
 
 
-async def test_a_directory_that_is_taken_away_is_told(cluster: Cluster) -> None:
-    """Writes go on into the files that are open, or the node ends and says why. (`Cluster.close` finds tracebacks.)"""
+async def test_a_deleted_directory_causes_no_traceback(cluster: Cluster) -> None:
+    """The node keeps writing to its open files or exits with a message. `Cluster.close` checks for tracebacks."""
     cluster.start_node("n1")
     cluster.start_coordinator()
     await cluster.wait_healthy()

@@ -1,4 +1,4 @@
-"""Acknowledged means fsynced: the kernel is asked what came first, on every member that an acknowledgement counts."""
+"""Every member that counts for an acknowledgement has fsynced before it, as strace shows."""
 
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -39,7 +39,7 @@ async def test_every_counted_member_has_fsynced_before_the_acknowledgement(
 
 def assert_in_order(traces: dict[str, Trace], value: bytes, seq: int, counted: int) -> None:
     primary, *backups = (traces[node] for node in NODES)
-    answered = primary.answered_at(seq)
+    answered = primary.replied_at(seq)
     assert primary.append_of(value) < primary.durable_at(value) <= answered
     for backup in backups:
         assert backup.append_of(value) < backup.durable_at(value) <= backup.matched_at(seq)

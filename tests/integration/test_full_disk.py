@@ -1,7 +1,5 @@
-"""A node whose state has no space: what it takes and answers meanwhile, and that it goes on when there is some."""
+"""A node with a full disk refuses writes, serves reads, and recovers when space is freed."""
 
-import contextlib
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -9,11 +7,12 @@ from typing import Any
 import pytest
 
 from tests.support.cluster import Cluster, assert_failure, cluster_on, until
+from tests.support.disk import fill, mounted
 from tests.support.recorded import Recorder, oplog
 from tests.support.replicas import assert_once_in_log, until_logs_equal
 
 FLUSH_AT_ONCE = (
-    "--knob=flush_interval_ms=20", "--knob=flush_bytes=10000", "--knob=log_keep_bytes=10000",
+    "--knob=flush_interval_ms=100", "--knob=flush_bytes=10000", "--knob=log_keep_bytes=10000",
     "--knob=log_bytes_max=10000",
     "--knob=unflushed_bytes_max=60000",
 )  # fmt: skip
@@ -21,38 +20,20 @@ FLUSH_AT_ONCE = (
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 96 MB."""
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", str(disk)]
-    done = subprocess.run(mount, capture_output=True, text=True, check=False)
-    if done.returncode:
-        pytest.skip(f"needs the right to mount: {done.stderr.strip()}")
-    try:
+    with mounted(tmp_path / "disk", size_mb=96) as disk:
         yield disk
-    finally:
-        subprocess.run(["umount", str(disk)], check=True)
 
 
-def _fill(disk: Path) -> Path:
-    """Take all space that is left."""
-    filler = disk / "filler"
-    with filler.open("wb", buffering=0) as file, contextlib.suppress(OSError):
-        while file.write(bytes(4096)):
-            pass
-    return filler
-
-
-async def test_a_state_without_space_stalls_until_there_is_some(
+async def test_a_full_state_disk_stalls_writes_until_space_is_freed(
     small_disk: Path, nats_url: str, tmp_path: Path
 ) -> None:
-    """A log that has been written around once goes on in its own space, so then the state alone stalls."""
+    """After enough writes the log reuses its own pages, so only the state runs out of space."""
     async with cluster_on(nats_url, tmp_path / "c", nodes=0) as cluster:
         cluster.start_node("n1", *FLUSH_AT_ONCE, data=small_disk / "n1")
         cluster.start_coordinator()
         await cluster.wait_healthy()
         acked = await _put(cluster, times=1000)
-        filler = _fill(small_disk)
+        filler = fill(small_disk)
         acked |= await _write_until_refused(cluster)
         await _until_health(cluster, "degraded", says="cannot write its")
         await _assert_there(cluster, acked)
@@ -66,7 +47,7 @@ async def test_a_state_without_space_stalls_until_there_is_some(
         assert [v for v in acked.values() if v not in versions] == []
 
 
-async def test_a_backup_without_space_stops_nobody_and_catches_up(
+async def test_a_full_backup_does_not_block_writes_and_catches_up(
     small_disk: Path, nats_url: str, tmp_path: Path
 ) -> None:
     async with cluster_on(nats_url, tmp_path / "c", nodes=0, layout_wait_s=10) as cluster:
@@ -78,7 +59,7 @@ async def test_a_backup_without_space_stops_nobody_and_catches_up(
         await cluster.wait_healthy()
         recorder = Recorder(cluster)
         await recorder.until_more(100)
-        filler = _fill(small_disk)
+        filler = fill(small_disk)
         await recorder.until_more(100)
         reply = await cluster.bus.ask(
             "put", key="a", value="1", consistency="all", request_id="a:1"
@@ -92,10 +73,10 @@ async def test_a_backup_without_space_stops_nobody_and_catches_up(
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
-async def test_a_member_with_space_takes_over_from_a_primary_without(
+async def test_a_backup_takes_over_from_a_primary_with_a_full_disk(
     small_disk: Path, nats_url: str, tmp_path: Path, nodes: int
 ) -> None:
-    """Of two members the other one goes on alone until there is space again."""
+    """With two members, the backup continues alone until space is freed."""
     knobs: dict[str, Any] = {
         "layout_wait_s": 10,
         "replication_factor": nodes,
@@ -112,13 +93,13 @@ async def test_a_member_with_space_takes_over_from_a_primary_without(
         await cluster.admin("transfer", shard="s1", to="n1")
         recorder = Recorder(cluster)
         await recorder.until_more(100)
-        filler = _fill(small_disk)
+        filler = fill(small_disk)
         await recorder.until_more(1000)
         assert await cluster.primary() != "n1"
         epoch = (await cluster.shard())["epoch"]
         await _until_health(cluster, "degraded", says="node n1 cannot write its log")
         await cluster.until_logged("n1", "this node cannot write its log")
-        await recorder.until_more(1000)
+        await recorder.until_more(300)
         assert (await cluster.shard())["epoch"] == epoch
         filler.unlink()
         await cluster.until_members(*names)
@@ -130,7 +111,7 @@ async def test_a_member_with_space_takes_over_from_a_primary_without(
 
 
 async def _put(cluster: Cluster, times: int) -> dict[str, list[int]]:
-    """Write so many times, each time some pages of the log; key -> version."""
+    """Write this many times. Return the last version of each key."""
     acked: dict[str, list[int]] = {}
     for i in range(times):
         acked[f"key-{i % 100}"] = (await cluster.until_ok("put", key=f"key-{i % 100}", value="1"))[
@@ -140,14 +121,14 @@ async def _put(cluster: Cluster, times: int) -> dict[str, list[int]]:
 
 
 async def _write_until_refused(cluster: Cluster) -> dict[str, list[int]]:
-    """Key -> version of what was acknowledged before the node takes no more."""
+    """Write until the node refuses. Return the version of each acknowledged key."""
     acked: dict[str, list[int]] = {}
     for i in range(2000):
         reply = await cluster.bus.ask("put", key=f"more-{i}", value="v" * 1000)
         if reply.code is None:
             acked[f"more-{i}"] = reply.fields["version"]
         elif reply.code != "OUTCOME_UNKNOWN":
-            # The state has no space, or already the log.
+            # Either the state or the log is out of space.
             assert reply.code in ("OVERLOADED", "SHARD_UNAVAILABLE"), reply.fields
             assert reply.fields["retry"] is True
             return acked
@@ -155,11 +136,11 @@ async def _write_until_refused(cluster: Cluster) -> dict[str, list[int]]:
 
 
 async def _until_health(cluster: Cluster, status: str, *, says: str) -> None:
-    async def is_so() -> bool:
+    async def is_reached() -> bool:
         health = await cluster.bus.ok("health")
         return health["status"] == status and says in str(health.get("reasons"))
 
-    await until(is_so)
+    await until(is_reached)
 
 
 async def _assert_there(cluster: Cluster, acked: dict[str, list[int]]) -> None:

@@ -27,7 +27,7 @@ SEED = int(os.environ.get("BUS_KV_FUZZ_SEED", random.SystemRandom().randrange(1 
 PROCESSES = ("n1", "n2", "n3", "c1")
 AT_ONCE = 25
 RSS_MB_MAX = 250
-"""What a process may take in addition: its caches fill as well."""
+"""Allowed memory growth per process, which includes its caches."""
 KEPT = {f"~kept/{i:03}": f"value {i}" for i in range(200)}
 
 
@@ -39,18 +39,18 @@ async def test_damaged_messages_change_nothing(nats_url: str, tmp_path: Path) ->
             await record(cluster, fuzzer, db)
             fuzzer.newest_epoch = (await cluster.shard())["epoch"]
             before_mb = {name: rss_mb(cluster, name) for name in PROCESSES}
-            sent = await throw(cluster, fuzzer)
+            sent = await send_damaged(cluster, fuzzer)
             grown = {name: rss_mb(cluster, name) - before_mb[name] for name in PROCESSES}
             print(f"seed {SEED}: {sent} messages; memory grew by {grown} MB")
             assert max(grown.values()) < RSS_MB_MAX, f"seed {SEED}: {grown} MB more"
-            await is_whole(cluster, db)
+            await assert_intact(cluster, db)
             for node in PROCESSES[:3]:
-                cluster.restart(node)  # what has come into the logs can be read again
-            await is_whole(cluster, db)
+                cluster.restart(node)  # the logs must still be readable
+            await assert_intact(cluster, db)
 
 
 async def record(cluster: Cluster, fuzzer: Fuzzer, db: Client) -> None:
-    """Hear what a cluster says that is used, changes its primary and loses a node."""
+    """Record the messages of a cluster during normal use, a transfer and the loss of a node."""
     heard = await cluster.bus.client.subscribe(f"{cluster.root}.>")
     bus, epoch = cluster.bus, (await cluster.shard())["epoch"]
     await db.put_many([(f"fuzz/{i}", "v" * 50) for i in range(300)])
@@ -99,23 +99,23 @@ async def record(cluster: Cluster, fuzzer: Fuzzer, db: Client) -> None:
     while heard.pending_msgs:
         message = await heard.next_msg()
         fuzzer.add(message.subject, message.data)
-    # What was heard of the map is old from now on.
+    # Make the recorded map events stale.
     await cluster.admin("config", heartbeat_misses_max=4)
     await cluster.admin("config", heartbeat_misses_max=3)
 
 
-async def throw(cluster: Cluster, fuzzer: Fuzzer) -> int:
-    """Send damaged messages for a while; how many."""
+async def send_damaged(cluster: Cluster, fuzzer: Fuzzer) -> int:
+    """Send damaged messages for FUZZ_S. Return their number."""
     client, prefix = cluster.bus.client, f"_INBOX.fuzz{SEED}"
     messages: dict[str, tuple[str, bytes]] = {}
     failed: list[Any] = []
 
-    async def on_answer(answer: Any) -> None:
-        fields = decode(answer.data) if answer.data else {}
+    async def on_reply(reply: Any) -> None:
+        fields = decode(reply.data) if reply.data else {}
         if isinstance(fields, dict) and fields.get("code") == "INTERNAL":
-            failed.append((messages.get(answer.subject), fields))
+            failed.append((messages.get(reply.subject), fields))
 
-    answers = await client.subscribe(f"{prefix}.*", cb=on_answer)
+    replies = await client.subscribe(f"{prefix}.*", cb=on_reply)
     end_s, sent = time.monotonic() + FUZZ_S, 0
     while time.monotonic() < end_s:
         messages.clear()
@@ -123,29 +123,29 @@ async def throw(cluster: Cluster, fuzzer: Fuzzer) -> int:
             sent += 1
             messages[f"{prefix}.{sent}"] = subject, body = fuzzer.next()
             await client.publish(subject, body, reply=f"{prefix}.{sent}")
-        await hear(cluster, list(messages.values()))
+        await until_handled(cluster, list(messages.values()))
         assert not failed, f"seed {SEED}: {failed[0]}"
-    await answers.unsubscribe()
+    await replies.unsubscribe()
     return sent
 
 
-async def hear(cluster: Cluster, messages: list[tuple[str, bytes]]) -> None:
-    """Return when every process has handled them; nobody may have ended."""
-    question = cbor2.dumps({"type": "beat"})
+async def until_handled(cluster: Cluster, messages: list[tuple[str, bytes]]) -> None:
+    """Wait until every node has handled the messages. Assert that no process has exited."""
+    probe = cbor2.dumps({"type": "beat"})
     for node in ("n1", "n2", "n3"):
         while not cluster.exited():
             try:
-                await cluster.bus.client.request(f"{cluster.root}.node.{node}.inbox", question, 1)
+                await cluster.bus.client.request(f"{cluster.root}.node.{node}.inbox", probe, 1)
                 break
-            except Exception:  # it may be busy; whether it lives is looked at
+            except Exception:  # the node may be busy; the loop checks that it is alive
                 continue
     ended = cluster.exited()
     logs = "".join(cluster.log(name)[-2000:] for name in ended)
-    assert not ended, f"seed {SEED}: one of {messages} has ended {ended}:\n{logs}"
+    assert not ended, f"seed {SEED}: one of {messages} crashed {ended}:\n{logs}"
 
 
-async def is_whole(cluster: Cluster, db: Client) -> None:
-    """All that was acknowledged before is there, and the cluster takes what comes."""
+async def assert_intact(cluster: Cluster, db: Client) -> None:
+    """Assert that the acknowledged data is intact and that the cluster accepts writes."""
     settings: dict[str, Any] = {
         "consistency": "quorum", "replication_factor": 3, "heartbeat_interval_s": 0.5,
         "heartbeat_misses_max": 3, "heartbeat_good_min": 3, "auto_failover": True,

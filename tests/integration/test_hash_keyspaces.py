@@ -1,4 +1,4 @@
-"""A keyspace with policy hash does all that another one does, but for the order of its keys, also while it is split."""
+"""A hash keyspace behaves like a range keyspace except for key order, also during a split."""
 
 from __future__ import annotations
 
@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import bus_kv
-from bus_kv.client.pages import pages
+from bus_kv.client.queries import pages
 from bus_kv.errors import PreconditionFailed
 from bus_kv.protocol.ranges import position_of
 from tests.support.cluster import cluster_on
-from tests.support.command import run_module
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -33,7 +32,7 @@ async def keys_of(db: Client, **fields: Any) -> list[str]:
 
 
 async def check(db: Client, written: dict[str, str]) -> None:
-    """Every way to read tells just what was written."""
+    """Assert that every kind of read returns exactly the written data."""
     keys = sorted(written, key=by_hash)
     entries = await db.get_many(keys, keyspace=USERS)
     assert [(entry.key.decode(), entry.text) for entry in entries] == [
@@ -80,8 +79,8 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(
         await db.put("user/7", "seven", if_version=None, keyspace=USERS)
         past = [(v.op, v.value) async for v in db.history("user/7", keyspace=USERS)]
         assert past == [("put", b"seven"), ("delete", None), ("put", b"7")]
-        told = "SELECT key, op FROM oplog WHERE keyspace = 'users' AND key = 'user/7'::BLOB"
-        assert (await db.sql(told)).rows == [[b"user/7", op] for op in ("put", "delete", "put")]
+        query = "SELECT key, op FROM oplog WHERE keyspace = 'users' AND key = 'user/7'::BLOB"
+        assert (await db.sql(query)).rows == [[b"user/7", op] for op in ("put", "delete", "put")]
         receipt = await db.touch("user/n", 3_600_000, keyspace=USERS)
         assert await receipt.state() in ("quorum", "all")
         with pytest.raises(PreconditionFailed):
@@ -133,7 +132,7 @@ async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(
         rest = {"keyspace": USERS, "cursor": page["cursor"]}
         async for page in pages(db.call, "scan", rest, "items", None):
             seen += [item["key"].decode() for item in page["items"]]
-        assert seen == sorted({*seen}, key=by_hash), "a cursor goes on behind a split"
+        assert seen == sorted({*seen}, key=by_hash), "a cursor stays valid after a split"
         assert {*seen} >= {f"user/{i}" for i in range(COUNT)}
         for node in ("n1", "n2", "n3"):
             cluster.restart(node)
@@ -141,24 +140,21 @@ async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(
         await check(db, written)
 
 
-async def test_the_commands_show_hashes_where_shards_have_no_keys_as_bounds(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_commands_show_shard_bounds_as_hashes(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=1) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
 
         async def run(line: str) -> str:
-            env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
-            ran = await run_module("bus_kv", *line.split(), env=env)
+            ran = await cluster.command(*line.split())
             return ran.text or ran.err
 
         await run("keyspaces create users --policy hash --shards 2")
         await db.put_many([(str(i), "") for i in range(8)], keyspace=USERS)
         assert "8000000000000000" in await run("shards list")
-        assert "leave out at" in await run("shards split users-2 --at m")
-        assert "has the keys of users-2 from hash" in await run("shards split users-2")
+        assert "omit at" in await run("shards split users-2 --at m")
+        assert "starts at hash" in await run("shards split users-2")
         assert "shards split users-1" in await run("shards create more --keyspace users")
         await run("shards delete users-1 --force")
         assert "shard more is served" in await run("shards create more --keyspace users")

@@ -1,4 +1,4 @@
-"""`bus-kv up --traces`: a cluster, Jaeger beside it, and the first traces in it."""
+"""`bus-kv up --traces` starts Jaeger and sends it the first traces."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def listens(port: int) -> bool:
 @pytest.fixture(autouse=True)
 async def _no_jaeger_runs() -> None:
     if await listens(PAGE_PORT) or await listens(OTLP_PORT):
-        pytest.skip("a Jaeger of somebody else runs here")
+        pytest.skip("another Jaeger is running")
 
 
 @pytest.mark.parametrize("docker", ["", "[ $1 = info ]"], ids=["nothing", "docker offline"])
@@ -57,8 +57,8 @@ async def test_the_first_requests_are_in_jaeger(tmp_path: Path, nats_url: str, r
             page = json.loads(await process.stdout.readline())["traces"]
 
         def traces() -> list[Any]:
-            with urlopen(f"{page}/api/traces?service=bus-kv") as answer:
-                found: list[Any] = json.load(answer)["data"]
+            with urlopen(f"{page}/api/traces?service=bus-kv") as reply:
+                found: list[Any] = json.load(reply)["data"]
             return found
 
         async def has_a_put() -> bool:

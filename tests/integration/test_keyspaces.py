@@ -1,4 +1,4 @@
-"""Keyspaces: the same key in two of them is two records, and the shards of one are spread over the nodes."""
+"""Keyspaces have separate keys, shards and replication factors."""
 
 from __future__ import annotations
 
@@ -66,11 +66,11 @@ async def test_a_keyspace_changes_its_factor_alone_while_clients_write(
         writer = asyncio.create_task(write(db, written, stop))
 
         async def set_factor(keyspace: str, factor: int, members: list[int]) -> None:
-            async def is_so() -> bool:
+            async def is_reached() -> bool:
                 return [len(shard["members"]) for shard in (await db.map())["shards"]] == members
 
             await db.admin("config", {"keyspace": keyspace, "replication_factor": factor})
-            await until(is_so)
+            await until(is_reached)
 
         await set_factor("spread", 2, [3, 2, 2])
         await db.create_keyspace("valued")

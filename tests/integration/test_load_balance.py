@@ -1,4 +1,4 @@
-"""Reads at ONE and requests to any node under each strategy, also while a node is dead and nobody has noticed."""
+"""Each load balancing strategy serves reads, also while a dead node is undetected."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.routing.strategies import STRATEGIES
 from bus_kv.runtime.connection import ConnectOptions
 from tests.support.cluster import cluster_on, until
-from tests.support.replicas import NEVER_NOTICED
+from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -23,7 +23,7 @@ KEYS = [f"k{i}" for i in range(60)]
 
 
 async def read(db: Client) -> None:
-    """One by one, so that each is a choice of its own. A replica may lag behind, but it answers."""
+    """Read the keys one by one, so that each read picks a node. A replica may lag."""
     for key in KEYS:
         entry = await db.get(key, consistency="one")
         assert entry.read is not None
@@ -33,9 +33,9 @@ async def read(db: Client) -> None:
         assert reply["consistency"] == "one"
 
 
-async def test_reads_at_one_go_on_under_each_strategy(nats_url: str, tmp_path: Path) -> None:
-    """The dead node is the primary: nothing but the other replicas can answer."""
-    async with cluster_on(nats_url, tmp_path, nodes=3, **NEVER_NOTICED) as cluster:
+async def test_reads_at_one_continue_under_each_strategy(nats_url: str, tmp_path: Path) -> None:
+    """The dead node is the primary, so only backups can reply."""
+    async with cluster_on(nats_url, tmp_path, nodes=3, **NO_DETECTION) as cluster:
         options = ConnectOptions(servers=(nats_url,), root=cluster.root)
         async with bus_kv.connect(options=options, load_balance="round_robin") as db:
             await db.put_many({key: key for key in KEYS}, consistency="all")

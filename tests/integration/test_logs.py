@@ -1,4 +1,4 @@
-"""What processes write to their logs, for programs that read it."""
+"""The JSON logs of nodes and coordinators."""
 
 import json
 from pathlib import Path
@@ -7,11 +7,11 @@ from tests.support.cluster import Cluster, cluster_on
 
 
 def messages(cluster: Cluster, name: str) -> list[str]:
-    """Each line is a JSON object."""
+    """Return the message of each log line."""
     return [json.loads(line)["message"] for line in cluster.log(name).splitlines()]
 
 
-async def test_logs_tell_roles_members_and_takeovers(nats_url: str, tmp_path: Path) -> None:
+async def test_logs_report_roles_members_and_takeovers(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
         primary = await cluster.primary()
         cluster.kill(primary)
@@ -23,9 +23,9 @@ async def test_logs_tell_roles_members_and_takeovers(nats_url: str, tmp_path: Pa
         assert "the active coordinator is this one" in said
         assert f"node {primary} is down" in said
         assert "group g1 has the members n1, n2, n3" in said
-        (told,) = [text for text in said if "took over" in text]
-        assert told.startswith(f"group g1: {successor} took over from {primary} (epoch 1 -> ")
-        assert f"c1 gave {primary} up" in told
+        (line,) = [text for text in said if "took over" in text]
+        assert line.startswith(f"group g1: {successor} took over from {primary} (epoch 1 -> ")
+        assert f"c1 declared {primary} down" in line or f"c1 ended the epoch of {primary}" in line
         roles = messages(cluster, successor)
         assert roles[0].startswith("bus_kv ")
         assert f"node {successor}, data in " in roles[0]

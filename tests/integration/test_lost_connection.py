@@ -1,4 +1,4 @@
-"""What a lost connection, and a process that stood still, do to messages and subscriptions."""
+"""Messages and subscriptions after a lost connection or a long pause of the process."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SUBJECT = "lost.connection"
 
 
 class Listener:
-    """A bus, and what has come on `SUBJECT`."""
+    """A bus connection that collects the messages on `SUBJECT`."""
 
     def __init__(self, url: str) -> None:
         self.restored = asyncio.Event()
@@ -36,28 +36,28 @@ class Listener:
         self.heard.put_nowait(message.data)  # type: ignore[attr-defined]
 
     def abort(self) -> None:
-        """Lose the connection."""
+        """Drop the connection."""
         transport = self.bus._client._transport
         assert transport is not None
         transport._io_writer.transport.abort()  # type: ignore[attr-defined]
 
 
-def run(story: Callable[[], Coroutine[None, None, None]]) -> None:
+def run(scenario: Callable[[], Coroutine[None, None, None]]) -> None:
     async def in_time() -> None:
         async with asyncio.timeout(DEADLINE_S):
-            await story()
+            await scenario()
 
     uvloop.run(in_time())
 
 
 def test_a_message_on_a_lost_connection_is_dropped_and_the_next_one_arrives(nats_url: str) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         listener = Listener(nats_url)
         bus = listener.bus
         await bus.open()
         await bus.subscribe(SUBJECT, listener.on_message)
         listener.abort()
-        for _ in range(20):  # at every moment of its going down
+        for _ in range(20):  # publish at every stage of the disconnect
             await bus.publish(SUBJECT, b"lost")
             bus.send()
             await asyncio.sleep(0)
@@ -68,15 +68,15 @@ def test_a_message_on_a_lost_connection_is_dropped_and_the_next_one_arrives(nats
         assert await listener.heard.get() == b"next"
         await bus.close()
 
-    run(story)
+    run(scenario)
 
 
 def test_a_subscription_that_ends_while_the_connection_is_lost_is_not_renewed(
     nats_url: str,
 ) -> None:
-    """Else a former primary answers the requests for the next one."""
+    """Otherwise a former primary would reply to requests for its successor."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         address = urlsplit(nats_url)
         link = Link(address.hostname or "", address.port or 4222)
         await link.start()
@@ -89,7 +89,7 @@ def test_a_subscription_that_ends_while_the_connection_is_lost_is_not_renewed(
         ending = asyncio.create_task(listener.bus.drain(subscription))
 
         async def is_asked() -> bool:
-            """Whether the server has to say that it has seen the end."""
+            """Return whether the drain is waiting for the server's PONG."""
             return bool(listener.bus._client._pongs)
 
         await until(is_asked)
@@ -97,24 +97,24 @@ def test_a_subscription_that_ends_while_the_connection_is_lost_is_not_renewed(
         link.mend()
         await listener.restored.wait()
         await listener.bus.flush()
-        answers: asyncio.Queue[Responded] = asyncio.Queue()
-        await client.answer_to(answers.put_nowait)
+        replies: asyncio.Queue[Responded] = asyncio.Queue()
+        await client.receive_replies(replies.put_nowait)
         await client.publish(SUBJECT, b"request", reply=client.reply_subject(1))
         await client.flush()
         assert listener.heard.empty()
-        assert await answers.get() == Responded(1, None), "somebody still listens"
+        assert await replies.get() == Responded(1, None), "still subscribed"
         await ending
         await listener.bus.close()
         await client.close()
         await link.stop()
 
-    run(story)
+    run(scenario)
 
 
-def test_the_rest_of_a_lost_connection_is_not_taken_for_the_next_one(nats_url: str) -> None:
-    """What was read last was half a message. The next connection filled it up with other messages."""
+def test_a_partial_message_is_discarded_on_reconnect(nats_url: str) -> None:
+    """The last read was half a message. Data from the new connection must not complete it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         listener = Listener(nats_url)
         bus = listener.bus
         await bus.open()
@@ -132,11 +132,11 @@ def test_the_rest_of_a_lost_connection_is_not_taken_for_the_next_one(nats_url: s
             assert await listener.heard.get() == body
         await bus.close()
 
-    run(story)
+    run(scenario)
 
 
-def test_a_server_that_answers_a_ping_too_late_is_still_heard(nats_url: str) -> None:
-    async def story() -> None:
+def test_a_late_pong_does_not_break_the_connection(nats_url: str) -> None:
+    async def scenario() -> None:
         address = urlsplit(nats_url)
         link = Link(address.hostname or "", address.port or 4222)
         await link.start()
@@ -158,15 +158,15 @@ def test_a_server_that_answers_a_ping_too_late_is_still_heard(nats_url: str) -> 
         await client.close()
         await link.stop()
 
-    run(story)
+    run(scenario)
 
 
-def test_a_process_that_stood_still_drops_what_came_meanwhile_and_connects_again(
+def test_after_a_long_pause_a_process_drops_its_backlog_and_reconnects(
     nats_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A copy of a request that is carried out after its id is forgotten would be carried out twice."""
+    """A late copy of a request would be executed twice if its id has been forgotten."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         listener, client = Listener(nats_url), NatsBus(ConnectOptions(servers=(nats_url,)))
         await listener.bus.open()
         await client.open()
@@ -174,9 +174,9 @@ def test_a_process_that_stood_still_drops_what_came_meanwhile_and_connects_again
         await listener.bus.flush()
         await client.publish(SUBJECT, b"in time")
         assert await listener.heard.get() == b"in time"
-        stood_still_ns = nats_bus.STANDSTILL_NS + 1
-        monkeypatch.setattr(nats_bus, "uptime_ns", lambda: uptime_ns() + stood_still_ns)
-        client._client.heard_ns += stood_still_ns  # only the other one stood still
+        paused_ns = nats_bus.PAUSE_NS_MAX + 1
+        monkeypatch.setattr(nats_bus, "uptime_ns", lambda: uptime_ns() + paused_ns)
+        client._client.last_pong_ns += paused_ns  # only the listener was paused
         await listener.bus.publish("lost.connection.other", b"sent before, not gone yet")
         await client.publish(SUBJECT, b"late")
         await client.flush()
@@ -187,4 +187,4 @@ def test_a_process_that_stood_still_drops_what_came_meanwhile_and_connects_again
         await listener.bus.close()
         await client.close()
 
-    run(story)
+    run(scenario)

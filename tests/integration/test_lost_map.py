@@ -1,25 +1,22 @@
-"""What becomes of a cluster whose shard map somebody has deleted, overwritten, or set back to an older one."""
+"""Recovery after the shard map is deleted, overwritten or reset to an older version."""
 
 import json
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 from nats.js.kv import KeyValue
 
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, until
-from tests.support.command import Ran, run_module
-from tests.support.replicas import NEVER_NOTICED
-
-Command: TypeAlias = Callable[..., Coroutine[Any, Any, Ran]]
+from tests.support.replicas import NO_DETECTION
 
 
 @pytest.fixture
 async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
-    """The store is read often, and no node is taken for dead because the machine is busy."""
-    knobs = {"heartbeat_interval_s": 0.5, **NEVER_NOTICED}
+    """Three nodes without failure detection, so that a busy machine causes no map change."""
+    knobs = {"heartbeat_interval_s": 0.5, **NO_DETECTION}
     async with cluster_on(nats_url, tmp_path, nodes=3, **knobs) as cluster:
         yield cluster
 
@@ -28,13 +25,8 @@ async def store_of(cluster: Cluster) -> KeyValue:
     return await cluster.bus.client.jetstream().key_value(Subjects(cluster.root).bucket)
 
 
-async def doctor(cluster: Cluster, *arguments: str) -> Ran:
-    env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
-    return await run_module("bus_kv", "doctor", *arguments, env=env)
-
-
 async def until_version(cluster: Cluster, least: int) -> dict[str, Any]:
-    """Return the map that the store holds once it is one, of this version at least."""
+    """Wait until the store holds a valid map of at least this version, and return it."""
     found: dict[str, Any] = {}
 
     async def is_there() -> bool:
@@ -65,8 +57,8 @@ JUNK: list[Callable[[dict[str, Any]], Any]] = [  # None: the key is deleted
 ]  # fmt: skip
 
 
-async def test_junk_in_place_of_the_map_ends_nobody_and_is_replaced(cluster: Cluster) -> None:
-    """Also when the coordinator starts with it, and when the record of its lease is junk, too."""
+async def test_a_corrupt_map_crashes_no_process_and_is_replaced(cluster: Cluster) -> None:
+    """The lease record is damaged too, and in one round the coordinator restarts."""
     await cluster.bus.ok("put", key="a", value="1")
     for junk in JUNK:
         store = await store_of(cluster)
@@ -87,7 +79,7 @@ async def test_junk_in_place_of_the_map_ends_nobody_and_is_replaced(cluster: Clu
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_deleted_bucket_is_made_again_from_what_the_nodes_remember(
+async def test_a_deleted_bucket_is_restored_from_the_nodes(
     cluster: Cluster, restarts: bool
 ) -> None:
     await cluster.bus.ok("put", key="a", value="1")
@@ -102,25 +94,26 @@ async def test_a_deleted_bucket_is_made_again_from_what_the_nodes_remember(
     assert (await cluster.until_ok("get", key="a"))["value"] == "1"
 
 
-async def test_a_map_of_which_too_few_know_waits_for_an_operator(cluster: Cluster) -> None:
-    """One member of three cannot tell whether the others have gone on without it."""
+async def test_restoring_the_map_without_a_majority_needs_an_operator(cluster: Cluster) -> None:
+    """One member of three cannot know whether the others have continued without it."""
     before = await until_version(cluster, 1)
     cluster.kill("c1")
     for node in ("n1", "n2"):
         cluster.kill(node)
     await (await store_of(cluster)).put("map", b"junk")
     cluster.restart("c1")
+    await cluster.until_ok("admin.check")  # it must first take over the lease
 
-    async def is_told() -> bool:
+    async def is_reported() -> bool:
         health = await cluster.bus.ok("health")
         return "bus-kv doctor" in " ".join(health["reasons"])
 
-    await until(is_told)
-    told = await doctor(cluster)
-    assert told.code == 1
-    assert "bus-kv doctor --restore-map" in told.text
+    await until(is_reported)
+    result = await cluster.command("doctor")
+    assert result.code == 1
+    assert "bus-kv doctor --restore-map" in result.text
     assert (await (await store_of(cluster)).get("map")).value == b"junk"
-    restored = await doctor(cluster, "--restore-map", "--yes")
+    restored = await cluster.command("doctor", "--restore-map", "--yes")
     assert restored.code == 0, restored.err
     for node in ("n1", "n2"):
         cluster.restart(node)
@@ -128,7 +121,7 @@ async def test_a_map_of_which_too_few_know_waits_for_an_operator(cluster: Cluste
     await cluster.until_members("n1", "n2", "n3")
 
 
-async def test_an_older_map_is_restored_while_the_coordinator_runs_on(cluster: Cluster) -> None:
+async def test_an_older_map_is_restored_without_a_coordinator_restart(cluster: Cluster) -> None:
     store = await store_of(cluster)
     old = (await store.get("map")).value or b""
     await cluster.admin("failover", shard="s1")
@@ -136,12 +129,12 @@ async def test_an_older_map_is_restored_while_the_coordinator_runs_on(cluster: C
     newest = await until_version(cluster, json.loads(old)["map_version"] + 2)
     await store.put("map", old)
 
-    async def is_told() -> bool:
+    async def is_reported() -> bool:
         health = await cluster.bus.ok("health")
         return "bus-kv doctor --restore-map" in " ".join(health["reasons"])
 
-    await until(is_told)
-    restored = await doctor(cluster, "--restore-map", "--yes")
+    await until(is_reported)
+    restored = await cluster.command("doctor", "--restore-map", "--yes")
     assert restored.code == 0, restored.err
     after = await until_version(cluster, newest["map_version"] + 1)
     assert after["groups"]["g1"]["epoch"] >= newest["groups"]["g1"]["epoch"]

@@ -1,4 +1,4 @@
-"""Shards are merged while clients write: no request fails, nothing is lost, doubled or hidden."""
+"""Shards merge while clients write. No request fails, and no write is lost or applied twice."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import bus_kv
-from bus_kv.client.changes import merge, migrate
+from bus_kv.client.admin import merge, migrate
 from bus_kv.errors import PreconditionFailed
 from tests.integration.test_split import write
 from tests.support.cluster import cluster_on
@@ -48,8 +48,8 @@ async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path
             assert [version["version"] for version in versions] == [first["version"]]
             rows = (await db.sql("SELECT key_text, value_text FROM kv")).rows
             assert sorted(map(tuple, rows)) == sorted(written.items())
-            told = "SELECT epoch, seq FROM oplog WHERE key_text = 'm/once'"
-            assert (await db.sql(told)).rows == [first["version"]]
+            query = "SELECT epoch, seq FROM oplog WHERE key_text = 'm/once'"
+            assert (await db.sql(query)).rows == [first["version"]]
 
         await check()
         for node in ("n1", "n2", "n3", "n4"):

@@ -1,4 +1,4 @@
-"""Metrics of real processes: what Prometheus reads and what a collector gets is the catalogue, no less and no more."""
+"""The metrics exported through Prometheus and OTLP match the catalogue exactly."""
 
 import asyncio
 import gzip
@@ -38,11 +38,11 @@ KINDS = {"sum": COUNTER, "gauge": GAUGE, "histogram": HISTOGRAM}
 
 
 class Collector:
-    """An OTLP receiver: what each process has sent last, by metric."""
+    """An OTLP receiver that records which metrics it has seen."""
 
     def __init__(self) -> None:
         self.seen: dict[tuple[str, str, str, frozenset[str]], str] = {}
-        """(name, kind, unit, attributes) of every metric -> a service that has sent it."""
+        """The last service that sent each metric, by (name, kind, unit, attributes)."""
         collector = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -73,7 +73,7 @@ class Collector:
 
 @pytest.fixture
 def collector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Collector]:
-    """One to which the processes of this test send their metrics."""
+    """A collector that receives the metrics of this test's processes."""
     collector = Collector()
     thread = threading.Thread(target=collector.server.serve_forever)
     thread.start()
@@ -92,11 +92,11 @@ def free_ports(count: int) -> list[int]:
 
 
 async def scrape(port: int) -> dict[tuple[str, str], set[frozenset[str]]]:
-    """(name, kind) of what Prometheus reads -> sets of label names that it has."""
+    """Scrape a process. Return the sets of label names by (metric name, kind)."""
 
     def read() -> str:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
-            text: str = answer.read().decode()
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as reply:
+            text: str = reply.read().decode()
         return text
 
     families = text_string_to_metric_families(await asyncio.to_thread(read))
@@ -104,7 +104,7 @@ async def scrape(port: int) -> dict[tuple[str, str], set[frozenset[str]]]:
 
 
 async def use(cluster: Cluster) -> None:
-    """Whatever a metric is for happens."""
+    """Trigger every event that has a metric."""
     await cluster.bus.ok("put", key="a", value="1")
     await cluster.bus.client.publish(f"{cluster.root}.event.heartbeat.n9", b"junk")
     primary = await cluster.primary()
@@ -149,7 +149,9 @@ async def test_a_cluster_emits_the_catalogue(
         }
 
 
-async def test_a_port_in_use_is_told(nats_url: str, tmp_path: Path, collector: Collector) -> None:
+async def test_a_port_in_use_is_reported(
+    nats_url: str, tmp_path: Path, collector: Collector
+) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=0) as cluster:
         cluster.start_node("n1", f"--metrics-port={collector.server.server_port}")
         code, text = await cluster.wait_exit("n1")
@@ -157,7 +159,7 @@ async def test_a_port_in_use_is_told(nats_url: str, tmp_path: Path, collector: C
     assert f"bus-kv: --metrics-port {collector.server.server_port} cannot be used" in text
 
 
-async def test_the_client_measures_for_programs_that_do(
+async def test_the_client_records_metrics_if_the_program_has_a_provider(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader = InMemoryMetricReader()

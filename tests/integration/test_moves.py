@@ -1,4 +1,4 @@
-"""A shard moves between groups, on real processes: what goes with it, what clients notice, what commands show."""
+"""Moving a shard between groups: its data, concurrent clients, and the commands."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import bus_kv
 from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import Knobs
 from tests.support.cluster import Cluster, cluster_on, until
-from tests.support.command import DEADLINE_S, Ran, run_module
+from tests.support.command import DEADLINE_S, Ran
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -39,11 +39,11 @@ def knobs() -> dict[str, Any]:
 
 @pytest.fixture
 async def cluster(nats_url: str, tmp_path: Path, knobs: dict[str, Any]) -> AsyncIterator[Cluster]:
-    """Group g1 has s1, and s2 from "m" on. Group `far` is led by the node that g1 lacks."""
+    """Group g1 has s1 and s2, split at "m". The primary of group `far` is the node outside g1."""
     async with cluster_on(
         nats_url, tmp_path, nodes=4, auto_balance=0, starts_empty=1, **knobs
     ) as cluster:
-        # No member is replaced on a busy machine: that would change which nodes the groups share.
+        # A spurious failover on a busy machine would change which nodes the groups share.
         await cluster.admin("config", auto_failover=False, heartbeat_misses_max=100)
         await cluster.admin("create_shard", shard="s1", group="g1", end="m")
         await cluster.admin("create_shard", shard="s2", group="g1", start="m")
@@ -55,8 +55,8 @@ async def cluster(nats_url: str, tmp_path: Path, knobs: dict[str, Any]) -> Async
 
 @pytest.fixture
 async def db(cluster: Cluster) -> AsyncIterator[Client]:
-    patient = Knobs(client_timeout_s=DEADLINE_S)
-    async with bus_kv.connect(cluster.url, root=cluster.root, knobs=patient) as db:
+    knobs = Knobs(client_timeout_s=DEADLINE_S)
+    async with bus_kv.connect(cluster.url, root=cluster.root, knobs=knobs) as db:
         yield db
 
 
@@ -72,8 +72,8 @@ async def until_groups(db: Client, *ids: str) -> None:
     await until(are_left)
 
 
-async def answers(cluster: Cluster) -> list[dict[str, Any]]:
-    """The results of REQUESTS, which have the same ids every time."""
+async def send_requests(cluster: Cluster) -> list[dict[str, Any]]:
+    """Send REQUESTS, always with the same ids, and return their results."""
     replies = [
         await cluster.bus.ok(verb, request_id=f"once:{i}", **fields)
         for i, (verb, fields) in enumerate(REQUESTS, 1)
@@ -85,25 +85,25 @@ async def answers(cluster: Cluster) -> list[dict[str, Any]]:
 
 
 async def contents(db: Client) -> dict[str, Any]:
-    """All that a client can read of the keys below "z"."""
+    """Return everything that a client can read about the keys before "z"."""
     entries = [entry async for entry in db.scan(end="z")]
-    told: dict[str, Any] = {
+    found: dict[str, Any] = {
         "scan": [*map(astuple, entries)],
         "get": [*map(astuple, await db.get_many([b"x/old/2", *(entry.key for entry in entries)]))],
     }
     for key in ("a", "x/put", "x/old/2"):
-        told[key] = [astuple(past) async for past in db.history(key)]
+        found[key] = [astuple(past) async for past in db.history(key)]
     for view in ("kv", "oplog"):
         query = f"SELECT shard, key, epoch, seq, value FROM {view} WHERE key_text < 'z'"
-        told[view] = sorted((await db.sql(query)).rows, key=str)
-    return told
+        found[view] = sorted((await db.sql(query)).rows, key=str)
+    return found
 
 
-async def test_all_that_belongs_to_a_shard_goes_with_it(cluster: Cluster, db: Client) -> None:
+async def test_data_history_and_request_ids_move_with_a_shard(cluster: Cluster, db: Client) -> None:
     await db.put_many({key: key for key in ("a", "b", "x/old/1", "x/old/2")})
     await db.put_many({f"n/{i:03}": str(i) for i in range(300)})
     await cluster.bus.ok("put", key="x/lasting", value="1", ttl_ms=HOUR_MS)
-    first = await answers(cluster)
+    first = await send_requests(cluster)
     assert [result["code"] for result in first] == [None] * 5
     await db.put_many({"x/put": "second", "x/old/1": "again"})
     cursor = (await cluster.bus.ok("scan", end="z", limit=100))["cursor"]
@@ -113,7 +113,7 @@ async def test_all_that_belongs_to_a_shard_goes_with_it(cluster: Cluster, db: Cl
     versions = [(await cluster.bus.ok("put", key="z", value="0"))["version"]]
 
     async def check(group: str) -> None:
-        assert await answers(cluster) == first
+        assert await send_requests(cluster) == first
         assert await contents(db) == before
         assert await cluster.bus.ok("scan", end="z", limit=10, cursor=cursor) == page
         for version in versions:
@@ -160,7 +160,7 @@ async def test_all_that_belongs_to_a_shard_goes_with_it(cluster: Cluster, db: Cl
 
 @asynccontextmanager
 async def repeating(*calls: Callable[[], Awaitable[Any]]) -> AsyncIterator[list[int]]:
-    """How often each call has succeeded. A failure ends the test."""
+    """Repeat the calls while the block runs, and yield their success counts. Any error fails the test."""
     counts, stop = [0] * len(calls), asyncio.Event()
 
     async def repeat(i: int) -> None:
@@ -183,40 +183,39 @@ async def test_clients_see_no_failure_and_lose_nothing(cluster: Cluster, db: Cli
         for entry, amount in zip(await tx.get_many(accounts), (-1, 1), strict=True):
             tx.put(entry.key, str(int(entry.text or "") + amount))
 
-    async def look() -> None:
+    async def check_reads() -> None:
         assert [entry.key async for entry in db.scan("l", "n")] == fixed
         rows = (await db.sql("SELECT key FROM kv WHERE key_text BETWEEN 'l' AND 'n'")).rows
         assert sorted(key for (key,) in rows) == fixed
 
-    async def until_all_went_on() -> None:
+    async def until_all_progressed() -> None:
         before = [*counts]
 
-        async def went_on() -> bool:
+        async def have_progressed() -> bool:
             return all(now > then for now, then in zip(counts, before, strict=True))
 
-        await until(went_on)
+        await until(have_progressed)
 
     async with repeating(
         lambda: db.incr("a/count"),
         lambda: db.incr("x/count"),
         lambda: cluster.bus.ok("incr", key="x/plain", request_id=f"plain:{counts[2]}"),
         lambda: db.run(pay, timeout_s=DEADLINE_S),
-        look,
+        check_reads,
     ) as counts:
         for shard, group in (("s2", "near"), ("s1", "near"), ("s2", "far"), ("s2", "near")):
-            await until_all_went_on()
+            await until_all_progressed()
             await db.move_shard(shard, group)
-        await until_all_went_on()
+        await until_all_progressed()
 
     entries = await db.get_many(["a/count", "x/count", "x/plain", *accounts])
     assert [int(entry.text or "") for entry in entries] == [*counts[:3], -counts[3], counts[3]]
 
 
 @pytest.mark.parametrize("knobs", [{"snapshot_bytes_per_s": 1}], ids=["a copy never ends"])
-async def test_commands_move_shards_and_tell_how_far_they_are(cluster: Cluster, db: Client) -> None:
+async def test_commands_move_shards_and_show_progress(cluster: Cluster, db: Client) -> None:
     async def run(command: str, code: int = 0) -> Ran:
-        env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
-        ran = await run_module("bus_kv", *command.split(), env=env)
+        ran = await cluster.command(*command.split())
         assert ran.code == code, ran.text + ran.err
         return ran
 
@@ -241,7 +240,7 @@ async def test_commands_move_shards_and_tell_how_far_they_are(cluster: Cluster, 
     cluster.start_node(node, f"--knob=snapshot_bytes_per_s={Knobs().snapshot_bytes_per_s}")
     await cluster.wait_healthy()
 
-    assert (await run("shards merge s1 s2")).text == "shard s1 has the keys of s2\n"
+    assert (await run("shards merge s1 s2")).text == "merged shard s2 into s1\n"
     await db.move_shard("other-1", "g1")
     await until_groups(db, "g1")
 
@@ -250,7 +249,7 @@ async def test_commands_move_shards_and_tell_how_far_they_are(cluster: Cluster, 
 
     await until(is_planned)
     plan = (await run("shards rebalance --dry-run")).text
-    for text in ("split shard s1", "make group", f"to {node}", "nothing was changed"):
+    for text in ("split shard s1", "create group", f"to {node}", "nothing was changed"):
         assert text in plan
     assert len((await db.map())["shards"]) == 2
     assert (await run("shards rebalance --wait")).text.endswith("bytes to copy; done\n")

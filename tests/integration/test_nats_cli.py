@@ -1,4 +1,4 @@
-"""What a person types: the `nats` command against a running cluster."""
+"""The `nats` command against a running cluster."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ class Command:
         self._cli, self._url, self._home = cli, url, home
 
     async def __call__(self, *arguments: str) -> str:
-        """What it wrote to stdout; it must succeed."""
+        """Run a command that must succeed, and return its stdout."""
         return (await self.run(*arguments)).stdout
 
     async def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -61,7 +61,7 @@ class Command:
         )  # fmt: skip
 
 
-async def test_request_and_answer(nats: Command, cluster: Cluster) -> None:
+async def test_request_and_reply(nats: Command, cluster: Cluster) -> None:
     put = await nats("req", f"{cluster.root}.put", '{"key":"apple","value":"fruit"}', "--raw")
     assert json.loads(put)["found"] is False
     got = json.loads(await nats("req", f"{cluster.root}.get", '{"key":"apple"}', "--raw"))
@@ -90,7 +90,7 @@ async def test_a_service_is_described(nats: Command, cluster: Cluster) -> None:
     assert own[1] in stats
 
 
-async def test_a_service_is_asked_by_its_name(nats: Command) -> None:
+async def test_a_service_is_queried_by_name(nats: Command) -> None:
     shown = await nats("micro", "request", "bus_kv-node", "health")
     assert '"status"' in shown
 
@@ -112,7 +112,7 @@ async def test_the_map_is_readable_in_its_bucket(nats: Command, cluster: Cluster
     assert leader["holder"] == "c1"
 
 
-async def test_the_bench_takes_every_reply_for_a_success(
+async def test_the_bench_counts_every_reply_as_a_success(
     nats: Command, cluster: Cluster, tmp_path: Path
 ) -> None:
     payload = tmp_path / "payload"

@@ -22,7 +22,7 @@ NATS_CONF = Path(__file__).parents[2] / "nats.conf"
 
 
 def binaries() -> list[Path]:
-    """The server in use, and an older one that the system may have besides."""
+    """Return the nats-server in use and, if installed, the system's older one."""
     candidates = (find_nats_server(), shutil.which("nats-server", path="/usr/sbin"))
     return [Path(path) for path in dict.fromkeys(candidates) if path is not None]
 
@@ -44,9 +44,7 @@ def current_binary(nats_binary: Path) -> Path:
     return nats_binary
 
 
-async def test_nats_conf_gives_the_limits_that_we_agree_with(
-    current_binary: Path, tmp_path: Path
-) -> None:
+async def test_nats_conf_sets_the_expected_limits(current_binary: Path, tmp_path: Path) -> None:
     async with NatsServer(tmp_path, binary=current_binary, config=NATS_CONF) as server:
         info = await greeting(server.url)
     assert info["max_payload"] == 1 << 20
@@ -73,7 +71,8 @@ async def test_a_restart_keeps_port_and_data(nats_server: NatsServer) -> None:
     url, first = nats_server.url, nats_server.pid
     marker = nats_server.folder / "jetstream"
     assert marker.is_dir()
-    await nats_server.restart()
+    await nats_server.stop()
+    await nats_server.start()
     assert nats_server.url == url
     assert nats_server.pid != first
     await nats_server.kill()
@@ -83,7 +82,7 @@ async def test_a_restart_keeps_port_and_data(nats_server: NatsServer) -> None:
     await greeting(url)
 
 
-async def test_a_taken_port_is_told_by_the_servers_own_words(
+async def test_a_port_in_use_is_reported_with_the_servers_message(
     nats_server: NatsServer, nats_binary: Path, tmp_path: Path
 ) -> None:
     taken = int(nats_server.url.rpartition(":")[2])
@@ -95,19 +94,25 @@ async def test_a_taken_port_is_told_by_the_servers_own_words(
     await second.stop()
 
 
-async def test_a_store_that_cannot_be_written_is_told(nats_binary: Path, tmp_path: Path) -> None:
+async def test_a_store_that_cannot_be_written_is_reported(
+    nats_binary: Path, tmp_path: Path
+) -> None:
     (tmp_path / "jetstream").write_text("not a folder")
     with pytest.raises(NatsServerError, match="JetStream"):
         await NatsServer(tmp_path, binary=nats_binary).start()
 
 
-async def test_a_folder_that_cannot_be_written_is_told(nats_binary: Path, tmp_path: Path) -> None:
+async def test_a_folder_that_cannot_be_written_is_reported(
+    nats_binary: Path, tmp_path: Path
+) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(NatsServerError, match=r"cannot write to .*file"):
         await NatsServer(tmp_path / "file", binary=nats_binary).start()
 
 
-async def test_a_mistake_in_the_configuration_is_told(nats_binary: Path, tmp_path: Path) -> None:
+async def test_a_mistake_in_the_configuration_is_reported(
+    nats_binary: Path, tmp_path: Path
+) -> None:
     with pytest.raises(NatsServerError, match="no_such_option"):
         await NatsServer(tmp_path, binary=nats_binary, extra="no_such_option: 1").start()
 
@@ -133,7 +138,7 @@ def test_the_next_free_port_is_past_a_taken_one() -> None:
 async def test_a_coordinator_waits_for_the_other_servers_of_its_nats(
     nats_binary: Path, tmp_path: Path
 ) -> None:
-    """The map's bucket has three replicas, although there was one server when the coordinator came."""
+    """The map's bucket gets three replicas although only one server ran when the coordinator started."""
     servers = NatsCluster(tmp_path)
     first, *others = servers.servers
     await first.start()

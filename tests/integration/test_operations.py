@@ -1,4 +1,4 @@
-"""A split, a move, a merge and a drain on real processes: their events, their traces, and what commands show."""
+"""The events, traces and command output of a split, a move, a merge and a drain."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 import bus_kv
-from bus_kv.client.changes import move
+from bus_kv.client.admin import move
 from tests.support.cluster import cluster_on, until
 from tests.support.collector import running_collector
 from tests.support.command import run_module
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import pytest
 
 
-async def test_operations_are_told_and_traced(
+async def test_operations_are_reported_and_traced(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with running_collector() as collector:
@@ -37,7 +37,7 @@ async def test_operations_are_told_and_traced(
             await cluster.bus.client.subscribe(f"{cluster.root}.event.operation.*", cb=on_event)
 
             async def ended(id: str) -> dict[str, Any]:
-                """The last event of an operation, once it is done."""
+                """Wait until an operation is done, and return its last event."""
 
                 async def is_done() -> bool:
                     return bool(events[id]) and events[id][-1]["state"] == "done"
@@ -48,11 +48,11 @@ async def test_operations_are_told_and_traced(
                 return events[id][-1]
 
             async def check(kind: str, group: str, first: str, last: str) -> None:
-                """There is a trace with the phases that were told."""
-                told = [*(await ended(f"{kind}-{group}"))["times_ms"]]
-                assert (told[0], told[-1]) == (first, last)
+                """Assert that the operation's trace has the phases of its events."""
+                phases = [*(await ended(f"{kind}-{group}"))["times_ms"]]
+                assert (phases[0], phases[-1]) == (first, last)
                 span = await collector.until_found(f"{kind} {group}", bus_kv__state="done")
-                steps = "".join([f"\n  {phase}" for phase in sorted(told)])
+                steps = "".join([f"\n  {phase}" for phase in sorted(phases)])
                 await collector.until_tree(span.trace_id, f"{kind} {group}{steps}")
                 assert span.service == "bus_kv-coordinator"
 

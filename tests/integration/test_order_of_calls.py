@@ -1,7 +1,7 @@
-"""Writes of one client to one key take effect in the order of its calls, whatever becomes of the callers.
+"""A client's writes to a key take effect in call order, even if callers cancel them.
 
-A node that stands still holds writes that their callers give up. The next writes are acknowledged by another node. Then
-the first node goes on, and carries out what it has held.
+A paused node holds the cancelled writes. Another node acknowledges later writes. Then the paused node resumes and
+processes the writes that it held.
 """
 
 from __future__ import annotations
@@ -12,22 +12,15 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import bus_kv
-from tests.support.cluster import assert_failure, cluster_on
+from tests.support.cluster import assert_failure
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-    from pathlib import Path
+    from collections.abc import Awaitable, Callable
 
     from bus_kv.client.client import Client
     from tests.support.cluster import Cluster
 
-GIVEN_UP_S = 0.05
-
-
-@pytest.fixture
-async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
-        yield cluster
+CANCEL_AFTER_S = 0.05
 
 
 def client(cluster: Cluster) -> Client:
@@ -40,7 +33,7 @@ async def put_txn(db: Client, key: str) -> None:
 
 
 async def put_large_txn(db: Client, key: str) -> None:
-    """It goes to one node in pieces."""
+    """Commit a transaction that is uploaded to one node in pieces."""
     async with db.transaction() as tx:
         tx.put(key, "old")
         for i in range(2):
@@ -60,19 +53,19 @@ WRITES: dict[str, Callable[[Client, str], Awaitable[Any]]] = {
 }
 
 
-async def test_a_write_that_was_given_up_does_not_undo_the_next_one(cluster: Cluster) -> None:
+async def test_a_cancelled_write_does_not_undo_the_next_one(cluster: Cluster) -> None:
     calls = [(name, f"{name} {i}") for name in WRITES for i in range(5)]
     keys = [key for _, key in calls]
     async with client(cluster) as db:
         await db.put_many(dict.fromkeys(keys, "0"))
         paused = await cluster.primary()
         cluster.pause(paused)
-        given_up = [asyncio.wait_for(WRITES[name](db, key), GIVEN_UP_S) for name, key in calls]
-        outcomes = await asyncio.gather(*given_up, return_exceptions=True)
+        cancelled = [asyncio.wait_for(WRITES[name](db, key), CANCEL_AFTER_S) for name, key in calls]
+        outcomes = await asyncio.gather(*cancelled, return_exceptions=True)
         assert {*map(type, outcomes)} == {TimeoutError}
         await asyncio.gather(*[db.put(key, "new") for key in keys])
         cluster.resume(paused)
-        await cluster.until_members("n1", "n2", "n3")  # so it has read what it was sent
+        await cluster.until_members("n1", "n2", "n3")  # by now it has read its backlog
         assert [entry.key for entry in await db.get_many(keys) if entry.text != "new"] == []
 
 
@@ -84,7 +77,7 @@ async def test_a_write_of_a_closed_client_does_not_undo_that_of_the_next_one(
         paused = await cluster.primary()
         cluster.pause(paused)
         put = asyncio.ensure_future(db.put("k", "old"))
-        await asyncio.wait([put], timeout=GIVEN_UP_S)  # it is sent
+        await asyncio.wait([put], timeout=CANCEL_AFTER_S)  # let the client send it
     with pytest.raises(bus_kv.OutcomeUnknown):
         await put
     async with client(cluster) as db:
@@ -102,7 +95,7 @@ async def test_a_named_request_can_be_repeated_after_the_client_was_closed(
         paused = await cluster.primary()
         cluster.pause(paused)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(db.put("k", "1", request_id="secret:1"), GIVEN_UP_S)
+            await asyncio.wait_for(db.put("k", "1", request_id="secret:1"), CANCEL_AFTER_S)
     async with client(cluster) as db:
         await db.put("k", "1", request_id="secret:1")
         cluster.resume(paused)
@@ -111,9 +104,9 @@ async def test_a_named_request_can_be_repeated_after_the_client_was_closed(
 
 async def test_any_client_can_cancel_a_request(cluster: Cluster) -> None:
     done = await cluster.bus.ok("put", key="k", value="1", request_id="secret:1")
-    told = await cluster.bus.ok("cancel", key="k", request_id="secret:1")
-    assert told["state"] == "done"
-    assert told["version"] == done["version"]
+    result = await cluster.bus.ok("cancel", key="k", request_id="secret:1")
+    assert result["state"] == "done"
+    assert result["version"] == done["version"]
     assert await cluster.bus.ok("cancel", key="k", request_id="secret:2") == {"state": "cancelled"}
     assert await cluster.bus.ok("cancel", key="k", request_id="secret:2") == {"state": "cancelled"}
     late = await cluster.bus.ask("put", key="k", value="2", request_id="secret:2")

@@ -1,4 +1,4 @@
-"""Far more plain requests than the cluster can carry out: some succeed, the rest is refused."""
+"""Under heavy overload some plain requests succeed and the rest are refused."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 PUT, GET = '{"key":"load-%d","value":"0123456789"}', '{"key":"load-%d"}'
 SECONDS = 2.0
 REFUSALS = {"OVERLOADED", "OUTCOME_UNKNOWN", "SHARD_UNAVAILABLE"}
-"""The last two on a machine so busy that a primary does not come to answer."""
+"""Acceptable error codes. The last two occur when the primary gets too little CPU to reply."""
 
 
 async def load(cluster: Cluster, verb: str, body: str, **settings: float) -> Report:
-    ask = partial(run_load, cluster.url, f"{cluster.root}.{verb}", body, patience_s=15.0)
+    ask = partial(run_load, cluster.url, f"{cluster.root}.{verb}", body, timeout_s=15.0)
     return await asyncio.to_thread(ask, **settings)
 
 

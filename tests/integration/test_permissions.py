@@ -1,4 +1,4 @@
-"""What `bus-kv permissions` prints, in force: all of the product works, and nobody else can speak for the cluster."""
+"""The output of `bus-kv permissions` allows all features and keeps clients from forging cluster messages."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ROOT = "guarded.kv"
 
 
 def user(role: str) -> dict[str, Any]:
-    """The options with which its programs are started."""
+    """Return the connection options of a role."""
     return {"user": role, "password": f"secret of {role}", "inbox_prefix": f"_INBOX_{role}"}
 
 
@@ -40,7 +40,7 @@ def flags(role: str) -> list[str]:
 
 @pytest_asyncio.fixture
 async def url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
-    """A server with the block as it was printed."""
+    """The URL of a server that is configured with the printed permissions."""
     for role in ROLES:
         monkeypatch.setenv(f"BUS_KV_{role.upper()}_PASSWORD", f'"secret of {role}"')
     printed = await run_module("bus_kv", "permissions", "--root", ROOT)
@@ -68,7 +68,7 @@ def connected(cluster: Cluster, role: str) -> AbstractAsyncContextManager[Client
     return bus_kv.connect(cluster.url, root=ROOT, **user(role))
 
 
-async def test_everything_works_for_whom_it_is_meant(cluster: Cluster) -> None:
+async def test_every_role_can_do_its_work(cluster: Cluster) -> None:
     async with connected(cluster, "client") as db, connected(cluster, "operator") as operator:
         await db.put_many([(f"k{i:03}", "v") for i in range(300)])
         assert (await db.get("k007")).text == "v"
@@ -87,20 +87,20 @@ async def test_everything_works_for_whom_it_is_meant(cluster: Cluster) -> None:
             rows = await analyst.sql("SELECT count(*) FROM kv")
         assert rows.rows == [[300]]
 
-    async def is_told() -> bool:
+    async def is_reported() -> bool:
         return len((await cluster.admin("failovers"))["failovers"]) > 0
 
-    await until(is_told)
+    await until(is_reported)
     ping = await cluster.bus.client.request("$SRV.PING", b"", 5)
     assert json.loads(ping.data)["name"].startswith("bus_kv-")
     refused = [
         name for name in ("n1", "n2", "n3", "c1") if "violation" in cluster.log(name).lower()
     ]
-    assert not refused, "a process may not do what it has to"
+    assert not refused, "a process lacks a permission"
 
 
-async def test_what_a_user_may_not_do_is_said_and_not_done(cluster: Cluster) -> None:
-    """It looked like an outage, and without an inbox the write was done all the same."""
+async def test_a_forbidden_call_raises_and_has_no_effect(cluster: Cluster) -> None:
+    """A missing permission must not look like an outage, and a client without an inbox must not write."""
     async with connected(cluster, "client") as db, connected(cluster, "analyst") as analyst:
         forbidden: dict[str, Awaitable[Any]] = {
             f"user client publish to {ROOT}.sql": db.sql("SELECT 1"),
@@ -125,7 +125,7 @@ async def test_what_a_user_may_not_do_is_said_and_not_done(cluster: Cluster) -> 
         assert not (await db.get("k")).found
 
 
-async def test_a_client_cannot_speak_for_the_cluster(cluster: Cluster) -> None:
+async def test_a_client_cannot_forge_cluster_messages(cluster: Cluster) -> None:
     subjects, errors = Subjects(ROOT), list[str]()
 
     async def on_error(error: Exception) -> None:

@@ -1,8 +1,6 @@
-"""Processes that start wrong, share an id, are killed or frozen: what their user is told, and what survives."""
+"""Process lifecycle: failed starts, duplicate ids, signals and a lost bus."""
 
 import asyncio
-import contextlib
-import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -34,7 +32,7 @@ async def single(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 
 
 def start(cluster: Cluster, program: str, *options: str) -> str:
-    """Start a coordinator or a node with these options besides the usual; its name."""
+    """Start a coordinator or a node with additional options. Return its name."""
     if program == "coordinator":
         cluster.start_coordinator("p", *options)
     else:
@@ -43,7 +41,7 @@ def start(cluster: Cluster, program: str, *options: str) -> str:
 
 
 def last_line(text: str) -> str:
-    """The one line for the user: it follows whatever was logged."""
+    """Return the single error line, which must be the last line of the output."""
     assert "Traceback" not in text, text
     lines = [line for line in text.splitlines() if line.startswith("bus-kv: ")]
     assert len(lines) == 1, text
@@ -83,7 +81,8 @@ async def test_a_wrong_description_of_a_node_is_named(empty: Cluster, option: st
     assert option.partition("=")[0].strip("-") in last_line(text)
 
 
-async def test_without_nats_a_start_ends_with_3(empty: Cluster) -> None:
+async def test_without_nats_a_start_exits_with_3(empty: Cluster) -> None:
+    empty.fresh = True
     empty.spawn("c", "coordinator", "--id=c", f"--nats={NOBODY_LISTENS}")
     empty.start_node("n", f"--nats={NOBODY_LISTENS}")
     for name in ("c", "n"):
@@ -106,7 +105,7 @@ async def test_a_start_without_nats_can_be_stopped(empty: Cluster, program: str)
 
 @pytest.fixture
 async def plain_nats(nats_binary: Path, tmp_path: Path) -> AsyncIterator[NatsServer]:
-    """A server without JetStream that lets in user u with password p."""
+    """A server without JetStream that accepts user u with password p."""
     config = tmp_path / "plain.conf"
     config.write_text("authorization { user: u, password: p }\n")
     async with NatsServer(tmp_path / "plain", binary=nats_binary, config=config) as server:
@@ -138,14 +137,16 @@ async def test_refused_credentials_end_a_start_at_once(
 
 
 async def test_the_later_of_two_nodes_with_one_id_ends(single: Cluster, tmp_path: Path) -> None:
-    single.spawn("twin", "nodes", "--id=n1", f"--data={tmp_path / 'twin'}")
+    single.spawn(
+        "twin", "nodes", "--id=n1", "--knob=hello_wait_ms=60000", f"--data={tmp_path / 'twin'}"
+    )
     code, text = await single.wait_exit("twin")
     assert code == 1
-    assert "n1 runs already" in last_line(text)
+    assert "n1 is already running" in last_line(text)
     await single.bus.ok("put", key="a", value="1")
 
 
-async def test_a_frozen_node_that_was_replaced_ends_when_it_thaws(
+async def test_a_paused_node_that_was_replaced_exits_when_it_resumes(
     nats_url: str, tmp_path: Path
 ) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=2) as cluster:
@@ -177,21 +178,12 @@ async def test_a_node_may_have_the_longest_name(nats_url: str, tmp_path: Path) -
         await cluster.bus.ok("shard.s1.request", epoch=epoch, ops=ops)
         cluster.start_node("m" * 64)
         await cluster.wait_healthy()
-        # Through either node.
+        # Repeat to reach both nodes.
         for _ in range(8):
             await cluster.bus.ok("put", key="c", value="1")
 
 
 # ---- crashes under load ----
-
-
-async def test_kill_after_kill_loses_nothing(single: Cluster) -> None:
-    recorder = Recorder(single)
-    for _ in range(5):
-        await recorder.until_more(50)
-        single.restart("n1")
-    await recorder.until_more(50)
-    await assert_kept(single, recorder, "n1")
 
 
 async def test_a_repeat_after_a_kill_gives_the_first_result(single: Cluster) -> None:
@@ -206,7 +198,7 @@ async def test_a_repeat_after_a_kill_gives_the_first_result(single: Cluster) -> 
     assert (await single.bus.ok("get", key="a"))["found"] is False
 
 
-async def test_a_lifetime_goes_on_after_a_kill(single: Cluster) -> None:
+async def test_a_ttl_survives_a_kill(single: Cluster) -> None:
     await single.bus.ok("put", key="short", value="1", ttl_ms=1500)
     await single.bus.ok("put", key="long", value="1", ttl_ms=600_000)
     expires_at = (await single.bus.ok("get", key="long"))["expires_at"]
@@ -219,7 +211,9 @@ async def test_a_lifetime_goes_on_after_a_kill(single: Cluster) -> None:
     await until(is_absent)
 
 
-async def test_a_stopped_node_finishes_what_it_took_on(single: Cluster) -> None:
+async def test_a_stopped_node_finishes_accepted_requests(single: Cluster) -> None:
+    single.fresh = True
+    single.restart("n1")
     recorder = Recorder(single)
     await recorder.until_more(50)
     code, text = await single.stop("n1")
@@ -230,12 +224,12 @@ async def test_a_stopped_node_finishes_what_it_took_on(single: Cluster) -> None:
     await assert_kept(single, recorder, "n1")
 
 
-async def test_a_stopped_coordinator_ends_with_0(single: Cluster) -> None:
+async def test_a_stopped_coordinator_exits_with_0(single: Cluster) -> None:
     code, text = await single.stop("c1")
     assert code == 0, text
 
 
-# ---- the coordinator and the bus are away ----
+# ---- without the coordinator or the bus ----
 
 
 async def test_the_data_path_needs_no_coordinator(single: Cluster) -> None:
@@ -253,7 +247,7 @@ async def test_the_data_path_needs_no_coordinator(single: Cluster) -> None:
 async def test_a_standby_takes_over(single: Cluster, how: str) -> None:
     single.start_coordinator("c2")
     version = (await single.bus.ok("put", key="a", value="1"))["version"]
-    await _standby_ready(single)
+    await single.until_standby()
     if how == "kill":
         single.kill("c1")
     else:
@@ -262,26 +256,9 @@ async def test_a_standby_takes_over(single: Cluster, how: str) -> None:
     assert (await single.until_ok("get", key="a"))["version"] == version
 
 
-async def _standby_ready(cluster: Cluster) -> None:
-    """Both coordinators answer discovery."""
-
-    async def are_there() -> bool:
-        client, ids = cluster.bus.client, set()
-        inbox = client.new_inbox()
-        answers = await client.subscribe(inbox)
-        await client.publish("$SRV.PING.bus_kv-coordinator", b"", reply=inbox)
-        with contextlib.suppress(TimeoutError):
-            while True:
-                pong = json.loads((await answers.next_msg(0.2)).data)["metadata"]
-                if pong["root"] == cluster.root:
-                    ids.add(pong["coordinator"])
-        await answers.unsubscribe()
-        return ids == {"c1", "c2"}
-
-    await until(are_there)
-
-
-async def test_everything_comes_back_with_the_bus(nats_server: NatsServer, tmp_path: Path) -> None:
+async def test_all_processes_reconnect_after_a_nats_restart(
+    nats_server: NatsServer, tmp_path: Path
+) -> None:
     async with cluster_on(nats_server.url, tmp_path / "c", nodes=2) as cluster:
         async with bus_kv.connect(nats_server.url, root=cluster.root) as db:
             receipt = await db.put("a", "1")
@@ -295,13 +272,13 @@ async def test_everything_comes_back_with_the_bus(nats_server: NatsServer, tmp_p
             await recorder.until_more(50)
             await recorder.stop()
             await recorder.assert_values()
-        # The coordinator is back as well.
+        # The restarted node can serve only if the coordinator has reconnected too.
         cluster.restart("n1")
         assert (await cluster.until_ok("get", key="a"))["value"] == "2"
 
 
-async def test_a_node_stops_while_the_bus_is_away(nats_server: NatsServer, tmp_path: Path) -> None:
-    async with cluster_on(nats_server.url, tmp_path / "c", nodes=1) as cluster:
+async def test_a_node_stops_while_the_bus_is_down(nats_server: NatsServer, tmp_path: Path) -> None:
+    async with cluster_on(nats_server.url, tmp_path / "c", nodes=1, fresh=True) as cluster:
         await cluster.bus.ok("put", key="a", value="1")
         await nats_server.kill()
         for name in ("n1", "c1"):

@@ -1,4 +1,4 @@
-"""The commands load, sql, history and oplog, and the client's calls behind them, against a real cluster."""
+"""The commands load, sql, history and oplog, and the client methods that they use."""
 
 import asyncio
 import contextlib
@@ -47,7 +47,7 @@ class Command(Protocol):
 
 @pytest.fixture
 def command(env: dict[str, str]) -> Command:
-    """Run a command on the cluster; keys are the test's own business."""
+    """A function that runs a command on the shared cluster. Each test must use its own keys."""
 
     async def run(*arguments: str, stdin: bytes = b"") -> Ran:
         return await run_module("bus_kv", *arguments, env=env, stdin=stdin)
@@ -73,7 +73,7 @@ def json_lines(prefix: str, numbers: range) -> bytes:
     return "".join(json.dumps(row) + "\n" for row in rows).encode()
 
 
-async def test_load_json_lines_and_again(command: Command, db: Client, tmp_path: Path):
+async def test_load_json_lines_twice(command: Command, db: Client, tmp_path: Path):
     file = tmp_path / "rows.jsonl"
     file.write_bytes(json_lines("jl/", range(5000)))
     assert (await command("load", str(file))).text.startswith("loaded 5,000 rows in ")
@@ -100,7 +100,7 @@ async def test_load_csv_with_chosen_columns(command: Command, db: Client, tmp_pa
     file.write_text("id,name,age\ncsv/1,Zoë,40\ncsv/2,Bo,50\n")
     ran = await command("load", str(file), "--key-column", "id", "--value-column", "name")
     assert ran.code == 0
-    assert ran.err == "columns that are not loaded: age; see --json-value\n"
+    assert ran.err == "ignored columns: age; see --json-value\n"
     assert await texts(db, "csv/") == {"csv/1": "Zoë", "csv/2": "Bo"}
     assert (await command("load", str(file), "--key-column", "id", "--json-value")).code == 0
     assert json.loads((await db.get("csv/1")).value or b"") == {
@@ -108,19 +108,19 @@ async def test_load_csv_with_chosen_columns(command: Command, db: Client, tmp_pa
     }  # fmt: skip
 
 
-async def test_load_parquet_with_bytes_and_lifetimes(command: Command, db: Client, tmp_path: Path):
+async def test_load_parquet_with_bytes_and_ttls(command: Command, db: Client, tmp_path: Path):
     file = tmp_path / "rows.parquet"
     keys, ttls = [f"pq/{i}" for i in range(3000)], [None, 3_600_000] * 1500
     pq.write_table(pa.table({"key": keys, "value": [b"\xff"] * 3000, "ttl_ms": ttls}), file)
     assert (await command("load", str(file), "--json")).document()["rows"] == 3000
     entries = await db.get_many(keys)
     assert {entry.value for entry in entries} == {b"\xff"}
-    plain, mortal = await db.get("pq/0"), await db.get("pq/1")
+    plain, expiring = await db.get("pq/0"), await db.get("pq/1")
     assert plain.expires_at is None
-    assert mortal.expires_at is not None
+    assert expiring.expires_at is not None
 
 
-async def test_a_bad_row_ends_a_load_which_goes_on_there(
+async def test_a_load_stops_at_a_bad_row_and_can_resume(
     command: Command, db: Client, tmp_path: Path
 ):
     file, note = tmp_path / "rows.jsonl", tmp_path / "note"
@@ -130,7 +130,7 @@ async def test_a_bad_row_ends_a_load_which_goes_on_there(
     stopped = await command(*arguments)
     assert (stopped.code, stopped.err) == (1, "")
     assert stopped.document()["code"] == "BAD_ROW"
-    assert "line 5001: it is not valid JSON" in stopped.document()["message"]
+    assert "line 5001: not valid JSON" in stopped.document()["message"]
     loaded = len(await texts(db, "bad/"))
     assert 0 < loaded < 5000
 
@@ -141,15 +141,15 @@ async def test_a_bad_row_ends_a_load_which_goes_on_there(
     assert not note.exists()
 
 
-async def test_a_note_is_passed_over_by_restart_and_for_a_changed_file(
+async def test_saved_progress_is_ignored_with_restart_or_a_changed_file(
     command: Command, tmp_path: Path
 ):
     file = tmp_path / "rows.jsonl"
     text = json_lines("re/", range(3000))
     file.write_bytes(text + b"nonsense\n")
     assert (await command("load", str(file))).code == 1
-    told = await command("load", str(file), "--skip-bad", "--restart", "--json")
-    assert told.document()["rows_before"] == 0
+    result = await command("load", str(file), "--skip-bad", "--restart", "--json")
+    assert result.document()["rows_before"] == 0
 
     assert (await command("load", str(file))).code == 1
     file.write_bytes(text)
@@ -174,7 +174,7 @@ async def test_load_can_be_interrupted_while_stdin_is_silent(env: dict[str, str]
         process.stdin.close()
 
 
-async def test_what_load_cannot_do_is_told(command: Command, tmp_path: Path):
+async def test_load_reports_invalid_files_and_options(command: Command, tmp_path: Path):
     table, plain, rows = tmp_path / "a.csv", tmp_path / "a.txt", tmp_path / "a.jsonl"
     table.write_text("id,name\n1,x\n")
     plain.write_text("")
@@ -199,7 +199,7 @@ async def test_what_load_cannot_do_is_told(command: Command, tmp_path: Path):
 # ---- sql ----
 
 
-async def test_sql_asks_for_data_and_operations(command: Command, db: Client):
+async def test_sql_queries_data_and_operations(command: Command, db: Client):
     await db.put_many([("sql/a", "1"), ("sql/b", b"\xff"), ("sql/c", "3")])
     await db.delete("sql/c")
     query = "SELECT key, value FROM kv WHERE key_text LIKE 'sql/%' ORDER BY key"
@@ -219,7 +219,7 @@ async def test_sql_asks_for_data_and_operations(command: Command, db: Client):
     assert as_json.document() == {"columns": ["op", "n"], "rows": [["delete", 1], ["put", 3]]}
 
 
-async def test_what_sql_does_not_do_has_its_code(command: Command, db: Client):
+async def test_sql_errors_have_codes(command: Command, db: Client):
     for query, failure in (("DROP TABLE kv", SqlRefused), ("SELECT nothing", SqlFailed)):
         with pytest.raises(failure):
             await db.sql(query)
@@ -232,7 +232,7 @@ async def test_what_sql_does_not_do_has_its_code(command: Command, db: Client):
 # ---- history ----
 
 
-async def test_history_is_what_was_written_newest_first(command: Command, db: Client):
+async def test_history_lists_writes_newest_first(command: Command, db: Client):
     for text in ("one", "two"):
         await db.put("past", text)
     await db.delete("past")
@@ -249,7 +249,7 @@ async def test_history_is_what_was_written_newest_first(command: Command, db: Cl
     assert document["versions"][0]["value_b64"] == "/w=="
     table = await command("history", "past", "--limit", "2")
     assert [line.split()[2] for line in table.text.splitlines()[1:]] == ["put", "delete"]
-    assert table.err == "there is more: raise --limit\n"
+    assert table.err == "more results: increase --limit\n"
     assert [v async for v in db.history("never written")] == []
 
 

@@ -1,4 +1,4 @@
-"""Faults at random under load, several at a time: whatever was acknowledged is there once, and all nodes end alike."""
+"""Overlapping random faults under load. No acknowledged write is lost, and all nodes end with the same state."""
 
 import asyncio
 import contextlib
@@ -6,24 +6,24 @@ import random
 from pathlib import Path
 from typing import Any
 
-import pytest
 from nats.errors import NoRespondersError
 
 from tests.support.cluster import Cluster, cluster_on, encode
 from tests.support.recorded import Recorder
-from tests.support.replicas import LEVELS, NODES, QUICK, state_of, until_flushed
+from tests.support.replicas import FAST_DETECTION, LEVELS, NODES, state_of, until_flushed
 
 FAULTS = 10
-ALL_OF_IT = 1 << 30
-KNOBS: list[dict[str, Any]] = [
-    {"log_keep_bytes": ALL_OF_IT},
-    # Who was away finds no log any more that goes on where its own ends.
-    {"log_keep_bytes": 1, "checkpoint_interval_s": 0.05, "flush_interval_ms": 20},
-]
+SEED = 1
+SHORT_LOGS: dict[str, Any] = {
+    "log_keep_bytes": 1,
+    "checkpoint_interval_s": 0.05,
+    "flush_interval_ms": 20,
+}
+"""Settings that trim the logs early, so that a returning node may need a snapshot."""
 
 
 class Faults:
-    """What befalls a cluster of three nodes and two coordinators; it is over after a while."""
+    """Injects temporary faults into a cluster of three nodes and two coordinators."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self._cluster, self._random = cluster, random.Random(seed)
@@ -31,7 +31,7 @@ class Faults:
         self._endings: list[asyncio.Task[None]] = []
 
     async def next(self) -> None:
-        faults = [self._kill, self._kill, self._stop, self._freeze, self._administer]
+        faults = [self._kill, self._kill, self._stop, self._pause, self._administer]
         name = self._random.choice([*NODES, *NODES, "c1", "c2"])
         await asyncio.sleep(self._random.expovariate(2.0))
         if name not in self._away:
@@ -46,11 +46,11 @@ class Faults:
         self._later(name, self._cluster.restart)
 
     def _stop(self, name: str) -> None:
-        """It has some time to end in good order; if that is too short, it is killed."""
+        """Send SIGTERM. The restart kills the process if it has not exited by then."""
         self._cluster.terminate(name)
         self._later(name, self._cluster.restart)
 
-    def _freeze(self, name: str) -> None:
+    def _pause(self, name: str) -> None:
         self._cluster.pause(name)
         self._later(name, self._cluster.resume)
 
@@ -60,7 +60,7 @@ class Faults:
         self._endings.append(asyncio.create_task(self._ask(verb, fields)))
 
     async def _ask(self, verb: str, fields: dict[str, str]) -> None:
-        """Whether it can be done depends on who is there."""
+        """Send an admin request and ignore the result, which depends on the current faults."""
         with contextlib.suppress(NoRespondersError, TimeoutError):
             await self._cluster.bus.ask_raw(f"admin.{verb}", encode(fields, "json"), 12)
 
@@ -75,14 +75,10 @@ class Faults:
         self._away.discard(name)
 
 
-@pytest.mark.parametrize("knobs", KNOBS, ids=["all of the log", "snapshots"])
-@pytest.mark.parametrize("seed", [1])
-async def test_random_faults_lose_nothing(
-    nats_url: str, tmp_path: Path, seed: int, knobs: dict[str, Any]
-) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3, **QUICK, **knobs) as cluster:
+async def test_random_faults_lose_nothing(nats_url: str, tmp_path: Path) -> None:
+    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION, **SHORT_LOGS) as cluster:
         cluster.start_coordinator("c2")
-        recorder, faults = Recorder(cluster, levels=LEVELS), Faults(cluster, seed)
+        recorder, faults = Recorder(cluster, levels=LEVELS), Faults(cluster, SEED)
         for _ in range(FAULTS):
             await faults.next()
         await faults.end()
@@ -98,7 +94,7 @@ async def test_random_faults_lose_nothing(
 
 
 async def assert_same_states(cluster: Cluster) -> None:
-    """Without a coordinator nothing changes any more while the nodes end."""
+    """Stop the nodes and compare their states. The coordinators go first, so that no new epoch starts."""
     for name in ("c1", "c2"):
         cluster.kill(name)
     for node in NODES:

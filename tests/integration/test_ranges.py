@@ -8,10 +8,12 @@ import nats.js.api
 import pytest
 import pytest_asyncio
 
+from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardState, to_document
 from tests.integration.test_batch_and_scan import scan_all
 from tests.integration.test_contract import VERBS
 from tests.support.cluster import Bus, Cluster, assert_failure, cluster_on, until
 from tests.support.command import DEADLINE_S
+from tests.support.maps import a_group, a_map, a_shard, members_of
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -23,45 +25,31 @@ async def ranged(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> Asy
     async with cluster_on(nats_url, folder, nodes=0, auto_balance=0) as cluster:
         cluster.start_node("n1", "--weight=2")
         cluster.start_node("n2", "--zone=z")
-        await _write_map(cluster, ("low", "n1", "b", "m"), ("high", "n2", "m", "base64:/w=="))
+        await _write_map(cluster, ("low", "n1", b"b", b"m"), ("high", "n2", b"m", b"\xff"))
         cluster.start_coordinator()
         await cluster.wait_healthy("n1", "n2")
         yield cluster.bus
 
 
-async def _write_map(cluster: Cluster, *shards: tuple[str, str, str, str]) -> None:
-    """The document of a fresh store: these shards, each in a group that the coordinator has to open."""
+async def _write_map(cluster: Cluster, *shards: tuple[str, str, bytes, bytes]) -> None:
+    """Store a first map with these shards, each in a group that the coordinator must open."""
     heard = await _incarnations(cluster, 2)
     jetstream = cluster.bus.client.jetstream()
     config = nats.js.api.KeyValueConfig(bucket=f"bus_kv_{cluster.root}")
-    document = {
-        "map_version": 1, "last_epoch": len(shards), "writer": "",
-        "keyspaces": {
-            "default": {"policy": "range", "replication_factor": 1, "consistency": "quorum"}
-        },
-        "shards": {
-            id: {
-                "keyspace": "default", "start": start, "end": end, "group": f"g{i}", "state": "new",
-                "since": 1,
-            }
-            for i, (id, _, start, end) in enumerate(shards, 1)
-        },
-        "groups": {
-            f"g{i}": {
-                "id": f"g{i}", "epoch": i, "factor": 1, "reconcile": "", "recovered": 0, "carries": None,
-                "token": id, "members": [{"node": node, "incarnation": heard[node]}],
-                "primary": node, "state": "recovering", "last_active": None, "attempts": [],
-                "learners": [], "move": None, "created": 0,
-            }
-            for i, (id, node, _, _) in enumerate(shards, 1)
-        },
-        "nodes": {}, "settings": None, "lost_epochs": [0, 0], "merged": {}, "was": [],
-    }  # fmt: skip
+    groups = [
+        a_group(f"g{i}", epoch=i, members=members_of(node, heard[node]), state=GroupState.RECOVERING, factor=1)
+        for i, (_, node, _, _) in enumerate(shards, 1)
+    ]  # fmt: skip
+    new = [
+        a_shard(id, start, end, group=f"g{i}", state=ShardState.NEW, since=1)
+        for i, (id, _, start, end) in enumerate(shards, 1)
+    ]
+    document = to_document(a_map(*groups, *new, keyspace=Keyspace(replication_factor=1)))
     await (await jetstream.create_key_value(config)).put("map", json.dumps(document).encode())
 
 
 async def _incarnations(cluster: Cluster, count: int) -> dict[str, str]:
-    """Node -> incarnation, as they tell in their heartbeats."""
+    """Return the incarnation of each node from its heartbeats."""
     heard: dict[str, str] = {}
     beats = await cluster.bus.client.subscribe(f"{cluster.root}.event.heartbeat.*")
     while len(heard) < count:
@@ -90,7 +78,7 @@ async def test_an_atomic_batch_over_several_shards_happens_as_a_whole(ranged: Bu
     ops = [{"op": "put", "key": key, "value": "all"} for key in ("c4", "x4")]
 
     async def is_done() -> bool:
-        """CONFLICT: a busy node has taken too long, and another one has ended it. Then it is a new request."""
+        """Send the batch as a new request. CONFLICT means that a slow attempt was aborted."""
         results = (await ranged.ok("batch", ops=ops, atomic=True))["results"]
         assert {result.get("code") for result in results} <= {None, "CONFLICT"}
         return [result.get("shard") for result in results] == ["low", "high"]
@@ -99,8 +87,8 @@ async def test_an_atomic_batch_over_several_shards_happens_as_a_whole(ranged: Bu
     ops = [{**operation, "value": "none"} for operation in ops]
     for refused in ({"op": "incr", "key": "x4"}, {"op": "put", "key": "a4", "value": "1"}):
         reply = await ranged.ask("batch", ops=[*ops, refused], atomic=True)
-        told = reply.fields
-        codes = {result["code"] for result in told.get("results", [told])}
+        fields = reply.fields
+        codes = {result["code"] for result in fields.get("results", [fields])}
         assert codes <= {"PRECONDITION_FAILED", "NO_SHARD", "CONFLICT"}
     assert [(await ranged.ok("get", key=key))["value"] for key in ("c4", "x4")] == ["all", "all"]
 
@@ -132,7 +120,7 @@ async def test_a_key_of_another_group_is_refused_on_a_shards_subject(ranged: Bus
     assert (await ranged.ok("get", key="c3"))["found"] is False
 
 
-async def test_the_map_tells_what_is_known_of_nodes(ranged: Bus) -> None:
+async def test_the_map_shows_state_zone_and_weight_of_nodes(ranged: Bus) -> None:
     nodes = (await ranged.ok("map"))["nodes"]
     assert [(n["id"], n["state"], n["zone"], n["weight"]) for n in nodes] == [
         ("n1", "up", None, 2), ("n2", "up", "z", 1),

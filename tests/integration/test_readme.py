@@ -1,5 +1,4 @@
-"""The examples of the README, and of the page about requests, do what these say, for somebody who works beside the
-clone too."""
+"""The examples in README.md and REQUESTS.md produce the documented output."""
 
 import asyncio
 import json
@@ -22,11 +21,11 @@ URL = '"nats://127.0.0.1:4222"'
 VARYING = ("node", "time", "request_id", "state")
 
 
-def without_varying(answer: Any) -> Any:
-    """What an answer says in every new cluster."""
-    if isinstance(answer, dict):
-        return {k: without_varying(v) for k, v in answer.items() if k not in VARYING}
-    return [without_varying(item) for item in answer] if isinstance(answer, list) else answer
+def without_varying(reply: Any) -> Any:
+    """Return a reply without the fields that differ between runs."""
+    if isinstance(reply, dict):
+        return {k: without_varying(v) for k, v in reply.items() if k not in VARYING}
+    return [without_varying(item) for item in reply] if isinstance(reply, list) else reply
 
 
 async def check_requests(cluster: Cluster, document: str) -> None:
@@ -37,7 +36,7 @@ async def check_requests(cluster: Cluster, document: str) -> None:
         assert without_varying(reply.fields) == without_varying(json.loads(expected))
 
 
-async def test_the_requests_of_their_page(nats_url: str, tmp_path: Path) -> None:
+async def test_examples_of_requests_md(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path) as cluster:
         await check_requests(cluster, (ROOT / "bus_kv" / "REQUESTS.md").read_text())
 
@@ -64,7 +63,7 @@ async def test_the_example_that_blocks_leaves_nothing_behind(tmp_path: Path) -> 
 
 
 async def run(example: str, folder: Path) -> tuple[str, str]:
-    """Run a program there; what it has printed and complained of."""
+    """Run a program in the folder. Return its stdout and stderr."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", example, cwd=folder, env={**os.environ, "TMPDIR": str(folder)},
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""What became of a write, and reads at ONE: three nodes, each with a replica, and what happens when one is away."""
+"""Receipts and reads at ONE, also while a replica is down."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -13,15 +13,9 @@ from bus_kv.knobs import Knobs
 from bus_kv.runtime.connection import ConnectOptions
 from tests.support.cluster import Cluster, assert_failure, cluster_on, until
 
-ENOUGH_TO_MEET_EVERY_NODE = 12
-READS = 30
-"""So many that every replica has answered some of them, but for one run in a hundred thousand."""
-
-
-@pytest.fixture
-async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
-        yield cluster
+REQUESTS_TO_REACH_ALL_NODES = 12
+READS = 40
+"""Reads needed to reach all three replicas, except once in three million runs."""
 
 
 @pytest.fixture
@@ -39,9 +33,7 @@ def version_of(receipt: bus_kv.Receipt) -> list[int]:
 # ---- receipts ----
 
 
-async def test_a_write_at_one_becomes_one_at_quorum_and_at_all(
-    cluster: Cluster, db: bus_kv.Client
-) -> None:
+async def test_a_write_at_one_reaches_quorum_and_all(cluster: Cluster, db: bus_kv.Client) -> None:
     receipt = await db.put("k", "v", consistency="one")
     assert receipt.consistency == "one"
     await receipt.quorum()
@@ -55,11 +47,11 @@ async def test_a_write_at_one_becomes_one_at_quorum_and_at_all(
     await nothing.all()
     for codec in ("json", "cbor"):
         fields: dict[str, Any] = {"shard": "s1", "version": version_of(named)}
-        for _ in range(ENOUGH_TO_MEET_EVERY_NODE):
+        for _ in range(REQUESTS_TO_REACH_ALL_NODES):
             assert await cluster.bus.ok("receipt", codec=codec, **fields) == {"state": "all"}
 
 
-async def test_what_cannot_be_told_is_unknown_and_what_is_not_there_is_said(
+async def test_future_versions_are_unknown_and_invalid_receipts_are_refused(
     cluster: Cluster, db: bus_kv.Client
 ) -> None:
     ask, epoch = cluster.bus.ask, (await cluster.shard())["epoch"]
@@ -76,11 +68,13 @@ async def test_what_cannot_be_told_is_unknown_and_what_is_not_there_is_said(
         await bus_kv.Receipt("s9", (1, 1), False, "one", db._status).state()
 
 
-async def test_the_primary_tells_on_its_own_subject(cluster: Cluster, db: bus_kv.Client) -> None:
+async def test_the_primary_serves_receipts_on_the_shard_subject(
+    cluster: Cluster, db: bus_kv.Client
+) -> None:
     version = version_of(await db.put("k", "v"))
     ask, epoch = cluster.bus.ask, (await cluster.shard())["epoch"]
-    told = await ask("shard.s1.request", epoch=epoch, receipt=version)
-    assert told.fields["state"] in ("quorum", "all")
+    result = await ask("shard.s1.request", epoch=epoch, receipt=version)
+    assert result.fields["state"] in ("quorum", "all")
     stale = await ask("shard.s1.request", epoch=epoch - 1, receipt=version)
     assert_failure(stale, "STALE_EPOCH", 421, retry=True)
     for receipt in ("1,2", [1], None):
@@ -90,7 +84,7 @@ async def test_the_primary_tells_on_its_own_subject(cluster: Cluster, db: bus_kv
     assert_failure(anywhere, "MALFORMED_REQUEST", 400)
 
 
-async def test_all_waits_for_a_member_that_is_away(cluster: Cluster, db: bus_kv.Client) -> None:
+async def test_all_waits_for_a_member_that_is_down(cluster: Cluster, db: bus_kv.Client) -> None:
     primary = await cluster.primary()
     backup = next(node for node in ("n1", "n2", "n3") if node != primary)
     cluster.kill(backup)
@@ -122,7 +116,7 @@ async def test_a_committed_write_stays_committed_under_the_next_primary(
 
 
 async def seen_everywhere(db: bus_kv.Client) -> None:
-    """Return when every replica shows the value v of the key k: backups learn a moment later what is committed."""
+    """Wait until every replica returns v for key k. Backups learn of a commit slightly later."""
 
     async def is_seen() -> bool:
         entries = [await db.get("k", consistency="one") for _ in range(READS)]
@@ -158,7 +152,7 @@ async def test_any_node_answers_reads_at_one_from_its_own_replica(cluster: Clust
     assert nodes == {"n1", "n2", "n3"}
 
 
-async def test_a_node_without_a_replica_has_another_one_answer(
+async def test_a_node_without_a_replica_forwards_reads_at_one(
     nats_url: str, tmp_path: Path
 ) -> None:
     async with cluster_on(
@@ -166,13 +160,13 @@ async def test_a_node_without_a_replica_has_another_one_answer(
     ) as cluster:
         await cluster.bus.ok("put", key="k", value="v")
         primary = await cluster.primary()
-        for _ in range(ENOUGH_TO_MEET_EVERY_NODE):
+        for _ in range(REQUESTS_TO_REACH_ALL_NODES):
             result = await cluster.bus.ok("get", key="k", consistency="one")
             assert (result["value"], result["node"]) == ("v", primary)
             assert result["read"]["age_ms"] == 0
 
 
-async def test_without_a_primary_reads_at_one_go_on(cluster: Cluster, db: bus_kv.Client) -> None:
+async def test_without_a_primary_reads_at_one_continue(cluster: Cluster, db: bus_kv.Client) -> None:
     await db.put("k", "v", consistency="all")
     await seen_everywhere(db)
     primary = await cluster.primary()
@@ -184,7 +178,7 @@ async def test_without_a_primary_reads_at_one_go_on(cluster: Cluster, db: bus_kv
         return (await db.get("k", consistency="one")).text == "v"
 
     await until(is_read)
-    for _ in range(ENOUGH_TO_MEET_EVERY_NODE):
+    for _ in range(REQUESTS_TO_REACH_ALL_NODES):
         assert await is_read()
         assert (await cluster.bus.ok("get", key="k", consistency="one"))["node"] != primary
         (result,) = (await cluster.bus.ok("shard.s1.read", ops=ops))["results"]
@@ -193,9 +187,7 @@ async def test_without_a_primary_reads_at_one_go_on(cluster: Cluster, db: bus_kv
     assert reply.code == "SHARD_UNAVAILABLE"
 
 
-async def test_a_replica_that_stands_still_holds_up_nobody(
-    cluster: Cluster, db: bus_kv.Client
-) -> None:
+async def test_a_paused_replica_does_not_block_reads(cluster: Cluster, db: bus_kv.Client) -> None:
     await db.put("k", "v", consistency="all")
     await seen_everywhere(db)
     primary = await cluster.primary()

@@ -1,4 +1,4 @@
-"""Too many disks are lost for good: an operator has the group go on from the copy that is left."""
+"""After a majority of disks is lost, an operator recovers the group from the remaining replica."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.support.cluster import Cluster, cluster_on, until
-from tests.support.command import Ran, run_module
-from tests.support.replicas import NODES, QUICK, until_logs_equal
+from tests.support.replicas import FAST_DETECTION, NODES, until_logs_equal
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -17,23 +16,18 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path, nodes=3, **QUICK) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
         yield cluster
 
 
-async def bus_kv(cluster: Cluster, *arguments: str, stdin: bytes = b"") -> Ran:
-    env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
-    return await run_module("bus_kv", *arguments, env=env, stdin=stdin)
-
-
 async def disks(cluster: Cluster) -> dict[str, str]:
-    """Of the nodes that are up, as the map has them."""
+    """Return the incarnation of each node that is up in the map."""
     nodes = (await cluster.bus.ok("map"))["nodes"]
     return {node["id"]: node["incarnation"] for node in nodes if node["state"] == "up"}
 
 
 async def come_back_empty(cluster: Cluster, before: dict[str, str], *nodes: str) -> None:
-    """Nodes that were killed are there again, and have nothing. Their former data is kept beside."""
+    """Restart killed nodes with empty disks. Their old data is moved aside."""
     for node in nodes:
         cluster.data(node).rename(cluster.folder / f"former-{node}")
         cluster.restart(node)
@@ -46,7 +40,7 @@ async def come_back_empty(cluster: Cluster, before: dict[str, str], *nodes: str)
 
 
 async def until_survivor(cluster: Cluster, node: str) -> None:
-    """Return when a node that was started again offers the best copy. The map may call it up before that."""
+    """Wait until the recovery plan prefers this node's replica. The map may show the node as up earlier."""
 
     async def is_planned() -> bool:
         groups = (await cluster.bus.ok("admin.recover"))["groups"]
@@ -65,38 +59,37 @@ async def test_two_machines_are_gone_for_good_and_the_third_has_all_the_data(
     cluster.kill("n2")
     await come_back_empty(cluster, before, "n1", "n2")
 
-    doctor = await bus_kv(cluster, "doctor", "--json")
+    doctor = await cluster.command("doctor", "--json")
     (service,) = [c for c in doctor.document()["checks"] if c["check"] == "service"]
     assert not service["ok"]
-    assert service["advice"].startswith("start n1, n2 with the former data")
+    assert service["advice"].startswith("start n1, n2 with the existing data")
     assert "bus-kv recover" in service["advice"]
 
-    refused = await bus_kv(cluster, "recover", stdin=b"n\n")
+    refused = await cluster.command("recover", stdin=b"n\n")
     assert (refused.code, refused.err.split(": ")[-1]) == (1, "nothing was changed\n")
     assert (await cluster.shard())["members"] != ["n3"]
     assert "n3" in refused.text
     assert "nothing up to" in refused.text
 
-    ran = await bus_kv(cluster, "recover", stdin=b"y\n")
+    ran = await cluster.command("recover", stdin=b"y\n")
     assert ran.code == 0, ran.err
-    assert "group g1 serves again: node n3" in ran.text
+    assert "recovered group g1 from node n3" in ran.text
     found = await cluster.bus.ok("scan")
     assert [item["value"] for item in found["items"]] == [str(i) for i in range(50)]
     await cluster.bus.ok("put", key="new", value="1")
     await cluster.until_members(*NODES)
     await until_logs_equal(cluster, *NODES)
     story = (await cluster.admin("failovers"))["failovers"]
-    assert any(told["cause"].startswith("forced") for told in story)
-    again = await bus_kv(cluster, "recover")
+    assert any(result["cause"].startswith("forced") for result in story)
+    again = await cluster.command("recover")
     assert (again.code, "nothing to recover" in again.text) == (0, True)
 
 
-async def test_a_disk_that_comes_back_takes_over_the_new_history(cluster: Cluster) -> None:
-    """It had acknowledged writes that the survivor lacks. None of them mixes with what was written since, and all of
-    them are told."""
+async def test_a_returning_disk_adopts_the_new_history(cluster: Cluster) -> None:
+    """The disk has acknowledged writes that the survivor lacks. They are discarded and reported as rolled back."""
     await cluster.bus.ok("put", key="both", value="1", consistency="all")
     before = await disks(cluster)
-    cluster.kill("c1")  # else n3 would leave
+    cluster.kill("c1")  # otherwise n3 would be dropped from the group
     cluster.pause("n3")
     put = "node.n1.verb.put"
     lost = [await cluster.bus.ok(put, key=f"k{i}", value="lost") for i in range(5)]
@@ -123,14 +116,14 @@ async def test_a_disk_that_comes_back_takes_over_the_new_history(cluster: Cluste
     assert {i["key"]: i["value"] for i in found["items"]} == {
         "both": "1", **{f"k{i}": "new" for i in range(20)},
     }  # fmt: skip
-    versions = {tuple(answer["version"]) for answer in lost}
+    versions = {tuple(reply["version"]) for reply in lost}
 
-    async def are_told() -> bool:
-        told = (await bus_kv(cluster, "oplog", "--outcome", "rolled_back", "--json")).document()
-        rows = [dict(zip(told["columns"], row, strict=True)) for row in told["rows"]]
+    async def are_reported() -> bool:
+        result = (await cluster.command("oplog", "--outcome", "rolled_back", "--json")).document()
+        rows = [dict(zip(result["columns"], row, strict=True)) for row in result["rows"]]
         return versions == {(row["epoch"], row["seq"]) for row in rows}
 
-    await until(are_told)
+    await until(are_reported)
     receipt = await cluster.bus.ok("receipt", shard="s1", version=lost[0]["version"])
     assert receipt["state"] == "rolled_back"
 
@@ -152,7 +145,7 @@ async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) 
     cluster.restart("n3")
     await come_back_empty(cluster, before, "n1", "n2")
     await until_survivor(cluster, "n3")
-    ran = await bus_kv(cluster, "recover", stdin=b"y\n")
+    ran = await cluster.command("recover", stdin=b"y\n")
     assert ran.code == 0, ran.err
-    assert "group g1 serves again: node n3" in ran.text
+    assert "recovered group g1 from node n3" in ran.text
     assert [(await cluster.bus.ok("get", key=key)).get("value") for key in "az"] == ["a", "z"]

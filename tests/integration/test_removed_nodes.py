@@ -19,7 +19,7 @@ async def states(cluster: Cluster) -> dict[str, str]:
     return {node["id"]: node["state"] for node in (await cluster.bus.ok("map"))["nodes"]}
 
 
-async def test_a_removed_node_is_forgotten_and_joins_anew_when_it_is_started(
+async def test_a_removed_node_is_forgotten_and_can_join_again(
     nats_url: str, tmp_path: Path
 ) -> None:
     async with (
@@ -39,7 +39,7 @@ async def test_a_removed_node_is_forgotten_and_joins_anew_when_it_is_started(
         has_left = asyncio.Event()
 
         async def write(key: str) -> None:
-            """Every request is answered, also by the node that leaves."""
+            """Write until n1 has left. Every request must get a reply."""
             while not has_left.is_set():
                 await cluster.bus.ok("put", key=key, value="1")
 
@@ -51,7 +51,7 @@ async def test_a_removed_node_is_forgotten_and_joins_anew_when_it_is_started(
             has_left.set()
         assert (code, "is removed from the cluster" in log) == (0, True)
 
-        # A dead node leaves as soon as no shard counts on it.
+        # A dead node can be removed once no group needs it.
         await cluster.lose("n2")
 
         async def is_unused() -> bool:

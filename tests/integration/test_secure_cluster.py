@@ -1,4 +1,4 @@
-"""A whole cluster behind a NATS that asks for credentials: processes, Python client and command line alike."""
+"""Servers, the Python client and the command line on a NATS server that requires credentials."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def secure(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterato
 async def test_nodes_client_and_command_line_reach_a_guarded_cluster(
     secure: SecureNats, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The client may subscribe to nothing but its inboxes: it is not warned, and learns of changes by answers."""
+    """The client may subscribe only to its inboxes. It learns of map changes from replies and logs no warning."""
     async with LocalCluster(tmp_path / "cluster", nodes=1, connection=secure.node):
         async with bus_kv.connect(options=secure.client) as db:
             await db.put("apple", "fruit")
@@ -51,7 +51,7 @@ async def test_nodes_client_and_command_line_reach_a_guarded_cluster(
     assert not [record for record in warnings if record.name.startswith("bus_kv")]
 
 
-async def test_whoever_is_refused_is_told_so(secure: SecureNats) -> None:
+async def test_refused_credentials_are_reported(secure: SecureNats) -> None:
     with pytest.raises(CredentialsRefused, match="refused the connection"):
         async with bus_kv.connect(options=secure.refused):
             pass

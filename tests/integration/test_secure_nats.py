@@ -1,7 +1,6 @@
-"""Connection options against servers that ask for credentials: who gets in, who does not, and how.
+"""Connection options against servers that require credentials.
 
-The second half pins what nats-py does when a server takes credentials back or goes away, because
-the driver is built around it.
+The later tests pin how nats-py reacts to revoked credentials and a lost server, because the driver relies on it.
 """
 
 import asyncio
@@ -58,7 +57,7 @@ async def tls(tmp_path: Path) -> AsyncIterator[SecureNats]:
 
 
 class Watched:
-    """A connection that never gives up, and the callbacks it made, each to be waited for."""
+    """A connection that always reconnects, with a method to wait for each of its callbacks."""
 
     def __init__(self) -> None:
         self.nc = Client()
@@ -77,7 +76,7 @@ class Watched:
         )
 
     async def error(self, text: str, *, times: int = 1) -> None:
-        """Return once errors with this text were reported; skips others."""
+        """Wait for errors that contain this text. Other errors are skipped."""
         async with asyncio.timeout(DEADLINE_S):
             while times:
                 times -= text in str(await self._errors.get())
@@ -114,7 +113,7 @@ async def watched(options: ConnectOptions) -> AsyncIterator[Watched]:
 
 
 async def refusal(options: ConnectOptions) -> Exception:
-    """The error of one attempt to connect, which must end on its own."""
+    """Connect once and return the error. The attempt must not hang."""
     kwargs: dict[str, Any] = options.nats_kwargs() | {"allow_reconnect": False}
     attempt = asyncio.create_task(nats.connect(**kwargs, error_cb=_ignore))
     done, _ = await asyncio.wait({attempt}, timeout=DEADLINE_S)
@@ -137,12 +136,12 @@ async def serve_pong(nc: Client, subject: str) -> None:
 
 
 async def settled(nc: Client) -> None:
-    """Return once the server has seen everything sent: the first PING may overtake the rest."""
+    """Wait until the server has received everything. The first PING can overtake buffered data."""
     await nc.flush()
     await nc.flush()
 
 
-class TestLetIn:
+class TestAccepted:
     async def test_node_and_client_talk(self, secure: SecureNats) -> None:
         async with watched(secure.node) as node, watched(secure.client) as client:
             await serve_pong(node.nc, "bkv.get")
@@ -172,7 +171,7 @@ class TestLetIn:
 class TestRefused:
     async def test_the_wrong_credentials(self, secure: SecureNats) -> None:
         error = await refusal(secure.refused)
-        # The server closes at once, and its reason may be lost to the reset of the connection.
+        # The server closes immediately, so a connection reset may hide its reason.
         known = isinstance(error, ssl.SSLError | ConnectionError)
         assert known or "Authorization Violation" in str(error)
 
@@ -190,25 +189,25 @@ class TestRefused:
         other = replace(tls.node, tls_hostname="nats.example")
         assert isinstance(await refusal(other), ssl.SSLCertVerificationError)
 
-    async def test_a_private_authority_nobody_told_about(self, tls: SecureNats) -> None:
+    async def test_an_untrusted_private_authority(self, tls: SecureNats) -> None:
         plain = ConnectOptions(servers=(tls.server.url,))
         assert isinstance(await refusal(plain), ssl.SSLCertVerificationError)
 
 
 class TestRights:
-    async def test_what_a_client_may_not_send_is_reported(self, accounts: SecureNats) -> None:
+    async def test_a_forbidden_publish_is_reported(self, accounts: SecureNats) -> None:
         async with watched(accounts.client) as client:
             await client.nc.publish("$KV.bus_kv_bkv.map", b"forged")
             await client.error("permissions violation for publish")
             assert client.nc.is_connected
 
-    async def test_what_a_client_may_not_hear_is_reported(self, accounts: SecureNats) -> None:
+    async def test_a_forbidden_subscription_is_reported(self, accounts: SecureNats) -> None:
         async with watched(accounts.client) as client:
             await client.nc.subscribe("_INBOX.>", cb=_ignore_msg)
             await client.error("permissions violation for subscription")
             assert client.nc.is_connected
 
-    async def test_an_inbox_that_is_not_ones_own_hears_no_reply(self, accounts: SecureNats) -> None:
+    async def test_a_forbidden_inbox_receives_no_reply(self, accounts: SecureNats) -> None:
         async with watched(accounts.node) as node:
             await serve_pong(node.nc, "bkv.get")
             async with watched(replace(accounts.client, inbox_prefix="_INBOX")) as client:
@@ -216,7 +215,7 @@ class TestRights:
                     await client.nc.request("bkv.get", b"a", timeout=0.1)
                 await client.error("permissions violation for subscription")
 
-    async def test_another_tenant_meets_nobody(self, accounts: SecureNats) -> None:
+    async def test_another_tenant_gets_no_responders(self, accounts: SecureNats) -> None:
         assert accounts.tenant is not None
         async with watched(accounts.node) as node, watched(accounts.tenant) as tenant:
             await serve_pong(node.nc, "bkv.get")
@@ -236,7 +235,7 @@ class TestRights:
             assert raised.value.err_code is None
 
 
-class TestWhenTheServerChangesItsMind:
+class TestCredentialChanges:
     async def test_a_refused_reconnect_is_tried_again(self, accounts: SecureNats) -> None:
         server = accounts.server
         async with watched(accounts.node) as node:
@@ -249,7 +248,7 @@ class TestWhenTheServerChangesItsMind:
             await server.start()
             await node.reconnected()
 
-    async def test_credentials_withdrawn_end_a_live_connection_for_good(
+    async def test_revoked_credentials_close_the_connection_permanently(
         self, accounts: SecureNats
     ) -> None:
         async with watched(accounts.node) as node:
@@ -271,7 +270,7 @@ class TestWhenTheServerChangesItsMind:
                 creds.write_text(good)
                 await node.reconnected()
 
-    async def test_creds_that_run_out_end_a_live_connection_for_good(self, tmp_path: Path) -> None:
+    async def test_expired_creds_close_the_connection_permanently(self, tmp_path: Path) -> None:
         async with secure_nats.jwt_nats(tmp_path) as secure:
             short = replace(secure.node, creds=tmp_path / "short.creds")
             async with watched(short) as node:

@@ -30,7 +30,7 @@ ENDPOINT = {"name": NAME, "subject": {"type": "string", "minLength": 1}, "queue_
 
 
 def schema(verb: str, **more: Any) -> dict[str, Any]:
-    """A response as the `nats` command demands it: every field there, and of its type."""
+    """Return the schema that the `nats` command requires of a response."""
     properties = {"type": {"const": f"io.nats.micro.v1.{verb}_response"}, **IDENTITY, **more}
     return closed(properties)
 
@@ -76,17 +76,17 @@ async def cluster(
 
 
 async def discover(cluster: Cluster, subject: str, count: int) -> list[dict[str, Any]]:
-    """The first `count` answers to a subject of discovery that come from this cluster."""
+    """Send a discovery request and return the first `count` replies from this cluster."""
     client = cluster.bus.client
     inbox = client.new_inbox()
-    answers = await client.subscribe(inbox)
+    replies = await client.subscribe(inbox)
     await client.publish(subject, b"", reply=inbox)
     found: list[dict[str, Any]] = []
     while len(found) < count:
-        answer = json.loads((await answers.next_msg(DEADLINE_S)).data)
-        if answer["metadata"].get("root") == cluster.root:
-            found.append(answer)
-    await answers.unsubscribe()
+        reply = json.loads((await replies.next_msg(DEADLINE_S)).data)
+        if reply["metadata"].get("root") == cluster.root:
+            found.append(reply)
+    await replies.unsubscribe()
     return found
 
 
@@ -115,7 +115,7 @@ async def test_each_instance_has_its_own_id_and_a_restarted_one_a_new_one(
         assert before[0]["id"] != after[0]["id"]
 
 
-async def test_info_tells_how_to_reach_each_verb(cluster: Cluster) -> None:
+async def test_info_reports_how_to_reach_each_verb(cluster: Cluster) -> None:
     for node in await discover(cluster, "$SRV.INFO.bus_kv-node", 2):
         subjects = {e["name"]: e["subject"] for e in node["endpoints"]}
         for verb in ("get", "put", "delete", "batch", "scan", "health", "stats", "map"):
@@ -145,7 +145,7 @@ async def test_stats_count_requests_and_failures(cluster: Cluster) -> None:
 
 
 async def _counters(cluster: Cluster) -> dict[str, tuple[int, int]]:
-    """Verb -> (requests, failures) of both nodes together."""
+    """Return (requests, failures) by verb, summed over both nodes."""
     totals: dict[str, tuple[int, int]] = {}
     for node in await discover(cluster, "$SRV.STATS.bus_kv-node", 2):
         for endpoint in node["endpoints"]:

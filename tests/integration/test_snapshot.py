@@ -1,4 +1,4 @@
-"""A node that was away for longer than the logs reach back comes in by a snapshot, and can be the primary then."""
+"""A node that has missed trimmed log entries catches up from a snapshot and can then become primary."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ COUNT = 2000
 TRIMMED: dict[str, Any] = {
     "log_keep_bytes": 1,
     "log_bytes_max": 1,
-    "flush_interval_ms": 20,
+    "flush_interval_ms": 200,
     "heartbeat_interval_s": 0.2,
 }
-"""Logs reach back no further than the flush."""
+"""Settings that trim the log up to the last flush."""
 
 
 async def test_a_node_that_missed_more_than_the_log_has_takes_a_snapshot(
@@ -51,17 +51,17 @@ async def test_a_node_that_missed_more_than_the_log_has_takes_a_snapshot(
         assert log_begins_at(cluster, "n3") > COUNT // 2, "its log begins where the snapshot ended"
 
 
-async def test_a_snapshot_comes_to_its_end_while_more_is_written_than_the_log_keeps(
+async def test_a_snapshot_completes_while_more_is_written_than_the_log_keeps(
     nats_url: str, tmp_path: Path
 ) -> None:
     slow = {**TRIMMED, "snapshot_bytes_per_s": 100_000}
     async with cluster_on(nats_url, tmp_path, nodes=3, **slow) as cluster:
         await leave_behind(cluster, "n3")
-        written = 0
+        written, is_done = 0, False
 
         async def write() -> None:
             nonlocal written
-            while True:
+            while not is_done:
                 await cluster.until_ok("put", key="live", value=f"{written + 1}")
                 written += 1
 
@@ -70,7 +70,9 @@ async def test_a_snapshot_comes_to_its_end_while_more_is_written_than_the_log_ke
         try:
             await until(lambda: is_member(cluster, "n3"))
         finally:
-            writing.cancel()
+            # In Python 3.11 a request whose reply has just arrived swallows a cancellation.
+            is_done = True
+            await writing
         assert log_begins_at(cluster, "n3") > 1, "it took a snapshot"
         assert written > 10
         await cluster.until_ok("admin.transfer", shard="s1", to="n3")
@@ -95,12 +97,12 @@ async def leave_behind(cluster: Cluster, node: str) -> None:
         await cluster.until_ok("batch", ops=puts)
 
     async def is_trimmed() -> bool:
-        for _ in range(20):  # logs forget when they write
+        for _ in range(20):  # a log is trimmed only when it is written to
             await cluster.until_ok("put", key="k00000", value="v0")
         others = [other for other in ("n1", "n2", "n3") if other != node]
         return all(entries_in_log(cluster.data(other))[1] > COUNT // 2 for other in others)
 
-    await until(is_trimmed)  # a log stays for a while after another replica has fetched from it
+    await until(is_trimmed)  # trimming pauses after another replica has fetched from the log
 
 
 async def is_member(cluster: Cluster, node: str) -> bool:

@@ -1,4 +1,4 @@
-"""A shard is split while clients write: no request fails, nothing is lost, doubled or hidden."""
+"""A shard splits while clients write. No request fails, and no write is lost or applied twice."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import bus_kv
-from bus_kv.client.changes import migrate
+from bus_kv.client.admin import migrate
 from bus_kv.errors import MalformedRequest
 from tests.support.cluster import cluster_on, until
 
@@ -58,8 +58,8 @@ async def test_a_shard_is_split_while_clients_write(nats_url: str, tmp_path: Pat
             assert [version["version"] for version in versions] == [first["version"]]
             rows = (await db.sql("SELECT key_text, value_text FROM kv")).rows
             assert sorted(map(tuple, rows)) == sorted(written.items())
-            told = "SELECT epoch, seq FROM oplog WHERE key_text = 'm/once'"
-            assert (await db.sql(told)).rows == [first["version"]]
+            query = "SELECT epoch, seq FROM oplog WHERE key_text = 'm/once'"
+            assert (await db.sql(query)).rows == [first["version"]]
 
         await check()
         for node in ("n1", "n2", "n3"):
@@ -128,16 +128,14 @@ async def test_a_busy_shard_is_split_and_shown_as_hot(nats_url: str, tmp_path: P
         assert {e.key.decode(): e.text async for e in db.scan()} == written
 
 
-async def test_a_split_that_cannot_be_is_refused_and_says_why(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_an_impossible_split_is_refused_with_a_reason(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=1) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         await db.put("only", "1")
-        with pytest.raises(MalformedRequest, match="less than two keys"):
+        with pytest.raises(MalformedRequest, match="fewer than two keys"):
             await db.admin("split", {"shard": "s1"})
         await db.admin("split", {"shard": "s1", "at": "x"})
-        with pytest.raises(MalformedRequest, match="no keys on both sides"):
+        with pytest.raises(MalformedRequest, match="must lie between"):
             await db.admin("split", {"shard": "s1", "at": "y"})

@@ -1,4 +1,4 @@
-"""SQL as a client of the bus has it: what it sees, what is refused, and that it disturbs nobody."""
+"""SQL requests on the bus: visibility of writes, refused statements and resource limits."""
 
 import asyncio
 import contextlib
@@ -15,9 +15,9 @@ from tests.support.cluster import Cluster, Reply, assert_failure, cluster_on, un
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 ENDLESS = "SELECT count(*) FROM range(1000000000000) WHERE range < 0"
 KILLERS = (
-    # DuckDB is in one function for minutes.
+    # DuckDB spends minutes in one function and cannot be interrupted.
     "SELECT length((string_agg('9','')::bignum)::varchar) FROM range(3000000)",
-    # It does not count what this function takes.
+    # DuckDB does not account for the memory of this function.
     "SELECT max(length(replace(s, 'x', s))) FROM"
     " (SELECT string_agg('x', '') AS s FROM range(30000)), range(10000)",
 )
@@ -29,7 +29,7 @@ HANGS_S = 30.0
 async def cluster(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Cluster]:
-    """Three nodes; any of them may get a question, one has the data."""
+    """Three nodes. Any node can receive a query, and the primary runs it."""
     folder = tmp_path_factory.mktemp("sql")
     async with cluster_on(
         nats_url, folder, nodes=3, sql_timeout_ms=SQL_TIMEOUT_MS, sql_memory_mb=256
@@ -44,7 +44,7 @@ async def ask(cluster: Cluster, query: str, codec: str = "json") -> Reply:
 
 @pytest.mark.parametrize("codec", ["json", "cbor"])
 async def test_a_query_sees_what_was_acknowledged_before(cluster: Cluster, codec: str) -> None:
-    # Twenty times, so that every node is asked.
+    # Repeat to reach every node.
     for i in range(20):
         key = f"seen-{codec}-{i}"
         put = await cluster.bus.ok("put", codec=codec, key=key, value=f"{i}")
@@ -92,13 +92,13 @@ async def test_a_hostile_statement_is_refused(cluster: Cluster, codec: str) -> N
 @pytest.mark.parametrize(
     "query", ["SELEC 1", "SELECT nothing FROM kv", "SELECT repeat('x', 1000) FROM range(100000)"]
 )
-async def test_a_wrong_query_is_told_so(cluster: Cluster, query: str) -> None:
+async def test_an_invalid_query_gets_a_one_line_error(cluster: Cluster, query: str) -> None:
     reply = await ask(cluster, query)
     assert reply.code in ("SQL_FAILED", "SQL_REFUSED")
     assert "\n" not in reply.message
 
 
-async def test_an_endless_query_ends_and_writes_go_on(cluster: Cluster) -> None:
+async def test_an_endless_query_ends_and_writes_continue(cluster: Cluster) -> None:
     query = asyncio.create_task(ask(cluster, ENDLESS))
     count = 0
     while not query.done():
@@ -115,8 +115,8 @@ async def is_served(cluster: Cluster) -> None:
     await until(is_answered)
 
 
-async def test_more_queries_than_there_is_room_for_are_all_answered(cluster: Cluster) -> None:
-    """Two run, some wait, the rest is refused; and when they are gone the next one is served."""
+async def test_queries_over_the_limit_all_get_a_reply(cluster: Cluster) -> None:
+    """Two queries run, some wait and the rest are refused. Later queries succeed again."""
     replies = await asyncio.gather(*(ask(cluster, ENDLESS) for _ in range(25)))
     for reply in replies:
         assert reply.code in ("SQL_FAILED", "SHARD_UNAVAILABLE", "OVERLOADED"), reply.fields
@@ -134,7 +134,7 @@ async def test_no_query_outlives_its_deadline_or_its_memory(cluster: Cluster) ->
 
 
 def descendants(pid: int) -> list[int]:
-    """Processes that run under this one."""
+    """Return the pids of all live descendants of a process."""
     parents = {}
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
@@ -154,7 +154,7 @@ async def until_gone(processes: list[int]) -> None:
     await until(are_gone)
 
 
-async def test_queries_go_on_when_their_processes_are_killed(cluster: Cluster) -> None:
+async def test_queries_continue_when_their_processes_are_killed(cluster: Cluster) -> None:
     processes = descendants(cluster.pid("n1"))
     assert processes
     for pid in processes:

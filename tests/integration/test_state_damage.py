@@ -1,4 +1,4 @@
-"""The file of a node's state: what is wrong with it, how it is built again, and what does not belong to it."""
+"""A node's state file: damage, rebuilds, and a state that does not match the log."""
 
 import contextlib
 import random
@@ -14,6 +14,7 @@ import pytest_asyncio
 from nats.errors import NoRespondersError
 
 from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.disk import line_at_exit, refusal
 from tests.support.recorded import entries_in_log, oplog, sql
 
 STATE = "state.duckdb"
@@ -33,12 +34,12 @@ async def templates(
     folder = tmp_path_factory.mktemp("template")
     for name, log_keep_bytes in (("whole", 1 << 30), ("trimmed", 10_000)):
         knobs: dict[str, Any] = {
-            "flush_interval_ms": 20, "log_keep_bytes": log_keep_bytes, "log_bytes_max": log_keep_bytes
+            "flush_interval_ms": 200, "log_keep_bytes": log_keep_bytes, "log_bytes_max": log_keep_bytes
         }  # fmt: skip
         async with cluster_on(nats_url, folder / name, nodes=1, **knobs) as cluster:
             await put_values(cluster)
             assert await sql(cluster, "SELECT count(*) FROM kv") == [[KEYS]]
-            for i in range(200):  # entries are deleted after some dozens of others
+            for i in range(200):  # the log is trimmed only every few dozen entries
                 await cluster.bus.ok("put", key=f"last-{i}", value="1")
             code, text = await cluster.stop("n1")
             assert code == 0, text
@@ -68,21 +69,6 @@ async def assert_values(cluster: Cluster) -> None:
         results = (await cluster.until_ok("batch", ops=ops[at : at + 200]))["results"]
         found |= {result["key"]: result.get("value") for result in results}
     assert found == VALUES
-
-
-async def refusal(cluster: Cluster, data: Path, *options: str, id: str = "n1") -> str:
-    """Start a node on this directory, which must end with 1: the one line for its user."""
-    cluster.start_node(id, *options, data=data)
-    return await line_at_exit(cluster, id)
-
-
-async def line_at_exit(cluster: Cluster, id: str = "n1") -> str:
-    code, text = await cluster.wait_exit(id)
-    lines = [line for line in text.splitlines() if line.startswith("bus-kv: ")]
-    assert code == 1, text
-    assert len(lines) == 1, text
-    assert "Traceback" not in text
-    return lines[0]
 
 
 # ---- damage ----
@@ -115,7 +101,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
         or state.with_suffix(".new").replace(state), "is damaged"),
     "no format": (
         lambda state: _change(state, "DELETE FROM meta WHERE name = 'format_version'"),
-        "does not say its format"),
+        "has no format version"),
     "newer format": (
         lambda state: _change(state, "UPDATE meta SET value = '99' WHERE name = 'format_version'"),
         "format 99, newer than"),
@@ -166,7 +152,7 @@ async def test_a_damaged_value_is_never_served(single: Cluster) -> None:
 
 
 async def _read_until_the_end(cluster: Cluster) -> None:
-    """Ask for everything until the node ends; what it answers has to be true."""
+    """Read all keys until the node exits. Every value returned must be correct."""
     ops = [{"op": "get", "key": key} for key in VALUES]
 
     async def has_ended() -> bool:
@@ -180,7 +166,7 @@ async def _read_until_the_end(cluster: Cluster) -> None:
     await until(has_ended)
 
 
-async def test_a_state_is_built_again_from_the_whole_log(single: Cluster) -> None:
+async def test_a_state_is_rebuilt_from_the_whole_log(single: Cluster) -> None:
     await single.bus.ok("put", key="key-000", value="1", request_id="me:1", ttl_ms=600_000)
     put = {"key": "key-000", "value": VALUES["key-000"], "request_id": "me:2"}
     first = await single.bus.ok("put", **put)
@@ -196,7 +182,7 @@ async def test_a_state_is_built_again_from_the_whole_log(single: Cluster) -> Non
     assert await oplog(single, page_rows=200) == before
     assert await sql(single, KV) == data
     assert await single.bus.ok("put", **put) == first
-    # And it starts as ever.
+    # A normal start works afterwards.
     single.kill("n1")
     single.start_node("n1")
     await assert_values(single)
@@ -223,21 +209,21 @@ async def test_a_rebuild_from_a_trimmed_log_is_refused_and_touches_nothing(
     whole = (data / STATE).read_bytes()
     _, first, _ = entries_in_log(data)
     line = await refusal(cluster, data, "--rebuild")
-    assert f"{data / LOG} has group g1 after seq {first - 1} only" in line
+    assert f"{data / LOG} of group g1 starts after seq {first - 1}," in line
     assert (data / STATE).read_bytes() == whole
     assert [*data.glob("*.damaged*")] == []
 
 
-async def test_a_state_that_is_gone_beside_a_trimmed_log_is_missed(
+async def test_a_missing_state_beside_a_trimmed_log_is_refused(
     cluster: Cluster, templates: dict[str, Path], tmp_path: Path
 ) -> None:
-    """A new state must not be taken for the old one, at the first start or any other."""
+    """The empty state that the first start creates must not pass for the lost one at the second start."""
     data = shutil.copytree(templates["trimmed"], tmp_path / "copy")
     (data / STATE).unlink()
     for _ in range(2):
         line = await refusal(cluster, data)
-        assert f"{data / LOG} has group g1 after seq" in line
-        assert f"put the right {STATE}" in line
+        assert f"{data / LOG} of group g1 starts after seq" in line
+        assert f"restore the matching {STATE}" in line
 
 
 async def test_an_older_copy_of_the_log_is_refused(single: Cluster, tmp_path: Path) -> None:
@@ -257,11 +243,11 @@ async def test_an_older_copy_of_the_log_is_refused(single: Cluster, tmp_path: Pa
 async def test_an_older_copy_of_the_state_beside_a_trimmed_log_is_refused(
     cluster: Cluster, templates: dict[str, Path], tmp_path: Path
 ) -> None:
-    """Between what the state has and what the log has, entries are missing."""
+    """Entries are missing between the end of the state and the start of the log."""
     data = shutil.copytree(templates["trimmed"], tmp_path / "copy")
     with duckdb.connect(str(data / STATE)) as db:
         [(mark,)] = db.execute("SELECT mark FROM marks").fetchall()
         db.execute("UPDATE marks SET mark = ?", [cbor2.dumps({**cbor2.loads(mark), "last": 100})])
     line = await refusal(cluster, data)
-    assert f"{data / LOG} has group g1 after seq" in line
-    assert "the state has it up to 100" in line
+    assert f"{data / LOG} of group g1 starts after seq" in line
+    assert "the state ends at 100" in line

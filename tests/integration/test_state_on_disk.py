@@ -1,4 +1,4 @@
-"""What is acknowledged goes from the log into the state on disk, and is served from there, kill after kill."""
+"""Acknowledged writes are flushed to the state and served from it, also after crashes."""
 
 import asyncio
 import random
@@ -21,10 +21,10 @@ FLUSH_AT_ONCE: dict[str, Any] = {
 }
 NEVER_MS = 10**13
 KILLS = 6
-LIFE_MS = 3_600_000
+TTL_MS = 3_600_000
 
 Item = tuple[str, str | None, int | None]
-"""Key, value and end of the lifetime, as a scan tells them."""
+"""Key, value and expiry time of a scanned record."""
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ async def put_all(cluster: Cluster, values: dict[str, str], batch: int = 100) ->
     items = [*values.items()]
     for at in range(0, len(items), batch):
         ops = [{"op": "put", "key": k, "value": v} for k, v in items[at : at + batch]]
-        while ops:  # what is refused as OVERLOADED is sent again
+        while ops:  # retry the operations that were refused as OVERLOADED
             results = (await cluster.until_ok("batch", ops=ops))["results"]
             assert {r.get("code", "OVERLOADED") for r in results} == {"OVERLOADED"}
             ops = [op for op, r in zip(ops, results, strict=True) if "code" in r]
@@ -57,10 +57,10 @@ async def get_all(cluster: Cluster, keys: list[str], batch: int = 100) -> dict[s
 
 
 @pytest.mark.parametrize("log_bytes_max", [1, 1 << 30], ids=["flush", "checkpoint"])
-async def test_kill_after_kill_every_write_is_there_once(
+async def test_repeated_kills_keep_every_write_exactly_once(
     nats_url: str, tmp_path: Path, log_bytes_max: int
 ) -> None:
-    """The log keeps nothing that the state or its checkpoint has: whatever a kill leaves in neither is missed."""
+    """The log is trimmed as early as possible, so a write that the state loses in a crash is gone."""
     knobs: dict[str, Any] = {
         "flush_interval_ms": 100, "log_keep_bytes": 1, "log_bytes_max": log_bytes_max
     }  # fmt: skip
@@ -86,7 +86,7 @@ async def test_kill_after_kill_every_write_is_there_once(
 
 
 async def _kill_again_and_again(cluster: Cluster, recorder: Recorder) -> None:
-    """At any moment of serving, and some of starting."""
+    """Kill the node repeatedly, both while it serves and while it starts."""
     moments = random.Random(7)
     for number in range(KILLS):
         await recorder.until_more(moments.randint(1, 200))
@@ -129,7 +129,7 @@ async def test_a_repeat_is_known_when_its_entry_has_left_the_log(
 
 
 async def _until_trimmed(cluster: Cluster, seq: int) -> None:
-    """Return when the log has forgotten an entry. It forgets when it writes."""
+    """Write until the entry is trimmed. A log is trimmed only when it is written to."""
 
     async def is_gone() -> bool:
         await cluster.bus.ok("put", key="x", value="1")
@@ -145,7 +145,7 @@ async def test_the_log_stays_small_and_a_restart_has_everything(single: Cluster)
         await put_all(single, more, batch=10)
         values |= more
         await _until_trimmed(single, part * 1000)
-    # A hundred and more entries per part went through it.
+    # Each round has appended at least 100 entries.
     assert entries_in_log(single.data("n1"))[0] < 100
     single.restart("n1")
     assert await get_all(single, [*values]) == values
@@ -157,14 +157,14 @@ async def test_the_log_stays_small_and_a_restart_has_everything(single: Cluster)
 
 LITTLE_MEMORY = (f"--knob=cache_bytes={1 << 20}", "--knob=duckdb_memory_mb=64")
 GROWTH_BYTES_MAX = 128 << 20
-"""What DuckDB may take, and as much again for requests under way and what the allocator keeps."""
+"""DuckDB's memory limit, plus the same amount for requests in flight and allocator overhead."""
 
 
 async def test_data_larger_than_the_cache_is_read_back(nats_url: str, tmp_path: Path) -> None:
     chance = random.Random(3)
     values = {f"key-{i:04}": chance.randbytes(20_000) for i in range(5000)}
     async with (
-        cluster_on(nats_url, tmp_path, nodes=1, flush_interval_ms=20) as cluster,
+        cluster_on(nats_url, tmp_path, nodes=1, fresh=True) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         at_start = _peak_bytes(cluster, "n1")
@@ -199,7 +199,7 @@ async def _assert_all_read(
 
 
 async def _scanned(db: bus_kv.Client) -> dict[str, bytes | None]:
-    """All that is there. What the disk of a busy machine does not read in time is asked for again."""
+    """Scan all keys. Resume if a busy disk makes a page time out."""
     found: dict[str, bytes | None] = {}
     while True:
         start = f"{max(found)}\0" if found else ""
@@ -212,14 +212,14 @@ async def _scanned(db: bus_kv.Client) -> dict[str, bytes | None]:
 
 
 async def _refused(cluster: Cluster, keys: list[str]) -> None:
-    """Writes that depend on what is on disk, and change nothing."""
+    """Send conditional writes that need a disk read and must fail."""
     ops = [{"op": "put", "key": key, "value": "", "if_absent": True} for key in keys]
     results = (await cluster.bus.ok("batch", ops=ops))["results"]
     assert {result.get("code") for result in results} == {"PRECONDITION_FAILED"}
 
 
 async def _read_some(cluster: Cluster, values: dict[str, bytes], chance: random.Random) -> None:
-    """A batch of gets for more than a reply takes: some are answered, the others told to ask for fewer."""
+    """Request more values than fit into a reply. Some gets succeed and the others fail."""
     keys = chance.sample([*values], 3000)
     ops: list[dict[str, Any]] = [{"op": "get", "key": key} for key in keys]
 
@@ -238,8 +238,8 @@ async def _read_some(cluster: Cluster, values: dict[str, bytes], chance: random.
 
 
 def _peak_bytes(cluster: Cluster, name: str) -> int:
-    """The most memory that the process has had."""
-    status = Path(f"/proc/{cluster._processes[name].pid}/status").read_text()
+    """Return the peak resident memory of a process."""
+    status = Path(f"/proc/{cluster.pid(name)}/status").read_text()
     line = next(line for line in status.splitlines() if line.startswith("VmHWM:"))
     return int(line.split()[1]) << 10
 
@@ -248,12 +248,12 @@ def _peak_bytes(cluster: Cluster, name: str) -> int:
 
 
 class Model:
-    """What a scan has to return."""
+    """The expected results of scans."""
 
     def __init__(self) -> None:
         self.items: dict[str, str] = {}
         self.ends: dict[str, int] = {}
-        """Key -> `expires_at`, of those that have one."""
+        """The `expires_at` of each key that has a TTL."""
 
     def page(self, fields: dict[str, Any]) -> list[Item]:
         start, end, prefix = fields.get("start", ""), fields.get("end"), fields.get("prefix", "")
@@ -279,7 +279,7 @@ async def test_scans_see_memory_and_disk_as_one(nats_url: str, tmp_path: Path) -
         model = Model()
         model.items = {f"{'abc'[i % 3]}/{i:04}": f"old-{i}" * 20 for i in range(900)}
         await put_all(cluster, model.items)
-        touched = [{"op": "touch", "key": k, "ttl_ms": LIFE_MS} for k in [*model.items][::4]]
+        touched = [{"op": "touch", "key": k, "ttl_ms": TTL_MS} for k in [*model.items][::4]]
         await cluster.bus.ok("batch", ops=touched)
         assert await sql(cluster, "SELECT count(*) FROM kv") == [[900]]
         cluster.kill("n1")
@@ -301,11 +301,11 @@ async def test_scans_see_memory_and_disk_as_one(nats_url: str, tmp_path: Path) -
 
 
 async def _change(cluster: Cluster, model: Model) -> None:
-    """New keys between the old ones, others overwritten, others deleted: none of it on disk."""
+    """Insert, overwrite and delete keys without flushing them."""
     ops: list[dict[str, Any]] = []
     for i in range(0, 900, 7):
         ops.append(
-            {"op": "put", "key": f"{'abc'[i % 3]}/{i:04}+", "value": f"new-{i}", "ttl_ms": LIFE_MS}
+            {"op": "put", "key": f"{'abc'[i % 3]}/{i:04}+", "value": f"new-{i}", "ttl_ms": TTL_MS}
         )
         ops.append({"op": "put", "key": f"{'abc'[i % 3]}/{i:04}", "value": f"over-{i}"})
     ops += [{"op": "delete", "key": f"{'abc'[i % 3]}/{i:04}"} for i in range(0, 900, 5)]
@@ -318,7 +318,7 @@ async def _change(cluster: Cluster, model: Model) -> None:
 
 
 async def _scan(cluster: Cluster, fields: dict[str, Any]) -> list[Item]:
-    """The items of all pages."""
+    """Return the items of all pages."""
     found: list[Item] = []
     cursor: dict[str, Any] = {}
     while True:
@@ -372,19 +372,18 @@ async def test_a_repeat_deletes_no_keys_that_came_later(single: Cluster) -> None
     assert await get_all(single, [*values]) == values
 
 
-# ---- lifetimes ----
+# ---- TTLs ----
 
 
-async def test_lifetimes_end_after_a_restart(single: Cluster) -> None:
+async def test_keys_expire_after_a_restart(single: Cluster) -> None:
     await sql(single, "SELECT 1")  # the first query of a node takes longer
     ops: list[dict[str, Any]] = [
         {"op": "put", "key": f"short-{i}", "value": "1", "ttl_ms": 1500 + i} for i in range(300)
     ]
     ops += [{"op": "put", "key": f"long-{i}", "value": "1", "ttl_ms": 600_000} for i in range(300)]
+    ops.append({"op": "put", "key": "short-7", "value": "2"})  # removes its TTL
     await single.bus.ok("batch", ops=ops)
-    # The one lives on: it was overwritten before its lifetime ended.
-    await single.bus.ok("put", key="short-7", value="2")
-    assert await sql(single, "SELECT count(*) FROM kv") == [[600]]
+    assert await sql(single, "SELECT count(*) FROM oplog WHERE op = 'put'") == [[601]]
     single.restart("n1")
 
     async def are_gone() -> bool:

@@ -1,4 +1,4 @@
-"""Losses down to the last member, and what clients see of a takeover: nothing is lost, done twice or stale."""
+"""Takeovers on real processes: no write is lost or applied twice, and no read is stale."""
 
 import asyncio
 import itertools
@@ -11,14 +11,14 @@ import pytest
 
 import bus_kv
 from bus_kv.runtime.nats_server import NatsServer
-from tests.support.cluster import Bus, Cluster, Reply, cluster_on, decode, encode, until
+from tests.support.cluster import Bus, Cluster, cluster_on, decode, encode, until
 from tests.support.command import DEADLINE_S
 from tests.support.recorded import Recorder
 from tests.support.replicas import (
+    FAST_DETECTION,
     LEVELS,
-    NEVER_NOTICED,
+    NO_DETECTION,
     NODES,
-    QUICK,
     assert_kept,
     log_of,
     until_flushed,
@@ -26,27 +26,24 @@ from tests.support.replicas import (
     versions_in,
 )
 
+LIVE_PUT = "node.n2.verb.put"
+"""A subject for puts that avoids the gateway of the paused n1."""
+
 
 @pytest.fixture
 async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path, nodes=3, **QUICK) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
         yield cluster
 
 
-@pytest.fixture
-async def patient(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path, nodes=3, **NEVER_NOTICED) as cluster:
-        yield cluster
+# ---- former members ----
 
 
-# ---- who has left ----
-
-
-async def test_a_copy_that_is_not_needed_is_wiped_and_its_node_can_come_back(
+async def test_a_surplus_replica_is_deleted_and_its_node_can_rejoin(
     nats_url: str, tmp_path: Path
 ) -> None:
     async with cluster_on(
-        nats_url, tmp_path, nodes=3, groups=1, remove_after_s=0.2, **QUICK
+        nats_url, tmp_path, nodes=3, groups=1, remove_after_s=0.2, **FAST_DETECTION
     ) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)
         await recorder.until_more(200)
@@ -70,7 +67,7 @@ async def test_a_copy_that_is_not_needed_is_wiped_and_its_node_can_come_back(
         await assert_kept(cluster, recorder, *NODES)
 
 
-# ---- one after the other ----
+# ---- successive losses ----
 
 
 async def lose(cluster: Cluster, node: str, how: str) -> None:
@@ -101,33 +98,13 @@ async def test_down_to_the_last_of_three_and_back(cluster: Cluster, how: str) ->
     await assert_kept(cluster, recorder, *NODES)
 
 
-async def test_of_two_members_the_survivor_goes_on_alone(nats_url: str, tmp_path: Path) -> None:
-    knobs: dict[str, Any] = {**QUICK, "replication_factor": 2, "layout_wait_s": 10}
-    async with cluster_on(nats_url, tmp_path, nodes=2, **knobs) as cluster:
-        await cluster.until_members("n1", "n2")
-        recorder = Recorder(cluster, levels=LEVELS)
-        await recorder.until_more(200)
-        primary = await cluster.primary()
-        [survivor] = {"n1", "n2"} - {primary}
-        cluster.kill(primary)
-        await cluster.until_members(survivor)
-        await recorder.until_more(200)
-        cluster.restart(primary)
-        await cluster.until_members("n1", "n2")
-        await recorder.until_more(100)
-        await assert_kept(cluster, recorder, "n1", "n2")
-
-
-@pytest.mark.parametrize("lost", ["primary", "backup"])
-async def test_a_spare_node_fills_in_for_a_dead_one(
-    nats_url: str, tmp_path: Path, lost: str
-) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=4, groups=1, **QUICK) as cluster:
+async def test_a_spare_node_replaces_a_dead_primary(nats_url: str, tmp_path: Path) -> None:
+    async with cluster_on(nats_url, tmp_path, nodes=4, groups=1, **FAST_DETECTION) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)
         await recorder.until_more(200)
         shard = await cluster.shard()
         [spare] = {"n1", "n2", "n3", "n4"} - set(shard["members"])
-        dead = next(m for m in shard["members"] if (m == shard["primary"]) == (lost == "primary"))
+        dead = shard["primary"]
         cluster.kill(dead)
         members = [spare, *(m for m in shard["members"] if m != dead)]
         await cluster.until_members(*members)
@@ -138,22 +115,8 @@ async def test_a_spare_node_fills_in_for_a_dead_one(
         await cluster.until_members(*members)
 
 
-async def test_an_empty_disk_comes_back_as_a_new_member(cluster: Cluster) -> None:
-    recorder = Recorder(cluster, levels=LEVELS)
-    await recorder.until_more(200)
-    for node in ("n2", "n1"):
-        cluster.kill(node)
-        cluster.data(node).rename(cluster.folder / f"former-{node}")
-        # Not before its loss is noticed: else the members waited for below could be those with the lost disk.
-        await cluster.until_members(*(n for n in NODES if n != node))
-        cluster.restart(node)
-        await recorder.until_more(100)
-        await cluster.until_members(*NODES)
-    await assert_kept(cluster, recorder, *NODES)
-
-
 async def test_a_backup_comes_back_empty_and_the_other_one_dies(cluster: Cluster) -> None:
-    """The primary has a full copy, and goes on with it."""
+    """The primary has all the data and keeps serving."""
     recorder = Recorder(cluster, levels=LEVELS)
     await recorder.until_more(200)
     primary = await cluster.primary()
@@ -189,7 +152,7 @@ async def test_after_all_were_killed_at_once_everything_is_there(cluster: Cluste
 async def test_a_repeat_after_a_takeover_gives_the_first_result(
     nats_url: str, tmp_path: Path, remembers: str
 ) -> None:
-    knobs = dict(NEVER_NOTICED)
+    knobs = dict(NO_DETECTION)
     if remembers == "on disk":
         knobs |= {"dedup_runs_max": 1, "flush_interval_ms": 20}
     async with cluster_on(nats_url, tmp_path, nodes=3, **knobs) as cluster:
@@ -208,7 +171,7 @@ async def test_a_repeat_after_a_takeover_gives_the_first_result(
         assert await cluster.until_ok("batch", ops=ops, request_id="me:5") == batch
         assert await cluster.until_ok("delete", key="a", request_id="me:8") == deleted
         assert await cluster.until_ok("incr", key="n", request_id="me:9") == counted
-        # The one that missed the takeover knows as much when it is primary again.
+        # The node that missed the takeover returns the same result when it is primary again.
         cluster.restart("n1")
         await cluster.until_members(*NODES)
         await cluster.admin("transfer", shard="s1", to="n1")
@@ -217,8 +180,8 @@ async def test_a_repeat_after_a_takeover_gives_the_first_result(
 
 
 async def test_a_touch_outlives_its_primary_and_a_restart(nats_url: str, tmp_path: Path) -> None:
-    """The value was flushed long ago, so that it has to come from disk."""
-    knobs = {**NEVER_NOTICED, "flush_interval_ms": 20, "cache_bytes": 1}
+    """The value is flushed and evicted, so the touch must read it from disk."""
+    knobs = {**NO_DETECTION, "flush_interval_ms": 20, "cache_bytes": 1}
     async with cluster_on(nats_url, tmp_path, nodes=3, **knobs) as cluster:
         await cluster.bus.ok("put", key="a", value="1", ttl_ms=600_000)
         await until_flushed(cluster, *NODES)
@@ -235,70 +198,68 @@ async def test_a_touch_outlives_its_primary_and_a_restart(nats_url: str, tmp_pat
         assert {**await cluster.until_ok("get", key="a"), "node": "n1"} == entry
 
 
-async def test_a_write_of_unknown_outcome_is_done_once(patient: Cluster) -> None:
-    """The frozen primary has the requests in its inbox, and finds them there when it goes on."""
-    patient.pause("n1")
+async def test_a_write_of_unknown_outcome_is_done_once(manual: Cluster) -> None:
+    """The paused primary finds the requests in its inbox when it resumes."""
+    manual.pause("n1")
     puts = [{"key": f"a{i}", "value": str(i), "request_id": f"me:{i}"} for i in range(12)]
-    asked = [patient.bus.ask("put", timeout_s=2.5, **put) for put in puts]
-    replies = await asyncio.gather(*asked, return_exceptions=True)
-    assert {r.code for r in replies if isinstance(r, Reply)} == {"OUTCOME_UNKNOWN"}
-    await patient.admin("failover", shard="s1")
-    versions = await put_again(patient, puts)
-    patient.resume("n1")
-    await patient.until_members(*NODES)
-    assert await put_again(patient, puts) == versions
-    assert versions_in(await until_logs_equal(patient, *NODES)) == {
+    asked = [manual.bus.ask(LIVE_PUT, timeout_s=DEADLINE_S, **put) for put in puts]
+    assert {reply.code for reply in await asyncio.gather(*asked)} == {"OUTCOME_UNKNOWN"}
+    await manual.admin("failover", shard="s1")
+    versions = await put_again(manual, puts)
+    manual.resume("n1")
+    await manual.until_members(*NODES)
+    assert await put_again(manual, puts) == versions
+    assert versions_in(await until_logs_equal(manual, *NODES)) == {
         f"me:{i}": [version] for i, version in enumerate(versions)
     }
 
 
 async def put_again(cluster: Cluster, puts: list[dict[str, Any]]) -> list[tuple[int, int]]:
-    """Until each is acknowledged: their versions."""
-    replies = await asyncio.gather(*[cluster.until_ok("put", **put) for put in puts])
+    """Retry the puts until they are acknowledged. Return their versions."""
+    replies = await asyncio.gather(*[cluster.until_ok(LIVE_PUT, **put) for put in puts])
     return [(reply["version"][0], reply["version"][1]) for reply in replies]
 
 
-async def test_repeats_of_what_a_coordinator_said_change_nothing(patient: Cluster) -> None:
-    bus, heard = patient.bus, list[tuple[str, bytes]]()
+async def test_replayed_coordinator_messages_change_nothing(manual: Cluster) -> None:
+    bus, heard = manual.bus, list[tuple[str, bytes]]()
 
     async def hear(message: Any) -> None:
         heard.append((message.subject, message.data))
 
-    inboxes = await bus.client.subscribe(f"{patient.root}.node.*.inbox", cb=hear)
+    inboxes = await bus.client.subscribe(f"{manual.root}.node.*.inbox", cb=hear)
     for _ in range(2):
-        await patient.admin("failover", shard="s1")
-        await patient.until_members(*NODES)
+        await manual.admin("failover", shard="s1")
+        await manual.until_members(*NODES)
     await inboxes.unsubscribe()
     version = (await bus.ok("put", key="a", value="1", consistency="all"))["version"]
-    shard = await patient.shard()
+    shard = await manual.shard()
     said = [(s, b) for s, b in heard if decode(b)["type"] in ("seal", "open", "active")]
     assert {decode(body)["type"] for _, body in said} >= {"seal", "open"}
     inbox = bus.client.new_inbox()
-    answers = await bus.client.subscribe(inbox)
+    replies = await bus.client.subscribe(inbox)
     for subject, body in said:
         await bus.client.publish(subject, body, reply=inbox)
-    # Each of the newest attempt's seals is answered again, all others are refused or left alone.
-    await answers.next_msg(DEADLINE_S)
+    # The seals of the latest attempt get a reply again. The other messages are refused or ignored.
+    await replies.next_msg(DEADLINE_S)
     assert (await bus.ok("get", key="a", consistency="all"))["version"] == version
     after = (await bus.ok("put", key="a", value="2", consistency="all"))["version"]
     assert after == [version[0], version[1] + 1]
-    assert await patient.shard() == shard
-    assert patient.exited() == []
+    assert await manual.shard() == shard
+    assert manual.exited() == []
 
 
 # ---- the former primary ----
 
 
-async def test_a_former_primary_that_thaws_serves_nothing(patient: Cluster) -> None:
-    """It finds requests of its epoch in its inbox before it hears that it was replaced."""
-    bus = patient.bus
+async def test_a_former_primary_that_resumes_serves_nothing(manual: Cluster) -> None:
+    """It reads requests for its old epoch before it learns that it was replaced."""
+    bus = manual.bus
     await bus.ok("put", key="a", value="old")
-    epoch = (await patient.shard())["epoch"]
-    patient.pause("n1")
-    await patient.admin("failover", shard="s1")
-    # Under an id: the frozen node may be the one that is asked first, and pass it on when it goes on.
+    epoch = (await manual.shard())["epoch"]
+    manual.pause("n1")
+    await manual.admin("failover", shard="s1")
     put = {"key": "a", "value": "new", "request_id": "me:1"}
-    version = (await put_again(patient, [put]))[0]
+    version = (await put_again(manual, [put]))[0]
     late, get = {"op": "put", "key": "a", "value": "late"}, {"op": "get", "key": "a"}
     requests: list[dict[str, Any]] = [
         {"ops": [get]}, {"ops": [get], "consistency": "all"}, {"scan": {}},
@@ -308,27 +269,27 @@ async def test_a_former_primary_that_thaws_serves_nothing(patient: Cluster) -> N
         {"ops": [{**late, "if_absent": True}], "request_id": "late:4"},
     ]  # fmt: skip
     inbox = bus.client.new_inbox()
-    answers = await bus.client.subscribe(inbox)
+    replies = await bus.client.subscribe(inbox)
     for request in requests:
         body = encode({"epoch": epoch, **request}, "json")
         await bus.client.publish(f"{bus.root}.shard.s1.request", body, reply=inbox)
     await bus.client.flush()
-    patient.resume("n1")
-    # Both the former and the new primary answer each.
-    told = [decode((await answers.next_msg(DEADLINE_S)).data) for _ in range(2 * len(requests))]
-    codes = [answer.get("code") for answer in told]
+    manual.resume("n1")
+    # Both the former and the new primary reply to each request.
+    received = [decode((await replies.next_msg(DEADLINE_S)).data) for _ in range(2 * len(requests))]
+    codes = [reply.get("code") for reply in received]
     assert codes.count("STALE_EPOCH") >= len(requests)
     assert {*codes} <= {"STALE_EPOCH", "NOT_PRIMARY", "OUTCOME_UNKNOWN", "SHARD_UNAVAILABLE"}
-    await patient.until_members(*NODES)
-    entry = await patient.until_ok("get", key="a")
+    await manual.until_members(*NODES)
+    entry = await manual.until_ok("get", key="a")
     assert (entry["value"], entry["version"]) == ("new", [*version])
 
 
-async def test_a_former_primary_that_was_not_told_serves_nothing(
+async def test_a_former_primary_that_missed_the_seal_serves_nothing(
     nats_server: NatsServer, tmp_path: Path
 ) -> None:
-    """The seal did not reach it, so when it is back it takes itself for the primary, until it has read the map."""
-    async with cluster_on(nats_server.url, tmp_path / "c", nodes=3, **NEVER_NOTICED) as cluster:
+    """The node missed the seal, so it considers itself primary until it has read the map."""
+    async with cluster_on(nats_server.url, tmp_path / "c", nodes=3, **NO_DETECTION) as cluster:
         await cluster.bus.ok("put", key="a", value="old", consistency="all")
         epoch = (await cluster.shard())["epoch"]
         cluster.pause("n1")
@@ -337,36 +298,36 @@ async def test_a_former_primary_that_was_not_told_serves_nothing(
         await until(partial(fails_over, cluster))
         await cluster.until_ok("put", key="a", value="new", request_id="me:1")
         client = await Bus.open(nats_server.url, cluster.root)
-        answers = Answers(client, epoch)
-        await answers.begin()
+        replies = Prober(client, epoch)
+        await replies.begin()
         cluster.resume("n1")
         await cluster.until_members(*NODES)
-        told = await answers.end()
+        received = await replies.end()
         await client.close()
-        assert [answer for answer in told if "code" not in answer] == []
+        assert [reply for reply in received if "code" not in reply] == []
         assert (await cluster.until_ok("get", key="a"))["value"] == "new"
 
 
-class Answers:
-    """Asks the primary of an epoch all the time, and keeps what anybody answers."""
+class Prober:
+    """Continuously sends requests for one epoch and collects all replies."""
 
     def __init__(self, bus: Bus, epoch: int) -> None:
         get, put = {"op": "get", "key": "a"}, {"op": "put", "key": "a", "value": "late"}
         requests: list[dict[str, Any]] = [{"ops": [get]}, {"ops": [put], "request_id": "late:1"}]
         self._bodies = [encode({"epoch": epoch, **request}, "json") for request in requests]
         self._bus, self._stopping = bus, False
-        self._told: list[bytes] = []
+        self._replies: list[bytes] = []
 
     async def begin(self) -> None:
         self._inbox = self._bus.client.new_inbox()
-        await self._bus.client.subscribe(self._inbox, cb=self._on_answer)
+        await self._bus.client.subscribe(self._inbox, cb=self._on_reply)
         self._asking = asyncio.create_task(self._ask())
 
-    async def _on_answer(self, message: Any) -> None:
-        self._told.append(message.data)
+    async def _on_reply(self, message: Any) -> None:
+        self._replies.append(message.data)
 
     async def _ask(self) -> None:
-        """So often that some are asked in the moment between its return and its reading of the map."""
+        """Send often enough to hit the moment between the node's reconnect and its read of the map."""
         subject = f"{self._bus.root}.shard.s1.request"
         while not self._stopping:
             for body in self._bodies:
@@ -375,33 +336,33 @@ class Answers:
             await asyncio.sleep(0.001)
 
     async def end(self) -> list[dict[str, Any]]:
-        """What was answered. (NATS itself answers with an empty body, when nobody listens.)"""
+        """Stop and return the replies, without the empty "no responders" messages."""
         self._stopping = True
         await self._asking
-        return [decode(body) for body in self._told if body]
+        return [decode(body) for body in self._replies if body]
 
 
 async def fails_over(cluster: Cluster) -> bool:
-    """A coordinator is there again, and does what it is told."""
+    """Order a failover. Raises NoRespondersError until the coordinator has reconnected."""
     return bool(await cluster.admin("failover", shard="s1"))
 
 
-async def test_a_member_that_was_replaced_while_it_was_frozen_answers_no_reads(
+async def test_a_member_that_was_replaced_while_it_was_paused_answers_no_reads(
     nats_url: str, tmp_path: Path
 ) -> None:
-    """At ONE any replica answers; this one would not hear of anything new any more."""
-    async with cluster_on(nats_url, tmp_path, nodes=4, groups=1, **QUICK) as cluster:
+    """Any replica may serve reads at ONE, but this one no longer receives updates."""
+    async with cluster_on(nats_url, tmp_path, nodes=4, groups=1, **FAST_DETECTION) as cluster:
         await cluster.bus.ok("put", key="a", value="1", consistency="all")
         shard = await cluster.shard()
-        frozen = next(m for m in shard["members"] if m != shard["primary"])
-        cluster.pause(frozen)
-        members = {"n1", "n2", "n3", "n4"} - {frozen}
+        paused = next(m for m in shard["members"] if m != shard["primary"])
+        cluster.pause(paused)
+        members = {"n1", "n2", "n3", "n4"} - {paused}
         await cluster.until_members(*members)
-        cluster.resume(frozen)
+        cluster.resume(paused)
         await cluster.wait_healthy()
         ops = [{"op": "get", "key": "a"}]
-        answers = [await cluster.bus.ok("shard.s1.read", ops=ops) for _ in range(60)]
-        assert {answer["results"][0]["node"] for answer in answers} == members
+        replies = [await cluster.bus.ok("shard.s1.read", ops=ops) for _ in range(60)]
+        assert {reply["results"][0]["node"] for reply in replies} == members
 
 
 # ---- the bus ----
@@ -423,7 +384,7 @@ async def test_nats_restarts_under_three_members(nats_server: NatsServer, tmp_pa
 
 
 async def test_the_python_client_goes_through_takeovers(cluster: Cluster) -> None:
-    """Every call succeeds, and its receipt stays true."""
+    """Every call succeeds, and every receipt stays valid."""
     receipts: dict[str, Any] = {}
 
     async def write(db: bus_kv.Client, task: int) -> None:

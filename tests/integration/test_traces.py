@@ -1,4 +1,4 @@
-"""Traces as a collector gets them over OTLP: one tree for each request, whoever sends it."""
+"""Traces received over OTLP. Each request is one tree of spans, for any kind of client."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def cluster(
 
 @pytest.fixture
 def tracer(collector: Collector, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tracer]:
-    """This process is a program that traces."""
+    """A tracer that makes the test process a traced application."""
     provider = TracerProvider(resource=Resource.create({"service.name": "shop"}))
     exporter = OTLPSpanExporter(endpoint=f"{collector.url}/v1/traces")
     provider.add_span_processor(SimpleSpanProcessor(exporter))
@@ -68,7 +68,7 @@ def tracer(collector: Collector, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tr
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def db(cluster: Cluster, tracer: Tracer) -> AsyncIterator[Client]:
-    del tracer  # before the client
+    del tracer  # only needed so that tracing is set up before the client
     options = ConnectOptions(servers=(cluster.url,), root=cluster.root)
     async with bus_kv.connect(options=options) as client:
         await client.get("warm")
@@ -80,7 +80,7 @@ def trace_of(span: Any) -> str:
 
 
 async def ask_plainly(cluster: Cluster, subject: str, trace_id: str, **fields: Any) -> Any:
-    """As a program does that has nothing but a NATS client."""
+    """Send a plain NATS request with a `traceparent` header."""
     message = await cluster.bus.client.request(
         f"{cluster.root}.{subject}", json.dumps(fields).encode(), 5.0,
         headers={"traceparent": f"00-{trace_id}-{CALLER}-01"},
@@ -151,9 +151,9 @@ async def test_a_scan_a_query_and_a_batch_pass_a_gateway(
 async def test_any_nats_client_is_traced_by_its_header(
     cluster: Cluster, collector: Collector
 ) -> None:
-    answer = await ask_plainly(cluster, "put", TRACE, key="pear", value="fruit")
+    reply = await ask_plainly(cluster, "put", TRACE, key="pear", value="fruit")
 
-    assert answer["version"]
+    assert reply["version"]
     logs = "    log commit\n    replicate\n    replicate"
     await collector.until_tree(TRACE, f"gateway put\n  put s1\n{logs}", CALLER)
 
@@ -200,7 +200,7 @@ async def test_requests_that_travel_together_are_linked(
     await collector.until_tree(second, "order\n  put default")
 
 
-async def test_a_failure_is_told_by_its_code(
+async def test_a_failed_span_has_the_error_code(
     db: Client, tracer: Tracer, collector: Collector
 ) -> None:
     await db.put("once", "1")
@@ -211,7 +211,7 @@ async def test_a_failure_is_told_by_its_code(
     assert span.is_error
 
 
-# ---- from a trace to what it wrote, and back ----
+# ---- trace ids in the oplog ----
 
 
 async def test_the_oplog_names_the_trace_of_each_write(db: Client, tracer: Tracer) -> None:
@@ -228,7 +228,7 @@ async def test_the_oplog_names_the_trace_of_each_write(db: Client, tracer: Trace
     assert traces["not traced 2"] != trace_of(span)
 
 
-async def test_of_calls_outside_of_all_spans_one_in_a_message_begins_a_trace(db: Client) -> None:
+async def test_calls_outside_a_span_start_one_trace_per_message(db: Client) -> None:
     await asyncio.gather(*(db.put(f"loose {i}", "1") for i in range(5)))
 
     rows = await db.sql("SELECT count(trace_id) FROM oplog WHERE key_text LIKE 'loose %'")
@@ -236,10 +236,10 @@ async def test_of_calls_outside_of_all_spans_one_in_a_message_begins_a_trace(db:
     assert [*rows.rows[0]] == [1]
 
 
-# ---- what is not sampled, and who does not listen ----
+# ---- sampling and export ----
 
 
-async def test_what_is_not_sampled_leaves_no_span(cluster: Cluster, collector: Collector) -> None:
+async def test_an_unsampled_request_leaves_no_span(cluster: Cluster, collector: Collector) -> None:
     unsampled = "1" * 32
     message = await cluster.bus.client.request(
         f"{cluster.root}.put", b'{"key":"quiet","value":"1"}', 5.0,
@@ -259,7 +259,7 @@ async def test_a_command_is_traced_when_the_environment_says_so(
     flags = ("--nats", cluster.url, "--root", cluster.root)
     env = collector.environment()
 
-    ran = await run_module("bus_kv", "put", "shell", "1", *flags, env=env)
+    ran = await run_module("bus_kv", "put", "shell", "1", *flags, env=env, fresh=True)
 
     assert ran.code == 0
 
@@ -270,15 +270,15 @@ async def test_a_command_is_traced_when_the_environment_says_so(
     await until(is_traced)
 
 
-async def test_a_collector_that_is_away_holds_nobody_up(
+async def test_an_unreachable_collector_blocks_no_process(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:9")
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "50")
-    async with cluster_on(nats_url, tmp_path, nodes=1) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=1, fresh=True) as cluster:
         flags = ("--nats", cluster.url, "--root", cluster.root)
 
-        ran = await run_module("bus_kv", "put", "shell", "1", *flags, deadline_s=15)
+        ran = await run_module("bus_kv", "put", "shell", "1", *flags, deadline_s=25, fresh=True)
         code, log = await cluster.stop("n1")
 
         assert (ran.code, ran.err) == (0, "")
@@ -320,7 +320,7 @@ async def test_a_takeover_is_a_trace_of_its_own(
     assert takeover.attributes["bus_kv.new_primary"] == await cluster.primary()
     assert takeover.attributes["bus_kv.epoch"] == (await cluster.shard())["epoch"]
     assert takeover.service == "bus_kv-coordinator"
-    # The primary that was killed has told nothing; the next one has done the put.
+    # The killed primary exported no span. Its successor executed the put.
     done = "put s1\n      log commit\n      replicate"
 
     async def is_done() -> bool:
@@ -332,14 +332,16 @@ async def test_a_takeover_is_a_trace_of_its_own(
 async def test_each_process_of_a_local_cluster_is_a_service_of_its_own(
     nats_url: str, root: str, tmp_path: Path, collector: Collector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Jaeger shows the name of the service beside each span; the program that starts the cluster has one, too."""
+    """Jaeger labels spans by service name, so the nodes must not inherit the name of the parent program."""
     env = {**collector.environment(), "OTEL_SERVICE_NAME": "kiosk"}
     for name, value in env.items():
         monkeypatch.setenv(name, value)
     connection = ConnectOptions(servers=(nats_url,), root=root)
     async with LocalCluster(tmp_path, nodes=["local"], connection=connection):
         where = ("--nats", nats_url, "--root", root)
-        assert (await run_module("bus_kv", "put", "apple", "fruit", *where, env=env)).code == 0
+        assert (
+            await run_module("bus_kv", "put", "apple", "fruit", *where, env=env, fresh=True)
+        ).code == 0
 
         async def has_both() -> bool:
             put = {s.trace_id for s in collector.spans if s.service == "kiosk"}

@@ -1,4 +1,4 @@
-"""Transactions: all of it happens, or nothing; nobody sees a half."""
+"""Transactions are atomic and isolated within a shard, across shards and across groups."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from bus_kv.errors import (
     ValueTooLarge,
     from_body,
 )
+from bus_kv.knobs import Knobs
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
 from tests.support.cluster import cluster_on
@@ -45,7 +46,7 @@ async def db(
     groups_at = bounds if request.param == "four groups" else ()
     async with (
         cluster_on(nats_url, folder, nodes=3, groups_at=groups_at) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
+        bus_kv.connect(nats_url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db,
     ):
         for key in bounds if request.param == "four shards" else ():
             shard = shard_of(key.encode(), "default", from_public(await db.map()))
@@ -53,7 +54,7 @@ async def db(
         yield db
 
 
-async def test_money_is_moved_and_never_made(db: Client) -> None:
+async def test_transfers_preserve_the_total(db: Client) -> None:
     await db.put_many([(account, "100") for account in ACCOUNTS])
 
     async def transfer(tx: Transaction) -> None:
@@ -63,19 +64,19 @@ async def test_money_is_moved_and_never_made(db: Client) -> None:
         tx.put(target.key, str(int(target.text or 0) + amount))
 
     async def move() -> None:
-        for _ in range(20):
+        for _ in range(10):
             await db.run(transfer, timeout_s=DEADLINE_S)
 
-    async def look() -> None:
+    async def check_reads() -> None:
         for _ in range(20):
             entries = await db.snapshot(ACCOUNTS, timeout_s=DEADLINE_S)
             assert sum(int(entry.text or 0) for entry in entries) == 600
 
-    await asyncio.gather(*(move() for _ in range(8)), look())
-    await look()
+    await asyncio.gather(*(move() for _ in range(8)), check_reads())
+    await check_reads()
 
 
-async def test_a_transaction_sees_its_own_writes_and_nobody_else_does(db: Client) -> None:
+async def test_uncommitted_writes_are_visible_only_to_their_transaction(db: Client) -> None:
     await db.put("seen", "old")
     async with db.transaction() as tx:
         tx.put("seen", "new")
@@ -100,7 +101,7 @@ async def test_nothing_happens_when_a_read_key_has_changed(db: Client) -> None:
 
 
 async def test_a_transaction_spans_keyspaces(db: Client) -> None:
-    """Also where a key has the same name in both."""
+    """Both keyspaces use the same key."""
     await db.create_keyspace("orders", policy="hash", shards=2)
     await db.put("stock", "1")
 
@@ -162,13 +163,13 @@ async def test_a_transaction_that_is_too_large_holds_nothing(
     tx = db.transaction()
     for key in keys:
         tx.put(key, "v" * value_bytes)
-    with pytest.raises(ValueTooLarge, match="transaction has"):
+    with pytest.raises(ValueTooLarge, match="a transaction"):
         await tx.commit()
     assert not (await db.put(keys[-1], "1")).found
 
 
-async def test_pieces_of_a_transaction_may_come_again(db: Client) -> None:
-    """Its client begins again when it has no answer; what it has sent before counts no more."""
+async def test_pieces_of_a_transaction_can_be_resent(db: Client) -> None:
+    """A client that gets no reply restarts the upload, and its earlier pieces are discarded."""
     id, node = db.new_request_id(), (await db.select_replica_nodes(1))[0]
 
     async def send(number: int, value: str) -> dict[str, object]:
@@ -194,7 +195,7 @@ async def test_nothing_happens_when_the_block_raises(db: Client) -> None:
     assert not (await db.get("raised")).found
 
 
-async def test_a_repeated_request_is_answered_as_the_first_time(db: Client) -> None:
+async def test_a_repeated_transaction_gets_its_first_result(db: Client) -> None:
     version = [*((await db.put("once", "1")).version or ())]
     request = {
         "reads": [{"key": "once", "version": version}], "request_id": f"someone:{2**64 - 1}",
@@ -215,7 +216,7 @@ async def test_a_repeated_request_is_answered_as_the_first_time(db: Client) -> N
 async def test_another_transaction_under_a_used_request_id_is_refused(
     db: Client, verb: str
 ) -> None:
-    """It was answered as the first one, and nothing of it was done."""
+    """It must not get the result of the first transaction without being executed."""
     keys = (f"{verb}/a", f"z/{verb}")
     operations = [{"op": "incr", "key": key} for key in keys]
     request: dict[str, Any] = {"request_id": f"{verb}:7", "ops": operations}

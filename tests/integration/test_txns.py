@@ -1,4 +1,4 @@
-"""What is told of transactions: which were decided and how, what each has written, and what is undecided."""
+"""The `txns` and `locks` views and the `txns` commands."""
 
 from __future__ import annotations
 
@@ -9,12 +9,11 @@ import pytest_asyncio
 
 import bus_kv
 from bus_kv.errors import Conflict
-from bus_kv.protocol.batch import LOCK, PUT, Batch, joined, shown_client
+from bus_kv.protocol.batch import PUT, TXN_STEP, Batch, joined, shown_client
 from bus_kv.protocol.shard_map import from_public
-from bus_kv.protocol.transactions import HOLD, Order
+from bus_kv.protocol.transactions import HOLD, Step
 from bus_kv.routing.router import shard_of
 from tests.support.cluster import cluster_on, until
-from tests.support.command import run_module
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -29,7 +28,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 async def cluster(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Cluster]:
-    """Two groups: the keys before m, and the others."""
+    """Two groups, split at key "m"."""
     async with cluster_on(
         nats_url, tmp_path_factory.mktemp("txns"), nodes=3, groups_at=["m"]
     ) as cluster:
@@ -55,16 +54,16 @@ def puts(*keys: str) -> list[dict[str, str]]:
     return [{"op": "put", "key": key, "value": "1"} for key in keys]
 
 
-async def test_a_transaction_is_told_by_its_home_and_by_what_it_has_written(db: Client) -> None:
+async def test_a_transaction_appears_in_txns_oplog_and_history(db: Client) -> None:
     await db.call("txn", {"ops": puts("apple", "zebra"), "request_id": "shop:1"})
     await db.call("txn", {"ops": puts("banana", "cherry"), "request_id": "shop:2"})
-    told = await rows(
+    result = await rows(
         db,
         "SELECT txn_id, outcome, participants, key FROM txns WHERE txn_id IN "
         "(SELECT txn_id FROM oplog WHERE key_text IN ('apple', 'banana')) ORDER BY time",
     )
     both, one = await shards(db, "apple", "zebra"), await shards(db, "banana")
-    [[first, *apart], [second, *together]] = told
+    [[first, *apart], [second, *together]] = result
     assert apart == ["committed", both, None]
     assert together == ["committed", one, None]
     written = await rows(
@@ -80,7 +79,7 @@ async def test_a_transaction_is_told_by_its_home_and_by_what_it_has_written(db: 
 
 
 @pytest.mark.parametrize("changed", ["apple", "zebra"])
-async def test_an_aborted_one_names_the_key_that_conflicted(db: Client, changed: str) -> None:
+async def test_an_aborted_transaction_names_the_conflicting_key(db: Client, changed: str) -> None:
     keys = ["apple", "zebra"]
     reads = [{"key": e.key, "version": e.version} for e in await db.get_many(keys)]
     await db.put(changed, "2")
@@ -92,15 +91,15 @@ async def test_an_aborted_one_names_the_key_that_conflicted(db: Client, changed:
     assert last == ["aborted", await shards(db, *keys), changed]
 
 
-async def test_what_a_node_leaves_undecided_is_settled_by_itself(
+async def test_an_abandoned_transaction_is_aborted_and_settled(
     db: Client, cluster: Cluster
 ) -> None:
-    """As if the node had died that has held a key, and not asked for a decision yet."""
+    """Imitate a node that dies after it has placed a hold and before it requests the decision."""
     await db.put("zebra", "before")
     home, other = (await shards(db, "apple", "zebra")).split(",")
     groups = [(group["id"], group["epoch"]) for group in (await db.map())["groups"]]
-    order = Order(HOLD, ("left", 1), "run", ("default", b"apple"), groups, shards=[home, other])
-    lock = Batch(bytes([LOCK]), [b"zebra"], [order.encode()])
+    order = Step(HOLD, ("left", 1), "run", ("default", b"apple"), groups, shards=[home, other])
+    lock = Batch(bytes([TXN_STEP]), [b"zebra"], [order.encode()])
     hold = joined(lock, Batch(bytes([PUT]), [b"zebra"], [b"never"]))
     hold.client, hold.numbers, hold.indexes = "node", [1, 1], [0, 1]
     epoch = (await cluster.shard("s2"))["epoch"]
@@ -123,18 +122,15 @@ async def test_what_a_node_leaves_undecided_is_settled_by_itself(
 
 
 async def test_commands_list_transactions_and_show_one(db: Client, cluster: Cluster) -> None:
-    env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
     await db.call("txn", {"ops": puts("first", "x"), "request_id": "order:1"})
     reads = [{"key": "x", "version": None}]
     with pytest.raises(Conflict):
         await db.call("txn", {"reads": reads, "ops": puts("a", "x"), "request_id": "order:2"})
 
-    newest = (
-        await run_module("bus_kv", "txns", "list", "--limit", "2", "--json", env=env)
-    ).document()
-    shown = (await run_module("bus_kv", "txns", "show", "order:1", "--json", env=env)).document()
-    table = await run_module("bus_kv", "txns", "show", newest["txns"][0]["txn_id"], env=env)
-    unknown = await run_module("bus_kv", "txns", "show", "nobody:1", env=env)
+    newest = (await cluster.command("txns", "list", "--limit", "2", "--json")).document()
+    shown = (await cluster.command("txns", "show", "order:1", "--json")).document()
+    table = await cluster.command("txns", "show", newest["txns"][0]["txn_id"])
+    unknown = await cluster.command("txns", "show", "nobody:1")
 
     assert [(txn["outcome"], txn["key"]) for txn in newest["txns"]] == [
         ("aborted", "x"), ("committed", None)

@@ -1,11 +1,11 @@
-"""A node that starts with a clock that is weeks ahead (libfaketime): what it says, and what does not expire."""
+"""A node whose clock is weeks ahead (libfaketime) is reported and expires no keys early."""
 
 from pathlib import Path
 
 import pytest
 
 from tests.support.cluster import cluster_on, until
-from tests.support.replicas import QUICK
+from tests.support.replicas import FAST_DETECTION
 
 LIBRARIES = [*Path("/usr/lib").glob("**/faketime/libfaketime.so.1")]
 
@@ -14,20 +14,21 @@ LIBRARIES = [*Path("/usr/lib").glob("**/faketime/libfaketime.so.1")]
 async def test_a_node_that_starts_weeks_ahead_lets_nothing_expire(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3, **QUICK) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
         await cluster.bus.ok("put", key="a", value="1", ttl_ms=3_600_000)
         cluster.kill("n2")
         with monkeypatch.context() as wrong:
             wrong.setenv("LD_PRELOAD", str(LIBRARIES[0]))
             wrong.setenv("FAKETIME", "+40d")
             wrong.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+            cluster.fresh = True
             cluster.restart("n2")
 
-        async def is_told() -> bool:
+        async def is_reported() -> bool:
             reasons = (await cluster.bus.ok("health"))["reasons"]
             return "node n2 has a clock that is 40.0 days ahead of most others" in reasons
 
-        await until(is_told)
+        await until(is_reported)
         await cluster.until_members("n1", "n2", "n3")
         await cluster.until_logged("n2", "this node has a clock that is 40.0 days ahead")
         await cluster.lose("n1")

@@ -1,11 +1,11 @@
-"""A clock that is wrong by weeks: whom it makes primary, and what becomes of records that have an hour to live (R5)."""
+"""A clock that is wrong by weeks: its effect on the choice of the primary and on TTLs (R5)."""
 
 from __future__ import annotations
 
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from coordinator.machine.clocks import Clocks
+from coordinator.machine.cluster_view import Clocks
 from nodes.replication.log import ReplicatedLog
 from tests.simulator.cluster import WRONG_NS
 from tests.simulator.faults import Faults
@@ -18,12 +18,12 @@ HOUR_MS = 3_600_000
 
 
 def with_a_wrong_clock_on(node: str) -> Story:
-    """A record with an hour to live is there, and then a node comes back with a wrong clock."""
+    """Write a record with a TTL of an hour, then restart a node with a wrong clock."""
     story = Story()
     story.put("apple", "1", ttl_ms=HOUR_MS)
-    story.answered()
+    story.await_reply()
     restart(story, node, WRONG_NS)
-    story.until(lambda: story.cluster.is_settled)
+    story.until(lambda: story.cluster.is_at_rest)
     story.rest(3000)
     return story
 
@@ -38,7 +38,7 @@ def restart(story: Story, name: str, wrong_ns: int) -> None:
 
 
 def leave_alone(story: Story, node: str) -> None:
-    """The others die, one after the other, so that it has to serve."""
+    """Crash the other nodes one by one, so that this node becomes the primary."""
     cluster = story.cluster
     for other in [p for p in reversed(cluster.nodes) if p.name != node]:
         other.crash()
@@ -57,8 +57,8 @@ def is_primary(story: Story, node: str) -> bool:
 def apple(story: Story) -> bytes | None:
     story.rest(2000)
     story.get("apple")
-    story.answered()
-    value: bytes | None = story.answers[-1].value
+    story.await_reply()
+    value: bytes | None = story.replies[-1].value
     return value
 
 
@@ -71,12 +71,12 @@ def test_a_node_whose_clock_is_wrong_is_no_primary_while_there_is_another() -> N
         cluster.peers[name].crash()
         story.until(partial(is_primary, story, other))
         cluster.start_node(cluster.peers[name])
-        story.until(lambda: cluster.is_settled)
+        story.until(lambda: cluster.is_at_rest)
     assert apple(story) == b"1"
 
 
-def test_a_primary_whose_clock_is_wrong_makes_way() -> None:
-    """It serves alone for a while, and lets nothing expire that others would not."""
+def test_a_primary_whose_clock_is_wrong_is_replaced() -> None:
+    """While the node serves alone, no record expires early."""
     story = with_a_wrong_clock_on("n2")
     cluster = story.cluster
     leave_alone(story, "n2")
@@ -86,26 +86,26 @@ def test_a_primary_whose_clock_is_wrong_makes_way() -> None:
     assert apple(story) == b"1"
 
 
-def test_a_clock_that_is_set_right_is_told_and_good_again() -> None:
+def test_the_map_shows_that_a_clock_was_corrected() -> None:
     story = with_a_wrong_clock_on("n2")
     restart(story, "n2", 0)
     story.until(lambda: story.cluster.map().nodes["n2"].clock_ahead_ms == 0)
 
 
-def test_a_node_is_heard_that_comes_back_empty_and_with_an_earlier_clock() -> None:
-    """Its new life seems to have begun before the one that was heard last."""
+def test_a_node_rejoins_with_an_empty_disk_and_an_earlier_clock() -> None:
+    """The node's new start time is earlier than its previous one."""
     story = with_a_wrong_clock_on("n2")
     cluster = story.cluster
     Faults(cluster).lose_disk(cluster.peers["n2"])
     if not cluster.peers["n2"].alive:
         restart(story, "n2", 0)
     story.until(partial(is_without, story, "n2"))
-    story.until(lambda: cluster.is_settled)
+    story.until(lambda: cluster.is_at_rest)
     assert cluster.map().nodes["n2"].clock_ahead_ms == 0
 
 
 def test_a_log_that_is_ahead_goes_back_with_the_next_epoch() -> None:
-    """All clocks were wrong. When they are right records expire in their time again, not weeks later."""
+    """After all clocks are corrected, records expire on time instead of weeks later."""
     story = Story()
     everybody = [p.name for p in (*story.cluster.coordinators, *story.cluster.nodes)]
     for wrong_ns in (WRONG_NS, 0):
@@ -113,7 +113,7 @@ def test_a_log_that_is_ahead_goes_back_with_the_next_epoch() -> None:
             restart(story, name, wrong_ns)
         story.rest(8000)
         story.put("apple", "1", ttl_ms=1000)
-        story.answered()
+        story.await_reply()
     story.until(lambda: apple(story) is None)
 
 

@@ -1,4 +1,4 @@
-"""When what must not be forgotten is: the map's store is an older copy (R10), or a disk comes back empty (R8)."""
+"""Loss of durable data: the map store is rolled back (R10), or a disk comes back empty (R8)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import (
-    Configuration,
     GroupState,
     Keyspace,
     Member,
@@ -22,9 +21,9 @@ from bus_kv.protocol.shard_map import (
     to_document,
 )
 from bus_kv.subjects import Subjects
-from coordinator.machine import plan
+from coordinator.machine import recovery
 from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.plan import next_map
+from coordinator.machine.coordinator import next_map
 from coordinator.machine.roles import Roles, reconfigured
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
@@ -33,7 +32,7 @@ from tests.simulator.faults import Faults
 from tests.simulator.run import check_groups
 from tests.simulator.traces import Story
 from tests.simulator.world import SECOND_NS, Violation
-from tests.support.maps import a_group, a_map
+from tests.support.maps import EMPTY_MAP, a_configuration, a_group, a_map
 
 
 def order(story: Story, verb: str, **fields: Any) -> None:
@@ -42,16 +41,15 @@ def order(story: Story, verb: str, **fields: Any) -> None:
 
 
 def test_a_store_that_forgot_a_takeover_is_noticed_and_restored() -> None:
-    """The new epoch's primary dies, and no coordinator is left that remembers: replicas refuse what the old map
-    asks."""
+    """The new primary and the coordinator crash. The replicas then refuse seals that are based on the old map."""
     story = Story()
     cluster, store = story.cluster, story.cluster.store
     story.put("apple", "before")
-    story.answered()
+    story.await_reply()
     story.failover()
-    story.until(lambda: cluster.map().groups["g1"].epoch > 1 and cluster.is_settled)
+    story.until(lambda: cluster.map().groups["g1"].epoch > 1 and cluster.is_at_rest)
     story.put("apple", "after")
-    story.answered()
+    story.await_reply()
     count = 1
     while (document := store.before("map", count)) and document["groups"]["g1"]["epoch"] > 1:
         count += 1
@@ -63,39 +61,38 @@ def test_a_store_that_forgot_a_takeover_is_noticed_and_restored() -> None:
     cluster.world.run_until(cluster.world.now_ns + 20 * SECOND_NS)
     assert not cluster.is_serving
     cluster.start_node(primary)
-    while not cluster.is_settled:
+    while not cluster.is_at_rest:
         order(story, "restore")
         cluster.world.run_until(cluster.world.now_ns + 2 * SECOND_NS)
     story.get("apple")
-    story.answered()
-    assert story.answers[-1].value == b"after"
+    story.await_reply()
+    assert story.replies[-1].value == b"after"
 
 
-def test_that_an_attempt_became_active_may_be_what_one_replica_alone_knows() -> None:
-    """It was told directly, and the announcement was lost: the restored map has to bear it out, or the replica refuses
-    every seal for ever (found by a seed)."""
+def test_an_activation_that_only_one_replica_knows_is_restored() -> None:
+    """The announcement was lost. The restored map must include the activation, or the replica refuses every seal."""
     group = a_group(epoch=9, members=(Member("n1", "i1"),), state=GroupState.RECOVERING)
     map = a_map(group, version=5, keyspace=Keyspace(replication_factor=1))
     active = replace(group, state=GroupState.ACTIVE)
-    heard = ClusterView(
-        beats={"n1": Heartbeat("n1", "i1", (1, "r"), map_version=5)}, forgotten={"g1"},
+    view = ClusterView(
+        beats={"n1": Heartbeat("n1", "i1", (1, "r"), map_version=5)}, lost_from_map={"g1"},
         restoring=True, newest=map, records={"g1": active},
     )  # fmt: skip
-    restored = next_map(map, heard, Knobs(), lambda: "token")
+    restored = next_map(map, view, Knobs(), lambda: "token")
     assert restored.groups["g1"] == replace(active, reconcile="log")
     assert restored.map_version > map.map_version
 
 
-def tried_anew() -> tuple[ShardMap, tuple[Member, ...]]:
-    """The store has forgotten what followed epoch 5, and a coordinator has begun epoch 8 from there."""
+def rolled_back_map() -> tuple[ShardMap, tuple[Member, ...]]:
+    """Return a map that lost all changes after epoch 5, and in which a coordinator then began epoch 8."""
     members = tuple(Member(f"n{i}", f"i{i}") for i in (1, 2, 3))
     active = a_group(epoch=5, members=members)
     tried = reconfigured(active, Roles(members[1:], "n2"), 8, "t8")
     return a_map(tried, version=5), members
 
 
-def told_by(map: ShardMap, *promises: tuple[str, int, str], **fields: Any) -> ClusterView:
-    """What a coordinator has heard that restores this map; each node has promised an epoch of g1."""
+def restoring_view(map: ShardMap, *promises: tuple[str, int, str], **fields: Any) -> ClusterView:
+    """Return the view of a coordinator that restores `map`, given each node's promise for g1."""
     beats = {
         node: Heartbeat(
             node, f"i{node[1:]}", (1, "r"), map_version=map.map_version,
@@ -103,29 +100,29 @@ def told_by(map: ShardMap, *promises: tuple[str, int, str], **fields: Any) -> Cl
         )
         for node, epoch, token in promises
     }  # fmt: skip
-    return ClusterView(beats, forgotten={"g1"}, restoring=True, newest=map, **fields)
+    return ClusterView(beats, lost_from_map={"g1"}, restoring=True, newest=map, **fields)
 
 
 def test_a_forgotten_attempt_is_restored_although_a_later_one_was_begun_without_it() -> None:
-    """Who has promised it refused every seal for ever (found by seed 2644)."""
-    map, _ = tried_anew()
-    heard = told_by(map, ("n2", 7, "t7"), ("n3", 8, "t8"))
-    restored = next_map(map, heard, Knobs(), lambda: "token").groups["g1"]
+    """Otherwise the replica that promised it would refuse every seal."""
+    map, _ = rolled_back_map()
+    view = restoring_view(map, ("n2", 7, "t7"), ("n3", 8, "t8"))
+    restored = next_map(map, view, Knobs(), lambda: "token").groups["g1"]
     assert restored.last_active == map.groups["g1"].last_active
     assert {*restored.attempts, (restored.epoch, restored.token)} == {
-        (7, "t7"), (8, "t8"), (plan.EPOCHS_SKIPPED + 9, "token"),
+        (7, "t7"), (8, "t8"), (recovery.EPOCHS_SKIPPED + 9, "token"),
     }  # fmt: skip
 
 
-def test_what_served_and_was_forgotten_is_what_has_to_be_sealed() -> None:
-    """However late an attempt was begun that does not know of it."""
-    map, members = tried_anew()
+def test_a_forgotten_active_configuration_is_the_one_to_seal() -> None:
+    """This holds even if a later attempt was begun without knowing of it."""
+    map, members = rolled_back_map()
     served = a_group(epoch=7, members=members[:2], primary="n2")
-    heard = told_by(map, ("n2", 7, "t7"), ("n3", 8, "t8"), records={"g1": served})
-    restored = next_map(map, heard, Knobs(), lambda: "token").groups["g1"]
-    assert restored.last_active == Configuration(7, "t7", members[:2], "n2")
+    view = restoring_view(map, ("n2", 7, "t7"), ("n3", 8, "t8"), records={"g1": served})
+    restored = next_map(map, view, Knobs(), lambda: "token").groups["g1"]
+    assert restored.last_active == a_configuration(7, "t7", members[:2], "n2")
     assert restored.attempts == ((8, "t8"),)
-    assert restored.epoch == plan.EPOCHS_SKIPPED + 9
+    assert restored.epoch == recovery.EPOCHS_SKIPPED + 9
 
 
 @pytest.mark.parametrize(
@@ -145,7 +142,7 @@ def test_a_replica_that_does_not_notice_seals_for_a_map_that_has_forgotten(
 
 
 def sealed_after(promised: tuple[int, str]) -> dict[str, Any]:
-    """What a replica with this promise answers to epoch 8 after 5 was active and 6 was tried."""
+    """Return a replica's reply to a seal of epoch 8, after epoch 5 was active and epoch 6 was attempted."""
     node = NodeMachine(NodeConfig("n1", "i1", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     members = tuple(Member(f"n{i}", f"i{i}") for i in (1, 2, 3))
     active = a_group(epoch=5, members=members)
@@ -158,21 +155,21 @@ def sealed_after(promised: tuple[int, str]) -> dict[str, Any]:
     if ready.append is not None:
         node.step(AppendCompleted(ready.append.ticket), SECOND_NS)
         ready.effects += node.take_ready(SECOND_NS).effects
-    (told,) = [e for e in ready.effects if isinstance(e, Publish) and e.subject == "reply"]
-    return decode_cbor(told.body)
+    (reply,) = [e for e in ready.effects if isinstance(e, Publish) and e.subject == "reply"]
+    return decode_cbor(reply.body)
 
 
 # ---- a disk that is lost ----
 
 
 def lose_two_of_three() -> Story:
-    """One member lags, one loses its disk, and then the primary dies: what they acknowledged is on its disk alone."""
+    """One member lags, one loses its disk, and the primary crashes with the only copy of an acknowledged write."""
     story = Story()
     primary, wiped, lagging = story.cluster.nodes
     faults = Faults(story.cluster)
     lagging.cut_in = True
     story.put("apple", "1")
-    story.answered()
+    story.await_reply()
     faults.lose_disk(wiped)
     primary.crash()
     lagging.cut_in = False
@@ -180,14 +177,14 @@ def lose_two_of_three() -> Story:
         story.cluster.start_node(wiped)
     story.cluster.world.run_until(story.cluster.world.now_ns + 20 * SECOND_NS)
     story.cluster.start_node(primary)
-    story.until(lambda: story.cluster.is_settled)
+    story.until(lambda: story.cluster.is_at_rest)
     story.get("apple")
-    story.answered()
+    story.await_reply()
     return story
 
 
 def test_a_node_whose_disk_is_lost_does_not_count_as_the_member_that_it_was() -> None:
-    assert lose_two_of_three().answers[-1].value == b"1"
+    assert lose_two_of_three().replies[-1].value == b"1"
 
 
 def test_a_wiped_node_that_keeps_its_incarnation_loses_what_was_acknowledged(
@@ -202,17 +199,19 @@ def test_a_wiped_node_that_keeps_its_incarnation_loses_what_was_acknowledged(
 
 
 def primary_goes_on_alone() -> bool:
-    """Both backups have a write, and the primary's disk is slow. Then all die, and the primary alone comes back.
-    Returns whether the write was acknowledged before."""
+    """Crash all nodes while only the backups have a write on disk, and restart the primary alone.
+
+    Return whether the write was acknowledged.
+    """
     story = Story()
     primary, *backups = story.cluster.nodes
     (coordinator,) = story.cluster.coordinators
     assert primary.disk is not None
-    coordinator.crash()  # else another one would take over
+    coordinator.crash()  # Otherwise a backup would take over.
     primary.disk.full_until_ns = story.world.now_ns + 3600 * SECOND_NS
     story.put("apple", "1")
     story.rest(100)
-    is_acknowledged = bool(story.answers)
+    is_acknowledged = bool(story.replies)
     for node in (*backups, primary):
         node.crash()
     primary.disk.full_until_ns = 0
@@ -235,8 +234,8 @@ def test_a_write_without_the_primary_s_disk_is_lost_when_it_goes_on_alone(
         primary_goes_on_alone()
 
 
-def ask(story: Story, verb: str, **fields: Any) -> dict[str, Any]:
-    """Administration, and the answer."""
+def request(story: Story, verb: str, **fields: Any) -> dict[str, Any]:
+    """Send an admin request and return the reply."""
     answers: list[dict[str, Any]] = []
 
     def tap(message: Publish) -> None:
@@ -252,68 +251,72 @@ def ask(story: Story, verb: str, **fields: Any) -> dict[str, Any]:
 
 
 def recover_and_return() -> Story:
-    """One member lags when the others die. It goes on alone, and then they are back, with all that they had."""
+    """Recover the group from a lagging member. The other nodes then return with their old disks."""
     story = Story()
     *dead, survivor = story.cluster.nodes
     survivor.cut_in = True
     for value in "12345":
         story.put("apple", value)
-        story.answered()
+        story.await_reply()
     story.rest(1500)
     for node in dead:
         node.crash()
     survivor.cut_in = False
     story.rest(20_000)
-    plan = ask(story, "recover")
-    early = ask(story, "recover", plan=plan["plan"], lost=plan["lost"])
+    plan = request(story, "recover")
+    early = request(story, "recover", plan=plan["plan"], lost=plan["lost"])
     assert "n1 was up a moment ago" in early["message"]
     story.rest(60_000)
     assert (plan["lost"], plan["groups"][0]["missing"]) == (["n1", "n2"], 5)
-    assert ask(story, "recover", plan="other", lost=plan["lost"])["code"] == "PRECONDITION_FAILED"
-    assert ask(story, "recover", plan=plan["plan"], lost=["n1"])["code"] == "PRECONDITION_FAILED"
-    (done,) = ask(story, "recover", plan=plan["plan"], lost=plan["lost"])["recovered"]
+    assert (
+        request(story, "recover", plan="other", lost=plan["lost"])["code"] == "PRECONDITION_FAILED"
+    )
+    assert (
+        request(story, "recover", plan=plan["plan"], lost=["n1"])["code"] == "PRECONDITION_FAILED"
+    )
+    (done,) = request(story, "recover", plan=plan["plan"], lost=plan["lost"])["recovered"]
     assert done["node"] == "n3"
-    (told, *_) = ask(story, "failovers")["failovers"]
-    assert told["cause"].startswith("forced"), "whatever was tried before"
+    (reply, *_) = request(story, "failovers")["failovers"]
+    assert reply["cause"].startswith("forced"), "whatever was tried before"
     for value in "67":
         story.put("pear", value)
-        story.answered()
+        story.await_reply()
     for node in dead:
         story.cluster.start_node(node)
-    story.until(lambda: story.cluster.is_settled)
+    story.until(lambda: story.cluster.is_at_rest)
     return story
 
 
-def test_copies_from_before_a_forced_recovery_take_over_the_new_history() -> None:
+def test_replicas_from_before_a_forced_recovery_adopt_the_new_history() -> None:
     story = recover_and_return()
     logs = [node.disk.entries["g1"] for node in story.cluster.nodes if node.disk]
     assert logs[0] == logs[1] == logs[2]
     for key, value in (("pear", b"7"), ("apple", None)):
         story.get(key)
-        story.answered()
-        assert story.answers[-1].value == value
+        story.await_reply()
+        assert story.replies[-1].value == value
 
 
-def test_a_copy_from_before_that_is_not_recognized_is_noticed(
+def test_accepting_a_replica_from_before_a_recovery_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    planted.former_histories_are_not_told_apart(monkeypatch)
+    planted.replicas_before_a_recovery_count(monkeypatch)
     with pytest.raises((AssertionError, Violation)):
-        test_copies_from_before_a_forced_recovery_take_over_the_new_history()
+        test_replicas_from_before_a_forced_recovery_adopt_the_new_history()
 
 
 def with_three_keys() -> Story:
     story = Story()
-    ask(story, "config", auto_balance=False)
+    request(story, "config", auto_balance=False)
     for key in "amz":
         story.put(key, key, "all")
-        story.answered()
+        story.await_reply()
     story.rest()
     return story
 
 
 def plan_with_n3(story: Story) -> dict[str, Any]:
-    """The plan when n1 and n2 have died."""
+    """Crash n1 and n2, and return the recovery plan."""
     *dead, survivor = story.cluster.nodes
     for node in dead:
         node.crash()
@@ -321,25 +324,25 @@ def plan_with_n3(story: Story) -> dict[str, Any]:
     if not survivor.alive:
         story.cluster.start_node(survivor)
     story.rest(80_000)
-    return ask(story, "recover")
+    return request(story, "recover")
 
 
 def recover_from_n3(story: Story) -> list[dict[str, Any]]:
-    """n1 and n2 die, and return after the recovery. Checks that the three keys are there; returns the best copies."""
+    """Recover from n3, restart n1 and n2, and check the three keys. Return the best replica of each group."""
     plan, dead = plan_with_n3(story), story.cluster.nodes[:2]
-    done = ask(story, "recover", plan=plan["plan"], lost=plan["lost"])
+    done = request(story, "recover", plan=plan["plan"], lost=plan["lost"])
     assert {group["group"] for group in done.get("recovered", ())} == {
         *story.cluster.map().groups
     }, done
     for node in dead:
         story.cluster.start_node(node)
-    story.until(lambda: story.cluster.is_settled, seconds=300)  # keepalives are rare in a story
+    story.until(lambda: story.cluster.is_at_rest, seconds=300)  # keepalives are rare in a story
     for group in story.cluster.map().groups:
-        ask(story, "transfer", shard=group, to="n1")
+        request(story, "transfer", shard=group, to="n1")
     for key in "amz":
         story.get(key)
-        story.answered()
-        assert story.answers[-1].value == key.encode()
+        story.await_reply()
+        assert story.replies[-1].value == key.encode()
     return [group["copies"][0] for group in plan["groups"]]
 
 
@@ -347,34 +350,34 @@ def test_a_survivor_that_has_missed_splits_and_a_merge_has_the_keys_of_all_shard
     story = with_three_keys()
     story.cluster.nodes[2].crash()
     for at in "tg":
-        ask(story, "split", shard="s1", at=at)
-    ask(story, "merge", left="s1", right=story.cluster.shard_of(b"m"))
+        request(story, "split", shard="s1", at=at)
+    request(story, "merge", left="s1", right=story.cluster.shard_of(b"m"))
     story.put("z", "lost")
-    story.answered()
+    story.await_reply()
     recover_from_n3(story)
     assert len(story.cluster.map().shards) == 2
 
 
 def test_a_survivor_that_has_missed_changes_of_its_ranges_follows_the_map() -> None:
     story = with_three_keys()
-    ask(story, "create_keyspace", keyspace="old")
+    request(story, "create_keyspace", keyspace="old")
     story.put("a", "deleted", "all", keyspace="old")
-    story.answered()
+    story.await_reply()
     story.cluster.nodes[2].crash()
-    ask(story, "delete_keyspace", keyspace="old", force=True)
-    ask(story, "create_keyspace", keyspace="new")
+    request(story, "delete_keyspace", keyspace="old", force=True)
+    request(story, "create_keyspace", keyspace="new")
     recover_from_n3(story)
     check_groups(story.cluster)
-    ask(story, "create_keyspace", keyspace="old")
+    request(story, "create_keyspace", keyspace="old")
     for keyspace in ("old", "new"):
         story.put("a", "1", keyspace=keyspace, condition=None)
-        story.answered()
-        assert story.answers[-1].version
+        story.await_reply()
+        assert story.replies[-1].version
 
 
 def test_a_group_that_is_lost_can_be_given_up() -> None:
     story = with_three_keys()
-    ask(story, "split", shard="s1", at="g")
+    request(story, "split", shard="s1", at="g")
     plan_with_n3(story)
     for shard in story.cluster.map().shards:
         order(story, "delete_shard", shard=shard, force=True)
@@ -382,21 +385,21 @@ def test_a_group_that_is_lost_can_be_given_up() -> None:
     assert not story.cluster.map().groups
 
 
-def test_a_former_member_keeps_its_copy_while_all_members_are_down() -> None:
+def test_a_former_member_keeps_its_replica_while_all_members_are_down() -> None:
     story = with_three_keys()
-    ask(story, "config", replication_factor=2)
-    story.until(lambda: story.cluster.is_settled)
+    request(story, "config", replication_factor=2)
+    story.until(lambda: story.cluster.is_at_rest)
     assert story.cluster.map().groups["g1"].member("n3") is None
     story.cluster.coordinators[0].crash()  # it sees both die at once, so the record stays ACTIVE
     for node in story.cluster.nodes[:2]:
         node.crash()
     story.cluster.start_coordinator(story.cluster.coordinators[0])
     story.rest(int(Knobs().remove_after_s * 1000))
-    assert [copy["node"] for copy in ask(story, "recover")["groups"][0]["copies"]] == ["n3"]
+    assert [copy["node"] for copy in request(story, "recover")["groups"][0]["copies"]] == ["n3"]
 
 
-def test_a_copy_that_may_have_holes_is_better_than_none() -> None:
-    """After a restart a former member cannot tell whether the snapshot with which its log began has become whole."""
+def test_a_replica_that_may_have_holes_is_better_than_none() -> None:
+    """A restarted former member cannot know whether its initial snapshot was completed."""
     story = with_three_keys()
     story.rest(100_000)  # until it has flushed
     survivor = story.cluster.nodes[2]
@@ -408,20 +411,20 @@ def test_a_copy_that_may_have_holes_is_better_than_none() -> None:
     assert [copy["is_whole"] for copy in recover_from_n3(story)] == [False]
 
 
-# ---- a store that has nothing left ----
+# ---- an empty store ----
 
 
 def test_a_restored_map_follows_the_ranges_of_the_logs() -> None:
     """Neither the store nor a node remembers that one keyspace was deleted, and that another was created."""
     story = with_three_keys()
     cluster = story.cluster
-    ask(story, "create_keyspace", keyspace="old")
+    request(story, "create_keyspace", keyspace="old")
     story.rest()
     remembered = to_document(cluster.map())
-    ask(story, "delete_keyspace", keyspace="old", force=True)
-    ask(story, "create_keyspace", keyspace="new")
+    request(story, "delete_keyspace", keyspace="old", force=True)
+    request(story, "create_keyspace", keyspace="new")
     story.put("a", "kept", keyspace="new")
-    story.answered()
+    story.await_reply()
     restored = f"restored-{cluster.map().keyspaces['new'].number}"
     for process in (*cluster.nodes, *cluster.coordinators):
         process.crash()
@@ -429,12 +432,12 @@ def test_a_restored_map_follows_the_ranges_of_the_logs() -> None:
     for disk in cluster.disks:
         disk.map = remembered
     cluster.start()
-    story.until(lambda: cluster.is_settled)
+    story.until(lambda: cluster.is_at_rest)
     assert {shard.keyspace for shard in cluster.map().shards.values()} == {"default", restored}
     check_groups(cluster)
     story.get("a", keyspace=restored)
-    story.answered()
-    assert story.answers[-1].value == b"kept"
+    story.await_reply()
+    assert story.replies[-1].value == b"kept"
 
 
 @pytest.mark.parametrize(
@@ -444,23 +447,23 @@ def test_a_restored_map_follows_the_ranges_of_the_logs() -> None:
 def test_a_lost_map_is_restored_without_an_operator_if_no_later_epoch_can_have_served(
     epochs: tuple[int, ...], is_restored: bool
 ) -> None:
-    """As long as a majority of the members has promised nothing newer than what served last."""
+    """That is certain if a majority of the members has promised nothing after the last active epoch."""
     members = tuple(Member(f"n{i}", f"i{i}") for i in (1, 2, 3))
     active = a_group(epoch=5, members=members)
     remembered = a_map(active, version=7)
     promises = [(f"n{i}", epoch, f"t{epoch}") for i, epoch in enumerate(epochs, 1)]
-    heard = replace(told_by(remembered, *promises), restoring=False, forgotten=set())
-    lost = ShardMap()
-    new = next_map(lost, heard, Knobs(), lambda: "token")
+    view = replace(restoring_view(remembered, *promises), restoring=False, lost_from_map=set())
+    lost = EMPTY_MAP
+    new = next_map(lost, view, Knobs(), lambda: "token")
     assert (new is not lost) == is_restored
     if is_restored:
         assert new.map_version > remembered.map_version
 
 
-def test_a_map_from_before_the_first_group_does_not_take_the_place_of_a_lost_one() -> None:
-    """Else an empty group would be laid out over the data (found by seed 9019)."""
-    early = ShardMap(2, 0, "w", nodes={})
-    heard = replace(told_by(early, ("n1", 5, "t5")), restoring=False, forgotten=set())
-    for beats in (heard.beats, {"n1": Heartbeat("n1", "i1", (1, "r"), map_version=2)}):
-        lost = ShardMap()
-        assert next_map(lost, replace(heard, beats=beats), Knobs(), lambda: "token") is lost
+def test_a_map_from_before_the_first_group_does_not_replace_a_lost_one() -> None:
+    """Otherwise an empty group would replace the data."""
+    early = a_map(version=2, keyspaces={})
+    view = replace(restoring_view(early, ("n1", 5, "t5")), restoring=False, lost_from_map=set())
+    for beats in (view.beats, {"n1": Heartbeat("n1", "i1", (1, "r"), map_version=2)}):
+        lost = EMPTY_MAP
+        assert next_map(lost, replace(view, beats=beats), Knobs(), lambda: "token") is lost

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tests.simulator.process import Process
 
     Filter = Callable[[str, dict[str, Any]], bool]
-    """Gets the receiver and the fields of a message."""
+    """Selects messages by receiver and fields."""
 
 FIRST = {"key": "p", "value": "first", "request_id": "someone:1"}
 SHORT_LOG: dict[str, Any] = {"flush_interval_ms": 1, "log_keep_bytes": 0, "log_bytes_max": 0}
@@ -41,7 +41,7 @@ class Move(Stage):
         self.cluster.bus._deliver = self._filter  # type: ignore[method-assign]
         self.faults = Faults(self.cluster)
         self.connect()
-        self.first = self.ask("put", **FIRST)["version"]
+        self.first = self.request("put", **FIRST)["version"]
 
     def _filter(self, sender: str, process: Process, life: int, event: Any) -> None:
         if not (
@@ -59,41 +59,41 @@ class Move(Stage):
         return self.cluster.map().shards[shard].group == group
 
     def end(self, group: str = "g2", shard: str = "s2") -> None:
-        """No more messages are lost. The shard arrives, and all replicas are what the logs say."""
+        """Stop losing messages, wait for the shard to arrive, and check all replicas against the logs."""
         self.is_lost = None
         self.until(lambda: self.is_in(group, shard), "the end of the move")
         self.rest(100)
-        self.until(lambda: self.cluster.is_settled, "a cluster at rest")
+        self.until(lambda: self.cluster.is_at_rest, "a cluster at rest")
         check_groups(self.cluster)
         self.until(lambda: not self.cluster.parts, "the end of all parts")
 
     def value(self, key: str = "p") -> Any:
-        return self.ask("get", key=key).get("value")
+        return self.request("get", key=key).get("value")
 
     def lead(self, node: str) -> None:
-        """It becomes the primary of both groups."""
+        """Make the node the primary of all groups."""
         cluster = self.cluster
         for id in cluster.map().groups:
             cluster.order(self.client, "transfer", shard=id, to=node)
         self.until(
             lambda: all(g.primary == node for g in cluster.map().groups.values()), "transfers"
         )
-        self.until(lambda: cluster.is_settled, "the new epochs")
+        self.until(lambda: cluster.is_at_rest, "the new epochs")
 
     def trim(self) -> None:
-        """Write until no log of g1 has its present end. A learner then needs a snapshot."""
+        """Write until all logs of g1 are trimmed past their current end, so that a learner needs a snapshot."""
         cluster = self.cluster
-        last = self.ask("put", key="a", value="")["version"][1]
+        last = self.request("put", key="a", value="")["version"][1]
         logs = [node.disk.entries for node in cluster.nodes if node.disk]
         for i in range(500):
             if all(row.last > last for log in logs for row in log["g1"]):
                 return
-            self.ask("put", key=f"a{i % 20}", value="")
+            self.request("put", key=f"a{i % 20}", value="")
             self.rest(50)
         pytest.fail("the logs are not trimmed")
 
     def is_member(self, node: Process) -> bool:
-        """Of all groups, with the disk that it has now."""
+        """Return whether the node, with its current disk, is a member of all groups."""
         assert node.disk is not None
         members = [group.member(node.name) for group in self.cluster.map().groups.values()]
         is_active = all(group.state == "active" for group in self.cluster.map().groups.values())
@@ -105,7 +105,7 @@ def orders(_receiver: str, fields: dict[str, Any]) -> bool:
 
 
 def news_of_the_loss(_receiver: str, fields: dict[str, Any]) -> bool:
-    """Without it the coordinator orders no gain."""
+    """Select the reports of the loss, without which the coordinator orders no gain."""
     return fields.get("type") in ("ranges", "part") and "handed" in fields
 
 
@@ -119,12 +119,12 @@ def test_a_shard_moves_to_and_fro_with_its_requests_and_receipts() -> None:
     for group in ("g2", "g1", "g3", "g1"):
         stage.order(group)
         stage.end(group)
-        versions.append(stage.ask("put", key="p", value=group)["version"])
-        assert stage.ask("put", **FIRST)["version"] == stage.first, "applied twice"
+        versions.append(stage.request("put", key="p", value=group)["version"])
+        assert stage.request("put", **FIRST)["version"] == stage.first, "applied twice"
         assert stage.value() == group.encode()
     assert versions == sorted(versions)
     assert "g3" not in stage.cluster.map().groups
-    assert {stage.ask("receipt", shard="s2", version=v)["state"] for v in versions} == {"all"}
+    assert {stage.request("receipt", shard="s2", version=v)["state"] for v in versions} == {"all"}
 
 
 def test_writes_go_on_while_their_shard_moves() -> None:
@@ -140,7 +140,7 @@ def test_writes_go_on_while_their_shard_moves() -> None:
 
 
 def test_nothing_is_gained_while_the_loss_is_not_committed() -> None:
-    """All members have it in their logs, and the primary does not hear of that."""
+    """All members log the loss, but their acknowledgements are lost."""
     stage = Move()
     stage.is_lost = lambda _, f: any(item.get("group") == "g1" for item in f.get("items", ()))
     stage.order()
@@ -151,7 +151,7 @@ def test_nothing_is_gained_while_the_loss_is_not_committed() -> None:
 
 @pytest.mark.parametrize(("slow", "ms"), [(["n3"], 1800), (["n2", "n3"], 300)])
 def test_members_that_get_the_part_late_gain_it_late(slow: list[str], ms: int) -> None:
-    """They do not hear that the loss is committed. A majority does not wait for them for long."""
+    """The slow members miss the commit of the loss. A majority waits for them only briefly."""
     stage = Move(flush_interval_ms=10)
     stage.lead("n1")
     stage.is_lost = lambda to, f: entries_of("g1", *slow)(to, f) and not f["entries"]
@@ -165,7 +165,7 @@ def test_members_that_get_the_part_late_gain_it_late(slow: list[str], ms: int) -
 
 
 def test_a_replica_whose_part_comes_after_all_needs_no_snapshot() -> None:
-    """As a learner it would never become a member."""
+    """A learner that kept waiting for a snapshot would never become a member."""
     stage = Move()
     stage.lead("n1")
     stage.is_lost = entries_of("g1", "n3")
@@ -174,14 +174,14 @@ def test_a_replica_whose_part_comes_after_all_needs_no_snapshot() -> None:
     stage.cluster.coordinators[0].crash()  # it would begin another epoch
     copy = stage.cluster.replica("n3", "g2")
     assert copy is not None
-    stage.until(lambda: copy.log.needs_snapshot, "the end of its patience")
+    stage.until(lambda: copy.log.needs_snapshot, "its timeout")
     stage.is_lost = None
     stage.until(lambda: bool(copy.store.ranges.handed.number), "its own gain")
     assert not copy.log.needs_snapshot
 
 
 def test_a_member_keeps_the_part_until_it_has_taken_it() -> None:
-    """It has the gain in its log, and restarts after the end of the move."""
+    """The member logs the gain and restarts after the move has ended."""
     stage = Move()
     stage.lead("n1")
     stage.is_lost = lambda to, f: entries_of("g2", "n3")(to, f) and not f["entries"]
@@ -209,7 +209,7 @@ def test_a_part_outlasts_all_disks_on_which_it_was_made() -> None:
 def test_a_range_is_lost_while_a_learner_copies_its_group() -> None:
     stage = Move(snapshot_bytes_per_s=200, **SHORT_LOG)
     node = stage.cluster.peers["n3"]
-    stage.ask("batch", ops=[{"op": "put", "key": f"b{i}", "value": ""} for i in range(10)])
+    stage.request("batch", ops=[{"op": "put", "key": f"b{i}", "value": ""} for i in range(10)])
     stage.is_lost = orders
     stage.order()
     stage.trim()
@@ -224,7 +224,7 @@ def test_a_range_is_lost_while_a_learner_copies_its_group() -> None:
 
 def test_a_group_leaves_when_its_last_shard_has_arrived() -> None:
     stage = Move()
-    stage.ask("put", key="z", value="last")
+    stage.request("put", key="z", value="last")
     stage.order("g1", "s3")
     stage.end("g1", "s3")
     stage.until(lambda: not any("g2" in d.replicas for d in stage.cluster.disks), "its removal")
@@ -244,7 +244,7 @@ def test_a_shard_gets_another_target_between_loss_and_gain() -> None:
 
 @pytest.mark.parametrize("shard", ["s2", "s3"])
 def test_a_shard_moves_while_a_committed_transaction_is_not_settled(shard: str) -> None:
-    """The node that carries it out stands still. Its home is in s2, its hold in s3."""
+    """The node that executes the transaction gets no replies. The home key is in s2, the held key in s3."""
     stage = Move()
     cluster = stage.cluster
     stage.order("g2", "s1")  # so both groups stay
@@ -264,7 +264,7 @@ def test_a_shard_moves_while_a_committed_transaction_is_not_settled(shard: str) 
 
 
 def recover_from_n3(stage: Move) -> None:
-    """The other nodes die, and return when an operator has given their disks up."""
+    """Lose n1 and n2, and recover from n3. The lost nodes return afterwards."""
     cluster = stage.cluster
     disaster = Disaster(cluster, stage.faults)
     with without_waiting:
@@ -288,7 +288,7 @@ def test_a_recovered_taker_that_has_missed_the_gain_takes_its_part() -> None:
 def test_a_recovered_giver_that_has_missed_the_loss_saves_its_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """They are the last copy of the shard."""
+    """These records are the last copy of the shard."""
     saved: list[bytes] = []
 
     def save(self: Group, _query: Any) -> list[str]:
@@ -306,7 +306,7 @@ def test_a_recovered_giver_that_has_missed_the_loss_saves_its_records(
 
 
 def test_a_recovered_giver_that_has_missed_the_loss_takes_no_writes_of_the_shard() -> None:
-    """They would not be in the part that the taker gains."""
+    """Such writes would be missing from the part that the taker gains."""
     stage = Move()
     cluster, disaster = stage.cluster, Disaster(stage.cluster, stage.faults)
     stage.lead("n1")
@@ -318,18 +318,20 @@ def test_a_recovered_giver_that_has_missed_the_loss_takes_no_writes_of_the_shard
         stage.is_lost = orders
         disaster.recover()
         stage.until(lambda: len(cluster.store.recovered) == 2, "recovery")
-    assert stage.ask("put", key="a", value="served")["version"]
-    assert stage.ask("put", key="p", value="lost").code == "WRONG_SHARD"
+    assert stage.request("put", key="a", value="served")["version"]
+    assert stage.request("put", key="p", value="lost").code == "WRONG_SHARD"
 
 
 def kill_at(name: str, factor: int, step: int) -> bool:
-    """Returns whether the move has so many steps: changes of a log or of the map, and on the short way also
-    messages."""
-    stage = Move(replication_factor=factor)
+    """Kill a process after a step of a move. Return whether the move has that many steps.
+
+    A step is a change of a log or of the map. In a move without a carrier, every message is a step too.
+    """
+    stage = Move(replication_factor=factor, heartbeat_good_min=1)
     cluster, victim, steps = stage.cluster, stage.cluster.peers[name], [0]
     if factor == 1:
         cluster.order(stage.client, "move", shard="g2", to="n2", **{"from": "n1"})
-        stage.until(lambda: cluster.map().groups["g2"].primary == "n2" and cluster.is_settled, "n2")
+        stage.until(lambda: cluster.map().groups["g2"].primary == "n2" and cluster.is_at_rest, "n2")
     assert len({group.primary for group in cluster.map().groups.values()}) == 2
 
     def count(who: str, what: str) -> None:
@@ -341,19 +343,21 @@ def kill_at(name: str, factor: int, step: int) -> bool:
                 stage.world.at(stage.world.now_ns, partial(stage.faults.crash, victim))
 
     stage.order()
-    stage.world.run_until(NEVER_NS, done=lambda: bool(cluster.map().ways))
-    stage.world.tell = count
+    stage.world.run_until(NEVER_NS, done=lambda: bool(cluster.map().routes))
+    stage.world.on_trace = count
     sent = stage.send("incr", {"key": "q", "request_id": "someone:2"})
     stage.until(lambda: steps[0] >= step or stage.is_in("g2"), "an end")
-    stage.world.tell = None
+    stage.world.on_trace = None
     stage.until(lambda: victim.alive and sent in stage.outcomes, stage.last_line)
-    if (name, factor) == ("n2", 1):  # a move is given up when its target stops
-        stage.until(lambda: cluster.is_settled, stage.last_line)
+    if (name, factor) == ("n2", 1):  # A move is cancelled when its target stops.
+        stage.until(lambda: cluster.is_at_rest, stage.last_line)
         stage.order()
     stage.end()
     version = cluster.map().map_version
-    stage.until(lambda: stage.ask("map", cached=True)["map_version"] >= version, stage.last_line)
-    assert stage.ask("incr", key="q", request_id="someone:2")["value"] == b"1", stage.last_line
+    stage.until(
+        lambda: stage.request("map", cached=True)["map_version"] >= version, stage.last_line
+    )
+    assert stage.request("incr", key="q", request_id="someone:2")["value"] == b"1", stage.last_line
     assert [stage.value(), stage.value("q")] == [b"first", b"1"], stage.last_line
     return steps[0] >= step
 

@@ -1,4 +1,4 @@
-"""Too much load is no judgement: a transaction between groups is told OVERLOADED, and can be sent again."""
+"""OVERLOADED is not a final result: a transaction over two groups that gets it can be retried."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.simulation.test_transaction_kills import Stage
 
 
 @pytest.mark.parametrize("group", ["g1", "g2"], ids=["home", "participant"])
-def test_the_client_repeats_it_until_it_is_committed(
+def test_the_client_retries_until_the_transaction_commits(
     group: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stage, refusals = Stage(), [Overloaded("full")]
@@ -20,7 +20,7 @@ def test_the_client_repeats_it_until_it_is_committed(
         return refusals.pop() if refusals and store.group == group else None
 
     monkeypatch.setattr(Store, "overload", overload)
-    reply = stage.ask("txn", ops=[{"op": "incr", "key": key} for key in (b"a", b"z")])
+    reply = stage.request("txn", ops=[{"op": "incr", "key": key} for key in (b"a", b"z")])
     assert not refusals
     assert reply["committed"]
-    assert [stage.ask("get", key=key)["value"] for key in (b"a", b"z")] == [b"1", b"1"]
+    assert [stage.request("get", key=key)["value"] for key in (b"a", b"z")] == [b"1", b"1"]

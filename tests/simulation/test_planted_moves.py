@@ -8,15 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.machine import Flush, Mark
+from bus_kv.core.disk import Flush, Mark
 from bus_kv.protocol.entry import RANGES
 from bus_kv.protocol.messages import checked_change
-from coordinator.machine import hand_over, passage, travel
-from nodes.kv.records import part_gained_by
+from coordinator.machine import cluster_view, hand_over, ranges
+from nodes.kv.ownership import part_gained_by
 from nodes.kv.store import Store
 from nodes.server import snapshot
-from nodes.server.control import Control
-from nodes.server.parts import Parts
+from nodes.server.hand_overs import HandOvers
 from tests.simulation import test_moves as stories
 from tests.simulation.test_planted_ranges import refused_from_the_commit_only, the_map_decides
 
@@ -54,7 +53,7 @@ def part_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup logs a gain, and takes a part that it lacks for empty."""
+    """A backup logs a gain and treats a missing part as empty."""
 
     def is_ready_for(self: Store, entry: Entry) -> bool:
         if name := part_gained_by(entry):
@@ -66,14 +65,16 @@ def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def gain_with_one_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same, and the coordinator waits for the primary's part only."""
+    """A backup gains without the part, and the coordinator waits only for the primary's part."""
     gain_without_the_part(monkeypatch)
-    monkeypatch.setattr(passage.Passage, "may_gain", passage.Passage.part_for)
+    monkeypatch.setattr(
+        cluster_view.HandOverProgress, "may_gain", cluster_view.HandOverProgress.part_for
+    )
 
 
 def parts_dropped_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node drops a part as soon as the map says that the move has ended."""
-    monkeypatch.setattr(Parts, "_is_needed", lambda *_: False)
+    monkeypatch.setattr(HandOvers, "_is_needed", lambda *_: False)
 
 
 def snapshots_without_parts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,12 +86,12 @@ def snapshot_spans_a_hand_over(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def giver_leaves_too_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A group leaves the map while its last range is still to come from it."""
+    """A group leaves the map before its last range has been handed over."""
 
     def named_groups(map: ShardMap) -> set[str]:
         return {shard.taker or shard.group for shard in map.shards.values()}
 
-    monkeypatch.setattr(hand_over, "named_groups", named_groups)
+    monkeypatch.setattr(ranges, "named_groups", named_groups)
 
 
 def request_ids_stay_behind(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -104,8 +105,9 @@ def request_ids_stay_behind(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def gain_in_an_older_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     """There are two guards: the coordinator opens an epoch first, and the primary refuses."""
-    monkeypatch.setattr(passage, "is_epoch_above", lambda *_: True)
-    monkeypatch.setattr(Parts, "obstacle_to_gain", lambda *_: "")
+    monkeypatch.setattr(cluster_view, "is_epoch_above", lambda *_: True)
+    monkeypatch.setattr(hand_over, "is_epoch_above", lambda *_: True)
+    monkeypatch.setattr(HandOvers, "_obstacle_to_gain", lambda *_: "")
 
 
 def ended_before_the_gain(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,14 +115,14 @@ def ended_before_the_gain(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hand_over, "has_arrived", lambda known: known.loss is not None)
 
 
-def moved_on_while_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def moved_again_during_a_hand_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """There are two guards: the coordinator waits for the end, and a primary does not lose what it lacks."""
 
     def is_free(_group: Any, map: ShardMap) -> bool:
         return all(shard.to != shard.taker for shard in map.changing)
 
-    monkeypatch.setattr(travel, "is_free", is_free)
-    monkeypatch.setattr(Control, "_obstacle_to", lambda *_: "")
+    monkeypatch.setattr(hand_over, "is_free", is_free)
+    monkeypatch.setattr(HandOvers, "_obstacle_to", lambda *_: "")
 
 
 def loss_does_not_wait_for_holds(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,10 +134,10 @@ def loss_does_not_wait_for_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _wait_only_for(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    def has_transactions(_self: Parts, replica: Replica, _ranges: Ranges) -> bool:
+    def has_transactions(_self: HandOvers, replica: Replica, _ranges: Ranges) -> bool:
         return bool(getattr(replica.store.locks.end, what))
 
-    monkeypatch.setattr(Parts, "_has_transactions", has_transactions)
+    monkeypatch.setattr(HandOvers, "_has_transactions", has_transactions)
 
 
 to_and_fro = stories.test_a_shard_moves_to_and_fro_with_its_requests_and_receipts
@@ -150,7 +152,7 @@ CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str
     parts_dropped_at_the_end: (stories.test_a_member_keeps_the_part_until_it_has_taken_it, "H7"),
     snapshots_without_parts: (
         stories.test_a_part_outlasts_all_disks_on_which_it_was_made,
-        "never come: the end of the move",
+        "waiting for the end of the move",
     ),
     snapshot_spans_a_hand_over: (
         stories.test_a_range_is_lost_while_a_learner_copies_its_group,
@@ -160,7 +162,7 @@ CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str
     request_ids_stay_behind: (to_and_fro, "applied twice"),
     gain_in_an_older_epoch: (to_and_fro, "versions do not grow"),
     ended_before_the_gain: (partial(late_part, ["n3"], 1800), "R11"),
-    moved_on_while_under_way: (
+    moved_again_during_a_hand_over: (
         stories.test_a_shard_gets_another_target_between_loss_and_gain,
         "R11",
     ),

@@ -10,7 +10,7 @@ import pytest
 from bus_kv.protocol.messages import checked_change
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from bus_kv.protocol.shard_map import ShardState
-from coordinator.machine import coordinator, hand_over, layout, plan, split, wishes
+from coordinator.machine import coordinator, hand_over, layout, ranges
 from nodes.kv.cache import Table
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import Ownership
@@ -34,21 +34,23 @@ def late_orders_are_obeyed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def old_records_under_a_new_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An order has deleted shards of earlier reads, and the version of the newest."""
+    """An order combines deleted shards from older maps with the version of the newest map."""
     before: dict[tuple[str, Member], Ranges] = {}
 
+    correct = ranges.order_for
+
     def order_for(group: Group, map: ShardMap) -> dict[str, Any]:
-        order = hand_over.order_for(group, map)
+        order = correct(group, map)
         version, lose, gain, handed = checked_change(order["change"])
-        own = group.id, group.members[0]  # of one run
+        own = group.id, group.members[0]  # per run
         lose = before[own] = before.get(own, NO_TOKENS) | lose
         return {**order, "change": [version, [*(lose - gain)], [*gain], handed]}
 
-    monkeypatch.setattr(coordinator, "order_for", order_for)
+    monkeypatch.setattr(ranges, "order_for", order_for)
 
 
 def refused_from_the_commit_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A group takes keys until their loss is committed."""
+    """A group accepts writes to a range until its loss is committed."""
     append = Ownership.append
     monkeypatch.setattr(
         Ownership, "append", lambda self, change: append(self, change._replace(lose=NO_TOKENS))
@@ -56,44 +58,46 @@ def refused_from_the_commit_only(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def the_map_decides(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A group takes whatever a router sends it by its map."""
-    monkeypatch.setattr(Store, "_serves", lambda self, batch: True)
+    """A group accepts any key that a router sends it."""
+    monkeypatch.setattr(Store, "_serves", lambda self, batch, handed: True)
 
 
 def free_before_it_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """A deleted shard leaves the map at once."""
 
-    def with_ends(map: ShardMap, view: ClusterView) -> ShardMap:
+    def with_confirmed_ranges(map: ShardMap, view: ClusterView) -> ShardMap:
         deleted = [shard for shard in map.changing if shard.state is ShardState.DELETED]
-        return hand_over.with_ends(hand_over.without_records(deleted, map, view), view)
+        return ranges.with_confirmed_ranges(ranges.without_records(deleted, map, view), view)
 
-    monkeypatch.setattr(plan, "with_ends", with_ends)
+    monkeypatch.setattr(coordinator, "with_confirmed_ranges", with_confirmed_ranges)
 
 
 def ok_before_it_is_gained(monkeypatch: pytest.MonkeyPatch) -> None:
     """A shard that is created again is OK at once."""
 
-    def with_ends(map: ShardMap, view: ClusterView) -> ShardMap:
+    def with_confirmed_ranges(map: ShardMap, view: ClusterView) -> ShardMap:
         new = [shard for shard in map.changing if map.was and shard.state is ShardState.NEW]
         served = {s.id: replace(s, state=ShardState.OK, since=0) for s in new}
-        return hand_over.with_ends(replace(map, shards=map.shards | served) if new else map, view)
+        return ranges.with_confirmed_ranges(
+            replace(map, shards=map.shards | served) if new else map, view
+        )
 
-    monkeypatch.setattr(plan, "with_ends", with_ends)
+    monkeypatch.setattr(coordinator, "with_confirmed_ranges", with_confirmed_ranges)
 
 
 def deleted_rows_stay(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disk keeps what a deleted range had, in a group without hand-overs."""
-    erase = state.Group.erase
+    """The disk keeps the rows of a deleted range, in a group without hand-overs."""
+    delete_ranges = state.Group.delete_ranges
 
     def keep(self: state.Group, ranges: Ranges) -> None:
         if self.mark.handed.number or not self.mark.last:
-            erase(self, ranges)
+            delete_ranges(self, ranges)
 
-    monkeypatch.setattr(state.Group, "erase", keep)
+    monkeypatch.setattr(state.Group, "delete_ranges", keep)
 
 
 def deleted_records_stay_cached(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Memory keeps what a lost range had."""
+    """The cache keeps the records of a lost range."""
     monkeypatch.setattr(Table, "forget", lambda self, lost: None)
 
 
@@ -104,30 +108,30 @@ def lost_keys_stay_held(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def created_again_in_any_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Placement does not ask which group had a deleted range."""
-    monkeypatch.setattr(layout, "_bound_group", lambda new, keyspace, was: new.group)
+    """Placement ignores which group owned a deleted range."""
+    monkeypatch.setattr(layout, "_required_group", lambda new, keyspace, was: new.group)
 
 
 def group_leaves_with_its_last_shard(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is not kept for the requests that it remembers."""
+    """An empty group is removed although it still remembers request ids."""
 
     def without_unused(map: ShardMap, view: ClusterView) -> ShardMap:
         was = tuple(known for known in map.was if map.shards_of(known.group))
-        return hand_over.without_unused(map if was == map.was else replace(map, was=was), view)
+        return ranges.without_unused(map if was == map.was else replace(map, was=was), view)
 
-    monkeypatch.setattr(plan, "without_unused", without_unused)
+    monkeypatch.setattr(coordinator, "without_unused", without_unused)
 
 
 def any_neighbours_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A merge does not look at the group and the state of the right shard."""
+    """A merge ignores the group and the state of the right shard."""
 
     def with_merge(left: str, right: str, map: ShardMap) -> ShardMap:
         if right in map.shards:
             alike = replace(map.shards[right], group=map.shards[left].group, state=ShardState.OK)
             map = replace(map, shards={**map.shards, right: alike})
-        return split.with_merge(left, right, map)
+        return layout.with_merge(left, right, map)
 
-    monkeypatch.setattr(wishes, "with_merge", with_merge)
+    monkeypatch.setattr(hand_over, "with_merge", with_merge)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +174,7 @@ def test_a_wrong_merge_is_caught(
 
 def test_a_hold_that_outlasts_its_range_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     lost_keys_stay_held(monkeypatch)
-    with pytest.raises(AssertionError, match=r"R11|not as told"):
+    with pytest.raises(AssertionError, match=r"R11|contradicts the reply"):
         kills.test_a_held_key_is_deleted()
 
 
@@ -181,9 +185,11 @@ def test_a_late_order_that_is_obeyed_is_caught(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("plant", [created_again_in_any_group, group_leaves_with_its_last_shard])
-def test_another_group_applies_a_late_copy_again(
+def test_another_group_applies_a_late_duplicate_again(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError, match="applied twice"):
-        stories.test_a_late_copy_is_not_applied_to_a_range_that_was_created_again("shard", "g2")
+        stories.test_a_late_duplicate_is_not_applied_to_a_range_that_was_created_again(
+            "shard", "g2"
+        )

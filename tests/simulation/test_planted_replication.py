@@ -10,27 +10,27 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.protocol.shard_map import Configuration, Group, GroupState
-from coordinator.machine import plan, roles
-from coordinator.machine.attempt import Attempt
+from coordinator.machine import coordinator, recovery, roles, takeover
 from coordinator.machine.coordinator import CoordinatorMachine
 from coordinator.machine.roles import reconfigured
+from coordinator.machine.takeover import Attempt
 from nodes.kv.cache import UNKNOWN
 from nodes.kv.store import Store
 from nodes.replication.follower import Follower
-from nodes.replication.local_log import LocalLog
-from nodes.replication.log import ReplicatedLog
-from nodes.replication.progress import Progress
-from nodes.replication.status import Status
-from nodes.server import control
+from nodes.replication.local_log import LocalLog, Status
+from nodes.replication.log import Progress, ReplicatedLog
+from nodes.server.takeover import Takeover
 from tests.simulation.test_seeds import run_with
 from tests.simulator.faults import Faults
 from tests.simulator.state import Group as State
 from tests.simulator.world import Violation
+from tests.support.maps import a_configuration
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
-    from bus_kv.core.machine import Load, ReplicaRow, Stored
+    from bus_kv.core.disk import Load, ReplicaRow
+    from bus_kv.core.machine import Stored
     from bus_kv.protocol.shard_map import Member
     from coordinator.machine.roles import Roles
     from tests.simulator.disk import Disk
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 def backup_acknowledges_before_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup tells what it has received as if it were durable."""
+    """A backup acknowledges entries before they are durable."""
     on_append = Follower.on_append
 
     def hasty(self: Follower, fields: dict[str, Any]) -> None:
@@ -53,21 +53,21 @@ def backup_acknowledges_before_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def commits_without_the_primary_s_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """W disks are enough, whichever they are."""
+    """Any W disks commit an entry, even without the primary's."""
 
     def release(self: ReplicatedLog) -> bool:
         assert self.progress is not None
         seq = self.progress.quorum(self.progress.match)
         if self.status is Status.ACTIVE and seq >= self.progress.opening:
-            LocalLog.commit_soon(self, seq)
+            LocalLog.mark_committed(self, seq)
         return honest(self)
 
-    honest = ReplicatedLog._release
-    monkeypatch.setattr(ReplicatedLog, "_release", release)
+    honest = ReplicatedLog._commit_and_reply
+    monkeypatch.setattr(ReplicatedLog, "_commit_and_reply", release)
 
 
 def any_single_member_is_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever is left goes on, not only the former primary."""
+    """Any single member can be sealed alone, not only the former primary."""
 
     def is_sealed_by(self: Configuration, promised: Collection[Member]) -> bool:
         return any(member in promised for member in self.members)
@@ -75,13 +75,13 @@ def any_single_member_is_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Configuration, "is_sealed_by", is_sealed_by)
 
 
-def former_histories_are_not_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A copy from before a forced recovery counts as one of the group."""
+def replicas_before_a_recovery_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replica from before a forced recovery counts as current."""
     monkeypatch.setattr(Group, "begun", property(lambda group: group.created))
 
 
 def too_few_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """n−W members are taken for enough."""
+    """Sealing n−W members counts as enough."""
 
     def is_sealed(self: Attempt) -> bool:
         last = self.group.last_active
@@ -91,20 +91,20 @@ def too_few_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def seals_the_pending_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An attempt that never was active is sealed instead of the configuration that was."""
+    """The pending attempt is sealed instead of the last active configuration."""
 
     def wrong(group: Group, roles: Roles, epoch: int, token: str) -> Group:
         new = reconfigured(group, roles, epoch, token)
         if group.state is GroupState.ACTIVE or group.last_active is None:
             return new
-        return replace(new, last_active=Configuration(group.epoch, group.token, group.members))
+        return replace(new, last_active=a_configuration(group.epoch, group.token, group.members))
 
-    for module in (roles, plan):
+    for module in (roles, takeover, recovery):
         monkeypatch.setattr(module, "reconfigured", wrong)
 
 
 def unanswered_cas_is_success(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A change of the map whose answer does not come is taken for done."""
+    """A compare-and-set without a reply counts as successful."""
     on_stored = CoordinatorMachine._on_stored
 
     def trusting(self: CoordinatorMachine, stored: Stored) -> None:
@@ -112,16 +112,16 @@ def unanswered_cas_is_success(monkeypatch: pytest.MonkeyPatch) -> None:
         if pending and stored.failure is not None and not stored.conflict:
             assert self._wanted is not None
             self._store_pending = 0
-            self._timers.stop("store")
-            return self._take_map(self._wanted)
+            self._context.timers.stop("store")
+            return self._on_map(self._wanted)
         return on_stored(self, stored)
 
     monkeypatch.setattr(CoordinatorMachine, "_on_stored", trusting)
 
 
 def active_cas_checks_only_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever attempt is in the map becomes ACTIVE when some attempt has opened."""
-    next_map = plan.next_map
+    """The attempt in the map becomes ACTIVE when any attempt has opened."""
+    next_map = coordinator.next_map
 
     def wrong(old: Any, heard: Any, knobs: Any, token: Any) -> Any:
         for id in [*heard.opened]:
@@ -130,19 +130,18 @@ def active_cas_checks_only_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
         return next_map(old, heard, knobs, token)
 
     def keep(self: CoordinatorMachine, map: Any) -> None:
-        opened = {id: attempt for id, attempt in self._attempts.items() if attempt.opened}
+        opened = {id: attempt for id, attempt in self._takeovers.attempts.items() if attempt.opened}
         take_map(self, map)
         for id, attempt in opened.items():
-            self._attempts.setdefault(id, attempt)
+            self._takeovers.attempts.setdefault(id, attempt)
 
-    take_map = CoordinatorMachine._take_map
-    monkeypatch.setattr(CoordinatorMachine, "_take_map", keep)
-    monkeypatch.setattr("coordinator.machine.coordinator.next_map", wrong)
-    monkeypatch.setattr(plan, "next_map", wrong)
+    take_map = CoordinatorMachine._on_map
+    monkeypatch.setattr(CoordinatorMachine, "_on_map", keep)
+    monkeypatch.setattr(coordinator, "next_map", wrong)
 
 
 def higher_epoch_without_a_promise(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup takes entries of a higher epoch, and goes on taking those of the epoch that it had promised."""
+    """A backup accepts entries of a higher epoch without promising it, so it still accepts the old epoch."""
     on_append = Follower.on_append
 
     def lax(self: Follower, fields: dict[str, Any]) -> None:
@@ -155,11 +154,11 @@ def higher_epoch_without_a_promise(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def report_leaves_out_what_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A seal report names what is durable now, although more will be acknowledged."""
-    on_seal = control.Control._on_seal
+    """A seal report omits entries in flight, which are acknowledged later."""
+    on_seal = Takeover.on_seal
 
-    def short(self: control.Control, fields: dict[str, Any], reply: Callable) -> None:
-        held = self._node.replicas.get(fields["record"].id)
+    def short(self: Takeover, fields: dict[str, Any], reply: Callable) -> None:
+        held = self._node.replicas.try_use(fields["record"].id)
         durable = (
             [e.end for e in held.log.tail.entries if e.end[1] <= held.log.durable_seq]
             if held
@@ -173,24 +172,24 @@ def report_leaves_out_what_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None
 
         on_seal(self, fields, tell)
 
-    monkeypatch.setattr(control.Control, "_on_seal", short)
+    monkeypatch.setattr(Takeover, "on_seal", short)
 
 
 def commit_seq_beyond_the_match(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup commits what the primary has committed, whatever its own log holds there."""
+    """A backup adopts the primary's commit_seq even where its log does not match."""
     acknowledge = Follower.acknowledge
 
     def bold(self: Follower) -> bool:
         log = self._log
         if log.status is Status.FOLLOWING:
-            log.commit_soon(min(self._primary_commit, log.durable_seq))
+            log.mark_committed(min(self._primary_commit, log.durable_seq))
         return acknowledge(self)
 
     monkeypatch.setattr(Follower, "acknowledge", bold)
 
 
 def ack_names_the_end_of_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup acknowledges all it has, its unmatched end included."""
+    """A backup acknowledges its whole log, including the unmatched end."""
     acknowledge = Follower.acknowledge
 
     def generous(self: Follower) -> bool:
@@ -204,7 +203,7 @@ def ack_names_the_end_of_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def promise_forgotten_at_restart(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that comes back does not know what it has promised."""
+    """A restarted node forgets its promise."""
 
     def forget(self: ReplicatedLog, row: ReplicaRow) -> None:
         self.promised = self.durable_promise = (0, "")
@@ -213,9 +212,11 @@ def promise_forgotten_at_restart(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def newest_heartbeat_wins(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The new primary begins with the log that it has."""
-    open = Attempt._open
-    monkeypatch.setattr(Attempt, "_open", lambda self, to: {**open(self, to), "best": (0, 0)})
+    """The new primary opens with its own log instead of the longest one."""
+    open = Attempt._open_message
+    monkeypatch.setattr(
+        Attempt, "_open_message", lambda self, to: {**open(self, to), "best": (0, 0)}
+    )
 
 
 def read_from_the_tail(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -224,7 +225,7 @@ def read_from_the_tail(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def latest(store: Store, keys: Sequence[bytes]) -> tuple[list[Any], bool]:
         records, is_known = committed(store, keys)
-        for written in store._written:
+        for written in store._uncommitted:
             records = [*map(written.writes.get, keys, records)]
         return records, is_known or UNKNOWN not in records
 
@@ -242,12 +243,12 @@ def read_without_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
             return respond(reply)
         return confirm(self, level, deadline_ns, respond, reply, seq, is_read, round)
 
-    confirm = ReplicatedLog.confirm
-    monkeypatch.setattr(ReplicatedLog, "confirm", at_once)
+    confirm = ReplicatedLog.reply_when_confirmed
+    monkeypatch.setattr(ReplicatedLog, "reply_when_confirmed", at_once)
 
 
-def read_joins_a_round_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A read is confirmed by answers that may have been given before it came."""
+def read_joins_a_round_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A read is confirmed by a round that began before the read arrived."""
 
     def join(self: Progress, of_all: bool = False) -> int:
         if self.round and self.quorum(self.rounds) < self.round:
@@ -259,8 +260,8 @@ def read_joins_a_round_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def dedup_not_shared_while_uncommitted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A request is known only once it is committed: its repeat before that is taken for new."""
-    write = Store.write
+    """A request id is known only after the commit, so an earlier duplicate is treated as new."""
+    write = Store.append
 
     def unknown(self: Store, batch: Any, raw: bytes, decision: Any, trace: str = "") -> None:
         remembered = self._remembered
@@ -269,11 +270,11 @@ def dedup_not_shared_while_uncommitted(monkeypatch: pytest.MonkeyPatch) -> None:
             write(self, batch, raw, decision)
         self._remembered = remembered
 
-    monkeypatch.setattr(Store, "write", unknown)
+    monkeypatch.setattr(Store, "append", unknown)
 
 
 def dedup_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a learner takes has the records, and not the requests that made them."""
+    """A snapshot has the records but not the request ids."""
 
     def load(self: State, chunk: Load) -> None:
         honest(self, chunk)
@@ -284,12 +285,12 @@ def dedup_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def all_is_every_reachable_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    """ALL is answered when a majority has it."""
+    """A write at ALL is acknowledged once a majority has it."""
     monkeypatch.setattr(Progress, "all", Progress.quorum)
 
 
 def epoch_opened_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A primary that restarted opens the epoch that it had opened once more."""
+    """A restarted primary opens the same epoch again."""
 
     def forget(self: ReplicatedLog, row: ReplicaRow) -> None:
         restore(self, row)
@@ -300,37 +301,37 @@ def epoch_opened_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def older_epochs_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A primary commits entries of earlier epochs by counting copies, before its own opening entry is there."""
+    """A primary commits entries of earlier epochs by counting replicas, before its opening entry is committed."""
 
     def release(self: ReplicatedLog) -> bool:
         assert self.progress is not None
         if self.status in (Status.OPENED, Status.ACTIVE):
             count = self.progress.quorum(self.progress.match)
-            self.commit_soon(min(count, self.durable_seq))
+            self.mark_committed(min(count, self.durable_seq))
         return honest(self)
 
-    honest = ReplicatedLog._release
-    monkeypatch.setattr(ReplicatedLog, "_release", release)
+    honest = ReplicatedLog._commit_and_reply
+    monkeypatch.setattr(ReplicatedLog, "_commit_and_reply", release)
 
 
 def cut_below_commit_seq(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What conflicts is cut together with the last committed entry before it."""
+    """Truncation also removes the last committed entry."""
 
     def deep(self: ReplicatedLog, count: int) -> None:
         truncate(self, count)
-        self._rows[-1] = replace(self._rows[-1], last=self.commit_seq - 1)
+        self._rows[-1] = replace(self._rows[-1], last=self.applied_seq - 1)
 
     truncate = ReplicatedLog.truncate
     monkeypatch.setattr(ReplicatedLog, "truncate", deep)
 
 
 def forgetting_is_not_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A replica answers a seal whose map does not know what it has promised."""
-    monkeypatch.setattr(control.Control, "_forgotten_by", lambda self, record, replica: None)
+    """A replica accepts a seal from a map that lacks its promise."""
+    monkeypatch.setattr(Takeover, "_has_map_lost_data", lambda *_: False)
 
 
 def wiped_node_keeps_its_incarnation(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node whose disk is lost comes back as the member that it was, with nothing."""
+    """A node with an empty disk keeps its incarnation, and so its membership."""
 
     def same(self: Faults, process: Process, lost: Disk) -> Disk:
         disk = new_disk(self, process, lost)

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.protocol import batch as b
-from nodes.kv.locks import Held, Locks
-from nodes.kv.write import Judge
+from nodes.kv.locks import Locks, LockTable
+from nodes.kv.write import Evaluator
 from nodes.server.read_only import ReadOnlyTransactions
 from nodes.server.transactions import Transactions
 from tests.simulation import test_transaction_kills as kills
@@ -19,31 +19,23 @@ from tests.simulator.world import SECOND_NS, Violation
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.protocol.batch import Batch, BatchReply
+    from bus_kv.protocol.batch import Batch
 
 
-def holds_keep_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Others write keys that a transaction holds."""
-    monkeypatch.setattr(Held, "blocked", lambda self, batch, run="": [])
+def holds_do_not_block_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Holds do not block other writers."""
+    monkeypatch.setattr(LockTable, "blocked", lambda self, batch, run="": [])
 
 
 def reads_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A read is answered although the key is about to be written by a transaction that was committed."""
-    read = Locks.read
-
-    def read_all(self: Locks, *asked: Any) -> BatchReply:
-        committed, self.committed = self.committed, Held()
-        reply = read(self, *asked)
-        self.committed = committed
-        return reply
-
-    monkeypatch.setattr(Locks, "read", read_all)
-    # It takes a while until whoever has the holds settles them.
+    """A read does not wait for a committed transaction that holds its key."""
+    monkeypatch.setattr(Locks, "blocked_reads", lambda self, batch: [])
+    # Delay the settling of holds.
     monkeypatch.setattr(Transactions, "_settle", lambda self, run, *, commit: None)
 
 
-def only_home_does_its_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is held elsewhere is dropped although the transaction was committed."""
+def only_the_home_group_applies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Participants drop the writes of a committed transaction."""
     settle = Transactions._settle
 
     def drop(self: Transactions, run: Any, *, commit: bool) -> None:
@@ -53,45 +45,45 @@ def only_home_does_its_part(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def holds_lost_in_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A store begins without what its mark says about holds."""
+    """A restarted store ignores the holds in its mark."""
     init = Locks.__init__
     monkeypatch.setattr(Locks, "__init__", lambda self, encoded: init(self, b""))
-    monkeypatch.setattr(run, "LIVENESS_NS", 10 * SECOND_NS)  # else the run goes on for minutes
+    monkeypatch.setattr(run, "LIVENESS_NS", 10 * SECOND_NS)  # Otherwise the run takes minutes.
 
 
 def reads_are_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction is committed although a key has changed since it was read."""
-    judge_alone = Judge._judge_alone
+    judge_alone = Evaluator._evaluate_no_write
 
-    def judge(self: Judge, i: int, kind: int) -> None:
+    def judge(self: Evaluator, i: int, kind: int) -> None:
         judge_alone(self, i, b.DECIDE if kind == b.CHECK else kind)
 
-    monkeypatch.setattr(Judge, "_judge_alone", judge)
+    monkeypatch.setattr(Evaluator, "_evaluate_no_write", judge)
 
 
 def reads_are_not_held(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Others write what a transaction has read, before it is decided."""
-    blocked = Held.blocked
+    """Keys that a transaction has read can be written before it is decided."""
+    blocked = LockTable.blocked
 
-    def blocked_by_writers(self: Held, batch: Batch, run: str = "") -> list[int]:
-        self._read = {}
+    def blocked_by_writers(self: LockTable, batch: Batch, run: str = "") -> list[int]:
+        self._readers = {}
         return blocked(self, batch, run)
 
-    monkeypatch.setattr(Held, "blocked", blocked_by_writers)
+    monkeypatch.setattr(LockTable, "blocked", blocked_by_writers)
 
 
 def versions_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A transaction that only reads takes what it has read for the state of one moment."""
+    """A read-only transaction does not validate its reads."""
 
     def compare_at_once(self: ReadOnlyTransactions, reading: Any, results: list[Any]) -> None:
-        count = len(reading.places)
+        count = len(reading.keys)
         self._compare(reading, results[:count], results[count:], results[:count])
 
     monkeypatch.setattr(ReadOnlyTransactions, "_read_versions_again", compare_at_once)
 
 
 def done_before_it_is_decided(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each group does its part as soon as it has voted."""
+    """Each group applies its writes as soon as it has voted."""
     on_vote = Transactions._on_vote
 
     def settle(self: Transactions, run: Any, *vote: Any) -> None:
@@ -102,21 +94,21 @@ def done_before_it_is_decided(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def decided_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The home group judges a transaction again that it has decided."""
+    """The home group evaluates a decided transaction again."""
 
-    def decide_again(self: Judge, digests: bytes) -> None:
+    def decide_again(self: Evaluator, digests: bytes) -> None:
         self.seen = {}
-        self._decide_each(digests)
+        self._evaluate_each(digests, self._locks.blocked(self.batch))
 
-    monkeypatch.setattr(Judge, "_tell_decision", decide_again)
+    monkeypatch.setattr(Evaluator, "_repeat_decision", decide_again)
 
 
 @pytest.mark.parametrize(
     ("plant", "promise"),
     [
-        (holds_keep_nobody_out, "liveness|linearizability|transaction|is not in the log"),
+        (holds_do_not_block_writes, "liveness|linearizability|transaction|is not in the log"),
         (reads_do_not_wait, "linearizability|transactions: "),
-        (only_home_does_its_part, "transaction"),
+        (only_the_home_group_applies, "transaction"),
         (holds_lost_in_a_restart, "liveness|transaction|is not in the log"),
         (reads_are_not_checked, "transactions: "),
         (versions_read_once, "transactions: "),

@@ -15,7 +15,11 @@ from tests.simulator.shape import Layout
 from tests.simulator.world import SECOND_NS
 
 OLD = {"keyspace": "k", "key": "pz", "value": "old", "request_id": "someone:1"}
-ERASE = {"keyspace": "k", "ops": [{"op": "delete_prefix", "prefix": "p"}], "request_id": "e:1"}
+DELETE_PREFIX = {
+    "keyspace": "k",
+    "ops": [{"op": "delete_prefix", "prefix": "p"}],
+    "request_id": "e:1",
+}
 
 
 def stage_with(group: str, **knobs: Any) -> Stage:
@@ -29,7 +33,7 @@ def operate(stage: Stage, verb: str, **fields: Any) -> None:
     cluster = stage.cluster
     before = cluster.map().shards
     cluster.order(stage.client, verb, **fields)
-    stage.until(lambda: cluster.map().shards != before and cluster.is_settled, verb)
+    stage.until(lambda: cluster.map().shards != before and cluster.is_at_rest, verb)
 
 
 def delete_and_create(stage: Stage, what: str, **fields: Any) -> None:
@@ -42,60 +46,60 @@ def delete_and_create(stage: Stage, what: str, **fields: Any) -> None:
 
 
 def value(stage: Stage, key: str = "pz") -> Any:
-    return stage.ask("get", keyspace="k", key=key).get("value")
+    return stage.request("get", keyspace="k", key=key).get("value")
 
 
 @pytest.mark.parametrize("group", ["g1", "g2"])
 @pytest.mark.parametrize("what", ["shard", "keyspace"])
-def test_a_late_copy_is_not_applied_to_a_range_that_was_created_again(
+def test_a_late_duplicate_is_not_applied_to_a_range_that_was_created_again(
     what: str, group: str
 ) -> None:
     stage = stage_with(group)
-    first = stage.ask("put", **OLD)
+    first = stage.request("put", **OLD)
     delete_and_create(stage, what)
     assert value(stage) is None, "deleted data is back"
-    stage.ask("put", keyspace="k", key="pz", value="new")
-    assert stage.ask("put", **OLD)["version"] == first["version"], "applied twice"
+    stage.request("put", keyspace="k", key="pz", value="new")
+    assert stage.request("put", **OLD)["version"] == first["version"], "applied twice"
     assert value(stage) == b"new"
     check_groups(stage.cluster)
 
 
-def test_a_late_copy_is_refused_by_a_keyspace_that_has_another_policy_now() -> None:
+def test_a_late_duplicate_is_refused_by_a_keyspace_that_has_another_policy_now() -> None:
     stage = stage_with("g1")
-    stage.ask("put", **OLD)
+    stage.request("put", **OLD)
     delete_and_create(stage, "keyspace", policy="hash")
-    assert isinstance(stage.ask("put", **OLD), MalformedRequest)
+    assert isinstance(stage.request("put", **OLD), MalformedRequest)
     assert value(stage) is None
 
 
 @pytest.mark.parametrize("group", ["g1", "g2"])
-def test_a_late_copy_of_delete_prefix_deletes_nothing(group: str) -> None:
-    """The first time only the second shard has a key."""
+def test_a_late_duplicate_of_delete_prefix_deletes_nothing(group: str) -> None:
+    """At the first execution only the second shard has a key."""
     stage = stage_with(group)
-    stage.ask("put", **OLD)
-    (first,) = stage.ask("batch", **ERASE)["results"]
+    stage.request("put", **OLD)
+    (first,) = stage.request("batch", **DELETE_PREFIX)["results"]
     assert first["deleted"] == 1
     delete_and_create(stage, "shard")
     for key in ("pa", "pz"):
-        stage.ask("put", keyspace="k", key=key, value="new")
-    assert stage.ask("batch", **ERASE)["results"] == [first]
+        stage.request("put", keyspace="k", key=key, value="new")
+    assert stage.request("batch", **DELETE_PREFIX)["results"] == [first]
     assert [value(stage, key) for key in ("pa", "pz")] == [b"new", b"new"]
 
 
-def test_a_late_copy_of_delete_prefix_does_not_go_on_to_the_next_group() -> None:
-    """The shard in which it has deleted keys is gone."""
+def test_a_late_duplicate_of_delete_prefix_does_not_go_on_to_the_next_group() -> None:
+    """The shard in which the first execution deleted keys is gone."""
     stage = stage_with("g2")
-    stage.ask("put", keyspace="k", key="pa", value="old")
-    first = stage.ask("batch", **ERASE)
+    stage.request("put", keyspace="k", key="pa", value="old")
+    first = stage.request("batch", **DELETE_PREFIX)
     operate(stage, "delete_shard", shard="s2", force=True)
-    stage.ask("put", keyspace="k", key="pz", value="new")
-    assert stage.ask("batch", **ERASE)["results"] == first["results"]
+    stage.request("put", keyspace="k", key="pz", value="new")
+    assert stage.request("batch", **DELETE_PREFIX)["results"] == first["results"]
     assert value(stage) == b"new"
 
 
 def test_shards_of_two_groups_are_merged_with_their_keys() -> None:
     stage = stage_with("g2", flush_interval_ms=100)
-    stage.ask("put", **OLD)
+    stage.request("put", **OLD)
     stage.cluster.order(stage.client, "merge", left="s2", right="s3")
     stage.world.run_until(stage.world.now_ns + SECOND_NS)
     check_groups(stage.cluster)
@@ -117,7 +121,7 @@ def test_a_late_order_does_not_delete_a_range_that_was_created_again() -> None:
     stage = stage_with("g1")
     cluster, old = stage.cluster, stage.cluster.map()
     delete_and_create(stage, "shard")
-    stage.ask("put", keyspace="k", key="pz", value="new")
+    stage.request("put", keyspace="k", key="pz", value="new")
     group = cluster.map().groups["g1"]
     change = [old.map_version + 1, [*old.tokens_of(old.shards["s3"])], [], NO_HAND_OVER]
     order = encode_cbor({"type": "ranges", "group": "g1", "created": group.begun, "change": change})
@@ -131,7 +135,7 @@ def test_a_late_order_does_not_delete_a_range_that_was_created_again() -> None:
 def test_a_group_without_shards_leaves_once_its_requests_are_forgotten() -> None:
     stage = stage_with("g2", dedup_window_ms=10_000)
     cluster = stage.cluster
-    stage.ask("put", **OLD)
+    stage.request("put", **OLD)
     operate(stage, "delete_shard", shard="s3", force=True)
     assert "g2" in cluster.map().groups
     stage.until(lambda: not any("g2" in disk.replicas for disk in cluster.disks), "its removal")

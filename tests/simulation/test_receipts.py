@@ -1,4 +1,4 @@
-"""Receipts under faults: what was told of a write's fate is not contradicted later, by any node, and the log agrees."""
+"""Receipts under faults: no node contradicts a final state that was reported, and the log agrees with it."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ COMMITTED = ("quorum", "all")
 
 
 @dataclass(slots=True)
-class Told:
+class Query:
     version: tuple[int, int]
-    asked_ns: int
-    answered_ns: int = 0
+    sent_ns: int
+    replied_ns: int = 0
     state: str = ""
 
 
@@ -42,7 +42,7 @@ class Put:
 
 
 class BearableFaults(Faults):
-    """Every disk comes back: the log has what was committed."""
+    """Faults without the loss of disks, so that the log keeps every committed write."""
 
     def lose_disk(self, process: Process) -> None:
         self.crash(process)
@@ -50,12 +50,12 @@ class BearableFaults(Faults):
 
 @dataclass
 class Writer:
-    """Puts at ONE, one after the other, and asks again and again what became of the last ones."""
+    """A client that puts at ONE and keeps querying its latest receipts."""
 
     world: World
     cluster: Cluster
     name: str
-    told: list[Told] = field(default_factory=list)
+    queries: list[Query] = field(default_factory=list)
     versions: list[tuple[int, int]] = field(default_factory=list)
     stopped: bool = False
 
@@ -76,46 +76,43 @@ class Writer:
             self.session.write(b.PUT, key, value, Put(), now_ns, consistency="one")
             self.process.schedule()
 
-    def ask(self, version: tuple[int, int]) -> None:
-        self.inquire(version)
+    def query(self, version: tuple[int, int]) -> Query:
+        """Query a receipt. The reply fills in the returned object."""
+        query = Query(version, self.world.now_ns)
+        self.call(query)
+        return query
 
-    def inquire(self, version: tuple[int, int]) -> Told:
-        """Ask; what is returned is filled in with the answer."""
-        told = Told(version, self.world.now_ns)
-        self.call(told)
-        return told
-
-    def call(self, told: Told) -> None:
-        fields = {"shard": "s1", "version": [*told.version]}
-        self.session.call("receipt", fields, told, self.process.now_ns)
+    def call(self, query: Query) -> None:
+        fields = {"shard": "s1", "version": [*query.version]}
+        self.session.call("receipt", fields, query, self.process.now_ns)
         self.process.schedule()
 
-    def done(self, tokens: Any, outcomes: Any) -> None:
-        for token, outcome in zip(tokens, outcomes, strict=True):
-            if isinstance(token, Told):
-                self.on_told(token, outcome)
+    def done(self, handles: Any, outcomes: Any) -> None:
+        for handle, outcome in zip(handles, outcomes, strict=True):
+            if isinstance(handle, Query):
+                self.on_reply(handle, outcome)
             else:
                 self.on_put(outcome)
 
-    def on_told(self, told: Told, outcome: Any) -> None:
+    def on_reply(self, query: Query, outcome: Any) -> None:
         if isinstance(outcome, dict):
-            told.answered_ns, told.state = self.world.now_ns, outcome["state"]
-            self.told.append(told)
+            query.replied_ns, query.state = self.world.now_ns, outcome["state"]
+            self.queries.append(query)
         elif self.stopped:
-            self.call(told)  # a takeover may have begun in the moment of healing
+            self.call(query)  # a takeover may have begun in the moment of healing
 
     def on_put(self, outcome: Any) -> None:
         if isinstance(outcome, Receipt) and outcome.version is not None:
             self.versions.append(outcome.version)
         for version in self.versions[-3:]:
-            # At once, before the others have it, or later.
+            # Query either before the backups have the write, or later.
             pause_ms = self.random.choice([0, self.random.randint(0, 400)])
-            self.world.after(pause_ms * MILLISECOND_NS, partial(self.ask, version))
+            self.world.after(pause_ms * MILLISECOND_NS, partial(self.query, version))
         self.world.after(self.random.randint(0, 50) * MILLISECOND_NS, self.put)
 
 
-def run(seed: int) -> list[Told]:
-    """All that was told, the last of it after healing. Raises Violation."""
+def run(seed: int) -> list[Query]:
+    """Run one seed and return all queries, including a last round after healing. Raises Violation."""
     world = World(seed)
     shape = replace(draw_shape(world), layouts=(), safety_ns=2 * SECOND_NS)
     cluster = Cluster(world, shape)
@@ -128,48 +125,48 @@ def run(seed: int) -> list[Told]:
     faults.heal()
     for writer in writers:
         writer.stopped = True
-    world.run_until(world.now_ns + LIVENESS_NS, done=lambda: cluster.is_settled)
-    last = [writers[0].inquire(v) for writer in writers for v in writer.versions]
-    world.run_until(world.now_ns + LIVENESS_NS, done=lambda: all(one.state for one in last))
-    told = [told for writer in writers for told in writer.told]
-    check(seed, told)
+    world.poll_until(world.now_ns + LIVENESS_NS, done=lambda: cluster.is_at_rest)
+    last = [writers[0].query(v) for writer in writers for v in writer.versions]
+    world.poll_until(world.now_ns + LIVENESS_NS, done=lambda: all(one.state for one in last))
+    queries = [query for writer in writers for query in writer.queries]
+    check(seed, queries)
     check_last(seed, cluster, last)
-    return told
+    return queries
 
 
-def check(seed: int, told: list[Told]) -> None:
-    """What was told before a question was asked holds for its answer."""
-    final: dict[tuple[int, int], Told] = {}
-    for one in sorted(told, key=lambda t: t.answered_ns):
+def check(seed: int, queries: list[Query]) -> None:
+    """Check that no query contradicts a final state that was reported before it began."""
+    final: dict[tuple[int, int], Query] = {}
+    for one in sorted(queries, key=lambda t: t.replied_ns):
         before = final.get(one.version)
-        if before is not None and before.answered_ns < one.asked_ns and _differ(before, one):
+        if before is not None and before.replied_ns < one.sent_ns and _differ(before, one):
             raise Violation(f"seed {seed}: first {before}, then {one}")
         if one.state in (*COMMITTED, "rolled_back") and before is None:
             final[one.version] = one
 
 
-def _differ(before: Told, after: Told) -> bool:
+def _differ(before: Query, after: Query) -> bool:
     return (before.state in COMMITTED) != (after.state in COMMITTED) or (
         before.state not in COMMITTED and before.state != after.state
     )
 
 
-def check_last(seed: int, cluster: Cluster, told: list[Told]) -> None:
+def check_last(seed: int, cluster: Cluster, queries: list[Query]) -> None:
     log = {op.version for op in Logs(cluster).log}
-    for one in told:
+    for one in queries:
         if one.state not in (*COMMITTED, "rolled_back") or (
             (one.state in COMMITTED) is not (one.version in log)
         ):
             raise Violation(f"seed {seed}: {one}, in the log: {one.version in log}")
 
 
-def test_what_was_told_of_a_write_holds() -> None:
-    told = [told for seed in range(1, 21) for told in run(seed)]
-    assert {"primary", "quorum", "all"} <= {one.state for one in told}
+def test_the_final_state_of_a_receipt_never_changes() -> None:
+    queries = [query for seed in range(1, 21) for query in run(seed)]
+    assert {"primary", "quorum", "all"} <= {one.state for one in queries}
 
 
 def cut_between(cluster: Cluster, *, name: str) -> None:
-    """No message passes between this node and the other servers; clients reach all of them."""
+    """Cut a node off from the other servers, but not from clients."""
     deliver, clients = cluster.bus._deliver, ("client", "server")
 
     def with_cut(sender: str, process: Process, life: int, event: Any) -> None:
@@ -181,12 +178,12 @@ def cut_between(cluster: Cluster, *, name: str) -> None:
 
 
 def story() -> list[str]:
-    """What is told, many times over, of a write that only a primary has that was cut off and replaced."""
+    """Return the states that 20 queries report for a write that only a replaced, cut-off primary has."""
     knobs = Knobs(heartbeat_interval_s=0.5, layout_wait_s=0.5, lease_s=0.3)
     cluster = Cluster(World(1), Shape(3, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, knobs))
     world = cluster.world
     cluster.start()
-    world.run_until(START_NS + 10 * SECOND_NS, done=lambda: cluster.is_settled)
+    world.run_until(START_NS + 10 * SECOND_NS, done=lambda: cluster.is_at_rest)
     client = Writer(world, cluster, "client")
     client.stopped = True
     cut_between(cluster, name=cluster.map().groups["g1"].primary)
@@ -194,20 +191,20 @@ def story() -> list[str]:
     (version,) = client.versions
     world.run_until(world.now_ns + 20 * SECOND_NS, done=lambda: cluster.map().last_epoch > 1)
     world.run_until(world.now_ns + SECOND_NS, done=lambda: cluster.is_serving)
-    asked = [client.inquire(version) for _ in range(20)]
+    asked = [client.query(version) for _ in range(20)]
     world.run_until(world.now_ns + 20 * SECOND_NS)
     return [one.state for one in asked]
 
 
-def test_a_write_of_a_primary_that_was_cut_off_is_told_as_rolled_back_by_every_node() -> None:
+def test_a_write_of_a_primary_that_was_cut_off_is_reported_as_rolled_back_by_every_node() -> None:
     assert story() == ["rolled_back"] * 20
 
 
-def test_a_primary_that_tells_without_confirmation_is_caught(
+def test_a_primary_that_replies_without_confirmation_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It would go on telling of a write that others have said to be rolled back."""
-    honest = ReplicatedLog.confirm
+    """The old primary keeps reporting a write that other nodes report as rolled back."""
+    honest = ReplicatedLog.reply_when_confirmed
 
     def answer(
         self: ReplicatedLog, level: str, deadline_ns: int, respond: Callable[[Any], None],
@@ -217,12 +214,12 @@ def test_a_primary_that_tells_without_confirmation_is_caught(
             return respond(None)
         return honest(self, level, deadline_ns, respond, reply, seq, is_read, round)
 
-    monkeypatch.setattr(ReplicatedLog, "confirm", answer)
+    monkeypatch.setattr(ReplicatedLog, "reply_when_confirmed", answer)
     assert {*story()} == {"rolled_back", "primary"}
 
 
 def test_a_primary_that_gives_up_writes_too_soon_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is not committed yet is taken for lost."""
+    """An uncommitted write is reported as rolled back."""
     write_status = ReplicatedLog.write_status
 
     def hasty(self: ReplicatedLog, version: tuple[int, int]) -> str:
@@ -230,5 +227,5 @@ def test_a_primary_that_gives_up_writes_too_soon_is_caught(monkeypatch: pytest.M
         return "rolled_back" if state == "primary" else state
 
     monkeypatch.setattr(ReplicatedLog, "write_status", hasty)
-    with pytest.raises(Violation, match="first Told"):
+    with pytest.raises(Violation, match="first Query"):
         [run(seed) for seed in range(1, 21)]

@@ -1,4 +1,4 @@
-"""Single stories in the simulator: one fault at one exact moment, and how it must end."""
+"""Scripted runs in the simulator, each with one fault at one exact moment."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def quiet_cluster(nodes: int) -> Cluster:
-    """A cluster in which nothing fails by itself."""
+    """Start a cluster without random faults."""
     knobs = Knobs(heartbeat_interval_s=1.0, layout_wait_s=0.5, lease_s=1.0)
     shape = Shape(nodes, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, knobs)
     cluster = Cluster(World(1), shape)
@@ -30,19 +30,18 @@ def quiet_cluster(nodes: int) -> Cluster:
     return cluster
 
 
-def tells_opened(message: Publish) -> bool:
+def reports_opened(message: Publish) -> bool:
     is_answer = message.subject.startswith("_INBOX.") and message.body[:1] != b"{"
     return is_answer and cbor2.loads(message.body).get("type") == "opened"
 
 
-def test_a_primary_killed_after_opening_and_before_telling_gets_a_new_epoch() -> None:
-    """Its opening entry is on disk, so the epoch can neither be opened again nor resumed (found by a seed: the
-    coordinator asked it for ever to open the epoch that it had opened)."""
+def test_a_primary_killed_after_opening_and_before_replying_gets_a_new_epoch() -> None:
+    """The opening entry is on disk, so the epoch can be neither opened again nor resumed."""
     cluster = quiet_cluster(nodes=1)
     world, node = cluster.world, cluster.nodes[0]
 
     def die_instead(message: Publish) -> None:
-        if tells_opened(message):
+        if reports_opened(message):
             node.crash()
             node.cut_out = True
             world.after(SECOND_NS, come_back)
@@ -62,7 +61,7 @@ def test_a_group_that_never_served_goes_to_another_node_when_its_first_dies() ->
     world, first = cluster.world, cluster.nodes[0]
 
     def die_instead(message: Publish) -> None:
-        if tells_opened(message):
+        if reports_opened(message):
             first.crash()
             first.cut_out = True
 
@@ -72,7 +71,7 @@ def test_a_group_that_never_served_goes_to_another_node_when_its_first_dies() ->
     assert cluster.map().groups["g1"].primary == "n2"
 
 
-def test_a_node_alone_in_the_world_recovers_from_a_kill_within_seconds() -> None:
+def test_a_single_node_recovers_from_a_kill_within_seconds() -> None:
     cluster = quiet_cluster(nodes=1)
     world, node = cluster.world, cluster.nodes[0]
     world.run_until(START_NS + 10 * SECOND_NS, done=lambda: cluster.is_serving)
@@ -84,13 +83,13 @@ def test_a_node_alone_in_the_world_recovers_from_a_kill_within_seconds() -> None
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_a_story_goes_as_its_trace_says(name: str) -> None:
-    """When a change of the protocol is meant, `python -m tests.simulator.traces` writes the traces anew."""
+def test_a_story_matches_its_golden_trace(name: str) -> None:
+    """After an intended change of the protocol, run `python -m tests.simulator.traces`."""
     assert (FOLDER / f"{name}.txt").read_text() == text_of(name)
 
 
 def test_a_forward_that_is_lost_just_before_a_new_epoch_is_sent_again() -> None:
-    """Nobody answers it, and the map changes before anybody is suspected: it must not wait for its whole time."""
+    """The map changes before any node is suspected. The gateway must not wait for its timeout."""
     cluster = quiet_cluster(nodes=3)
     world, (primary, _, gateway) = cluster.world, cluster.nodes
     world.run_until(START_NS + 10 * SECOND_NS, done=lambda: cluster.is_serving)
@@ -116,7 +115,7 @@ def test_a_forward_that_is_lost_just_before_a_new_epoch_is_sent_again() -> None:
     assert world.now_ns < sent_ns + SECOND_NS
 
 
-def test_a_replica_catches_up_although_the_server_carries_less_than_an_entry_has(
+def test_a_replica_catches_up_although_an_entry_exceeds_max_payload(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The entry was accepted when max_payload was larger."""
@@ -130,21 +129,21 @@ def test_a_replica_catches_up_although_the_server_carries_less_than_an_entry_has
     cluster = story.cluster
     cluster.nodes[2].crash()
     story.put("apple", "v" * 500_000)
-    story.answered()
+    story.await_reply()
     carry(1 << 16)
     for node in cluster.nodes:
         if node.alive:
             node.crash()
         cluster.start_node(node)
-    story.until(lambda: cluster.is_settled)
+    story.until(lambda: cluster.is_at_rest)
     replica = cluster.replica("n3", "g1")
     assert replica is not None
     assert replica.store.table.data_bytes == len("apple") + 500_000
 
 
 def test_a_standby_does_not_bring_back_a_removed_node_that_it_has_heard_before() -> None:
-    """The node is killed before it can say goodbye."""
-    knobs = Knobs(layout_wait_s=0.5, lease_s=1.0, auto_balance=0)
+    """The node is killed before it can announce that it leaves."""
+    knobs = Knobs(layout_wait_s=0.5, lease_s=1.0, auto_balance=False)
     cluster = Cluster(World(1), Shape(4, 2, 0, 0.0, 0.0, 0.0, SECOND_NS, knobs))
     cluster.start()
 

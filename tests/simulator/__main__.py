@@ -1,7 +1,7 @@
-"""`make sim`: many seeds, or one with its trace.
+"""`make sim`: run many seeds, or replay one and print its trace.
 
-Columns of a trace: seconds since the start, process, what happened. `->` is a message leaving; `starts`, `crashes`,
-`pauses`, `is cut` are faults; `k = ok (epoch, seq)` is a call's outcome.
+A line of the trace has the seconds since the start, the process and the event. `->` is a sent message. `starts`,
+`crashes`, `pauses` and `is cut` are faults. `= done (epoch, seq)` is the outcome of a call.
 """
 
 from __future__ import annotations

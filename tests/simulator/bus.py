@@ -1,5 +1,7 @@
-"""The simulated bus: NATS core as it is. At most once; order kept between one sender and one receiver; a queue group
-picks one member; nobody there means an immediate "no responders"; what is sent over a cut link is lost.
+"""The simulated bus, with the semantics of core NATS.
+
+Delivery is at most once, and ordered between one sender and one receiver. A queue group picks one member. A request
+without subscribers gets "no responders". Messages on a cut link are lost.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ class Bus:
         self._slow_delay_ns = SLOW_DELAY_NS // haste
         self._random = world.random("bus")
         self._subscriptions: dict[str, list[Subscription]] = {}
-        """Pattern -> who listens."""
+        """Subscriptions by pattern."""
         self._last_delivery_ns: dict[tuple[str, str], int] = {}
         self.loss = 0.0
         """Chance that a delivery is lost."""
@@ -50,7 +52,7 @@ class Bus:
         self._subscriptions[pattern] = [s for s in listening if s.process is not process]
 
     def forget(self, process: Process) -> None:
-        """The process died: its connection closed and its subscriptions with it."""
+        """Remove all subscriptions of a crashed process."""
         for pattern in self._subscriptions:
             self.unsubscribe(process, pattern)
 

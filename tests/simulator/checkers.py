@@ -1,128 +1,116 @@
-"""Checkers: they look at the history of the clients and at the log on disk, never at the machines' own opinion.
+"""Checks that need the simulator's view of disks, logs, memory and true time.
 
-The log gives every key a total order of states. From that and the clients' clocks follow durability, exactly-once and
-linearizability per key, each in about linear time (versions make the order known; nothing has to be searched).
+The history of the clients goes to the shared checker, bus_kv/chaos/checker.py. Every check here raises Violation.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.timers import NEVER_NS
+from bus_kv.chaos.checker import check_history
+from bus_kv.chaos.history import Kind
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
 from nodes.kv.cache import RECORD_BYTES, UNKNOWN
-from nodes.replication.status import Status
+from nodes.replication.local_log import Status
+from tests.simulator.logs import identity_of
+from tests.simulator.shape import KEYS
 from tests.simulator.world import MILLISECOND_NS, Violation
 
 CLOCKS_MS_MAX = 20_000
-"""How far log time may lag behind the world: clocks are off by seconds, the last writes are some time ago."""
+"""Maximum lag of log time behind true time. Clocks are off by seconds, and the last write may be old."""
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Iterable, Iterator
 
-    from bus_kv.core.machine import EntryRow
+    from bus_kv.core.disk import EntryRow
     from nodes.kv.cache import Record, Table
     from nodes.server.node import NodeMachine
     from nodes.server.replica import Replica
-    from tests.simulator.logs import Logged, Replay
+    from tests.simulator.logs import Logged, Logs
     from tests.simulator.state import Group
     from tests.simulator.workload import Call
 
 
-def check_same(log: list[EntryRow], own: list[EntryRow], replica: Replica) -> None:
-    """What a member's log has and knows to be committed is, byte for byte, the primary's (R2)."""
+def check_same_entries(log: list[EntryRow], own: list[EntryRow], replica: Replica) -> None:
+    """Check that a member's committed entries equal the primary's, byte for byte (R2)."""
     known = {row.last: row for row in log}
     for row in own:
-        if row.last <= replica.log.commit_seq and row != known.get(row.last):
+        if row.last <= replica.log.applied_seq and row != known.get(row.last):
             raise Violation(
                 f"R2: {replica.log.node} has committed {row}, not {known.get(row.last)}"
             )
-    if max((row.last for row in own), default=replica.log.base_seq) < replica.log.commit_seq:
+    if max((row.last for row in own), default=replica.log.base_seq) < replica.log.applied_seq:
         raise Violation(f"R2: {replica.log.node} has less than it has committed")
 
 
-def check_exactly_once(log: list[Logged]) -> None:
-    """No request stands in the log twice (R6)."""
-    seen: dict[tuple[str, int, int], tuple[int, int]] = {}
-    for operation in log:
-        if operation.identity is None:
+def raise_first(violations: Iterable[str]) -> None:
+    for violation in violations:
+        raise Violation(violation)
+
+
+def check_calls(logs: Logs, calls: list[Call]) -> None:
+    """Check the history of all workloads against the logs."""
+    log, history = [*_named_log(logs)], [*_named_calls(logs, calls)]
+    check_not_found_expired(history, logs.ended)
+    raise_first(check_history(history, log, logs.by_epoch).violations)
+    check_deleted_ranges(log, history)
+    check_receipts(log, history)
+    check_expired(log, history, logs.cluster.world.now_ns // MILLISECOND_NS)
+
+
+def _name(keyspace: str, key: bytes) -> bytes:
+    return keyspace.encode() + b"/" + key
+
+
+def _named_log(logs: Logs) -> Iterator[Logged]:
+    """Yield the log with "keyspace/key" instead of tokens, and with the times of expiries and losses."""
+    keyspaces = {keyspace.prefix: name for name, keyspace in logs.cluster.store.keyspaces.items()}
+    previous: dict[bytes, tuple[int, int]] = {}
+    for row in logs.log:
+        prefix, effective_ns = row.key[:PREFIX_BYTES], None
+        if row.kind == "loss":
+            effective_ns = logs.ended[row.version]
+        elif row.kind == "expire" and row.key in previous:
+            effective_ns = logs.ended.get(previous[row.key])
+        previous[row.key] = row.version
+        key = _name(keyspaces.get(prefix, prefix.hex()), key_in(row.key))
+        yield replace(row, key=key, effective_ns=effective_ns)
+
+
+def _named_calls(logs: Logs, calls: list[Call]) -> Iterator[Call]:
+    """Yield the calls with "keyspace/key" as keys, and without the guarantees that a deleted shard voids."""
+    dropped = {value for row in logs.log for value in row.dropped} - {row.value for row in logs.log}
+    lost_keys = {
+        (c.identity[0], c.keyspace, c.key) for c in calls if c.identity and c.value in dropped
+    }
+    for call in calls:
+        # A gateway skips ranges that its map lacks. It may not know yet that a range was created again.
+        if call.is_left_out and logs.deleted.has(logs.cluster.token_of(call.key, call.keyspace)):
             continue
-        if operation.identity in seen:
-            raise Violation(
-                f"exactly once: {operation.identity} was applied at {seen[operation.identity]} "
-                f"and again at {operation.version}"
-            )
-        seen[operation.identity] = operation.version
-
-
-def find_elsewhere(log: list[Logged], history: list[Call]) -> None:
-    """Every write that a transaction has done in another group stands in that one's log: then it has a version. Only
-    the loss of a key that is still held takes the write with it."""
-    dropped = {value for operation in log for value in operation.dropped}
-    at = {(operation.key, operation.value): operation for operation in reversed(log)}
-    for call in history:
-        if call.outcome == "elsewhere":
-            found = at.get((call.key, call.value))
-            if found is None and call.value in dropped:
-                call.outcome = "indefinite"
-                continue
-            if found is None:
-                raise Violation(f"transaction: committed {call} is not in the log")
-            # Reads at ONE do not wait for it.
-            call.outcome, call.version, call.level = "ok", found.version, "late"
-
-
-def check_atomic(log: list[Logged], history: list[Call]) -> None:
-    """Of the puts that belong together, all are in the log, or none; but for keys that were lost while held."""
-    values = {operation.value for operation in log}
-    dropped = {value for operation in log for value in operation.dropped} - values
-    together: dict[tuple[str, int], list[Call]] = {}
-    for call in history:
-        if call.atomic and call.kind == "put" and call.identity and call.value not in dropped:
-            together.setdefault(call.identity[:2], []).append(call)
-    for calls in together.values():
-        if len({call.value in values for call in calls}) > 1:
-            raise Violation(f"transaction: only a part of {calls} is in the log")
-
-
-def check_durability(log: list[Logged], history: list[Call]) -> None:
-    """Every acknowledged write stands in the log where its receipt says; no definite failure stands there (R3)."""
-    at = {operation.version: operation for operation in log}
-    values = {operation.value for operation in log}
-    for call in history:
-        if call.kind == "get" or (call.level == "one" and call.outcome == "ok"):
+        # A key that is deleted with its shard while it is held drops out of its transaction.
+        if call.identity and (call.identity[0], call.keyspace, call.key) in lost_keys:
+            call = replace(call, is_atomic=False, is_remote=False)
+        if call.prefix is None:
+            yield replace(call, key=_name(call.keyspace, call.key))
             continue
-        if call.outcome == "ok" and call.version is None and call.kind == "put":
-            raise Violation(f"durability: {call} was acknowledged without a version")
-        if call.outcome == "ok" and call.version is not None:
-            found = at.get(call.version)
-            value = call.value
-            if found is not None and call.kind in ("touch", "incr"):
-                value = found.value
-            if found is None or (found.key, found.value) != (call.key, value):
-                raise Violation(f"durability: acknowledged {call} is not in the log: {found}")
-        if call.outcome == "definite" and call.value is not None and call.value in values:
-            raise Violation(f"definite: {call} was refused and stands in the log")
+        prefix = _name(call.keyspace, call.prefix)
+        keys = [_name(call.keyspace, key + suffix) for key in KEYS for suffix in (b"", b"#")]
+        yield from (replace(call, key=key, prefix=prefix) for key in keys if key.startswith(prefix))
 
 
-def check_erased(log: list[Logged], history: list[Call]) -> None:
-    """delete_prefix has deleted only keys with its prefix, and as many as it says."""
+def check_not_found_expired(history: list[Call], ended: dict[tuple[int, int], int]) -> None:
+    """Check that no get finds a record after log time has passed its TTL, even before its EXPIRE is logged (R5)."""
     for call in history:
-        if call.kind != "delete_prefix" or call.identity is None:
-            continue
-        own = [op for op in log if op.identity and op.identity[:2] == call.identity[:2]]
-        for op in own:
-            is_same_keyspace = op.key[:PREFIX_BYTES] == call.key[:PREFIX_BYTES]
-            if not (is_same_keyspace and key_in(op.key).startswith(key_in(call.key))):
-                raise Violation(f"delete_prefix: {call} has deleted {op}")
-        if call.deleted not in (None, len(own)):
-            raise Violation(f"exactly once: {call} has deleted {own}")
+        is_linearizable = call.kind is Kind.GET and call.level != "one"
+        if is_linearizable and call.version in ended and ended[call.version] < call.invoked_ns:
+            raise Violation(f"R5: [{call}] found an expired record")
 
 
-def check_gone(log: list[Logged], history: list[Call]) -> None:
-    """A get at ONE finds nothing that its replica has lost. `check_linearizable` judges the other levels."""
-    losses = [operation for operation in log if operation.is_loss]
+def check_deleted_ranges(log: list[Logged], history: list[Call]) -> None:
+    """Check that no get at ONE finds a record whose deletion with its shard the replica has applied."""
+    losses = [operation for operation in log if operation.kind == "loss"]
     for call in history:
         for loss in losses:
             is_about = call.key == loss.key and call.version and call.version < loss.version
@@ -131,74 +119,23 @@ def check_gone(log: list[Logged], history: list[Call]) -> None:
 
 
 def check_receipts(log: list[Logged], history: list[Call]) -> None:
-    """What a receipt has told of a write is true, whichever group has its key by then."""
+    """Check the reported states of receipts against the log."""
     versions = {operation.version for operation in log}
     for call in history:
         wrong = ("rolled_back",) if call.version in versions else ("quorum", "all")
-        if call.version is not None and call.fate in wrong:
+        if call.version is not None and call.receipt_state in wrong:
             raise Violation(f"receipt: the log contradicts {call}")
 
 
-def check_ages(history: list[Call], groups: dict[int, Replay]) -> None:
-    """A get at ONE sees all that was acknowledged before its `age_ms`, of its key and in the group that has answered.
-    `groups` are by epoch."""
-    written = [
-        c for c in history if c.kind != "get" and c.level not in ("one", "late") and c.version
-    ]  # fmt: skip
-    for call in history:
-        if call.state is None:
-            continue
-        epoch, seq, age_ms = call.state
-        known_ns = call.invoked_ns - age_ms * MILLISECOND_NS
-        for write in written:
-            assert write.version is not None
-            assert write.returned_ns is not None
-            if write.returned_ns < known_ns and write.version > (epoch, seq):
-                is_near = groups.get(write.version[0]) is groups.get(epoch)
-                if is_near or write.key == call.key:
-                    raise Violation(f"age: {call} was answered without {write}")
-
-
-def check_judged_once(log: list[Logged], history: list[Call]) -> None:
-    """What a request was told first is its result: a copy that comes later changes nothing (R6)."""
-    at = {operation.identity: operation for operation in log}
-    for call in history:
-        applied = at.get(call.identity) if call.identity is not None else None
-        is_refused = call.outcome == "definite" or (call.outcome == "ok" and call.version is None)
-        if applied is not None and is_refused:
-            raise Violation(f"R6: {call} was done all the same, as {applied}")
-
-
-def check_order_of_calls(log: list[Logged], history: list[Call]) -> None:
-    """A write takes effect after all earlier calls of the same client for its key that have ended, or those never do
-    (C11). What was acknowledged is in order already: see `check_linearizable`."""
-    by_version = {operation.version: i for i, operation in enumerate(log)}
-    by_value = {operation.value: i for i, operation in reversed([*enumerate(log)])}
-    uncertain: dict[tuple[str, bytes], list[tuple[int, int, Call]]] = {}
-    for call in history:
-        # A copy that somebody else has made of a refused call is not the client's.
-        is_own = call.has_left or not call.copied
-        is_uncertain = call.kind == "put" and call.outcome == "indefinite" and is_own
-        if is_uncertain and call.value in by_value:
-            ended_ns = call.returned_ns or 0
-            known = (ended_ns, by_value[call.value], call)
-            uncertain.setdefault((call.client, call.key), []).append(known)
-    for call in [call for call in history if not call.is_overtaken]:
-        at = by_version.get(call.version) if call.version and call.kind != "get" else None
-        for ended_ns, earlier_at, earlier in uncertain.get((call.client, call.key), ()):
-            if at is not None and ended_ns < call.invoked_ns and at < earlier_at:
-                raise Violation(f"order: {earlier} was given up, and took effect after {call}")
-
-
 def check_expired(log: list[Logged], history: list[Call], now_ms: int) -> None:
-    """A record goes when its lifetime is over, not before, and not never (R5), whatever some clock says."""
+    """Check that records expire neither early nor never, even if some clock is wrong (R5)."""
     state: dict[bytes, Logged] = {}
     invoked_ms = {call.value: call.invoked_ns // 1_000_000 for call in history}
     for operation in log:
         before = state.get(operation.key)
-        if operation.is_expiry and (before is None or before.expires_at is None):
+        if operation.kind == "expire" and (before is None or before.expires_at is None):
             raise Violation(f"R5: {operation} expired {before}")
-        if operation.is_expiry and before is not None and before.expires_at is not None:
+        if operation.kind == "expire" and before is not None and before.expires_at is not None:
             lifetime_ms = before.expires_at - before.time_ms
             if invoked_ms[before.value] + lifetime_ms > now_ms + CLOCKS_MS_MAX:
                 raise Violation(f"R5: {operation} expired {before} long before its time")
@@ -209,129 +146,8 @@ def check_expired(log: list[Logged], history: list[Call], now_ms: int) -> None:
             raise Violation(f"R5: {operation} has not expired")
 
 
-def check_linearizable(
-    log: list[Logged], history: list[Call], ended: dict[tuple[int, int], int]
-) -> None:
-    """Per key: what was returned follows the log's order and real time. A record is there until it has `ended`, and not
-    after that."""
-    invoked = {call.value: call.invoked_ns for call in history if call.value is not None}
-    by_key: dict[bytes, list[Call]] = {}
-    versions = {operation.version for operation in log}
-    for call in history:
-        if call.level == "one" and (call.kind == "get" or call.version not in versions):
-            continue  # a replica's own view; a write that only its primary had
-        if call.outcome == "ok" or call.code == "PRECONDITION_FAILED":
-            by_key.setdefault(call.key, []).append(call)
-    for key, calls in sorted(by_key.items()):
-        states = [None, *[operation for operation in log if operation.key == key]]
-        _Key(key, states, invoked, ended).check(calls)
-
-
-class _Key:
-    """The states that one key went through, and what its calls may have seen of them."""
-
-    def __init__(
-        self, key: bytes, states: list[Logged | None], invoked: dict[bytes, int],
-        ended: dict[tuple[int, int], int],
-    ) -> None:  # fmt: skip
-        self.key, self.states, self.invoked, self.ended = key, states, invoked, ended
-        self.index = {state.version: i for i, state in enumerate(states) if state is not None}
-
-    def check(self, calls: list[Call]) -> None:
-        # Nobody is told of a loss. It counts from its commit.
-        finished = [
-            (self.ended[s.version], i) for i, s in enumerate(self.states) if s and s.is_loss
-        ]
-        for call in sorted(calls, key=lambda c: c.returned_ns or 0):
-            assert call.returned_ns is not None
-            lower = max((i for done_ns, i in finished if done_ns < call.invoked_ns), default=0)
-            position = self._position(call, lower)
-            if position is not None:
-                self._not_from_the_future(call, position)
-                if (
-                    call.level != "one"
-                ):  # else it may be committed, and seen, long after it returned
-                    finished.append((call.returned_ns, position))
-
-    def _position(self, call: Call, lower: int) -> int | None:
-        """The earliest state that the call can have seen or made; None when it tells nothing."""
-        if call.code == "PRECONDITION_FAILED":
-            tells = not call.atomic and (call.if_absent or call.if_version)
-            return self._first(call, lower, self._refuses) if tells else None
-        if call.kind == "get" and call.version is not None:
-            return self._first(
-                call, lower, lambda c, i: self._version(i) == c.version and self._value(i) == c.read
-            )
-        if call.version is None:
-            return self._first(call, lower, lambda _, i: self._value(i) is None)
-        position = self.index[call.version]
-        if position <= lower:
-            raise Violation(f"linearizability of {self.key!r}: {call} is older than what was seen")
-        if call.found is not None and call.found != (self._value(position - 1) is not None):
-            raise Violation(f"linearizability of {self.key!r}: {call} tells a wrong found")
-        if call.kind == "touch" and self._value(position) != self._value(position - 1):
-            raise Violation(f"{call} has changed the value of {self.key!r}")
-        if call.kind == "incr" and not self._is_counted(call, position):
-            raise Violation(f"{call} has not added 1 to {self._value(position - 1)!r}")
-        if not self._holds(call, position - 1):
-            raise Violation(
-                f"linearizability of {self.key!r}: {call} was done against its condition"
-            )
-        return position
-
-    def _is_counted(self, call: Call, position: int) -> bool:
-        total = b"%d" % (int(self._value(position - 1) or 0) + 1)
-        return self._value(position) == total and call.read in (None, total)
-
-    def _first(self, call: Call, lower: int, fits: Callable[[Call, int], bool]) -> int:
-        for position in range(lower, len(self.states)):
-            if fits(call, position):
-                return position
-        raise Violation(f"linearizability of {self.key!r}: {call} fits no state from {lower} on")
-
-    def _holds(self, call: Call, position: int) -> bool:
-        """Whether the call's condition held in this state."""
-        if call.if_absent:
-            return self._value(position) is None
-        if call.if_version:
-            return self._value(position) is not None and self._version(position) == call.if_version
-        return True
-
-    def _refuses(self, call: Call, position: int) -> bool:
-        return not self._holds(call, position)
-
-    def _value(self, position: int) -> bytes | None:
-        state = self.states[position]
-        return None if state is None else state.value
-
-    def _version(self, position: int) -> tuple[int, int] | None:
-        state = self.states[position]
-        return None if state is None else state.version
-
-    def _not_from_the_future(self, call: Call, position: int) -> None:
-        value = self._value(position)
-        assert call.returned_ns is not None
-        if call.kind != "get" or call.level == "one":
-            return
-        if value is not None:
-            if self.invoked[value] > call.returned_ns:
-                raise Violation(f"linearizability of {self.key!r}: {call} saw the future")
-            if self._ended_ns(position, NEVER_NS) < call.invoked_ns:
-                raise Violation(f"R5: {call} found a record that had ended")
-            return
-        state = self.states[position]
-        if state is not None and state.is_loss and self.ended[state.version] > call.returned_ns:
-            raise Violation(f"linearizability of {self.key!r}: {call} came before its deletion")
-        is_expired = state is not None and state.is_expiry
-        if is_expired and self._ended_ns(position - 1, 0) > call.returned_ns:
-            raise Violation(f"R5: {call} did not find a record that had not ended")
-
-    def _ended_ns(self, position: int, unknown_ns: int) -> int:
-        return self.ended.get(self._version(position) or (0, 0), unknown_ns)
-
-
 def check_table(log: list[Logged], table: Table, state: Group, ranges: Ranges) -> None:
-    """What the primary answers from, memory over disk, is the log, replayed."""
+    """Check that a replica's cache, layered over its disk, equals the replayed log."""
     expected = replayed(log)
     keys = {operation.key for operation in log}
     for key in filter(ranges.has, sorted(keys)):
@@ -346,9 +162,10 @@ def check_table(log: list[Logged], table: Table, state: Group, ranges: Ranges) -
 
 
 def check_state(log: list[Logged], state: Group, whole_seq: int) -> None:
-    """The state on disk is the log up to its mark, every operation once, in the oplog too.
+    """Check that the state on disk and its oplog equal the log up to the mark.
 
-    A snapshot that no flush has followed may lack what was written again or lost up to `whole_seq` while it was read.
+    A snapshot without a later flush may lack keys that were overwritten or lost, up to `whole_seq`, while it was
+    read.
     """
     flushed = [operation for operation in log if operation.seq <= state.mark.last]
     again = {op.key for op in log if state.mark.last < op.seq <= whole_seq}
@@ -360,16 +177,16 @@ def check_state(log: list[Logged], state: Group, whole_seq: int) -> None:
     lost = {
         op.key: i
         for i, op in enumerate(log)
-        if op.is_loss and op.seq <= max(state.mark.last, whole_seq)
+        if op.kind == "loss" and op.seq <= max(state.mark.last, whole_seq)
     }
     unsure = {key for key, i in lost.items() if i >= len(flushed)}
     oplog = [row[:2] for row in state.oplog if row[3] not in unsure]
     if oplog != [op.version for i, op in enumerate(flushed) if i > lost.get(op.key, -1)]:
         raise Violation("flush: the oplog does not hold every flushed operation once, in order")
     if state.rolled_back.keys() & {operation.version for operation in log}:
-        raise Violation("flush: the oplog tells of a committed operation that it was rolled back")
+        raise Violation("flush: the oplog shows a committed operation as rolled back")
     known = {
-        (client, number, index)
+        identity_of(client, number, index)
         for client, run in state.requests
         for number, index in zip(run[0], run[1] or repeat(0), strict=False)
     }
@@ -388,22 +205,22 @@ def replayed(log: list[Logged]) -> dict[bytes, Record]:
     return records
 
 
-def check_looked_at(node: NodeMachine, replica: Replica) -> None:
-    """After a turn, whether it has looked at the replica or not, nothing is left that only a look would have done."""
+def check_no_work_left(node: NodeMachine, replica: Replica) -> None:
+    """Check that a turn left no work undone on a replica that is not marked dirty."""
     group, replication = replica.log.group.id, replica.log.progress
     if group in node.replicas._dirty:
-        return  # for the next turn
-    node._subscriptions.look(replica)
+        return  # The next turn processes it.
+    node._subscriptions.update(replica)
     left: dict[str, Any] = {
         "rows for the log": replica.log._rows or replica.log._row_changed,
-        "a request to be judged": replica._soon,
-        "a decision without an entry": replica.log._undecided,
+        "a request to evaluate": replica._after_turn,
+        "a decision without an entry": replica.log._new_entries,
         "a subscription": node._subscriptions._shards is not node.map.shards,
-        "a deadline": group not in node.replicas._unplanned
-        and replica.next_deadline_ns() < node.replicas._alarms._set[group][0],
+        "a deadline": group in node.replicas._deadlines_ns
+        and replica.next_deadline_ns() < node.replicas._deadlines_ns[group],
     }
     if replication is not None and replica.log.status is not Status.OPENING:
-        left["entries for the others"] = replication._pending
+        left["entries for the others"] = replication.unsent
         left["a read-index round"] = replication._round_wanted
     for what, is_left in left.items():
         if is_left:
@@ -411,7 +228,7 @@ def check_looked_at(node: NodeMachine, replica: Replica) -> None:
 
 
 def check_cache(table: Table) -> None:
-    """The cache's bound is worth as much as the bytes that it counts."""
+    """Check the byte count that bounds the cache."""
     records = table.young.items()
     held = sum(len(key) + RECORD_BYTES + (len(r[0]) if r else 0) for key, r in records)
     if held != table._young_bytes:

@@ -1,4 +1,4 @@
-"""A simulated cluster: coordinators, nodes and clients, and what is true of them."""
+"""A simulated cluster of coordinators, nodes and clients, and the invariants that are checked after each turn."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 import cbor2
 
 from bus_kv.client.session import Session
-from bus_kv.core.machine import Publish, Truncation
+from bus_kv.core.disk import Truncation
+from bus_kv.core.machine import Publish
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import Ranges, position_of, token_range
@@ -18,7 +19,6 @@ from bus_kv.protocol.shard_map import (
     GroupState,
     Keyspace,
     Member,
-    Node,
     NodeState,
     Shard,
     ShardMap,
@@ -27,31 +27,33 @@ from bus_kv.protocol.shard_map import (
     to_document,
 )  # fmt: skip
 from bus_kv.subjects import QUEUE, Subjects
-from coordinator.machine.coordinator import CoordinatorConfig, CoordinatorMachine
-from coordinator.machine.plan import next_map
-from coordinator.machine.planners import next_steps
+from coordinator.machine.balancer import next_steps
+from coordinator.machine.context import CoordinatorConfig
+from coordinator.machine.coordinator import CoordinatorMachine, next_map
 from nodes.kv.store import Recovered
-from nodes.replication.status import Status
+from nodes.replication.local_log import Status
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from tests.simulator.bus import MAX_PAYLOAD_BYTES, Bus
-from tests.simulator.checkers import CLOCKS_MS_MAX, check_cache, check_looked_at
+from tests.simulator.checkers import CLOCKS_MS_MAX, check_cache, check_no_work_left
 from tests.simulator.disk import Disk, LogEnd
 from tests.simulator.process import Process
 from tests.simulator.store import Store
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS, Violation, World
+from tests.support.maps import EMPTY_MAP, a_group, a_map, a_shard, nodes_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.machine import EntryRow, Ready
+    from bus_kv.core.disk import EntryRow
+    from bus_kv.core.machine import Ready
     from coordinator.machine.cluster_view import ClusterView
     from nodes.server.replica import Replica
     from tests.simulator.shape import Shape
 
 
 WRONG_NS = 40 * 24 * 3600 * SECOND_NS
-"""How far a clock is off that is wrong."""
+"""Offset of a wrong clock."""
 
 
 class Cluster:
@@ -67,16 +69,16 @@ class Cluster:
         self.committed: dict[tuple[str, int, int], int] = {}
         """(group, `Group.begun`, seq) of the end of a committed entry -> its epoch."""
         self._reached: dict[str, list[tuple[tuple[int, int], int]]] = {}
-        """Group -> up to where its log was committed, and since when."""
+        """Group -> every (commit position, time at which it was reached)."""
         self.ends: dict[tuple[str, int], tuple[int, int]] = {}
-        """(group, `Group.created`) -> up to where its log is committed, also if it has left the map."""
+        """(group, `Group.created`) -> commit position. Includes groups that have left the map."""
         self.on_turn: Callable[[Process, Ready], None] = lambda *_: None
-        self._map = ("", ShardMap())
+        self._map = ("", EMPTY_MAP)
         self.lost_disks: list[Disk] = []
         self.shared = 0
         """Messages and log transactions that served several groups at once."""
         self.wrong_ns: dict[str, int] = {}
-        """Process -> how far its clock is ahead when it starts next."""
+        """Process -> clock offset for its next start."""
         self._tokens, self._clocks = world.random("tokens"), world.random("clocks")
 
     def _process(self, name: str, has_disk: bool) -> Process:
@@ -96,16 +98,16 @@ class Cluster:
         return self.nodes[: len(self.nodes) - self.shape.joining]
 
     def _first_map(self) -> ShardMap:
-        """Its groups are RECOVERING and its shards NEW, so a coordinator opens them and gives them their ranges."""
+        """Return the initial map. Groups are RECOVERING and shards NEW, so the coordinator has to set them up."""
         random, layouts = self.world.random("layout"), self.shape.layouts
         factor = self.shape.knobs.replication_factor
         owners = [Member(node.name, node.disk.incarnation) for node in self._founders if node.disk]
         groups: dict[str, Group] = {}
         for i, id in enumerate(sorted({id for layout in layouts for id in layout.groups}), 1):
             members = tuple(random.sample(owners, min(factor, len(owners))))
-            groups[id] = Group(
-                id, i, f"first{i}", members, members[0].node, GroupState.RECOVERING, created=i,
-                factor=factor,
+            groups[id] = a_group(
+                id, epoch=i, token=f"first{i}", members=members, state=GroupState.RECOVERING,
+                created=i, factor=factor,
             )  # fmt: skip
         keyspaces: dict[str, Keyspace] = {}
         shards: dict[str, Shard] = {}
@@ -114,9 +116,13 @@ class Cluster:
             bounds = sorted(position_of(policy, key) for key in keys)
             for start, end, group in zip((b"", *bounds), (*bounds, None), own, strict=True):
                 id = f"s{len(shards) + 1}"
-                shards[id] = Shard(id, keyspace, start, end, group, ShardState.NEW, since=1)
-        nodes = {m.node: Node(m.node, m.incarnation, NodeState.UP) for m in owners}
-        return ShardMap(1, len(shards), "", keyspaces, groups, shards, nodes)
+                shards[id] = a_shard(
+                    id, start, end, keyspace=keyspace, group=group, state=ShardState.NEW, since=1
+                )
+        return a_map(
+            *groups.values(), *shards.values(), nodes=nodes_of(owners).values(),
+            keyspaces=keyspaces, last_epoch=len(shards), writer="",
+        )  # fmt: skip
 
     def start_coordinator(self, process: Process) -> None:
         config = CoordinatorConfig(
@@ -148,9 +154,9 @@ class Cluster:
         machine = NodeMachine(config, self.shape.knobs)
         _restore(machine, disk)
         process.begin(machine)
-        process.tap = lambda message: self._check_leaving(process, message)
-        process.refuse = machine.admission.overloaded
-        process.after_turn = lambda ready: self.look(process, ready)
+        process.tap = lambda message: self._check_reply(process, message)
+        process.refuse = machine.requests.refuse_overloaded
+        process.after_turn = lambda ready: self.check_turn(process, ready)
         life = process.life
         disk.open(lambda event: process.receive(life, event))
         process.subjects = {
@@ -166,7 +172,7 @@ class Cluster:
         machine.start(process.now_ns)
 
     def start_client(self, name: str, done: Callable[[Any, Any], None]) -> Process:
-        """A client process; its machine is a Session that tells outcomes to `done`."""
+        """Start a process that runs a Session and passes outcomes to `done`."""
         process = self._process(name, False)
         process.set_clock()
         process.begin(Session(name, self.subjects, self.shape.knobs, MAX_PAYLOAD_BYTES, done))
@@ -174,56 +180,58 @@ class Cluster:
         return process
 
     def order(self, process: Process, verb: str, **fields: Any) -> None:
-        """An operator on the machine of this process asks for something, and does not wait for the answer."""
+        """Send an admin request from the host of `process`, without waiting for the reply."""
         self.world.note("operator", f"{verb} {fields}")
         subject = self.subjects.admin(verb)
         self.bus.publish(process, subject, encode_cbor(fields), f"_INBOX.{process.name}.0.0")
 
-    # ---- what is true ----
+    # ---- invariants and observations ----
 
-    def look(self, process: Process, ready: Ready) -> None:
-        """After a node's turn: at most one primary per epoch (R7), and what is committed stays (R3)."""
+    def check_turn(self, process: Process, ready: Ready) -> None:
+        """Check the invariants of a node after its turn."""
         assert isinstance(process.machine, NodeMachine)
         self.on_turn(process, ready)
-        self._see_batched(process, ready)
+        self._check_batched(process, ready)
         rows = ready.append.entries if ready.append else ()
         cuts = [row for row in rows if isinstance(row, Truncation)]
         # A learner that takes a snapshot throws its whole log away.
         replaced = {cut.group for cut in cuts if not cut.keep}
         for cut in cuts:
             if cut.group not in replaced:
-                self._see_truncation(process, cut)
+                self._check_truncation(process, cut)
         for replica in process.machine.replicas.values():
-            check_looked_at(process.machine, replica)
+            check_no_work_left(process.machine, replica)
             check_cache(replica.store.table)
-            self._see_committed(process, replica)
+            self._check_committed(process, replica)
             if replica.log.status is Status.ACTIVE:
-                self._see_active(process, replica)
+                self._check_active(process, replica)
 
-    def _see_batched(self, process: Process, ready: Ready) -> None:
-        """What several groups have to tell one node in a turn travels in one message, and is one transaction."""
-        told: set[str] = set()
+    def _check_batched(self, process: Process, ready: Ready) -> None:
+        """Check that a turn sends each node one message for all groups."""
+        sent: set[str] = set()
         for effect in ready.effects:
             if isinstance(effect, Publish) and effect.subject.endswith(".inbox"):
-                if effect.subject in told:
-                    raise Violation(f"{process.name} tells {effect.subject} twice in a turn")
-                told.add(effect.subject)
+                if effect.subject in sent:
+                    raise Violation(f"{process.name} sends to {effect.subject} twice in a turn")
+                sent.add(effect.subject)
                 self.shared += _is_about_several(effect.body)
         if ready.append is not None:
             self.shared += len({row.group for row in ready.append.entries}) > 1
 
-    def _see_truncation(self, process: Process, cut: Truncation) -> None:
-        """What is committed anywhere is cut nowhere (R2)."""
+    def _check_truncation(self, process: Process, cut: Truncation) -> None:
+        """Check that no committed entry is truncated (R2)."""
         assert process.disk is not None
         assert isinstance(process.machine, NodeMachine)
-        begun = process.machine.replicas[cut.group].log.group.begun
+        begun = process.machine.replicas.use(cut.group).log.group.begun
         for row in process.disk.entries.get(cut.group, ()):
             known = self.committed.get((cut.group, begun, row.last))
             if row.last > cut.last and known == row.epoch:
-                raise Violation(f"R2: {process.name} cuts {(row.epoch, row.last)}: it is committed")
+                raise Violation(
+                    f"R2: {process.name} truncates {(row.epoch, row.last)}: it is committed"
+                )
 
-    def _see_committed(self, process: Process, replica: Replica) -> None:
-        """What is committed is the same everywhere, and for ever (R3)."""
+    def _check_committed(self, process: Process, replica: Replica) -> None:
+        """Check that committed entries are the same on all nodes and never change (R3)."""
         epoch, seq = replica.log.tail.base
         group = replica.log.group
         if not seq:
@@ -238,12 +246,12 @@ class Cluster:
             insort(self._reached.setdefault(group.id, []), ((epoch, seq), self.world.now_ns))
 
     def committed_ns(self, row: EntryRow) -> int:
-        """When it was first known that an entry is committed."""
+        """Return the time at which any node first knew the entry to be committed."""
         reached = self._reached[row.group]
         return reached[bisect_left(reached, ((row.epoch, row.last), 0))][1]
 
-    def _check_leaving(self, process: Process, message: Publish) -> None:
-        """A promise or an opening is told only when it is on disk (R1, step 3)."""
+    def _check_reply(self, process: Process, message: Publish) -> None:
+        """Check that a promise or an opening is reported only once it is on disk (R1, step 3)."""
         body = message.body
         if not message.subject.startswith("_INBOX.") or not (
             b"sealed" in body or b"opened" in body
@@ -253,18 +261,18 @@ class Cluster:
             return
         fields = cbor2.loads(message.body)
         if fields.get("type") in ("sealed", "opened"):
-            self._check_told(process, fields)
+            self._check_promise(process, fields)
 
-    def _check_told(self, process: Process, fields: dict[str, Any]) -> None:
+    def _check_promise(self, process: Process, fields: dict[str, Any]) -> None:
         assert process.disk is not None
         row = process.disk.replicas.get(fields["group"])
-        told = (fields["epoch"], fields["token"])
+        sent = (fields["epoch"], fields["token"])
         on_disk = (row.promised_epoch, row.promised_token) if row else (0, "")
-        is_deleted = self.map().has_deleted(fields["group"], told[0])
-        if on_disk != told and on_disk[0] <= told[0] and not is_deleted:
-            raise Violation(f"R1: {process.name} told {fields['type']} {told}, on disk is {row}")
+        is_deleted = self.map().has_deleted(fields["group"], sent[0])
+        if on_disk != sent and on_disk[0] <= sent[0] and not is_deleted:
+            raise Violation(f"R1: {process.name} sent {fields['type']} {sent}, on disk is {row}")
 
-    def _see_active(self, process: Process, replica: Replica) -> None:
+    def _check_active(self, process: Process, replica: Replica) -> None:
         group, epoch = replica.log.group.id, replica.log.group.epoch
         if (group, *replica.log.promised) not in self.store.active:
             raise Violation(
@@ -276,30 +284,29 @@ class Cluster:
 
     @property
     def is_serving(self) -> bool:
-        """Every group of the map has its primary ACTIVE, and no shard is being created, deleted or handed over."""
+        """Whether every group has an active primary, and no shard is being created, deleted or handed over."""
         known = self.map()
         groups = known.groups.values()
         return bool(groups) and not known.changing and all(map(self._serves, groups))
 
     @property
-    def is_settled(self) -> bool:
-        """Every group has all the members it should have, and all of them have all that is committed; no operator has
-        asked for anything else."""
+    def is_at_rest(self) -> bool:
+        """Whether every group is complete and caught up, and the coordinators have nothing left to do."""
         machines = [coordinator.machine for coordinator in self.coordinators]
-        if any(isinstance(m, CoordinatorMachine) and m.has_orders for m in machines):
+        if any(isinstance(m, CoordinatorMachine) and m.has_admin_requests for m in machines):
             return False
         map = self.map()
         if self.store.late or not self.is_serving or any(s.to for s in map.shards.values()):
             return False
         if any(n.state in (NodeState.DRAINING, NodeState.DRAINED) for n in map.nodes.values()):
-            return False  # the operator takes that back
-        is_whole = all(self._is_settled(group) for group in map.groups.values())
-        return is_whole and all(self._is_level(m) for m in machines)
+            return False  # The operator will undrain it.
+        is_whole = all(self._is_at_rest(group) for group in map.groups.values())
+        return is_whole and all(self._is_balanced(m) for m in machines)
 
     @property
     def parts(self) -> list[tuple[str, str]]:
-        """(node, name) of the parts on the disks of running nodes. One does not count that goes with a copy which
-        its group has dismissed: that is kept for a while."""
+        """(node, name) of the parts on running nodes, except those of dismissed replicas, which are kept for a
+        while."""
         disks = {node.name: node.disk for node in self.nodes if node.disk and node.alive}
         return [
             (node, name) for node, disk in disks.items() for name, mark in disk.state.parts.items()
@@ -307,20 +314,20 @@ class Cluster:
         ]  # fmt: skip
 
     def _is_dismissed(self, node: str, id: str) -> bool:
-        group, copy = self.map().groups.get(id), self.replica(node, id)
-        is_kept = self.shape.knobs.remove_after_s > 1 and copy is not None
+        group, replica = self.map().groups.get(id), self.replica(node, id)
+        is_kept = self.shape.knobs.remove_after_s > 1 and replica is not None
         return is_kept and group is not None and group.member(node) is None
 
-    def _is_level(self, machine: Any) -> bool:
-        """No coordinator that leads is about to move a shard, a replica or a primary."""
+    def _is_balanced(self, machine: Any) -> bool:
+        """Return whether this coordinator has no plan to move a shard, a replica or a primary."""
         if not isinstance(machine, CoordinatorMachine) or not machine.lease.active:
             return True
         map, view = self.map(), machine._view
         if machine._wanted is not None:
-            # A change that it has decided is on its way to the store.
+            # A change of the map is in flight.
             return False
         if view.on_probation:
-            # Else something may move once it is over.
+            # With several groups or zones, the end of the probation may start a move.
             return len(map.groups) < 2 and not self.shape.zones and self._has_no_plan(view)
         return self._is_idle(view) and self._has_no_plan(view)
 
@@ -329,11 +336,10 @@ class Cluster:
         return not next_steps(map, view) and next_map(map, view, self.shape.knobs, str) is map
 
     def _is_idle(self, view: ClusterView) -> bool:
-        """The coordinator knows that nothing more is asked for: while the load fades away it may still move. Where any
-        load counts, one that is not measured yet may be enough."""
+        """Return whether the coordinator has seen the load end. A fading or unmeasured load can still cause moves."""
         sessions = [p.machine for p in self.peers.values() if isinstance(p.machine, Session)]
-        if view.balance_load_min == 1 and any(s._alarms.items() for s in sessions):
-            return False  # a client without callers may still be ending its unfinished writes
+        if view.balance_load_min == 1 and any(s._timers.items() for s in sessions):
+            return False  # A client is still resolving unfinished writes.
         unknown = 0 if view.balance_load_min > 1 else view.balance_load_min
         for group in self.map().groups.values():
             load, primary = view.loads.of(group.id), self.replica(group.primary, group.id)
@@ -346,11 +352,11 @@ class Cluster:
                 return False
         return True
 
-    def _is_settled(self, group: Group) -> bool:
+    def _is_at_rest(self, group: Group) -> bool:
         map = self.map()
         wanted = min(group.factor, len(map.nodes))
         replicas = [self.replica(member.node, group.id) for member in group.members]
-        ends = {(r.log.last, r.log.commit_seq) if r else None for r in replicas}
+        ends = {(r.log.last, r.log.applied_seq) if r else None for r in replicas}
         is_busy = any([r and (r.store.locks or _is_counting(r)) for r in replicas])
         is_whole = len(group.members) == wanted and not group.learners and len(ends) == 1
         is_whole = (
@@ -359,7 +365,7 @@ class Cluster:
         return is_whole and self._keeps_time(group)
 
     def _keeps_time(self, group: Group) -> bool:
-        """Whether its log has about the right time, and not from a node whose clock is wrong while there is another."""
+        """Return whether log time is about right, and the primary's clock too unless it is the only member."""
         primary = self.replica(group.primary, group.id)
         now_ms = self.world.now_ns // MILLISECOND_NS
         is_right = primary is not None and abs(primary.log.clock_ms - now_ms) < CLOCKS_MS_MAX
@@ -372,39 +378,38 @@ class Cluster:
     def replica(self, node: str, group: str) -> Replica | None:
         machine = self.peers[node].machine
         assert isinstance(machine, NodeMachine)
-        return machine.replicas.get(group)
+        return machine.replicas.try_use(group)
 
     def holders(self, version: tuple[int, int]) -> int:
-        """On how many disks an operation is durable: in the log, or in a state that may have come as a snapshot."""
+        """Count the disks that have an operation, in the log or in the state (which may come from a snapshot)."""
         return sum(_holds(disk, *version) for disk in self.disks)
 
     def group_of(self, key: bytes, keyspace: str = "default") -> Group | None:
-        """Who may serve a key now, and under which epoch. None: no shard has it."""
+        """Return the group of a key, or None if no shard covers it."""
         shard = self.map().shard_of(keyspace, key)
         return self.map().groups[shard.group] if shard else None
 
     def shard_of(self, key: bytes, keyspace: str = "default") -> str:
-        """The id that an operator names for a key; empty if no shard has it."""
+        """Return the id of a key's shard, or "" if there is none."""
         shard = self.map().shard_of(keyspace, key)
         return shard.id if shard is not None else ""
 
     def token_of(self, key: bytes, keyspace: str = "default") -> bytes:
-        """What logs and disks have in the place of a key."""
         return self.store.keyspaces[keyspace].token_of(key)
 
     @property
     def used_tokens(self) -> Ranges:
-        """Of the keyspaces that clients use."""
+        """The tokens of the keyspaces that clients use."""
         prefixes = [self.store.keyspaces[name].prefix for name in self.shape.keyspaces]
         return Ranges.of(token_range(prefix, b"", None) for prefix in prefixes)
 
     @property
     def disks(self) -> list[Disk]:
-        """Also those that were lost."""
+        """All disks, including lost ones."""
         return [node.disk for node in self.nodes if node.disk is not None] + self.lost_disks
 
     def entries(self) -> dict[LogEnd, EntryRow]:
-        """Every entry that ever was on a disk."""
+        """Return every entry that was ever on a disk."""
         known: dict[LogEnd, EntryRow] = {}
         for disk in self.disks:
             for name, row in disk.ever.items():
@@ -413,7 +418,7 @@ class Cluster:
         return known
 
     def log(self, end: LogEnd, entries: dict[LogEnd, EntryRow] | None = None) -> list[EntryRow]:
-        """The entries up to `end`, one following the other, wherever they are or were."""
+        """Return the chain of entries up to `end`, including trimmed ones."""
         entries = self.entries() if entries is None else entries
         rows: list[EntryRow] = []
         while end[1:] != (0, 0):
@@ -423,13 +428,12 @@ class Cluster:
         return rows
 
     def epochs(self) -> dict[str, int]:
-        """The epoch of each group."""
         return {id: group.epoch for id, group in self.map().groups.items()}
 
     def _serves(self, group: Group) -> bool:
         machine = self.peers[group.primary].machine
         assert isinstance(machine, NodeMachine)
-        replica = machine.serving(group.id)
+        replica = machine.replicas.use_primary(group.id)
         active = group.state is GroupState.ACTIVE
         return active and replica is not None and replica.log.group.epoch == group.epoch
 
@@ -441,7 +445,7 @@ class Cluster:
 
 
 def _restore(machine: NodeMachine, disk: Disk) -> None:
-    """What a node takes up from its disk at start."""
+    """Load a node's disk into its machine, as the real process does at start."""
     if disk.map is not None:
         machine.restore_map(disk.map)
     if disk.lacks_part(disk.state.marks):
@@ -454,17 +458,17 @@ def _restore(machine: NodeMachine, disk: Disk) -> None:
             if entry.last > state.mark.last:
                 replica.log.replay(entry)
         if disk.discarded.get(row.group):
-            replica.log.discarded.found()
+            replica.log.discarded.schedule_report()
 
 
 def _is_counting(replica: Replica) -> bool:
-    """Its numbers of keys and bytes are right only when a loss is flushed, and when a snapshot is whole on disk."""
+    """Return whether the counts of keys and bytes are provisional, because a loss or a snapshot is not flushed yet."""
     mark = replica.store.flusher.mark
     return replica.store.ranges.is_changing or mark.last < mark.whole_seq
 
 
 def _is_about_several(body: bytes) -> bool:
-    """Whether what a node is told is about several groups."""
+    """Return whether a message between nodes covers several groups."""
     if body.count(b"group") < 2:
         return False
     return len({item["group"] for item in cbor2.loads(body).get("items", ())}) > 1

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
-from coordinator.machine.deletion import Deletion
+from coordinator.machine.layout import Deletion
 from tests.simulator import spare
 from tests.simulator.world import MILLISECOND_NS
 
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from tests.simulator.cluster import Cluster
 
 PAUSE_MS = 400
-"""Between two deletions, at most."""
+"""Maximum pause between two deletions."""
 AGAIN_MS = (10, 40, 100, 200, 600)
-"""The operator asks for the range again within each of these times, whether it is gone by then or not."""
+"""Maximum delays of the requests to create the range again. Some arrive before it is gone."""
 
 
 def _given_up(self: Deletion, map: ShardMap, honest: Any = Deletion._given_up) -> list[str]:
@@ -29,8 +29,8 @@ def _given_up(self: Deletion, map: ShardMap, honest: Any = Deletion._given_up) -
 
 
 without_giving_up = patch.object(Deletion, "_given_up", _given_up)
-"""A forced deletion gives up a group whose members are down just then, with the requests and decisions that it
-remembers. This operator does that only to groups that no client uses."""
+"""A patch that protects the groups that clients use. A forced deletion would otherwise abandon a group whose members
+are down, along with its request ids and decisions."""
 
 
 class Deletions:

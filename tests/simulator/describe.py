@@ -1,4 +1,4 @@
-"""Messages and disk operations in words, for traces that people read."""
+"""Readable descriptions of messages and disk operations, for traces."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from bus_kv.protocol.codec import decode_body, decode_cbor
 from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, decode_entry
 
 if TYPE_CHECKING:
-    from bus_kv.core.machine import Append
+    from bus_kv.core.disk import Append
     from bus_kv.protocol.shard_map import ShardMap
 
 
 def describe_message(subject: str, body: bytes) -> str:
-    """One line: whom it goes to and what it says."""
+    """Describe the receiver and the content of a message in one line."""
     try:
         fields = decode_cbor(body) if body[:1] != b"{" else decode_body(body)[1]
     except BusKVError:
         return f"-> {subject}"
-    return f"-> {_to(subject)}: {_what(subject, fields)}"
+    return f"-> {_to(subject)}: {_content(subject, fields)}"
 
 
 def _to(subject: str) -> str:
@@ -32,16 +32,16 @@ def _to(subject: str) -> str:
     return ".".join(tokens[1:])
 
 
-def _what(subject: str, fields: dict[str, Any]) -> str:
+def _content(subject: str, fields: dict[str, Any]) -> str:
     kind = fields.get("type")
     if kind in _DESCRIBE:
         return _DESCRIBE[kind](fields)
     if "requests" in fields:
         return "; ".join(
-            f"{r.get('group') or r['shard']}: {_what(subject, r)}" for r in fields["requests"]
+            f"{r.get('group') or r['shard']}: {_content(subject, r)}" for r in fields["requests"]
         )
     if "answers" in fields:
-        return "; ".join(_what(subject, answer) for answer in fields["answers"])
+        return "; ".join(_content(subject, answer) for answer in fields["answers"])
     if isinstance(fields.get("batch"), bytes):
         batch = decode_batch(fields["batch"])
         names = [KIND_NAMES[k] for k in batch.kinds]
@@ -51,7 +51,7 @@ def _what(subject: str, fields: dict[str, Any]) -> str:
     if "batch" in fields:
         return f"outcomes {[*fields['batch']['outcomes']]} seqs {fields['batch']['seqs']}"
     if "receipt" in fields:
-        return f"what became of {_place(fields['receipt'])}? (epoch {fields['epoch']})"
+        return f"state of receipt {_position(fields['receipt'])}? (epoch {fields['epoch']})"
     if "code" in fields:
         return f"{fields['code']}: {fields['message']}"
     if subject.endswith("event.map"):
@@ -61,12 +61,12 @@ def _what(subject: str, fields: dict[str, Any]) -> str:
         nodes = [f"{node['id']} {node['state']}" for node in fields["nodes"]]
         return f"map {fields['map_version']}: {'; '.join(states + nodes)}"
     if "event.failover" in subject or "event.operation" in subject:
-        return str(fields.get("state", f"{fields.get('node')} cuts its log"))
+        return str(fields.get("state", f"{fields.get('node')} truncates its log"))
     return kind or ""
 
 
 def describe_map(known: ShardMap) -> str:
-    """Its groups, and the shards that are under way."""
+    """Describe the groups of a map, and the shards that are changing."""
     fields = known.public()
     shards = [shard for shard in fields["shards"] if "change" in shard or "to" in shard]
     return "; ".join([*map(_group, fields["groups"]), *map(_shard, shards)])
@@ -79,27 +79,27 @@ def _group(fields: dict[str, Any]) -> str:
 
 
 def _shard(fields: dict[str, Any]) -> str:
-    way = "".join(f", {name} {fields[name]}" for name in ("taker", "to") if fields.get(name))
-    return f"{fields['id']} {fields.get('change', 'ok')} in {fields['group']}{way}"
+    route = "".join(f", {name} {fields[name]}" for name in ("taker", "to") if fields.get(name))
+    return f"{fields['id']} {fields.get('change', 'ok')} in {fields['group']}{route}"
 
 
 def _append(fields: dict[str, Any]) -> str:
-    previous = _place(fields["previous"])
+    previous = _position(fields["previous"])
     rest = f"commit {fields['commit']} round {fields['round']}"
     if not fields["entries"]:
         return f"epoch {fields['epoch']}, the log ends at {previous}, {rest}"
     entries = [decode_entry(body) for body in fields["entries"]]
-    return f"epoch {fields['epoch']}, behind {previous}: {', '.join(map(_entry, entries))}; {rest}"
+    return f"epoch {fields['epoch']}, after {previous}: {', '.join(map(_entry, entries))}; {rest}"
 
 
 def _entry(entry: Any) -> str:
     kind = entry.records[0].kind
     if kind == DISCARDED:
-        return f"entry {entry.first} of epoch {entry.epoch}: what was rolled back"
+        return f"entry {entry.first} of epoch {entry.epoch}: rolled-back writes"
     if kind == RANGES:
         return f"entry {entry.first} of epoch {entry.epoch}: {_change(entry.records[0].header)}"
     if kind == OPENING:
-        return f"opening entry {_place((entry.epoch, entry.last))}"
+        return f"opening entry {_position((entry.epoch, entry.last))}"
     span = f"{entry.first}" if entry.first == entry.last else f"{entry.first}–{entry.last}"
     return f"entry {span} of epoch {entry.epoch}"
 
@@ -120,7 +120,7 @@ def _ranges(fields: dict[str, Any]) -> str:
     return f"by map {fields['version']} it has {fields['ranges']}"
 
 
-def _place(position: Any) -> str:
+def _position(position: Any) -> str:
     return f"({position[0]}, {position[1]})"
 
 
@@ -138,8 +138,8 @@ def _answer(item: dict[str, Any]) -> str:
 
 def _rolled_back(fields: dict[str, Any]) -> str:
     if "entries" in fields:
-        return f"{len(fields['entries'])} entries were cut"
-    return f"rolled back: {', '.join(map(_place, fields['versions']))}"
+        return f"{len(fields['entries'])} entries were truncated"
+    return f"rolled back: {', '.join(map(_position, fields['versions']))}"
 
 
 def _seal(fields: dict[str, Any]) -> str:
@@ -154,14 +154,14 @@ _DESCRIBE: dict[Any, Any] = {
     "seal": _seal,
     "ranges": _ranges,
     "part": lambda f: f"it has part {f['handed'][0]}" if "handed" in f else f"part {f['number']}?",
-    "sealed": lambda f: f"sealed epoch {f['epoch']}, the log ends at {_place(f['last'])}",
-    "open": lambda f: f"open epoch {f['record']['epoch']}, longest log {_place(f['best'])} at {f['source'][0]}",
+    "sealed": lambda f: f"sealed epoch {f['epoch']}, the log ends at {_position(f['last'])}",
+    "open": lambda f: f"open epoch {f['record']['epoch']}, newest log {_position(f['best'])} at {f['source'][0]}",
     "opened": lambda f: f"epoch {f['epoch']} is open",
     "active": lambda f: f"epoch {f['record']['epoch']} is ACTIVE",
-    "fetch": lambda f: f"what is behind {_place(f['after'])}?",
-    "entries": lambda f: f"{len(f['entries'])} entries, the log ends at {_place(f['last'])}",
-    "elsewhere": lambda f: f"nothing ends there; {_place(f['have'])} is before it",
-    "trimmed": lambda f: "the log begins behind that",
+    "fetch": lambda f: f"fetch the entries after {_position(f['after'])}",
+    "entries": lambda f: f"{len(f['entries'])} entries, the log ends at {_position(f['last'])}",
+    "elsewhere": lambda f: f"no entry ends there; the previous one is {_position(f['have'])}",
+    "trimmed": lambda f: "the log begins after that",
     "rolled_back": _rolled_back,
     "noted": lambda f: f"{len(f['lost'])} of them were rolled back",
     "refused": lambda f: f"refused: {f['reason']}",
@@ -169,12 +169,12 @@ _DESCRIBE: dict[Any, Any] = {
 
 
 def describe_append(append: Append) -> list[str]:
-    """What became durable, a line each."""
+    """Return one line for each row that became durable."""
     lines: list[str] = []
     for row in append.entries:
         if hasattr(row, "body"):
             lines.append(f"durable: {_entry(decode_entry(row.body))}")
         else:
-            lines.append(f"durable: what was behind seq {row.last} is cut")
+            lines.append(f"durable: truncation after seq {row.last}")
     lines += [f"durable: promise of epoch {r.promised_epoch}" for r in append.replicas]
     return lines

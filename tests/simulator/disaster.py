@@ -1,8 +1,7 @@
-"""More nodes are lost at once than a group can bear, and an operator runs `bus-kv recover` while other faults go on.
+"""A majority of the nodes is lost, and an operator runs `bus-kv recover` while other faults continue.
 
-Some of these nodes start again with empty disks. The others stay away until their disks are given up, and then return
-with all that they had. Writes from before the disaster may be lost, unless a surviving member has them. Every promise
-holds for calls that are made after it.
+Some lost nodes restart with empty disks. The others return with their old disks after the recovery. Earlier writes
+may be lost unless a surviving member has them. All guarantees hold for later calls.
 """
 
 from __future__ import annotations
@@ -12,10 +11,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
+from bus_kv.chaos.history import Outcome
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.ranges import Ranges, prefix_of, token_range
-from coordinator.machine import recover
-from coordinator.machine.roles import last_active
+from coordinator.machine import recovery
+from coordinator.machine.roles import can_take_over, last_active
 from tests.simulator import spare
 from tests.simulator.disk import LogEnd
 from tests.simulator.logs import read_log
@@ -36,14 +36,14 @@ if TYPE_CHECKING:
 
 LAG_NS_MAX = SECOND_NS // 10
 WIPED_NODES = 0.4
-"""Part of the lost nodes that start again with an empty disk."""
+"""Fraction of the lost nodes that restart with an empty disk."""
 
-without_waiting = patch.object(recover, "DOWN_S", 0)
-"""A minute would be most of a run. simulation/test_forgetting.py tests that the coordinator waits."""
+without_waiting = patch.object(recovery, "DOWN_S", 0)
+"""A patch that skips the minute before a recovery is allowed. simulation/test_forgetting.py tests that wait."""
 
 
 def for_disaster(shape: Shape) -> Shape:
-    """At least three members, and no fault that loses data by itself."""
+    """Return the shape with at least three members, and without other faults that lose data."""
     kinds = [kind for kind in shape.kinds if kind not in ("loss", "forget", "wipe")]
     knobs = replace(shape.knobs, replication_factor=max(shape.knobs.replication_factor, 3))
     return replace(shape, nodes=max(shape.nodes, 3), kinds=kinds or ["crash"], knobs=knobs)
@@ -54,15 +54,15 @@ class Disaster:
         self._cluster, self._faults, self._world = cluster, faults, cluster.world
         self._random = cluster.world.random("disaster")
         self._lost: set[str] = set()
-        """Incarnations of the disks that the operator gives up."""
+        """Incarnations of the disks that the operator declares lost."""
         self._survived: list[LogEnd] = []
-        """What the surviving members knew to be committed."""
+        """Commit positions of the surviving members."""
         self._inbox = f"_INBOX.{cluster.nodes[0].name}.0.1"
 
     def strike(
         self, clients: Sequence[Workload | Transactions], history: list[Call], deletions: Deletions
     ) -> None:
-        """Lose nodes under these clients, which then stop. Nothing that they were told is certain any more."""
+        """Lose nodes under load and stop the clients. The outcomes of all their calls become unknown."""
         # The worst moment: the survivor lags, and ranges are being deleted, created and moved.
         random, faults = self._random, self._faults
         survivor = random.choice(self._cluster.nodes)
@@ -77,21 +77,13 @@ class Disaster:
         self._world.run_until(
             self._world.now_ns + 60 * SECOND_NS, done=lambda: not any(c.open for c in clients)
         )
-        history[:] = [
-            replace(
-                call,
-                outcome="indefinite",
-                code="",
-                version=None,
-                state=None,
-                deleted=None,
-                atomic=False,
-            )
-            for call in history
-        ]
+        history[:] = map(replace, history)  # Late replies must not change these records.
+        for call in history:
+            call.outcome, call.is_atomic, call.is_remote = Outcome.UNKNOWN, False, False
+            call.code = call.version = call.found = call.read = call.state = call.deleted = None
 
     def _lose_nodes(self, survivor: str) -> None:
-        """Take all nodes away but one member of each group that has a copy, if possible a backup."""
+        """Lose all nodes except one member with data per group, preferably a backup."""
         cluster, spared = self._cluster, {survivor}
         for group in cluster.map().groups.values():
             # An attempt may still become active.
@@ -103,7 +95,7 @@ class Disaster:
                 if logs and spared.isdisjoint(logs):
                     backups = [node for node in logs if node != roles.primary]
                     spared.add(self._random.choice(backups or [*logs]))
-                # A group with no more than the spare keyspace may be given up.
+                # A group that has only the spare keyspace may be abandoned.
                 if any(s.keyspace != spare.NAME for s in cluster.map().shards_of(group.id)):
                     self._survived += [
                         LogEnd(group.id, *logs[n].tail.base) for n in logs if n in spared
@@ -120,11 +112,11 @@ class Disaster:
                 self._faults.take_away(process)
 
     def recover(self) -> None:
-        """Ask for the plan again and again, and carry it out."""
+        """Request a recovery plan repeatedly, and confirm it."""
         cluster = self._cluster
         for coordinator in cluster.coordinators:
             coordinator.tap = self._on_answer
-        self._ask("recover")
+        self._send("recover")
         if not any(map(self._needs_recovery, cluster.map().groups)):
             self._faults.bring_back()
             self._lost -= {node.disk.incarnation for node in cluster.nodes if node.disk}
@@ -133,7 +125,7 @@ class Disaster:
     def _needs_recovery(self, group: str) -> bool:
         last = last_active(self._cluster.map().groups[group])
         left = [m for m in last.members if m.incarnation not in self._lost] if last else []
-        return last is not None and not recover.can_go_on(last, left)
+        return last is not None and not can_take_over(last, left)
 
     def _on_answer(self, message: Publish) -> None:
         plan = json.loads(message.body) if message.subject == self._inbox else {}
@@ -149,10 +141,10 @@ class Disaster:
                 m.node in planned["lost"] and m.incarnation not in self._lost for m in last.members
             ):
                 return  # the operator starts this node instead
-        self._ask("recover", plan=plan["plan"], lost=plan["lost"])
+        self._send("recover", plan=plan["plan"], lost=plan["lost"])
 
     def check(self, log: list[Logged]) -> None:
-        """What a surviving member had committed is not lost, unless an operator has deleted it."""
+        """Check that the log has every write that a survivor had committed, except in deleted ranges."""
         kept = {operation.version for operation in log}
         was = self._cluster.map().was
         deleted = Ranges.of(token_range(prefix_of(w.number, w.policy), w.start, w.end) for w in was)
@@ -161,7 +153,7 @@ class Disaster:
                 if operation.version not in kept and not deleted.has(operation.key):
                     raise Violation(f"recovery: {operation} is lost, although a survivor had it")
 
-    def _ask(self, verb: str, **fields: Any) -> None:
+    def _send(self, verb: str, **fields: Any) -> None:
         cluster = self._cluster
         self._world.note("operator", f"{verb} {fields}")
         subject = cluster.subjects.admin(verb)

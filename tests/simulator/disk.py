@@ -1,23 +1,18 @@
-"""The simulated disk: an append is durable only at its completion. A crash keeps everything completed, and of what was
-under way nothing or a whole prefix, since a log transaction is atomic. Reading back goes through the same bytes.
+"""The simulated log on disk.
+
+An append is durable when it completes. A crash keeps all completed appends, and all or nothing of the transaction in
+flight.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from bus_kv.core.machine import (
-    Answered,
-    AppendCompleted,
-    AppendStalled,
-    DiscardedRead,
-    Mark,
-    Trim,
-    Truncation,
-)  # fmt: skip
+from bus_kv.core.disk import DiscardedRead, Mark, Trim, Truncation
+from bus_kv.core.machine import Answered, AppendCompleted, AppendStalled
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
-from nodes.server.parts import lacks_part
+from nodes.server.hand_overs import lacks_part
 from tests.simulator.describe import describe_append
 from tests.simulator.state import State
 from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
@@ -25,7 +20,7 @@ from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.core.machine import Append, EntryRow, LogRead, ReplicaRow
+    from bus_kv.core.disk import Append, EntryRow, LogRead, ReplicaRow
     from tests.simulator.world import World
 
 FSYNC_NS = (150 * MICROSECOND_NS, 900 * MICROSECOND_NS)
@@ -43,9 +38,9 @@ class Disk:
         self._random = world.random(f"disk/{name}")
         self.entries: dict[str, list[EntryRow]] = {}
         self.ever: dict[LogEnd, EntryRow] = {}
-        """Every entry that was ever durable here: the log itself is trimmed and cut."""
+        """Every entry that was ever durable here, including trimmed and truncated ones."""
         self.discarded: dict[str, list[tuple[int, EntryRow]]] = {}
-        """Per group (place, entry) of what was cut and not told yet."""
+        """Group -> (number, entry) of the truncated entries that are not reported yet."""
         self._discarded_count = 0
         self.ends: dict[int, int] = {}
         """Last seq that was ever durable here, by epoch."""
@@ -53,10 +48,10 @@ class Disk:
         self.replicas: dict[str, ReplicaRow] = {}
         self.incarnation = f"i{self._random.getrandbits(32):08x}"
         self.run = 0
-        """When the last life of a process on it began, by the clock of that."""
+        """Local time in ms at which a process last started on this disk."""
         self.map: dict[str, Any] | None = None
         self._reads: list[LogRead | DiscardedRead] = []
-        self._under_way: list[Append] = []
+        self._in_flight: list[Append] = []
         self._waiting: list[Append] = []
         self._notify: Callable[[Any], None] = lambda _: None
         self._life = 0
@@ -69,11 +64,11 @@ class Disk:
 
     def append(self, append: Append) -> None:
         self._waiting.append(append)
-        if not self._under_way:
+        if not self._in_flight:
             self._begin()
 
     def _begin(self) -> None:
-        self._under_way, self._waiting = self._waiting, []
+        self._in_flight, self._waiting = self._waiting, []
         life = self._life
         delay_ns = self._random.randint(*FSYNC_NS)
         if self._random.random() < 0.01:
@@ -87,26 +82,26 @@ class Disk:
             self._notify(AppendStalled("no space left"))
             self._world.after(200 * MILLISECOND_NS, lambda: self._complete(life))
             return
-        self._keep(self._under_way)
-        ticket = self._under_way[-1].ticket
-        self._under_way = []
+        self._persist(self._in_flight)
+        ticket = self._in_flight[-1].ticket
+        self._in_flight = []
         self._notify(AppendCompleted(ticket))
         self._answer_reads()
         if self._waiting:
             self._begin()
 
-    def _keep(self, appends: list[Append]) -> None:
+    def _persist(self, appends: list[Append]) -> None:
         for append in appends:
-            if self._world.tell is not None:
+            if self._world.on_trace is not None:
                 for line in describe_append(append):
-                    self._world.tell(self._name, line)
+                    self._world.on_trace(self._name, line)
             for row in append.entries:
                 rows = self.entries.setdefault(row.group, [])
                 if isinstance(row, Truncation):
                     self._set_aside(row)
                     self.entries[row.group] = [entry for entry in rows if entry.last <= row.last]
                 elif rows and rows[-1].last >= row.last:
-                    raise Violation(f"entry {row.last} is appended behind {rows[-1].last}")
+                    raise Violation(f"entry {row.last} is appended after {rows[-1].last}")
                 else:
                     rows.append(row)
                     self.ever[LogEnd(row.group, row.epoch, row.last)] = row
@@ -135,11 +130,11 @@ class Disk:
                 self.discarded.setdefault(cut.group, []).append((self._discarded_count, row))
 
     def do(self, effect: LogRead | DiscardedRead | Trim) -> None:
-        """A read is answered once everything that was appended before is durable."""
+        """Trim the log, or queue a read until the append in flight is durable."""
         if isinstance(effect, Trim):
             return self._trim(effect)
         self._reads.append(effect)
-        if not self._under_way:
+        if not self._in_flight:
             self._world.after(50 * MICROSECOND_NS, self._answer_reads)
         return None
 
@@ -147,7 +142,9 @@ class Disk:
         reads, self._reads = self._reads, []
         for read in reads:
             if isinstance(read, DiscardedRead):
-                left = [item for item in self.discarded.get(read.group, []) if item[0] > read.told]
+                left = [
+                    item for item in self.discarded.get(read.group, []) if item[0] > read.reported
+                ]
                 self.discarded[read.group] = left
                 self._notify(Answered(read.ticket, left[:3]))
                 continue
@@ -164,8 +161,8 @@ class Disk:
         entries = self.entries.get(trim.group, [])
         self.entries[trim.group] = [entry for entry in entries if entry.last > trim.last]
 
-    def goes_on(self, marks: dict[str, Mark]) -> bool:
-        """Whether the log has everything behind these marks."""
+    def can_replay(self, marks: dict[str, Mark]) -> bool:
+        """Return whether the log can be replayed from these marks."""
         if not all(map(is_part, marks.keys() - self.replicas.keys())):
             return False
         for row in self.replicas.values():
@@ -174,21 +171,21 @@ class Disk:
             if last < row.base_seq or (last and not row.owns(mark)):
                 return False
             end = entries[-1].last if entries else row.base_seq
-            behind = [entry for entry in entries if entry.last > last]
-            start = decode_entry(behind[0].body).previous[1] if behind else end
+            after = [entry for entry in entries if entry.last > last]
+            start = decode_entry(after[0].body).previous[1] if after else end
             if last != start:
                 return False
         return not self.lacks_part(marks)
 
     def lacks_part(self, marks: dict[str, Mark]) -> bool:
-        """Whether the log behind these marks gains a part that is not among them."""
+        """Return whether the log after these marks gains a part that the marks lack."""
         rows = [row for own in self.entries.values() for row in own]
         return lacks_part([r for r in rows if r.last > marks.get(r.group, Mark()).last], marks)
 
     def crash(self) -> None:
-        """The process died: what was under way is on disk as a prefix, possibly empty, possibly whole."""
+        """Keep or drop the transaction in flight, and drop all queued work."""
         self._life += 1
         if self._world.now_ns >= self.full_until_ns and self._random.random() < 0.5:
-            self._keep(self._under_way)
-        self._under_way, self._waiting, self._reads = [], [], []
+            self._persist(self._in_flight)
+        self._in_flight, self._waiting, self._reads = [], [], []
         self.state.crash()

@@ -1,4 +1,4 @@
-"""The faults that befall a cluster, what operators do meanwhile, and how all of it heals."""
+"""Random faults and operator actions, and the healing that ends them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import Flush
+from bus_kv.core.disk import Flush
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, from_document
 from coordinator.machine.roles import last_active
 from nodes.server.node import NodeMachine
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
 
 AIM_NS = 15 * MILLISECOND_NS
-"""A fault that is aimed at a step of a hand-over follows it within this time."""
+"""Maximum delay between a step of a hand-over and a fault aimed at it."""
 NEW_GROUPS = ("g1", "g2", "g3")
-"""Ids that an operator gives. They may have been in use before."""
+"""Ids that the operator gives to new groups. They may have been used before."""
 
 
 class Faults:
@@ -37,11 +37,11 @@ class Faults:
         self._lost: set[str] = set()
         """Incarnations of disks that are gone."""
         self._away: list[Process] = []
-        """Nodes that nobody starts again before `bring_back`."""
+        """Nodes that stay down until `bring_back`."""
 
     def begin(self) -> None:
         self._bus.loss, self._bus.slowness = self._shape.loss, self._shape.slowness
-        self._store.lost_answers = self._shape.lost_answers
+        self._store.lost_replies = self._shape.lost_replies
         self._cluster.on_turn = self._aim
         self._next()
         self._move_later()
@@ -60,7 +60,7 @@ class Faults:
             self._next()
 
     def _aim(self, process: Process, ready: Ready) -> None:
-        """A node flushes before LOSS, behind it and behind GAIN."""
+        """Aim faults at the urgent flushes of a hand-over: before LOSS, after LOSS and after GAIN."""
         is_step = any([type(effect) is Flush and effect.is_urgent for effect in ready.effects])
         if is_step and self._random.random() < self._shape.aim:
             victim = self._random.choice([process, self._victim()])
@@ -78,7 +78,7 @@ class Faults:
         kinds[self._random.choice(self._shape.kinds)](victim)
 
     def _victim(self) -> Process:
-        """Mostly a primary: faults elsewhere teach less."""
+        """Choose a process. Prefer primaries, where faults find more bugs."""
         cluster = self._cluster
         if self._random.random() < 0.4:
             return self._random.choice(cluster.nodes + cluster.coordinators)
@@ -116,7 +116,7 @@ class Faults:
         process.pause(self._duration_ns(4))
 
     def _cut(self, process: Process) -> None:
-        """Cut a link, both ways or one way; when it comes back the process knows that it was away."""
+        """Cut a link in one or both directions. The process sees a reconnect when the cut ends."""
         process.cut_in, process.cut_out = self._random.choice(
             [(True, True), (True, False), (False, True)]
         )
@@ -137,16 +137,16 @@ class Faults:
             process.disk.full_until_ns = self._world.now_ns + self._duration_ns(3)
 
     def lose_disk(self, process: Process) -> None:
-        """A disk is lost for good, with its incarnation; not more of them than a group can bear.
+        """Destroy a disk, if every group can tolerate that.
 
-        None once the store has forgotten: what only that disk and the store knew would be gone with it (R10).
+        No disk is lost after the store has lost changes, because it may hold their only trace (R10).
         """
         disk = process.disk
         if disk is not None and not self._store.has_forgotten and self._can_lose(disk.incarnation):
             self.replace_disk(process)
 
     def replace_disk(self, process: Process) -> None:
-        """The node starts again with an empty one."""
+        """Restart the node with an empty disk."""
         disk = process.disk
         assert disk is not None
         if process.alive:
@@ -158,12 +158,12 @@ class Faults:
         self._world.after(self._duration_ns(3), lambda: self._restart(process))
 
     def _new_disk(self, process: Process, lost: Disk) -> Disk:
-        """An empty one, with an incarnation of its own."""
+        """Return an empty disk with a new incarnation."""
         del lost
         return Disk(self._world, f"{process.name}/{len(self._lost)}")
 
     def _can_lose(self, incarnation: str) -> bool:
-        """Whether what a majority has is still there without this disk, also if an attempt becomes active right now."""
+        """Return whether every majority keeps a member without this disk, even if a pending attempt becomes active."""
         lost = self._lost | {incarnation}
         for group in self._cluster.map().groups.values():
             last = group.last_active.members if group.last_active else ()
@@ -179,7 +179,7 @@ class Faults:
         self._store.down_until_ns = self._world.now_ns + self._duration_ns(5)
 
     def _forget(self, process: Process) -> None:
-        """The store forgets its last revisions, once in a run, and as many as replicas are sure to notice (R10)."""
+        """Roll the store back, once per run, and only as far as replicas are sure to notice (R10)."""
         del process
         if self._store.has_forgotten:
             return
@@ -193,14 +193,15 @@ class Faults:
             self._store.forget("map", count)
 
     def _wipe(self, process: Process) -> None:
-        """Junk takes the place of the map. No operator helps before the end; coordinators do where it is safe."""
+        """Corrupt the stored map. Coordinators restore it if that is safe; the operator helps only after healing."""
         del process
         if self._cluster.map().groups and not self._store.has_forgotten:
             self._world.note("store", "has junk in place of the map")
             self._store.wipe("map")
 
     def _has_same_ranges(self, count: int) -> bool:
-        """Whether no range was created, deleted or moved in so many changes. No seal would tell of that."""
+        """Return whether the last `count` changes left all ranges alone. A seal cannot detect a lost change of
+        ranges."""
         documents = [self._store.before("map", back) for back in range(count + 1)]
         return not any(document and from_document(document).changing for document in documents)
 
@@ -218,14 +219,14 @@ class Faults:
         )
 
     def _knows_more(self, old: Group, now: Group) -> bool:
-        """Whether the primary that can be sealed alone under the old record knows that there is a newer one."""
+        """Return whether the old record's primary, which can be sealed alone, knows of a newer record."""
         last = last_active(old)
         if old == now or last is None:
             return True
         disk = self._cluster.peers[last.primary].disk
         assert disk is not None
         if Member(last.primary, disk.incarnation) not in last.members:
-            return True  # it is lost, so it cannot be sealed
+            return True  # A lost disk cannot be sealed.
         row = disk.replicas.get(old.id)
         if row is None:
             return False
@@ -237,7 +238,7 @@ class Faults:
     # ---- operators ----
 
     def _operate(self, process: Process) -> None:
-        """An operator has a primary replaced, a primary or a replica moved, or changes a replication factor."""
+        """Request a failover, a transfer, the move of a replica, or another replication factor."""
         node = self._random.choice(self._cluster.nodes).name
         map = self._cluster.map()
         id = self._random.choice([*map.groups, *map.shards] or ["s1"])
@@ -255,7 +256,7 @@ class Faults:
         self._cluster.order(process, verb, **fields)
 
     def split(self, process: Process) -> None:
-        """An operator has a shard split, at a key or in the middle."""
+        """Request a split, at a key or in the middle."""
         cluster = self._cluster
         key, keyspace = self._random.choice(KEYS), self._random.choice(self._shape.keyspaces)
         is_hashed = self._store.keyspaces[keyspace].policy == "hash"
@@ -263,14 +264,14 @@ class Faults:
         cluster.order(process, "split", shard=cluster.shard_of(key, keyspace) or "s1", **at)
 
     def merge(self, process: Process) -> None:
-        """An operator has two neighbours merged. Sometimes they are in two groups."""
+        """Request a merge of two neighbours, which may be in different groups."""
         pairs = [*pairwise(self._cluster.map().ordered(self._random.choice(self._shape.keyspaces)))]
         if pairs:
             left, right = self._random.choice(pairs)
             self._cluster.order(process, "merge", left=left.id, right=right.id)
 
     def move(self, process: Process) -> None:
-        """An operator has a shard moved, mostly to a group that there is, or thinks better of it."""
+        """Request the move of a shard, usually to an existing group, or cancel a move."""
         map, random = self._cluster.map(), self._random
         if not map.shards:
             return
@@ -294,19 +295,19 @@ class Faults:
         self._world.after(self._duration_ns(5), partial(self._undrain, node))
 
     def _undrain(self, node: str) -> None:
-        """Again and again: either order may be lost, or late."""
+        """Undrain the node repeatedly, because both the drain and the undrain may be lost or late."""
         known = self._cluster.map().nodes.get(node)
         if known is not None and known.state in (NodeState.DRAINING, NodeState.DRAINED):
             self._cluster.order(self._cluster.peers[node], "undrain", node=node)
         self._world.after(SECOND_NS // self._shape.haste, partial(self._undrain, node))
 
-    # ---- the end ----
+    # ---- healing ----
 
     def heal(self) -> None:
-        """End all faults: what follows is the liveness phase."""
+        """End all faults and begin the liveness phase."""
         self._healed = True
         cluster = self._cluster
-        self._bus.loss = self._bus.slowness = self._store.lost_answers = 0.0
+        self._bus.loss = self._bus.slowness = self._store.lost_replies = 0.0
         self._store.down_until_ns = 0
         for process in cluster.nodes + cluster.coordinators:
             self._mend(process, process.life)
@@ -319,17 +320,17 @@ class Faults:
             self._restore()
 
     def _restore(self) -> None:
-        """An operator sees that the map was forgotten, and has it restored, until the cluster is whole."""
-        if not self._cluster.is_settled:
+        """Request `restore` repeatedly until the cluster has recovered."""
+        if not self._cluster.is_at_rest:
             self._cluster.order(self._cluster.nodes[0], "restore")
         self._world.after(2 * SECOND_NS // self._shape.haste, self._restore)
 
 
 def _is_noticed(old: Group, now: Group) -> bool:
-    """Whether no takeover can succeed under the old record and miss what was committed since.
+    """Return whether every takeover under the old record either fails or sees all later commits.
 
-    Two seal quorums of an odd number of members have a member in common, and that one has promised what the store has
-    forgotten. With an even number they may have none: two members are the worst case.
+    Two seal quorums of an odd number of members intersect, and the common member has the promise that the store
+    lost. With an even number they may be disjoint.
     """
     if old == now:
         return True
@@ -338,6 +339,6 @@ def _is_noticed(old: Group, now: Group) -> bool:
     last = old.last_active
     if last is None or old.epoch != now.epoch or now.state is not GroupState.ACTIVE:
         return False
-    # That the attempt became active is forgotten: the former members' seal quorum meets every majority of the new ones.
+    # The store loses only the activation. That is safe if the old seal quorums intersect every new majority.
     added = sum(member not in last.members for member in now.members)
     return now.quorum - added >= len(last.members) // 2 + 1

@@ -1,42 +1,45 @@
-"""A simulated process: one production machine, driven as `bus_kv.runtime.driver` does it; it can crash and pause."""
+"""A simulated process. It drives one production machine like `bus_kv.runtime.driver`, and can crash and pause."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.inbox import Inbox, turn
-from bus_kv.core.machine import (
+from bus_kv.core.disk import (
     ClientsOf,
     DiscardedRead,
     Drop,
     Expiring,
     Flush,
-    Halt,
     KeysAfter,
     Load,
     LogRead,
     Lookup,
     MiddleKey,
-    Note,
-    Publish,
     RangeCount,
     RangeRead,
     RangeSizes,
+    RequestsOf,
+    SaveRecords,
+    SnapshotRead,
+    Trim,
+)
+from bus_kv.core.machine import (
+    Halt,
+    Inbox,
+    Note,
+    Publish,
     Ready,
     Received,
     Request,
-    RequestsOf,
     Responded,
-    SaveRecords,
-    SnapshotRead,
     Span,
     StoreCas,
     Stored,
     StoreGet,
     Subscribe,
-    Trim,
     Warn,
-)  # fmt: skip
+    turn,
+)
 from bus_kv.core.timers import NEVER_NS
 from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS, SECOND_NS, Violation
 
@@ -51,11 +54,11 @@ if TYPE_CHECKING:
     from tests.simulator.world import World
 
 TURN_NS = (10 * MICROSECOND_NS, 300 * MICROSECOND_NS)
-SETTLE_NS = (0, 100 * MICROSECOND_NS)
+DEFERRED_NS = (0, 100 * MICROSECOND_NS)
 
 
 class Process:
-    """`build` makes the machine of each life; what survives a crash is in `disk`."""
+    """A process across its restarts. `life` counts the starts; only `disk` survives a crash."""
 
     def __init__(
         self, world: World, bus: Bus, store: Store, name: str, peers: dict[str, Process],
@@ -75,9 +78,9 @@ class Process:
         self.subjects: dict[str, Any] = {}
         """Channel -> (name -> subject, queue group)."""
         self.refuse: Callable[[Received], Publish | None] = lambda _: None
-        """Answers a request that finds the inbox full, or has waited there for too long."""
+        """Returns the reply to a request that overflows the inbox or waited in it too long."""
         self.tap: Callable[[Publish], None] = lambda _: None
-        """Sees every message that leaves, before it does."""
+        """Called with every published message before it is sent."""
         self.after_turn: Callable[[Ready], None] = lambda _: None
         self._skew_ns = 0
         self._random = world.random(f"process/{name}")
@@ -86,15 +89,15 @@ class Process:
 
     @property
     def now_ns(self) -> int:
-        """The process's own clock: off by some seconds, differently in each life."""
+        """The local clock. Its skew changes with each restart."""
         return self.world.now_ns + self._skew_ns
 
     def set_clock(self, off_ns: int = 0) -> None:
-        """As the next life finds it: off by seconds, or by so much more."""
+        """Set the clock for the next start: a random skew of seconds, plus `off_ns`."""
         self._skew_ns = self._random.randint(-5, 5) * SECOND_NS // 2 + off_ns
 
     def begin(self, machine: Machine) -> None:
-        """Start a life with this machine."""
+        """Start the process with a new machine."""
         self.life += 1
         self.alive = True
         self.machine = machine
@@ -113,12 +116,12 @@ class Process:
             self.disk.crash()
 
     def pause(self, duration_ns: int) -> None:
-        """Stand still, as under SIGSTOP or a long collection; messages gather meanwhile."""
+        """Pause as under SIGSTOP. Incoming messages queue up."""
         self.world.note(self.name, f"pauses for {duration_ns // 1_000_000} ms")
         self.paused_until_ns = self.world.now_ns + duration_ns
 
     def resume(self) -> None:
-        """Go on at once with what has gathered."""
+        """End a pause at once."""
         if self.world.now_ns < self.paused_until_ns:
             self.paused_until_ns = self.world.now_ns
             self._turn_due = False
@@ -127,10 +130,10 @@ class Process:
     # ---- events ----
 
     def receive(self, life: int, event: Event) -> None:
-        from_afar = isinstance(event, Received | Responded | Stored)
-        if life != self.life or not self.alive or (self.cut_in and from_afar):
+        is_cut = self.cut_in and isinstance(event, Received | Responded | Stored)
+        if life != self.life or not self.alive or is_cut:
             return
-        # What comes while the process stands still is in its socket, and read afterwards.
+        # A message for a paused process waits in its socket and is read after the pause.
         read_ns = max(self.world.now_ns, self.paused_until_ns) + self._skew_ns
         if self.inbox.add(event, read_ns):
             self.schedule()
@@ -143,7 +146,7 @@ class Process:
             self._perform(refusal)
 
     def schedule(self) -> None:
-        """Have a turn soon."""
+        """Schedule a turn after a short random delay."""
         if not self._turn_due:
             self._turn_due = True
             life = self.life
@@ -157,7 +160,7 @@ class Process:
         if self.world.now_ns < self.paused_until_ns:
             return self.world.at(self.paused_until_ns, lambda: self._turn(life))
         self._turn_due = False
-        for request in self.inbox.take_forgotten(self.now_ns):
+        for request in self.inbox.take_abandoned(self.now_ns):
             self._refuse(request)
         ready = turn(self.machine, self.inbox, self.now_ns, self._deadline_ns)
         if ready.append is not None:
@@ -170,20 +173,20 @@ class Process:
         for request in self.inbox.take_late(self.now_ns):
             self._refuse(request)
         self._arm()
-        if not self.machine.is_settled:
-            delay_ns = self._random.randint(*SETTLE_NS)
-            self.world.at(self.world.now_ns + delay_ns, lambda: self._settle(life))
+        if self.machine.has_deferred:
+            delay_ns = self._random.randint(*DEFERRED_NS)
+            self.world.at(self.world.now_ns + delay_ns, lambda: self._run_deferred(life))
         if self.inbox:
             self.schedule()
         return None
 
-    def _settle(self, life: int) -> None:
-        """Unless another turn has done it."""
+    def _run_deferred(self, life: int) -> None:
+        """Run the machine's deferred work, if no turn has done so yet."""
         if life != self.life or not self.alive:
             return
         if self.world.now_ns < self.paused_until_ns:
-            return self.world.at(self.paused_until_ns, lambda: self._settle(life))
-        if self.machine.settle(self.now_ns):
+            return self.world.at(self.paused_until_ns, lambda: self._run_deferred(life))
+        if self.machine.run_deferred(self.now_ns):
             self.schedule()
         self.after_turn(Ready())
         return self._arm()
@@ -202,7 +205,7 @@ class Process:
 
     # ---- effects ----
 
-    def _perform(self, effect: Any) -> None:  # noqa: C901  # as many as there are effects
+    def _perform(self, effect: Any) -> None:
         match effect:
             case Publish(subject, body):
                 self.tap(effect)
@@ -214,7 +217,7 @@ class Process:
                 life = self.life
                 if self.cut_out:
                     return
-                self.store.ask(effect, lambda stored: self.receive(life, stored))
+                self.store.submit(effect, lambda stored: self.receive(life, stored))
             case Subscribe(channel, name, active):
                 subject, queue = self.subjects[channel]
                 if active:

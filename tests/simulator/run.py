@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
+from bus_kv.chaos.checker import check_exactly_once
 from bus_kv.chaos.cycles import check_transactions
 from bus_kv.chaos.history import Outcome
-from coordinator.machine import admin, passage
-from nodes.replication import catch_up
-from nodes.replication.status import Status
-from nodes.server import parts
+from coordinator.machine import admin, cluster_view
+from nodes.replication import follower
+from nodes.replication.local_log import Status
+from nodes.server import hand_overs
 from tests.simulator import checkers
 from tests.simulator.cluster import Cluster
 from tests.simulator.deletions import Deletions, without_giving_up
@@ -24,22 +25,20 @@ from tests.simulator.shape import KEYS, Shape, draw_shape
 from tests.simulator.spare import Spare
 from tests.simulator.transactions import Transactions
 from tests.simulator.workload import Call, Workload
-from tests.simulator.world import MILLISECOND_NS, SECOND_NS, START_NS, Violation, World
+from tests.simulator.world import SECOND_NS, START_NS, Violation, World
 
 if TYPE_CHECKING:
     from tests.simulator.logs import Logged, Replay
 
 CALM_NS = SECOND_NS // 2
-"""How long clients go on when everything has healed."""
+"""Time for which clients continue after healing."""
 STABLE_NS = 2 * SECOND_NS
-LOOK_NS = 10 * MILLISECOND_NS
-"""To ask after every event whether the cluster has settled would take a third of a run."""
 LIVENESS_NS = 120 * SECOND_NS
 WAITS = (
-    (admin, "WAIT_NS"), (passage, "ALL_MEMBERS_NS"), (passage, "OVERDUE_NS"), (parts, "ASKED_NS"),
-    (catch_up, "BLOCKED_NS_MAX"),
+    (admin, "WAIT_NS"), (cluster_view, "ALL_MEMBERS_NS"), (cluster_view, "OVERDUE_NS"), (hand_overs, "PART_WAIT_NS"),
+    (follower, "BLOCKED_NS_MAX"),
 )  # fmt: skip
-"""Those that are no knobs, and shrink with the haste of a run all the same."""
+"""Constants that shrink with the `haste` of a run, like the knobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,22 +49,22 @@ class Result:
     calls: int
     acknowledged: int
     epochs: int
-    """Epochs that were seen serving: how much the run had to go through."""
+    """Number of epochs that served."""
     shared: int
     """Messages and log transactions that served several groups at once."""
     deletions: int
-    """Entries by which a group has lost ranges to nobody."""
+    """Number of entries that deleted ranges."""
     hand_overs: int
     merges: int
     """Shards that were merged into another one."""
     forgot: bool
-    """Whether the map's store forgot something."""
+    """Whether the map store lost changes."""
     recovered: int
     """Groups that an operator had to recover."""
 
 
 def run(seed: int, trace: bool = False, has_disaster: bool = False) -> Result:
-    """Raises Violation, with the seed in its message."""
+    """Run one seed. Raises Violation with the seed in its message."""
     world = World(seed, trace)
     shape = for_disaster(draw_shape(world)) if has_disaster else draw_shape(world)
     try:
@@ -110,7 +109,7 @@ def _run(world: World, shape: Shape, has_disaster: bool) -> Result:
     world.run_until(world.now_ns + CALM_NS // shape.haste)
     for client in clients:
         client.stopped = True
-    # Balance may wait for another heartbeat, or for its patience to end.
+    # The balancer may act after another heartbeat or a timeout.
     if not any(
         _comes_to_rest(cluster, clients) for _ in range(10 if shape.knobs.auto_balance else 1)
     ):
@@ -118,12 +117,12 @@ def _run(world: World, shape: Shape, has_disaster: bool) -> Result:
     if still_open := sum(c.open for c in clients):
         raise Violation(f"liveness: {still_open} calls have no outcome")
     logs = check_groups(cluster)
-    _check_calls(cluster, logs, history)
+    checkers.check_calls(logs, history)
     if has_disaster:
         disaster.check(logs.log)
     else:
         _check_transactions(cluster, transactions, logs.log)
-    acknowledged = sum(c.outcome == "ok" and c.kind != "get" for c in history)
+    acknowledged = sum(c.is_write and (c.outcome is Outcome.DONE or c.is_remote) for c in history)
     return Result(
         world.seed, world.digest, world.events, len(history), acknowledged, len(cluster.active),
         cluster.shared, logs.deletions, logs.hand_overs, len(cluster.map().merged),
@@ -132,15 +131,15 @@ def _run(world: World, shape: Shape, has_disaster: bool) -> Result:
 
 
 def _comes_to_rest(cluster: Cluster, clients: list[Workload | Transactions]) -> bool:
-    """Wait until all calls and moves have ended. Returns whether it stays so."""
+    """Wait until all calls and moves have ended. Return whether the cluster then stays unchanged."""
     world = cluster.world
     end_ns = world.now_ns + LIVENESS_NS
     world.run_until(end_ns, done=lambda: all(node.alive for node in cluster.nodes))
-    while world.now_ns < end_ns and (
-        any(c.open for c in clients) or not cluster.is_settled or cluster.parts
-    ):
-        world.run_until(world.now_ns + LOOK_NS)
-    if cluster.parts or not cluster.is_settled:
+    world.poll_until(
+        end_ns,
+        lambda: not any(c.open for c in clients) and cluster.is_at_rest and not cluster.parts,
+    )
+    if cluster.parts or not cluster.is_at_rest:
         left = f"{describe_map(cluster.map())}; parts {cluster.parts}"
         raise Violation(f"liveness: not at rest after healing: {left}")
     before = cluster.epochs(), cluster.map().shards
@@ -164,31 +163,13 @@ def check_groups(cluster: Cluster) -> Logs:
         if not (shards or any(was.group == group.id for was in map.was)):
             raise Violation(f"H9: group {group.id} is left without any use")
     if any(h.ranges & cluster.used_tokens for h in logs.parts) and not cluster.store.recovered:
-        raise Violation(f"H6: nobody has gained {[*logs.parts]}")
-    checkers.check_exactly_once(logs.log)
+        raise Violation(f"H6: no group has gained {[*logs.parts]}")
+    checkers.raise_first(check_exactly_once(logs.log))
     return logs
 
 
-def _check_calls(cluster: Cluster, logs: Logs, calls: list[Call]) -> None:
-    log = logs.log
-    history = [replace(call, key=cluster.token_of(call.key, call.keyspace)) for call in calls]
-    # A gateway skips what its map has no shard for. It may not have heard yet that a range was created again.
-    history = [c for c in history if not (c.is_left_out and logs.deleted.has(c.key))]
-    checkers.check_judged_once(log, history)
-    checkers.check_order_of_calls(log, history)
-    checkers.find_elsewhere(log, history)
-    checkers.check_durability(log, history)
-    checkers.check_linearizable(log, history, logs.ended)
-    checkers.check_gone(log, history)
-    checkers.check_ages(history, logs.by_epoch)
-    checkers.check_receipts(log, history)
-    checkers.check_expired(log, history, cluster.world.now_ns // MILLISECOND_NS)
-    checkers.check_atomic(log, history)
-    checkers.check_erased(log, history)
-
-
 def _check_transactions(cluster: Cluster, transactions: Transactions, log: list[Logged]) -> None:
-    """The last transaction reads what the log says."""
+    """Check the transactions, with the replayed log as their final read."""
     records = {key: record[0] for key, record in checkers.replayed(log).items()}
     ledger, keyspaces = transactions.ledger, transactions.keyspaces
     found = {key: records.get(cluster.token_of(key, keyspaces[key])) for key in ledger.keys}
@@ -199,12 +180,12 @@ def _check_transactions(cluster: Cluster, transactions: Transactions, log: list[
 
 
 def _check_member(cluster: Cluster, node: str, group: str, replay: Replay) -> None:
-    """Log, state and memory of one member against the primary's log."""
-    disk, copy = cluster.peers[node].disk, cluster.replica(node, group)
+    """Check the log, the state and the cache of one member against the group's log."""
+    disk, replica = cluster.peers[node].disk, cluster.replica(node, group)
     assert disk is not None
-    assert copy is not None
-    checkers.check_same(replay.rows, disk.entries.get(group, []), copy)
+    assert replica is not None
+    checkers.check_same_entries(replay.rows, disk.entries.get(group, []), replica)
     state = disk.state.group(group)
-    committed = [op for op in replay.log if op.seq <= copy.log.commit_seq]
-    checkers.check_state(committed, state, copy.log.whole_seq)
-    checkers.check_table(committed, copy.store.table, state, replay.ranges)
+    committed = [op for op in replay.log if op.seq <= replica.log.applied_seq]
+    checkers.check_state(committed, state, replica.log.whole_seq)
+    checkers.check_table(committed, replica.store.table, state, replay.ranges)

@@ -1,4 +1,4 @@
-"""What one run is made of, drawn from its seed: a swarm, so not every fault is in every run."""
+"""The configuration of one run, drawn from its seed. Each run enables only some kinds of faults (swarm testing)."""
 
 from __future__ import annotations
 
@@ -20,39 +20,39 @@ KINDS = (
     "wipe", "split", "split", "merge", "merge", "drain",
 )  # fmt: skip
 SAFETY_NS = {1: 6 * SECOND_NS, 3: 3 * SECOND_NS, 10: 3 * SECOND_NS // 2}
-"""How long faults last in a long run, by its haste."""
+"""Duration of the safety phase of a long run, by `haste`."""
 LONG_RUNS = 0.1
-"""Part of the runs that are long; the others last a quarter of the time."""
+"""Fraction of long runs. The others last a quarter as long."""
 
 HASHED_KEYSPACES = 0.2
-"""Part of the keyspaces in which keys are spread by hash."""
+"""Fraction of keyspaces with the policy `hash`."""
 
 OWN_LAYOUT_RUNS = 0.1
-"""Part of the runs that begin without a map."""
+"""Fraction of runs that begin without a map."""
 
 GROUPS = (1, 2, 2, 2, 3, 3)
-"""With how many the other runs begin."""
+"""Choices for the number of groups in the initial map."""
 
 DELETING_RUNS = 0.5
-"""Part of the runs in which an operator deletes ranges that clients use."""
+"""Fraction of runs in which an operator deletes ranges that clients use."""
 
 MOVES_MS = (0, 100, 100, 300)
-"""Between two moves that an operator orders, at most; 0: a run without any."""
+"""Choices for the maximum pause between requested moves; 0: no moves."""
 
 AIMS = (0.0, 0.03, 0.1, 0.3)
 """Chance of a further fault whenever a node takes a step of a hand-over."""
 
 JOINING_RUNS = 0.25
-"""Part of the runs in which the last node joins later."""
+"""Fraction of runs in which the last node joins late."""
 
 BALANCED_RUNS = 0.5
-"""Part of the runs with automatic balance."""
+"""Fraction of runs with automatic balancing."""
 
 LEVELLED_RUNS = 0.5
-"""Part of the balanced runs in which the least difference of bytes or load moves something."""
+"""Fraction of balanced runs in which any difference in bytes or load causes a move."""
 
 ZONES = (0, 0, 2, 3)
-"""In how many the nodes of a run are."""
+"""Choices for the number of zones."""
 
 
 class Layout(NamedTuple):
@@ -62,7 +62,7 @@ class Layout(NamedTuple):
     bounds: Sequence[bytes]
     """Keys at which one shard ends and the next begins."""
     groups: Sequence[str]
-    """Of each shard."""
+    """Group of each shard."""
     policy: str = "range"
 
 
@@ -73,31 +73,31 @@ class Shape:
     clients: int
     loss: float
     slowness: float
-    lost_answers: float
+    lost_replies: float
     fault_interval_ns: int
     knobs: Knobs
     kinds: Sequence[str] = ("crash",)
-    """Of the faults that happen in this run."""
+    """Kinds of faults in this run."""
     haste: int = 1
-    """Faults, and what is done about them, follow each other so many times faster."""
+    """Factor by which timeouts and the intervals between faults shrink."""
     layouts: Sequence[Layout] = ()
-    """Empty: the cluster lays out its first map itself."""
+    """Keyspaces of the initial map. If empty, the coordinator creates the map."""
     doomed: str = ""
     """The keyspace in which ranges and prefixes are deleted."""
     safety_ns: int = SECOND_NS
-    """How long faults last."""
+    """Duration of the safety phase."""
     off: str = ""
-    """A node whose clock is wrong by weeks, in most of its lives."""
+    """Node whose clock is wrong by weeks after most restarts."""
     zones: int = 0
-    """In which the nodes are, in turn; 0: they have none."""
+    """Number of zones, assigned round-robin; 0: no zones."""
     moves_ms: int = 0
     aim: float = 0.0
     joining: int = 0
-    """So many nodes start only while there are faults."""
+    """Number of nodes that first start during the safety phase."""
 
     @property
     def keyspaces(self) -> list[str]:
-        """Those that clients use."""
+        """The keyspaces that clients use."""
         return [layout.keyspace for layout in self.layouts] or ["default"]
 
 
@@ -119,7 +119,7 @@ def draw_shape(world: World) -> Shape:
         clients=random.randint(1, 3),
         loss=random.choice([0.0, 0.0, 0.01, 0.05, 0.2]),
         slowness=random.choice([0.0, 0.01, 0.05, 0.3]),
-        lost_answers=random.choice([0.0, 0.02, 0.2]),
+        lost_replies=random.choice([0.0, 0.02, 0.2]),
         fault_interval_ns=random.choice([300, 800, 2000]) * MILLISECOND_NS // haste,
         kinds=random.sample(KINDS, random.randint(2, len(KINDS))),
         haste=haste,
@@ -133,7 +133,7 @@ def draw_shape(world: World) -> Shape:
 
 
 def _layouts(random: Random) -> list[Layout]:
-    """More shards than groups. Mostly there is a second keyspace, which shares its groups with the first."""
+    """Draw more shards than groups, and usually a second keyspace that shares the groups."""
     if random.random() < OWN_LAYOUT_RUNS:
         return []
     groups = [f"g{i + 1}" for i in range(random.choice(GROUPS))]
@@ -151,7 +151,7 @@ def _layouts(random: Random) -> list[Layout]:
 
 
 def _balance(random: Random, haste: int) -> dict[str, Any]:
-    """In some runs the least difference of bytes or load between nodes counts."""
+    """Draw the settings of the balancer."""
     if random.random() >= BALANCED_RUNS:
         return {"auto_balance": 0}
     if random.random() >= LEVELLED_RUNS:
@@ -165,7 +165,7 @@ def _balance(random: Random, haste: int) -> dict[str, Any]:
 def _knobs(random: Random, haste: int) -> Knobs:
     knobs = Knobs(
         step_retry_ms=500 // haste,
-        attempt_patience_ms=random.choice([1000, 5000]) // haste,
+        attempt_timeout_ms=random.choice([1000, 5000]) // haste,
         keepalive_ms=random.choice([20, 100]),
         pull_retry_ms=random.choice([30, 500]),
         replication_factor=random.choice([1, 2, 3, 3, 3, 5, 7]),

@@ -1,5 +1,4 @@
-"""In some runs a keyspace comes and goes while clients write to it, with one policy or the other, and in groups
-that are made for it. What there is of it in the end has to be what the logs say."""
+"""In some runs an extra keyspace is created and deleted under writes, with varying policies and groups."""
 
 from __future__ import annotations
 
@@ -13,7 +12,7 @@ if TYPE_CHECKING:
 
 NAME = "spare"
 SHARE = 0.3
-"""Of the runs."""
+"""Fraction of runs with the extra keyspace."""
 LAYOUTS: tuple[dict[str, Any], ...] = ({}, {"policy": "hash", "shards": 3}, {"group": "g4"})
 
 
@@ -33,15 +32,15 @@ class Spare:
     def _act(self) -> None:
         subjects, act = self._cluster.subjects, self._random.random()
         if act < 0.05:
-            self._ask(subjects.admin("delete_keyspace"), force=True)
+            self._send(subjects.admin("delete_keyspace"), force=True)
         elif act < 0.3:
-            self._ask(subjects.admin("create_keyspace"), **self._random.choice(LAYOUTS))
+            self._send(subjects.admin("create_keyspace"), **self._random.choice(LAYOUTS))
         else:
             self._writes += 1
             key = f"k{self._random.randint(1, 5)}"
-            self._ask(subjects.verb("put"), key=key, value=f"{NAME}{self._writes}")
+            self._send(subjects.verb("put"), key=key, value=f"{NAME}{self._writes}")
 
-    def _ask(self, subject: str, **fields: Any) -> None:
+    def _send(self, subject: str, **fields: Any) -> None:
         process = self._random.choice(self._cluster.nodes)
         body = encode_json({"keyspace": NAME, **fields})
         self._cluster.bus.publish(process, subject, body, f"_INBOX.{process.name}.0.0")

@@ -1,4 +1,4 @@
-"""The simulated state on disk: a flush is there whole or not at all; a query sees some moment before its answer."""
+"""The simulated state on disk. A flush is atomic, and a query sees some moment before its reply."""
 
 from __future__ import annotations
 
@@ -6,14 +6,11 @@ import pickle
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import (
-    Answered,
-    Checkpointed,
+from bus_kv.core.disk import (
     ClientsOf,
     Drop,
     Expiring,
     Flush,
-    FlushStalled,
     KeysAfter,
     Load,
     Lookup,
@@ -26,7 +23,8 @@ from bus_kv.core.machine import (
     SaveRecords,
     SnapshotRead,
     Unread,
-)  # fmt: skip
+)
+from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import decode_batch
 from bus_kv.protocol.ranges import (
@@ -44,7 +42,7 @@ from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from bus_kv.core.machine import Query
+    from bus_kv.core.disk import Query
     from nodes.kv.cache import Record
     from tests.simulator.disk import Disk
     from tests.simulator.world import World
@@ -53,11 +51,11 @@ FLUSH_NS = (300 * MICROSECOND_NS, 40 * MILLISECOND_NS)
 URGENT_NS = (300 * MICROSECOND_NS, 10 * MILLISECOND_NS)
 QUERY_NS = (50 * MICROSECOND_NS, 6 * MILLISECOND_NS)
 HEALED_QUERY_NS = (50 * MICROSECOND_NS, MILLISECOND_NS)
-"""Two queries fit into the shortest attempt of a request."""
+"""Duration of a query after healing. Two fit into the shortest attempt of a request."""
 
 
 class Group:
-    """What the state holds of one group, or of a part."""
+    """The state of one group or one part."""
 
     def __init__(self) -> None:
         self.mark = Mark()
@@ -73,7 +71,7 @@ class Group:
         self._loading = ALL_TOKENS
 
     def apply(self, flush: Flush, part: Group | None = None) -> list[Any]:
-        """Returns the answer. `part` is filled by a flush that gives, and emptied by one that takes."""
+        """Apply a flush and return its result. A giver's flush fills `part`, and a taker's empties it."""
         if not (flush.mark.ranges | flush.lost).has_all([*flush.records]):
             raise Violation(f"R11: group {flush.group} has written a key that it does not have")
         self._write(flush)
@@ -85,7 +83,7 @@ class Group:
             more = [self._take(part or Group())]
         if flush.lost:
             self._count(-1, *self._sizes(flush.lost))
-            self.erase(flush.lost)
+            self.delete_ranges(flush.lost)
         if flush.recount:
             keys, size = self._sizes(ALL_TOKENS)
             self.mark = replace(self.mark, keys=keys, data_bytes=size)
@@ -95,7 +93,7 @@ class Group:
         ranges = self.mark.handed.ranges
         part.clear()
         part._add(self)
-        part.erase(ALL_TOKENS - ranges)
+        part.delete_ranges(ALL_TOKENS - ranges)
         keys, size = self._sizes(ranges)
         part.mark = replace(self.mark, ranges=ranges, keys=keys, data_bytes=size, held=b"")
         return part.mark
@@ -123,7 +121,7 @@ class Group:
             self.rows[key] = (self.positions, record)
 
     def _add_requests(self, requests: list[tuple[str, Run]]) -> None:
-        """A part that comes back brings some that the group knows."""
+        """A returning part brings requests that the group already has."""
         known = {(run.epoch, run.first) for _, run in self.requests}
         self.requests += [(c, run) for c, run in requests if (run.epoch, run.first) not in known]
         for client, run in requests:
@@ -133,8 +131,8 @@ class Group:
         keys, size = self.mark.keys + sign * keys, self.mark.data_bytes + sign * size
         self.mark = replace(self.mark, keys=keys, data_bytes=size)
 
-    def erase(self, ranges: Ranges) -> None:
-        """Records and history."""
+    def delete_ranges(self, ranges: Ranges) -> None:
+        """Delete the records of these ranges and their history."""
         self.rows = {key: row for key, row in self.rows.items() if not ranges.has(key)}
         self.oplog = [row for row in self.oplog if not ranges.has(row[3])]
 
@@ -222,10 +220,10 @@ class Group:
         return [len(query.whole), *found]
 
     def _chunk(self, query: SnapshotRead | ClientsOf) -> list[Any]:
-        """Two keys a chunk, then the rest; what was written after `last` is left out."""
+        """Return a chunk of two keys, or finally the remaining tables. Writes after `last` are omitted."""
         if isinstance(query, ClientsOf):
             return [*self.clients.items()]
-        after, keys = query.place[3][0] if query.place else b"", sorted(self.rows)
+        after, keys = query.cursor[3][0] if query.cursor else b"", sorted(self.rows)
         page = [key for key in keys if key > after][:2]
         last = tuple(query.last)
         if page:
@@ -294,7 +292,7 @@ class State:
         self._life = 0
         self.query_ns = QUERY_NS
         self._is_written = False
-        """The first of the flushes, which is not told yet."""
+        """Whether the oldest flush is durable and only its completion is not reported yet."""
         self._checkpoint = pickle.dumps(self.groups)
 
     def open(self, notify: Callable[[Any], None]) -> None:
@@ -327,17 +325,17 @@ class State:
             if life != self._life:
                 return
             if is_part(name) and name not in self.parts:
-                answer = Answered(effect.ticket, failure="no such part")
+                reply = Answered(effect.ticket, failure="no such part")
             else:
                 failure = "unreadable just now" if self._random.random() < 0.002 else None
-                answer = Answered(effect.ticket, self.group(name).answer(effect), failure)
-            self._world.after(tell_ns - look_ns, lambda: self._tell(life, answer))
+                reply = Answered(effect.ticket, self.group(name).answer(effect), failure)
+            self._world.after(tell_ns - look_ns, lambda: self._tell(life, reply))
 
         self._world.after(look_ns, look)
 
-    def _tell(self, life: int, answer: Answered) -> None:
+    def _tell(self, life: int, reply: Answered) -> None:
         if life == self._life:
-            self._notify(answer)
+            self._notify(reply)
 
     def _begin_flush(self) -> None:
         life = self._life
@@ -346,7 +344,7 @@ class State:
         self._world.after(delay_ns, lambda: self._commit(life))
 
     def _commit(self, life: int) -> None:
-        """The transaction is durable; its completion is told a little later, flushes and queries in between see it."""
+        """Make the flush durable. Queries see it at once, but its completion is reported a little later."""
         if life != self._life:
             return
         if self._world.now_ns < self._disk.full_until_ns:
@@ -356,16 +354,16 @@ class State:
         effect = self._flushes[0]
         is_chunk = isinstance(effect, Load) and bool(effect.table)
         failure = "refused" if is_chunk and self._random.random() < 0.02 else None
-        answer = Answered(effect.ticket, [] if failure else self._write(effect), failure)
+        reply = Answered(effect.ticket, [] if failure else self._write(effect), failure)
         self._is_written = True
-        self._world.after(self._random.randint(*QUERY_NS), lambda: self._complete(life, answer))
+        self._world.after(self._random.randint(*QUERY_NS), lambda: self._complete(life, reply))
 
-    def _complete(self, life: int, answer: Answered) -> None:
+    def _complete(self, life: int, reply: Answered) -> None:
         if life == self._life:
             self._notify(FlushStalled(""))
             self._flushes.pop(0)
             self._is_written = False
-            self._notify(answer)
+            self._notify(reply)
             if self._random.random() < 0.2:
                 self._checkpoint = pickle.dumps(self.groups)
                 lasts = {id: group.mark.last for id, group in self.groups.items()}
@@ -374,18 +372,18 @@ class State:
                 self._begin_flush()
 
     def crash(self) -> None:
-        """A flush under way is there, or not; what came after the last checkpoint may come from the log again."""
+        """Keep or drop the flush in flight. Flushes after the last checkpoint may have to be replayed from the log."""
         self._life += 1
         has_room = self._world.now_ns >= self._disk.full_until_ns
         if self._flushes and has_room and not self._is_written and self._random.random() < 0.5:
             self._write(self._flushes[0])
         self._flushes, self._is_written = [], False
         checkpoint: dict[str, Group] = pickle.loads(self._checkpoint)
-        if self._random.random() < 0.5 and self._disk.goes_on(_marks(checkpoint)):
+        if self._random.random() < 0.5 and self._disk.can_replay(_marks(checkpoint)):
             self.groups = checkpoint
         for id, group in self.groups.items():
             if not (group.mark.last and (is_part(id) or id in self._disk.replicas)):
-                group.clear()  # a snapshot that did not come to its end, or of a deleted group
+                group.clear()  # an incomplete snapshot, or a deleted group
 
     def _write(self, effect: Flush | Load | Drop) -> list[Any]:
         group = self.group(effect.group)

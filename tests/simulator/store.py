@@ -1,4 +1,4 @@
-"""The simulated map store: compare-and-set with delays, outages, and answers lost after the change was made."""
+"""The simulated map store: compare-and-set with delays, outages and lost replies."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DELAY_NS = (MILLISECOND_NS, 8 * MILLISECOND_NS)
 
 class Store:
     def __init__(self, world: World, haste: int) -> None:
-        self._no_answer_ns = 2 * SECOND_NS // haste
+        self._timeout_ns = 2 * SECOND_NS // haste
         self._world = world
         self._random = world.random("store")
         self._revision = 0
@@ -29,39 +29,39 @@ class Store:
         self.has_forgotten = False
         self.was_wiped = False
         self._junk: set[str] = set()
-        """Keys under which there is something that is no document."""
-        self.lost_answers = 0.0
-        """Chance that a request is carried out and its answer never comes."""
+        """Keys with a corrupt value."""
+        self.lost_replies = 0.0
+        """Chance that a request is executed but its reply is lost."""
         self.down_until_ns = 0
         self.late = 0
-        """Changes that are still to be made, although those who wanted them were told of a failure."""
+        """Number of requests that timed out and will still be executed."""
         self.factor_min = 7
         """The smallest replication factor that the map ever had."""
         self.keyspaces = {"default": Keyspace()}
-        """Each as the map had it last, also deleted ones."""
+        """Latest record of every keyspace, including deleted ones."""
         self.recovered: set[int] = set()
         """The epochs in which groups were recovered by force."""
         self.active: set[tuple[str, int, str]] = set()
         """Every (group, epoch, token) that the map ever held as ACTIVE."""
 
-    def ask(self, effect: StoreGet | StoreCas, tell: Callable[[Stored], None]) -> None:
+    def submit(self, effect: StoreGet | StoreCas, on_reply: Callable[[Stored], None]) -> None:
         arrive_ns = self._random.randint(*DELAY_NS)
-        self._world.after(arrive_ns, lambda: self._serve(effect, tell))
+        self._world.after(arrive_ns, lambda: self._serve(effect, on_reply))
 
-    def _serve(self, effect: StoreGet | StoreCas, tell: Callable[[Stored], None]) -> None:
+    def _serve(self, effect: StoreGet | StoreCas, on_reply: Callable[[Stored], None]) -> None:
         if self._world.now_ns < self.down_until_ns:
-            if self._random.random() < self.lost_answers:
+            if self._random.random() < self.lost_replies:
                 self.late += 1
-                # Not lost but late: the change is made when nobody expects it any more.
-                delay_ns = self._random.randint(1, 6) * self._no_answer_ns // 2
+                # The request is executed after its sender has timed out.
+                delay_ns = self._random.randint(1, 6) * self._timeout_ns // 2
                 self._world.after(delay_ns, lambda: self._apply_late(effect))
             stored = Stored(effect.correlation, failure="no answer")
-            return self._world.after(self._no_answer_ns, lambda: tell(stored))
+            return self._world.after(self._timeout_ns, lambda: on_reply(stored))
         stored = self._apply(effect)
-        if self._random.random() < self.lost_answers:
+        if self._random.random() < self.lost_replies:
             stored = Stored(effect.correlation, failure="no answer")
-            return self._world.after(self._no_answer_ns, lambda: tell(stored))
-        return self._world.after(self._random.randint(*DELAY_NS), lambda: tell(stored))
+            return self._world.after(self._timeout_ns, lambda: on_reply(stored))
+        return self._world.after(self._random.randint(*DELAY_NS), lambda: on_reply(stored))
 
     def _apply_late(self, effect: StoreGet | StoreCas) -> None:
         self.late -= 1
@@ -71,17 +71,17 @@ class Store:
         return self._read(effect) if isinstance(effect, StoreGet) else self._write(effect)
 
     def text(self, key: str) -> str:
-        """What the store holds, for checkers; empty when there is nothing."""
+        """Return the stored text, or "" if there is none. For checkers only."""
         return self._values.get(key, (0, ""))[1]
 
     def begin(self, key: str, document: dict[str, Any]) -> None:
-        """Hold this from the beginning."""
+        """Store an initial document."""
         self._write(StoreCas(0, key, 0, document))
 
-    # ---- an older backup of the store takes its place ----
+    # ---- data loss ----
 
     def before(self, key: str, count: int) -> dict[str, Any] | None:
-        """The document that was there that many changes ago."""
+        """Return the document as it was `count` changes ago."""
         texts = [text for own, text in self._history if own == key]
         document: dict[str, Any] | None = (
             json.loads(texts[-1 - count]) if count < len(texts) else None
@@ -89,7 +89,7 @@ class Store:
         return document
 
     def forget(self, key: str, count: int) -> None:
-        """Everything is as it was before the last changes of this key; revisions are given anew."""
+        """Roll the whole store back by `count` changes of `key`. Revision numbers are reused."""
         self.has_forgotten = True
         while count:
             own, _ = self._history.pop()
@@ -99,7 +99,7 @@ class Store:
             self._values[own] = (revision, text)
 
     def wipe(self, key: str) -> None:
-        """Somebody writes junk in its place; `text` goes on telling what was there."""
+        """Corrupt the value. `text` still returns the previous one."""
         self.has_forgotten = self.was_wiped = True
         self._revision += 1
         self._values[key] = (self._revision, self.text(key))

@@ -1,7 +1,7 @@
-"""The ordinary stories of replication as text: `python -m tests.simulator.traces` writes them anew.
+"""Golden traces of replication. `python -m tests.simulator.traces` regenerates them.
 
-They are what the production machines do in a quiet simulated cluster, one fault at one moment, and a test compares them
-with the files; heartbeats, leases and map reads are left out.
+Each story runs the production machines in a quiet cluster with at most one scripted fault. A test compares the trace
+with its file. Heartbeats and leases are omitted.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ FOLDER = Path(__file__).parent.parent / "simulation" / "traces"
 
 
 class Story:
-    """A cluster in which nothing fails by itself, and the lines of its trace."""
+    """A cluster without random faults, and its trace."""
 
     def __init__(self, nodes: int = 3) -> None:
         knobs = Knobs(
@@ -37,24 +37,24 @@ class Story:
         self.world = World(1)
         self.cluster = Cluster(self.world, Shape(nodes, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, knobs))
         self.lines: list[str] = []
-        self.answers: list[Any] = []
+        self.replies: list[Any] = []
         self.cluster.start()
         self.client = self.cluster.start_client("client", self._on_done)
-        self.until(lambda: self.cluster.is_settled)
+        self.until(lambda: self.cluster.is_at_rest)
         self.world.run_until(self.world.now_ns + 2 * SECOND_NS)
         self.warm_up()
 
     def warm_up(self) -> None:
-        """The client reads the map before the story begins."""
+        """Let the client read the map before the story begins."""
         self.get("none")
-        self.until(lambda: bool(self.answers))
-        self.answers.clear()
+        self.until(lambda: bool(self.replies))
+        self.replies.clear()
         self.world.run_until(self.world.now_ns + SECOND_NS)
         self.begin()
 
     def begin(self) -> None:
         self._started_ns = self.world.now_ns
-        self.world.tell = self._on_line
+        self.world.on_trace = self._on_line
 
     def _on_line(self, who: str, what: str) -> None:
         if any(word in what for word in ("heartbeat", "leader =", "event.suspect", ": beat")):
@@ -89,19 +89,19 @@ class Story:
         assert isinstance(self.client.machine, Session)
         return self.client.machine
 
-    def _on_done(self, tokens: Any, outcomes: Any) -> None:
-        for token, outcome in zip(tokens, outcomes, strict=True):
-            self.answers.append(outcome)
+    def _on_done(self, handles: Any, outcomes: Any) -> None:
+        for handle, outcome in zip(handles, outcomes, strict=True):
+            self.replies.append(outcome)
             if isinstance(outcome, BusKVError):
                 text = outcome.code
             else:
                 text = f"version {outcome.version}" if outcome.version else "absent"
-            self.world.note("client", f"{token} = {text}")
+            self.world.note("client", f"{handle} = {text}")
 
-    def answered(self, count: int = 1) -> None:
-        """Wait for so many more answers."""
-        wanted = len(self.answers) + count
-        self.until(lambda: len(self.answers) >= wanted)
+    def await_reply(self, count: int = 1) -> None:
+        """Wait for `count` more replies."""
+        wanted = len(self.replies) + count
+        self.until(lambda: len(self.replies) >= wanted)
 
     def failover(self) -> None:
         body = encode_json({"shard": "s1"})
@@ -113,11 +113,11 @@ def put_at_each_level() -> Story:
     for level in ("one", "quorum", "all"):
         story.say(f"A put at {level.upper()}.")
         story.put("apple", level, level)
-        story.answered()
+        story.await_reply()
         story.rest()
-    story.say("A get at QUORUM: a read-index round that begins after it came.")
+    story.say("A get at QUORUM: a read-index round that begins after the get arrived.")
     story.get("apple")
-    story.answered()
+    story.await_reply()
     return story
 
 
@@ -125,42 +125,42 @@ def takeover_with_three() -> Story:
     story = Story()
     story.say("A put, and then the primary is killed.")
     story.put("apple", "1")
-    story.answered()
+    story.await_reply()
     story.rest()
     story.cluster.nodes[0].crash()
     story.say("An operator does not wait for three missed heartbeats.")
     story.failover()
     story.until(lambda: story.cluster.is_serving)
-    story.say("What was acknowledged is there, under the new epoch.")
+    story.say("The acknowledged write is readable in the new epoch.")
     story.get("apple")
-    story.answered()
+    story.await_reply()
     return story
 
 
 def takeover_with_two() -> Story:
     story = Story(nodes=2)
     story.say(
-        "Two members: W is 2, one sealed is enough. The primary is killed; the survivor goes on alone."
+        "Two members: W is 2, one seal is enough. The primary is killed; the survivor continues alone."
     )
     story.put("apple", "1")
-    story.answered()
+    story.await_reply()
     story.cluster.nodes[0].crash()
     story.failover()
     story.until(lambda: story.cluster.is_serving)
     story.put("apple", "2")
-    story.answered()
+    story.await_reply()
     return story
 
 
 def lagging_replica() -> Story:
     story = Story()
-    story.say("n3 hears nothing for a while.")
+    story.say("n3 receives nothing for a while.")
     story.cluster.nodes[2].cut_in = True
     for i in range(3):
         story.put("apple", str(i))
-        story.answered()
+        story.await_reply()
     story.cluster.nodes[2].cut_in = False
-    story.say("It hears the primary's keepalive, sees the gap, and fetches what it lacks.")
+    story.say("n3 receives the primary's keepalive, sees the gap, and fetches the missing entries.")
     replica = story.cluster.replica("n3", "g1")
     assert replica is not None
     end = story.cluster.replica("n1", "g1")
@@ -175,24 +175,24 @@ def returning_primary_is_cut() -> Story:
     first = story.cluster.nodes[0]
     story.say("The primary is cut off; a put at ONE is durable there, and nowhere else.")
     story.put("apple", "1")
-    story.answered()
+    story.await_reply()
     story.rest()
     for node in story.cluster.nodes[1:]:
         node.cut_in = True
     story.put("apple", "lost", "one")
-    story.answered()
+    story.await_reply()
     first.crash()
     for node in story.cluster.nodes[1:]:
         node.cut_in = False
     story.failover()
     story.until(lambda: story.cluster.is_serving)
     story.put("apple", "2")
-    story.answered()
+    story.await_reply()
     story.say(
-        "It comes back as a learner: its entry of the old epoch is cut and kept aside; then it is a member again."
+        "n1 returns as a learner. Its entry of the old epoch is truncated and set aside. Then it becomes a member."
     )
     story.cluster.start_node(first)
-    story.until(lambda: story.cluster.is_settled)
+    story.until(lambda: story.cluster.is_at_rest)
     return story
 
 

@@ -1,6 +1,6 @@
-"""In some runs a client has transactions: on lists, and between accounts. bus_kv/chaos/cycles.py judges them.
+"""A client that runs transactions on lists and accounts. bus_kv/chaos/cycles.py checks them.
 
-Its workers are generators: each yields a function that sends a request, and gets the outcome.
+Its workers are generators. Each yields a function that sends a request, and receives the outcome.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.chaos.history import Outcome
-from bus_kv.chaos.ledger import Ledger
+from bus_kv.chaos.transactions import Ledger
 from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError
 from bus_kv.protocol import batch as b
@@ -25,15 +25,15 @@ if TYPE_CHECKING:
     from tests.simulator.cluster import Cluster
 
     Send: TypeAlias = Callable[[Any, int], Any]
-    """Takes a token and the time."""
+    """Sends a request, given a handle and the time."""
     Work: TypeAlias = Generator[Send, Any, None]
 
 NAME = "tx"
 SHARE = 0.5
-"""Of the runs."""
+"""Fraction of runs with transactions."""
 WORKERS = 6
 LATE_MS = (5, 100, 1000)
-"""A copy of a request is late by up to one of these."""
+"""Choices for the maximum delay of a duplicate."""
 
 
 class Transactions:
@@ -60,10 +60,10 @@ class Transactions:
     def _next(self) -> None:
         if not self.stopped:
             self.open += 1
-            work = self._random.choice([self._change, self._change, self._change, self._look])
-            self._go_on(work(), None)
+            work = self._random.choice([self._change, self._change, self._change, self._snapshot])
+            self._resume(work(), None)
 
-    def _go_on(self, work: Work, outcome: Any) -> None:
+    def _resume(self, work: Work, outcome: Any) -> None:
         try:
             send = work.send(outcome)
         except StopIteration:
@@ -72,16 +72,16 @@ class Transactions:
         send(work, self._process.now_ns)
         return self._process.schedule()
 
-    def _done(self, tokens: Sequence[Any], outcomes: Sequence[Any]) -> None:
-        for work, outcome in zip(tokens, outcomes, strict=True):
-            self._go_on(work, outcome)
+    def _done(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
+        for work, outcome in zip(handles, outcomes, strict=True):
+            self._resume(work, outcome)
 
     @property
     def _session(self) -> Session:
         assert isinstance(self._process.machine, Session)
         return self._process.machine
 
-    # ---- what they do ----
+    # ---- transactions ----
 
     def _change(self) -> Work:
         entries = yield from self._read(self.ledger.choose())
@@ -95,19 +95,23 @@ class Transactions:
             write = partial(self._session.write, b.PUT, key, value, keyspace=self.keyspaces[key])
             self._end(txn, (yield partial(write, condition=entries[key].version)))
             return
-        operations = [{"op": "put", **self._place(key), "value": value} for key, value in writes]
+        operations = [
+            {"op": "put", **self._key_fields(key), "value": value} for key, value in writes
+        ]
         if (doomed := self._cluster.shape.doomed) and self._random.random() < 0.5:
             # This key may be deleted while it is the home, or held. The others have to stay atomic.
             key = self._random.choice(KEYS) + b"!"
             operations.append({"op": "put", "keyspace": doomed, "key": key, "value": b"!"})
         yield from self._commit(txn, entries, operations)
 
-    def _look(self) -> Work:
-        """Read all there is as it is at one moment."""
+    def _snapshot(self) -> Work:
+        """Read a consistent snapshot of all keys."""
         keys = self.ledger.keys
         if self._random.random() < 0.5:
             txn = self.ledger.begin("look", self._world.now_ns)
-            yield from self._commit(txn, {}, [{"op": "get", **self._place(key)} for key in keys])
+            yield from self._commit(
+                txn, {}, [{"op": "get", **self._key_fields(key)} for key in keys]
+            )
             return
         entries = yield from self._read(keys)
         if entries:
@@ -116,7 +120,7 @@ class Transactions:
             yield from self._commit(txn, entries, [])
 
     def _read(self, keys: Sequence[bytes]) -> Generator[Send, Any, dict[bytes, Entry]]:
-        """One after the other. Empty when one cannot be read."""
+        """Read the keys one by one. Return nothing if any read fails."""
         entries: dict[bytes, Entry] = {}
         for key in keys:
             txn = self.ledger.begin("get", self._world.now_ns)
@@ -127,13 +131,15 @@ class Transactions:
             if isinstance(entry, BusKVError):
                 return {}
             entries[key] = entry
-            self.ledger.see(txn, {key: entry.value})
+            self.ledger.record_reads(txn, {key: entry.value})
         return entries
 
     def _commit(
         self, txn: Transaction, entries: dict[bytes, Entry], operations: list[dict[str, Any]]
     ) -> Work:
-        reads = [{**self._place(key), "version": entry.version} for key, entry in entries.items()]
+        reads = [
+            {**self._key_fields(key), "version": entry.version} for key, entry in entries.items()
+        ]
         id = f"{NAME}-g:{len(self.ledger.history)}"
         fields = {"reads": reads, "ops": operations, "request_id": id}
         is_copied = self._random.random() < 0.3
@@ -145,21 +151,21 @@ class Transactions:
         outcome = yield partial(self._session.call, "txn", fields)
         self._end(txn, outcome, is_copied)
         if txn.outcome is Outcome.DONE:
-            told = zip(operations, outcome["results"], strict=True)
-            # What was read for a copy that came first is not told.
+            results = zip(operations, outcome["results"], strict=True)
+            # If a duplicate was executed first, its reads may not be returned.
             gets = {
-                operation["key"]: result.get("value") for operation, result in told
+                operation["key"]: result.get("value") for operation, result in results
                 if operation["op"] == "get" and "code" not in result
             }  # fmt: skip
-            self.ledger.see(txn, gets)
+            self.ledger.record_reads(txn, gets)
 
-    def _place(self, key: bytes) -> dict[str, Any]:
+    def _key_fields(self, key: bytes) -> dict[str, Any]:
         return {"keyspace": self.keyspaces[key], "key": key}
 
     def _end(self, txn: Transaction, outcome: Any, is_copied: bool = False) -> None:
-        """What was refused is refused for good, but if a copy is on its way only what was judged."""
+        """Record the outcome. With a duplicate in flight, only a final refusal is definite."""
         txn.returned_ns, txn.outcome = self._world.now_ns, Outcome.DONE
         if isinstance(outcome, BusKVError):
-            is_over = outcome.is_judged if is_copied else outcome.definite
+            is_over = outcome.is_final if is_copied else outcome.definite
             txn.outcome = Outcome.REFUSED if is_over else Outcome.UNKNOWN
         self._world.note(NAME, f"{txn.name} = {txn.outcome} {outcome!r}")

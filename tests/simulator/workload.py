@@ -1,11 +1,13 @@
-"""The workload of one client: operations, batches and scans on few keys, every value unique, every call recorded."""
+"""The workload of one client: recorded operations, batches and scans on a few keys."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from bus_kv.chaos import history
+from bus_kv.chaos.history import Kind, Outcome
 from bus_kv.client.results import Count, Entry, Receipt
 from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError, ConsistencyNotMet, PreconditionFailed, from_body
@@ -14,94 +16,82 @@ from bus_kv.protocol.batch import LEFT_OUT
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.routing.atomic import FIRST_INDEX
 from bus_kv.routing.strategies import STRATEGIES
+from tests.simulator.logs import identity_of
 from tests.simulator.shape import KEYS
 from tests.simulator.world import MILLISECOND_NS, Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from bus_kv.client.results import ReadState
     from bus_kv.protocol.batch import Version
     from tests.simulator.cluster import Cluster
     from tests.simulator.world import World
 
-TOLD = ("found", "version", "value")
+RESULT_FIELDS = ("found", "version", "value")
 LATE_MS = (30, 500, 3000)
-"""A copy of a request is late by up to one of these."""
-LEAVING_CLIENTS = 0.4
-LEFT_CALLS = 0.3
-"""Part of the clients whose callers give calls up, and part of these calls."""
-LEFT_MS_MAX = 200
+"""Choices for the maximum delay of a duplicate."""
+CANCELLING_CLIENTS = 0.4
+CANCELLED_CALLS = 0.3
+"""Fraction of the clients that cancel calls, and fraction of their calls that they cancel."""
+CANCEL_MS_MAX = 200
 CLOSED_CLIENTS = 0.4
 CLOSE_MS = (500, 4000)
-"""Part of these clients that are closed, and after how long; another one takes the place of each."""
+"""Fraction of the cancelling clients that are also closed and replaced, and the range of the time until then."""
 CLOSED = "closed"
-ASKED_RECEIPTS = 0.1
+QUERIED_RECEIPTS = 0.1
 
 
-LIFETIME_MS = (5, 2000)
+TTL_MS = (5, 2000)
 HOUR_MS = 3_600_000
-"""A lifetime that no run lasts."""
+"""A TTL that outlasts every run."""
 
 
 @dataclass(slots=True)
-class Call:
-    """One line of the history. `outcome` is ok, definite (never applied), indefinite, or what `_record_reply` says."""
+class Call(history.Call):
+    """One call, with the details that only the simulator records."""
 
-    kind: str
-    key: bytes
-    value: bytes | None
-    invoked_ns: int
-    returned_ns: int | None = None
-    outcome: str = "open"
-    version: Version | None = None
-    read: bytes | None = None
-    """The value that a get has found, or a counter's new one."""
-    state: ReadState | None = None
-    """What a get at ONE was answered from."""
-    code: str = ""
-    found: bool | None = None
-    if_absent: bool = False
-    atomic: bool = False
-    """Part of a batch that was to be done whole or not at all: refused also for its neighbours' sake."""
-    if_version: Version | None = None
-    level: str = "quorum"
-    copied: bool = False
-    """Sent once more, and nobody hears what became of that: only what was judged is the whole truth."""
-    identity: tuple[str, int, int] | None = None
-    """(client, number, index), where the client names its requests itself."""
-    client: str = ""
-    is_overtaken: bool = False
-    """The workload has sent a copy while the client still held the call back behind an unfinished write."""
-    has_left: bool = False
-    """The caller has gone before it was told the outcome."""
     keyspace: str = "default"
+    chosen_identity: history.Identity | None = None
+    is_duplicated: bool = False
+    """Whether a duplicate was sent whose reply is ignored. Then only a failed condition is a final refusal."""
+    is_overtaken: bool = False
+    """Whether a duplicate was sent while the client held the call back for an unfinished write."""
+    is_cancelled: bool = False
     is_left_out: bool = False
-    """It stands for a key that a scan or a delete_prefix has not found."""
-    deleted: int | None = None
-    """How many keys a delete_prefix has told of."""
-    fate: str = ""
-    """What its receipt has told later."""
+    """Whether the call stands for a key that a scan or a delete_prefix did not find."""
+    receipt_state: str = ""
+    """State that a later query of the receipt returned."""
+
+    @property
+    def identity(self) -> history.Identity | None:
+        return self.chosen_identity
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether C11 covers the call. It does not cover duplicates that bypass the client."""
+        if self.outcome is Outcome.UNKNOWN:
+            return self.is_cancelled or not self.is_duplicated
+        return not (self.is_overtaken or self.is_remote)
 
     @property
     def argument(self) -> bytes | None:
-        """What is sent along with the key."""
-        return b"1" if self.kind == "incr" else self.value
+        """The value that is sent with the key."""
+        return b"1" if self.kind is Kind.INCR else self.value
 
 
 @dataclass(slots=True)
 class Sweep:
-    """A scan or a delete_prefix. Once it has come to its end, it counts as a get of every key in its range."""
+    """A scan or a delete_prefix. Once complete, it counts as a get of every key in its range."""
 
     fields: dict[str, Any]
     gets: list[Call]
-    erase: Call | None = None
+    delete_prefix: Call | None = None
     items: list[dict[str, Any]] = field(default_factory=list)
 
 
 @dataclass(slots=True)
-class Inquiry:
-    """What became of this write?"""
+class ReceiptQuery:
+    """A query for the state of a write's receipt."""
 
     call: Call
 
@@ -116,27 +106,29 @@ class Twins:
 
 @dataclass(slots=True)
 class BatchTwins:
-    """The same of a batch."""
+    """A batch that was sent twice at the same time under one request_id."""
 
     calls: list[Call]
     first: Any = None
 
     def check(self, second: Any) -> None:
-        """Both were told the same, as far as they were told anything; so were gets of shards that it writes to."""
+        """Check that both replies agree on writes, and on gets in the shards that the batch writes to."""
         if not (isinstance(self.first, dict) and isinstance(second, dict)):
             return
         results = [*zip(self.calls, self.first["results"], second["results"], strict=True)]
         written = {
             (one.get("shard"), other.get("shard"))
-            for call, one, other in results if call.kind != "get"
+            for call, one, other in results if call.is_write
         }  # fmt: skip
         for call, one, other in results:
             shards = (one.get("shard"), other.get("shard"))
-            is_told = "code" not in one and "code" not in other and shards in written
-            # A repeat is told versions only by the group that decides.
-            is_told = is_told and (one.get("version") is None) == (other.get("version") is None)
-            if is_told and [one.get(n) for n in TOLD] != [other.get(n) for n in TOLD]:
-                raise Violation(f"R6: {call} was told {one}, and {other} as well")
+            is_known = "code" not in one and "code" not in other and shards in written
+            # Only the home group returns versions to a duplicate.
+            is_known = is_known and (one.get("version") is None) == (other.get("version") is None)
+            if is_known and [one.get(n) for n in RESULT_FIELDS] != [
+                other.get(n) for n in RESULT_FIELDS
+            ]:
+                raise Violation(f"R6: {call} got {one}, and {other} as well")
 
 
 class Workload:
@@ -148,8 +140,8 @@ class Workload:
         self._random = world.random(f"workload/{name}")
         self._process = cluster.start_client(name, self._done)
         strategy = world.random(f"strategy/{name}").choice([None, *STRATEGIES])
-        self._session.balancer.use(strategy)
-        self._places = [
+        self._session.peers.use_strategy(strategy)
+        self._keys = [
             (keyspace, key) for keyspace in cluster.shape.keyspaces
             for key in (KEYS if keyspace == "default" else KEYS[::2])
         ]  # fmt: skip
@@ -159,9 +151,9 @@ class Workload:
         """(keyspace, key) -> a version it had, for conditions."""
         self.stopped = False
         self.open = 0
-        self._leaving, self._is_closed = world.random(f"leaving/{name}"), False
-        self._leaves = self._leaving.random() < LEAVING_CLIENTS
-        if self._leaves and self._leaving.random() < CLOSED_CLIENTS:
+        self._cancel_random, self._is_closed = world.random(f"leaving/{name}"), False
+        self._cancels = self._cancel_random.random() < CANCELLING_CLIENTS
+        if self._cancels and self._cancel_random.random() < CLOSED_CLIENTS:
             self._close_later()
         for _ in range(workers):
             self._think()
@@ -183,9 +175,9 @@ class Workload:
         self.open += 1
         choice = self._random.random()
         if choice < 0.63:
-            self._submit(self._call(self._places))
+            self._submit(self._call(self._keys))
         elif choice < 0.86:
-            self._through_gateway(self._call(self._places))
+            self._through_gateway(self._call(self._keys))
         elif choice < 0.96:
             self._batch()
         elif choice < 0.98 and self._cluster.shape.doomed:
@@ -194,34 +186,34 @@ class Workload:
             self._scan(self._random.choice(self._cluster.shape.keyspaces))
         return None
 
-    def _call(self, places: Sequence[tuple[str, bytes]]) -> Call:
-        """A get or write of a random key; every value is unique."""
-        keyspace, key = self._random.choice(places)
+    def _call(self, keys: Sequence[tuple[str, bytes]]) -> Call:
+        """Record and return a random operation on a random key."""
+        keyspace, key = self._random.choice(keys)
         choice = self._random.random()
         if choice < 0.45:
-            call = Call("get", key, None, self._world.now_ns)
+            call = Call(self._name, Kind.GET, key, self._world.now_ns)
         elif choice < 0.55:
-            call = Call("delete", key, None, self._world.now_ns)
+            call = Call(self._name, Kind.DELETE, key, self._world.now_ns)
         elif choice < 0.62:
-            call = Call("touch", key, None, self._world.now_ns)
+            call = Call(self._name, Kind.TOUCH, key, self._world.now_ns)
         elif choice > 0.92:
-            keyspace, key = places[0]
-            key += b"#"  # a counter's values are not unique: it has a key of its own
-            call = Call("incr", key, None, self._world.now_ns)
+            keyspace, key = keys[0]
+            key += b"#"  # Counters have separate keys because their values are not unique.
+            call = Call(self._name, Kind.INCR, key, self._world.now_ns)
         else:
             call = self._put(keyspace, key)
             call.if_absent = self._random.random() < 0.2
-        if call.kind != "get" and not call.if_absent and self._random.random() < 0.2:
+        if call.is_write and not call.if_absent and self._random.random() < 0.2:
             call.if_version = self._seen.get((keyspace, key))
-        if call.kind != "put":
-            call.client, call.keyspace = self._name, keyspace
+        if call.kind is not Kind.PUT:
+            call.keyspace = keyspace
             self._history.append(call)
         return call
 
     def _put(self, keyspace: str, key: bytes) -> Call:
         self._count += 1
         value = f"{self._name}.{self._count}".encode()
-        call = Call("put", key, value, self._world.now_ns, client=self._name, keyspace=keyspace)
+        call = Call(self._name, Kind.PUT, key, self._world.now_ns, value=value, keyspace=keyspace)
         self._history.append(call)
         return call
 
@@ -229,7 +221,7 @@ class Workload:
         level = self._random.choice([None, None, "one", "all"])
         call.level = level or "quorum"
         now_ns = self._process.now_ns
-        if call.kind == "get":
+        if call.kind is Kind.GET:
             self._session.get(call.key, call, now_ns, consistency=level, keyspace=call.keyspace)
         else:
             self._session.write(
@@ -238,32 +230,34 @@ class Workload:
                 condition=None if call.if_absent else call.if_version or LEFT_OUT,
             )  # fmt: skip
         self._process.schedule()
-        self._leave_later([call], lambda: self._session.leave(call, call.keyspace, call.key))
+        self._cancel_later(
+            [call], lambda: self._session.cancel_write(call, call.keyspace, call.key)
+        )
 
     def _through_gateway(self, call: Call) -> None:
-        """The way of a client that knows nothing of shards; the session repeats it under one request_id."""
+        """Send the call as a plain request. The session retries it under one request_id."""
         fields = {"keyspace": call.keyspace, **self._fields(call)}
-        if call.kind == "get":
-            return self._ask(call.kind, fields, call)
+        if call.kind is Kind.GET:
+            return self._send(call.kind, fields, call)
         fields["request_id"] = self._request_id([call])
         choice = self._random.random()
         if choice < 0.1:
             self.open += 1
             twins = Twins(call)
-            self._ask(call.kind, fields, twins)
-            return self._ask(call.kind, fields, twins)
+            self._send(call.kind, fields, twins)
+            return self._send(call.kind, fields, twins)
         if choice < 0.25:
-            call.copied = True
+            call.is_duplicated = True
             delay_ns = self._random.randint(0, 20) * MILLISECOND_NS
             self._world.after(delay_ns, lambda: self._to_primary(call, fields))
-        self._copy_late([call], call.kind, fields)
-        return self._ask(call.kind, fields, call)
+        self._duplicate_later([call], call.kind, fields)
+        return self._send(call.kind, fields, call)
 
-    def _copy_late(self, calls: list[Call], verb: str, fields: dict[str, Any]) -> None:
-        """Sometimes a copy was held up on its way, and arrives when the client has long had its answer."""
+    def _duplicate_later(self, calls: list[Call], verb: str, fields: dict[str, Any]) -> None:
+        """Sometimes send a duplicate that arrives long after the reply."""
         if self._random.random() < 0.15:
             for call in calls:
-                call.copied = True
+                call.is_duplicated = True
             latest_ms = self._random.choice(LATE_MS) // self._cluster.shape.haste
             delay_ns = self._random.randint(0, latest_ms) * MILLISECOND_NS
             subject, body = self._cluster.subjects.verb(verb), encode_cbor(fields)
@@ -272,51 +266,47 @@ class Workload:
                 unfinished = self._session._unfinished.keys
                 is_held = any(call.key in unfinished.get(call.keyspace, ()) for call in calls)
                 for call in calls:
-                    call.is_overtaken = is_held and call.outcome == "open"
+                    call.is_overtaken = is_held and call.returned_ns is None
                 self._cluster.bus.publish(self._process, subject, body)
 
             self._world.after(delay_ns, send)
 
-    def _ask(self, verb: str, fields: dict[str, Any], token: Any) -> None:
-        request = self._session.call(verb, fields, token, self._process.now_ns)
+    def _send(self, verb: str, fields: dict[str, Any], handle: Any) -> None:
+        request = self._session.call(verb, fields, handle, self._process.now_ns)
         self._process.schedule()
-        if isinstance(token, Call | list):
-            calls = token if isinstance(token, list) else [token]
-            self._leave_later(calls, lambda: self._session.give_up(request))
+        if isinstance(handle, Call | list):
+            calls = handle if isinstance(handle, list) else [handle]
+            self._cancel_later(calls, lambda: self._session.cancel_call(request))
 
-    def _leave_later(self, calls: list[Call], leave: Callable[[], None]) -> None:
-        """Sometimes the caller does not wait for the answer, and uses the same key again."""
-        if not self._leaves or self._leaving.random() > LEFT_CALLS:
+    def _cancel_later(self, calls: list[Call], cancel: Callable[[], None]) -> None:
+        """Sometimes cancel the calls, and write one of their keys again at once."""
+        if not self._cancels or self._cancel_random.random() > CANCELLED_CALLS:
             return
         session = self._session
 
         def give_up() -> None:
-            if self._session is not session or any(call.outcome != "open" for call in calls):
+            if self._session is not session or any(call.returned_ns is not None for call in calls):
                 return
-            if any(call.kind != "get" for call in calls):
-                leave()
+            if any(call.is_write for call in calls):
+                cancel()
             for call in calls:
-                call.outcome, call.returned_ns, call.has_left = (
-                    "indefinite",
-                    self._world.now_ns,
-                    True,
-                )
-            again = self._leaving.choice(calls)
+                call.returned_ns, call.is_cancelled = self._world.now_ns, True
+            again = self._cancel_random.choice(calls)
             self._submit(self._put(again.keyspace, again.key.rstrip(b"#")))
 
-        delay_ns = self._leaving.randint(0, LEFT_MS_MAX) * MILLISECOND_NS
+        delay_ns = self._cancel_random.randint(0, CANCEL_MS_MAX) * MILLISECOND_NS
         self._world.after(delay_ns // self._cluster.shape.haste, give_up)
 
     def _close_later(self) -> None:
-        delay_ns = self._leaving.randint(*CLOSE_MS) * MILLISECOND_NS
+        delay_ns = self._cancel_random.randint(*CLOSE_MS) * MILLISECOND_NS
         self._world.after(delay_ns // self._cluster.shape.haste, self._close)
 
     def _close(self) -> None:
-        """Close the client; when its writes have ended, another one takes its place."""
+        """Close the client. A new one replaces it once its writes are resolved."""
         if not self._is_closed:
             self._is_closed = True
             self._session.close("the client was closed")
-        if not self._session.end_writes(CLOSED, self._process.now_ns):
+        if not self._session.resolve_writes(CLOSED, self._process.now_ns):
             return self._on_closed(True)
         return self._process.schedule()
 
@@ -327,7 +317,7 @@ class Workload:
         self._close_later()
 
     def _to_primary(self, call: Call, fields: dict[str, Any]) -> None:
-        """The same request once more, from somebody who knows the shard's primary."""
+        """Send a duplicate directly to the shard's primary."""
         group = self._cluster.group_of(call.key, call.keyspace)
         if group is None:
             return
@@ -347,54 +337,52 @@ class Workload:
 
     def _fields(self, call: Call) -> dict[str, Any]:
         fields: dict[str, Any] = {"key": call.key}
-        if call.kind == "put":
+        if call.kind is Kind.PUT:
             fields["value"] = call.value
             if call.if_absent:
                 fields["if_absent"] = True
-        if call.kind == "touch":
+        if call.kind is Kind.TOUCH:
             fields["ttl_ms"] = None
-        if call.kind in ("put", "touch") and self._random.random() < 0.3:
-            fields["ttl_ms"] = self._random.choice([self._random.randint(*LIFETIME_MS), HOUR_MS])
+        if call.kind in (Kind.PUT, Kind.TOUCH) and self._random.random() < 0.3:
+            fields["ttl_ms"] = self._random.choice([self._random.randint(*TTL_MS), HOUR_MS])
         if call.if_version:
             fields["if_version"] = list(call.if_version)
         return fields
 
     def _request_id(self, calls: list[Call], first: int = 0) -> str:
-        """Numbers grow, but not in the order in which requests leave."""
+        """Assign a request id. The numbers are deliberately a little out of order."""
         self._number += 1
         client, number = f"{self._name}-g", self._number ^ 3
         for index, call in enumerate(calls, first):
-            call.identity = (client, number, index)
+            call.chosen_identity = identity_of(client, number, index)
         return f"{client}:{number}"
 
     def _batch(self) -> None:
-        """Several operations as one request; sometimes all or nothing."""
-        atomic, places = self._random.random() < 0.3, self._places
-        keyspace, key = self._random.choice(places)
+        """Send a batch, sometimes an atomic one."""
+        atomic, keys = self._random.random() < 0.3, self._keys
+        keyspace, key = self._random.choice(keys)
         if not atomic:
-            places = [place for place in places if place[0] == keyspace]
+            keys = [pair for pair in keys if pair[0] == keyspace]
         elif self._random.random() < 0.4:
             group_of = self._cluster.group_of
-            places = [
-                (name, k) for name, k in places if group_of(k, name) is group_of(key, keyspace)
-            ]
-        calls = [self._call(places) for _ in range(self._random.randint(1, 5))]
-        operations = [{"op": call.kind, **self._fields(call)} for call in calls]
+            keys = [(name, k) for name, k in keys if group_of(k, name) is group_of(key, keyspace)]
+        calls = [self._call(keys) for _ in range(self._random.randint(1, 5))]
+        operations = [{"op": str(call.kind), **self._fields(call)} for call in calls]
         for call, operation in zip(calls, operations, strict=True):
-            call.atomic = atomic
+            call.is_atomic = atomic
             if call.keyspace != keyspace:
                 operation["keyspace"] = call.keyspace
         id = self._request_id(calls, FIRST_INDEX if atomic else 0)
         fields = {"ops": operations, "atomic": atomic, "request_id": id, "keyspace": keyspace}
-        self._copy_late(calls, "batch", fields)
-        if self._random.random() < 0.1 and any(call.kind != "get" for call in calls):
+        self._duplicate_later(calls, "batch", fields)
+        if self._random.random() < 0.1 and any(call.is_write for call in calls):
             self.open += 1
             twins = BatchTwins(calls)
             for call in calls:
-                call.copied = True
-            self._ask("batch", fields, twins)
-            return self._ask("batch", fields, twins)
-        return self._ask("batch", fields, calls)
+                call.is_duplicated = True
+            self._send("batch", fields, twins)
+            return self._send("batch", fields, twins)
+        return self._send("batch", fields, calls)
 
     def _scan(self, keyspace: str) -> None:
         start, end = self._random.choice([b"", *KEYS[:3]]), self._random.choice([b"l", *KEYS[3:]])
@@ -403,85 +391,91 @@ class Workload:
             "keyspace": keyspace, "start": start, "end": end, "limit": self._random.choice([3, 100]),
             "reverse": is_ordered and self._random.random() < 0.4,
         }  # fmt: skip
-        self._ask("scan", fields, Sweep(fields, self._gets(keyspace, start, end)))
+        self._send("scan", fields, Sweep(fields, self._gets(keyspace, start, end)))
 
     def _delete_prefix(self, keyspace: str) -> None:
         prefix = self._random.choice([b"k", self._random.choice(KEYS)])
-        call = Call("delete_prefix", prefix, None, self._world.now_ns, keyspace=keyspace)
+        call = Call(
+            self._name, Kind.DELETE, prefix, self._world.now_ns, prefix=prefix, keyspace=keyspace
+        )
         self._history.append(call)
-        operations = [{"op": call.kind, "prefix": prefix}]
+        operations = [{"op": "delete_prefix", "prefix": prefix}]
         fields = {"keyspace": keyspace, "ops": operations, "request_id": self._request_id([call])}
-        self._copy_late([call], "batch", fields)
-        self._ask("batch", fields, Sweep(fields, self._gets(keyspace, prefix, prefix + b"~"), call))
+        self._duplicate_later([call], "batch", fields)
+        self._send(
+            "batch", fields, Sweep(fields, self._gets(keyspace, prefix, prefix + b"~"), call)
+        )
 
     def _gets(self, keyspace: str, start: bytes, end: bytes) -> list[Call]:
         keys = [key for key in KEYS if start <= key < end]
-        return [Call("get", key, None, self._world.now_ns, keyspace=keyspace) for key in keys]
+        return [
+            Call(self._name, Kind.GET, key, self._world.now_ns, keyspace=keyspace) for key in keys
+        ]
 
     def _sweep_done(self, sweep: Sweep, outcome: Any) -> None:
         self._world.note(self._name, f"{sweep.fields} = {outcome!r}")
-        if isinstance(outcome, dict) and sweep.erase is not None:
+        if isinstance(outcome, dict) and sweep.delete_prefix is not None:
             (result,) = outcome["results"]
-            sweep.erase.deleted = result.get("deleted")
+            sweep.delete_prefix.deleted = result.get("deleted")
             if result.get("more") is False:
                 self._record_sweep(sweep)
         elif isinstance(outcome, dict):
             sweep.items += outcome["items"]
             if outcome["cursor"] is not None:
-                return self._ask("scan", {**sweep.fields, "cursor": outcome["cursor"]}, sweep)
+                return self._send("scan", {**sweep.fields, "cursor": outcome["cursor"]}, sweep)
             self._record_sweep(sweep)
         self.open -= 1
         return self._think()
 
     def _record_sweep(self, sweep: Sweep) -> None:
         fields, found = sweep.fields, {item["key"]: item for item in sweep.items}
-        asked = [key for key in found if fields["start"] <= key < fields["end"]]
+        expected = [key for key in found if fields["start"] <= key < fields["end"]]
         token_of = partial(self._cluster.token_of, keyspace=fields["keyspace"])
-        asked.sort(key=token_of, reverse=fields.get("reverse", False))
-        if [item["key"] for item in sweep.items] != asked:
-            raise Violation(f"scan: {fields} has told {sweep.items}")
+        expected.sort(key=token_of, reverse=fields.get("reverse", False))
+        if [item["key"] for item in sweep.items] != expected:
+            raise Violation(f"scan: {fields} returned {sweep.items}")
         for call in sweep.gets:
             call.is_left_out = call.key not in found
             self._record(call, {"found": call.key in found, **found.get(call.key, {})})
         self._history += sweep.gets
 
-    def _done(self, tokens: Sequence[Any], outcomes: Sequence[Any]) -> None:
-        for token, outcome in zip(tokens, outcomes, strict=True):
-            if token is CLOSED:
+    def _done(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
+        for handle, outcome in zip(handles, outcomes, strict=True):
+            if handle is CLOSED:
                 # After this turn: the old session may still number requests in it.
                 self._world.after(0, partial(self._on_closed, outcome))
-            elif isinstance(token, Sweep):
-                self._sweep_done(token, outcome)
-            elif isinstance(token, Inquiry):
-                token.call.fate = outcome["state"] if isinstance(outcome, dict) else ""
-            elif isinstance(token, Twins):
-                self._twin_done(token, outcome)
-            elif isinstance(token, BatchTwins):
-                self._batch_twin_done(token, outcome)
+            elif isinstance(handle, Sweep):
+                self._sweep_done(handle, outcome)
+            elif isinstance(handle, ReceiptQuery):
+                handle.call.receipt_state = outcome["state"] if isinstance(outcome, dict) else ""
+            elif isinstance(handle, Twins):
+                self._twin_done(handle, outcome)
+            elif isinstance(handle, BatchTwins):
+                self._batch_twin_done(handle, outcome)
             else:
-                self._one_done(token, outcome)
+                self._one_done(handle, outcome)
 
     def _twin_done(self, twins: Twins, outcome: Any) -> None:
-        """What one of two was told is told the other; a refusal is the truth when both got one."""
+        """Check that both copies got the same result. A refusal counts only if both were refused."""
         call, is_first = twins.call, twins.first is None
         if is_first:
             twins.first, self.open = outcome, self.open - 1
             if not isinstance(outcome, BusKVError):
                 self._record(call, outcome)
-        elif call.outcome == "open":
+        elif call.returned_ns is None:
             if isinstance(outcome, BusKVError) and not getattr(twins.first, "definite", True):
                 outcome = twins.first
             self._one_done(call, outcome)
         else:
-            told = isinstance(outcome, dict) and outcome.get("version")
+            version = isinstance(outcome, dict) and outcome.get("version")
             first = (call.version, call.read)
-            if told and call.version and (tuple(told), outcome.get("value")) != first:
-                raise Violation(f"exactly once: {call} was told {told} as well")
+            if version and call.version and (tuple(version), outcome.get("value")) != first:
+                raise Violation(f"exactly once: {call} got {version} as well")
             self.open -= 1
             self._think()
 
     def _batch_twin_done(self, twins: BatchTwins, outcome: Any) -> None:
-        """The first answer that tells anything is recorded."""
+        """Record the first reply that is not an error."""
         if twins.first is None:
             twins.first, self.open = outcome, self.open - 1
             return None
@@ -490,14 +484,14 @@ class Workload:
             twins.calls, outcome if isinstance(twins.first, BusKVError) else twins.first
         )
 
-    def _one_done(self, token: Call | list[Call], outcome: Any) -> None:
-        calls = token if isinstance(token, list) else [token]
-        if calls[0].has_left:
+    def _one_done(self, handle: Call | list[Call], outcome: Any) -> None:
+        calls = handle if isinstance(handle, list) else [handle]
+        if calls[0].is_cancelled:
             return
         self.open -= 1
         results = (
             outcome["results"]
-            if isinstance(token, list) and isinstance(outcome, dict)
+            if isinstance(handle, list) and isinstance(outcome, dict)
             else [outcome]
         )
         for i, call in enumerate(calls):
@@ -508,29 +502,37 @@ class Workload:
         self._think()
 
     def _record_reply(self, call: Call, reply: dict[str, Any]) -> None:
-        """What a transaction writes in another group has no version yet: the log tells it, by the value."""
+        """Record a gateway's reply. It has no versions for a transaction's writes outside the home group."""
         version, found = reply.get("version"), reply["found"]
-        call.outcome, call.version, call.read = "ok", version and tuple(version), reply.get("value")
-        is_told = version is not None or not call.atomic
-        if call.kind != "get":
-            call.found = found if is_told else None
-        if call.kind == "put" and not is_told:
-            call.outcome = "elsewhere"
-        elif found and not is_told:
-            call.outcome = "indefinite"
+        call.outcome, call.version, call.read = (
+            Outcome.DONE,
+            version and tuple(version),
+            reply.get("value"),
+        )
+        is_known = version is not None or not call.is_atomic
+        if call.is_write:
+            call.found = found if is_known else None
+        if not is_known and (found or call.kind in (Kind.PUT, Kind.INCR)):
+            call.outcome, call.is_remote = Outcome.UNKNOWN, call.kind is Kind.PUT
+            if call.kind is Kind.INCR and not found:
+                # The version of the write is unknown, but the counter was absent before it.
+                absent = replace(call, kind=Kind.GET, outcome=Outcome.DONE, read=None)
+                self._history.append(absent)
 
-    def _inquire_later(self, call: Call, receipt: Receipt) -> None:
-        def ask() -> None:
+    def _query_receipt_later(self, call: Call, receipt: Receipt) -> None:
+        def query() -> None:
             if not (self.stopped or self._is_closed):
-                self._ask(
-                    "receipt", {"shard": receipt.shard, "version": receipt.version}, Inquiry(call)
+                self._send(
+                    "receipt",
+                    {"shard": receipt.shard, "version": receipt.version},
+                    ReceiptQuery(call),
                 )
 
-        if receipt.version is not None and self._random.random() < ASKED_RECEIPTS:
-            self._world.after(self._random.randint(0, 300) * MILLISECOND_NS, ask)
+        if receipt.version is not None and self._random.random() < QUERIED_RECEIPTS:
+            self._world.after(self._random.randint(0, 300) * MILLISECOND_NS, query)
 
     def _check_all(self, call: Call) -> None:
-        """ALL is answered only when every member has it, and there are as many as there should be (R4)."""
+        """Check that a write acknowledged at ALL is on the disks of a complete group (R4)."""
         shape = self._cluster.shape  # a primary may not know yet that a node has joined
         founders = min(len(self._cluster.map().nodes), shape.nodes - shape.joining)
         wanted = min(self._cluster.store.factor_min, founders)
@@ -538,28 +540,37 @@ class Workload:
             return
         holders = self._cluster.holders(call.version)
         if holders < wanted:
-            raise Violation(f"R4: {call} was told as ALL, and is on {holders} disks of {wanted}")
+            raise Violation(
+                f"R4: {call} was acknowledged at ALL, but is on {holders} disks of {wanted}"
+            )
 
     def _record(self, call: Call, outcome: Any) -> None:
         call.returned_ns = self._world.now_ns
         match outcome:
-            case ConsistencyNotMet() if call.kind != "get":
-                call.outcome, call.version = "ok", tuple(outcome.detail["version"])
+            case ConsistencyNotMet() if call.is_write:
+                call.outcome, call.version = Outcome.DONE, tuple(outcome.detail["version"])
+            case PreconditionFailed():
+                # An atomic batch may have failed because of another operation.
+                is_own = not call.is_atomic and (call.if_absent or call.if_version)
+                call.outcome, call.code = Outcome.UNMET if is_own else Outcome.REFUSED, outcome.code
             case BusKVError():
-                call.outcome = "definite" if outcome.definite else "indefinite"
+                is_final = outcome.definite and not call.is_duplicated
+                call.outcome = Outcome.REFUSED if is_final else Outcome.UNKNOWN
                 call.code = outcome.code
-                if call.copied and call.code != PreconditionFailed.code:
-                    call.outcome, call.code = "indefinite", ""
             case Entry():
-                call.outcome, call.version, call.read = "ok", outcome.version, outcome.value
+                call.outcome, call.version, call.read = Outcome.DONE, outcome.version, outcome.value
                 call.state = outcome.read
             case Receipt():
-                call.outcome, call.version, call.found = "ok", outcome.version, outcome.found
+                call.outcome, call.version, call.found = (
+                    Outcome.DONE,
+                    outcome.version,
+                    outcome.found,
+                )
                 call.read = outcome.text.encode() if isinstance(outcome, Count) else None
-                self._inquire_later(call, outcome)
+                self._query_receipt_later(call, outcome)
             case dict():
                 self._record_reply(call, outcome)
-        if call.level == "all" and call.kind != "get" and isinstance(outcome, Receipt):
+        if call.level == "all" and call.is_write and isinstance(outcome, Receipt):
             self._check_all(call)
         if call.version is not None:
             self._seen[call.keyspace, call.key] = call.version

@@ -1,4 +1,4 @@
-"""A cluster for the planners: it tells of its keys in heartbeats, and carries out each wish of the map at once."""
+"""A model cluster for the planners. It reports its keys in heartbeats and reaches each target of the map at once."""
 
 from __future__ import annotations
 
@@ -9,13 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
-from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, Node, NodeState, settings_of
+from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, NodeState, settings_of
+from coordinator.machine.balancer import AutoBalancer, with_balance
 from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.factors import with_factors
-from coordinator.machine.growth import Growth
-from coordinator.machine.placement import nodes_of
-from coordinator.machine.planners import with_balance
-from tests.support.maps import a_group, a_map, a_shard
+from coordinator.machine.roles import nodes_of
+from coordinator.machine.shard_balance import with_factors
+from tests.support.maps import a_group, a_map, a_node, a_shard
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
 KNOBS = Knobs()
 TICK_S = 10
 NODE_OPERATIONS_S = 4000
-"""So many keep a primary fully busy."""
+"""The operation rate that saturates a primary."""
 
 
 class World:
@@ -35,7 +34,7 @@ class World:
         self.view = ClusterView(ask=self._middle)
         self.idle_cores = 4.0
         self.copied = 0
-        self._growth = Growth(self.view, KNOBS, max_payload_bytes)
+        self._growth = AutoBalancer(self.view, KNOBS, max_payload_bytes)
         self._keys: dict[bytes, tuple[int, int]] = {}
         """Token -> bytes, operations per second."""
         self._tokens: list[bytes] = []
@@ -48,7 +47,7 @@ class World:
             self.set_node(f"n{len(self.map.nodes) + 1}", **fields)
 
     def set_node(self, id: str, **fields: Any) -> None:
-        node = replace(self.map.nodes.get(id, Node(id, "i", NodeState.UP)), **fields)
+        node = replace(self.map.nodes.get(id, a_node(id)), **fields)
         self.map = self.map.changed(nodes={**self.map.nodes, id: node})
 
     def configure(self, **settings: Any) -> None:
@@ -56,7 +55,7 @@ class World:
         self.map, self.view.auto_balance = self.map.changed(settings=new), new.auto_balance
 
     def set_keyspace(self, name: str, factor: int = 3, shards: int = 1) -> None:
-        """A new one begins in g1, with a bound at every key."""
+        """Create or update a keyspace. A new keyspace starts in g1, with a shard boundary at every key."""
         map = self.map
         known = map.keyspaces.get(name, Keyspace(number=len(map.keyspaces) + 1))
         bounds = [b"%05d" % i for i in range(1, shards)]
@@ -73,7 +72,7 @@ class World:
         self._tokens = sorted(self._keys)
 
     def numbers(self, *shards: Shard) -> tuple[int, int, int]:
-        """Keys, bytes and operations per second."""
+        """Return the number of keys, bytes and operations per second."""
         keys = [self._keys[t] for s in shards for t in self._between(*self.map.tokens_of(s))]
         return len(keys), sum([size for size, _ in keys]), sum([rate for _, rate in keys])
 
@@ -85,7 +84,7 @@ class World:
         return [sum([sizes[g.id] for g in groups if g.member(id)]) for id in self.map.nodes]
 
     def run(self, seconds: float) -> bool:
-        """Returns whether the map has changed."""
+        """Run the planners for this long. Return whether the map changed."""
         before = self.map
         for _ in range(int(seconds / TICK_S)):
             self.beat()
@@ -95,7 +94,7 @@ class World:
                 map = change(map, self.view, str)
             map = with_balance(with_factors(map), self.view, str)
             if map is not self.map:
-                self._carry_out(map)
+                self._execute(map)
         return self.map is not before
 
     def settle(self, quiet_s: float = 100) -> None:
@@ -113,15 +112,15 @@ class World:
             self.view.loads.on_heartbeat(beat, self.map, self._now_s * SECOND_NS)
 
     def _report(self, group: Group) -> ReplicaReport:
-        shards, told = self.map.shards_of(group.id), {}
+        shards, result = self.map.shards_of(group.id), {}
         for shard in shards:
             keys, size, rate = self.numbers(shard)
             self._counts.update({shard.id: rate * TICK_S, group.id: rate * TICK_S})
-            told[shard.id] = (keys, size, self._counts[shard.id])
+            result[shard.id] = (keys, size, self._counts[shard.id])
         keys, size, _ = self.numbers(*shards)
         count = self._counts[group.id]
         return ReplicaReport(
-            group.id, group.epoch, "", "active", (1, 1), 1, 1, keys, size, count, shards=told
+            group.id, group.epoch, "", "active", (1, 1), 1, 1, keys, size, count, shards=result
         )
 
     def _between(self, start: bytes, end: bytes) -> list[bytes]:
@@ -132,7 +131,7 @@ class World:
         tokens = [token for token in tokens if self._keys[token][1] or not asked["by_load"]]
         then({"key": tokens[len(tokens) // 2] if len(tokens) > 1 else None})
 
-    def _carry_out(self, map: ShardMap) -> None:
+    def _execute(self, map: ShardMap) -> None:
         shards = {id: replace(s, group=s.to, to="") if s.to else s for id, s in map.shards.items()}
         used = {shard.group for shard in shards.values()}
         groups = {id: self._done(group) for id, group in map.groups.items() if id in used}

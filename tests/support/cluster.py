@@ -1,4 +1,4 @@
-"""A cluster of real processes on a real bus, and a client that speaks nothing but the bytes of the contract."""
+"""A cluster of real processes, and a plain NATS client that uses only the public wire format."""
 
 from __future__ import annotations
 
@@ -8,10 +8,8 @@ import json
 import os
 import secrets
 import signal
-import subprocess
-import sys
 from collections import deque
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -22,27 +20,30 @@ from nats.errors import NoRespondersError
 from nats.errors import TimeoutError as NatsTimeoutError
 
 from bus_kv.errors import BusKVError
-from tests.support.command import DEADLINE_S, REPOSITORY
+from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module
+from tests.support.fork import fork_module
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+    from multiprocessing.process import BaseProcess
 
     from nats.aio.client import Client as NatsClient
 
 KNOBS = {
     "heartbeat_interval_s": 0.5,
+    "hello_wait_ms": 50,
     "layout_wait_s": 0.2,
     "lease_s": 1,
     "step_retry_ms": 200,
     "split_load_s": 3600,
 }
-"""Shorter waits than the defaults, so that whole stories take seconds. Load alone changes no layout."""
+"""Settings of all test clusters: shorter timeouts than the defaults, and no splits by load."""
 POLL_S = 0.02
 
 
 @dataclass(frozen=True)
 class Reply:
-    """What came back: the bytes, the headers, and the body decoded in the codec of the request."""
+    """A reply with its raw body, its headers and its decoded fields."""
 
     body: bytes
     headers: Mapping[str, str]
@@ -50,7 +51,7 @@ class Reply:
 
     @property
     def code(self) -> str | None:
-        """The failure's code; None for a success."""
+        """The error code, or None on success."""
         return self.fields.get("code")
 
     @property
@@ -62,7 +63,7 @@ class Reply:
 def assert_failure(
     reply: Reply, code: str, status: int, *, retry: bool = False, says: str = ""
 ) -> None:
-    """The body and both headers of ADR-32 tell the same failure."""
+    """Assert that the body and both ADR-32 headers report this failure."""
     assert reply.code == code, reply.fields
     assert reply.fields["retry"] is retry
     assert says in reply.message
@@ -74,16 +75,16 @@ _numbers = itertools.count(1)
 
 
 def unique(prefix: str) -> str:
-    """A name that no other test has."""
+    """Return a name that no other test uses."""
     return f"{prefix}-{next(_numbers)}"
 
 
-_heard: deque[str] = deque(maxlen=5)
-"""The newest answers: what a test that has waited in vain tells."""
+_latest_replies: deque[str] = deque(maxlen=5)
+"""The latest replies, shown when `until` times out."""
 
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    """Return when the condition holds. A request in it that nobody answers means: not yet."""
+    """Poll until the condition holds. A request timeout or a retriable error counts as false."""
     try:
         async with asyncio.timeout(DEADLINE_S):
             while True:
@@ -97,19 +98,21 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
                         raise
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        answers = "\n".join(_heard)
-        raise AssertionError(f"not so within {DEADLINE_S} s; newest answers:\n{answers}") from None
+        replies = "\n".join(_latest_replies)
+        raise AssertionError(
+            f"not true within {DEADLINE_S} s; latest replies:\n{replies}"
+        ) from None
 
 
 def encode(fields: Mapping[str, Any], codec: str) -> bytes:
-    """A request body in `json` or `cbor`, made by the codecs' own libraries."""
+    """Encode a request in `json` or `cbor`, without using the codec under test."""
     if codec == "cbor":
         return cbor2.dumps(dict(fields))
     return json.dumps(fields, ensure_ascii=False).encode()
 
 
 def decode(body: bytes) -> dict[str, Any]:
-    """A reply body; its first byte tells the codec."""
+    """Decode a reply. Its first byte identifies the codec."""
     fields: dict[str, Any] = json.loads(body) if body[:1] == b"{" else cbor2.loads(body)
     return fields
 
@@ -117,10 +120,10 @@ def decode(body: bytes) -> dict[str, Any]:
 RETRY_S = 0.1
 
 
-def _to_repeat(fields: dict[str, Any]) -> dict[str, Any] | None:
-    """The first failure, of the request or of an operation in it, that may be gone when it is sent again."""
-    told = [fields, *fields.get("results", ())]
-    return next((failure for failure in told if failure.get("retry") is True), None)
+def _retriable_failure(fields: dict[str, Any]) -> dict[str, Any] | None:
+    """Return the first retriable failure of the request or of one of its operations."""
+    results = [fields, *fields.get("results", ())]
+    return next((failure for failure in results if failure.get("retry") is True), None)
 
 
 class Bus:
@@ -132,7 +135,7 @@ class Bus:
     @classmethod
     async def open(cls, url: str, root: str) -> Self:
         async def ignore(_: Exception) -> None:
-            """What a server that is being killed makes nats-py say."""
+            """Discard the errors that nats-py reports when a test kills the server."""
 
         client = await nats.connect(
             url, error_cb=ignore, max_reconnect_attempts=-1, reconnect_time_wait=0.1
@@ -143,21 +146,23 @@ class Bus:
         """Send bytes to a subject below the root. Raises nats' TimeoutError and NoRespondersError."""
         message = await self.client.request(f"{self.root}.{subject}", body, timeout_s)
         reply = Reply(message.data, message.headers or {}, decode(message.data))
-        _heard.append(f"{subject} {body[:200]!r}: {str(reply.fields)[:2000]}")
+        _latest_replies.append(f"{subject} {body[:200]!r}: {str(reply.fields)[:2000]}")
         return reply
 
     async def ask(
         self, subject: str, *, codec: str = "json", timeout_s: float = 5.0, **fields: Any
     ) -> Reply:
-        """Send fields to a subject below the root; a field called `start` or `end` and the like travels as given."""
+        """Encode the fields, send them to a subject below the root, and return the reply."""
         return await self.ask_raw(subject, encode(fields, codec), timeout_s)
 
     async def ok(self, subject: str, *, codec: str = "json", **fields: Any) -> dict[str, Any]:
-        """The same for a request that must succeed: the reply's fields. It is repeated as the contract says, since a
-        busy machine may not answer in time."""
+        """Send a request that must succeed, and return the fields of the reply.
+
+        Retriable failures are retried as the contract prescribes, because a busy node can miss its deadline.
+        """
         async with asyncio.timeout(DEADLINE_S):
             reply = await self.ask(subject, codec=codec, **fields)
-            while failure := _to_repeat(reply.fields):
+            while failure := _retriable_failure(reply.fields):
                 if "request_id" in failure:
                     fields["request_id"] = failure["request_id"]
                 await asyncio.sleep(RETRY_S)
@@ -170,15 +175,17 @@ class Bus:
 
 
 class Cluster:
-    """Processes under one root. Logs, data and sockets live in `folder`; nothing outlives `close`."""
+    """The processes under one root subject. Their logs and data are in `folder`. `close` kills them all."""
 
     def __init__(
         self, url: str, root: str, folder: Path, knobs: Mapping[str, float] | None = None
     ) -> None:
         self.url, self.root, self.folder = url, root, folder
         self.bus: Bus
+        self.fresh = False
+        """Whether processes start in a new interpreter instead of a fork (see fork.py)."""
         self._knobs = {**KNOBS, **(knobs or {})}
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._processes: dict[str, BaseProcess] = {}
         self._arguments: dict[str, list[str]] = {}
         self._logs_read: dict[str, int] = {}
 
@@ -195,34 +202,32 @@ class Cluster:
         self.spawn(id, "nodes", "--id", id, "--data", str(data or self.data(id)), *options)
 
     def spawn(self, name: str, module: str, *options: str) -> None:
-        """Start a process known as `name`; later options win over the cluster's own."""
+        """Start a process under `name`. The given options override those of the cluster."""
         knobs = [f"--knob={knob}={value}" for knob, value in self._knobs.items()]
         common = [f"--nats={self.url}", f"--root={self.root}", *knobs]
-        self._arguments[name] = [sys.executable, f"-m{module}", *common, *options]
+        self._arguments[name] = [module, *common, *options]
         self._start(name)
 
     def _start(self, name: str) -> None:
         log_path = self._log_path(name)
         self._logs_read[name] = log_path.stat().st_size if log_path.exists() else 0
-        with log_path.open("ab") as log:
-            self._processes[name] = subprocess.Popen(
-                self._arguments[name], cwd=REPOSITORY, stdin=subprocess.DEVNULL, stdout=log,
-                stderr=log, env={**os.environ, "PYTHONUNBUFFERED": "1"}, start_new_session=True,
-            )  # fmt: skip
+        self._processes[name] = fork_module(
+            self._arguments[name], os.environ, REPOSITORY, log_path, log_path, fresh=self.fresh
+        )
 
     def data(self, node: str) -> Path:
-        """The node's data directory, unless another was given."""
+        """Return the node's default data directory."""
         return self.folder / "data" / node
 
     def _log_path(self, name: str) -> Path:
         return self.folder / f"{name}.log"
 
     def log(self, name: str) -> str:
-        """What a process has written since its last start."""
+        """Return the output of a process since its last start."""
         return self._log_path(name).read_bytes()[self._logs_read[name] :].decode()
 
     async def until_logged(self, name: str, text: str) -> None:
-        """Others can see what a process has done before it has written the line about it."""
+        """Wait for a log line. It can appear after the event is visible on the bus."""
 
         async def is_logged() -> bool:
             return text in self.log(name)
@@ -230,27 +235,34 @@ class Cluster:
         await until(is_logged)
 
     def is_running(self, name: str) -> bool:
-        return self._processes[name].poll() is None
+        return self._processes[name].is_alive()
 
     def has_handlers(self, name: str) -> bool:
-        """Whether the process has come so far that SIGTERM means an orderly end to it."""
-        status = Path(f"/proc/{self._processes[name].pid}/status").read_text()
+        """Return whether the process has installed its SIGTERM handler."""
+        status = Path(f"/proc/{self.pid(name)}/status").read_text()
         caught = next(line for line in status.splitlines() if line.startswith("SigCgt:"))
         return bool(int(caught.split()[1], 16) >> (signal.SIGTERM - 1) & 1)
 
     def pid(self, name: str) -> int:
-        return self._processes[name].pid
+        pid = self._processes[name].pid
+        assert pid is not None
+        return pid
 
     def exited(self) -> list[str]:
         return [name for name in self._processes if not self.is_running(name)]
 
     def kill(self, name: str) -> None:
-        """SIGKILL, and wait for the end."""
-        self._processes[name].kill()
-        self._processes[name].wait(10)
+        """Send SIGKILL and wait for the process to exit."""
+        self._signal(name, signal.SIGKILL)
+        self._processes[name].join(DEADLINE_S)
+
+    def _signal(self, name: str, number: signal.Signals) -> None:
+        if self.is_running(name):
+            with suppress(ProcessLookupError):
+                os.kill(self.pid(name), number)
 
     async def lose(self, node: str) -> None:
-        """SIGKILL, and wait until NATS knows: for some moments it still sends requests to who is dead."""
+        """Kill a node and wait until NATS has stopped routing requests to it."""
         self.kill(node)
 
         async def is_known() -> bool:
@@ -263,51 +275,51 @@ class Cluster:
         await until(is_known)
 
     def pause(self, name: str) -> None:
-        self._processes[name].send_signal(signal.SIGSTOP)
+        self._signal(name, signal.SIGSTOP)
 
     def resume(self, name: str) -> None:
-        self._processes[name].send_signal(signal.SIGCONT)
+        self._signal(name, signal.SIGCONT)
 
     def restart(self, name: str) -> None:
-        """Start it again with the same arguments, killing it if it runs."""
+        """Start a process again with the same arguments. Kill it first if it is running."""
         self.kill(name)
         self._start(name)
 
     def terminate(self, name: str) -> None:
-        """SIGTERM, and wait for nothing."""
-        self._processes[name].terminate()
+        """Send SIGTERM without waiting."""
+        self._signal(name, signal.SIGTERM)
 
     async def stop(self, name: str) -> tuple[int, str]:
-        """SIGTERM; the exit code and what was written."""
+        """Send SIGTERM. Return the exit code and the output."""
         self.terminate(name)
         return await self.wait_exit(name)
 
     async def wait_exit(self, name: str) -> tuple[int, str]:
-        """The exit code, and what was written since the start."""
+        """Wait for a process to exit. Return its exit code and its output."""
 
         async def has_ended() -> bool:
             return not self.is_running(name)
 
         await until(has_ended)
-        return self._processes[name].returncode, self.log(name)
+        code = self._processes[name].exitcode
+        assert code is not None
+        return code, self.log(name)
 
     async def close(self) -> None:
-        """End everything, and insist that no process has shown a traceback to its user."""
+        """Kill all processes, and assert that none has printed a traceback."""
+        for name in self._processes:
+            self._signal(name, signal.SIGKILL)
         for process in self._processes.values():
-            if process.poll() is None:
-                process.kill()
-        for process in self._processes.values():
-            process.wait(10)
+            process.join(DEADLINE_S)
         await self.bus.close()
         for name in self._processes:
             before, traceback, after = self._log_path(name).read_text().partition("Traceback")
             assert not traceback, f"the log of {name}: …{before[-500:]}{traceback}{after[:4000]}"
 
-    # ---- what the cluster says ----
+    # ---- cluster state ----
 
     async def wait_healthy(self, *nodes: str) -> None:
-        """Return when each of `nodes` (default: those that run) says of the map that is in force that every shard is
-        served."""
+        """Wait until each of `nodes` (default: all running) has the current map and reports all shards as served."""
         wanted = set(nodes or [n for n in self._processes if self._is_node(n)])
         agreeing: set[str] = set()
 
@@ -324,10 +336,10 @@ class Cluster:
         await until(agree)
 
     async def wait_formed(self) -> None:
-        """Return when the cluster is healthy and each group has all members that it can have.
+        """Wait until the cluster is healthy and every group has as many members as it can have.
 
-        A node that comes after the first layout joins in a new epoch. That takes a seq, and for a moment nobody
-        listens on the subjects of the shards.
+        A node that starts after the first layout joins in a new epoch. That uses up a seq, and the shard subjects
+        briefly have no subscriber.
         """
         nodes = sum(self._is_node(name) for name in self._processes)
 
@@ -342,10 +354,10 @@ class Cluster:
         await self.wait_healthy()
 
     def _is_node(self, name: str) -> bool:
-        return "-mnodes" in self._arguments[name] and self.is_running(name)
+        return self._arguments[name][0] == "nodes" and self.is_running(name)
 
     async def _map_version(self, wanted: set[str]) -> int:
-        """The version of a map that has all these nodes up; 0 when it has not."""
+        """Return the map version if all these nodes are up, and 0 otherwise."""
         map = (await self.bus.ask("map", timeout_s=1.0)).fields
         up = {node["id"] for node in map.get("nodes", ()) if node["state"] == "up"}
         return map["map_version"] if wanted <= up else 0
@@ -354,12 +366,12 @@ class Cluster:
         return str((await self.shard(shard))["primary"])
 
     async def shard(self, shard: str = "s1") -> dict[str, Any]:
-        """The shard as the public map has it."""
+        """Return the shard's record in the public map."""
         map = await self.bus.ok("map")
         return next(s for s in map["shards"] if s["id"] == shard)
 
     async def until_members(self, *nodes: str) -> None:
-        """Return when shard s1 is active with these members, in whatever order, and no learner."""
+        """Wait until shard s1 is active with exactly these members and no learner."""
 
         async def are_members() -> bool:
             map = (await self.bus.ask("map", timeout_s=1.0)).fields
@@ -370,14 +382,45 @@ class Cluster:
 
         await until(are_members)
 
+    async def until_standby(self) -> None:
+        """Wait until two coordinators reply to service discovery."""
+        client, names = self.bus.client, set[str]()
+
+        async def on_reply(message: Any) -> None:
+            if message.data and (metadata := decode(message.data)["metadata"])["root"] == self.root:
+                names.add(metadata["coordinator"])
+
+        async def have_replied() -> bool:
+            await client.publish("$SRV.PING.bus_kv-coordinator", reply=inbox.subject)
+            return len(names) >= 2
+
+        inbox = await client.subscribe(client.new_inbox(), cb=on_reply)
+        await until(have_replied)
+        await inbox.unsubscribe()
+
+    async def until_doctor_passes(self) -> None:
+        async def passes() -> bool:
+            ran = await self.command("doctor")
+            _latest_replies.append(ran.text)
+            return ran.code == 0
+
+        await until(passes)
+
+    # ---- requests ----
+
+    async def command(self, *arguments: str, stdin: bytes = b"") -> Ran:
+        """Run a `bus-kv` command against this cluster."""
+        env = {"BUS_KV_NATS": self.url, "BUS_KV_ROOT": self.root}
+        return await run_module("bus_kv", *arguments, env=env, stdin=stdin)
+
     async def admin(self, verb: str, **fields: Any) -> dict[str, Any]:
-        """Administration that must succeed: the reply's fields."""
+        """Send an admin request that must succeed, and return the fields of the reply."""
         reply = await self.bus.ask(f"admin.{verb}", timeout_s=12, **fields)
         assert reply.code is None, reply.fields
         return reply.fields
 
     async def until_ok(self, subject: str, *, or_code: str = "", **fields: Any) -> Any:
-        """Ask again as the failure allows (`retry`), until it succeeds or fails with `or_code`; the reply's fields."""
+        """Retry a request until it succeeds or fails with `or_code`. Return the fields of the reply."""
         reply: Reply
 
         async def is_done() -> bool:
@@ -394,24 +437,25 @@ class Cluster:
 @asynccontextmanager
 async def cluster_on(
     url: str, folder: Path, *, nodes: int = 1, root: str | None = None,
-    groups_at: Sequence[str] = (), **knobs: float,
+    groups_at: Sequence[str] = (), fresh: bool = False, **knobs: float,
 ) -> AsyncIterator[Cluster]:  # fmt: skip
-    """A healthy cluster of `nodes` nodes n1, n2 … and a coordinator c1, under a root of its own.
+    """Run a healthy cluster of nodes n1, n2, … and coordinator c1 under a unique root.
 
-    With no nodes nothing is started. At each key of `groups_at` a shard begins in a group of its own: s2 in g2, …
-    These stay where they are.
+    With `nodes=0` no process is started. Each key of `groups_at` starts a shard in a separate group (s2 in g2, and
+    so on), and automatic balancing is off.
     """
     if groups_at:
         knobs = {"starts_empty": 1, "auto_balance": 0, **knobs}
     root = root or f"t{secrets.token_hex(4)}"
-    # Laid out when all have come: so the primary of s1 is n1.
+    # The layout waits for three nodes, so that n1 becomes the primary of s1.
     cluster = Cluster(url, root, folder, {"layout_wait_s": 0.2 if nodes < 3 else 10, **knobs})
+    cluster.fresh = fresh
     await cluster.open()
     try:
-        for i in range(nodes):
-            cluster.start_node(f"n{i + 1}")
         if nodes:
             cluster.start_coordinator()
+            for i in range(nodes):
+                cluster.start_node(f"n{i + 1}")
             await cluster.wait_formed()
         for i, (start, end) in (
             enumerate(itertools.pairwise(["", *groups_at, None]), 1) if groups_at else ()

@@ -1,4 +1,4 @@
-"""An OpenTelemetry collector for tests: it takes OTLP over HTTP, in protobuf, and keeps the spans."""
+"""An OpenTelemetry collector for tests. It receives spans as OTLP protobuf over HTTP."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Span:
     end_ns: int
     attributes: dict[str, Any]
     links: list[str]
-    """Ids of the traces that it links."""
+    """The ids of the linked traces."""
     is_error: bool
 
 
@@ -41,17 +41,17 @@ class Collector:
     spans: list[Span] = field(default_factory=list)
 
     def environment(self) -> dict[str, str]:
-        """With which a program sends its spans here, without delay."""
+        """Return the variables that make a program export its spans here promptly."""
         return {"OTEL_EXPORTER_OTLP_ENDPOINT": self.url, "OTEL_BSP_SCHEDULE_DELAY": "50"}
 
     def find(self, name: str, **attributes: Any) -> Span | None:
-        """The newest span of this name with these attributes (a dot is written as two underscores)."""
+        """Return the newest span with this name and these attributes. Write a dot as two underscores."""
         wanted = {key.replace("__", "."): value for key, value in attributes.items()}
         found = [s for s in self.spans if s.name == name and wanted.items() <= s.attributes.items()]
         return found[-1] if found else None
 
     def tree(self, trace_id: str, caller: str = "") -> str:
-        """The spans of a trace by name, each below its parent. `caller` is the id of a span that is made elsewhere."""
+        """Return the span names of a trace as an indented tree. `caller` is the id of an external parent span."""
         spans = [span for span in self.spans if span.trace_id == trace_id]
         known = {caller, *(span.id for span in spans)}
         lines = [f"? {span.name}" for span in spans if span.parent_id not in known]
@@ -66,7 +66,7 @@ class Collector:
         return "\n".join(lines)
 
     async def until_tree(self, trace_id: str, expected: str, caller: str = "") -> None:
-        """Return when the trace looks so."""
+        """Wait until the trace has the expected tree."""
 
         async def is_so() -> bool:
             return self.tree(trace_id, caller) == expected

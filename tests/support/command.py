@@ -1,4 +1,4 @@
-"""The command line as a user runs it: a process, what it says, its exit code."""
+"""Runs the command line as a process and captures its output and exit code."""
 
 import asyncio
 import json
@@ -7,11 +7,14 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
+
+from tests.support.fork import fork_module
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 DEADLINE_S = 180.0
-"""What takes longer hangs. Generous: machines may have much else to do."""
+"""The time after which a wait counts as a hang. It is generous because the machine may be busy."""
 _POLL_INTERVAL_S = 0.02
 
 
@@ -26,12 +29,12 @@ class Ran:
         return self.out.decode()
 
     def document(self) -> Any:
-        """The one JSON document on stdout."""
+        """Parse stdout as one JSON document."""
         return json.loads(self.out)
 
 
 def environment(changes: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Ours, without what would reach another cluster."""
+    """Return this process's environment without the variables that could select another cluster."""
     clean = {name: text for name, text in os.environ.items() if not name.startswith("BUS_KV_")}
     return {**clean, "PYTHONPATH": str(REPOSITORY), **(changes or {})}
 
@@ -56,18 +59,38 @@ async def run_module(
     stdin: bytes = b"",
     cwd: Path | None = None,
     deadline_s: float = DEADLINE_S,
+    fresh: bool = False,
 ) -> Ran:
-    process = await start_module(module, *arguments, env=env, cwd=cwd)
+    """Run a program to its end, and assert that it prints no traceback.
+
+    It runs in a fork (see fork.py) unless `fresh` is set or it needs a pipe for `stdin`.
+    """
     async with asyncio.timeout(deadline_s):
-        out, err = await process.communicate(stdin)
-    assert process.returncode is not None
-    ran = Ran(process.returncode, out, err.decode())
+        if fresh or stdin:
+            process = await start_module(module, *arguments, env=env, cwd=cwd)
+            out, err = await process.communicate(stdin)
+            ran = Ran(await process.wait(), out, err.decode())
+        else:
+            ran = await _run_forked([module, *arguments], environment(env), cwd or REPOSITORY)
     assert "Traceback" not in ran.err, ran.err
     return ran
 
 
+async def _run_forked(argv: list[str], env: Mapping[str, str], cwd: Path) -> Ran:
+    with TemporaryDirectory() as folder:
+        out, err = Path(folder) / "out", Path(folder) / "err"
+        process = fork_module(argv, env, cwd, out, err, fresh=False)
+        try:
+            while True:
+                if (code := process.exitcode) is not None:
+                    return Ran(code, out.read_bytes(), err.read_text())
+                await asyncio.sleep(_POLL_INTERVAL_S)
+        finally:
+            process.kill()
+
+
 async def until_gone(pid: int) -> None:
-    """Return when the process has ended, be it that nobody has asked for its exit code yet."""
+    """Wait until the process has exited. A zombie counts as exited."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             if not _is_running(pid):
@@ -82,6 +105,6 @@ def _is_running(pid: int) -> bool:
     except ProcessLookupError:
         return False
     except FileNotFoundError:
-        # No /proc on this system, or gone just now.
+        # Either the system has no /proc, or the process has just exited.
         return not Path("/proc/self").exists()
     return status.rpartition(")")[2].split()[0] != "Z"

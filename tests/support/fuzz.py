@@ -1,4 +1,4 @@
-"""Real messages of a cluster with something wrong in them: a field of another kind, missing, too large, or damaged."""
+"""Damages real messages: a field gets another type, is dropped, grows too large or has bytes changed."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ JUNK: list[Any] = [
     "x" * 300, "\0", "one", b"", b"\xff\0", b"x" * 5000, [], {}, [[]], [None], [[0, -1]], {"a": 1}, {"type": []},
 ]  # fmt: skip
 INNER = ("batch", "entries", "bodies")
-"""Fields whose bytes are CBOR themselves."""
+"""Fields that contain nested CBOR."""
 SAMPLES_MAX = 30
-"""Of a subject and type of message."""
+"""The number of samples kept per subject and message type."""
 
 
 class Fuzzer:
-    """Collects messages by `add`; `next` gives a damaged one. The same seed and messages give the same again."""
+    """Collects messages with `add` and returns damaged copies from `next`. The seed determines the choices."""
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
@@ -32,7 +32,7 @@ class Fuzzer:
         self.newest_epoch = 0
 
     def add(self, subject: str, body: bytes) -> None:
-        """Keep a message, unless there are many of its kind."""
+        """Keep a message unless there are enough samples of its kind."""
         fields = _decoded(body)
         kind = str(fields.get("type", sorted(fields))) if isinstance(fields, dict) else ""
         samples = self._samples.setdefault((subject, kind), [])
@@ -49,12 +49,14 @@ class Fuzzer:
                 self._samples[self._random.choice([*self._samples])]
             )
             damaged = self._damaged(body)
-            if not self._could_be_meant(_decoded(damaged)):
+            if not self._is_valid_but_harmful(_decoded(damaged)):
                 return subject, damaged
 
-    def _could_be_meant(self, fields: Any) -> bool:
-        """Whether a message could come from somebody who knows the next epoch, or deletes what others have written:
-        permissions keep such a forger away, no check of a message does."""
+    def _is_valid_but_harmful(self, fields: Any) -> bool:
+        """Return whether the message is valid but harmful: it guesses the next epoch or deletes other clients' data.
+
+        Only NATS permissions can stop such a message.
+        """
         for name, value in _items(fields):
             if name == "epoch" and type(value) is int:
                 if self.newest_epoch < value <= self.newest_epoch + 2 * EPOCHS_AHEAD_MAX:
@@ -82,7 +84,7 @@ class Fuzzer:
         return bytes(damaged[: len(damaged) - cut])
 
     def _changed(self, value: Any, name: str = "") -> Any:
-        """The same with one thing wrong, at any depth."""
+        """Return a copy with one defect at any depth."""
         here = self._random.random() < 0.25
         if isinstance(value, dict) and value and not here:
             return self._changed_map(value)
@@ -112,7 +114,7 @@ class Fuzzer:
 
 
 def _items(fields: Any) -> Iterator[tuple[Any, Any]]:
-    """Every named value, at any depth."""
+    """Yield every named value at any depth."""
     if isinstance(fields, dict):
         for name, value in fields.items():
             yield name, value
@@ -123,7 +125,7 @@ def _items(fields: Any) -> Iterator[tuple[Any, Any]]:
 
 
 def _decoded(body: bytes) -> Any:
-    """None when it cannot be decoded."""
+    """Decode a body. Return None if it is invalid."""
     try:
         return json.loads(body) if body[:1] == b"{" else cbor2.loads(body)
     except (ValueError, RecursionError, cbor2.CBORDecodeError):

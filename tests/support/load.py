@@ -1,7 +1,7 @@
-"""Many plain requests at a given rate, sent and counted at so little cost that it is the cluster that is measured.
+"""A cheap load generator that sends plain requests at a given rate.
 
-It speaks the NATS protocol itself, over one socket: a client library costs more a message than refusing one costs a
-node.
+It speaks the NATS protocol directly. A client library needs more CPU to send a request than a node needs to refuse
+it, and so could not overload the node.
 
     python -m tests.support.load nats://127.0.0.1:4222 --rate 17000 --seconds 5
 """
@@ -19,20 +19,20 @@ from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
 _TICK_S = 0.002
-_ANSWER = re.compile(
+_REPLY = re.compile(
     rb"(H?)MSG _INBOX\.\w+\.(\d+) 1 [^\r]*\r\n(?:NATS/1\.0\r\nNats-Service-Error: ?([A-Z_]+))?"
 )
 
 
 @dataclass
 class Report:
-    """What became of the requests of one run."""
+    """The results of one run."""
 
     sent: int = 0
     seconds: float = 0.0
-    """Of sending; answers may come later."""
+    """The time spent sending. Replies may arrive later."""
     ok_s: list[float] = field(default_factory=list)
-    """How long each success took."""
+    """The latency of each successful request."""
     refused_s: list[float] = field(default_factory=list)
     codes: Counter[str] = field(default_factory=Counter)
 
@@ -62,10 +62,13 @@ def _percentiles(times_s: list[float]) -> str:
 
 def run_load(
     url: str, subject: str, body: str, *, seconds: float, rate: float = 0.0, window: int = 0,
-    patience_s: float = 5.0,
+    timeout_s: float = 5.0,
 ) -> Report:  # fmt: skip
-    """Send `body`, in which `%d` is the number of the request, `rate` times a second whatever comes back, or as soon as
-    fewer than `window` are unanswered; then wait up to `patience_s` for the remaining answers."""
+    """Send requests for `seconds`, then wait up to `timeout_s` for the remaining replies.
+
+    `%d` in `body` is the request number. With `rate`, send this many requests per second. Otherwise keep `window`
+    requests in flight.
+    """
     address, inbox = urlsplit(url), f"_INBOX.{secrets.token_hex(4)}"
     with socket.create_connection((address.hostname, address.port or 4222)) as connection:
         connection.sendall(
@@ -83,16 +86,14 @@ def run_load(
                 connection.sendall(_requests(f"PUB {subject} {inbox}", body, report.sent, due))
                 sent_s += [now_s] * (due - report.sent)
                 report.sent, report.seconds = max(due, report.sent), now_s - began_s
-            elif report.answered >= report.sent or now_s > end_s + patience_s:
+            elif report.answered >= report.sent or now_s > end_s + timeout_s:
                 return report
             if select.select([connection], [], [], _TICK_S)[0]:
                 data = rest + connection.recv(1 << 20)
                 if b"PING\r\n" in data:
                     connection.sendall(b"PONG\r\n")
-                    data = data.replace(
-                        b"PING\r\n", b""
-                    )  # else it hides the end of the last answer
-                # The first bytes of a message tell all: the last one's may not have come yet.
+                    data = data.replace(b"PING\r\n", b"")  # it would hide the end of the last reply
+                # Only the head of a message is parsed, and the head of the last one may be incomplete.
                 cut = max(data.rfind(b"MSG _INBOX.") - 1, 0)
                 _count(data[:cut], sent_s, report)
                 rest = data[cut:]
@@ -108,7 +109,7 @@ def _requests(start: str, body: str, first: int, end: int) -> bytes:
 
 def _count(data: bytes, sent_s: list[float], report: Report) -> None:
     now_s = time.monotonic()
-    for failed, number, code in _ANSWER.findall(data):
+    for failed, number, code in _REPLY.findall(data):
         took_s = now_s - sent_s[int(number)]
         if failed:
             report.refused_s.append(took_s)

@@ -1,33 +1,65 @@
-"""Records and maps for tests, with what most of them need; a test names only what it is about."""
+"""Builders of maps and their records. A test names only the fields that it is about.
+
+No other test file constructs these records, so a change of a record touches only this file.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.protocol.ranges import Ranges, token_range
-from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, Shard, ShardMap
+from bus_kv.protocol.shard_map import (
+    Configuration,
+    DeletedRange,
+    Group,
+    GroupState,
+    Keyspace,
+    Member,
+    Node,
+    NodeState,
+    Shard,
+    ShardMap,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from bus_kv.protocol.shard_map import Node
 
 KEYSPACE = Keyspace()
 PREFIX = KEYSPACE.prefix
 WHOLE = Ranges(token_range(PREFIX))
 """The tokens of the keyspace `default`."""
+EMPTY_MAP = ShardMap()
+"""The map of a cluster before its first layout."""
 
 
 def members_of(names: str, incarnation: str = "i") -> tuple[Member, ...]:
-    """Members by the names of their nodes."""
+    """Return members for node names that are separated by spaces."""
     return tuple(Member(node, incarnation) for node in names.split())
+
+
+def a_node(
+    id: str, state: NodeState = NodeState.UP, *, incarnation: str = "i", **more: Any
+) -> Node:
+    return Node(id, incarnation, state, **more)
+
+
+def nodes_of(members: Iterable[Member]) -> dict[str, Node]:
+    """Return the nodes of these members, all up, by id."""
+    return {m.node: a_node(m.node, incarnation=m.incarnation) for m in members}
+
+
+def a_configuration(
+    epoch: int, token: str, members: tuple[Member, ...], primary: str = ""
+) -> Configuration:
+    return Configuration(epoch, token, members, primary)
 
 
 def a_group(
     id: str = "g1", *, epoch: int = 1, members: tuple[Member, ...] = members_of("n1 n2 n3"),
     primary: str = "", token: str = "", state: GroupState = GroupState.ACTIVE, **more: Any,
 ) -> Group:  # fmt: skip
-    """A group that its first member leads, unless the test says otherwise."""
+    """Return a group. By default its first member is the primary."""
     return Group(
         id, epoch, token or f"t{epoch}", members, primary or members[0].node, state, **more
     )
@@ -40,12 +72,23 @@ def a_shard(
     return Shard(id, keyspace, start, end, group, **more)
 
 
+def a_deleted_range(
+    start: bytes,
+    end: bytes | None,
+    *,
+    group: str = "g1",
+    policy: str = "range",
+    until_ms: int = 10**12,
+) -> DeletedRange:
+    return DeletedRange("default", KEYSPACE.number, policy, start, end, group, until_ms)
+
+
 def a_map(
     *records: Group | Shard, version: int = 1, keyspace: Keyspace = KEYSPACE,
     nodes: Iterable[Node] = (), **more: Any,
 ) -> ShardMap:  # fmt: skip
-    """A map with the keyspace `default`. A group that a shard names is added. If the test names no shard, each group
-    gets one: the first has all keys below b"\\xff"."""
+    """Return a map with the keyspace `default`. Groups that the shards name are added. Without shards, each group gets
+    one, and the first has all keys below b"\\xff"."""
     groups = {r.id: r for r in records if isinstance(r, Group)}
     shards = [r for r in records if isinstance(r, Shard)]
     groups |= {s.group: a_group(s.group) for s in shards if s.group not in groups}

@@ -22,9 +22,9 @@ _CONTAINER_POLL_INTERVAL_S = 0.1
 
 @asynccontextmanager
 async def any_nats(folder: Path) -> AsyncIterator[str]:
-    """The URL of a server with JetStream, our own unless $NATS_URL names one.
+    """Yield the URL of a server with JetStream. Start one in `folder` unless $NATS_URL is set.
 
-    `folder` is for its data. Raises NatsServerMissing when there is no way to one.
+    Raises NatsServerMissing if no server can be started.
     """
     if url := os.environ.get("NATS_URL"):
         yield url
@@ -38,20 +38,20 @@ async def any_nats(folder: Path) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def container_nats() -> AsyncIterator[str]:
-    """The URL of a server in a container. Raises NatsServerMissing if Docker or the image does not answer."""
+    """Yield the URL of a server in a container. Raises NatsServerMissing without Docker or the image."""
     async with container_servers(1) as (server,):
         yield server.url
 
 
 @asynccontextmanager
 async def container_servers(count: int) -> AsyncIterator[list["ContainerServer"]]:
-    """Running servers in containers, a cluster if there are several. Raises as `container_nats`."""
-    # Asked first, because the library leaks a socket when nobody answers.
+    """Run servers in containers, clustered if there are several. Raises NatsServerMissing."""
+    # Check first, because testcontainers leaks a socket when Docker is not running.
     if not await asyncio.to_thread(docker_answers):
         raise NatsServerMissing
-    # Its helper container is one more image to fetch, and what is made here is removed here as well.
+    # The cleanup container would be another image to fetch, and this function cleans up by itself.
     os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
-    # Imported late: reads the environment, and most machines never need it.
+    # Imported late, because the import reads the environment and is rarely needed.
     from docker.errors import DockerException
     from testcontainers.core.network import Network
 
@@ -81,7 +81,7 @@ class ContainerServer:
         command = f"-js -sd /data -n {name}"
         if len(all_names) > 1:
             routes = ",".join(f"nats://{other}:{_ROUTE_PORT}" for other in all_names)
-            # Its clients are outside of the network, where the addresses of the others lead nowhere.
+            # Clients are outside the container network and cannot reach advertised addresses.
             command += (
                 f" --cluster_name bus_kv --cluster nats://0.0.0.0:{_ROUTE_PORT} --no_advertise"
                 f" --routes {routes}"
@@ -101,7 +101,7 @@ class ContainerServer:
         return f"nats://127.0.0.1:{self._port}"
 
     async def start(self) -> None:
-        """Start it, or do nothing when it runs."""
+        """Start the server unless it is running."""
         if self._is_made:
             await asyncio.to_thread(self._container.get_wrapped_container().start)
         else:
@@ -111,7 +111,7 @@ class ContainerServer:
             await _until_it_greets("127.0.0.1", self._port)
 
     async def stop(self) -> None:
-        """It goes on until it is removed."""
+        """Do nothing. The container runs until `remove`."""
 
     async def kill(self) -> None:
         await asyncio.to_thread(self._container.get_wrapped_container().kill)
@@ -122,7 +122,7 @@ class ContainerServer:
 
 
 async def greeting(url: str) -> dict[str, object]:
-    """The INFO of the server at this URL."""
+    """Return the INFO message of the server at this URL."""
     address = urlsplit(url)
     assert address.hostname is not None
     async with asyncio.timeout(10):
@@ -130,7 +130,7 @@ async def greeting(url: str) -> dict[str, object]:
 
 
 async def _until_it_greets(host: str, port: int) -> None:
-    """Docker accepts connections on the port before the server does, and closes them."""
+    """Wait for INFO. Docker accepts and closes connections before the server listens."""
     while True:
         try:
             await read_info(host, port)

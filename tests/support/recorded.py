@@ -1,4 +1,4 @@
-"""Writers that remember what was acknowledged to them, and what a cluster's SQL and log files say about it."""
+"""Writers that record their acknowledged writes, and checks of these records against the cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 async def sql(cluster: Cluster, query: str) -> list[list[Any]]:
-    """The rows of a query, asked again as its failure allows."""
+    """Return the rows of a query, retrying if necessary."""
     rows: list[list[Any]] = (await cluster.until_ok("sql", query=query))["rows"]
     return rows
 
@@ -38,7 +38,7 @@ class Operation:
 
 
 async def oplog(cluster: Cluster, page_rows: int = 2000) -> list[Operation]:
-    """All operations of the cluster's only group, in order. A page of them has to fit into a message."""
+    """Return all operations of the cluster's only group in order. A page must fit into one message."""
     found: list[Operation] = []
     while True:
         after = found[-1].version[1] if found else 0
@@ -52,18 +52,20 @@ async def oplog(cluster: Cluster, page_rows: int = 2000) -> list[Operation]:
             return found
 
 
-def assert_gapless(operations: list[Operation], told: int) -> None:
-    """Every seq is there once. An epoch's opening takes one that is no operation, and what tells of a
-    rollback does: there is none of these if no operation was `told` to be rolled back."""
+def assert_gapless(operations: list[Operation], rolled_back: int) -> None:
+    """Assert that no seq is missing or repeated.
+
+    Opening an epoch uses a seq that has no operation. So does a rollback report, if any operation was rolled back.
+    """
     versions = [operation.version for operation in operations]
     for (epoch, seq), (next_epoch, next_seq) in pairwise(versions):
         openings = next_seq - seq - 1
         assert openings >= min(next_epoch - epoch, 1), (seq, next_seq)
-        assert told or openings <= next_epoch - epoch, (seq, next_seq)
+        assert rolled_back or openings <= next_epoch - epoch, (seq, next_seq)
 
 
 def entries_in_log(data: Path) -> tuple[int, int, int]:
-    """How many entries the log of a node has, the first and the last seq of them."""
+    """Return the number of entries in a node's log, and the seqs at which the first and the last one end."""
     with contextlib.closing(sqlite3.connect(f"file:{data / 'log.sqlite'}?mode=ro", uri=True)) as db:
         count, first, last = db.execute(
             "SELECT count(*), min(last), max(last) FROM entries"
@@ -72,25 +74,25 @@ def entries_in_log(data: Path) -> tuple[int, int, int]:
 
 
 def _shown(request_id: str) -> str:
-    """As history and oplog show it."""
+    """Return the request id in the form that history and oplog show."""
     client, _, number = request_id.partition(":")
     return f"{shown_client(client)}:{number}"
 
 
 class Recorder:
-    """Writes all the time over few keys: puts, overwrites, deletes, lifetimes. Every task has keys of its own.
+    """Continuously puts, overwrites and deletes a few keys, some with a TTL, and reads some writes back.
 
-    What it has written it reads back now and then. Tasks write at `levels` in turn; a write at ALL that only QUORUM
-    was met for is acknowledged as well.
+    Each task has its own keys and one of the consistency `levels`. A write at ALL that only reached QUORUM counts as
+    acknowledged.
     """
 
     def __init__(
         self, cluster: Cluster, tasks: int = 6, keys: int = 8, levels: Sequence[str] = ("quorum",)
     ) -> None:
         self.done: dict[str, Operation] = {}
-        """Request id -> what was acknowledged."""
-        self.mortal: set[str] = set()
-        """Keys that were written once, with a lifetime."""
+        """The acknowledged writes by request id."""
+        self.expiring: set[str] = set()
+        """Keys that were written once, with a TTL."""
         self._cluster, self._keys = cluster, keys
         self._stopping = False
         self._tasks = [
@@ -107,7 +109,7 @@ class Recorder:
                 key = f"{client}-mortal-{number}"
                 ttl_ms = 1 + number % 400
                 await self._ask("put", f"{client}:{number}", key, value, level, ttl_ms=ttl_ms)
-                self.mortal.add(key)
+                self.expiring.add(key)
             elif chance < 0.3 and key in present:
                 await self._ask("delete", f"{client}:{number}", key, None, level)
                 present.discard(key)
@@ -132,13 +134,13 @@ class Recorder:
         return reply
 
     async def _read_back(self, request_id: str) -> None:
-        """Nobody else writes this key, so a read at QUORUM has to show the write that was acknowledged last."""
+        """Assert that a QUORUM read returns this write. No other task writes the key."""
         written = self.done[request_id]
         entry = await self._cluster.until_ok("get", key=written.key)
         assert (entry.get("value"), entry.get("version")) == (written.value, [*written.version])
 
     async def until_more(self, count: int) -> None:
-        """Return when this many more writes are acknowledged."""
+        """Wait for this many more acknowledged writes."""
         wanted = len(self.done) + count
 
         async def are_there() -> bool:
@@ -155,17 +157,17 @@ class Recorder:
             await asyncio.gather(*self._tasks)
 
     def of_key(self) -> dict[str, list[Operation]]:
-        """What was acknowledged for each key, newest first."""
+        """Return the acknowledged writes of each key, newest first."""
         found: dict[str, list[Operation]] = {}
         for operation in sorted(self.done.values(), key=lambda o: o.version, reverse=True):
             found.setdefault(operation.key, []).append(operation)
         return found
 
-    # ---- what has to be there ----
+    # ---- checks ----
 
     async def assert_values(self) -> None:
-        """Each key is as its last acknowledged write left it."""
-        last = {k: o[0] for k, o in self.of_key().items() if k not in self.mortal}
+        """Assert that each key reflects its last acknowledged write."""
+        last = {k: o[0] for k, o in self.of_key().items() if k not in self.expiring}
         keys = [*last]
         ops = [{"op": "get", "key": key} for key in keys]
         results = (await self._cluster.until_ok("batch", ops=ops))["results"]
@@ -178,21 +180,21 @@ class Recorder:
                 )  # fmt: skip
 
     async def assert_oplog(self) -> None:
-        """Every acknowledged operation stands in the oplog once, and nothing else but the ends of lifetimes."""
+        """Assert that the oplog has each acknowledged write once, and otherwise only expirations."""
         operations = await oplog(self._cluster)
         counted = "SELECT count(*) FROM oplog WHERE outcome = 'rolled_back'"
-        told = sum(row[0] for row in await sql(self._cluster, counted))
-        assert_gapless(operations, told)
+        count = sum(row[0] for row in await sql(self._cluster, counted))
+        assert_gapless(operations, count)
         requested = [o for o in operations if o.op != "expire"]
         assert len({o.request_id for o in requested}) == len(requested)
         assert {o.request_id: o for o in requested} == {o.request_id: o for o in self.done.values()}
         expired = [o.key for o in operations if o.op == "expire"]
-        assert sorted(expired) == sorted(self.mortal)
+        assert sorted(expired) == sorted(self.expiring)
 
     async def assert_history(self) -> None:
-        """The history of each key is what was acknowledged."""
+        """Assert that the history of each key equals its acknowledged writes."""
         for key, operations in self.of_key().items():
-            if key not in self.mortal:
+            if key not in self.expiring:
                 assert await self._history(key) == operations, key
 
     async def _history(self, key: str) -> list[Operation]:
@@ -209,16 +211,16 @@ class Recorder:
             cursor = {"cursor": page["cursor"]}
 
     async def until_all_expired(self) -> None:
-        keys = sorted(self.mortal)
+        keys = sorted(self.expiring)
 
         async def are_gone() -> bool:
             ops = [{"op": "get", "key": key} for key in keys]
             results = (await self._cluster.until_ok("batch", ops=ops))["results"]
             if any(result["found"] for result in results):
                 return False
-            # The log tells it a little later.
+            # The expiration is logged shortly after the key disappears.
             counted = "SELECT count(*) FROM oplog WHERE op = 'expire' AND outcome = 'deleted'"
-            ((told,),) = await sql(self._cluster, counted)
-            return bool(told >= len(keys))
+            ((count,),) = await sql(self._cluster, counted)
+            return bool(count >= len(keys))
 
         await until(are_gone)

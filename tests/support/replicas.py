@@ -1,4 +1,4 @@
-"""What the replicas of group g1 have on their disks, and what they say about themselves."""
+"""Inspects the disks and heartbeats of the replicas of group g1."""
 
 from __future__ import annotations
 
@@ -26,36 +26,36 @@ if TYPE_CHECKING:
 
 NODES = ("n1", "n2", "n3")
 LEVELS = ("quorum", "quorum", "all")
-"""At which writers write, in turn."""
-QUICK: dict[str, Any] = {"heartbeat_interval_s": 0.2}
-"""A dead node is noticed within two seconds."""
-NEVER_NOTICED: dict[str, Any] = {"heartbeat_misses_max": 1000, "probes_max": 1_000_000}
-"""What happens to a dead node happens because an operator says so."""
+"""Consistency levels for the tasks of a `Recorder`."""
+FAST_DETECTION: dict[str, Any] = {"heartbeat_interval_s": 0.2}
+"""Settings with which a dead node is detected within two seconds."""
+NO_DETECTION: dict[str, Any] = {"heartbeat_misses_max": 1000, "probes_max": 1_000_000}
+"""Settings that disable failure detection, so that only an operator replaces a dead node."""
 
 Row: TypeAlias = tuple[Any, ...]
 
 
 def _rows(data: Path, query: str) -> list[Row]:
-    """Rows of a node's log, of a running process or not."""
+    """Query a node's log. The node may be running."""
     with contextlib.closing(sqlite3.connect(f"file:{data / LOG_NAME}?mode=ro", uri=True)) as db:
         return db.execute(query).fetchall()
 
 
 def log_of(cluster: Cluster, node: str) -> list[Row]:
-    """(last, epoch, checksum, body) of every entry, in order."""
+    """Return (last, epoch, checksum, body) of every entry, in order."""
     query = "SELECT last, epoch, checksum, body FROM entries WHERE group_id = 'g1' ORDER BY last"
     return _rows(cluster.data(node), query)
 
 
 def discarded_of(cluster: Cluster, node: str) -> list[Entry]:
-    """Entries that were taken out of a node's log because another log was chosen."""
+    """Return the entries that were truncated from a node's log after a takeover."""
     return [
         decode_entry(body) for (body,) in _rows(cluster.data(node), "SELECT body FROM discarded")
     ]
 
 
 async def until_logs_equal(cluster: Cluster, *nodes: str) -> list[Row]:
-    """Return when these nodes have the same log, byte by byte: that log. Nobody must be writing."""
+    """Wait until these nodes have identical logs, and return that log. Writers must be stopped."""
     logs: list[list[Row]] = []
 
     async def are_equal() -> bool:
@@ -67,7 +67,7 @@ async def until_logs_equal(cluster: Cluster, *nodes: str) -> list[Row]:
 
 
 def requests_in(entries: Iterable[Entry]) -> Iterator[tuple[str, tuple[int, int], bytes]]:
-    """(request id, version, key) of every operation that took effect."""
+    """Yield (request id, version, key) of every applied operation."""
     for entry in entries:
         for logged in logged_in(entry):
             batch, outcomes = logged.batch, logged.outcomes
@@ -79,7 +79,7 @@ def requests_in(entries: Iterable[Entry]) -> Iterator[tuple[str, tuple[int, int]
 
 
 def versions_in(log: list[Row]) -> dict[str, list[tuple[int, int]]]:
-    """Request id -> where it stands in a log: once, if it is a request for one operation."""
+    """Return the versions at which each request id appears in a log."""
     found: dict[str, list[tuple[int, int]]] = {}
     for request_id, version, _ in requests_in(decode_entry(body) for *_, body in log):
         found.setdefault(request_id, []).append(version)
@@ -87,14 +87,14 @@ def versions_in(log: list[Row]) -> dict[str, list[tuple[int, int]]]:
 
 
 def assert_once_in_log(log: list[Row], done: dict[str, Operation]) -> None:
-    """Every acknowledged request stands in the log once, where its receipt says."""
+    """Assert that every acknowledged request is in the log once, at the version in its receipt."""
     found = versions_in(log)
     wrong = {id: found.get(id) for id, o in done.items() if found.get(id) != [o.version]}
     assert not wrong
 
 
 async def heartbeats(cluster: Cluster, *nodes: str) -> dict[str, dict[str, Any]]:
-    """The next heartbeat of each node."""
+    """Return the next heartbeat of each node."""
     found: dict[str, dict[str, Any]] = {}
     for node in nodes:
         beats = await cluster.bus.client.subscribe(f"{cluster.root}.event.heartbeat.{node}")
@@ -104,8 +104,7 @@ async def heartbeats(cluster: Cluster, *nodes: str) -> dict[str, dict[str, Any]]
 
 
 async def until_flushed(cluster: Cluster, *nodes: str) -> None:
-    """Return when these nodes follow one epoch with the same log, and the state of each has all of it. Nobody must be
-    writing."""
+    """Wait until these nodes have the same log in the same epoch and have flushed it. Writers must be stopped."""
 
     async def is_flushed() -> bool:
         beats = await heartbeats(cluster, *nodes)
@@ -122,7 +121,7 @@ def _is_flushed(report: dict[str, Any]) -> bool:
 
 
 def state_of(cluster: Cluster, node: str) -> Contents:
-    """What the state of a node that has ended holds."""
+    """Return the contents of a stopped node's state."""
     [(incarnation,)] = _rows(
         cluster.data(node), "SELECT value FROM meta WHERE name = 'incarnation'"
     )
@@ -134,7 +133,7 @@ def state_of(cluster: Cluster, node: str) -> Contents:
 
 
 async def assert_kept(cluster: Cluster, recorder: Recorder, *members: str) -> None:
-    """Every acknowledged write is there once: in what is read, in the oplog, in the log of each of these members."""
+    """Stop the recorder. Assert that reads, the oplog and each member's log have every acknowledged write once."""
     await recorder.stop()
     await recorder.until_all_expired()
     await recorder.assert_values()

@@ -1,8 +1,7 @@
-"""Real NATS servers that ask for credentials, one per way of asking, for tests of connections.
+"""NATS servers that require credentials, one for each authentication method.
 
-Each is an async context manager over a scratch folder and yields a `SecureNats`: the server and the
-options of its users. `node` may do everything in the database's account; `client` may publish
-`bkv.>` and subscribe to its own inboxes, `_INBOX_client.>`, and nothing else.
+Each context manager takes a scratch folder and yields a `SecureNats`. User `node` has all rights in the database's
+account. User `client` may only publish to `bkv.>` and subscribe to `_INBOX_client.>`.
 """
 
 import asyncio
@@ -59,7 +58,7 @@ class Server:
         return f"nats://{_HOST}:{self._port}"
 
     def write_config(self, config: str) -> None:
-        """Replace what is in force from the next `start` or `reload` on."""
+        """Write the configuration for the next `start` or `reload`."""
         (self._folder / "nats.conf").write_text(self._jetstream + config)
 
     async def start(self) -> None:
@@ -77,7 +76,7 @@ class Server:
         self._drained = asyncio.create_task(self._process.stderr.read())
 
     async def stop(self, how: signal.Signals = signal.SIGKILL) -> None:
-        """End the process, at once unless `how` says otherwise; nothing if there is none."""
+        """Signal the process, if there is one, and wait for it to exit."""
         if self._process is None or self._process.returncode is not None:
             return
         self._process.send_signal(how)
@@ -87,7 +86,7 @@ class Server:
                 await self._drained
 
     def reload(self) -> None:
-        """Make the server read its configuration again, keeping connections that still may stay."""
+        """Reload the configuration. Connections that are still authorized stay open."""
         assert self._process is not None
         self._process.send_signal(signal.SIGHUP)
 
@@ -104,7 +103,7 @@ class Server:
 
 @asynccontextmanager
 async def running(folder: Path, config: str = "", *, jetstream: str = "") -> AsyncIterator[Server]:
-    """A server of this configuration, gone at the end."""
+    """Run a server with this configuration."""
     server = Server(folder, config, jetstream=jetstream)
     try:
         await server.start()
@@ -115,7 +114,7 @@ async def running(folder: Path, config: str = "", *, jetstream: str = "") -> Asy
 
 @asynccontextmanager
 async def user_password_nats(folder: Path) -> AsyncIterator[SecureNats]:
-    """(a) Accounts with users and passwords; the database's account and another tenant's."""
+    """Run a server with passwords and two accounts: the database's and another tenant's."""
     async with running(folder, user_password_config("secret")) as server:
         node = _as_user(server, "node", "secret")
         yield SecureNats(
@@ -128,7 +127,7 @@ async def user_password_nats(folder: Path) -> AsyncIterator[SecureNats]:
 
 
 def user_password_config(password: str) -> str:
-    """The accounts of `user_password_nats`; user `bare` is of an account without JetStream."""
+    """Return the configuration of `user_password_nats`. The account of user `bare` has no JetStream."""
     return f"""
         accounts {{
           DATABASE {{
@@ -146,7 +145,7 @@ def user_password_config(password: str) -> str:
 
 @asynccontextmanager
 async def nkey_nats(folder: Path) -> AsyncIterator[SecureNats]:
-    """(b) Users known by their public nkey."""
+    """Run a server that identifies users by their public nkey."""
     node, client, refused = (Key.make("user") for _ in range(3))
     config = f"""
         authorization {{ users: [
@@ -171,9 +170,9 @@ async def nkey_nats(folder: Path) -> AsyncIterator[SecureNats]:
 
 @asynccontextmanager
 async def jwt_nats(folder: Path) -> AsyncIterator[SecureNats]:
-    """(c) Operator mode: accounts and users are JWTs, users connect with `.creds` files.
+    """Run a server in operator mode: accounts and users are JWTs, and users connect with `.creds` files.
 
-    The folder also gets `short.creds`, of a user like `node` who is let in for SHORT_S only.
+    The folder also gets `short.creds`, which has the rights of `node` and expires after SHORT_S.
     """
     operator, system, account = Key.make("operator"), Key.make("account"), Key.make("account")
     stranger = Key.make("account")
@@ -201,7 +200,7 @@ async def jwt_nats(folder: Path) -> AsyncIterator[SecureNats]:
 
 @asynccontextmanager
 async def tls_nats(folder: Path) -> AsyncIterator[SecureNats]:
-    """(d) TLS with client certificates verified; `refused` has one of another authority."""
+    """Run a server that verifies client certificates. The certificate of `refused` is from another CA."""
     ca, other = trustme.CA(), trustme.CA()
     server_cert, _ = _write_cert(ca, folder, _HOST)
     config = f"""
@@ -230,7 +229,7 @@ async def tls_nats(folder: Path) -> AsyncIterator[SecureNats]:
 
 @asynccontextmanager
 async def domain_nats(folder: Path) -> AsyncIterator[SecureNats]:
-    """(e) A JetStream domain, `hub`, with the users of (a)."""
+    """Run a server with the JetStream domain `hub` and the users of `user_password_nats`."""
     config = user_password_config("secret")
     async with running(folder, config, jetstream="domain: hub") as server:
         node = replace(_as_user(server, "node", "secret"), js_domain="hub")
@@ -244,7 +243,7 @@ async def domain_nats(folder: Path) -> AsyncIterator[SecureNats]:
 
 @dataclass(frozen=True)
 class Key:
-    """An nkey: `seed` and `public` in their written form, and what signs a JWT."""
+    """An nkey pair that can sign JWTs. `seed` and `public` are in text form."""
 
     seed: str
     public: str
@@ -259,7 +258,7 @@ class Key:
     def jwt(
         self, subject: "Key", name: str, nats: dict[str, Any], *, expires_s: int | None = None
     ) -> str:
-        """A NATS JWT about `subject`, signed by this key; `expires_s` counts from now."""
+        """Return a NATS JWT for `subject`, signed with this key. `expires_s` counts from now."""
         now_s = int(time.time())
         claims = {"iss": self.public, "sub": subject.public, "name": name, "iat": now_s}
         claims |= {} if expires_s is None else {"exp": now_s + expires_s}
@@ -274,7 +273,7 @@ class Key:
 def write_creds(
     path: Path, account: Key, *, limited: bool = False, expires_s: int | None = None
 ) -> Path:
-    """A `.creds` file of a new user of `account`, with the client's rights if `limited`."""
+    """Write a `.creds` file for a new user of `account`, with a client's rights if `limited`."""
     user = Key.make("user")
     rights: dict[str, Any] = {"pub": {}, "sub": {}}
     if limited:

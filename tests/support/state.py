@@ -1,20 +1,22 @@
-"""A node's state for tests: the real one with answers one can wait for, and flushes that a number determines."""
+"""A blocking wrapper around a node's state store, and generators of deterministic flushes."""
 
 import logging
 import queue
 import random
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from bus_kv.core.machine import Answered, Checkpointed, Flush, Lookup, Mark, ShardBounds, Sql
+from bus_kv.core.disk import Flush, Lookup, Mark, ShardBounds, Sql
+from bus_kv.core.machine import Answered, Checkpointed
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
 from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, is_part
 from nodes.storage.state import StateStore
-from nodes.storage.state_layout import NOTHING
+from nodes.storage.state_layout import EMPTY_SCOPE
 from nodes.storage.state_scan import Scans
 from nodes.storage.state_snapshot import rows_of
 from tests.support.maps import PREFIX, WHOLE
@@ -25,7 +27,7 @@ S1 = ShardBounds(WHOLE[0], WHOLE[1], "default", "s1")
 
 
 def tokens(*keys: bytes) -> list[bytes]:
-    """Of keys of the keyspace `default`."""
+    """Return the tokens of these keys in the keyspace `default`."""
     return [PREFIX + key for key in keys]
 
 
@@ -35,7 +37,7 @@ def open_state(directory: Path, incarnation: str = INCARNATION, **settings: Any)
 
 
 class State:
-    """The state of one node, running."""
+    """The running state store of one node."""
 
     def __init__(self, directory: Path, **settings: Any) -> None:
         self.store = open_state(directory, **settings)
@@ -54,13 +56,13 @@ class State:
         return self.events.get(timeout=ANSWER_WITHIN_S)
 
     def wait_checkpointed(self, group: str, last: int) -> None:
-        """Until a checkpoint has the group up to this seq. Raises queue.Empty."""
+        """Wait until a checkpoint covers the group up to this seq. Raises queue.Empty."""
         while self.checkpoints.get(timeout=ANSWER_WITHIN_S).get(group) != last:
             pass
 
     def do(self, effect: Any) -> Answered:
         if isinstance(effect, Flush):
-            # The store lets the batches go when they are on disk.
+            # The store releases the batches once they are on disk.
             self.store.submit(replace(effect, batches=[*effect.batches]))
         else:
             self.store.submit(effect)
@@ -70,23 +72,26 @@ class State:
         return event
 
     def ask(self, query: Any) -> list[Any]:
-        """The rows of the answer."""
+        """Run a query and return its rows."""
         answer = self.do(query)
         assert answer.failure is None, answer
         return answer.rows
 
     def records(self, keys: list[bytes], group: str = "g1") -> list[Any]:
-        """Those of these keys that are there, with their values."""
+        """Return the records of the keys that exist, with their values."""
         reached, *rows = self.ask(Lookup(1, group, [], keys, 1 << 40))
         assert reached == len(keys)
         return rows
 
+    def cursor(self) -> Any:
+        return self.store._file.cursor()
+
     def fetch(self, statement: str) -> list[Any]:
-        with self.store.cursor() as cursor:
+        with self.cursor() as cursor:
             return cursor.execute(statement).fetchall()
 
     def sql(self, query: str, *groups: str, shards: Sequence[ShardBounds] = (S1,)) -> list[Any]:
-        """The rows that users get."""
+        """Run an SQL query and return the rows that a user would get."""
         limits: dict[str, Any] = {"rows_max": 1000, "bytes_max": 1 << 20, "timeout_ms": 30_000}
         rows: list[Any] = self.ask(Sql(1, [*groups] or ["g1"], query, shards=shards, **limits))[1]
         return rows
@@ -94,21 +99,21 @@ class State:
     def pieces(
         self, view: str, *columns: str, conditions: Any = (), shards: Sequence[ShardBounds] = (S1,)
     ) -> list[list[Any]]:
-        """What the process of a query is sent."""
-        with self.store.cursor() as cursor:
+        """Return the pieces of a view that a query process receives."""
+        with self.cursor() as cursor:
             scans = Scans(cursor, [id for id in self.store.marks() if not is_part(id)], shards)
             return [rows.to_pylist() for rows in scans.read(view, columns, conditions)]
 
     def view(self, view: str, *columns: str, **more: Any) -> list[list[Any]]:
-        """The same as rows."""
+        """Return the rows of a view."""
         return [[*row.values()] for piece in self.pieces(view, *columns, **more) for row in piece]
 
     def contents(self, group: str) -> "Contents":
-        """All that is there of a group."""
-        holding = self.store._file.holdings.get(group, NOTHING)
+        """Return everything that the state holds for a group."""
+        scope = self.store._file.scopes.get(group, EMPTY_SCOPE)
 
         def read(table: str, columns: str, order: str) -> list[Any]:
-            source = rows_of(holding, table)
+            source = rows_of(scope, table)
             return self.fetch(f"SELECT {columns} FROM {source} ORDER BY {order}") if source else []
 
         rows = read("kv", "key, value, epoch, seq, expires_at", "key")
@@ -137,7 +142,7 @@ def puts(keys: Iterable[bytes], value: bytes = b"v", **fields: Any) -> Batch:
 
 
 class Writer:
-    """What a primary would flush of one group, and what must be on disk then."""
+    """Builds the flushes of one group and tracks the expected contents of the state."""
 
     def __init__(self, group: str = "g1", ranges: Ranges = WHOLE) -> None:
         self.group, self.ranges = group, ranges
@@ -151,7 +156,7 @@ class Writer:
         time_ms: int = 1000,
         expires_at: int | None = None,
     ) -> Flush:
-        """The flush of these batches; without outcomes every operation is applied."""
+        """Return a flush of these batches. Without outcomes, every operation is applied."""
         kv: dict[bytes, Any] = dict(self.on_disk.kv)
         logged, seq = [], self.on_disk.mark.last
         written: dict[bytes, Any] = {}
@@ -190,13 +195,13 @@ class Writer:
         gain: Ranges = NO_TOKENS,
         time_ms: int = 1000,
     ) -> Flush:
-        """The flush of these batches and of a change of the ranges behind them."""
+        """Return a flush of these batches, followed by a change of the ranges."""
         flush, on_disk = self.flush(*batches, time_ms=time_ms), self.on_disk
         self.ranges = (self.ranges - lose) | gain
         on_disk.mark = mark = replace(flush.mark, last=flush.mark.last + 1, ranges=self.ranges)
         on_disk.kv = {key: record for key, record in on_disk.kv.items() if not lose.has(key)}
         on_disk.oplog = [row for row in on_disk.oplog if not lose.has(row[4])]
-        self.flush(time_ms=time_ms)  # it counts what is left
+        self.flush(time_ms=time_ms)  # the mark counts the remaining keys
         return replace(flush, mark=mark, lost=lose)
 
     def _log(self, batch: Batch, i: int, outcome: int, seq: int, time_ms: int) -> None:
@@ -232,7 +237,7 @@ def _request(logged: LoggedBatch) -> tuple[Any, ...]:
 
 
 class RandomWriter(Writer):
-    """Flushes of puts and deletes in every form of a batch, each determined by the seed and by its place."""
+    """Generates flushes of puts and deletes in every batch form. The seed determines the sequence."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -269,8 +274,10 @@ class RandomWriter(Writer):
         return batch
 
 
-def flush_for_ever(directory: Path, seed: int, checkpoint_wal_bytes: int) -> None:
-    """Go on flushing where the state on disk ends; each seq that is told to be flushed is a line."""
+def flush_for_ever(
+    directory: Path, seed: int, checkpoint_wal_bytes: int, parent: Connection
+) -> None:
+    """Keep flushing from where the state on disk ends. Send each seq that is reported as flushed."""
     logging.disable()
     state = State(directory, checkpoint_wal_bytes=checkpoint_wal_bytes)
     writer = RandomWriter(seed)
@@ -279,11 +286,11 @@ def flush_for_ever(directory: Path, seed: int, checkpoint_wal_bytes: int) -> Non
     while True:
         flush = writer.next_flush()
         state.do(flush)
-        print(flush.mark.last, flush=True)
+        parent.send(flush.mark.last)
 
 
 def flushed_until(seed: int, mark: Mark) -> Contents:
-    """What must be on disk when this is the mark: a flush of refused operations alone has the seq of the one before."""
+    """Return the expected contents at this mark. A flush of only refused operations does not advance the seq."""
     writer = RandomWriter(seed)
     while writer.flushes < mark.time_ms:
         writer.next_flush()

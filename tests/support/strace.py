@@ -1,4 +1,4 @@
-"""What a process does to its log and to the bus, as the kernel sees it."""
+"""Traces the system calls with which a process writes to its log and to the bus."""
 
 from __future__ import annotations
 
@@ -28,49 +28,49 @@ _PUBLISHED = re.compile(rb"(?<!H)PUB (\S+) (?:\S* )?(\d+)\r\n")
 
 @dataclass
 class Trace:
-    """Moments in seconds of the system's clock, in order."""
+    """The system calls of one process in order, with times in seconds of the system clock."""
 
     appends: list[tuple[float, bytes]] = field(default_factory=list)
     """(begin, bytes) of every write to the log's WAL."""
     syncs: list[tuple[float, float]] = field(default_factory=list)
-    """(begin, end) of every fdatasync of it that succeeded."""
+    """(begin, end) of every successful fdatasync of the WAL."""
     messages: list[tuple[float, str, bytes]] = field(default_factory=list)
     """(begin of the write to the socket, subject, body) of every message."""
 
     def append_of(self, value: bytes) -> float:
-        """When the entry with this value was first written."""
+        """Return when the entry with this value was first written."""
         return next(at for at, written in self.appends if value in written)
 
     def durable_at(self, value: bytes) -> float:
-        """When the first fdatasync ended that began after the entry was written."""
+        """Return the end of the first fdatasync that began after the entry was written."""
         append = self.append_of(value)
         ends = [end for begin, end in self.syncs if begin >= append]
         assert ends, f"{value!r} was written and never fsynced"
         return min(ends)
 
     def matched_at(self, seq: int) -> float:
-        """When it first told its primary that its log matches so far."""
+        """Return when this backup first acknowledged the seq to its primary."""
         return next(at for at, match in self._matches() if match >= seq)
 
     def _matches(self) -> list[tuple[float, int]]:
-        told = [
+        result = [
             (at, cbor2.loads(body)) for at, subject, body in self.messages if ".node." in subject
         ]
         return [
             (at, item["match"])
-            for at, fields in told
+            for at, fields in result
             for item in _items(fields)
             if item.get("type") == "matched"
         ]
 
-    def answered_at(self, seq: int) -> float:
-        """When the answer to the put that has this seq left. (A coordinator's probes are answered as well.)"""
-        told = [
+    def replied_at(self, seq: int) -> float:
+        """Return when the reply to the put with this seq was sent. Replies to probes are skipped."""
+        result = [
             (at, cbor2.loads(body)["answers"])
             for at, _, body in self.messages
             if b"outcomes" in body
         ]
-        return next(at for at, answers in told if answers[0]["batch"]["seqs"] == seq)
+        return next(at for at, replies in result if replies[0]["batch"]["seqs"] == seq)
 
 
 def _items(fields: dict[str, Any]) -> list[dict[str, Any]]:
@@ -80,7 +80,7 @@ def _items(fields: dict[str, Any]) -> list[dict[str, Any]]:
 
 @asynccontextmanager
 async def traced(pid: int, path: Path) -> AsyncIterator[Trace]:
-    """Trace a process meanwhile; the trace is filled at the end. Skips the test where that is impossible."""
+    """Trace a process while the block runs, and fill the trace on exit. Skip the test if strace cannot attach."""
     program = shutil.which("strace")
     if program is None:
         pytest.skip("needs strace")
@@ -106,7 +106,7 @@ async def traced(pid: int, path: Path) -> AsyncIterator[Trace]:
 
 def _read(path: Path, trace: Trace) -> None:
     begun: dict[str, float] = {}
-    """Thread -> when it began the fdatasync that it is in."""
+    """The start time of each thread's unfinished fdatasync."""
     for line in path.read_text().splitlines():
         match = _LINE.match(line)
         if match is None:
@@ -115,7 +115,7 @@ def _read(path: Path, trace: Trace) -> None:
         if call == "fdatasync":
             _read_sync(trace, begun, thread, at, rest)
         elif "resumed>" in rest:
-            continue  # its bytes stand where it began
+            continue  # the data is on the line where the call began
         elif call == "pwrite64":
             if _is_wal(rest):
                 trace.appends.append((at, _bytes(rest)))
@@ -148,12 +148,12 @@ def _unhex(text: str) -> bytes:
 
 
 def _bytes(rest: str) -> bytes:
-    """What is in the line's strings: one, or the pieces of a gathering write."""
+    """Return the data of a write, or the joined pieces of a writev."""
     return b"".join(_unhex(text) for text in _STRING.findall(rest))
 
 
 def _messages(sent: bytes) -> list[tuple[str, bytes]]:
-    """The messages in what was written to the bus, those without headers."""
+    """Parse the messages without headers from data written to the bus."""
     found = []
     for match in _PUBLISHED.finditer(sent):
         body = sent[match.end() : match.end() + int(match[2])]

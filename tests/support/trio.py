@@ -1,25 +1,26 @@
-"""Some replicas of one group without a bus: the test does every message, fsync and crash by hand, in its order."""
+"""Replicas of one group without a bus. The test triggers every message, fsync and crash."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import DiscardedRead, EntryRow, Mark, ReplicaRow, Truncation
+from bus_kv.core.disk import DiscardedRead, EntryRow, Mark, ReplicaRow, Truncation
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.batch import Batch, Sizes
 from bus_kv.protocol.ranges import ALL_TOKENS
-from bus_kv.protocol.shard_map import Configuration, Group, GroupState, Member
-from bus_kv.protocol.sizes import Sizes
+from bus_kv.protocol.shard_map import Group, GroupState, Member
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
+from nodes.replication.follower import reply_to_fetch
 from nodes.replication.local_log import Environment
-from nodes.server.control import _answer_fetch
 from nodes.server.replica import Replica
-from tests.support.maps import a_group
+from tests.support.maps import a_configuration, a_group
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from bus_kv.errors import BusKVError
     from bus_kv.protocol.batch import BatchReply
     from nodes.replication.log import ReplicatedLog
@@ -27,12 +28,12 @@ if TYPE_CHECKING:
 SECOND_NS = 1_000_000_000
 LATE_NS = 2**60
 EMPTY = Recovered(Mark(ranges=ALL_TOKENS))
-"""A group that has every token from the beginning, so that its log has only what a test writes."""
+"""A group that owns all tokens from the start, so that its log holds only the test's writes."""
 
 
 @dataclass
 class Node:
-    """One replica with its disk: `pending` is on its way to it."""
+    """One replica and its disk. `pending` holds the writes that are not durable yet."""
 
     name: str
     replica: Replica
@@ -42,15 +43,15 @@ class Node:
     tells: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
     calls: list[tuple[str, dict[str, Any], Any]] = field(default_factory=list)
     discarded: list[tuple[int, EntryRow]] = field(default_factory=list)
-    """(place, entry) of what was cut from the log and not told yet."""
+    """(position, entry) of the truncated entries that are not reported yet."""
     asked: list[tuple[Any, Any]] = field(default_factory=list)
-    """Queries to the disk, and who waits for the answer."""
+    """Pending disk queries and their callbacks."""
     events: list[dict[str, Any]] = field(default_factory=list)
-    """What was announced on the bus."""
+    """The events published on the bus."""
 
 
 class Trio:
-    """Replicas n1 … of group g1, made with their group; n1 has opened epoch 1 and is ACTIVE when `serve` was called."""
+    """Replicas n1, n2, … of a new group g1. After `serve`, n1 is the ACTIVE primary of epoch 1."""
 
     def __init__(self, count: int = 3) -> None:
         self.now_ns = SECOND_NS
@@ -78,17 +79,17 @@ class Trio:
         return Node(name, replica, tells=tells, calls=calls, asked=asked, events=events)
 
     def __getitem__(self, name: str) -> ReplicatedLog:
-        """As in the next turn."""
+        """Return the replica as it would be in the next turn."""
         replica = self.nodes[name].replica
-        replica.settle()
+        replica.run_deferred()
         return replica.log
 
     # ---- configurations ----
 
     def record(self, primary: str, *members: str, epoch: int, base: Group | None = None) -> Group:
-        """The record of a later attempt over what was ACTIVE."""
+        """Return the record of a new attempt that follows the last ACTIVE configuration."""
         base = base or self.group
-        last = Configuration(base.epoch, base.token, base.members)
+        last = a_configuration(base.epoch, base.token, base.members)
         chosen = tuple(Member(name, "i") for name in members)
         return replace(
             base, epoch=epoch, token=f"t{epoch}", primary=primary, members=chosen,
@@ -99,12 +100,12 @@ class Trio:
         self[group.primary].open(group, 0)
 
     def activate(self, group: Group) -> None:
-        """The map says ACTIVE."""
+        """Notify the replicas that the record is ACTIVE in the map."""
         self.group = replace(group, state=GroupState.ACTIVE, last_active=None)
         self[group.primary].activate(self.group)
 
     def serve(self) -> None:
-        """n1 opens epoch 1 with everybody, and is ACTIVE."""
+        """Open and activate epoch 1 with primary n1 and all members."""
         self.open(self.group)
         self.settle()
         self.activate(self.group)
@@ -113,7 +114,7 @@ class Trio:
     # ---- the disk ----
 
     def turn(self, name: str) -> None:
-        """Hand what was decided to the log; it is durable at `fsync`."""
+        """End a turn: pass its writes to the disk. They become durable at `fsync`."""
         node = self.nodes[name]
         rows, row = node.replica.log.take_rows()
         if rows or row:
@@ -121,7 +122,7 @@ class Trio:
         node.replica.make_due()
 
     def fsync(self, name: str) -> None:
-        """All that was handed to the log, and what is decided now, becomes durable."""
+        """End a turn and make all pending writes durable."""
         self.turn(name)
         node = self.nodes[name]
         pending, node.pending[:] = [*node.pending], []
@@ -139,12 +140,12 @@ class Trio:
             node.replica.log.on_durable()
 
     def restart(self, name: str) -> None:
-        """The process dies, and comes back with what was durable."""
+        """Crash the process and restart it from its durable data."""
         old = self.nodes[name]
         node = self._node(name)
         node.log, node.row, node.discarded = old.log, old.row, old.discarded
         if node.discarded:
-            node.replica.log.discarded.found()
+            node.replica.log.discarded.schedule_report()
         if node.row is not None:
             node.replica.log.restore(node.row)
         for entry in node.log:
@@ -154,7 +155,7 @@ class Trio:
     # ---- the bus ----
 
     def messages(self, primary: str) -> list[dict[str, Any]]:
-        """What the primary publishes at the end of this turn."""
+        """Return the messages that the primary publishes at the end of this turn."""
         self.turn(primary)
         return self[primary].take_messages()
 
@@ -168,19 +169,19 @@ class Trio:
                 self[name].follower.on_append(message)
 
     def answer(self, name: str) -> None:
-        """What a replica has told reaches whom it was told to."""
+        """Deliver a replica's outgoing messages."""
         node = self.nodes[name]
         tells, node.tells[:] = [*node.tells], []
         for to, fields in tells:
             if to not in self.nodes:
                 continue
             if fields["type"] == "matched":
-                self[to].on_answer(fields)
+                self[to].on_acknowledgement(fields)
             elif fields["type"] == "read_index":
                 self[to].follower.on_read_index(fields)
 
     def fetch(self, name: str) -> None:
-        """Every question for another log is answered from that node's disk, until there is none."""
+        """Serve a replica's fetch requests from the other nodes' disks until none is left."""
         node = self.nodes[name]
         fetches = [call for call in node.calls if call[1]["type"] == "fetch"]
         while fetches:
@@ -193,20 +194,22 @@ class Trio:
             ]  # fmt: skip
             rows = [entry for entry in source.log if not have or entry.last > after[1]]
             answer = [have[-1] if have else None, rows]
-            _answer_fetch(source.replica, source.replica.log.promised, after, then, answer, None)
+            reply_to_fetch(
+                source.replica.log, source.replica.log.promised, after, then, answer, None
+            )
             fetches = [call for call in node.calls if call[1]["type"] == "fetch"]
 
     def read_discarded(self, name: str) -> None:
-        """At the end of a turn: the disk answers who asks for what was cut, having forgotten what was told."""
+        """Serve the disk queries for truncated entries, after deleting those already reported."""
         node = self.nodes[name]
-        node.replica.log.discarded.tell_if_due()
+        node.replica.log.discarded.report_if_due()
         for query, then in [item for item in node.asked if isinstance(item[0], DiscardedRead)]:
             node.asked.remove((query, then))
-            node.discarded = [item for item in node.discarded if item[0] > query.told]
+            node.discarded = [item for item in node.discarded if item[0] > query.reported]
             then([*node.discarded], None)
 
     def tell_discarded(self, name: str) -> list[dict[str, Any]]:
-        """What a replica tells of its cuts reaches the primary. Returns the answers, which come when it is settled."""
+        """Deliver a replica's rollback reports to the primary. The returned list receives the replies later."""
         node, answers = self.nodes[name], list[dict[str, Any]]()
         for to, fields, then in [c for c in node.calls if c[1]["type"] == "rolled_back"]:
             node.calls.remove((to, fields, then))
@@ -215,11 +218,11 @@ class Trio:
                 answers.append(answer)
                 then(answer)
 
-            self[to].note_discarded(fields["entries"], reply)
+            self[to].log_rollback(fields["entries"], reply)
         return answers
 
     def settle(self) -> None:
-        """Everybody hears everything, and every disk is done."""
+        """Deliver all messages and complete all disk writes."""
         for _ in range(6):
             for node in [*self.nodes.values()]:
                 if node.replica.log.progress is not None:
@@ -235,7 +238,7 @@ class Trio:
     def put(
         self, primary: str, key: bytes, value: bytes, level: str = "quorum", **ids: Any
     ) -> list[Any]:
-        """Submit a put; the list gets its answer once there is one."""
+        """Submit a put. The returned list receives the reply."""
         batch = Batch(bytes([b.PUT]), [key], [value], consistency=level, **ids)
         return self._submit(primary, batch)
 
@@ -243,7 +246,7 @@ class Trio:
         return self._submit(primary, Batch(bytes([b.GET]), [key], consistency=level))
 
     def get_anywhere(self, name: str, key: bytes) -> list[Any]:
-        """A get at ONE from any replica."""
+        """Read a key at ONE from any replica."""
         return self._submit(name, Batch(bytes([b.GET]), [key], consistency="one"), is_for_any=True)
 
     def _submit(
@@ -251,9 +254,14 @@ class Trio:
     ) -> list[BatchReply | BusKVError]:
         answers: list[BatchReply | BusKVError] = []
         epoch = None if is_for_any else self[primary].group.epoch
-        request = Request(batch, batch.encode(), epoch, LATE_NS, answers.append)
+        request = Request(batch, batch.encode(), epoch, LATE_NS, calling(answers.append))
         self.nodes[primary].replica.submit(request)
         return answers
 
     def logs(self) -> dict[str, list[tuple[int, int]]]:
         return {name: [(e.epoch, e.last) for e in node.log] for name, node in self.nodes.items()}
+
+
+def calling(on_result: Callable[[Any], None]) -> Callable[[Request, Any], None]:
+    """Return an `on_reply` for a Request that passes on the result alone."""
+    return lambda _, result: on_result(result)

@@ -1,4 +1,4 @@
-"""Administration at the coordinator: what is asked, when it is answered, and what is left when it was not done."""
+"""Admin requests: validation, the time of the reply, and cleanup after a timeout."""
 
 from dataclasses import replace
 from typing import Any
@@ -13,16 +13,14 @@ from bus_kv.protocol.messages import Heartbeat
 from bus_kv.protocol.shard_map import (
     Keyspace,
     Member,
-    Node,
     NodeState,
     ShardMap,
 )  # fmt: skip
 from coordinator.machine.admin import WAIT_NS, Admin
-from coordinator.machine.bounds import range_of
+from coordinator.machine.admin_fields import range_of
 from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.failovers import Failovers
 from coordinator.machine.operations import Operations
-from tests.support.maps import a_group, a_map, a_shard
+from tests.support.maps import a_group, a_map, a_node, a_shard
 
 MEMBERS = (Member("n1", "i1"), Member("n2", "i2"))
 
@@ -32,21 +30,21 @@ def shard_map(version: int = 7, primary: str = "n1", epoch: int = 3, **keyspace:
     return a_map(group, version=version, keyspace=Keyspace(**keyspace))
 
 
-class Desk:
-    """An administration and what it has answered."""
+class Harness:
+    """An `Admin` and its replies."""
 
     def __init__(self) -> None:
-        self.heard = ClusterView()
-        self.admin = Admin(self.heard, Failovers("c1"), Operations(), Knobs(), 1 << 20)
-        self.answers: list[Any] = []
+        self.view = ClusterView()
+        self.admin = Admin(self.view, Operations(), Knobs(), 1 << 20)
+        self.replies: list[Any] = []
 
     def ask(self, verb: str, *, map: ShardMap | None = None, **fields: Any) -> None:
         body = encode_json(fields)
-        self.admin.on_request(verb, body, map or shard_map(), 0, self.answers.append)
+        self.admin.on_request(verb, body, map or shard_map(), 0, self.replies.append)
 
     @property
     def codes(self) -> list[str]:
-        return [a.code if isinstance(a, BusKVError) else "OK" for a in self.answers]
+        return [a.code if isinstance(a, BusKVError) else "OK" for a in self.replies]
 
 
 ORDERS: list[tuple[str, dict[str, Any], ShardMap]] = [
@@ -58,33 +56,33 @@ ORDERS: list[tuple[str, dict[str, Any], ShardMap]] = [
 
 
 @pytest.mark.parametrize(("verb", "fields", "done"), ORDERS)
-def test_an_order_is_answered_once_it_is_in_effect(
+def test_the_reply_is_sent_once_the_change_is_in_effect(
     verb: str, fields: dict[str, Any], done: ShardMap
 ) -> None:
-    desk = Desk()
-    desk.ask(verb, **fields)
-    desk.admin.look(shard_map(), 1)
-    assert desk.answers == []
-    desk.admin.look(done, 2)
-    assert desk.codes == ["OK"]
-    assert desk.admin.next_ns() == NEVER_NS
+    harness = Harness()
+    harness.ask(verb, **fields)
+    harness.admin.check(shard_map(), 1)
+    assert harness.replies == []
+    harness.admin.check(done, 2)
+    assert harness.codes == ["OK"]
+    assert harness.admin.next_ns() == NEVER_NS
 
 
 @pytest.mark.parametrize(("verb", "fields", "done"), ORDERS)
 @pytest.mark.parametrize("leads", [True, False])
-def test_an_order_that_takes_too_long_is_forgotten_also_by_a_coordinator_that_leads_no_more(
+def test_a_request_times_out_even_after_the_lease_is_lost(
     verb: str, fields: dict[str, Any], done: ShardMap, leads: bool
 ) -> None:
-    desk = Desk()
-    desk.ask(verb, **fields)
-    desk.admin.look(shard_map() if leads else None, WAIT_NS - 1)
-    assert desk.answers == []
-    desk.admin.look(shard_map() if leads else None, WAIT_NS)
-    (late,) = desk.answers
+    harness = Harness()
+    harness.ask(verb, **fields)
+    harness.admin.check(shard_map() if leads else None, WAIT_NS - 1)
+    assert harness.replies == []
+    harness.admin.check(shard_map() if leads else None, WAIT_NS)
+    (late,) = harness.replies
     assert isinstance(late, OutcomeUnknown)
-    assert desk.admin.next_ns() == NEVER_NS
-    heard = desk.heard
-    assert (heard.failovers, heard.transfers, heard.changes) == (set(), {}, {})
+    assert harness.admin.next_ns() == NEVER_NS
+    view = harness.view
+    assert (view.requested_failovers, view.transfers, view.changes) == (set(), {}, {})
 
 
 @pytest.mark.parametrize(
@@ -102,19 +100,19 @@ def test_an_order_that_takes_too_long_is_forgotten_also_by_a_coordinator_that_le
         ("restore", {}, "MALFORMED_REQUEST"), ("check", {"x": 1}, "MALFORMED_REQUEST"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_done_is_refused_at_once(
+def test_an_invalid_request_is_refused_at_once(
     verb: str, fields: dict[str, Any], code: str
 ) -> None:
-    desk = Desk()
-    desk.ask(verb, **fields)
-    assert desk.codes == [code]
-    assert desk.admin.next_ns() == NEVER_NS
+    harness = Harness()
+    harness.ask(verb, **fields)
+    assert harness.codes == [code]
+    assert harness.admin.next_ns() == NEVER_NS
 
 
-def test_who_asks_for_an_unknown_verb_is_told_all_there_are() -> None:
-    desk = Desk()
-    desk.ask("fly")
-    (refusal,) = desk.answers
+def test_an_unknown_verb_gets_the_list_of_verbs() -> None:
+    harness = Harness()
+    harness.ask("fly")
+    (refusal,) = harness.replies
     assert "create_shard" in refusal.message
     assert "…" not in refusal.message, "the list is whole"
 
@@ -132,30 +130,30 @@ HASHES = {
         ("create_keyspace", {"shards": 4}, "split_at"),
         ("create_keyspace", {"policy": "hash", "split_at": ["m"]}, "how many shards"),
         ("create_keyspace", {"policy": "hash", "shards": 0}, "from 1 to"),
-        ("create_shard", {"shard": "u2", "start": "m"}, "leave out start and end"),
-        ("split", {"shard": "u1", "at": "m"}, "leave out at"),
+        ("create_shard", {"shard": "u2", "start": "m"}, "omit start and end"),
+        ("split", {"shard": "u1", "at": "m"}, "omit at"),
     ],
 )
 def test_a_hash_keyspace_is_not_divided_at_keys(
     verb: str, fields: dict[str, Any], advice: str
 ) -> None:
     keyspaces = {"default": Keyspace(), "users": Keyspace("hash")}
-    desk, map = Desk(), a_map(*HASHES.values(), version=7, keyspaces=keyspaces)
+    harness, map = Harness(), a_map(*HASHES.values(), version=7, keyspaces=keyspaces)
     name = {} if verb == "split" else {"keyspace": "new" if "keyspace" in verb else "users"}
-    desk.ask(verb, map=map, **name, **fields)
-    (refusal,) = desk.answers
+    harness.ask(verb, map=map, **name, **fields)
+    (refusal,) = harness.replies
     assert (refusal.code, advice in refusal.message) == ("MALFORMED_REQUEST", True), refusal
 
 
 @pytest.mark.parametrize(("policy", "names_key"), [("range", True), ("hash", False)])
-def test_who_splits_an_empty_shard_is_told_to_name_a_key_only_where_that_helps(
+def test_splitting_an_empty_shard_suggests_a_key_only_for_policy_range(
     policy: str, names_key: bool
 ) -> None:
-    desk, map = Desk(), shard_map(policy=policy)
-    desk.heard.ask = lambda _node, _question, then: then({"key": None})
-    desk.ask("split", map=map, shard="s1")
-    desk.admin.look(map, 1)
-    (refusal,) = desk.answers
+    harness, map = Harness(), shard_map(policy=policy)
+    harness.view.ask = lambda _node, _question, then: then({"key": None})
+    harness.ask("split", map=map, shard="s1")
+    harness.admin.check(map, 1)
+    (refusal,) = harness.replies
     assert ("first key" in refusal.message) is names_key
 
 
@@ -168,41 +166,43 @@ def test_a_new_shard_of_a_hash_keyspace_gets_the_hashes_that_no_shard_has() -> N
     assert range_of("u4", {}, "users", joined) == (b"\xc0", None)
 
 
-def test_without_a_map_nothing_is_taken_on() -> None:
-    desk = Desk()
-    desk.admin.on_request("failover", encode_cbor({"shard": "s1"}), None, 0, desk.answers.append)
-    assert isinstance(desk.answers[0], ShardUnavailable)
+def test_requests_are_refused_without_a_map() -> None:
+    harness = Harness()
+    harness.admin.on_request(
+        "failover", encode_cbor({"shard": "s1"}), None, 0, harness.replies.append
+    )
+    assert isinstance(harness.replies[0], ShardUnavailable)
 
 
-def test_a_look_at_the_map_tells_whether_nodes_remember_a_newer_one() -> None:
-    desk = Desk()
-    desk.ask("check")
-    desk.admin.look(shard_map(), 1)
-    desk.heard.beats["n1"] = Heartbeat("n1", "i1", (1, "r"), map_version=9)
-    desk.ask("check")
-    desk.admin.look(shard_map(), 2)
-    assert desk.answers == [
+def test_check_reports_whether_nodes_have_a_newer_map() -> None:
+    harness = Harness()
+    harness.ask("check")
+    harness.admin.check(shard_map(), 1)
+    harness.view.beats["n1"] = Heartbeat("n1", "i1", (1, "r"), map_version=9)
+    harness.ask("check")
+    harness.admin.check(shard_map(), 2)
+    assert harness.replies == [
         {"map_version": 7, "is_behind": False, "recovered": {}},
             {"map_version": 7, "is_behind": True, "recovered": {}},
     ]  # fmt: skip
 
 
 def test_a_dead_node_with_the_only_replica_of_a_group_leaves_after_the_group() -> None:
-    """Others cannot take its place."""
-    desk, map = Desk(), shard_map()
-    map = replace(map, nodes={"n1": Node("n1", "i1", NodeState.DOWN)})
-    desk.ask("remove_node", map=map, node="n1")
+    """No other node can replace it."""
+    harness, map = Harness(), shard_map()
+    map = replace(map, nodes={"n1": a_node("n1", NodeState.DOWN, incarnation="i1")})
+    harness.ask("remove_node", map=map, node="n1")
     alone = replace(map.groups["g1"], members=MEMBERS[:1])
-    desk.ask("remove_node", map=replace(map, groups={"g1": alone}), node="n1")
+    harness.ask("remove_node", map=replace(map, groups={"g1": alone}), node="n1")
     way_out = "bus-kv shards delete g1 --force"
-    assert [way_out in refusal.message for refusal in desk.answers] == [False, True]
-    desk.ask("remove_node", map=replace(map, shards={}, groups={}), node="n1")
-    assert len(desk.answers) == 2, "it is being removed"
+    assert [way_out in refusal.message for refusal in harness.replies] == [False, True]
+    harness.ask("remove_node", map=replace(map, shards={}, groups={}), node="n1")
+    assert len(harness.replies) == 2, "it is being removed"
 
 
 def test_a_shard_is_not_named_like_a_group() -> None:
-    """Else the advice to delete a group that has stopped would delete this shard."""
-    desk = Desk()
-    desk.ask("create_shard", shard="g7")
-    (refusal,) = desk.answers
+    """Otherwise the advice to delete a stopped group would delete this shard."""
+    harness = Harness()
+    harness.ask("create_shard", shard="g7")
+    (refusal,) = harness.replies
     assert "name of a group" in refusal.message

@@ -1,4 +1,4 @@
-"""Which replica moves where, by the map and what the coordinator knows."""
+"""The balancing of replicas and primaries over the nodes."""
 
 import json
 from collections import Counter
@@ -18,26 +18,23 @@ from bus_kv.protocol.shard_map import (
     Group,
     Keyspace,
     Member,
-    Node,
     NodeState,
     Settings,
     ShardMap,
     stored_map,
     to_document,
 )  # fmt: skip
-from coordinator.machine import rebalance
-from coordinator.machine.balance import ended_moves
+from coordinator.machine import balancer
+from coordinator.machine.balancer import next_steps
 from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.planners import next_steps
-from coordinator.machine.steps import Lead, MoveReplica
-from tests.support.maps import a_group, a_map, members_of
+from coordinator.machine.node_balance import Lead, MoveReplica, ended_moves
+from tests.support.maps import EMPTY_MAP, a_group, a_map, a_node, members_of
 
 
 def map_of(*groups: str, nodes: str, zones: str = "") -> ShardMap:
-    """Groups by the digits of their members, the primary first; nodes by their digits, each in the zone beside it, if
-    that is no space."""
+    """Build a map. A group is the digits of its members, primary first. A node is a digit; a space means no zone."""
     known = {
-        f"n{n}": Node(f"n{n}", "i", NodeState.UP, zones[at : at + 1].strip() or None)
+        f"n{n}": a_node(f"n{n}", zone=zones[at : at + 1].strip() or None)
         for at, n in enumerate(nodes)
     }
     records = {
@@ -69,8 +66,8 @@ def moves(map: ShardMap) -> dict[str, tuple[str, str] | None]:
 
 
 def planned(map: ShardMap, view: ClusterView) -> dict[str, Any]:
-    """The whole plan, and its steps by kind."""
-    plan = rebalance.planned(map, view)
+    """Return the whole plan, and its steps by kind."""
+    plan = balancer.rebalance_plan(map, view)
     assert "more" not in plan
     kinds = {"replicas": "replica", "primaries": "primary"}
     return plan | {
@@ -96,7 +93,7 @@ def test_a_replica_of_a_drained_node_stays_in_its_zone() -> None:
     assert moves(draining(map, "n2")) == {"g1": ("n2", "n5")}
 
 
-def test_no_two_replicas_come_into_one_zone_for_an_even_load() -> None:
+def test_balancing_does_not_put_two_replicas_into_one_zone() -> None:
     assert moves(map_of("12", "12", "12", nodes="123", zones="aba")) == {"g1": ("n1", "n3")}
     assert moves(map_of("12", "12", "12", nodes="123", zones="abb")) == {"g1": ("n2", "n3")}
     assert moves(map_of("123", "123", "123", nodes="1234", zones="abcc")) == {"g1": ("n3", "n4")}
@@ -106,7 +103,7 @@ def test_replicas_move_to_zones_that_were_added() -> None:
     map = map_of("123", "312", nodes="12345", zones="aaabc")
     plan = planned(map, view_of(map))
     assert len(plan["replicas"]) == 4
-    after = carried_out(map, plan)
+    after = executed(map, plan)
     assert [zones_of(group, after) for group in after.groups.values()] == [["a", "b", "c"]] * 2
     by_order = view_of(map)
     by_order.auto_balance = False
@@ -115,7 +112,7 @@ def test_replicas_move_to_zones_that_were_added() -> None:
 
 def test_a_replica_returns_to_the_zone_of_a_node_that_was_drained() -> None:
     map = map_of("12", nodes="123", zones="aba")
-    drained = carried_out(map, planned(draining(map, "n2"), view_of(map)))
+    drained = executed(map, planned(draining(map, "n2"), view_of(map)))
     assert zones_of(drained.groups["g1"], drained) == ["a", "a"]
     assert moves(drained) == {"g1": ("n3", "n2")}
 
@@ -147,18 +144,18 @@ def test_a_move_ends_when_its_node_is_down() -> None:
     assert moves(replace(moving, nodes=down)) == {"g1": None}
 
 
-def test_a_node_without_weight_is_none() -> None:
-    """Loads are divided by it, so one forged heartbeat or map would end the coordinator."""
+def test_a_weight_of_zero_is_refused() -> None:
+    """Loads are divided by the weight, so a forged zero would crash the coordinator."""
     beat = json.loads(Heartbeat("n1", "i", (1, "r")).encode())
     assert decode_heartbeat(encode_json(beat)).weight == 1
     with pytest.raises(MalformedRequest, match="weight"):
         decode_heartbeat(encode_json({**beat, "weight": 0}))
     document = to_document(map_of("12", nodes="12"))
     document["nodes"]["n1"]["weight"] = 0
-    assert stored_map(document) == ShardMap()
+    assert stored_map(document) == EMPTY_MAP
 
 
-# ---- what operators are told ----
+# ---- forecasts ----
 
 
 def test_a_plan_ends_with_an_even_load_and_names_every_step() -> None:
@@ -178,7 +175,7 @@ def test_a_plan_ends_with_an_even_load_and_names_every_step() -> None:
 
 
 def weighed(map: ShardMap, *sizes: tuple[int, int]) -> ClusterView:
-    """A view in which the primaries have told these megabytes and thousands of operations per second."""
+    """Return a view in which the groups have these megabytes and thousands of operations per second."""
     view = view_of(map)
     view.balance_bytes_min = view.balance_load_min = 1
     for at_s in (0, 100):
@@ -197,7 +194,7 @@ def weighed(map: ShardMap, *sizes: tuple[int, int]) -> ClusterView:
     return view
 
 
-def carried_out(map: ShardMap, plan: dict[str, Any]) -> ShardMap:
+def executed(map: ShardMap, plan: dict[str, Any]) -> ShardMap:
     groups = {**map.groups}
     for step in plan["replicas"]:
         group, source, target = groups[step["group"]], step["from"], step["to"]
@@ -213,7 +210,7 @@ def carried_out(map: ShardMap, plan: dict[str, Any]) -> ShardMap:
 
 
 def held(map: ShardMap, sizes: Sequence[tuple[int, int]]) -> tuple[Counter[str], Counter[str]]:
-    """What each node has: megabytes of all its replicas, and the load of the groups that it leads."""
+    """Return the megabytes of each node's replicas, and the load of the groups that it leads."""
     megabytes, loads = Counter[str](), Counter[str]()
     for group, (size, load) in zip(map.groups.values(), sizes, strict=True):
         megabytes.update({member.node: size for member in group.members})
@@ -221,14 +218,14 @@ def held(map: ShardMap, sizes: Sequence[tuple[int, int]]) -> tuple[Counter[str],
     return megabytes, loads
 
 
-def test_replicas_change_places_where_one_node_has_the_large_ones() -> None:
+def test_replicas_are_swapped_if_one_node_has_the_large_ones() -> None:
     map, sizes = (
         map_of("12", "12", "34", "34", nodes="1234"),
         [(900, 0), (800, 0), (10, 0), (20, 0)],
     )
     plan = planned(map, weighed(map, *sizes))
     assert [step["bytes"] >> 20 for step in plan["replicas"]] == [800, 10, 800, 10]
-    megabytes, _ = held(carried_out(map, plan), sizes)
+    megabytes, _ = held(executed(map, plan), sizes)
     assert sorted(megabytes.values()) == [820, 820, 910, 910]
 
 
@@ -241,23 +238,23 @@ def test_nodes_that_differ_by_little_stay_as_they_are() -> None:
     assert planned(map, view)["replicas"] == []
 
 
-def test_primaries_change_places_where_one_node_leads_the_busy_ones() -> None:
+def test_primaries_are_swapped_if_one_node_leads_the_busy_groups() -> None:
     map, sizes = map_of("12", "12", "21", "21", nodes="12"), [(1, 70), (1, 60), (1, 5), (1, 1)]
     plan = planned(map, weighed(map, *sizes))
     assert plan["replicas"] == []
     assert len(plan["primaries"]) == 2
-    _, loads = held(carried_out(map, plan), sizes)
+    _, loads = held(executed(map, plan), sizes)
     assert sorted(loads.values()) == [65, 71]
 
 
 def zones_of(group: Group, map: ShardMap) -> list[str]:
-    """The zone of each member, if it has one."""
+    """Return the zones of the members that have one."""
     return sorted(zone for m in group.members if (zone := map.nodes[m.node].zone))
 
 
 @st.composite
 def layouts(draw: st.DrawFn) -> tuple[ShardMap, list[tuple[int, int]]]:
-    """Groups anywhere, of any sizes, on nodes of different weights in some zones."""
+    """Generate groups of any size and placement, on nodes with various weights and zones."""
     nodes = "123456"[: draw(st.integers(2, 6))]
     factor = draw(st.integers(2, min(3, len(nodes))))
     members = st.permutations(nodes).map(lambda order: "".join(order[:factor]))
@@ -273,12 +270,12 @@ def layouts(draw: st.DrawFn) -> tuple[ShardMap, list[tuple[int, int]]]:
 
 @given(layouts())
 @settings(max_examples=200, deadline=None)
-def test_every_plan_ends_and_nothing_is_left_to_do_after_it(
+def test_every_plan_converges(
     drawn: tuple[ShardMap, list[tuple[int, int]]],
 ) -> None:
     map, sizes = drawn
     plan = planned(map, weighed(map, *sizes))
-    after = carried_out(map, plan)
+    after = executed(map, plan)
     assert planned(after, weighed(after, *sizes))["steps"] == []
     all_zones = {node.zone for node in map.nodes.values() if node.zone}
     for group in after.groups.values():

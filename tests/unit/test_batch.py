@@ -1,4 +1,4 @@
-"""Columnar batches: the bytes that travel, cutting and choosing of operations."""
+"""Columnar batches: encoding, validation, splitting and selection."""
 
 import contextlib
 from typing import Any
@@ -16,13 +16,13 @@ from bus_kv.protocol.batch import (
     PUT,
     Batch,
     BatchReply,
+    Sizes,
     check_batch,
     decode_batch,
     decode_batch_reply,
     split_batch,
 )  # fmt: skip
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
-from bus_kv.protocol.sizes import Sizes
 
 SIZES = Sizes(1 << 20)
 VERSIONS = st.tuples(st.integers(0, 9), st.integers(1, 2**40))
@@ -60,8 +60,8 @@ def _identify(draw: st.DrawFn, batch: Batch, count: int) -> None:
         batch.numbers = sorted(draw(numbers))
 
 
-def parts(batch: Batch) -> list[Any]:
-    """All that makes each operation what it is."""
+def operations(batch: Batch) -> list[Any]:
+    """Return all fields of each operation."""
     return [
         (
             batch.kinds[i], batch.keys[i], batch.values[i] if batch.values else None,
@@ -72,36 +72,36 @@ def parts(batch: Batch) -> list[Any]:
 
 
 @given(batches())
-def test_a_batch_comes_back_from_its_bytes(batch: Batch) -> None:
+def test_a_batch_round_trips(batch: Batch) -> None:
     check_batch(batch, SIZES)
     again = decode_batch(batch.encode())
     check_batch(again, SIZES)
-    assert parts(again) == parts(batch)
+    assert operations(again) == operations(batch)
     assert (again.client, again.consistency, again.atomic) == ("c", batch.consistency, batch.atomic)
 
 
 @given(batches(), st.data())
-def test_chosen_operations_keep_all_that_they_are(batch: Batch, data: st.DataObject) -> None:
+def test_selected_operations_keep_all_fields(batch: Batch, data: st.DataObject) -> None:
     positions = sorted(data.draw(st.sets(st.integers(0, len(batch) - 1), min_size=1)))
     chosen = batch.select(positions)
     check_batch(chosen, SIZES)
-    assert parts(chosen) == [parts(batch)[i] for i in positions]
+    assert operations(chosen) == [operations(batch)[i] for i in positions]
     again = decode_batch(chosen.encode())
     check_batch(again, SIZES)
-    assert parts(again) == parts(chosen)
+    assert operations(again) == operations(chosen)
 
 
 @given(batches(), st.integers(1, 300))
-def test_pieces_of_a_batch_are_the_batch(batch: Batch, bytes_max: int) -> None:
+def test_splitting_preserves_the_operations(batch: Batch, bytes_max: int) -> None:
     pieces = split_batch(batch, bytes_max)
-    assert [part for piece in pieces for part in parts(piece)] == parts(batch)
+    assert [operation for piece in pieces for operation in operations(piece)] == operations(batch)
     assert all(pieces)
     if batch.atomic:
         assert len(pieces) == 1
 
 
 @pytest.mark.parametrize("value_bytes", [0, 10, 500])
-def test_pieces_fit_into_what_they_are_cut_for(value_bytes: int) -> None:
+def test_split_batches_respect_the_size_limit(value_bytes: int) -> None:
     count, bytes_max = 1000, 10_000
     batch = Batch(
         bytes([PUT]) * count, [b"%08d" % i for i in range(count)], [b"v" * value_bytes] * count,
@@ -113,7 +113,7 @@ def test_pieces_fit_into_what_they_are_cut_for(value_bytes: int) -> None:
         assert len(piece.encode()) <= bytes_max
 
 
-def test_expirations_are_not_taken_from_the_bus() -> None:
+def test_a_client_cannot_send_expirations() -> None:
     batch = Batch(bytes([EXPIRE]), [b"a"], client="c", numbers=[1])
     with pytest.raises(MalformedRequest, match="kind"):
         check_batch(batch, SIZES)
@@ -133,7 +133,7 @@ def test_sizes_are_checked_to_the_byte() -> None:
         check_batch(put(b"k", longest + b"v"), SIZES)
 
 
-def test_a_batch_holds_as_many_operations_as_the_limit_says() -> None:
+def test_the_operation_limit_is_exact() -> None:
     most = SIZES.operations
     assert most >= 1000
     check_batch(Batch(bytes(most), [b"k"] * most), SIZES)
@@ -152,7 +152,7 @@ JUNK = st.recursive(
 
 
 @given(batches(), st.dictionaries(st.sampled_from(FIELDS), JUNK, min_size=1, max_size=3))
-def test_any_columns_are_a_batch_or_malformed(batch: Batch, junk: dict[str, Any]) -> None:
+def test_arbitrary_columns_are_valid_or_malformed(batch: Batch, junk: dict[str, Any]) -> None:
     body = encode_cbor({**decode_cbor(batch.encode()), **junk})
     with contextlib.suppress(MalformedRequest):
         check_batch(decode_batch(body), SIZES)
@@ -161,7 +161,7 @@ def test_any_columns_are_a_batch_or_malformed(batch: Batch, junk: dict[str, Any]
 @given(
     st.binary(min_size=1, max_size=5), st.integers(0, 2**40) | st.none(), st.booleans(), st.data()
 )
-def test_a_reply_comes_back_from_the_wire(
+def test_a_reply_round_trips(
     outcomes: bytes, first: int | None, with_read: bool, data: st.DataObject
 ) -> None:
     count = len(outcomes)

@@ -1,4 +1,4 @@
-"""The arithmetic behind `bus-kv bench`: what is picked, and what percentiles say."""
+"""Key picking, load generation and statistics of `bus-kv bench`."""
 
 from collections import Counter
 
@@ -7,7 +7,7 @@ import pytest
 from bus_kv.bench.measure import Result, Spread, Timing, in_turn, pick, run_callers
 
 
-def test_percentiles_are_of_the_sorted_latencies():
+def test_percentiles_come_from_the_sorted_latencies():
     result = Result(1, 100, 2.0, [n * 1_000_000 for n in range(1, 101)])
     document = result.to_json()
     assert document["operations_per_s"] == 50.0
@@ -15,7 +15,7 @@ def test_percentiles_are_of_the_sorted_latencies():
 
 
 @pytest.mark.parametrize("distribution", ["uniform", "zipfian"])
-def test_picks_lie_among_the_keys_and_repeat_with_the_seed(distribution: str):
+def test_picks_are_in_range_and_reproducible(distribution: str):
     picked = pick(1000, distribution, seed=7, picks=5000)
     assert len(picked) == 5000
     assert set(picked) <= set(range(1000))
@@ -23,7 +23,7 @@ def test_picks_lie_among_the_keys_and_repeat_with_the_seed(distribution: str):
     assert picked != pick(1000, distribution, seed=8, picks=5000)
 
 
-def test_zipfian_picks_have_hot_keys_and_uniform_ones_have_not():
+def test_only_zipfian_picks_have_hot_keys():
     def share_of_hottest(distribution: str) -> float:
         counts = Counter(pick(10_000, distribution, seed=1))
         return counts.most_common(1)[0][1] / counts.total()
@@ -49,7 +49,7 @@ async def test_a_failing_call_ends_the_measurement_with_its_failure():
         await run_callers(call, [1], callers=3, timing=Timing(0.0, 1.0))
 
 
-async def test_rounds_are_taken_in_turn_and_kept_in_pairs():
+async def test_rounds_alternate_and_stay_paired():
     order: list[str] = []
 
     async def run(name: str, round: int) -> Result:
@@ -62,7 +62,7 @@ async def test_rounds_are_taken_in_turn_and_kept_in_pairs():
     assert {(a.seconds, b.seconds) for a, b in pairs} == {(1.0, 2.0)}
 
 
-def test_a_spread_is_the_median_between_least_and_most():
+def test_a_spread_has_median_minimum_and_maximum():
     assert Spread.of([3, 1, 2, 10, 2.5]) == Spread(2.5, 1, 10)
     assert str(Spread.of([1, 2, 4])) == "2.00 (1.00–4.00)"
     assert str(Spread.of([900, 1100.4, 20_000])) == "1,100 (900–20,000)"

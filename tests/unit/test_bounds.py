@@ -1,18 +1,17 @@
-"""What waits is bounded in bytes, and what was read ahead is used whatever the limit of a page."""
+"""Waiting requests are bounded in bytes, and scans use the read-ahead at any page limit."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from bus_kv.core.machine import Lookup, Mark, RangeRead
+from bus_kv.core.disk import Lookup, Mark, RangeRead
 from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.batch import Batch, Sizes
 from bus_kv.protocol.ranges import ALL_TOKENS
 from bus_kv.protocol.requests import DataRequest, ScanRequest
 from bus_kv.protocol.shard_map import GroupState, Member, to_document
-from bus_kv.protocol.sizes import Sizes
 from bus_kv.subjects import Subjects
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
@@ -21,20 +20,20 @@ from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from nodes.server.replica import Replica
 from tests.support.maps import a_group, a_map
-from tests.support.trio import LATE_NS
+from tests.support.trio import LATE_NS, calling
 
 GROUP = a_group(epoch=2, members=(Member("n1", "i"),), state=GroupState.RECOVERING)
 KEYS = 1000
 
 
 class Cold:
-    """A replica that serves a group of which all is on disk; `asked` are its questions to the disk."""
+    """A primary whose data is all on disk. `asked` collects its disk queries."""
 
     def __init__(self, **knobs: Any) -> None:
         self.asked: list[tuple[Any, Any]] = []
         recovered = Recovered(Mark(1, KEYS, 1, KEYS, KEYS * 1000, ((1, 0),), ALL_TOKENS))
         environment = Environment(
-            lambda query, then: self.asked.append((query, then)), lambda: SECOND_NS
+            lambda query, on_done: self.asked.append((query, on_done)), lambda: SECOND_NS
         )
         self.replica = Replica(
             GROUP, Member("n1", "i"), Knobs(**knobs), Sizes(1 << 17), recovered, environment
@@ -58,7 +57,7 @@ class Cold:
     def put(self, key: bytes, value: bytes) -> list[Any]:
         answers: list[Any] = []
         batch = Batch(bytes([b.PUT]), [key], [value])
-        self.replica.submit(Request(batch, batch.encode(), 2, LATE_NS, answers.append))
+        self.replica.submit(Request(batch, batch.encode(), 2, LATE_NS, calling(answers.append)))
         return answers
 
 
@@ -68,8 +67,8 @@ def test_requests_that_wait_for_the_disk_are_bounded_in_bytes() -> None:
     assert [len(answers) for answers in waiting] == [0, 0, 0, 1, 1]
     assert isinstance(waiting[3][0], Overloaded)
     cold.turn()
-    query, then = cold.take(Lookup)
-    then([0], None)
+    query, on_done = cold.take(Lookup)
+    on_done([0], None)
     assert query.heads == [b"0", b"1", b"2"]
     cold.turn()
     assert all(not isinstance(answers[0], BusKVError) for answers in waiting[:3])
@@ -93,11 +92,11 @@ def test_requests_that_wait_at_a_gateway_are_bounded_in_bytes() -> None:
 def page_of(cold: Cold, start: bytes, limit: int) -> list[dict[str, Any]]:
     pages: list[Any] = []
     request = ScanRequest("default", None, start, b"z", limit)
-    cold.replica.submit(Request.ask(request, 2, LATE_NS, pages.append))
+    cold.replica.submit(Request.for_query(request, 2, LATE_NS, calling(pages.append)))
     return pages
 
 
-def test_pages_that_their_bytes_end_come_from_what_was_read_ahead_too() -> None:
+def test_pages_limited_by_bytes_use_the_read_ahead() -> None:
     cold = Cold()
     rows = [(b"%04d" % i, b"v" * 1000, 1, i + 1, None) for i in range(KEYS)]
     found, reads, position = list[bytes](), 0, b"0"
@@ -105,11 +104,11 @@ def test_pages_that_their_bytes_end_come_from_what_was_read_ahead_too() -> None:
         pages = page_of(cold, position, 10_000)
         if not pages:
             reads += 1
-            query, then = cold.take(RangeRead)
+            query, on_done = cold.take(RangeRead)
             behind = [row for row in rows if row[0] >= query.start]
-            then(behind[: min(query.limit, query.bytes_max // 1000)], None)
+            on_done(behind[: min(query.limit, query.bytes_max // 1000)], None)
         [page] = pages
         found += [item["key"] for item in page["items"]]
         position = page["next"]
     assert found == [row[0] for row in rows]
-    assert reads == 2, "the first page, and with the second all that follow"
+    assert reads == 2, "one read for the first page and one for all others"

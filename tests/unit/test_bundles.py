@@ -1,4 +1,4 @@
-"""Transactions that share a batch: each happens as a whole and once, whatever becomes of the others."""
+"""Transactions in a bundle are applied atomically, exactly once, and independently of each other."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ from typing import Any
 import pytest
 
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, joined
+from bus_kv.protocol.batch import Batch, Sizes, joined
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.requests import CheckedTxn, DataRequest, parse_operations, parse_request
-from bus_kv.protocol.sizes import Sizes
-from bus_kv.routing.lane import Columns
+from bus_kv.routing.pending import Columns
 from tests.support.state import tokens
 from tests.unit.test_store_alone import Alone
 
@@ -38,13 +37,13 @@ def bundle(*transactions: list[dict[str, Any]]) -> Batch:
     return waiting(*transactions).batch("quorum")
 
 
-def test_a_refused_transaction_leaves_the_others_as_they_are_on_every_copy() -> None:
+def test_a_refused_transaction_does_not_affect_the_others_on_any_replica() -> None:
     primary, backup = Alone(), Alone()
     refused = [put(A, b"2"), put(M, b"2"), put(Z, b"2", if_absent=True)]
     reply = primary.do(bundle([put(A, b"1"), put(Z, b"1")], refused, [put(Z, b"3")]))
     assert sorted(reply.failures) == [3, 4, 5, 6]
     assert [version[1] for version in reply.versions() if version] == [1, 2, 3]
-    backup.journal.entries = [decode_entry(entry.encode()) for entry in primary.journal.entries]
+    backup.log.entries = [decode_entry(entry.encode()) for entry in primary.log.entries]
     for copy in (primary, backup):
         copy.commit()
         assert [*map(copy.get, (A, M, Z))] == [b"1", None, b"3"]
@@ -59,13 +58,13 @@ def test_a_repeat_among_new_transactions_is_done_once() -> None:
 
 
 @pytest.mark.parametrize("is_bundle", [False, True])
-def test_what_commands_bring_into_the_log_never_exceeds_a_message(is_bundle: bool) -> None:
+def test_values_logged_by_commands_never_exceed_a_message(is_bundle: bool) -> None:
     alone = Alone()
     alone.put(A, LARGE)
     touch = [{"op": "touch", "key": A, "ttl_ms": 9999}]
     refused = [put(M, b"", if_version=[1, 1]), put(Z, LARGE)]
     alone.do(bundle(touch, refused) if is_bundle else bundle(touch + refused))
-    assert len(alone.journal.entries[-1].encode()) < alone.store.sizes.message
+    assert len(alone.log.entries[-1].encode()) < alone.store.sizes.message
 
 
 def test_a_message_takes_whole_transactions() -> None:
@@ -74,8 +73,8 @@ def test_a_message_takes_whole_transactions() -> None:
 
 
 @pytest.mark.parametrize("other", [{}, {"keyspace": "other"}])
-def test_the_client_and_a_gateway_make_the_same_of_a_transaction(other: dict[str, str]) -> None:
-    """Else a repeat through a gateway would be refused as another request."""
+def test_the_client_and_a_gateway_parse_a_transaction_identically(other: dict[str, str]) -> None:
+    """Otherwise a retry through a gateway would be refused as a different request."""
     fields = {
         "keyspace": "default",
         "reads": [{"key": b"a", "version": (1, 2)}, {"key": b"b", "version": None, **other}],

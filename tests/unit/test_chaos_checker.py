@@ -1,16 +1,22 @@
-"""Histories made by hand: each bad one is caught, each good one is not."""
+"""The history checker accepts every good handmade history and rejects every bad one."""
 
 from __future__ import annotations
 
 import random
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
-from bus_kv.chaos.checker import check, check_linearizable
+from bus_kv.chaos.checker import (
+    Verdict,
+    _KeyHistory,
+    check_evidence,
+    check_history,
+    check_without_log,
+)
 from bus_kv.chaos.history import Call, Evidence, Kind, Logged, Outcome
-from bus_kv.chaos.search import Search
 from bus_kv.protocol.batch import shown_client
 
 KEY = b"k"
@@ -28,14 +34,14 @@ def version_of(seq: int | None) -> tuple[int, int] | None:
 
 
 def put(value: str, seq: int | None = None, **fields: Any) -> Call:
-    """Acknowledged if it has a seq, else of unknown outcome."""
+    """Return a put: acknowledged with a seq, of unknown outcome without."""
     outcome = Outcome.UNKNOWN if seq is None else Outcome.DONE
     known: dict[str, Any] = {"outcome": outcome, "version": version_of(seq), **fields}
     return Call("c", Kind.PUT, KEY, 0, value=value.encode(), **known)
 
 
 def delete(seq: int | None = None, **fields: Any) -> Call:
-    """Acknowledged; without a seq nothing was there."""
+    """Return an acknowledged delete. Without a seq it found nothing."""
     known: dict[str, Any] = {"outcome": Outcome.DONE, "version": version_of(seq), **fields}
     return Call("c", Kind.DELETE, KEY, 0, **known)
 
@@ -49,7 +55,7 @@ def get(value: str | None = None, seq: int | None = None, **fields: Any) -> Call
 
 
 def get_at_one(value: str | None, seq: int | None, upto: int, age_ms: int) -> Call:
-    """Answered from a log that went up to a seq."""
+    """Return a get from a replica whose log ends at `upto`."""
     return get(value, seq, level="one", state=(1, upto, age_ms))
 
 
@@ -58,12 +64,30 @@ def unmet(value: str, **fields: Any) -> Call:
 
 
 def in_turn(*calls: Call) -> list[Call]:
-    """One after the other."""
+    """Return the calls without overlap in time."""
     return [at(call, 10 * i, 10 * i + 5) for i, call in enumerate(calls)]
 
 
-def complaints(calls: list[Call]) -> str:
-    return "; ".join(check_linearizable(calls))
+def row(call: Call, version: Any) -> Logged:
+    return Logged(version, call.kind, call.key, call.value)
+
+
+def possible_logs(calls: list[Call]) -> list[list[Logged]]:
+    """Return every log with the acknowledged writes, and with each unknown write at any position or none."""
+    logs = [[row(call, call.version) for call in calls if call.is_acknowledged_write]]
+    for call in [call for call in calls if call.outcome is Outcome.UNKNOWN]:
+        read = [c.version[1] for c in calls if c.version and c.read and c.read == call.value]
+        for log in logs[:]:
+            gaps = pairwise(sorted([0, 100, *(r.version[1] for r in log)]))
+            seqs = [*read, *(low + (high - low) / 101 for low, high in gaps)]
+            logs += [[*log, row(call, (1, seq))] for seq in seqs]
+    return [sorted(log, key=lambda r: r.version) for log in logs]
+
+
+def violations_by_log(calls: list[Call]) -> list[list[str]]:
+    """Check against every possible log. Unknown writes come from another client, so that C11 does not apply."""
+    calls = [replace(c, client="d") if c.outcome is Outcome.UNKNOWN else c for c in calls]
+    return [check_history(calls, log).violations for log in possible_logs(calls)]
 
 
 GOOD: dict[str, list[Call]] = {
@@ -77,7 +101,7 @@ GOOD: dict[str, list[Call]] = {
         at(put("a", 2), 0, 1), at(put("b", 3), 10, 20), at(get("b", 3), 11, 12), at(get("a", 2), 11, 13),
     ],
     "an unknown write that was seen": [at(put("a"), 0, 9), at(get("a", 2), 20, 21)],
-    "an unknown write whose version only a read at ONE tells": in_turn(
+    "an unknown write whose version only a read at ONE reveals": in_turn(
         put("a"), get_at_one("a", 2, 2, 0), delete(3, if_version=(1, 2)),
     ),
     "an unknown write that happens late": [
@@ -103,45 +127,45 @@ GOOD: dict[str, list[Call]] = {
 }  # fmt: skip
 
 BAD: dict[str, tuple[str, list[Call]]] = {
-    "lost write": ("no order", in_turn(put("a", 2), get())),
-    "stale read": ("no order", in_turn(put("a", 2), put("b", 3), get("a", 2))),
-    "stale absence": ("no order", in_turn(get(), put("a", 2), get("a", 2), get())),
+    "lost write": ("linearizability", in_turn(put("a", 2), get())),
+    "stale read": ("linearizability", in_turn(put("a", 2), put("b", 3), get("a", 2))),
+    "stale absence": ("linearizability", in_turn(get(), put("a", 2), get("a", 2), get())),
     "reads that go back": (
-        "no order",
+        "linearizability",
         [at(put("a", 2), 0, 1), at(put("b", 3), 2, 30), *(
             at(read, 4 + 2 * i, 5 + 2 * i) for i, read in enumerate([get("b", 3), get("a", 2)])
         )],
     ),
-    "versions against real time": ("no order", in_turn(put("a", 3), put("b", 2))),
-    "deleted and still there": ("no order", in_turn(put("a", 2), delete(3), get("a", 2))),
+    "versions against real time": ("linearizability", in_turn(put("a", 3), put("b", 2))),
+    "deleted and still there": ("linearizability", in_turn(put("a", 2), delete(3), get("a", 2))),
     "an overwritten value comes back": (
-        "no order", in_turn(put("a", 2), put("b", 3), delete(4), put("c", 5), get("b", 3)),
+        "linearizability", in_turn(put("a", 2), put("b", 3), delete(4), put("c", 5), get("b", 3)),
     ),
-    "done against if_absent": ("no order", in_turn(put("a", 2), put("b", 3, if_absent=True))),
+    "done against if_absent": ("linearizability", in_turn(put("a", 2), put("b", 3, if_absent=True))),
     "done against if_version": (
-        "no order", in_turn(put("a", 2), put("b", 3), put("c", 4, if_version=(1, 2))),
+        "linearizability", in_turn(put("a", 2), put("b", 3), put("c", 4, if_version=(1, 2))),
     ),
-    "refused without a reason": ("no order", in_turn(put("a", 2), unmet("b", if_version=(1, 2)))),
+    "refused without a reason": ("linearizability", in_turn(put("a", 2), unmet("b", if_version=(1, 2)))),
     "two of a race won": (
-        "no order",
+        "linearizability",
         [at(put("a", 2, if_absent=True), 0, 9), at(put("b", 3, if_absent=True), 0, 9)],
     ),
-    "a wrong found": ("no order", in_turn(put("a", 2), put("b", 3, found=False))),
-    "a delete of nothing, though it was there": ("no order", in_turn(put("a", 2), delete())),
+    "a wrong found": ("linearizability", in_turn(put("a", 2), put("b", 3, found=False))),
+    "a delete of nothing, though it was there": ("linearizability", in_turn(put("a", 2), delete())),
     "read before it was written": ("future", [at(get("a", 2), 0, 1), at(put("a", 2), 2, 3)]),
-    "never written": ("never written", in_turn(get("x", 2))),
+    "never written": ("not in the log", in_turn(get("x", 2))),
     "refused and read": (
-        "refused", in_turn(put("a", outcome=Outcome.REFUSED), get("a", 2)),
+        "not in the log", in_turn(put("a", outcome=Outcome.REFUSED), get("a", 2)),
     ),
-    "a refused condition and read": ("refused", in_turn(unmet("a", if_absent=True), get("a", 2))),
-    "one version for two writes": ("one version", in_turn(put("a", 2), put("b", 2))),
-    "another version than acknowledged": ("another version", in_turn(put("a", 2), get("a", 3))),
+    "a refused condition and read": ("fits no state", in_turn(unmet("a", if_absent=True), get("a", 2))),
+    "one version for two writes": ("same version", in_turn(put("a", 2), put("b", 2))),
+    "another version than acknowledged": ("not in the log", in_turn(put("a", 2), get("a", 3))),
     "two versions of an unknown write": (
-        "another version", in_turn(put("a"), get("a", 2), get("a", 3)),
+        "not in the log", in_turn(put("a"), get("a", 2), get("a", 3)),
     ),
-    "another value at the version": ("another write", in_turn(put("a"), put("b", 2), get("a", 2))),
+    "another value at the version": ("different value", in_turn(put("a"), put("b", 2), get("a", 2))),
     "an unknown write cannot be overwritten and come back": (
-        "no order", in_turn(put("a"), get("a", 2), put("b", 3), get("a", 2)),
+        "linearizability", in_turn(put("a"), get("a", 2), put("b", 3), get("a", 2)),
     ),
     "a read at ONE that is older than it says": (
         "age", in_turn(put("a", 2), put("b", 3), get_at_one("a", 2, 2, 4)),
@@ -153,50 +177,92 @@ BAD: dict[str, tuple[str, list[Call]]] = {
             at(get("b", 3, is_atomic=True, number=1), 0, 9),
         ],
     ),
+    "an unknown delete happens once": (
+        "fits no state",
+        in_turn(put("a", 2), delete(outcome=Outcome.UNKNOWN), get(), put("b", 5), get()),
+    ),
     "an unknown put happens once": (
-        "no order",
+        "linearizability",
         in_turn(put("a"), unmet("b", if_absent=True), delete(5), unmet("c", if_absent=True)),
     ),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize("calls", GOOD.values(), ids=GOOD)
-def test_what_a_single_copy_could_answer_is_good(calls: list[Call]):
-    assert check_linearizable(calls) == []
+def test_a_good_history_is_accepted(calls: list[Call]):
+    assert [] in violations_by_log(calls)
+    assert [*check_without_log(calls)] == []
 
 
 @pytest.mark.parametrize(("says", "calls"), BAD.values(), ids=BAD)
-def test_what_no_single_copy_could_answer_is_caught(says: str, calls: list[Call]):
-    assert says in complaints(calls)
+def test_a_bad_history_is_rejected_with_every_log(says: str, calls: list[Call]):
+    violations = violations_by_log(calls)
+    assert all(violations)
+    assert says in str(violations)
 
 
-def test_the_complaint_names_key_and_call():
-    text = complaints(in_turn(put("a", 2), get()))
+@pytest.mark.parametrize("name", [name for name in BAD if "happens once" not in name])
+def test_a_bad_history_is_rejected_without_a_log(name: str):
+    """Only the log shows how often a write was applied that no reply reveals."""
+    assert [*check_without_log(BAD[name][1])]
+
+
+def test_a_violation_names_key_and_call():
+    (text,) = check_without_log(in_turn(put("a", 2), get()))
     assert text.startswith("linearizability of k:")
     assert "c get k" in text
 
 
-def test_keys_are_judged_apart():
+def test_keys_are_checked_separately():
     other = [replace(call, key=b"other") for call in in_turn(get(), put("b", 3))]
-    assert check_linearizable([*in_turn(put("a", 2), get("a", 2)), *other]) == []
+    assert violations_by_log([*in_turn(put("a", 2), get("a", 2)), *other]) == [[]]
+
+
+def test_the_age_of_a_read_covers_other_keys_of_its_group():
+    write, read = in_turn(replace(put("a", 3), key=b"other"), get_at_one(None, None, 2, 0))
+    log = [row(write, (1, 3))]
+    assert check_history([write, read], log).is_good
+    assert "age" in check_history([write, read], log, {1: "g1"}).violations[0]
+
+
+@pytest.mark.parametrize("kind", ["expire", "loss"])
+@pytest.mark.parametrize(("before", "after"), [(get("a", 2), get("a", 2)), (get(), get())])
+def test_expiries_and_losses_take_effect_at_their_time(kind: str, before: Call, after: Call):
+    log = [row(put("a"), (1, 2)), Logged((1, 3), kind, KEY, None, effective_ns=17 * MS)]
+    assert check_history(in_turn(put("a", 2), get("a", 2), get()), log).is_good
+    assert not check_history(in_turn(put("a", 2), before, after), log).is_good
+
+
+@pytest.mark.parametrize(("kind", "right"), [(Kind.TOUCH, b"7"), (Kind.INCR, b"8")])
+@pytest.mark.parametrize("value", [b"7", b"8"])
+def test_touch_keeps_the_value_and_incr_adds_one(kind: Kind, right: bytes, value: bytes):
+    calls = in_turn(put("7", 2), replace(delete(3), kind=kind))
+    log = [row(put("7"), (1, 2)), Logged((1, 3), "put", KEY, value)]
+    assert check_history(calls, log).is_good == (value == right)
 
 
 # ---- against the log ----
 
 CALLS = in_turn(put("a", 2), put("b", 3, level="all"), delete(4), put("c", 5), put("d"))
 LOG = [
-    Logged((1, 2), "put", KEY, b"a", SHOWN, "c:1"),
-    Logged((1, 3), "put", KEY, b"b", SHOWN, "c:2"),
-    Logged((1, 4), "delete", KEY, None, SHOWN, "c:3"),
-    Logged((1, 5), "put", KEY, b"c", SHOWN, "c:4"),
+    Logged((1, 2), "put", KEY, b"a", SHOWN, ("c:1", KEY)),
+    Logged((1, 3), "put", KEY, b"b", SHOWN, ("c:2", KEY)),
+    Logged((1, 4), "delete", KEY, None, SHOWN, ("c:3", KEY)),
+    Logged((1, 5), "put", KEY, b"c", SHOWN, ("c:4", KEY)),
 ]
 
 
 def evidence(log: list[Logged], **changes: Any) -> Evidence:
     last = log[-1]
     final = {KEY: (None, None) if last.value is None else (last.version, last.value)}
-    told = {"final": final, "histories": {KEY: [(r.version, r.value) for r in log]}}
-    return Evidence(log, **{**told, **changes})
+    reported = {"final": final, "histories": {KEY: [(r.version, r.value) for r in log]}}
+    return Evidence(log, **{**reported, **changes})
+
+
+def check(calls: list[Call], evidence: Evidence) -> Verdict:
+    verdict = check_history(calls, evidence.log)
+    verdict.violations += check_evidence(evidence, calls)
+    return verdict
 
 
 def test_a_log_that_agrees_is_good():
@@ -204,7 +270,7 @@ def test_a_log_that_agrees_is_good():
 
 
 def test_an_unknown_write_may_be_in_the_log():
-    late = Logged((1, 6), "put", KEY, b"d", SHOWN, "c:5")
+    late = Logged((1, 6), "put", KEY, b"d", SHOWN, ("c:5", KEY))
     assert check(CALLS, evidence([*LOG, late])).is_good
 
 
@@ -212,7 +278,7 @@ def test_an_unknown_write_may_be_in_the_log():
 def test_a_write_that_is_not_in_the_log_is_lost(missing: int):
     verdict = check(CALLS, evidence([row for i, row in enumerate(LOG) if i != missing]))
     assert verdict.lost == 1
-    assert "lost" in verdict.violations[0]
+    assert "durability" in verdict.violations[0]
 
 
 def test_another_write_at_the_version_of_a_receipt_is_a_loss():
@@ -222,36 +288,43 @@ def test_another_write_at_the_version_of_a_receipt_is_a_loss():
 REFUSED = [*CALLS, at(put("e", outcome=Outcome.REFUSED), 100, 101)]
 WRONG: dict[str, tuple[str, list[Call], Evidence]] = {
     "request twice": (
-        "applied 2 times: request", CALLS, evidence([*LOG, replace(LOG[3], version=(2, 7))]),
+        "applied 2 times", CALLS, evidence([*LOG, replace(LOG[3], version=(2, 7))]),
     ),
     "value twice, under another request": (
-        "applied 2 times: the put", CALLS,
-        evidence([*LOG, replace(LOG[3], version=(2, 7), request_id="c:9")]),
+        "no call, applied exactly once", CALLS,
+        evidence([*LOG, replace(LOG[3], version=(2, 7), identity=("c:9", KEY))]),
     ),
     "delete twice": (
         "2 deletes", CALLS,
-        evidence([*LOG[:3], replace(LOG[2], version=(1, 6), request_id="c:9"), LOG[3]]),
+        evidence([*LOG[:3], replace(LOG[2], version=(1, 6), identity=("c:9", KEY)), LOG[3]]),
     ),
     "one version twice": (
-        "have the version", CALLS, evidence([*LOG, replace(LOG[2], request_id="c:9")]),
+        "have the version", CALLS, evidence([*LOG, replace(LOG[2], identity=("c:9", KEY))]),
     ),
-    "unasked": (
-        "no client asked", CALLS, evidence([*LOG, Logged((1, 9), "put", KEY, b"z", SHOWN, "c:9")]),
+    "never requested": (
+        "no call, applied exactly once", CALLS, evidence([*LOG, Logged((1, 9), "put", KEY, b"z", SHOWN, ("c:9", KEY))]),
     ),
     "refused and applied": (
-        "refused and applied", REFUSED, evidence([*LOG, Logged((1, 9), "put", KEY, b"e", SHOWN, "c:9")]),
+        "refused and applied", REFUSED, evidence([*LOG, Logged((1, 9), "put", KEY, b"e", SHOWN, ("c:9", KEY))]),
     ),
     "given up, and done after the next write": (
         "out of order", in_turn(put("d"), put("a", 2)),
-        evidence([LOG[0], Logged((1, 6), "put", KEY, b"d", SHOWN, "c:5")]),
+        evidence([LOG[0], Logged((1, 6), "put", KEY, b"d", SHOWN, ("c:5", KEY))]),
     ),
+    "half of a transaction": (
+        "only some puts", [put(value, is_atomic=True, number=1) for value in "ab"], evidence(LOG[:1]),
+    ),
+    "a remote put that is missing": (
+        "durability", in_turn(put("a", 2), put("b", is_remote=True)), evidence(LOG[:1]),
+    ),
+    "an unused key": ("no client uses", CALLS, evidence([replace(LOG[0], key=b"x"), *LOG])),
     "another value in the end": (
         "is read as", CALLS, evidence(LOG, final={KEY: ((1, 3), b"b")}),
     ),
     "gone in the end": ("is read as", CALLS, evidence(LOG, final={KEY: (None, None)})),
-    "a member that has less": ("n2 has 3 operations", CALLS, evidence(LOG, copies={"n2": (3, "x")})),
+    "a member that has less": ("n2 has 3 operations", CALLS, evidence(LOG, replicas={"n2": (3, "x")})),
     "members that differ": (
-        "members differ", CALLS, evidence(LOG, copies={"n1": (4, "x"), "n2": (4, "y")}),
+        "members differ", CALLS, evidence(LOG, replicas={"n1": (4, "x"), "n2": (4, "y")}),
     ),
     "a gap in the history": (
         "history", CALLS, evidence(LOG, histories={KEY: [((1, 5), b"c")]}),
@@ -259,50 +332,49 @@ WRONG: dict[str, tuple[str, list[Call], Evidence]] = {
 }  # fmt: skip
 
 
-# ---- requests whose copies arrive late ----
+# ---- requests whose duplicates arrive late ----
 
 PLAIN: dict[str, tuple[str, list[Call]]] = {
-    "one judgement": ("", in_turn(put("a", 2), delete(3, number=1))),
+    "one result": ("", in_turn(put("a", 2), delete(3, number=1))),
     "found nothing, and deleted later": (
-        "done all the same", in_turn(delete(number=1), put("a", 2), get("a", 2)),
+        "a duplicate wrote", in_turn(delete(number=1), put("a", 2), get("a", 2)),
     ),
     "refused, and deleted later": (
-        "done all the same",
+        "a duplicate wrote",
         in_turn(put("a", 2), delete(number=1, outcome=Outcome.UNMET, if_version=(1, 1))),
     ),
-    "answered in two ways": (
-        "otherwise", in_turn(put("a", 2), delete(3, number=1, otherwise="NOTHING")),
+    "two different replies": (
+        "different reply", in_turn(put("a", 2), delete(3, number=1, bad_reply="NOTHING")),
     ),
     "a prefix": ("", in_turn(put("a", 2), delete(number=1, prefix=b"k", deleted=1), get())),
     "a prefix with nothing, and something later": (
         "the log has 1", in_turn(delete(number=1, prefix=b"k", deleted=0), put("a", 2)),
     ),
     "a prefix that deletes what came later": (
-        "no order", in_turn(delete(number=1, prefix=b"k", deleted=1), put("a", 2)),
+        "linearizability", in_turn(delete(number=1, prefix=b"k", deleted=1), put("a", 2)),
     ),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize(("says", "calls"), PLAIN.values(), ids=PLAIN)
-def test_the_first_judgement_of_a_request_is_its_result(says: str, calls: list[Call]):
+def test_the_first_result_of_a_request_is_final(says: str, calls: list[Call]):
     """The log always has the put, and after it the delete under the request's id."""
-    log = [LOG[0], Logged((1, 3), "delete", KEY, None, SHOWN, f"{SHOWN}:1")]
+    log = [LOG[0], Logged((1, 3), "delete", KEY, None, SHOWN, (f"{SHOWN}:1", KEY))]
     violations = check(calls, evidence(log)).violations
     assert says in "; ".join(violations)
     assert bool(violations) == bool(says)
 
 
-@pytest.mark.parametrize(("says", "calls", "told"), WRONG.values(), ids=WRONG)
-def test_what_the_cluster_tells_is_compared(says: str, calls: list[Call], told: Evidence):
-    assert says in "; ".join(check(calls, told).violations)
+@pytest.mark.parametrize(("says", "calls", "reported"), WRONG.values(), ids=WRONG)
+def test_wrong_evidence_is_rejected(says: str, calls: list[Call], reported: Evidence):
+    assert says in "; ".join(check(calls, reported).violations)
 
 
 # ---- long histories ----
 
 
-def simulated(seed: int, count: int) -> list[Call]:
-    """What clients of one true copy see: calls take effect at one moment between invocation and return, some of the
-    writes are of unknown outcome, and those may take effect later or never."""
+def simulated(seed: int, count: int) -> tuple[list[Call], list[Logged]]:
+    """Return the history and the log of a correct database. Writes of unknown outcome take effect late or never."""
     rng = random.Random(seed)
     calls, moments = [], []
     for i in range(count):
@@ -310,49 +382,54 @@ def simulated(seed: int, count: int) -> list[Call]:
         call = at(rng.choice([put(str(i)), get(), get(), delete()]), invoked_ms, invoked_ms + 40)
         is_unknown = call.is_write and rng.random() < 0.03
         call.outcome = Outcome.UNKNOWN if is_unknown else Outcome.DONE
+        call.client = "d" if is_unknown else "c"
         late_ms = rng.choice([10, 400]) if is_unknown else 40
         if not is_unknown or rng.random() < 0.7:
             moments.append((invoked_ms + rng.random() * late_ms, i, call))
         calls.append(call)
-    take_effect([call for _, _, call in sorted(moments, key=lambda m: m[:2])])
-    return calls
+    return calls, take_effect([call for _, _, call in sorted(moments, key=lambda m: m[:2])])
 
 
-def take_effect(calls: list[Call]) -> None:
-    value, version = None, None
+def take_effect(calls: list[Call]) -> list[Logged]:
+    value, version, log = None, None, []
     for seq, call in enumerate(calls):
-        told: tuple[Any, ...] = (version, value is not None)
+        reported: tuple[Any, ...] = (version, value is not None)
         if call.kind is Kind.PUT:
             value, version = call.value, (1, seq)
-            told = (version, told[1])
+            reported = (version, reported[1])
         elif call.kind is Kind.DELETE:
-            told = ((1, seq) if value is not None else None, told[1])
+            reported = ((1, seq) if value is not None else None, reported[1])
             value, version = None, None
         else:
             call.read = value
         if call.outcome is Outcome.DONE:
-            call.version, call.found = told
+            call.version, call.found = reported
+        if call.is_write and reported[0]:
+            log.append(row(call, reported[0]))
+    return log
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_long_histories_of_a_true_copy_are_good(seed: int):
-    assert check_linearizable(simulated(seed, 600)) == []
+def test_long_histories_of_a_correct_database_are_good(seed: int):
+    calls, log = simulated(seed, 600)
+    assert check_history(calls, log).violations == [*check_without_log(calls)] == []
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_one_stale_read_in_a_long_history_is_caught(seed: int):
-    calls = simulated(seed, 600)
+    calls, log = simulated(seed, 600)
     reads = [c for c in calls if c.kind is Kind.GET and c.version is not None]
     earlier, later = reads[5], reads[-5]
     later.read, later.version = earlier.read, earlier.version
-    assert complaints(calls)
+    assert not check_history(calls, log).is_good
+    assert [*check_without_log(calls)]
 
 
-# ---- the search against trying everything ----
+# ---- the checker against a search of all orders ----
 
 
 def is_explained(calls: list[Call], last: tuple[int, int] = (0, 0), state: Any = None) -> bool:
-    """By trying every order of a few calls; `state` is the version of the key, "?" of an unknown write, None absent."""
+    """Try every order. `state` is the version of the key, "?" after an unknown write, or None if it is absent."""
     must = [c for c in calls if c.outcome is not Outcome.UNKNOWN]
     if not must:
         return True
@@ -365,7 +442,7 @@ def is_explained(calls: list[Call], last: tuple[int, int] = (0, 0), state: Any =
 
 
 def effect(call: Call, last: tuple[int, int], state: Any) -> tuple[tuple[int, int], Any] | None:
-    """(newest version, state) after the call; None if it would have been answered otherwise."""
+    """Return (newest version, state) after the call, or None if its reply does not fit."""
     holds = state is None if call.if_absent else call.if_version in (None, state)
     if call.outcome is Outcome.UNMET:
         return None if holds else (last, state)
@@ -384,7 +461,7 @@ def effect(call: Call, last: tuple[int, int], state: Any) -> tuple[tuple[int, in
 
 
 def tiny(seed: int) -> list[Call]:
-    """Some calls at once, with answers that may be right or wrong."""
+    """Return a few concurrent calls with replies that may be right or wrong."""
     rng = random.Random(seed)
     puts = [put(str(i), i + 1, found=rng.choice([None, True, False])) for i in range(3)]
     others = [
@@ -398,16 +475,32 @@ def tiny(seed: int) -> list[Call]:
     return [c for c in calls if c.read is None or c.read in written]
 
 
-def test_the_search_finds_an_order_exactly_when_there_is_one():
+def test_some_log_is_accepted_exactly_if_an_order_exists():
     verdicts = []
     for seed in range(4000):
         calls = tiny(seed)
         expected = is_explained(calls)
-        assert (Search(*split(calls)).run() is None) == expected, [*map(str, calls)]
+        accepted = any(not [*_KeyHistory(KEY, calls, log).check()] for log in possible_logs(calls))
+        assert accepted == expected, [*map(str, calls)]
         verdicts.append(expected)
     assert 400 < sum(verdicts) < 3600
 
 
-def split(calls: list[Call]) -> tuple[list[Call], list[Call]]:
-    unknown = [c for c in calls if c.outcome is Outcome.UNKNOWN]
-    return [c for c in calls if c.outcome is not Outcome.UNKNOWN], unknown
+def test_one_unknown_delete_does_not_explain_two_rows():
+    first = replace(delete(outcome=Outcome.UNKNOWN), client="d")
+    late = replace(first, if_version=(1, 1))
+    calls = in_turn(put("a", 1), first, get(), put("b", 3), get(), late)
+    log = [row(calls[i], (1, seq)) for seq, i in enumerate([0, 1, 3, 1], 1)]
+    assert "exactly once" in "".join(check_history(calls, log).violations)
+    assert check_history([*calls[:-1], at(late, 11, 12)], log).is_good
+
+
+def test_an_unknown_write_does_not_hide_an_earlier_loss_without_a_log():
+    assert [*check_without_log(in_turn(put("a", 1), get(), put("b")))]
+
+
+def test_chaos_rejects_an_expiry_and_a_key_without_calls():
+    calls = in_turn(put("a", 1), get())
+    log = [row(calls[0], (1, 1)), Logged((1, 2), "expire", KEY, None)]
+    assert not check(calls, Evidence(log, {KEY: (None, None)})).is_good
+    assert not check([], Evidence(log[:1], {KEY: ((1, 1), b"a")})).is_good

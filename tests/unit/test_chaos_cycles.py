@@ -1,4 +1,4 @@
-"""Histories of transactions made by hand: each anomaly is explained. The search agrees with trying every order."""
+"""The transaction checker explains each handmade anomaly, and agrees with a search of all orders."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from bus_kv.chaos.cycles import Transaction, check_transactions
-from bus_kv.chaos.elle import elle_lines
+from bus_kv.chaos.cycles import Transaction, check_transactions, elle_lines
 from bus_kv.chaos.history import Outcome
 
 if TYPE_CHECKING:
@@ -62,7 +61,7 @@ BAD = {
         [txn("A", BESIDE, "x=", "x=1"), txn("B", BESIDE, "x=", "x=2"), txn("end", LAST, "x=2")],
     ),
     "update of an old value": (
-        "no order of transactions: B has appended 2 to x behind A; B has read x without 1 of A",
+        "no order of transactions: B has appended 2 to x after A; B has read x without 1 of A",
         [txn("A", BESIDE, "x=", "x=1"), txn("B", BESIDE, "x=", "x=2"), txn("end", LAST, "x=1,2")],
     ),
     "read of an aborted one (G1a)": (
@@ -86,7 +85,7 @@ BAD = {
         [txn("A", BESIDE, "", "x=1"), txn("B", LATER, "x="), txn("end", LAST, "x=1")],
     ),
     "two orders": (
-        "two orders: B has read 2 at place 0 of x, others 1",
+        "two orders: B has read 2 at index 0 of x, others 1",
         [txn("A", BESIDE, "", "x=1"), txn("B", BESIDE, "x=2", "x=2"), txn("end", LAST, "x=1,2")],
     ),
     "done twice": ("x has 1 2 times", [txn("A", BESIDE, "", "x=1"), txn("end", LAST, "x=1,1")]),
@@ -105,7 +104,7 @@ def test_an_anomaly_is_explained(name: str) -> None:
     assert reason in "\n".join(check_transactions(history))
 
 
-def test_money_that_was_made_is_found() -> None:
+def test_a_changed_total_balance_is_detected() -> None:
     honest, wrong = txn("A", BESIDE), txn("B", BESIDE)
     honest.total, wrong.total = 0, 3
     assert check_transactions([honest, wrong]) == [
@@ -113,7 +112,7 @@ def test_money_that_was_made_is_found() -> None:
     ]
 
 
-def test_the_verdict_is_that_of_trying_every_order() -> None:
+def test_the_verdict_matches_a_brute_force_search() -> None:
     rng = random.Random(1)
     verdicts = [0, 0]
     for _ in range(3000):
@@ -125,7 +124,7 @@ def test_the_verdict_is_that_of_trying_every_order() -> None:
 
 
 def _random_history(rng: random.Random) -> Sequence[Transaction]:
-    """Lists in any order, and reads of any part of them."""
+    """Return a history with appends in random order, and reads of random prefixes."""
     names, keys = "ABC", (b"x", b"y")
     appends = {name: [(key, name) for key in keys if rng.random() < 0.6] for name in names}
     ends = {key: [n for n in names if (key, n) in appends[n]] for key in keys}
@@ -159,7 +158,7 @@ def _is_serial(order: Sequence[Transaction]) -> bool:
 
 
 def test_other_checkers_get_the_events_in_order() -> None:
-    """What a process does after an unknown outcome would seem to come after it."""
+    """A process is not reused after an unknown outcome, because that would imply an order."""
     unknown = txn("A", (0, None), "x=", "x=1", Outcome.UNKNOWN)
     history = [
         unknown,

@@ -1,4 +1,4 @@
-"""The plain client of `bus-kv chaos`: what it sends again, and what it takes for the truth."""
+"""The plain client of `bus-kv chaos`: its retries, and the outcomes that it records."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ DONE = {"found": True, "version": [1, 7]}
 
 
 class Bus:
-    """Answers each copy by the script; its last line stands for all that follow. None: no answer."""
+    """Replies to each copy from a script, whose last line repeats. None means no reply."""
 
     def __init__(self, script: list[dict[str, Any] | None]) -> None:
         self.script, self.bodies = script, list[bytes]()
@@ -36,7 +36,7 @@ class Bus:
 
     async def close(self) -> None: ...
 
-    async def answer_to(self, on_answer: Callable[[Responded], object]) -> None:
+    async def receive_replies(self, on_answer: Callable[[Responded], object]) -> None:
         self.answer = on_answer
 
     def reply_subject(self, number: int) -> str:
@@ -46,21 +46,21 @@ class Bus:
         line = self.script[min(len(self.bodies), len(self.script) - 1)]
         self.bodies.append(body)
         if line is not None:
-            self.tell(line, int(reply))
+            self.deliver(line, int(reply))
 
-    def tell(self, line: dict[str, Any], number: int = 0) -> None:
+    def deliver(self, line: dict[str, Any], number: int = 0) -> None:
         self.answer(Responded(number, json.dumps(line).encode()))
 
 
 @pytest.fixture(autouse=True)
 def haste(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The clock counts copies, so that patience is a number of them."""
+    """Advance the clock once per attempt, so that the timeout is a number of attempts."""
     monkeypatch.setattr(plain, "monotonic", itertools.count().__next__)
-    monkeypatch.setattr(plain, "_ANSWER_S", (0.001, 0.002))
+    monkeypatch.setattr(plain, "_REPLY_S", (0.001, 0.002))
     monkeypatch.setattr(plain, "_PAUSE_S", (0.001, 0.002))
 
 
-async def ask(monkeypatch: pytest.MonkeyPatch, *script: dict[str, Any] | None) -> tuple[Call, Bus]:
+async def send(monkeypatch: pytest.MonkeyPatch, *script: dict[str, Any] | None) -> tuple[Call, Bus]:
     bus = Bus([*script])
     monkeypatch.setattr(plain, "NatsBus", lambda _: bus)
     call = Call("plain", Kind.DELETE, b"k", 0)
@@ -69,8 +69,8 @@ async def ask(monkeypatch: pytest.MonkeyPatch, *script: dict[str, Any] | None) -
     return call, bus
 
 
-async def test_the_very_same_body_is_sent_until_there_is_a_result(monkeypatch: pytest.MonkeyPatch):
-    call, bus = await ask(monkeypatch, None, OVERLOADED, DONE)
+async def test_the_same_body_is_sent_until_there_is_a_result(monkeypatch: pytest.MonkeyPatch):
+    call, bus = await send(monkeypatch, None, OVERLOADED, DONE)
     assert (call.outcome, call.version, call.code) == (Outcome.DONE, (1, 7), None)
     assert len(bus.bodies) >= 3
     assert len({*bus.bodies}) == 1
@@ -87,10 +87,10 @@ async def test_the_very_same_body_is_sent_until_there_is_a_result(monkeypatch: p
         ([None, FOUND_NOTHING], Outcome.DONE),
     ],
 )
-async def test_after_an_unanswered_copy_only_a_judgement_is_definite(
+async def test_after_an_unanswered_copy_only_a_final_result_is_definite(
     monkeypatch: pytest.MonkeyPatch, script: list[dict[str, Any] | None], outcome: Outcome
 ):
-    call, _ = await ask(monkeypatch, *script)
+    call, _ = await send(monkeypatch, *script)
     assert call.outcome is outcome
 
 
@@ -104,11 +104,11 @@ async def test_after_an_unanswered_copy_only_a_judgement_is_definite(
         (DONE, OVERLOADED, False),
     ],
 )
-async def test_a_late_copy_may_not_be_answered_otherwise(
+async def test_a_late_copy_must_get_the_same_result(
     monkeypatch: pytest.MonkeyPatch, first: dict[str, Any], late: dict[str, Any], is_wrong: bool
 ):
-    call, bus = await ask(monkeypatch, first)
-    told = call.outcome, call.version
-    bus.tell(late)
-    assert (call.otherwise is not None) == is_wrong
-    assert (call.outcome, call.version) == told
+    call, bus = await send(monkeypatch, first)
+    recorded = call.outcome, call.version
+    bus.deliver(late)
+    assert (call.bad_reply is not None) == is_wrong
+    assert (call.outcome, call.version) == recorded

@@ -1,4 +1,4 @@
-"""What `bus-kv chaos` does with a verdict, and its link that can be cut."""
+"""The report and the exit code of `bus-kv chaos`, and its link that can be cut."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_violation_fails_and_keeps_data_and_seed(tmp_path: Path):
 
 
 @pytest.mark.usefixtures("bad_trial")
-def test_times_are_of_the_strikes_that_lasted(tmp_path: Path):
+def test_recovery_times_exclude_short_strikes(tmp_path: Path):
     arguments = ["--fault", "pause-primary", "--data", str(tmp_path), "--json"]
     ran = CliRunner().invoke(
         app, ["chaos", *arguments, "--report", str(tmp_path / "r.json")], catch_exceptions=False
@@ -61,7 +61,7 @@ def test_times_are_of_the_strikes_that_lasted(tmp_path: Path):
     assert fault["accepted_s"] == {"p50": 1.5, "p99": 1.5, "max": 1.5}
 
 
-def test_waits_in_hand_overs_that_a_strike_has_met_are_told_apart():
+def test_calm_and_disturbed_hand_overs_are_reported_separately():
     events, ms = MapEvents(), 1_000_000
     for at_ms, number in ((100, 7), (150, 0), (1000, 8), (3000, 0)):
         shard = {"id": "s2", "start": b"m", "end": None, "number": number}
@@ -96,7 +96,7 @@ def test_the_help_names_every_fault():
 
 
 class Echo:
-    """A server that sends back what it gets and remembers it."""
+    """An echo server that records its input."""
 
     def __init__(self) -> None:
         self.got = b""
@@ -131,7 +131,7 @@ async def test_a_link_forwards_and_closes(echo: Any):
     assert await reader.read() == b""
 
 
-async def test_what_a_cut_link_held_back_arrives_when_it_is_mended(echo: Any):
+async def test_a_mended_link_delivers_the_held_data(echo: Any):
     server, link, reader, writer = echo
     link.cut(from_bus=False)
     writer.write(b"late")

@@ -1,4 +1,4 @@
-"""The client's edge: when a call was made, as its session is told."""
+"""The start times that the client passes to its session."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ from bus_kv.knobs import Knobs
 from bus_kv.runtime.connection import ConnectOptions
 
 
-class Asked:
-    """A session that takes everything on, and when it was told that each was asked for."""
+class FakeSession:
+    """Records the start time of each operation."""
 
     def __init__(self) -> None:
         self.dirty: dict[str, None] = {}
-        self.asked_ns: list[int] = []
+        self.started_ns: list[int] = []
 
-    def get(self, key: bytes, token: Any, now_ns: int, *_: Any) -> None:
+    def get(self, key: bytes, handle: Any, now_ns: int, *_: Any) -> None:
         self._note(now_ns)
 
-    def write(self, kind: int, key: bytes, value: Any, token: Any, now_ns: int, *_: Any) -> None:
+    def write(self, kind: int, key: bytes, value: Any, handle: Any, now_ns: int, *_: Any) -> None:
         self._note(now_ns)
 
     def submit_many(
-        self, kind: int, keys: list[bytes], values: Any, tokens: Any, now_ns: int, *_: Any
+        self, kind: int, keys: list[bytes], values: Any, handles: Any, now_ns: int, *_: Any
     ) -> None:
         self._note(now_ns)
 
     def _note(self, now_ns: int) -> None:
-        self.asked_ns.append(now_ns)
+        self.started_ns.append(now_ns)
         self.dirty["lane"] = None
 
 
 @pytest.fixture
 async def client() -> Any:
     client: Any = Client(ConnectOptions(), Knobs(), "c")
-    client._session, client._loop = Asked(), asyncio.get_running_loop()
+    client._session, client._loop = FakeSession(), asyncio.get_running_loop()
     client._driver = SimpleNamespace(wake=lambda: None)
     times_ns = iter(range(100, 10_000, 100))
     client._clock = SimpleNamespace(now_ns=lambda: next(times_ns))
@@ -47,18 +47,18 @@ async def client() -> Any:
     return client
 
 
-async def test_calls_of_one_pass_of_the_loop_are_asked_for_at_one_moment(client: Any) -> None:
-    """Whichever came first: a deadline that begins at an older moment would have passed too soon."""
-    session = cast("Asked", client._session)
+async def test_calls_in_one_turn_share_a_start_time(client: Any) -> None:
+    """The first call of any kind must read the clock. A stale time would shorten the timeouts."""
+    session = cast("FakeSession", client._session)
     first = [
         asyncio.ensure_future(call)
         for call in (client.get_many(["a", "b"]), client.put("k", "v"), client.get("k"))
     ]
     await asyncio.sleep(0)
-    assert session.asked_ns == [100, 100, 100]
+    assert session.started_ns == [100, 100, 100]
     session.dirty.clear()  # a turn
     later = [asyncio.ensure_future(call) for call in (client.get("k"), client.get_many(["a"]))]
     await asyncio.sleep(0)
-    assert session.asked_ns[3:] == [200, 200]
+    assert session.started_ns[3:] == [200, 200]
     for task in (*first, *later):
         task.cancel()

@@ -1,16 +1,16 @@
-"""Which clocks a coordinator takes for right."""
+"""The detection of wrong clocks."""
 
 from __future__ import annotations
 
 from bus_kv.protocol.messages import Heartbeat
-from coordinator.machine.clocks import Clocks
+from coordinator.machine.cluster_view import Clocks
 
 NOW_MS = 1_000_000_000
 FAR_MS = 40 * 86_400_000
 
 
 def clocks_of(*ahead_ms: int, own_ms: int = 0, nodes: int = 0) -> Clocks:
-    """After a heartbeat of each node, n1 and so on, whose clock is ahead by so much."""
+    """Compare the clocks after one heartbeat each from n1, n2, … with these offsets."""
     clocks = Clocks(10_000)
     for i, ms in enumerate(ahead_ms, 1):
         clocks.on_heartbeat(beat(f"n{i}", ms), NOW_MS)
@@ -27,25 +27,25 @@ def test_clocks_that_differ_a_little_are_all_right() -> None:
     assert (clocks.off, clocks.is_agreed) == ({}, True)
 
 
-def test_the_one_that_most_others_are_far_from_is_off() -> None:
+def test_a_clock_far_from_the_majority_is_off() -> None:
     clocks = clocks_of(10, FAR_MS, 0)
     assert clocks.off == {"n2": FAR_MS}
     assert clocks.is_agreed
 
 
-def test_the_clock_of_the_coordinator_is_one_of_them() -> None:
+def test_the_clock_of_the_coordinator_has_a_vote() -> None:
     clocks = clocks_of(5, 0, own_ms=FAR_MS)
     assert (clocks.off, clocks.is_agreed) == ({}, True)
     assert clocks.ahead_ms in (0, 5)
 
 
-def test_of_two_that_differ_the_earlier_counts_and_nothing_is_agreed() -> None:
+def test_the_earlier_of_two_clocks_wins_without_agreement() -> None:
     for own_ms, node_ms in ((0, FAR_MS), (FAR_MS, 0)):
         clocks = clocks_of(node_ms, own_ms=own_ms)
         assert (clocks.ahead_ms, clocks.is_agreed) == (0, False)
 
 
-def test_those_that_were_not_heard_yet_may_disagree() -> None:
+def test_unknown_clocks_count_against_agreement() -> None:
     assert not clocks_of(0, nodes=5).is_agreed
 
 

@@ -1,4 +1,4 @@
-"""Bodies: what is written is read back, and everything else is refused and nothing but refused."""
+"""Valid bodies round-trip. All other input raises MalformedRequest and no other exception."""
 
 import json
 from typing import Any
@@ -28,15 +28,13 @@ BYTES_BODIES = st.dictionaries(st.sampled_from(sorted(BYTE_FIELDS)), st.binary(m
 
 
 @given(BODIES, BYTES_BODIES, st.sampled_from(Codec))
-def test_what_is_encoded_is_decoded(
-    plain: dict[str, Any], raw: dict[str, bytes], codec: Codec
-) -> None:
+def test_a_body_round_trips(plain: dict[str, Any], raw: dict[str, bytes], codec: Codec) -> None:
     body = {**plain, **raw, "ops": [raw, raw]}
     assert decode_body(encode_body(codec, body)) == (codec, body)
 
 
 @given(st.binary(max_size=60))
-def test_json_text_of_bytes_is_plain_where_it_can_be(value: bytes) -> None:
+def test_json_uses_base64_only_for_invalid_utf8(value: bytes) -> None:
     (name,) = json.loads(encode_json({"value": value}))
     try:
         value.decode()
@@ -108,5 +106,5 @@ def test_an_empty_body_is_an_empty_map() -> None:
 
 
 @pytest.mark.parametrize("first", range(256))
-def test_the_first_byte_tells_the_codec(first: int) -> None:
+def test_the_first_byte_selects_the_codec(first: int) -> None:
     assert codec_of(bytes([first])) is (Codec.CBOR if 0xA0 <= first <= 0xBF else Codec.JSON)

@@ -1,4 +1,4 @@
-"""When a node collects garbage that reference counts do not free."""
+"""Garbage collection after a node's turns."""
 
 import gc
 import weakref
@@ -6,40 +6,40 @@ from collections.abc import Iterator
 
 import pytest
 
-from bus_kv.runtime import collector
-from bus_kv.runtime.collector import INTERVAL_NS, OLDER_EVERY, Collector
+from bus_kv.runtime import process
+from bus_kv.runtime.process import GC_INTERVAL_NS, GC_OLDER_EVERY, Collector
 
 
-class Knot:
+class Cycle:
     def __init__(self) -> None:
         self.self = self
 
 
 class Clock:
-    now_ns = 10 * INTERVAL_NS
+    now_ns = 10 * GC_INTERVAL_NS
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
-    """Nothing is collected but by a turn."""
+    """Fake the clock and disable automatic collection."""
     clock = Clock()
-    monkeypatch.setattr(collector, "perf_counter_ns", lambda: clock.now_ns)
+    monkeypatch.setattr(process, "perf_counter_ns", lambda: clock.now_ns)
     gc.disable()
     yield clock
     gc.enable()
 
 
-def dropped() -> "weakref.ref[Knot]":
-    return weakref.ref(Knot())
+def dropped() -> "weakref.ref[Cycle]":
+    return weakref.ref(Cycle())
 
 
-def test_what_is_dropped_goes_after_a_turn_but_not_after_every_one(clock: Clock):
+def test_garbage_is_collected_at_most_once_per_interval(clock: Clock):
     collector = Collector()
     first = dropped()
     collector.after_turn()
     assert first() is None
     second = dropped()
-    clock.now_ns += INTERVAL_NS - 1
+    clock.now_ns += GC_INTERVAL_NS - 1
     collector.after_turn()
     assert second() is not None
     clock.now_ns += 1
@@ -47,16 +47,16 @@ def test_what_is_dropped_goes_after_a_turn_but_not_after_every_one(clock: Clock)
     assert second() is None
 
 
-def test_what_was_dropped_after_it_had_outlived_a_collection_goes_as_well(clock: Clock):
+def test_the_middle_generation_is_collected_too(clock: Clock):
     collector = Collector()
-    held = Knot()
-    told = weakref.ref(held)
+    held = Cycle()
+    reference = weakref.ref(held)
     collector.after_turn()
     del held
-    for _ in range(OLDER_EVERY):
-        clock.now_ns += INTERVAL_NS
+    for _ in range(GC_OLDER_EVERY):
+        clock.now_ns += GC_INTERVAL_NS
         collector.after_turn()
-    assert told() is None
+    assert reference() is None
 
 
 def test_a_record_is_tracked_until_its_first_collection(clock: Clock):

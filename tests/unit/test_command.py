@@ -1,4 +1,4 @@
-"""When a command gives up because there is no cluster."""
+"""A command fails early if no node is running."""
 
 import asyncio
 from typing import Any
@@ -11,7 +11,7 @@ from bus_kv.runtime.connection import ConnectOptions
 
 
 class Nodes:
-    """They have no time for anything but the work."""
+    """A client whose health requests never get a reply."""
 
     def __init__(self, has_met_a_node: bool) -> None:
         self.has_met_a_node = has_met_a_node
@@ -21,21 +21,21 @@ class Nodes:
 
 
 async def run(monkeypatch: pytest.MonkeyPatch, has_met_a_node: bool) -> str:
-    monkeypatch.setattr(command, "NODE_PATIENCE_S", 0)
-    monkeypatch.setattr(command, "NODE_DEADLINE_S", 0.01)
+    monkeypatch.setattr(command, "PROBE_AFTER_S", 0)
+    monkeypatch.setattr(command, "PROBE_TIMEOUT_S", 0.01)
     nodes: Any = Nodes(has_met_a_node)
 
     async def work(_: Any) -> str:
         await asyncio.sleep(0.05)
         return "done"
 
-    return await command._while_nodes_answer(ConnectOptions(), nodes, work)
+    return await command._run_if_reachable(ConnectOptions(), nodes, work)
 
 
-async def test_a_command_goes_on_while_nodes_are_busy_with_it(monkeypatch: pytest.MonkeyPatch):
+async def test_a_command_waits_for_busy_nodes(monkeypatch: pytest.MonkeyPatch):
     assert await run(monkeypatch, has_met_a_node=True) == "done"
 
 
-async def test_a_command_that_no_node_has_answered_ends(monkeypatch: pytest.MonkeyPatch):
-    with pytest.raises(CommandFailed, match="no node of a cluster"):
+async def test_a_command_fails_if_no_node_replies(monkeypatch: pytest.MonkeyPatch):
+    with pytest.raises(CommandFailed, match="no node with root"):
         await run(monkeypatch, has_met_a_node=False)

@@ -1,4 +1,4 @@
-"""Where connection options come from, which place wins, and what a wrong one is told."""
+"""Connection options: their sources, precedence and error messages."""
 
 import ssl
 from dataclasses import replace
@@ -62,7 +62,9 @@ class TestPrecedence:
         assert (load().root, load().inbox_prefix) == ("bkv", "_INBOX")
 
     @pytest.mark.parametrize("name", [name for name in OPTIONS if name not in ("nats", "password")])
-    def test_each_place_is_read_and_the_higher_one_wins(self, name: str, tmp_path: Path) -> None:
+    def test_flags_override_the_environment_which_overrides_the_file(
+        self, name: str, tmp_path: Path
+    ) -> None:
         pair = {"tls_cert": "tls_key", "tls_key": "tls_cert", "user": "password"}.get(name)
         config = write(tmp_path / "c.toml", f'{name} = "file"\n' + (f'{pair} = "x"' * bool(pair)))
         env = {f"BUS_KV_{name.upper()}": "env"}
@@ -75,7 +77,7 @@ class TestPrecedence:
         assert seen(env, config, **{name: "flag"}) == "flag"
         assert seen(env, config, **{name: None}) == "env"
 
-    def test_what_only_servers_take_comes_from_the_same_places(self, tmp_path: Path) -> None:
+    def test_server_options_have_the_same_sources(self, tmp_path: Path) -> None:
         config = write(tmp_path / "c.toml", 'metrics_port = 1\nroot = "file"')
 
         def port(env: dict[str, str], config: Path | None, flag: object = None) -> object:
@@ -111,7 +113,7 @@ class TestPrecedence:
         config = write(tmp_path / "c.toml", 'root = "top"\n[connection]\njs_domain = "hub"')
         assert (load({}, config).root, load({}, config).js_domain) == ("top", "hub")
 
-    def test_paths_in_the_file_start_at_its_folder(self, tmp_path: Path) -> None:
+    def test_paths_in_the_file_are_relative_to_its_folder(self, tmp_path: Path) -> None:
         config = write(tmp_path / "c.toml", 'creds = "node.creds"\ntls_ca = "/etc/ca.pem"')
         assert load({}, config).creds == tmp_path / "node.creds"
         assert load({}, config).tls_ca == Path("/etc/ca.pem")
@@ -122,14 +124,14 @@ class TestPrecedence:
 
 
 class TestOneWayToAuthenticate:
-    def test_a_higher_place_decides_which(self) -> None:
+    def test_the_first_source_selects_the_method(self) -> None:
         env = {"BUS_KV_CREDS": "n.creds", "BUS_KV_PASSWORD": "secret"}
         options = load(env, user="ann")
         assert (options.user, options.password, options.creds) == ("ann", "secret", None)
         options = load({"BUS_KV_USER": "ann", "BUS_KV_PASSWORD": "secret"}, nkey="ann.nk")
         assert (options.user, options.password, options.nkey) == (None, None, Path("ann.nk"))
 
-    def test_user_and_password_may_come_from_two_places(self, tmp_path: Path) -> None:
+    def test_user_and_password_may_come_from_two_sources(self, tmp_path: Path) -> None:
         config = write(tmp_path / "c.toml", 'user = "ann"')
         options = load({"BUS_KV_PASSWORD": "secret"}, config)
         assert (options.user, options.password) == ("ann", "secret")
@@ -141,21 +143,21 @@ class TestOneWayToAuthenticate:
         ({"nats": ""}, "nats: the list of servers is empty"),
         ({"nats": " , "}, "nats: the list of servers is empty"),
         ({"nats": 4222}, "nats: must be a URL or a list of URLs, not 4222"),
-        ({"nats": "http://host"}, "nats: 'http://host' is no server address: write nats://host"),
-        ({"nats": "nats://"}, "is no server address"),
-        ({"nats": "nats://host:99999"}, "is no server address"),
-        ({"nats": "nats://host:port"}, "is no server address"),
-        ({"nats": "host:0"}, "is no server address"),
-        ({"nats": "host:"}, "is no server address"),
-        ({"nats": "two hosts"}, "is no server address"),
-        ({"nats": "nats://host/path"}, "is no server address"),
+        ({"nats": "http://host"}, "nats: 'http://host' is not a server address: write nats://host"),
+        ({"nats": "nats://"}, "is not a server address"),
+        ({"nats": "nats://host:99999"}, "is not a server address"),
+        ({"nats": "nats://host:port"}, "is not a server address"),
+        ({"nats": "host:0"}, "is not a server address"),
+        ({"nats": "host:"}, "is not a server address"),
+        ({"nats": "two hosts"}, "is not a server address"),
+        ({"nats": "nats://host/path"}, "is not a server address"),
         ({"root": "a..b"}, "root: 'a..b' must be tokens of letters"),
         ({"root": "bkv.*"}, "root: "),
         ({"root": "x" * 129}, "128 characters at most"),
         ({"inbox_prefix": "_INBOX_client."}, "inbox_prefix: "),
         ({"js_domain": "a b"}, "js_domain: "),
-        ({"root": ""}, "root: must be a text that is not empty"),
-        ({"root": 7}, "root: must be a text that is not empty"),
+        ({"root": ""}, "root: must be non-empty text"),
+        ({"root": 7}, "root: must be non-empty text"),
         ({"creds": 7}, "creds: must be the path of a file"),
         ({"creds": "a", "user": "ann", "password": "s"}, "creds and user are given together"),
         ({"creds": "a", "nkey": "b"}, "creds and nkey are given together"),
@@ -164,7 +166,7 @@ class TestOneWayToAuthenticate:
         ({"password": "s"}, "password is given without user"),
         ({"tls_key": "k"}, "tls_key is given without tls_cert"),
         ({"tls_cert": "c"}, "tls_cert is given without tls_key"),
-        ({"color": "red"}, "flags: unknown option 'color'; known are nats, root"),
+        ({"color": "red"}, "flags: unknown option 'color'; the options are nats, root"),
     ],
 )
 def test_wrong_options_are_named_in_one_line(flags: dict[str, Any], message: str) -> None:
@@ -182,18 +184,18 @@ def test_wrong_options_are_named_in_one_line(flags: dict[str, Any], message: str
         ("colour = 'red'", "unknown option 'colour'"),
         ("[connection]\nservers = 'a'", "unknown option 'servers'"),
         ("connection = 5", "connection must be a table"),
-        ("root = 5", "root: must be a text"),
+        ("root = 5", "root: must be non-empty text"),
         ("nats = [4222]", "nats: must be a URL or a list of URLs"),
         ("creds = 5", "creds: must be the path of a file"),
     ],
 )
-def test_a_wrong_file_is_told_what_is_wrong(text: str, message: str, tmp_path: Path) -> None:
+def test_errors_in_the_file_are_explained(text: str, message: str, tmp_path: Path) -> None:
     with pytest.raises(ConnectionConfigError) as raised:
         load({}, write(tmp_path / "c.toml", text))
     assert message in str(raised.value)
 
 
-def test_a_file_that_is_not_there_or_not_text_is_named(tmp_path: Path) -> None:
+def test_a_missing_or_binary_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConnectionConfigError, match=r"config: there is no file .*none\.toml"):
         load({}, tmp_path / "none.toml")
     with pytest.raises(ConnectionConfigError, match=r"config: cannot read .*: Is a directory"):
@@ -260,7 +262,7 @@ class TestArgumentsForTheClient:
         write(creds, CREDS.replace("eyJq", "bmV3"))
         assert kwargs["user_jwt_cb"]() == b"eyJ0.bmV3.c2ln"
 
-    def test_creds_gone_bad_are_an_error_that_reconnecting_survives(self, tmp_path: Path) -> None:
+    def test_corrupt_creds_raise_an_error_that_reconnecting_survives(self, tmp_path: Path) -> None:
         creds = write(tmp_path / "n.creds", CREDS)
         kwargs = ConnectOptions(creds=creds).nats_kwargs()
         write(creds, "")
@@ -308,7 +310,7 @@ class TestFilesAreCheckedBeforeConnecting:
             ("tls_ca", "no certificate", "holds no certificate in PEM form"),
         ],
     )
-    def test_of_the_wrong_kind(self, name: str, text: str, message: str, tmp_path: Path) -> None:
+    def test_wrong_content(self, name: str, text: str, message: str, tmp_path: Path) -> None:
         options = load(None, None, **{name: write(tmp_path / "file", text)})
         with pytest.raises(ConnectionConfigError, match=f"{name}: .*{message}"):
             options.nats_kwargs()
@@ -316,12 +318,12 @@ class TestFilesAreCheckedBeforeConnecting:
     def test_key_and_certificate_that_do_not_match(self, tmp_path: Path) -> None:
         options = with_certificates(tmp_path)
         other = with_certificates(tmp_path / "other")
-        with pytest.raises(ConnectionConfigError, match="are no matching PEM pair"):
+        with pytest.raises(ConnectionConfigError, match="are not a matching PEM pair"):
             replace(options, tls_key=other.tls_key).nats_kwargs()
         with pytest.raises(ConnectionConfigError, match="tls_key: there is no file"):
             replace(options, tls_key=tmp_path / "none").nats_kwargs()
 
-    def test_an_encrypted_key_does_not_ask_on_the_terminal(self, tmp_path: Path) -> None:
+    def test_an_encrypted_key_does_not_prompt(self, tmp_path: Path) -> None:
         serialization = pytest.importorskip("cryptography.hazmat.primitives.serialization")
         options = with_certificates(tmp_path)
         assert options.tls_key is not None

@@ -1,21 +1,21 @@
-"""What a node tells of its processor."""
+"""The CPU figures in a node's heartbeat."""
 
 from types import SimpleNamespace
 
 import pytest
 
-from nodes import cpu
+from nodes import metrics
 
 
-def test_use_and_idle_cores_are_those_of_the_last_second_or_more(
+def test_a_sample_covers_at_least_one_second(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now_s = own_s = idle_s = 100.0
     monkeypatch.setattr(
-        cpu, "time", SimpleNamespace(monotonic=lambda: now_s, thread_time=lambda: own_s)
+        metrics, "time", SimpleNamespace(monotonic=lambda: now_s, thread_time=lambda: own_s)
     )
-    monkeypatch.setattr(cpu, "_idle_s", lambda: idle_s)
-    meter = cpu.CpuMeter()
+    monkeypatch.setattr(metrics, "_idle_s", lambda: idle_s)
+    meter = metrics.CpuMeter()
     now_s, own_s, idle_s = 102, 101, 106
     assert meter.read() == (0.5, 3)
     now_s = 102.1

@@ -1,4 +1,4 @@
-"""Answers of other processes with something wrong in them: the one who asked goes on, and asks again."""
+"""A process survives malformed replies from other processes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ASKED: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("asked", ASKED)
-def test_a_gateway_answers_its_client_all_the_same(asked: str) -> None:
+def test_a_gateway_still_replies_exactly_once(asked: str) -> None:
     verb, fields, answer = ASKED[asked]
     fuzzer = Fuzzer(7)
     fuzzer.add(asked, cbor2.dumps(answer))
@@ -52,8 +52,8 @@ def test_a_gateway_answers_its_client_all_the_same(asked: str) -> None:
         assert answers == 1
 
 
-def test_a_coordinator_goes_on_with_its_attempts() -> None:
-    """The nodes answer its seals, openings and probes with nonsense, and at last with the truth."""
+def test_a_coordinator_survives_malformed_replies() -> None:
+    """Every seal, open and probe gets a fuzzed reply."""
     attempt = {"group": "g1", "epoch": 6, "token": "token1"}
     coordinator, fuzzer = Coordinator(), Fuzzer(7)
     for answer in (

@@ -1,4 +1,4 @@
-"""Log entries of other nodes with something wrong in them: refused, or such that they can be committed and flushed."""
+"""A damaged log entry from another node is either refused, or safe to apply and flush."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ import pytest
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.commands import touch
-from bus_kv.protocol.entry import DISCARDED, RANGES, WRITE, Entry, Record, decode_entry
+from bus_kv.protocol.commands import TOUCH
+from bus_kv.protocol.entry import DISCARDED, RANGES, WRITE, Entry, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, write_record
+from nodes.replication.local_log import LocalLog, Tail
 from nodes.storage.state_flush import _operations, _requests, _txns
 from tests.support.fuzz import Fuzzer
 from tests.support.trio import Trio
@@ -24,10 +25,10 @@ MIXED = Batch(
 )  # fmt: skip
 EXPIRED = Batch(bytes([b.EXPIRE]), [b"b"], conditions={0: (1, 8)})
 ERASED = Batch(
-    bytes([b.ERASE, b.DELETE, b.ERASE]), [b"", b"a", b""], [], "client", [10] * 3, [0, 1, 2]
+    bytes([b.DELETE_PREFIX, b.DELETE, b.DELETE_PREFIX]), [b"", b"a", b""], [], "client", [10] * 3, [0, 1, 2]
 )  # fmt: skip
 TOUCHED = Batch(
-    bytes([touch.KIND] * 2), [b"b", b"x"], [b"2", None], "client", [11, 12], ttls_ms={0: 5000}
+    bytes([TOUCH] * 2), [b"b", b"x"], [b"2", None], "client", [11, 12], ttls_ms={0: 5000}
 )
 BUNDLE = Batch(
     bytes([b.DECIDE, b.PUT] * 2), [b"a"] * 4, [b"1"] * 4, "client", [13, 13, 14, 14], [0, 1] * 2,
@@ -46,31 +47,42 @@ ENTRY = Entry(
         for batch, outcomes in DECIDED
     ],
 )  # fmt: skip
-ROLLED = Entry("g1", 2, 11, 11, (1, 10), 1_700_000_000_000, [Record(DISCARDED, [ENTRY.encode()])])
+ROLLED = Entry(
+    "g1", 2, 11, 11, (1, 10), 1_700_000_000_000, [LogRecord(DISCARDED, [ENTRY.encode()])]
+)
 CHANGED = replace(
-    ROLLED, epoch=3, records=[Record(RANGES, [7, [b"a", b"c"], [b"x", b"z"], [0, "", "", [], 0]])]
+    ROLLED,
+    epoch=3,
+    records=[LogRecord(RANGES, [7, [b"a", b"c"], [b"x", b"z"], [0, "", "", [], 0]])],
 )
 
 
+def receive(log: LocalLog, body: bytes) -> Entry:
+    """Append an entry to a log that ends just before it."""
+    entry = decode_entry(body)
+    log.tail = Tail(entry.previous)
+    log.append_received(entry, body)
+    return entry
+
+
 @pytest.mark.parametrize("seed", range(4))
-def test_what_is_taken_into_the_log_can_be_applied(seed: int) -> None:
-    """Else its node would end when it is committed, and again at every start."""
+def test_every_accepted_entry_can_be_applied(seed: int) -> None:
+    """Otherwise the node would crash on commit, and again at every start."""
     fuzzer, refused, replica = Fuzzer(seed), 0, Trio(1).nodes["n1"].replica
     for entry in (ENTRY, ROLLED, CHANGED):
-        replica.log.append_received(decode_entry(entry.encode()), entry.encode())
+        receive(replica.log, entry.encode())
         fuzzer.add(str(entry.epoch), entry.encode())
     for _ in range(3000):
         _, body = fuzzer.next()
         try:
-            entry = decode_entry(body)
-            replica.log.append_received(entry, body)
+            entry = receive(replica.log, body)
         except MalformedRequest:
             refused += 1
             continue
         replica.store.apply(entry, ())
         written = [record.decided for record in entry.records if record.kind == WRITE]
-        told = [record.decided for record in entry.records if record.kind == DISCARDED]
-        _operations([*written, *chain(*told)])
+        rolled_back = [record.decided for record in entry.records if record.kind == DISCARDED]
+        _operations([*written, *chain(*rolled_back)])
         _requests(written)
         _txns(written)
     assert 0 < refused < 3000
@@ -81,14 +93,14 @@ def test_what_is_taken_into_the_log_can_be_applied(seed: int) -> None:
     [
         replace(ENTRY, first=6, last=13),
         replace(ROLLED, last=10, records=[replace(ROLLED.records[0], seqs=0)]),
-        replace(ROLLED, records=[Record(DISCARDED, [5])]),
-        replace(ROLLED, records=[Record(DISCARDED, [b"no entry"])]),
-        replace(ROLLED, records=[Record(9, None)]),
-        replace(ROLLED, records=[Record(RANGES, [7, [b"c", b"a"], [], [0, "", "", [], 0]])]),
+        replace(ROLLED, records=[LogRecord(DISCARDED, [5])]),
+        replace(ROLLED, records=[LogRecord(DISCARDED, [b"no entry"])]),
+        replace(ROLLED, records=[LogRecord(9, None)]),
+        replace(ROLLED, records=[LogRecord(RANGES, [7, [b"c", b"a"], [], [0, "", "", [], 0]])]),
     ],
     ids=["a gap", "no position", "no bytes", "no entry in it", "unknown kind", "no range"],
 )
-def test_an_entry_that_does_not_fit_is_refused(entry: Entry) -> None:
+def test_a_malformed_entry_is_refused(entry: Entry) -> None:
     replica = Trio(1).nodes["n1"].replica
     with pytest.raises(MalformedRequest):
-        replica.log.append_received(decode_entry(entry.encode()), entry.encode())
+        receive(replica.log, entry.encode())

@@ -1,4 +1,4 @@
-"""Exactly once: the window against a dictionary of everything that was ever written."""
+"""Compares the dedup window with a dictionary of all operations."""
 
 from typing import Any
 
@@ -49,13 +49,15 @@ def log(window: DedupWindow, batch: Batch, outcomes: bytes, first: int, time_ms:
 
 
 @given(st.lists(BATCHES, max_size=12), st.data())
-def test_within_the_window_the_first_judgement_of_each_identity_is_remembered(
+def test_the_window_remembers_the_first_result_of_each_identity(
     batches: list[Batch], data: st.DataObject
 ) -> None:
-    """Applied, refused and absent alike."""
+    """This includes refusals and deletes of absent keys."""
     window, model = DedupWindow(KNOBS, (), 0), dict[Any, Any]()
     for seq, batch in enumerate(batches):
-        seen = {i: judged and judged.outcome for i, judged in window.seen(batch, None).items()}
+        seen = {
+            i: evaluated and evaluated.outcome for i, evaluated in window.seen(batch, None).items()
+        }
         identities = {i: (batch.client, *batch.identity(i)) for i in range(len(batch))}
         assert seen == {i: model[id] for i, id in identities.items() if id in model}
         outcomes = bytes(REPEATED if i in seen else data.draw(OUTCOMES) for i in identities)
@@ -64,14 +66,14 @@ def test_within_the_window_the_first_judgement_of_each_identity_is_remembered(
 
 
 @given(st.lists(BATCHES, max_size=12), st.integers(0, 3))
-def test_what_has_left_memory_is_never_taken_for_new(batches: list[Batch], runs_max: int) -> None:
+def test_an_evicted_request_is_never_treated_as_new(batches: list[Batch], runs_max: int) -> None:
     window, model = DedupWindow(Knobs(dedup_runs_max=runs_max), (), 0), dict[Any, Any]()
     disk: list[tuple[str, Run]] = []
     for seq, batch in enumerate(batches):
         runs = DiskRuns(-1, [run for client, run in disk if client == batch.client], 0)
         seen = window.seen(batch, runs if window.needs_disk(batch) else None)
         identities = {i: (batch.client, *batch.identity(i)) for i in range(len(batch))}
-        assert {i: judged and judged.seq for i, judged in seen.items()} == {
+        assert {i: evaluated and evaluated.seq for i, evaluated in seen.items()} == {
             i: model[id] for i, id in identities.items() if id in model
         }
         outcomes = bytes(REPEATED if i in seen else CREATED for i in identities)
@@ -79,7 +81,7 @@ def test_what_has_left_memory_is_never_taken_for_new(batches: list[Batch], runs_
         disk.append((batch.client, run))
         new = [id for i, id in identities.items() if i not in seen]
         model |= {id: seq * 10 + place for place, id in enumerate(new)}
-        window.leave_to_disk(flushed=seq * 10)
+        window.evict_flushed(flushed=seq * 10)
 
 
 def test_a_request_older_than_the_window_is_known_to_be_forgotten() -> None:
@@ -88,7 +90,7 @@ def test_a_request_older_than_the_window_is_known_to_be_forgotten() -> None:
     assert window.seen(batch, DiskRuns(floor=8, runs=[], flushes=0)) == {0: None}
 
 
-def test_a_number_above_all_that_is_on_disk_does_not_ask_it() -> None:
+def test_a_number_above_those_on_disk_needs_no_disk_read() -> None:
     window = DedupWindow(KNOBS, [("a", 9)], 0)
     assert not window.needs_disk(make_batch("a", [(10, 0)]))
     assert not window.needs_disk(make_batch("b", [(1, 0)]))
@@ -97,17 +99,17 @@ def test_a_number_above_all_that_is_on_disk_does_not_ask_it() -> None:
 def test_idle_clients_are_forgotten_when_there_are_too_many() -> None:
     window = DedupWindow(KNOBS, [(f"c{i}", 1) for i in range(20)], time_ms=0)
     window.forget_idle(WINDOW_MS)
-    assert window.needs_disk(make_batch("c0", [(1, 0)])), "within the window nobody is forgotten"
+    assert window.needs_disk(make_batch("c0", [(1, 0)])), "no client is forgotten within the window"
     window.forget_idle(WINDOW_MS + 1)
     assert not window.needs_disk(make_batch("c0", [(1, 0)]))
     assert window.needs_disk(make_batch("c19", [(1, 0)]))
 
 
 @pytest.mark.parametrize("on_disk", [False, True])
-def test_to_find_an_operation_takes_as_long_whatever_numbers_a_client_chooses(
+def test_search_time_does_not_depend_on_the_clients_numbers(
     monkeypatch: pytest.MonkeyPatch, on_disk: bool
 ) -> None:
-    """Batches whose numbers lie far apart, and all among those of the others, kept a primary busy."""
+    """Batches with sparse, interleaved numbers must not keep a primary busy."""
     window, count, runs = DedupWindow(KNOBS, (), 0), 500, list[Run]()
     for i in range(count):
         batch = make_batch("a", [(number * count + i, 0) for number in range(20)])
@@ -129,10 +131,10 @@ def test_to_find_an_operation_takes_as_long_whatever_numbers_a_client_chooses(
 
 
 @pytest.mark.parametrize("single_max", [100, 1000])
-def test_where_too_many_batches_overlap_on_disk_the_last_count_as_forgotten(
+def test_excess_overlapping_runs_on_disk_count_as_forgotten(
     monkeypatch: pytest.MonkeyPatch, single_max: int
 ) -> None:
-    """Else one repeat would take as long as all of them together."""
+    """Otherwise one repeat would have to index all of them."""
     monkeypatch.setattr(dedup, "SINGLE_MAX", single_max)
     window, last = DedupWindow(KNOBS, [("a", 10**6)], 0), 100
     runs = [
@@ -143,7 +145,7 @@ def test_where_too_many_batches_overlap_on_disk_the_last_count_as_forgotten(
     assert (seen[0] is None) is (single_max < last * 2)
 
 
-def test_numbers_of_two_clients_do_not_meet() -> None:
+def test_clients_have_independent_numbers() -> None:
     window = DedupWindow(KNOBS, (), 0)
     log(window, make_batch("a", [(7, 0)]), bytes([CREATED]), 1, time_ms=0)
     assert window.seen(make_batch("b", [(7, 0)]), None) == {}

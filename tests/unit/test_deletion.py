@@ -1,4 +1,4 @@
-"""Deleted groups: what makes a node delete its copy, what is left of it on disk, and what a restored map has."""
+"""Deleted groups: on the node, on disk, and in a restored map."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.machine import Append, AppendCompleted, Drop, EntryRow, Received, Stored, Trim
+from bus_kv.core.disk import Append, Drop, EntryRow, Trim
+from bus_kv.core.machine import AppendCompleted, Received, Stored
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
@@ -16,18 +17,16 @@ from bus_kv.protocol.shard_map import (
     GroupState,
     Keyspace,
     Member,
-    Node,
-    NodeState,
     ShardMap,
     delta,
     to_document,
 )  # fmt: skip
 from bus_kv.subjects import Subjects
 from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.plan import next_map
+from coordinator.machine.coordinator import next_map
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
-from tests.support.maps import a_group, a_map
+from tests.support.maps import EMPTY_MAP, a_group, a_map, a_node
 from tests.support.state import State, Writer, puts, tokens
 from tests.unit.test_log import Log
 
@@ -38,7 +37,7 @@ OWN = Member("n1", "i")
 KEPT = a_group("kept", token="t", members=(OWN,), created=1)
 OLD = a_group("g", epoch=2, token="t", members=(OWN,), created=2)
 NEW = replace(OLD, epoch=3, created=3, state=GroupState.RECOVERING)
-NODES = {"n1": Node("n1", "i", NodeState.UP)}
+NODES = {"n1": a_node("n1")}
 
 
 def map_of(version: int, *groups: Group, last_epoch: int = 2, **fields: Any) -> ShardMap:
@@ -46,14 +45,18 @@ def map_of(version: int, *groups: Group, last_epoch: int = 2, **fields: Any) -> 
     return a_map(*groups, version=version, last_epoch=last_epoch, **known)
 
 
-BEFORE, WITHOUT, ANEW = map_of(1, KEPT, OLD), map_of(2, KEPT), map_of(3, KEPT, NEW, last_epoch=3)
+BEFORE, WITHOUT, RECREATED = (
+    map_of(1, KEPT, OLD),
+    map_of(2, KEPT),
+    map_of(3, KEPT, NEW, last_epoch=3),
+)
 
 
 # ---- the node ----
 
 
 class Holder:
-    """A node that has a copy of both groups."""
+    """A node with replicas of both groups."""
 
     def __init__(self) -> None:
         config = NodeConfig("n1", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret")
@@ -64,7 +67,7 @@ class Holder:
         self.turn()
 
     def turn(self) -> Any:
-        """The effects of a turn whose append is durable, and what that has deleted."""
+        """Run a turn and complete its append. Return its effects and the deleted groups."""
         ready = self.node.take_ready(SECOND_NS)
         if ready.append is None:
             return ready.effects, []
@@ -76,23 +79,23 @@ class Holder:
         return self.turn()[1]
 
 
-def test_a_copy_is_deleted_when_the_store_says_so_and_not_on_hearsay() -> None:
+def test_a_replica_is_deleted_only_when_the_stored_map_confirms_it() -> None:
     holder = Holder()
     body = encode_json(delta(BEFORE, WITHOUT))
     holder.node.step(Received("map", "map", body), SECOND_NS)
     assert holder.turn()[1] == []
     assert "g" in holder.node.replicas
     assert holder.store_says(WITHOUT) == ["g"]
-    assert [*holder.node.replicas.values()] == [holder.node.replicas["kept"]]
+    assert [*holder.node.replicas.values()] == [holder.node.replicas.use("kept")]
 
 
 def test_another_group_of_that_id_begins_when_nothing_is_left_of_the_old_one() -> None:
     holder = Holder()
-    assert holder.store_says(ANEW) == ["g"]
+    assert holder.store_says(RECREATED) == ["g"]
     (drop,) = [effect for effect in holder.turn()[0] if isinstance(effect, Drop)]
     assert "g" not in holder.node.replicas
-    holder.node._asked.pop(drop.ticket)([], None)
-    assert holder.node.replicas["g"].log.promised == (3, "t")
+    holder.node._disk_queries.pop(drop.ticket)([], None)
+    assert holder.node.replicas.use("g").log.promised == (3, "t")
 
 
 @pytest.mark.parametrize(
@@ -100,7 +103,7 @@ def test_another_group_of_that_id_begins_when_nothing_is_left_of_the_old_one() -
     [map_of(2, KEPT, last_epoch=1), map_of(2, KEPT, last_epoch=9, lost_epochs=(1, 5))],
     ids=["it is older than the group", "its store may have forgotten the group"],
 )
-def test_a_copy_that_the_map_does_not_know_stays(map: ShardMap) -> None:
+def test_a_replica_unknown_to_the_map_stays(map: ShardMap) -> None:
     assert Holder().store_says(map) == []
 
 
@@ -119,7 +122,7 @@ def test_the_state_keeps_nothing_of_a_dropped_group(tmp_path: Path) -> None:
     assert state.sql("SELECT keyspace, key_text FROM kv", "g") == [["default", "c"]]
     state.store.close()
 
-    # The process has died when only the log had forgotten the group.
+    # Simulate a crash after the log, but not the state, has dropped the group.
     state = State(tmp_path)
     state.store.keep_only({"kept"})
     assert state.contents("g") == Writer().on_disk
@@ -146,7 +149,7 @@ def test_the_log_of_a_new_group_is_not_trimmed_for_a_deleted_one(tmp_path: Path)
 
 
 def test_a_lost_map_comes_back_without_the_groups_that_were_deleted() -> None:
-    """Although a node that was down meanwhile still has one of them."""
+    """A node that was down during the deletion still has a replica."""
     zeros: Any = dict.fromkeys(("commit_seq", "flushed", "keys", "bytes", "operations"), 0)
     reports = [
         ReplicaReport(group.id, group.epoch, group.token, "restarted", (group.epoch, 9), **zeros)
@@ -154,7 +157,7 @@ def test_a_lost_map_comes_back_without_the_groups_that_were_deleted() -> None:
     ]
     beat = Heartbeat("n1", "i", (1, "r"), map_version=WITHOUT.map_version, groups=reports)
     view = ClusterView({"n1": beat}, newest=WITHOUT, records={"g": OLD})
-    restored = next_map(ShardMap(), view, Knobs(), lambda: "token")
+    restored = next_map(EMPTY_MAP, view, Knobs(), lambda: "token")
     assert [*restored.groups] == ["kept"]
     assert restored.has_deleted("g", OLD.epoch)
     assert not restored.has_deleted("g", restored.last_epoch), "the lost map may have had more"

@@ -1,4 +1,4 @@
-"""The failure detector on a virtual clock: who is down, how fast, and who is held back."""
+"""The failure detector on a virtual clock: timeouts, probes, probation and quarantine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coordinator.machine.detector import QUARANTINE_MAX, Detector
 
 
 class Watch:
-    """A detector at default settings that has heard n1 and n2, and what it does as time goes by."""
+    """A detector with default settings that has received heartbeats from n1 and n2."""
 
     def __init__(self) -> None:
         self.settings = Settings(5.0, 3, 3)
@@ -23,7 +23,7 @@ class Watch:
         self.runs = {"n1": 1, "n2": 1}
         self.silent: set[str] = set()
         self.dead: set[str] = set()
-        """Nobody listens there: a probe fails at once."""
+        """Nodes without a subscriber. A probe to them fails at once."""
         self.beat_ns = self.now_ns + 5 * SECOND_NS
         self.beat("n1")
         self.beat("n2")
@@ -46,7 +46,7 @@ class Watch:
                 self.beat(node, asked=True)
 
     def run(self, seconds: float, *beating: str) -> None:
-        """Time goes by; `beating` send heartbeats, all deadlines are met."""
+        """Advance the time and handle all deadlines. The nodes in `beating` send heartbeats."""
         end_ns = self.now_ns + int(seconds * SECOND_NS)
         while True:
             deadline_ns = self.detector.next_deadline_ns()
@@ -61,7 +61,7 @@ class Watch:
                 return
 
     def bounce(self, node: str) -> None:
-        """It is killed, noticed, and comes back."""
+        """Kill a node, wait for the detection, and restart it."""
         self.dead.add(node)
         self.suspect(node)
         self.run(1, "n2")
@@ -80,10 +80,10 @@ def test_a_node_is_down_after_three_missing_heartbeats() -> None:
     assert watch.detector.down == set()
     watch.run(0.2, "n2")
     assert watch.detector.down == {"n1"}
-    assert watch.detector.outages["n1"].cause == "3 heartbeats are missing"
+    assert watch.detector.outages["n1"].cause == "missed 3 heartbeats"
 
 
-def test_settings_that_change_hold_at_once() -> None:
+def test_new_settings_apply_at_once() -> None:
     watch = Watch()
     watch.settings = watch.detector.settings = Settings(0.5, 2, 3)
     watch.beat_ns = watch.now_ns + SECOND_NS // 2
@@ -91,13 +91,13 @@ def test_settings_that_change_hold_at_once() -> None:
     assert watch.detector.down == {"n1"}
 
 
-def test_one_that_says_goodbye_is_down_at_once() -> None:
+def test_a_node_that_shuts_down_is_down_at_once() -> None:
     watch = Watch()
     watch.beat("n1", leaving=True)
     assert watch.detector.down == {"n1"}
 
 
-def test_a_node_that_is_back_is_there_at_once_and_proven_after_three_heartbeats() -> None:
+def test_a_returning_node_is_on_probation_for_three_heartbeats() -> None:
     watch = Watch()
     watch.bounce("n1")
     assert "n1" not in watch.detector.down
@@ -107,7 +107,7 @@ def test_a_node_that_is_back_is_there_at_once_and_proven_after_three_heartbeats(
     assert watch.detector.on_probation == set()
 
 
-def test_answers_and_hasty_heartbeats_prove_nothing() -> None:
+def test_replies_and_early_heartbeats_do_not_end_a_probation() -> None:
     watch = Watch()
     watch.bounce("n1")
     for _ in range(10):
@@ -116,7 +116,7 @@ def test_answers_and_hasty_heartbeats_prove_nothing() -> None:
     assert watch.detector.on_probation == {"n1"}
 
 
-def test_three_in_a_row_means_without_another_outage() -> None:
+def test_another_outage_restarts_the_probation() -> None:
     watch = Watch()
     watch.bounce("n1")
     watch.run(6, "n1", "n2")
@@ -150,7 +150,7 @@ def test_a_dead_node_that_is_suspected_is_down_within_a_few_hundred_milliseconds
     assert outage.suspicion.by == "client"
 
 
-def test_a_frozen_node_is_down_after_three_probes_without_an_answer() -> None:
+def test_a_frozen_node_is_down_after_three_probes_without_a_reply() -> None:
     watch = Watch()
     watch.silent.add("n1")
     watch.suspect("n1")
@@ -161,21 +161,21 @@ def test_a_frozen_node_is_down_after_three_probes_without_an_answer() -> None:
     assert watch.detector.down == {"n1"}
 
 
-@pytest.mark.parametrize("answers", [0, 1, 2])
-def test_one_answer_is_enough(answers: int) -> None:
+@pytest.mark.parametrize("replies", [0, 1, 2])
+def test_one_reply_ends_a_suspicion(replies: int) -> None:
     watch = Watch()
     watch.silent.add("n1")
     watch.suspect("n1")
-    watch.run(0.15 * answers + 0.05)
+    watch.run(0.15 * replies + 0.05)
     watch.silent.clear()
     watch.beat("n1", asked=True)
     watch.run(1)
     assert watch.detector.down == set()
-    told = [is_right for _, is_right in watch.detector.take_news()]
-    assert told == ([True, False] if answers else []), "who answers at once is not talked about"
+    reported = [is_right for _, is_right in watch.detector.take_announcements()]
+    assert reported == ([True, False] if replies else []), "who replies at once is not talked about"
 
 
-def test_many_suspicions_of_one_node_are_one() -> None:
+def test_suspicions_of_one_node_are_coalesced() -> None:
     watch = Watch()
     watch.silent.add("n1")
     for _ in range(100):
@@ -183,7 +183,7 @@ def test_many_suspicions_of_one_node_are_one() -> None:
     assert len(watch.probes) == 1
 
 
-def test_who_is_not_known_or_down_already_is_not_probed() -> None:
+def test_unknown_and_down_nodes_are_not_probed() -> None:
     watch = Watch()
     watch.beat("n1", leaving=True)
     watch.suspect("n1")
@@ -191,7 +191,7 @@ def test_who_is_not_known_or_down_already_is_not_probed() -> None:
     assert watch.probes == []
 
 
-def test_a_detector_that_is_late_reads_what_has_come_before_it_judges() -> None:
+def test_a_late_detector_reads_pending_replies_before_it_decides() -> None:
     watch = Watch()
     watch.silent.add("n1")
     watch.suspect("n1")
@@ -205,7 +205,7 @@ def test_a_detector_that_is_late_reads_what_has_come_before_it_judges() -> None:
     assert watch.detector.down == {"n1"}
 
 
-def test_a_detector_that_was_away_itself_blames_nobody() -> None:
+def test_a_paused_detector_declares_no_node_down() -> None:
     watch = Watch()
     watch.now_ns += 60 * SECOND_NS
     watch.detector.on_deadline(watch.now_ns)
@@ -221,7 +221,7 @@ def test_a_detector_that_was_away_itself_blames_nobody() -> None:
 
 
 def held_for_s(watch: Watch, node: str) -> float:
-    """How long it is held from now on."""
+    """Return the remaining quarantine of the node."""
     began_ns = watch.now_ns
     while node in watch.detector.quarantined:
         watch.run(1, "n1", "n2")
@@ -229,7 +229,7 @@ def held_for_s(watch: Watch, node: str) -> float:
     return (watch.now_ns - began_ns) / SECOND_NS
 
 
-def test_one_that_goes_down_again_and_again_is_held_longer_each_time() -> None:
+def test_the_quarantine_of_a_flapping_node_grows() -> None:
     watch = Watch()
     held_s = []
     for _ in range(6):
@@ -240,7 +240,7 @@ def test_one_that_goes_down_again_and_again_is_held_longer_each_time() -> None:
     assert 0 < held_s[1] < held_s[2] <= held_s[-1] <= 5 * QUARANTINE_MAX + 1
 
 
-def test_while_it_is_held_it_is_not_proven() -> None:
+def test_a_quarantined_node_stays_on_probation() -> None:
     watch = Watch()
     for _ in range(4):
         watch.bounce("n1")
@@ -250,7 +250,7 @@ def test_while_it_is_held_it_is_not_proven() -> None:
     assert watch.detector.quarantined | watch.detector.on_probation == set()
 
 
-def test_outages_of_long_ago_are_forgotten() -> None:
+def test_old_outages_expire() -> None:
     watch = Watch()
     for _ in range(4):
         watch.bounce("n1")

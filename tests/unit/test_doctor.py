@@ -1,16 +1,16 @@
-"""What `bus-kv doctor` finds."""
+"""The findings of `bus-kv doctor`."""
 
 from typing import Any
 
 from bus_kv.cli.doctor import _moves, _nodes
 
 
-def test_shards_that_move_are_no_problem_and_are_named() -> None:
+def test_moving_shards_are_reported_as_ok() -> None:
     (finding,) = _moves({"shards": [{"id": "s1"}, {"id": "s2", "taker": "", "to": "g2"}]})
-    assert (finding.ok, finding.found) == (True, "on the way to another group: s2")
+    assert (finding.ok, finding.found) == (True, "moving to another group: s2")
 
 
-def test_a_drained_node_is_no_problem_and_is_named() -> None:
+def test_a_drained_node_is_reported_as_ok() -> None:
     nodes: list[dict[str, Any]] = [
         {"id": "n1", "state": "up", "trouble": None},
         {"id": "n2", "state": "drained", "trouble": None},

@@ -1,4 +1,4 @@
-"""The driver: what it hears first, and in which order it does what a turn asks for."""
+"""The order in which the driver delivers events and performs effects."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ import time
 from types import SimpleNamespace
 from typing import Any, cast
 
-from bus_kv.core.machine import Append, Halt, LogRead, Publish, Ready, Received, Subscribe
+from bus_kv.core.disk import Append, LogRead
+from bus_kv.core.machine import Halt, Publish, Ready, Received, Subscribe
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.driver import Driver
 
 
 class Patient:
-    """A machine that waits for a message until a deadline, and halts when either has come."""
+    """A machine that halts at the first message or at its deadline."""
 
-    is_full, is_settled = False, True
+    is_full = has_deferred = False
 
     def __init__(self, deadline_ns: int = NEVER_NS) -> None:
         self.deadline_ns = deadline_ns
@@ -35,7 +36,7 @@ class Patient:
     def next_deadline_ns(self) -> int:
         return self.deadline_ns
 
-    def settle(self, now_ns: int) -> bool:
+    def run_deferred(self, now_ns: int) -> bool:
         raise AssertionError("nothing is left to settle")
 
     def take_ready(self, now_ns: int) -> Ready:
@@ -43,7 +44,7 @@ class Patient:
         return Ready([Halt(0, "")] if self.seen else [])
 
 
-async def test_what_has_come_meanwhile_is_heard_before_a_deadline_that_has_passed() -> None:
+async def test_after_a_pause_messages_are_read_before_deadlines_fire() -> None:
     machine = Patient(Clock().now_ns() + 10_000_000)
     driver = Driver(
         machine, cast("Any", SimpleNamespace(send=lambda: None)), Clock(), inbox_messages_max=10
@@ -51,7 +52,7 @@ async def test_what_has_come_meanwhile_is_heard_before_a_deadline_that_has_passe
     reading, writing = os.pipe()
 
     async def hand_on() -> None:
-        """As the bus does: a message is read in one pass of the loop and told in a later one."""
+        """Like the bus: read in one pass of the loop, deliver in a later one."""
         await asyncio.sleep(0)
         driver.offer(Received("heartbeat", "n1", b"", "", None))
 
@@ -74,7 +75,7 @@ async def test_what_has_come_meanwhile_is_heard_before_a_deadline_that_has_passe
 
 
 class Restless(Patient):
-    """Listens on two shards, then no more, then anew, in a turn each, and halts."""
+    """A machine that subscribes, unsubscribes and subscribes again, in three turns."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -88,7 +89,7 @@ class Restless(Patient):
 
 
 class Hasty:
-    """A bus that tells what it is asked for, in order, and has the next turn begin at once."""
+    """A bus that records its calls and starts the next turn at once."""
 
     def send(self) -> None: ...
 
@@ -109,7 +110,7 @@ class Hasty:
 
 
 async def test_a_subject_is_left_before_it_is_joined_again() -> None:
-    """Else what comes in between would be handled twice."""
+    """Otherwise a message in between would be handled twice."""
     bus = Hasty()
     subjects: Any = {"shard": (str, "")}
     bus.driver = Driver(
@@ -122,7 +123,7 @@ async def test_a_subject_is_left_before_it_is_joined_again() -> None:
 
 
 class Writing(Patient):
-    """Asks for its log, publishes, appends, and halts, in one turn."""
+    """A machine that reads its log, publishes, appends and halts in one turn."""
 
     def take_ready(self, now_ns: int) -> Ready:
         del now_ns
@@ -131,7 +132,7 @@ class Writing(Patient):
 
 
 class Recording:
-    """A bus and a log; what is published leaves when that is asked for."""
+    """A bus and a log. Published messages are buffered until `send`."""
 
     def __init__(self) -> None:
         self.done: list[str] = []
@@ -149,8 +150,8 @@ class Recording:
         self.done.append(f"read {read.group}")
 
 
-async def test_entries_leave_for_the_others_before_the_own_disk_has_them() -> None:
-    """The other replicas are further away. What is read from the log comes behind what is appended to it."""
+async def test_entries_are_sent_before_the_local_append() -> None:
+    """Backups take longer, so they come first. A read of the log follows the append."""
     both = Recording()
     driver = Driver(
         Writing(), cast("Any", both), Clock(), inbox_messages_max=10, log=cast("Any", both)
@@ -161,18 +162,18 @@ async def test_entries_leave_for_the_others_before_the_own_disk_has_them() -> No
 
 
 class Lazy(Patient):
-    """Leaves something to be done after its first turn, which makes it say something in a second one, and halts."""
+    """A machine whose deferred work publishes a message in a second turn."""
 
     def __init__(self, events: list[str]) -> None:
         super().__init__()
-        self.events, self.is_settled = events, True
+        self.events, self.has_deferred = events, False
         self.turns = 0
 
     def step(self, event: Any, now_ns: int) -> None:
-        self.is_settled = False
+        self.has_deferred = True
 
-    def settle(self, now_ns: int) -> bool:
-        self.is_settled = True
+    def run_deferred(self, now_ns: int) -> bool:
+        self.has_deferred = False
         self.events.append("settled")
         return True
 
@@ -183,7 +184,7 @@ class Lazy(Patient):
         return Ready([Publish("more", b""), Halt(0, "")])
 
 
-async def test_what_can_wait_is_done_when_the_effects_have_left() -> None:
+async def test_deferred_work_runs_after_the_effects() -> None:
     both = Recording()
     driver = Driver(
         Lazy(both.done), cast("Any", both), Clock(), inbox_messages_max=10, log=cast("Any", both)
@@ -193,7 +194,7 @@ async def test_what_can_wait_is_done_when_the_effects_have_left() -> None:
     assert both.done == ["published", "left", "append 1", "settled", "published", "left"]
 
 
-async def test_the_log_begins_before_what_can_wait_and_turns_are_told_of() -> None:
+async def test_the_log_starts_before_deferred_work_and_turns_are_reported() -> None:
     class Threaded(Recording):
         def append(self, append: Append) -> None:
             asyncio.get_running_loop().call_soon(self.done.append, "begun")

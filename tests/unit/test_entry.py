@@ -1,4 +1,4 @@
-"""Log entries: the same bytes for every member, and back."""
+"""Encoding and validation of log entries."""
 
 from typing import Any
 
@@ -17,16 +17,15 @@ from bus_kv.protocol.batch import (
     Batch,
     decode_batch,
 )  # fmt: skip
-from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.entry import Entry, Record, decode_entry
+from bus_kv.protocol.codec import COUNT_MAX, TIME_MS_MAX, encode_cbor
+from bus_kv.protocol.entry import Entry, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, logged_in, seqs_taken, write_record
-from bus_kv.protocol.shapes import COUNT_MAX, TIME_MS_MAX
 
 SEQS = st.integers(0, COUNT_MAX - 15)
 TIMES_MS = st.integers(0, TIME_MS_MAX)
 RECORDS = st.lists(
     st.builds(
-        Record, st.sampled_from([1, 2, 3, 9]), st.binary(max_size=5) | st.just({"id": "g1", "epoch": 3}),
+        LogRecord, st.sampled_from([1, 2, 3, 9]), st.binary(max_size=5) | st.just({"id": "g1", "epoch": 3}),
         st.binary(max_size=20), st.integers(1, 5),
     ),
     min_size=1, max_size=3,
@@ -34,8 +33,8 @@ RECORDS = st.lists(
 
 
 @given(SEQS, TIMES_MS, st.tuples(SEQS, SEQS), RECORDS)
-def test_an_entry_comes_back_from_its_bytes(
-    epoch: int, time_ms: int, previous: tuple[int, int], records: list[Record]
+def test_an_entry_round_trips(
+    epoch: int, time_ms: int, previous: tuple[int, int], records: list[LogRecord]
 ) -> None:
     last = previous[1] + sum(record.seqs for record in records)
     entry = Entry("g1", epoch, previous[1] + 1, last, previous, time_ms, records)
@@ -56,14 +55,14 @@ def test_an_entry_holds_the_clients_bytes_unchanged() -> None:
 @pytest.mark.parametrize(
     ("outcomes", "count"), [([REFUSED, ABSENT], 1), ([CREATED, REFUSED, REPLACED, DELETED], 3)]
 )
-def test_each_applied_operation_takes_a_seq_and_judgements_alone_take_one(
+def test_a_batch_uses_one_seq_per_applied_operation_and_at_least_one(
     outcomes: list[int], count: int
 ) -> None:
     assert seqs_taken(bytes(outcomes)) == count
 
 
 @given(st.binary(max_size=60))
-def test_bytes_that_are_no_entry_are_refused(body: bytes) -> None:
+def test_invalid_bytes_are_refused(body: bytes) -> None:
     with pytest.raises(MalformedRequest):
         decode_entry(body)
 
@@ -71,6 +70,6 @@ def test_bytes_that_are_no_entry_are_refused(body: bytes) -> None:
 @pytest.mark.parametrize(
     "fields", [{}, {"header": []}, {"header": [1] * 7}, {"header": [1] * 7, "bodies": 5}]
 )
-def test_maps_that_are_no_entry_are_refused(fields: dict[str, Any]) -> None:
+def test_invalid_maps_are_refused(fields: dict[str, Any]) -> None:
     with pytest.raises(MalformedRequest):
         decode_entry(encode_cbor(fields))

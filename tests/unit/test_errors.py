@@ -1,4 +1,4 @@
-"""Failures: codes, what they promise, and their way over the wire."""
+"""Errors: their codes, attributes and wire format."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def test_the_codes_are_those_of_the_contract() -> None:
 
 
 @pytest.mark.parametrize("code", CODES)
-def test_each_class_promises_what_its_code_does(code: str) -> None:
+def test_each_class_has_the_attributes_of_its_code(code: str) -> None:
     error = CODES[code]("what to do")
     assert error.definite is (code in {*DEFINITE, "CLIENT_CLOSED"})
     assert error.retriable is (code in RETRIABLE)
@@ -33,12 +33,12 @@ def test_each_class_promises_what_its_code_does(code: str) -> None:
 
 
 @pytest.mark.parametrize("code", ["NOT_PRIMARY", "WRONG_SHARD", "STALE_EPOCH"])
-def test_an_old_map_is_to_be_read_again(code: str) -> None:
+def test_routing_errors_refresh_the_map(code: str) -> None:
     assert CODES[code].refreshes_map
 
 
 @pytest.mark.parametrize("code", CODES)
-def test_a_failure_comes_back_from_its_body(code: str) -> None:
+def test_an_error_round_trips(code: str) -> None:
     error = from_body(CODES[code]("text", met="quorum").to_body())
     assert type(error) is CODES[code]
     assert (error.message, error.detail) == ("text", {"met": "quorum"})
@@ -50,12 +50,12 @@ def test_details_travel_in_the_body() -> None:
     assert error.to_body()["met"] == "quorum"
 
 
-def test_a_conflict_says_for_itself_whether_to_repeat() -> None:
+def test_a_conflict_is_retriable_per_instance() -> None:
     assert from_body(Conflict("locked", retriable=True).to_body()).retriable is True
     assert from_body(Conflict("read again").to_body()).retriable is False
 
 
-def test_a_code_of_a_later_release_is_of_unknown_outcome() -> None:
+def test_an_unknown_code_is_indefinite() -> None:
     error = from_body({"code": "NEW", "message": "text", "retry": True})
     assert type(error) is Internal
     assert "NEW: text" in error.message
@@ -71,5 +71,5 @@ def test_headers_are_one_line_of_printable_ascii(message: str) -> None:
     assert headers["Nats-Service-Error-Code"] == "500"
 
 
-def test_every_failure_is_one_of_ours() -> None:
+def test_every_error_is_a_bus_kv_error() -> None:
     assert all(issubclass(cls, BusKVError) for cls in CODES.values())

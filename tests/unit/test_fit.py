@@ -1,16 +1,16 @@
-"""What is left of a reply that does not fit into a message."""
+"""Replies that do not fit into a message."""
 
 from typing import Any
 
 import cbor2
 import pytest
 
-from bus_kv.core.machine import Unread
+from bus_kv.core.disk import Unread
 from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import Codec, encode_cbor
-from bus_kv.protocol.sizes import Sizes
-from nodes.kv.write import read_reply
-from nodes.server.fit import encode_fitting
+from nodes.kv.read import read_reply
+from nodes.server.requests import encode_fitting
 
 
 def batch(*sizes: int) -> dict[str, Any]:
@@ -26,7 +26,7 @@ def batch(*sizes: int) -> dict[str, Any]:
         ([9000], []),
     ],
 )
-def test_the_last_of_the_large_values_give_way(sizes: list[int], left: list[int]) -> None:
+def test_the_last_of_the_large_values_are_dropped(sizes: list[int], left: list[int]) -> None:
     body = encode_fitting(Codec.CBOR, batch(*sizes), 5000)
     assert body is not None
     assert len(body) <= 5000
@@ -36,7 +36,7 @@ def test_the_last_of_the_large_values_give_way(sizes: list[int], left: list[int]
     assert failures == {"VALUE_TOO_LARGE"}
 
 
-def test_results_of_writes_are_all_told_or_none() -> None:
+def test_results_of_writes_are_never_dropped() -> None:
     assert encode_fitting(Codec.CBOR, {"results": [{"version": [1, 1]}] * 1000}, 5000) is None
 
 
@@ -58,7 +58,7 @@ def test_gets_are_answered_as_far_as_a_reply_goes(count: int, value_bytes: int) 
     assert reply.outcomes.count(b.UNANSWERED) == count - answered
 
 
-def test_what_was_not_read_is_not_answered() -> None:
+def test_an_unread_value_is_not_answered() -> None:
     records = [(b"v", 1, 5, None), (Unread(1), 1, 6, 9000), None, (Unread(0), 0, 0, None)]
     reply = read_reply([*records], SIZES.entry)
     assert reply.outcomes == bytes([b.FOUND, b.UNANSWERED, b.MISSING, b.UNANSWERED])

@@ -1,20 +1,21 @@
-"""What has gathered goes to disk in flushes that DuckDB can bear, and is exact after each of them."""
+"""The size and timing of flushes, the state after each one, and log trimming."""
 
 from __future__ import annotations
 
+from collections import deque
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.machine import Answered, Flush, Mark, Trim
+from bus_kv.core.disk import Flush, Mark, Trim
+from bus_kv.core.machine import Answered
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.batch import DELETE, Batch
-from nodes.kv.cache import UNKNOWN, Table
-from nodes.kv.flush import FLUSH_MEMORY_SHARE, Flusher
-from nodes.kv.lifetimes import Lifetimes
+from nodes.kv.cache import UNKNOWN, Table, Writes
+from nodes.kv.flush import FLUSH_MEMORY_SHARE, RECORDS_PER_TURN, Committed, Flusher, free_some
 from nodes.kv.ownership import Ownership
-from nodes.kv.records import Committed
+from nodes.kv.ttl import ExpiryQueue
 from tests.support.state import State, Writer, puts
 
 if TYPE_CHECKING:
@@ -27,22 +28,22 @@ KEYS_PER_ENTRY = 25
 
 
 class Flushing:
-    """Entries of large values that were all committed before the first flush could begin."""
+    """A backlog of entries with large values, committed before the first flush."""
 
     def __init__(self) -> None:
         self.table = Table(Mark(), 1 << 20)
         self.asked: list[tuple[Flush, Any]] = []
         knobs = Knobs(duckdb_memory_mb=MEMORY_MB)
         self.flusher = Flusher(
-            "g1", Mark(), self.table, Lifetimes(9), Ownership(Mark()), knobs,
-            lambda query, then: self.asked.append((query, then)),
+            "g1", Mark(), self.table, ExpiryQueue(9), Ownership(Mark()), knobs,
+            lambda query, on_done: self.asked.append((query, on_done)),
         )  # fmt: skip
         self.versions: dict[int, dict[bytes, tuple[int, int]]] = {0: {}}
-        """Seq of the end of an entry -> key -> version, as it was then."""
+        """The version of each key after each entry, by the entry's last seq."""
         self.last = 0
         writer, keys = Writer(), count()
         for _ in range(ENTRIES):
-            # Every entry writes the last keys of the one before it once more.
+            # Each entry overwrites the last keys of its predecessor.
             batch = puts([str(next(keys) // 2).encode() for _ in range(KEYS_PER_ENTRY)], VALUE)
             self._commit(writer.flush(batch))
 
@@ -59,18 +60,18 @@ class Flushing:
         return self.asked.pop() if self.asked else None
 
 
-def test_what_is_too_much_for_one_flush_goes_in_several(tmp_path: Path) -> None:
+def test_a_large_backlog_is_split_into_several_flushes(tmp_path: Path) -> None:
     flushing, state = Flushing(), State(tmp_path, memory_mb=MEMORY_MB)
     flushes = 0
     while (item := flushing.next_flush()) is not None:
-        flush, then = item
+        flush, on_done = item
         values = sum(len(VALUE) for logged in flush.batches for _ in logged.batch.keys)
         assert values <= (MEMORY_MB << 20) // FLUSH_MEMORY_SHARE
         newest = flushing.versions[flushing.last].items()
         unflushed = [key for key, (_, seq) in newest if seq > flushing.flusher.mark.last]
         assert all(flushing.table.get(key) is not UNKNOWN for key in unflushed)
         assert isinstance(state.do(flush), Answered), "without a stall"
-        then([flush.mark], None)
+        on_done([flush.mark], None)
         rows = state.fetch("SELECT key, epoch, seq FROM state.kv_1")
         assert {key: (e, s) for key, e, s in rows} == flushing.versions[flush.mark.last]
         flushes += 1
@@ -86,8 +87,8 @@ def test_a_key_that_is_deleted_in_several_flushes_is_gone_at_the_end() -> None:
     asked: list[tuple[Flush, Any]] = []
     table, writer = Table(Mark(), 1), Writer()
     flusher = Flusher(
-        "g1", Mark(), table, Lifetimes(9), Ownership(Mark()), Knobs(flush_bytes=1),
-        lambda query, then: asked.append((query, then)),
+        "g1", Mark(), table, ExpiryQueue(9), Ownership(Mark()), Knobs(flush_bytes=1),
+        lambda query, on_done: asked.append((query, on_done)),
     )  # fmt: skip
     delete = Batch(bytes([DELETE]), [b"k"])
     for batch in (puts([b"k"]), delete, puts([b"k"]), delete):
@@ -97,15 +98,15 @@ def test_a_key_that_is_deleted_in_several_flushes_is_gone_at_the_end() -> None:
     disk: dict[bytes, Any] = {}
     for _ in range(4):
         flusher.end_turn(1 << 62)
-        flush, then = asked.pop()
+        flush, on_done = asked.pop()
         assert flush.records.keys() == {b"k"}
         disk |= flush.records
-        then([flush.mark], None)
+        on_done([flush.mark], None)
     assert disk == {b"k": None}
     assert (table.dirty, table.frozen) == ({}, {})
 
 
-def test_a_barrier_waits_for_the_last_of_them() -> None:
+def test_a_barrier_waits_for_the_whole_backlog() -> None:
     flushing, passed = Flushing(), list[str]()
     flushing.flusher.barrier(lambda: passed.append("passed"))
     while (item := flushing.next_flush()) is not None:
@@ -114,20 +115,20 @@ def test_a_barrier_waits_for_the_last_of_them() -> None:
     assert passed == ["passed"]
 
 
-# ---- when ----
+# ---- timing ----
 
 
 @pytest.mark.parametrize("per_second", [100, 100_000], ids=["by age", "by size"])
 def test_members_flush_in_turn(per_second: int) -> None:
-    """They have the same log at the same time; a majority of them does not flush."""
+    """Members with identical logs flush at different times, so a majority is always free."""
     knobs = Knobs(flush_interval_ms=1000, flush_bytes=100_000)
     asked: list[tuple[int, Any]] = []
 
     def flusher_of(at: int) -> Flusher:
-        def ask(_: Any, then: Any) -> None:
-            asked.append((at, then))
+        def ask(_: Any, on_done: Any) -> None:
+            asked.append((at, on_done))
 
-        table, lifetimes = Table(Mark(), 1 << 20), Lifetimes(9)
+        table, lifetimes = Table(Mark(), 1 << 20), ExpiryQueue(9)
         return Flusher("g1", Mark(), table, lifetimes, Ownership(Mark()), knobs, ask, at / 3)
 
     flushers = [flusher_of(at) for at in range(3)]
@@ -137,52 +138,73 @@ def test_members_flush_in_turn(per_second: int) -> None:
         for flusher in flushers:
             flusher.add(Committed([], [], per_second // 100, Mark(1, seq)), now_ns)
             flusher.end_turn(now_ns)
-        assert len(asked) <= 1, "nobody else at this moment"
-        for at, then in asked:
+        assert len(asked) <= 1, "only one member flushes at a time"
+        for at, on_done in asked:
             order.append(at)
-            then([Mark(1, seq)], None)
+            on_done([Mark(1, seq)], None)
         asked.clear()
     assert len(order) >= 9
     assert order == [(order[0] + n) % 3 for n in range(len(order))]
 
 
-# ---- what the log may forget ----
+# ---- trimming ----
 
 
-def flushed_log(**knobs: int) -> Flusher:
-    """Three entries of ten bytes each, all of them in the state and on every replica."""
+def flushed_log(**knobs: Any) -> Flusher:
+    """Use a log of three flushed entries with ten bytes each."""
     table = Table(Mark(), 1 << 20)
     asked: list[tuple[Flush, Any]] = []
     flusher = Flusher(
-        "g1", Mark(), table, Lifetimes(9), Ownership(Mark()), Knobs(log_keep_bytes=0, **knobs),
-        lambda query, then: asked.append((query, then)),
+        "g1", Mark(), table, ExpiryQueue(9), Ownership(Mark()), Knobs(log_keep_bytes=0, **knobs),
+        lambda query, on_done: asked.append((query, on_done)),
     )  # fmt: skip
     for seq in (1, 2, 3):
         flusher.add(Committed([], [], 10, Mark(1, seq)), 0)
     flusher.end_turn(1 << 62)
-    [(flush, then)] = asked
-    then([flush.mark], None)
+    [(flush, on_done)] = asked
+    on_done([flush.mark], None)
     return flusher
 
 
-def test_what_no_checkpoint_has_stays_in_the_log() -> None:
+def test_entries_after_the_checkpoint_stay_in_the_log() -> None:
     flusher = flushed_log()
-    assert flusher.trim(others_have=3) is None
+    assert flusher.trim(lowest_match=3) is None
     flusher.checkpointed = 2
-    assert flusher.trim(others_have=3) == Trim("g1", 2)
+    assert flusher.trim(lowest_match=3) == Trim("g1", 2)
 
 
-def test_what_another_replica_lacks_stays_in_the_log() -> None:
+def test_entries_that_a_replica_lacks_stay_in_the_log() -> None:
     flusher = flushed_log()
     flusher.checkpointed = 3
-    assert flusher.trim(others_have=1) == Trim("g1", 1)
+    assert flusher.trim(lowest_match=1) == Trim("g1", 1)
 
 
-def test_a_very_long_log_is_trimmed_behind_the_flush() -> None:
-    assert flushed_log(log_bytes_max=10).trim(others_have=0) == Trim("g1", 2)
+def test_a_very_long_log_is_trimmed_up_to_the_mark() -> None:
+    assert flushed_log(log_bytes_max=10).trim(lowest_match=0) == Trim("g1", 2)
 
 
-def test_what_somebody_is_fetching_stays_in_a_very_long_log() -> None:
-    assert flushed_log(log_bytes_max=10).trim(others_have=0, is_fetched=True) is None
+def test_a_very_long_log_is_kept_while_a_replica_fetches() -> None:
+    assert flushed_log(log_bytes_max=10).trim(lowest_match=0, is_fetched=True) is None
     flusher = flushed_log(log_bytes_max=10, log_fetched_bytes_max=20)
-    assert flusher.trim(others_have=0, is_fetched=True) == Trim("g1", 1)
+    assert flusher.trim(lowest_match=0, is_fetched=True) == Trim("g1", 1)
+
+
+@pytest.mark.parametrize("sizes", [[3 * RECORDS_PER_TURN + 1], [100] * 500, [7, 9000, 7]])
+def test_flushed_records_are_freed_in_bounded_steps(sizes: list[int]) -> None:
+    garbage, held = deque[Writes](), set[bytes]()
+
+    class Value(bytes):
+        def __del__(self) -> None:
+            held.discard(bytes(self))
+
+    def writes(number: int, size: int) -> Writes:
+        keys = [b"%d/%d" % (number, i) for i in range(size)]
+        held.update(keys)
+        return {key: (Value(key), 1, 1, None) for key in keys}
+
+    for number, size in enumerate(sizes):
+        garbage.append(writes(number, size))
+    while held:
+        before = len(held)
+        free_some(garbage)
+        assert 0 < before - len(held) <= RECORDS_PER_TURN

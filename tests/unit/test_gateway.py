@@ -1,20 +1,17 @@
-"""A gateway before a primary that is silent: whom it asks, how often, and what it says about it."""
+"""Behaviour specific to the gateway. test_session.py covers the rules that it shares with the client."""
 
 from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
-from bus_kv.core.machine import Publish, Request, Responded, Stored
+from bus_kv.core.machine import Request, Responded, Stored
 from bus_kv.errors import BusKVError, OutcomeUnknown, Overloaded
-from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
+from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.requests import DataRequest
-from bus_kv.protocol.shard_map import Keyspace, Member, ShardMap, to_document
-from bus_kv.routing.router import SETTLE_NS
+from bus_kv.protocol.shard_map import Member, to_document
 from bus_kv.subjects import Subjects
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
@@ -23,11 +20,10 @@ from tests.support.maps import a_group, a_map
 
 MEMBERS = (Member("n1", "i"), Member("n2", "i"), Member("n3", "i"))
 GROUP = a_group(epoch=2, members=MEMBERS)
-PATIENCE_NS = Knobs().suspect_after_ms * MILLISECOND_NS
 
 
 class Gateway:
-    """Node n4, which has no shard of its own."""
+    """Node n4, which has no replica."""
 
     def __init__(self) -> None:
         config = NodeConfig("n4", "i", (1, "r"), Subjects(), 1 << 20, b"secret")
@@ -36,13 +32,12 @@ class Gateway:
         self.node.restore_map(to_document(map))
         self.now_ns = SECOND_NS
         self.answers: list[Any] = []
-        self.suspicions = 0
         self.asked: list[int] = []
-        """Correlations of all questions to the primary."""
+        """Correlations of all requests to the primary."""
         self._number = 0
 
     def put(self, level: str) -> int:
-        """How often the primary was asked for it at once."""
+        """Start a put. Return the number of messages sent to the primary."""
         self._number += 1
         batch = Batch(
             bytes([b.PUT]), [b"k"], [b"v"], client="c", numbers=[self._number], consistency=level
@@ -53,45 +48,24 @@ class Gateway:
         return self._sent()
 
     def later(self, delay_ns: int) -> int:
-        """How often the primary was asked meanwhile."""
+        """Advance the clock. Return the number of messages sent to the primary."""
         self.now_ns += delay_ns
         self.node.on_deadline(self.now_ns)
         return self._sent()
 
     def _sent(self) -> int:
         effects = self.node.take_ready(self.now_ns).effects
-        self.suspicions += sum(isinstance(e, Publish) and "suspect" in e.subject for e in effects)
         asked = [e.correlation for e in effects if isinstance(e, Request) and "node" in e.subject]
         self.asked += asked
         return len(asked)
 
     def refuse(self, correlation: int) -> None:
-        """The primary has too much to do."""
+        """Reply with OVERLOADED."""
         body = encode_cbor(Overloaded("too much").to_body())
         self.node.step(Responded(correlation, body), self.now_ns)
 
 
-def test_of_a_silent_primary_one_request_at_a_time_is_asked() -> None:
-    gateway = Gateway()
-    assert gateway.put("quorum") == 1
-    assert gateway.later(PATIENCE_NS) == 0
-    assert gateway.suspicions == 1
-    assert [gateway.put("quorum") for _ in range(3)] == [0, 0, 0], "they wait"
-    assert gateway.later(PATIENCE_NS) + gateway.later(SETTLE_NS) == 1, "a trial"
-
-
-@pytest.mark.parametrize("level", ["quorum", "all"])
-def test_only_at_all_is_silence_no_reason_to_ask_again_or_to_hold_others_back(level: str) -> None:
-    gateway = Gateway()
-    assert gateway.put(level) == 1
-    gateway.later(PATIENCE_NS)
-    assert gateway.suspicions == 1
-    assert gateway.put("quorum") == (level == "all")
-    asked = gateway.later(PATIENCE_NS) + gateway.later(SETTLE_NS)
-    assert (asked > 0) == (level == "quorum")
-
-
-def test_an_overloaded_primary_is_asked_for_less_and_its_refusal_is_told_at_once() -> None:
+def test_overloaded_is_returned_at_once_and_lowers_the_concurrency_limit() -> None:
     gateway = Gateway()
     assert sum(gateway.put("quorum") for _ in range(100)) == 100
     first, *others = gateway.asked
@@ -101,10 +75,12 @@ def test_an_overloaded_primary_is_asked_for_less_and_its_refusal_is_told_at_once
     assert [type(answer) for answer in gateway.answers] == [Overloaded] * 2, "refused here"
     for correlation in others:
         gateway.refuse(correlation)
-    assert sum(gateway.put("quorum") for _ in range(100)) == 80, "they were sent together"
+    assert sum(gateway.put("quorum") for _ in range(100)) == 80, (
+        "one burst lowers the limit only once"
+    )
 
 
-def test_a_get_that_only_a_former_primary_has_refused_is_answered_in_time() -> None:
+def test_a_get_refused_by_a_former_primary_fails_by_its_deadline() -> None:
     gateway = Gateway()
     request = DataRequest("get", "default", "quorum", None, Batch(bytes([b.GET]), [b"k"]))
     gateway.node.now_ns = gateway.now_ns
@@ -116,12 +92,45 @@ def test_a_get_that_only_a_former_primary_has_refused_is_answered_in_time() -> N
     assert [isinstance(answer, BusKVError) for answer in gateway.answers] == [True]
 
 
-def test_a_deleted_group_is_no_longer_missed() -> None:
+def test_health_stops_reporting_a_silent_group_once_it_is_deleted() -> None:
     gateway = Gateway()
     gateway.put("quorum")
     gateway.node.step(Responded(gateway.asked[0], None), gateway.now_ns)
     missed = "group g1 does not answer: no responders"
-    assert missed in health(gateway.node, gateway.node.gateway.silent, "", {})["reasons"]
-    map = ShardMap(2, 2, "w", {"default": Keyspace()})
+    assert (
+        missed in health(gateway.node, gateway.node.gateway.peers.silent_groups, "", {})["reasons"]
+    )
+    map = a_map(version=2, last_epoch=2)
     gateway.node.step(Stored(0, 1, to_document(map)), gateway.now_ns)
-    assert health(gateway.node, gateway.node.gateway.silent, "", {})["serving"]
+    assert health(gateway.node, gateway.node.gateway.peers.silent_groups, "", {})["serving"]
+
+
+def test_a_late_reply_cancels_the_retry_that_is_about_to_be_sent() -> None:
+    gateway = Gateway()
+    node = gateway.node
+
+    def sent_after(delay_ms: int) -> list[int]:
+        node.on_deadline(node.now_ns + delay_ms * 1_000_000)
+        effects = node.take_ready(node.now_ns).effects
+        return [e.correlation for e in effects if isinstance(e, Request)]
+
+    get = DataRequest("get", "default", "one", None, Batch(bytes([b.GET]), [b"k"]))
+    node.gateway.start(get, node.now_ns, gateway.answers.append)
+    [slow] = sent_after(0)
+    [to_primary] = sent_after(260)
+    node.step(Responded(to_primary, None), node.now_ns)
+    [retry] = sent_after(100)
+    node.step(Responded(retry, None), node.now_ns)
+    found = {"outcomes": bytes([b.FOUND]), "epochs": 1, "seqs": 1, "values": [b"v"]}
+    node.step(Responded(slow, encode_cbor({"batch": found})), node.now_ns)
+    assert [answer["value"] for answer in gateway.answers] == [b"v"]
+    assert sent_after(0) == []
+
+
+def test_a_reply_with_a_failure_of_no_operation_is_dropped() -> None:
+    gateway = Gateway()
+    gateway.put("quorum")
+    failures = [[1, {"code": "CONFLICT"}]]
+    reply = {"outcomes": bytes([b.REPLACED]), "epochs": 1, "seqs": 1, "failures": failures}
+    gateway.node.step(Responded(gateway.asked[0], encode_cbor({"batch": reply})), gateway.now_ns)
+    assert (gateway.answers, gateway.node.dropped.counts) == ([], {"answer": 1})

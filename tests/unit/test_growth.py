@@ -1,4 +1,4 @@
-"""Which shards are split by themselves, and where: by what primaries tell in their heartbeats."""
+"""Load measurement, automatic splits and merges, and the choice of the split key."""
 
 from dataclasses import replace
 
@@ -11,21 +11,19 @@ from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import (
     Group,
     Member,
-    Node,
-    NodeState,
 )  # fmt: skip
-from coordinator.machine.split import with_split
-from nodes.kv.asked import SAMPLE_KEYS, Asked
+from coordinator.machine.layout import with_split
+from nodes.kv.ownership import SAMPLE_KEYS, KeySample
 from tests.support.balancing import KNOBS, World
-from tests.support.maps import a_group, a_map, a_shard
+from tests.support.maps import a_group, a_map, a_node, a_shard
 
 MB = 1 << 20
 GROUP = a_group(epoch=3, token="t", members=(Member("n1", "i"), Member("n2", "i")))
-MAP = a_map(GROUP, nodes=[Node(id, "i", NodeState.UP) for id in ("n1", "n2")])
+MAP = a_map(GROUP, nodes=[a_node(id) for id in ("n1", "n2")])
 
 
 class Primary:
-    """Tells what its shard has done so far, every five seconds."""
+    """A primary that reports its operation count every five seconds."""
 
     def __init__(self, loads: Loads, group: Group = GROUP, run: str = "r") -> None:
         self.loads, self.group, self.run, self.count = loads, group, run, 0
@@ -72,7 +70,7 @@ def test_the_load_of_a_shard_outlasts_a_change_of_its_primary() -> None:
     loads = Loads(window_s=10)
     Primary(loads).serve(0, 60, 100)
     successor = Primary(loads, replace(GROUP, epoch=4, primary="n2"))
-    successor.count = 10**9  # reads that it has answered as a backup
+    successor.count = 10**9  # reads that it served as a backup
     successor.serve(60, 65, 300)
     assert successor.load() == pytest.approx(100)
     successor.serve(65, 75, 300)
@@ -87,7 +85,7 @@ def test_a_primary_that_starts_again_counts_from_zero() -> None:
     assert again.load() == pytest.approx(100)
 
 
-def test_numbers_do_not_count_for_other_bounds_or_another_group() -> None:
+def test_sizes_are_discarded_when_bounds_or_group_change() -> None:
     loads = Loads(window_s=10)
     Primary(loads).serve(0, 60, 100)
     halves = a_map(GROUP, a_shard("s1", b"", b"m"), a_shard("s2", b"m"))
@@ -102,7 +100,7 @@ def one_group(max_payload_bytes: int = MB) -> World:
     return world
 
 
-def test_a_shard_is_split_for_its_load_only_when_that_lasts() -> None:
+def test_only_sustained_load_splits_a_shard() -> None:
     world = one_group()
     world.put(range(100), 1, rate=60)
     assert not world.run(KNOBS.split_load_s), "a burst"
@@ -145,13 +143,13 @@ def test_automatic_splits_leave_room_in_the_map() -> None:
     assert len(encode_cbor(world.map.public())) < 10_000
 
 
-# ---- where ----
+# ---- the split key ----
 
 
 def middle(*batches: list[bytes]) -> bytes | None:
-    asked = Asked()
+    asked = KeySample()
     for i in range(SAMPLE_KEYS):
-        asked.note(batches[i % len(batches)])
+        asked.add(batches[i % len(batches)])
     return asked.middle(b"", b"\xff")
 
 
@@ -166,4 +164,4 @@ def test_one_busy_key_cannot_be_halved() -> None:
     assert middle([b"k"]) is None
     assert middle([b"k"], [b"k"], [b"k"], [b"k"], [b"k"], [b"a"], [b"z"]) is None
     assert middle([b"k"], [b"l"]) == b"l"
-    assert Asked().middle(b"", b"\xff") is None
+    assert KeySample().middle(b"", b"\xff") is None

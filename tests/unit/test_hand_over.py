@@ -1,4 +1,4 @@
-"""Shards are created, deleted, split and merged: what the map says at each step, and what the logs are told."""
+"""Creation, deletion, split and merge of shards: the map at each step, and the orders to the logs."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ from bus_kv.protocol.messages import Heartbeat
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, HandOver, Ranges, prefix_of, token_range
 from bus_kv.protocol.shard_map import (
     Group,
-    Node,
-    NodeState,
     Shard,
     ShardState,
     from_document,
@@ -24,11 +22,10 @@ from bus_kv.protocol.shard_map import (
 )
 from coordinator.machine.admin import Admin
 from coordinator.machine.cluster_view import ClusterView, Confirmed
-from coordinator.machine.failovers import Failovers
-from coordinator.machine.hand_over import history_of, order_for, told_ranges, waiting_groups
+from coordinator.machine.coordinator import next_map
 from coordinator.machine.operations import Operations
-from coordinator.machine.plan import next_map
-from tests.support.maps import PREFIX, WHOLE, a_group, a_map, a_shard, members_of
+from coordinator.machine.ranges import generation_of, order_for, reported_ranges, waiting_groups
+from tests.support.maps import PREFIX, WHOLE, a_group, a_map, a_node, a_shard, members_of
 
 MESSAGE_BYTES = 100_000
 LEFT, RIGHT = a_shard("s1", b"", b"m"), a_shard("s2", b"m")
@@ -37,37 +34,37 @@ BELOW, ABOVE = Ranges(token_range(PREFIX, b"", b"m")), Ranges(token_range(PREFIX
 
 
 class Cluster:
-    """Administration and planner, over logs that follow their orders when the test says so."""
+    """`Admin` and `next_map`, with fake logs that execute their orders on demand."""
 
     def __init__(self, *records: Group | Shard) -> None:
-        nodes = [Node(f"n{i}", "i", NodeState.UP) for i in (1, 2, 3)]
+        nodes = [a_node(f"n{i}") for i in (1, 2, 3)]
         self.map = map = a_map(*records or [a_shard()], nodes=nodes)
         self.logs = {id: map.ranges_of(map.shards_of(id)) for id in map.groups}
         self.handed: dict[str, HandOver] = {}
         self.keys = 0
         beats = {node.id: Heartbeat(node.id, "i", (1, "r")) for node in nodes}
         self.view = ClusterView(beats, auto_balance=False, ask=self._count)
-        self.admin = Admin(self.view, Failovers("c1"), Operations(), Knobs(), MESSAGE_BYTES)
+        self.admin = Admin(self.view, Operations(), Knobs(), MESSAGE_BYTES)
 
     def _count(self, node: str, _question: Any, then: Any) -> None:
         then(None if node in self.view.down else {"keys": self.keys})
 
     def ask(self, verb: str, **fields: Any) -> list[Any]:
-        """The list gets the answer."""
-        answers: list[Any] = []
-        self.admin.on_request(verb, encode_cbor(fields), self.map, 0, answers.append)
-        return answers
+        """Start a request. Return the list that will receive its reply."""
+        replies: list[Any] = []
+        self.admin.on_request(verb, encode_cbor(fields), self.map, 0, replies.append)
+        return replies
 
     def plan(self) -> None:
-        """At most one compare-and-set."""
-        self.admin.look(self.map, 0)
+        """Apply at most one compare-and-set."""
+        self.admin.check(self.map, 0)
         self.view.opened = {id: (g.epoch, g.token) for id, g in self.map.groups.items()}
         document = json.dumps(
             to_document(next_map(self.map, self.view, Knobs(), str)), separators=(",", ":")
         )
         assert len(document) <= MESSAGE_BYTES
         self.map = from_document(json.loads(document))
-        self.admin.look(self.map, 0)
+        self.admin.check(self.map, 0)
 
     def obey(self, *only: str) -> None:
         for group in waiting_groups(self.map):
@@ -75,7 +72,10 @@ class Cluster:
                 version, lose, gain, _ = order_for(group, self.map)["change"]
                 ranges = (self.logs.get(group.id, NO_TOKENS) - Ranges(lose)) | Ranges(gain)
                 self.logs[group.id] = ranges
-                history, handed = history_of(group, self.map), self.handed.get(group.id, HandOver())
+                history, handed = (
+                    generation_of(group, self.map),
+                    self.handed.get(group.id, HandOver()),
+                )
                 self.view.confirmed[group.id] = Confirmed(history, version, ranges, handed)
 
     def settle(self) -> None:
@@ -84,9 +84,9 @@ class Cluster:
             self.obey()
 
     def do(self, verb: str, **fields: Any) -> Any:
-        answers = self.ask(verb, **fields)
+        replies = self.ask(verb, **fields)
         self.settle()
-        (answer,) = answers
+        (answer,) = replies
         if isinstance(answer, BusKVError):
             raise answer
         return answer
@@ -103,15 +103,15 @@ class Cluster:
 # ---- creation and deletion ----
 
 
-def test_a_new_shard_is_answered_when_its_log_has_the_range() -> None:
+def test_a_creation_completes_when_the_log_has_the_range() -> None:
     cluster = Cluster(LEFT)
-    answers = cluster.ask("create_shard", shard="s2", start="m")
+    replies = cluster.ask("create_shard", shard="s2", start="m")
     cluster.plan()
     cluster.plan()
-    assert (answers, cluster.map.shards["s2"].state) == ([], ShardState.NEW)
+    assert (replies, cluster.map.shards["s2"].state) == ([], ShardState.NEW)
     cluster.obey()
     cluster.plan()
-    assert (answers[0]["group"], cluster.map.shards["s2"], cluster.logs["g1"]) == (
+    assert (replies[0]["group"], cluster.map.shards["s2"], cluster.logs["g1"]) == (
         "g1",
         RIGHT,
         WHOLE,
@@ -132,8 +132,8 @@ def test_a_range_is_not_free_before_its_log_has_lost_it() -> None:
     assert cluster.logs["g1"] == WHOLE
 
 
-def test_an_answer_ends_nothing_that_was_recorded_after_its_order() -> None:
-    """The order to gain the range may still be on its way."""
+def test_a_confirmation_does_not_cover_later_changes() -> None:
+    """The order to gain the range may still be in flight."""
     cluster = Cluster(LEFT, RIGHT)
     cluster.do("delete_shard", shard="s2")
     cluster.ask("create_shard", shard="s2", start="m")
@@ -143,15 +143,15 @@ def test_an_answer_ends_nothing_that_was_recorded_after_its_order() -> None:
     assert cluster.map.shards["s2"].state is ShardState.DELETED
 
 
-def test_an_answer_ends_nothing_under_a_version_that_the_store_gives_twice() -> None:
+def test_a_confirmation_does_not_count_for_a_reused_map_version() -> None:
     cluster = Cluster(LEFT)
     before = cluster.map
     cluster.do("create_shard", shard="s3", start="x")
     cluster.map = before
-    answers = cluster.ask("create_shard", shard="s2", start="m", end="n")
+    replies = cluster.ask("create_shard", shard="s2", start="m", end="n")
     cluster.plan()
     cluster.plan()
-    assert answers == []
+    assert replies == []
 
 
 @pytest.mark.parametrize(("what", "more"), [("shard", {"start": "m"}), ("keyspace", {})])
@@ -182,18 +182,18 @@ def test_a_shard_that_is_merged_meanwhile_is_not_deleted(shard: str) -> None:
     assert cluster.logs["g1"] == WHOLE
 
 
-def test_of_two_shards_for_one_range_one_is_refused() -> None:
+def test_the_second_shard_for_a_range_is_refused() -> None:
     cluster = Cluster(LEFT)
     cluster.ask("create_shard", shard="s2", start="m")
     with pytest.raises(BusKVError, match="s2 owns keys"):
         cluster.do("create_shard", shard="s3", start="x", group="g2")
 
 
-def test_keyspaces_that_are_asked_for_together_share_two_changes_of_the_map() -> None:
+def test_concurrent_keyspace_creations_share_two_map_changes() -> None:
     cluster = Cluster()
-    answers = [cluster.ask("create_keyspace", keyspace=f"k{i}") for i in range(20)]
+    replies = [cluster.ask("create_keyspace", keyspace=f"k{i}") for i in range(20)]
     cluster.settle()
-    assert [answer[0]["shards"] for answer in answers] == [[f"k{i}-1"] for i in range(20)]
+    assert [answer[0]["shards"] for answer in replies] == [[f"k{i}-1"] for i in range(20)]
     assert len({keyspace.number for keyspace in cluster.map.keyspaces.values()}) == 21
     assert cluster.map.map_version == 3
 
@@ -201,9 +201,9 @@ def test_keyspaces_that_are_asked_for_together_share_two_changes_of_the_map() ->
 @pytest.mark.parametrize("stem", ["", "ü" * 50])
 def test_a_full_map_refuses_new_shards_and_has_room_for_deletions(stem: str) -> None:
     cluster, bounds = Cluster(), [f"{stem}{i:02}" for i in range(20)]
-    answers = [cluster.ask("create_keyspace", keyspace=f"k{i}", split_at=bounds) for i in range(40)]
+    replies = [cluster.ask("create_keyspace", keyspace=f"k{i}", split_at=bounds) for i in range(40)]
     cluster.settle()
-    assert "create fewer shards" in answers[-1][0].message
+    assert "create fewer shards" in replies[-1][0].message
     assert len(encode_cbor(cluster.map.public())) <= MESSAGE_BYTES
     for name in [*cluster.map.keyspaces][1:]:
         cluster.ask("delete_keyspace", keyspace=name)
@@ -238,7 +238,7 @@ def test_a_keyspace_returns_with_its_number_and_its_groups() -> None:
     )
 
 
-def test_ranges_that_are_deleted_one_by_one_take_the_room_of_one() -> None:
+def test_adjacent_deleted_ranges_are_coalesced() -> None:
     cluster = Cluster(LEFT, RIGHT)
     cluster.do("delete_shard", shard="s2")
     cluster.view.now_ms = 5
@@ -285,7 +285,7 @@ def stopped() -> Cluster:
     return cluster
 
 
-def test_the_ranges_of_a_stopped_group_are_free_when_all_are_given_up() -> None:
+def test_the_ranges_of_a_stopped_group_are_free_once_all_are_deleted() -> None:
     cluster = stopped()
     assert cluster.do("delete_shard", shard="s2", force=True)["keys"] is None
     with pytest.raises(BusKVError, match="g2, which has stopped"):
@@ -297,7 +297,7 @@ def test_the_ranges_of_a_stopped_group_are_free_when_all_are_given_up() -> None:
     assert cluster.do("create_shard", shard="s2", start="m")["group"] == "g1"
 
 
-def test_a_group_that_was_taken_for_stopped_loses_what_was_deleted_meanwhile() -> None:
+def test_a_stopped_group_that_returns_loses_its_deleted_ranges() -> None:
     cluster = stopped()
     cluster.do("delete_shard", shard="s2", force=True)
     cluster.view.down.clear()
@@ -317,7 +317,7 @@ def test_split_and_merge_need_no_log_and_receipts_find_the_heir() -> None:
     assert (cluster.map.shards, cluster.map.merged) == ({"s1": a_shard()}, {new: "s1", "s2": "s1"})
 
 
-def test_the_id_of_a_merged_shard_can_be_given_again() -> None:
+def test_the_id_of_a_merged_shard_can_be_reused() -> None:
     cluster = Cluster(LEFT, replace(RIGHT, end=b"x"))
     cluster.do("merge", left="s1", right="s2")
     cluster.do("create_shard", shard="s2", start="x")
@@ -354,7 +354,7 @@ def test_a_restored_map_takes_nothing_from_a_log() -> None:
 @pytest.mark.parametrize("first", ["g1", "g2"])
 @pytest.mark.parametrize("state", [ShardState.OK, ShardState.NEW, ShardState.DELETED])
 def test_a_restored_map_has_each_key_once(state: ShardState, first: str) -> None:
-    """It is from before the range was deleted in g1 and created in g2."""
+    """The map predates the deletion of the range in g1 and its creation in g2."""
     cluster = Cluster(a_group("g2"), LEFT, replace(RIGHT, state=state))
     cluster.logs = {"g1": BELOW, "g2": ABOVE}
     cluster.restore()
@@ -364,7 +364,7 @@ def test_a_restored_map_has_each_key_once(state: ShardState, first: str) -> None
     assert (cluster.logs, waiting_groups(cluster.map)) == ({"g1": BELOW, "g2": ABOVE}, [])
 
 
-def test_a_creation_goes_on_under_a_restored_map() -> None:
+def test_a_creation_continues_after_a_restore() -> None:
     cluster = Cluster(LEFT, replace(APART, state=ShardState.NEW))
     cluster.logs["g2"] = NO_TOKENS
     cluster.restore()
@@ -372,7 +372,7 @@ def test_a_creation_goes_on_under_a_restored_map() -> None:
     assert (cluster.map.shards["s2"], cluster.logs["g2"]) == (APART, ABOVE)
 
 
-def test_nothing_is_created_before_all_logs_have_told_a_restored_map_their_ranges() -> None:
+def test_creation_waits_for_all_logs_after_a_restore() -> None:
     cluster = Cluster(LEFT)
     cluster.logs["g1"] = WHOLE
     cluster.restore()
@@ -381,6 +381,6 @@ def test_nothing_is_created_before_all_logs_have_told_a_restored_map_their_range
 
 
 @pytest.mark.parametrize("bounds", [ALL_TOKENS, (PREFIX, prefix_of(9, "range")), (b"\2", b"\3")])
-def test_ranges_that_no_map_has_given_become_no_shards(bounds: tuple[bytes, ...]) -> None:
+def test_impossible_ranges_do_not_become_shards(bounds: tuple[bytes, ...]) -> None:
     with pytest.raises(MalformedRequest):
-        told_ranges([*bounds])
+        reported_ranges([*bounds])

@@ -1,11 +1,10 @@
-"""What a turn is given first, and which requests it is spared."""
+"""The order of the inbox, and the requests that it refuses."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from bus_kv.core.inbox import BATCHED_PATIENCE, FORGOTTEN, Inbox
-from bus_kv.core.machine import Received, Responded
+from bus_kv.core.machine import ABANDONED_FACTOR, BATCHED_WAIT_FACTOR, Inbox, Received, Responded
 
 WAIT_NS = 100
 
@@ -18,7 +17,7 @@ def names(events: list[Received]) -> list[str]:
     return [event.name for event in events]
 
 
-def test_what_servers_say_comes_before_requests_and_these_in_order_of_arrival() -> None:
+def test_server_messages_precede_requests_which_keep_their_order() -> None:
     inbox = Inbox(10, WAIT_NS)
     events: list[Any] = [
         received("verb", "put"), received("shard", "s1"), received("verb", "get"),
@@ -38,14 +37,14 @@ def test_requests_have_room_of_their_own() -> None:
     assert inbox.add(received("node", "n1"), 0)
 
 
-def test_requests_are_late_after_a_while_and_forgotten_after_a_long_one() -> None:
+def test_requests_are_late_after_a_while_and_abandoned_after_a_long_one() -> None:
     inbox = Inbox(10, WAIT_NS)
     inbox.add(received("verb", "old"), 0)
     inbox.add(received("shard", "s1"), 0)
     inbox.add(received("verb", "new"), WAIT_NS)
     assert names(inbox.take_late(WAIT_NS)) == []
     assert names(inbox.take_late(WAIT_NS + 1)) == ["old"]
-    assert names(inbox.take_late(BATCHED_PATIENCE * WAIT_NS + 1)) == ["new", "s1"]
+    assert names(inbox.take_late(BATCHED_WAIT_FACTOR * WAIT_NS + 1)) == ["new", "s1"]
     inbox.add(received("verb", "old"), 0)
-    assert names(inbox.take_forgotten(FORGOTTEN * WAIT_NS)) == []
-    assert names(inbox.take_forgotten(FORGOTTEN * WAIT_NS + 1)) == ["old"]
+    assert names(inbox.take_abandoned(ABANDONED_FACTOR * WAIT_NS)) == []
+    assert names(inbox.take_abandoned(ABANDONED_FACTOR * WAIT_NS + 1)) == ["old"]

@@ -1,4 +1,4 @@
-"""Which Python set-up picks: how it was built makes a difference of a quarter to a third in speed."""
+"""The check by which set-up chooses a Python."""
 
 import importlib.util
 import subprocess
@@ -19,7 +19,7 @@ from bus_kv.runtime import interpreter
         ("'--enable-shared'", "/usr", True),
     ],
 )
-def test_who_built_his_own_has_to_have_asked_for_optimizations(
+def test_a_custom_build_is_optimized_only_if_configured_so(
     monkeypatch: pytest.MonkeyPatch, arguments: str | None, prefix: str, is_optimized: bool
 ):
     monkeypatch.setattr(sysconfig, "get_config_var", {"CONFIG_ARGS": arguments}.get)
@@ -27,12 +27,12 @@ def test_who_built_his_own_has_to_have_asked_for_optimizations(
     assert interpreter.is_optimized() is is_optimized
 
 
-def test_set_up_hears_from_the_exit_code_whether_this_python_will_do():
+def test_the_exit_code_reports_suitability():
     told = subprocess.run([sys.executable, interpreter.__file__], check=False).returncode
     assert told == (interpreter.FIT if interpreter.is_optimized() else interpreter.SLOW)
 
 
-def test_a_python_that_is_old_or_cannot_make_an_environment_will_not_do(
+def test_an_old_python_or_one_without_venv_is_unfit(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr(interpreter, "VERSION_MIN", (sys.version_info.major, 99))

@@ -1,4 +1,4 @@
-"""All keys in order against a sorted set, while the keys on disk are still being learned and afterwards."""
+"""Compares `KeyOrder` with a sorted set, during and after the pass over the keys on disk."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -6,14 +6,14 @@ from hypothesis import strategies as st
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch
-from nodes.kv.key_order import KeyOrder
+from nodes.kv.cache import KeyOrder
 
 KEYS = st.sampled_from([b"a", b"b", b"c", b"d", b"e"])
 STEPS = st.lists(st.lists(st.tuples(KEYS, st.booleans()), min_size=1, max_size=4), max_size=10)
 
 
 def logged(keys: set[bytes], operations: list[tuple[bytes, bool]]) -> LoggedBatch:
-    """Puts and deletes as a primary decides them; `keys` becomes what is there afterwards."""
+    """Return a logged batch of puts and deletes, and apply it to `keys`."""
     outcomes = []
     for key, is_put in operations:
         if is_put:
@@ -27,7 +27,7 @@ def logged(keys: set[bytes], operations: list[tuple[bytes, bool]]) -> LoggedBatc
 
 
 @given(st.sets(KEYS), STEPS, STEPS, st.booleans())
-def test_the_order_is_that_of_the_keys_that_are_there(
+def test_the_order_has_exactly_the_existing_keys(
     on_disk: set[bytes], during: list, after: list, reverse: bool
 ) -> None:
     keys = set(on_disk)

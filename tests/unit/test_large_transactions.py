@@ -1,4 +1,4 @@
-"""A transaction that goes to a node in pieces: what its client is told when nodes fail in between."""
+"""Transactions that are uploaded in pieces: the limits, and the client's result when nodes fail."""
 
 from __future__ import annotations
 
@@ -19,21 +19,20 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.batch import Batch, Sizes
 from bus_kv.protocol.requests import DataRequest
-from bus_kv.protocol.sizes import Sizes
 from nodes.server.uploads import Uploads
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 FORGOTTEN = {"received": 2}
-"""The answer to the last piece if the node does not have the first one any more."""
+"""The reply to the last piece from a node that has lost the first one."""
 COMMITTED = {"committed": True, "results": []}
 
 
 async def commit(last: Callable[[str], dict[str, Any]]) -> list[str]:
-    """Commit two pieces; `last` answers the second one, or raises. Returns the nodes that got it."""
+    """Commit two pieces; `last` replies to the second or raises. Return the nodes that received it."""
     asked: list[str] = []
 
     async def call(verb: str, fields: dict[str, Any], *, node: str) -> dict[str, Any]:
@@ -56,14 +55,14 @@ async def commit(last: Callable[[str], dict[str, Any]]) -> list[str]:
     return asked
 
 
-async def test_another_node_gets_all_of_it_if_the_first_has_forgotten_a_piece() -> None:
+async def test_the_upload_restarts_at_another_node_if_a_piece_is_lost() -> None:
     assert await commit(lambda node: FORGOTTEN if node == "n1" else COMMITTED) == ["n1", "n2"]
-    with pytest.raises(ShardUnavailable, match="forgotten"):
+    with pytest.raises(ShardUnavailable, match="lost a piece"):
         await commit(lambda _: FORGOTTEN)
 
 
 @pytest.mark.parametrize("refusal", [KeyspaceUnknown("its map is old"), ShardUnavailable("later")])
-async def test_only_a_decision_tells_what_became_of_it_after_a_silent_node(
+async def test_after_a_silent_node_only_a_decision_is_final(
     refusal: BusKVError,
 ) -> None:
     def answer_with(second: BusKVError) -> Callable[[str], dict[str, Any]]:
@@ -78,8 +77,8 @@ async def test_only_a_decision_tells_what_became_of_it_after_a_silent_node(
         await commit(answer_with(Conflict("a key has changed")))
 
 
-async def test_a_commit_that_cannot_be_asked_about_again_stays_open() -> None:
-    """After an attempt of unknown outcome a refusal of the next one does not say that nothing has happened."""
+async def test_the_outcome_stays_unknown_if_the_retry_is_refused() -> None:
+    """After an attempt with an unknown outcome, a later refusal does not prove that nothing happened."""
     failures: list[BusKVError] = [
         OutcomeUnknown("no answer"), ShardUnavailable("not now"), ClientClosed("closed"),
         Conflict("a key has changed"),
@@ -100,8 +99,8 @@ async def test_a_commit_that_cannot_be_asked_about_again_stays_open() -> None:
     assert told == [*unknown, (Conflict, False)]
 
 
-def test_a_node_gathers_only_so_many_operations() -> None:
-    """However few keys they are about: each takes memory, and time."""
+def test_an_upload_has_an_operation_limit() -> None:
+    """Each operation costs memory and time, even if there are few distinct keys."""
     node = SimpleNamespace(now_ns=0, knobs=Knobs())
     uploads, answers = Uploads(cast("Any", node)), list[Any]()
     for number in range(1, 11):
@@ -112,7 +111,7 @@ def test_a_node_gathers_only_so_many_operations() -> None:
     assert isinstance(answers[6], ValueTooLarge)
 
 
-def test_pieces_whose_last_one_never_comes_are_forgotten() -> None:
+def test_an_incomplete_upload_times_out() -> None:
     node = SimpleNamespace(now_ns=0, knobs=Knobs())
     uploads, answers = Uploads(cast("Any", node)), list[Any]()
 

@@ -1,4 +1,4 @@
-"""On which nodes new groups begin."""
+"""The placement of new groups on nodes."""
 
 from collections import Counter
 from dataclasses import replace
@@ -8,21 +8,20 @@ import pytest
 
 from bus_kv.errors import ShardUnavailable
 from bus_kv.protocol.shard_map import Keyspace, Node, NodeState, Settings, ShardMap
-from coordinator.machine.cluster_view import ClusterView, NewKeyspace
-from coordinator.machine.layout import with_keyspace
+from coordinator.machine.cluster_view import ClusterView
+from coordinator.machine.layout import NewKeyspace, with_keyspace
+from tests.support.maps import a_map, a_node
 
 
 def created(nodes: list[Node], factor: int, shards: int) -> ShardMap:
     bounds = tuple(b"%03d" % i for i in range(1, shards))
     tokens = count()
     new = NewKeyspace(Keyspace(replication_factor=factor), bounds)
-    map = ShardMap(
-        settings=Settings(5, 3, 3, groups=shards), nodes={node.id: node for node in nodes}
-    )
+    map = a_map(version=0, keyspaces={}, nodes=nodes, settings=Settings(5, 3, 3, groups=shards))
     return with_keyspace("k", new, map, ClusterView(), lambda: f"t{next(tokens)}")
 
 
-NODES = [Node(f"n{i}", "i", NodeState.UP) for i in range(1, 7)]
+NODES = [a_node(f"n{i}") for i in range(1, 7)]
 
 
 def test_replicas_and_primaries_are_spread_evenly() -> None:

@@ -1,21 +1,21 @@
-"""How much the loader has in memory of what it fetches, and who is answered by it when."""
+"""The loader's memory bounds, and the order in which it resumes requests."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from bus_kv.core.machine import Lookup, Mark, Unread
+from bus_kv.core.disk import Lookup, Mark, Unread
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.batch import GET, PUT, Batch
 from nodes.kv.cache import UNKNOWN, Table
-from nodes.kv.lookup import LOOKUP_KEYS_MAX, UNREACHED, Loader
+from nodes.kv.read import LOOKUP_KEYS_MAX, UNREACHED, Loader
 from tests.simulator.state import Group
 
 REPLY_BYTES = 1000
 
 
 class Rig:
-    """A loader over a simulated disk that answers when told to."""
+    """A loader over a simulated disk that the test steps."""
 
     def __init__(self, sizes: dict[bytes, int]) -> None:
         self.disk = Group()
@@ -27,28 +27,31 @@ class Rig:
         self.loader = Loader("g1", self.table, self.ask, REPLY_BYTES)
         self.loaded: dict[str, Any] = {}
         self.value_bytes: list[int] = []
-        """Of the values of each lookup."""
+        """The total size of the values in each lookup."""
 
-    def ask(self, query: Any, then: Any) -> None:
-        self.asked.append((query, then))
+    def ask(self, query: Any, on_done: Any) -> None:
+        self.asked.append((query, on_done))
 
     def want(self, name: str, heads: list[bytes], whole: list[bytes]) -> None:
-        self.loader.want(heads, whole, lambda loaded: self.loaded.update({name: loaded}))
+        batch = Batch(bytes([PUT] * len(heads) + [GET] * len(whole)), heads + whole)
+        self.loader.load_records(
+            batch, {*batch.keys}, lambda loaded: self.loaded.update({name: loaded}), lambda: True
+        )
 
     def answer(self) -> Lookup:
         """Let the disk answer one lookup."""
-        self.loader.take_wanted()
-        ((query, then),) = self.asked
+        self.loader.start_lookup()
+        ((query, on_done),) = self.asked
         self.asked.clear()
         rows = self.disk.answer(query)
         values = [row[1] for row in rows[1:] if isinstance(row[1], bytes)]
         self.value_bytes.append(sum(map(len, values)))
-        then(rows, None)
+        on_done(rows, None)
         assert isinstance(query, Lookup)
         return query
 
     def values(self, name: str) -> dict[bytes, int | None]:
-        """Lengths of the values that a request got; None where it got none."""
+        """Return the length of each value that a request received, or None for a missing value."""
         return {
             key: len(record[0]) if record and isinstance(record[0], bytes) else None
             for key, record in self.loaded[name].items()
@@ -59,7 +62,7 @@ def keys(prefix: str, count: int) -> list[bytes]:
     return [f"{prefix}{i:04}".encode() for i in range(count)]
 
 
-def test_what_is_to_be_written_comes_without_its_value() -> None:
+def test_a_write_loads_no_value() -> None:
     rig = Rig(dict.fromkeys(keys("k", 10), 900))
     rig.want("write", [*keys("k", 10), b"absent"], [])
     rig.answer()
@@ -78,7 +81,7 @@ def test_the_table_learns_whole_records_only() -> None:
     assert known[b"absent"] is None
 
 
-def test_a_lookup_brings_one_reply_of_values_whatever_is_asked_for() -> None:
+def test_a_lookup_loads_at_most_one_reply_of_values() -> None:
     rig = Rig(dict.fromkeys(keys("k", 3000), 300))
     for name in range(20):
         rig.want(f"read {name}", [], keys("k", 3000)[name:])
@@ -99,7 +102,7 @@ def test_a_value_larger_than_the_rest_of_a_reply_comes_alone() -> None:
 
 
 def test_a_request_gets_all_its_values_if_they_fit_a_reply() -> None:
-    """It may have to wait for the next lookup; it never gets a part because of those before it."""
+    """Earlier requests may delay it by a lookup, but never truncate its result."""
     rig = Rig(dict.fromkeys([*keys("a", 3), *keys("b", 3), *keys("c", 3)], 250))
     for name in "abc":
         rig.want(name, [], keys(name, 3))
@@ -129,7 +132,7 @@ def test_writes_do_not_wait_for_values_of_others() -> None:
     assert rig.values("both") == {b"c": 1000}
 
 
-def test_a_record_that_is_written_and_out_of_reach_is_known_but_for_its_value() -> None:
+def test_a_written_key_beyond_the_limit_is_loaded_without_its_value() -> None:
     rig = Rig({b"a": 1000, b"b": 7})
     rig.want("both", [b"b"], [b"a", b"b", b"c"])
     rig.answer()
@@ -137,7 +140,7 @@ def test_a_record_that_is_written_and_out_of_reach_is_known_but_for_its_value() 
     assert rig.loaded["both"][b"c"] == UNREACHED
 
 
-def test_a_lookup_has_a_bound_of_keys() -> None:
+def test_a_lookup_has_a_limit_of_keys() -> None:
     many = keys("k", LOOKUP_KEYS_MAX)
     rig = Rig({})
     rig.want("one", many[:1000], [])
@@ -148,43 +151,43 @@ def test_a_lookup_has_a_bound_of_keys() -> None:
     assert [*rig.loaded] == ["one", "two", "three"]
 
 
-def test_who_does_not_wait_any_more_is_not_asked_for() -> None:
+def test_an_abandoned_request_is_skipped() -> None:
     rig = Rig({b"a": 1, b"b": 1})
-    rig.loader.want([b"a"], [], lambda _: None, lambda: False)
+    rig.loader.load_records(Batch(bytes([PUT]), [b"a"]), {b"a"}, lambda _: None, lambda: False)
     rig.want("other", [b"b"], [])
     assert rig.answer().heads == [b"b"]
 
 
-def test_a_lookup_that_a_flush_overtook_is_asked_again() -> None:
+def test_a_lookup_that_a_flush_overtook_is_repeated() -> None:
     rig = Rig({b"a": 1})
     rig.want("read", [], [b"a", b"b"])
-    rig.loader.take_wanted()
+    rig.loader.start_lookup()
     rig.disk.rows[b"b"] = (2, (b"new", 1, 2, None))
     rig.table.flushed()
-    ((_, then),) = rig.asked
+    ((_, on_done),) = rig.asked
     rig.asked.clear()
-    then([2, (b"a", b"v", 1, 1, None)], None)
+    on_done([2, (b"a", b"v", 1, 1, None)], None)
     assert not rig.loaded
     rig.answer()
     assert rig.values("read") == {b"a": 1, b"b": 3}
 
 
-def test_the_keys_of_a_batch_by_what_is_done_to_them() -> None:
+def test_the_kind_of_operation_determines_whether_its_value_is_loaded() -> None:
     rig = Rig(dict.fromkeys([b"a", b"b", b"c", b"d"], 5))
     kinds = bytes([b.GET, b.PUT, b.GET, b.DELETE, b.GET])
     batch = Batch(kinds, [b"c", b"a", b"a", b"b", b"d"])
-    rig.loader.want_for(batch, {b"a", b"b", b"c"}, lambda _: None, lambda: True)
+    rig.loader.load_records(batch, {b"a", b"b", b"c"}, lambda _: None, lambda: True)
     lookup = rig.answer()
     assert (lookup.heads, lookup.whole) == ([b"a", b"b"], [b"c", b"a"])
 
 
 def test_repeated_requests_of_a_client_are_looked_up_together() -> None:
-    """However often they come: while the disk answers, what follows gathers; what was given up is not asked for."""
+    """Requests that arrive during a query share the next one. Abandoned requests are skipped."""
     rig = Rig({})
 
     def ask(name: str, client: str, number: int, is_open: bool = True) -> None:
         batch = Batch(bytes([b.PUT]), [b"k"], [b"v"], client, [number])
-        rig.loader.requests_of(
+        rig.loader.load_requests(
             batch, lambda known: rig.loaded.update({name: known}), lambda: is_open
         )
 

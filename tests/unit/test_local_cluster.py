@@ -1,4 +1,4 @@
-"""What `LocalCluster` takes, before anything is started."""
+"""Argument checks of `LocalCluster`."""
 
 from pathlib import Path
 from typing import Any
@@ -8,18 +8,18 @@ import pytest
 from bus_kv.local.cluster import LocalCluster
 
 
-def test_a_folder_may_be_text(tmp_path: Path) -> None:
+def test_a_folder_may_be_a_string(tmp_path: Path) -> None:
     assert LocalCluster(str(tmp_path)).folder == tmp_path
 
 
 @pytest.mark.parametrize(
-    ("nodes", "error", "says"),
+    ("nodes", "error", "message"),
     [
-        (0, ValueError, "one node at least"),
+        (0, ValueError, "at least one node"),
         ([], ValueError, "one node"),
-        ([5], TypeError, "is str"),
+        ([5], TypeError, "must be str"),
     ],
 )
-def test_wrong_nodes_are_refused_in_plain_words(nodes: Any, error: Any, says: str) -> None:
-    with pytest.raises(error, match=says):
+def test_invalid_nodes_are_rejected(nodes: Any, error: Any, message: str) -> None:
+    with pytest.raises(error, match=message):
         LocalCluster(nodes=nodes)

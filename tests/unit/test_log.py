@@ -1,4 +1,4 @@
-"""The log of a node: what was appended is completed in order, be it nothing."""
+"""The log on disk: appends, trims, reads and the stored map."""
 
 import queue
 import sqlite3
@@ -8,15 +8,16 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.machine import Append, AppendCompleted, EntryRow, LogRead, Trim
+from bus_kv.core.disk import Append, EntryRow, LogRead, Trim
+from bus_kv.core.machine import AppendCompleted
+from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.sizes import Sizes
 from nodes.storage.log import LOG_NAME, NodeLog
 from tests.support.command import DEADLINE_S
 
 
 class Log:
-    """A log that runs, and what it tells."""
+    """A running log with its events."""
 
     def __init__(self, directory: Path) -> None:
         self.log = NodeLog(directory, "n1")
@@ -39,8 +40,8 @@ def log(tmp_path: Path) -> Iterator[Log]:
     assert [event for event in log.events.queue if not isinstance(event, AppendCompleted)] == []
 
 
-def test_an_append_of_nothing_is_completed(log: Log) -> None:
-    """A seal that comes twice waits for the log and brings nothing new."""
+def test_an_empty_append_completes(log: Log) -> None:
+    """A repeated seal waits for the log without adding rows."""
     log.append(1)
     log.until_completed(1)
     log.append(2, EntryRow("g1", 1, 1, b"x"))
@@ -49,8 +50,8 @@ def test_an_append_of_nothing_is_completed(log: Log) -> None:
     assert log.log.end("g1") == 1
 
 
-def test_what_may_go_is_deleted_while_more_is_added(log: Log) -> None:
-    """A few more at a time: in the end nothing of it is left."""
+def test_trimmed_entries_are_deleted_during_appends(log: Log) -> None:
+    """Each trim deletes more than was added, so the backlog disappears."""
     log.append(1, *(EntryRow("g1", i, 1, b"x") for i in range(1, 201)))
     log.until_completed(1)
     log.log.trim(Trim("g1", 150))
@@ -62,8 +63,8 @@ def test_what_may_go_is_deleted_while_more_is_added(log: Log) -> None:
     assert [row.last for row in log.log.entries("g1")] == [*range(151, 299)]
 
 
-def test_what_is_deleted_is_not_written_again(log: Log, tmp_path: Path) -> None:
-    """As SQLite does by itself where its distributor wants deleted bytes to be overwritten."""
+def test_deleted_pages_are_not_overwritten(log: Log, tmp_path: Path) -> None:
+    """Some builds of SQLite overwrite deleted pages by default."""
     wal, entry_bytes, count = tmp_path / f"{LOG_NAME}-wal", 32 << 10, 40
     for seq in range(1, count + 1):
         log.append(seq, EntryRow("g1", seq, 1, bytes(entry_bytes)))
@@ -74,7 +75,7 @@ def test_what_is_deleted_is_not_written_again(log: Log, tmp_path: Path) -> None:
     for seq in range(count + 1, 2 * count + 1):
         log.append(seq, EntryRow("g1", seq, 1, b"x"))
         log.until_completed(seq)
-    log.log.read(LogRead(0, "g1", (1, 2 * count), 1))  # answered behind the last deletion
+    log.log.read(LogRead(0, "g1", (1, 2 * count), 1))  # runs after the last trim
     log.events.get(timeout=DEADLINE_S)
     with sqlite3.connect(tmp_path / LOG_NAME) as reader:
         assert reader.execute("SELECT min(last) FROM entries").fetchone() == (count + 1,)
@@ -87,7 +88,7 @@ def shard_map(version: int, **epochs: int) -> dict[str, Any]:
 
 
 def map_after(directory: Path, *changes: dict[str, Any]) -> Any:
-    """What a log remembers that takes these changes of the map and is opened again."""
+    """Store these changes, reopen the log, and return its map."""
     log = Log(directory)
     for ticket, change in enumerate(changes, 1):
         log.log.append(Append(ticket, [], [], change))
@@ -104,8 +105,8 @@ def test_the_map_is_remembered_change_by_change(tmp_path: Path) -> None:
     assert map_after(tmp_path, shard_map(1, s1=1, s2=1), gone) == shard_map(2, s1=1, s3=2)
 
 
-def test_many_small_entries_fit_into_the_message_that_they_are_asked_for(log: Log) -> None:
-    """A replica that has missed a megabyte of them would never get it (found by `bus-kv chaos --fault wipe-disk`)."""
+def test_a_read_of_many_small_entries_fits_into_one_message(log: Log) -> None:
+    """Otherwise a replica that missed a megabyte of small entries could never catch up."""
     sizes = Sizes(1 << 20)
     log.append(1, *(EntryRow("g1", i, 1, b"x" * 60) for i in range(1, 20_001)))
     log.until_completed(1)

@@ -1,4 +1,4 @@
-"""The replicated log without the store: three copies of it keep three counters equal."""
+"""The replicated log without the store: three replicas keep three counters equal."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.machine import Mark
+from bus_kv.core.disk import Mark
 from bus_kv.errors import OutcomeUnknown
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.entry import Record
+from bus_kv.protocol.entry import LogRecord
 from bus_kv.protocol.shard_map import Group, GroupState
 from nodes.replication.local_log import Environment
 from nodes.replication.log import ReplicatedLog
@@ -30,12 +30,8 @@ class Counter:
     """A state machine whose records say how much to add."""
 
     total = 0
-    is_paused = False
 
-    def accepts(self, opening: Group) -> bool:
-        return True
-
-    def read(self, record: Record, epoch: int, first: int, time_ms: int) -> int:
+    def read(self, record: LogRecord, epoch: int, first: int, time_ms: int) -> int:
         return int(record.header) if record.kind == ADD else 0
 
     def is_ready_for(self, entry: Entry) -> bool:
@@ -48,13 +44,13 @@ class Counter:
         """Nothing is counted before it is committed."""
 
 
-class Copies:
+class Logs:
     def __init__(self) -> None:
         self.now_ns = SECOND_NS
-        self.told: deque[tuple[str, dict[str, Any]]] = deque()
+        self.sent: deque[tuple[str, dict[str, Any]]] = deque()
         self.counters = {member.node: Counter() for member in MEMBERS}
         environment = Environment(
-            lambda _query, _then: None, lambda: self.now_ns, lambda *told: self.told.append(told)
+            lambda _query, _then: None, lambda: self.now_ns, lambda *sent: self.sent.append(sent)
         )
         self.logs = {
             own.node: ReplicatedLog(
@@ -64,7 +60,7 @@ class Copies:
         }
 
     def run(self, *names: str) -> None:
-        """Some turns in which these copies reach their disks and one another."""
+        """Run a few turns in which these replicas reach their disks and one another."""
         for _ in range(5):
             self.now_ns += 2 * SECOND_NS
             for name in names:
@@ -74,12 +70,12 @@ class Copies:
                 for message in log.take_messages():
                     for other in {*names} - {name}:
                         self.logs[other].follower.on_append(message)
-            while self.told:
-                to, fields = self.told.popleft()
+            while self.sent:
+                to, fields = self.sent.popleft()
                 if to in names and fields["type"] == "matched":
-                    self.logs[to].on_answer(fields)
+                    self.logs[to].on_acknowledgement(fields)
             for name in names:
-                self.logs[name].settle()
+                self.logs[name].apply_committed()
 
     def lead(self, group: Group, *names: str) -> None:
         self.logs[group.primary].open(group, 0)
@@ -87,26 +83,26 @@ class Copies:
         self.logs[group.primary].activate(replace(group, state=GroupState.ACTIVE))
 
     def add(self, primary: str, number: int) -> list[Any]:
-        """The list gets the answer."""
-        answers: list[Any] = []
-        self.logs[primary].append(Record(ADD, number), 1)
-        self.logs[primary].when("quorum", 2**62, answers.append, "added")
-        return answers
+        """Return a list that receives the reply."""
+        replies: list[Any] = []
+        self.logs[primary].append(LogRecord(ADD, number), 1)
+        self.logs[primary].reply_when_durable("quorum", 2**62, replies.append, "added")
+        return replies
 
 
 def test_counters_agree_after_a_takeover_that_truncates_an_entry() -> None:
-    copies, everybody = Copies(), ("n1", "n2", "n3")
-    copies.lead(FIRST, *everybody)
-    added = copies.add("n1", 5)
-    copies.run(*everybody)
-    lost = copies.add("n1", 100)
-    copies.run("n1")
+    group, nodes = Logs(), ("n1", "n2", "n3")
+    group.lead(FIRST, *nodes)
+    added = group.add("n1", 5)
+    group.run(*nodes)
+    lost = group.add("n1", 100)
+    group.run("n1")
     assert (added, lost) == (["added"], [])
-    assert copies.logs["n1"].last == (1, 3)
-    copies.logs["n3"].promise(2, "t2")
-    copies.lead(SECOND, *everybody)
-    copies.add("n2", 7)
-    copies.run(*everybody)
+    assert group.logs["n1"].last == (1, 3)
+    group.logs["n3"].promise(2, "t2")
+    group.lead(SECOND, *nodes)
+    group.add("n2", 7)
+    group.run(*nodes)
     assert [type(answer) for answer in lost] == [OutcomeUnknown]
-    assert {log.last for log in copies.logs.values()} == {(2, 4)}
-    assert [counter.total for counter in copies.counters.values()] == [12, 12, 12]
+    assert {log.last for log in group.logs.values()} == {(2, 4)}
+    assert [counter.total for counter in group.counters.values()] == [12, 12, 12]

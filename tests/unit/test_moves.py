@@ -1,4 +1,4 @@
-"""Shards move between groups: what the coordinator records and orders, and that a hand-over always ends."""
+"""Moves of shards between groups: the records, the orders, and the termination of every hand-over."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport, checked_change, decode_operation
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS
-from bus_kv.protocol.shard_map import GroupState, Node, NodeState, ShardState
-from coordinator.machine.groups import with_record
+from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState
+from coordinator.machine.coordinator import next_map
+from coordinator.machine.hand_over import HandOverDriver
 from coordinator.machine.operations import Operations
-from coordinator.machine.passages import Passages
-from coordinator.machine.plan import next_map
-from tests.support.maps import WHOLE, a_group, a_shard, members_of
+from coordinator.machine.roles import with_record
+from tests.support.maps import WHOLE, a_group, a_node, a_shard, members_of
 from tests.unit.test_hand_over import ABOVE, APART, BELOW, LEFT, RIGHT, Cluster
 
 if TYPE_CHECKING:
@@ -30,15 +30,15 @@ ROUND_NS = SECOND_NS // 2
 
 
 class Moving(Cluster):
-    """Six nodes that answer at once, and catch up at once as learners."""
+    """Six nodes that reply and catch up instantly."""
 
     def __init__(self, *records: Group | Shard) -> None:
         super().__init__(*records or (LEFT, RIGHT))
-        nodes = {f"n{i}": Node(f"n{i}", "i", NodeState.UP) for i in range(1, 7)}
+        nodes = {f"n{i}": a_node(f"n{i}") for i in range(1, 7)}
         self.map, self.now_ns = replace(self.map, nodes=nodes), 0
         self.parts: dict[tuple[str, int], HandOver] = {}
         self.slow: set[str] = set()
-        """Nodes that make no part."""
+        """Nodes that fail to create the part."""
         self.gains: list[Group] = []
         self.operations, self.events = Operations(), list[dict[str, Any]]()
         self._beat()
@@ -46,8 +46,8 @@ class Moving(Cluster):
 
     def replace_coordinator(self) -> None:
         self.sent: list[Any] = []
-        self.view.passages = {}
-        self.passages = Passages(self.view, self._send, lambda: self.now_ns, ROUND_NS)
+        self.view.hand_overs = {}
+        self.hand_overs = HandOverDriver(self.view, self._send, lambda: self.now_ns, ROUND_NS)
 
     def _send(self, *message: Any) -> None:
         self.sent.append(message)
@@ -90,15 +90,15 @@ class Moving(Cluster):
         }
         self.map = next_map(self.map, self.view, Knobs(), str)
         self.events += self.operations.on_map(self.map, self.view, self.now_ns)
-        self.admin.look(self.map, 0)
+        self.admin.check(self.map, 0)
         self._beat()
         self.obey()
-        self.passages.drive(self.map)
+        self.hand_overs.drive(self.map)
         while self.sent:
             node, fields, then = self.sent.pop(0)
             handed = self._answer(node, fields)
-            told = handed and [*handed[:3], [*handed.ranges], handed.epoch]
-            then({"type": fields["type"] if handed else "refused", "handed": told})
+            reported = handed and [*handed[:3], [*handed.ranges], handed.epoch]
+            then({"type": fields["type"] if handed else "refused", "handed": reported})
 
     def settle(self) -> None:
         for _ in range(80):
@@ -115,13 +115,13 @@ class Moving(Cluster):
         raise AssertionError(self.map)
 
     def lose(self) -> None:
-        """s2 is between the logs of g1 and g2."""
+        """Advance until g1 has lost s2 and g2 has not gained it yet."""
         self.ask("move", shard="s2", group="g2")
         self.until(lambda: self.logs["g1"] == BELOW)
         assert not self.gains
 
     def change(self, id: str, **fields: Any) -> None:
-        """The group has had a reconfiguration."""
+        """Simulate a reconfiguration of the group."""
         group = replace(self.map.groups[id], epoch=self.map.last_epoch + 1, **fields)
         self.map = with_record(group, self.map)
         self._beat()
@@ -132,16 +132,16 @@ class Moving(Cluster):
     def has_moved(self) -> bool:
         self.settle()
         logs = {id: self.map.ranges_of(self.map.shards_of(id)) for id in self.logs}
-        assert (self.logs, self.map.changing, self.map.ways) == (logs, [], {})
+        assert (self.logs, self.map.changing, self.map.routes) == (logs, [], {})
         return self.map.shards["s2"].group == "g2"
 
     def story(self) -> list[str]:
-        told = [decode_operation(encode_json(e)) for e in self.events if e["kind"] == "shards"]
-        return [e["phase"] if e["state"] == "under_way" else e["state"] for e in told]
+        reported = [decode_operation(encode_json(e)) for e in self.events if e["kind"] == "shards"]
+        return [e["phase"] if e["state"] == "under_way" else e["state"] for e in reported]
 
 
 def beside(nodes: str) -> Moving:
-    """g2 is on these nodes, and has a shard already."""
+    """Return a cluster in which g2 is on these nodes and already has a shard."""
     taker = a_group("g2", members=members_of(nodes))
     return Moving(taker, LEFT, replace(RIGHT, end=b"x"), a_shard("s3", b"x", group="g2"))
 
@@ -157,22 +157,22 @@ def test_a_shard_moves_to_a_new_group_on_its_nodes() -> None:
     assert cluster.story() == ["waiting", "handing over", "done"]
 
 
-def test_shards_with_one_way_share_a_hand_over_and_their_empty_group_leaves() -> None:
+def test_shards_on_one_route_share_a_hand_over_and_their_empty_group_is_removed() -> None:
     cluster = beside("n1 n2 n3")
     cluster.ask("move", shard="s1", group="g2")
     cluster.do("move", shard="s2", group="g2")
     assert (len(cluster.gains), cluster.logs["g2"], [*cluster.map.groups]) == (1, WHOLE, ["g2"])
 
 
-def test_shards_change_places() -> None:
+def test_two_groups_swap_shards() -> None:
     cluster = Moving(replace(LEFT, to="g2"), replace(APART, to="g1"))
     cluster.settle()
     assert (cluster.logs, cluster.map.changing) == ({"g1": ABOVE, "g2": BELOW}, [])
 
 
 def test_no_loss_is_ordered_before_the_takers_epoch_is_above_the_givers() -> None:
-    under_way = replace(RIGHT, state=ShardState.MOVING, taker="g2", number=3)
-    cluster = Moving(a_group(epoch=4), a_group("g2", epoch=2), LEFT, under_way)
+    moving = replace(RIGHT, state=ShardState.MOVING, taker="g2", number=3)
+    cluster = Moving(a_group(epoch=4), a_group("g2", epoch=2), LEFT, moving)
     cluster.until(lambda: cluster.logs["g1"] == BELOW)
     assert cluster.map.groups["g2"].served_epoch > 4
     assert cluster.has_moved()
@@ -220,7 +220,7 @@ def test_a_drain_waits_for_the_gain() -> None:
 
 
 @pytest.mark.parametrize("nodes", ["n1 n2 n4", "n4 n5 n6"])
-def test_a_shard_travels_to_other_nodes_in_a_group_of_its_own(nodes: str) -> None:
+def test_a_shard_moves_to_other_nodes_in_a_carrier(nodes: str) -> None:
     cluster = beside(nodes)
     before = {id: group.members for id, group in cluster.map.groups.items()}
     cluster.ask("move", shard="s2", group="g2")
@@ -240,7 +240,7 @@ def test_a_shard_reaches_a_group_of_another_factor(old: str, new: str) -> None:
 
 
 @pytest.mark.parametrize("why", ["cancelled", "stopped", "full"])
-def test_a_shard_whose_journey_ends_early_is_served_where_it_is(why: str) -> None:
+def test_an_abandoned_move_leaves_the_shard_available(why: str) -> None:
     cluster = beside("n4 n5 n6")
     cluster.ask("move", shard="s2", group="g2")
     cluster.until(lambda: "copying" in cluster.story())
@@ -270,20 +270,20 @@ def test_neighbours_in_two_groups_are_merged_in_that_of_the_left_one() -> None:
     assert (cluster.logs["g1"], [*cluster.map.groups]) == (WHOLE, ["g1"])
 
 
-def test_both_halves_of_a_shard_that_is_split_on_its_way_arrive() -> None:
+def test_both_halves_arrive_after_a_split_during_a_move() -> None:
     cluster = beside("n4 n5 n6")
     cluster.lose()
     cluster.do("split", shard="s2", at="p")
     assert cluster.places() == [(b"", "g1"), (b"m", "g2"), (b"p", "g2"), (b"x", "g2")]
 
 
-def test_keys_between_two_logs_are_not_taken_for_none() -> None:
+def test_a_shard_in_a_hand_over_is_not_counted_as_empty() -> None:
     cluster = Moving()
     cluster.lose()
-    answers = cluster.ask("delete_shard", shard="s2")
+    replies = cluster.ask("delete_shard", shard="s2")
     cluster.keys = 3
     assert cluster.has_moved()
-    assert "is not empty" in answers[0].message
+    assert "is not empty" in replies[0].message
 
 
 def test_a_keyspace_is_counted_again_when_its_shards_have_come_together() -> None:
@@ -292,10 +292,10 @@ def test_a_keyspace_is_counted_again_when_its_shards_have_come_together() -> Non
     cluster.do("move", shard="k-1", group="g2")
     cluster.ask("move", shard="k-2", group="g2")
     cluster.until(lambda: cluster.map.moving)
-    answers = cluster.ask("delete_keyspace", keyspace="k")
+    replies = cluster.ask("delete_keyspace", keyspace="k")
     cluster.keys = 3
     cluster.settle()
-    assert "is not empty" in answers[0].message
+    assert "is not empty" in replies[0].message
 
 
 def test_a_range_that_has_moved_between_two_deletions_returns_to_its_last_group() -> None:

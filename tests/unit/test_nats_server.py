@@ -47,7 +47,7 @@ def test_the_cli_is_found_in_the_same_places(tmp_path: Path) -> None:
     assert program(tmp_path / "tools" / "nats", "") == find_nats_cli()
 
 
-def test_a_wrong_nats_server_variable_is_told_and_not_passed_over(
+def test_an_invalid_nats_server_variable_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program(tmp_path / "bin" / "nats-server", "")
@@ -56,7 +56,7 @@ def test_a_wrong_nats_server_variable_is_told_and_not_passed_over(
         find_nats_server()
 
 
-def test_go_builds_what_is_missing(tmp_path: Path) -> None:
+def test_go_builds_a_missing_server(tmp_path: Path) -> None:
     said: list[str] = []
     program(
         tmp_path / "bin" / "go",
@@ -69,7 +69,7 @@ def test_go_builds_what_is_missing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", ["go1.24.9", "nonsense"])
-def test_an_old_go_is_not_asked(tmp_path: Path, version: str) -> None:
+def test_an_old_go_is_not_used(tmp_path: Path, version: str) -> None:
     said: list[str] = []
     program(tmp_path / "bin" / "go", f"echo {version}")
     with pytest.raises(NatsServerMissing):
@@ -77,7 +77,7 @@ def test_an_old_go_is_not_asked(tmp_path: Path, version: str) -> None:
     assert not said
 
 
-def test_a_failed_build_is_told_and_the_other_ways_are_named(tmp_path: Path) -> None:
+def test_a_failed_build_is_reported_with_alternatives(tmp_path: Path) -> None:
     said: list[str] = []
     program(
         tmp_path / "bin" / "go",
@@ -118,7 +118,7 @@ def test_server_version_of_another_program(tmp_path: Path, script: str) -> None:
 @pytest.mark.parametrize(
     ("version", "always"), [((2, 9, 10), False), ((2, 10, 0), True), ((2, 12, 15), True)]
 )
-def test_every_write_of_jetstream_goes_to_disk_where_the_server_can(
+def test_jetstream_syncs_every_write_if_supported(
     version: tuple[int, int, int], always: bool
 ) -> None:
     config = write_config(version, port=4222, store_dir=Path("/data"))
@@ -127,7 +127,7 @@ def test_every_write_of_jetstream_goes_to_disk_where_the_server_can(
     assert "sync_interval" not in usual
 
 
-def test_config_holds_what_was_asked_for() -> None:
+def test_the_config_contains_the_given_options() -> None:
     config = write_config((2, 12, 0), port=-1, store_dir=Path('/a "b"'), extra="server_name: n1")
     for line in ("host: 127.0.0.1", "port: -1", r'store_dir: "/a \"b\""', "server_name: n1"):
         assert line in config

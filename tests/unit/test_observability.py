@@ -1,4 +1,4 @@
-"""The catalogue of metrics and what is made from it, and how log lines look."""
+"""The metrics catalogue, the dashboard and alerts that use it, and log formatting."""
 
 import json
 import logging
@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from opentelemetry import trace
 
-from bus_kv.core.timeline import summary
-from bus_kv.runtime.otlp import is_otlp_asked
+from bus_kv.core.operations import summary
+from bus_kv.runtime.otlp import is_otlp_enabled
 from observability import log as log_module
 from observability.catalogue import PROCESS, SERVER_METRICS, prometheus_label, table
 from observability.log import JsonFormatter, Repeats, set_up_logging
@@ -37,7 +37,7 @@ def alerts() -> list[str]:
 
 
 @pytest.mark.parametrize("expression", [*dashboard(), *alerts()])
-def test_dashboard_and_alerts_use_names_of_the_catalogue(expression: str) -> None:
+def test_dashboard_and_alerts_use_names_from_the_catalogue(expression: str) -> None:
     bare = re.sub(r'"[^"]*"|\[[^\]]*\]', "", expression)
     grouped = re.findall(r"\b(?:by|on) \(([^)]*)\)", bare)
     matched = re.findall(r"(\w+)\s*(?:=~|!~|!=|=)", " ".join(re.findall(r"\{([^}]*)\}", bare)))
@@ -49,7 +49,7 @@ def test_dashboard_and_alerts_use_names_of_the_catalogue(expression: str) -> Non
     assert names <= SERIES
 
 
-def test_each_kind_of_trouble_has_an_alert() -> None:
+def test_every_alert_has_an_expression() -> None:
     assert len(alerts()) == (FOLDER / "alerts.yml").read_text().count("- alert: ") >= 8
 
 
@@ -59,7 +59,7 @@ def test_the_document_has_the_catalogue() -> None:
 
 
 @pytest.mark.parametrize(
-    ("env", "asked"),
+    ("env", "enabled"),
     [
         ({}, False),
         ({"OTEL_EXPORTER_OTLP_ENDPOINT": "http://c:4318"}, True),
@@ -70,8 +70,8 @@ def test_the_document_has_the_catalogue() -> None:
         ({"OTEL_SDK_DISABLED": "true", "OTEL_EXPORTER_OTLP_ENDPOINT": "http://c"}, False),
     ],
 )
-def test_the_standard_variables_turn_otlp_on(env: dict[str, str], asked: bool) -> None:
-    assert is_otlp_asked(env) is asked
+def test_the_standard_variables_turn_otlp_on(env: dict[str, str], enabled: bool) -> None:
+    assert is_otlp_enabled(env) is enabled
 
 
 # ---- logs ----
@@ -83,7 +83,7 @@ def record(text: str, at_s: float = 0.0, level: int = logging.WARNING) -> loggin
     return made
 
 
-def test_a_line_of_json_has_the_trace_in_which_it_was_written() -> None:
+def test_a_json_line_has_the_current_trace_id() -> None:
     line = json.loads(JsonFormatter("n1").format(record('a "quoted" word')))
     assert (line["process"], line["level"]) == ("n1", "WARNING")
     assert (line["message"], line["trace_id"]) == ('a "quoted" word', None)
@@ -97,7 +97,7 @@ def test_a_line_of_json_has_the_trace_in_which_it_was_written() -> None:
     ("format", "is_terminal", "is_json"),
     [(None, True, False), (None, False, True), ("text", False, False), ("json", True, True)],
 )
-def test_json_is_for_programs_and_text_for_people(
+def test_the_format_defaults_to_text_only_on_a_terminal(
     format: str | None, is_terminal: bool, is_json: bool, monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:  # fmt: skip
@@ -114,29 +114,29 @@ def test_json_is_for_programs_and_text_for_people(
     assert "hello" in line
 
 
-def test_a_disturbance_that_goes_on_is_told_with_growing_pauses() -> None:
-    repeats, told = Repeats(), []
+def test_a_repeated_warning_is_logged_with_backoff() -> None:
+    repeats, logged = Repeats(), []
     for tick in range(4 * 600):  # four a second, for ten minutes
         line = record("refused", tick / 4)
         if repeats.admits(line):
-            told.append((line.created, line.getMessage()))
-    assert [at_s for at_s, _ in told] == [0, 1, 3, 7, 15, 31, 63, 127, 255, 511]
-    assert told[0][1] == "refused"
-    assert told[2][1] == "refused (8 times since the last such line)"
+            logged.append((line.created, line.getMessage()))
+    assert [at_s for at_s, _ in logged] == [0, 1, 3, 7, 15, 31, 63, 127, 255, 511]
+    assert logged[0][1] == "refused"
+    assert logged[2][1] == "refused (8 times since the last such line)"
     assert repeats.admits(record("another", 600))
-    assert repeats.admits(record("refused", 10_000)), "a new disturbance is told at once"
+    assert repeats.admits(record("refused", 10_000)), "the backoff resets after a quiet period"
 
 
-def test_what_happens_is_always_told() -> None:
+def test_info_lines_are_never_suppressed() -> None:
     repeats = Repeats()
     assert all(repeats.admits(record("node n1 is up", 0, logging.INFO)) for _ in range(3))
 
 
-def test_a_forged_timeline_does_not_end_a_process() -> None:
+def test_a_forged_timeline_does_not_crash_a_process() -> None:
     timeline: dict[str, Any] = {
         "group": "g1", "old_primary": "n1", "ended_epoch": 1, "times_ms": {"detecting": 5},
         "suspected": 7, "state": "completed",
     }  # fmt: skip
     assert summary(timeline) == "group g1 has another primary; its timeline cannot be read"
     timeline["suspected"] = None
-    assert summary(timeline).endswith("| 0 ms: the last sign of life of n1")
+    assert summary(timeline).endswith("| 0 ms: last sign of life from n1")

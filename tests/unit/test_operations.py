@@ -1,4 +1,4 @@
-"""What a map shows to be under way, and what coordinators tell of it."""
+"""Operations: how they are derived from the map, and their events and traces."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.operations import under_way
+from bus_kv.core.operations import operations_in
 from bus_kv.core.tracing import Tracer
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS
@@ -17,12 +17,11 @@ from bus_kv.protocol.shard_map import (
     Group,
     GroupState,
     Member,
-    Node,
     NodeState,
 )  # fmt: skip
 from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.operations import Operations, trace_operation
-from tests.support.maps import a_group, a_map, a_shard
+from coordinator.machine.operations import KINDS, Operations, trace_operation
+from tests.support.maps import a_group, a_map, a_node, a_shard
 
 if TYPE_CHECKING:
     from bus_kv.core.machine import Span
@@ -33,7 +32,7 @@ def group(id: str, **fields: Any) -> dict[str, Any]:
     return base | fields
 
 
-def test_moves_copies_drains_and_takeovers_are_told_with_their_progress() -> None:
+def test_the_map_shows_operations_with_their_progress() -> None:
     map = {
         "nodes": [{"id": "n1", "state": "up"}, {"id": "n2", "state": "draining"}],
         "groups": [
@@ -44,8 +43,10 @@ def test_moves_copies_drains_and_takeovers_are_told_with_their_progress() -> Non
     }  # fmt: skip
     log = {"commit_seq": 200, "replicas": [{"node": "n3", "last_seq": 50, "copied": 0.0}]}
     snapshot = {"commit_seq": 200, "replicas": [{"node": "n4", "last_seq": 0, "copied": 0.7}]}
-    told = [tuple(operation.values()) for operation in under_way(map, {"g1": log, "g4": snapshot})]
-    assert told == [
+    found = [
+        tuple(operation.values()) for operation in operations_in(map, {"g1": log, "g4": snapshot})
+    ]
+    assert found == [
         ("drain-n2", "drain", None, None, "n2", None, "moving", None, 3),
         ("move-g1", "move", "g1", None, "n2", "n3", "copying", 0.25, None),
         ("copy-g2-n4", "copy", "g2", None, None, "n4", "copying", None, None),
@@ -62,8 +63,8 @@ G2 = replace(G1, id="g2", epoch=4)
 RECOVERING = GroupState.RECOVERING
 
 
-class Told:
-    """A coordinator that gets one map after the other, 10 ms apart, and what it tells."""
+class Recorder:
+    """Feeds maps to `Operations` 10 ms apart, and records the events and spans."""
 
     def __init__(self) -> None:
         self.operations, self.view, self.now_ms = Operations(), ClusterView(), 1000
@@ -71,99 +72,97 @@ class Told:
         self.spans: list[Span] = []
 
     def take(self, *groups: Group, **fields: Any) -> list[tuple[str, str]]:
-        """(id, phase or outcome) of what is told of this map."""
+        """Feed a map. Return (id, phase or outcome) of each event."""
         self.now_ms += 10
         map = a_map(*groups, **fields)
         now_ns = self.now_ms * MILLISECOND_NS
-        told = [*self.operations.on_map(map, self.view, now_ns)]
-        for event in told:
+        found = [*self.operations.on_map(map, self.view, now_ns)]
+        for event in found:
             assert decode_operation(encode_json(event)) == event
             trace_operation(event, Tracer(b"", lambda: 0, self.spans.append))
-        self.events += told
+        self.events += found
         return [
-            (e["id"], e["phase"] if e["duration_ms"] is None else e["state"]) for e in told
+            (e["id"], e["phase"] if e["duration_ms"] is None else e["state"]) for e in found
         ]  # fmt: skip
 
     def traced(self) -> list[tuple[str, int]]:
-        """The spans, and how many milliseconds each took."""
+        """Return the name and the milliseconds of each span."""
         return [(s.name, (s.end_ns - s.start_ns) // MILLISECOND_NS) for s in self.spans]
 
 
-def test_a_move_is_told_and_traced_phase_by_phase() -> None:
-    told, move = Told(), replace(G1, move=("n1", "n3"))
+def test_a_move_is_published_and_traced_phase_by_phase() -> None:
+    recorder, move = Recorder(), replace(G1, move=("n1", "n3"))
     joined = replace(move, members=(N1, N2, N3))
-    assert told.take(G1) == []
-    assert told.take(move) == [("move-g1", "copying")]
-    assert told.take(replace(move, learners=(N3,))) == []
-    assert told.operations.count() == {
-        "copy": 0,
-        "drain": 0,
-        "merge": 0,
-        "move": 1,
-        "shards": 0,
-        "split": 0,
-    }
-    assert told.take(replace(joined, state=RECOVERING)) == [("move-g1", "joining")]
-    assert told.take(replace(joined, primary="n3")) == [("move-g1", "handing over")]
+    assert recorder.take(G1) == []
+    assert recorder.take(move) == [("move-g1", "copying")]
+    assert recorder.take(replace(move, learners=(N3,))) == []
+    assert [o["kind"] for o in recorder.operations.in_progress(*KINDS)] == ["move"]
+    assert recorder.take(replace(joined, state=RECOVERING)) == [("move-g1", "joining")]
+    assert recorder.take(replace(joined, primary="n3")) == [("move-g1", "handing over")]
     left = replace(joined, primary="n3", members=(N2, N3))
-    assert told.take(left) == [("move-g1", "leaving")]
-    assert told.take(replace(left, move=None)) == [("move-g1", "done")]
-    assert told.take(replace(left, move=None)) == []
-    assert told.traced() == [
+    assert recorder.take(left) == [("move-g1", "leaving")]
+    assert recorder.take(replace(left, move=None)) == [("move-g1", "done")]
+    assert recorder.take(replace(left, move=None)) == []
+    assert recorder.traced() == [
         ("move g1", 50), ("copying", 20), ("joining", 10), ("handing over", 10), ("leaving", 10),
     ]  # fmt: skip
-    assert told.operations.durations["move", "done"].count == 1
-    [known] = told.operations.known("move-g1")
+    assert recorder.operations.durations["move", "done"].count == 1
+    [known] = recorder.operations.find("move-g1")
     assert (known["state"], known["duration_ms"]) == ("done", 50)
 
 
-def test_split_and_merge_last_as_long_as_the_store_needs_to_take_them() -> None:
-    told, whole = Told(), a_map(a_shard())
+def test_splits_and_merges_last_for_one_compare_and_set() -> None:
+    recorder, whole = Recorder(), a_map(a_shard())
     halves = a_map(a_shard("s1", b"", b"m"), a_shard("s2", b"m"))
     for old, new in ((whole, halves), (halves, replace(whole, merged={"s2": "s1"}))):
-        [event] = told.operations.on_change(old, new, 13 * MILLISECOND_NS, 10 * MILLISECOND_NS)
+        [event] = recorder.operations.on_change(old, new, 13 * MILLISECOND_NS, 10 * MILLISECOND_NS)
         assert decode_operation(encode_json(event)) == event
         assert (event["state"], event["group"]) == ("done", "g1")
-        trace_operation(event, Tracer(b"", lambda: 0, told.spans.append))
-    assert told.traced() == [("split s1", 3), ("recording", 3), ("merge s2", 3), ("recording", 3)]
+        trace_operation(event, Tracer(b"", lambda: 0, recorder.spans.append))
+    assert recorder.traced() == [
+        ("split s1", 3),
+        ("recording", 3),
+        ("merge s2", 3),
+        ("recording", 3),
+    ]
 
 
-def test_how_an_operation_has_ended_is_told() -> None:
-    told, move = Told(), replace(G1, move=("n1", "n3"))
-    told.take(move)
-    assert told.take(G1) == [("move-g1", "given_up")]
-    told.take(move)
-    told.view.changes["cancel", "g1"] = lambda old, _view, _token: old
-    assert told.take(G1) == [("move-g1", "cancelled")]
-    told.take(move)
+def test_the_last_event_has_the_outcome() -> None:
+    recorder, move = Recorder(), replace(G1, move=("n1", "n3"))
+    recorder.take(move)
+    assert recorder.take(G1) == [("move-g1", "given_up")]
+    recorder.take(move)
+    recorder.view.changes["cancel", "g1"] = lambda old, _view, _token: old
+    assert recorder.take(G1) == [("move-g1", "cancelled")]
+    recorder.take(move)
     other = replace(G1, move=("n2", "n3"))
-    assert told.take(other) == [("move-g1", "cancelled"), ("move-g1", "copying")]
-    assert told.operations.durations["move", "cancelled"].count == 2
+    assert recorder.take(other) == [("move-g1", "cancelled"), ("move-g1", "copying")]
+    assert recorder.operations.durations["move", "cancelled"].count == 2
 
 
 @pytest.mark.parametrize(
     ("state", "outcome"), [(NodeState.DRAINED, "done"), (NodeState.UP, "cancelled")]
 )
 def test_a_drain_ends_with_the_state_of_its_node(state: NodeState, outcome: str) -> None:
-    told, node = Told(), Node("n1", "i", NodeState.DRAINING)
-    assert told.take(G1, nodes=[node]) == [("drain-n1", "moving")]
-    assert told.take(nodes=[replace(node, state=state)]) == [("drain-n1", outcome)]
+    recorder, node = Recorder(), a_node("n1", NodeState.DRAINING)
+    assert recorder.take(G1, nodes=[node]) == [("drain-n1", "moving")]
+    assert recorder.take(nodes=[replace(node, state=state)]) == [("drain-n1", outcome)]
 
 
-def test_progress_is_told_between_maps_and_only_when_there_is_any() -> None:
-    told, node = Told(), Node("n1", "i", NodeState.DRAINING)
-    told.take(G1, G2, nodes=[node])
+def test_progress_is_published_only_when_it_changes() -> None:
+    recorder, node = Recorder(), a_node("n1", NodeState.DRAINING)
+    recorder.take(G1, G2, nodes=[node])
     fewer = a_map(G1, nodes=[node])
-    [event] = told.operations.on_tick(fewer, told.view)
+    [event] = recorder.operations.on_tick(fewer, recorder.view)
     assert event["replicas_left"] == 1
-    assert [*told.operations.on_tick(fewer, told.view)] == []
+    assert [*recorder.operations.on_tick(fewer, recorder.view)] == []
 
 
-def test_another_coordinator_goes_on_with_what_it_has_heard() -> None:
-    first, second, move = Told(), Told(), replace(G1, move=("n1", "n3"))
+def test_a_standby_continues_an_operation_from_its_events() -> None:
+    first, second, move = Recorder(), Recorder(), replace(G1, move=("n1", "n3"))
     first.take(move)
     for event in first.events:
-        second.operations.on_event(event)
+        second.operations.store(event)
     second.now_ms += 1000
     assert second.take(move) == []
     done = replace(G1, members=(N2, N3), primary="n2")
@@ -182,7 +181,7 @@ def test_another_coordinator_goes_on_with_what_it_has_heard() -> None:
     ],
 )
 def test_a_forged_event_is_refused(forged: dict[str, Any]) -> None:
-    told = Told()
-    told.take(replace(G1, move=("n1", "n3")))
+    recorder = Recorder()
+    recorder.take(replace(G1, move=("n1", "n3")))
     with pytest.raises(MalformedRequest):
-        decode_operation(encode_json(told.events[0] | forged))
+        decode_operation(encode_json(recorder.events[0] | forged))

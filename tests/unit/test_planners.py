@@ -1,4 +1,4 @@
-"""Which shards go to which group, and how many groups there are."""
+"""The balancing of shards over groups, and the number of groups."""
 
 from collections import Counter
 from random import Random
@@ -8,12 +8,10 @@ import pytest
 
 from bus_kv.errors import PreconditionFailed
 from bus_kv.protocol.shard_map import Keyspace, NodeState
-from coordinator.machine.cluster_view import NewKeyspace
-from coordinator.machine.group_count import end_wait
-from coordinator.machine.layout import with_keyspace
-from coordinator.machine.placement import nodes_of, sharing_a_zone, zones_of
-from coordinator.machine.portion import placed_by
-from coordinator.machine.rebalance import planned
+from coordinator.machine.balancer import rebalance_plan
+from coordinator.machine.layout import NewKeyspace, with_keyspace
+from coordinator.machine.roles import nodes_of, sharing_a_zone, zones_of
+from coordinator.machine.shard_balance import expedite_spare_groups, pinned_shards
 from tests.support.balancing import KNOBS, World
 
 MB = 1 << 20
@@ -21,7 +19,7 @@ LONG_S = KNOBS.tidy_after_s + 100
 
 
 def grown(nodes: int, size: int = 10) -> World:
-    """A hundred keys in one shard on three nodes, after more nodes have joined."""
+    """Return a three-node cluster with 100 keys in one shard, after more nodes have joined."""
     world = World()
     world.put(range(100), size)
     world.join(nodes - 3)
@@ -32,7 +30,7 @@ def grown(nodes: int, size: int = 10) -> World:
 def plan_of(world: World) -> dict[str, Any]:
     world.beat()
     world.beat()
-    return planned(world.map, world.view)
+    return rebalance_plan(world.map, world.view)
 
 
 # ---- nodes join ----
@@ -55,7 +53,7 @@ def test_six_nodes_have_half_each_and_it_is_copied_once(joining: list[int]) -> N
     assert (world.disks(), world.copied) == ([500] * 6, 1500)
 
 
-def test_with_much_data_there_are_as_many_groups_as_even_disks_need() -> None:
+def test_large_data_gets_enough_groups_for_even_disks() -> None:
     world = grown(4, 8 * MB)
     assert (world.disks(), world.copied) == ([600 * MB] * 4, 600 * MB)
     world.put(range(100), 2 * MB)
@@ -63,7 +61,7 @@ def test_with_much_data_there_are_as_many_groups_as_even_disks_need() -> None:
     assert (len(world.map.groups), len(grown(4, 2 * MB).map.groups)) == (4, 2), "hysteresis"
 
 
-def test_whole_keyspaces_move_where_they_fit_and_else_a_run_of_neighbours() -> None:
+def test_whole_keyspaces_are_preferred_to_adjacent_shards() -> None:
     for other, expected in ((100, {"small": 1}), (20, {"small": 1, "large": 4})):
         world = World()
         world.set_keyspace("large", shards=10)
@@ -77,7 +75,7 @@ def test_whole_keyspaces_move_where_they_fit_and_else_a_run_of_neighbours() -> N
         assert len(world.map.stretches("large")) <= 2
 
 
-def test_a_shard_that_cannot_be_split_holds_nothing_up() -> None:
+def test_a_shard_that_cannot_be_split_does_not_block_balancing() -> None:
     world = World()
     world.put(range(100), 10)
     world.view.ask = lambda _node, _question, then: then({"key": None})
@@ -91,7 +89,7 @@ def test_the_setting_changes_the_number_of_groups_at_once() -> None:
     world = grown(3)
     for count in (4, 1):
         world.configure(groups=count)
-        end_wait(world.map, world.view)
+        expedite_spare_groups(world.map, world.view)
         world.settle()
         assert ([*world.sizes().values()], world.copied) == ([1000 // count] * count, 0)
 
@@ -99,7 +97,7 @@ def test_the_setting_changes_the_number_of_groups_at_once() -> None:
 # ---- plans ----
 
 
-def test_a_plan_tells_what_is_done_then_also_where_nothing_is_automatic() -> None:
+def test_the_forecast_matches_a_manual_rebalance() -> None:
     world = grown(3)
     world.configure(auto_balance=False)
     world.join(1)
@@ -186,9 +184,9 @@ def test_a_group_leaves_long_after_its_node_is_drained_but_not_while_that_is_dow
 
 
 @pytest.mark.parametrize("fields", [{"shard": "s1"}, {"keyspace": "default"}])
-def test_what_an_operator_has_placed_stays_for_a_while(fields: dict[str, str]) -> None:
+def test_a_shard_placed_by_an_operator_is_pinned_for_a_while(fields: dict[str, str]) -> None:
     world = grown(3)
-    world.view.patience.bar("move", placed_by("", {**fields, "group": "g1"}, world.map), 500)
+    world.view.delays.block("move", pinned_shards("", {**fields, "group": "g1"}, world.map), 500)
     world.join(1)
     assert not world.run(490)
     assert plan_of(world)["steps"], "unless an operator asks for balance"
@@ -229,7 +227,7 @@ def test_a_keyspace_is_not_created_in_a_group_of_another_factor() -> None:
 
 
 @pytest.mark.parametrize("seed", [*range(12), 21, 70])
-def test_every_cluster_comes_to_rest_and_stays_so(seed: int) -> None:
+def test_every_cluster_converges(seed: int) -> None:
     random, world = Random(seed), World()
     zones = random.choice([[""], ["a", "b"], ["a", "b", "c", ""]])
     weights = random.choice([[1], [1, 1, 2, 3]])

@@ -1,4 +1,4 @@
-"""Bars on a terminal while a command waits for a change of the cluster."""
+"""Progress bars of commands that wait for a cluster operation."""
 
 import asyncio
 import sys
@@ -16,9 +16,9 @@ class Db:
     """A cluster in which a replica moves."""
 
     def __init__(self, *heard: float) -> None:
-        """`heard`: which part has arrived, as the nodes have heard."""
+        """`heard` is the copied fraction as each node reports it."""
         self.is_shown = asyncio.Event()
-        self.heard = {f"n{i}": part for i, part in enumerate(heard, 1)}
+        self.heard = {f"n{i}": fraction for i, fraction in enumerate(heard, 1)}
         self.turns = cycle(self.heard)
 
     async def map(self) -> dict[str, Any]:
@@ -47,7 +47,7 @@ class Db:
 
 
 @pytest.mark.parametrize(("as_json", "is_terminal"), [(False, True), (True, True), (False, False)])
-async def test_what_is_under_way_is_shown_on_a_terminal_only(
+async def test_progress_is_shown_only_on_a_terminal(
     as_json: bool, is_terminal: bool, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
@@ -66,7 +66,7 @@ async def test_what_is_under_way_is_shown_on_a_terminal_only(
     assert shown.out == ""
 
 
-async def test_progress_does_not_go_back_because_nodes_have_heard_different_things() -> None:
+async def test_progress_does_not_go_backward_when_nodes_disagree() -> None:
     db: Any = Db(0.48, 0.01)
-    told = [(await progress.operations_of(db))[0]["progress"] for _ in range(3)]
-    assert told == [0.48] * 3
+    reported = [(await progress.operations_of(db))[0]["progress"] for _ in range(3)]
+    assert reported == [0.48] * 3

@@ -1,16 +1,7 @@
-"""What a type checker tells a program that uses bus_kv."""
+"""The public API as a type checker sees it. mypy checks these functions in `make check`; they never run."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from tests.support.command import run_module
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-PROGRAM = """\
 from collections.abc import Iterator
+from importlib.resources import files
 from typing import assert_type
 
 import bus_kv
@@ -44,22 +35,17 @@ def blocking_program(db: bus_kv.DistributedKVDB) -> None:
     assert_type(db.run(take), str | None)
     try:
         db.put("apple", "fruit")
-    except bus_kv.errors.NoShard:
-        pass
-
-
-# An error that is not found is reported itself.
-bus_kv.conect  # type: ignore[attr-defined]
+    except bus_kv.errors.NoShard as error:
+        assert_type(error.code, str)
 
 
 def wrong(db: bus_kv.DistributedKVDB) -> None:
+    """mypy must reject each line, or it reports the ignore as unused."""
+    bus_kv.conect()  # type: ignore[attr-defined]
     db.icnr("calls")  # type: ignore[attr-defined]
     db.incr("calls", ttl=60)  # type: ignore[call-arg]
     db.get(5)  # type: ignore[arg-type]
-"""
 
 
-async def test_mypy_knows_the_public_names_and_no_others(tmp_path: Path) -> None:
-    (tmp_path / "program.py").write_text(PROGRAM)
-    ran = await run_module("mypy", "--strict", "program.py", cwd=tmp_path)
-    assert ran.code == 0, ran.text
+def test_the_package_is_marked_as_typed() -> None:
+    assert (files("bus_kv") / "py.typed").is_file()

@@ -1,4 +1,4 @@
-"""What the commands about queries ask for, on a real DuckDB, and how they show what comes back."""
+"""The SQL of `bus-kv oplog`, run on DuckDB; formatting of values; pagination."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -6,9 +6,9 @@ from typing import Any
 import duckdb
 import pytest
 
-from bus_kv.cli.cells import cell_text, time_text
-from bus_kv.cli.oplog import COLUMNS, after, conditions, literal, select
-from bus_kv.client.pages import count_pages, pages
+from bus_kv.cli.output import cell_text, time_text
+from bus_kv.cli.query import COLUMNS, after, conditions, literal, select
+from bus_kv.client.queries import count_pages, pages
 
 NOW_MS = 1_700_000_000_000
 """2023-11-14 22:13:20 UTC."""
@@ -36,7 +36,7 @@ def sql() -> Iterator[duckdb.DuckDBPyConnection]:
 
 
 def found(sql: duckdb.DuckDBPyConnection, filters: list[str], **options: Any) -> list[Any]:
-    """(group, seq) of the operations found."""
+    """Return (group, seq) of the matching operations."""
     settings = {"newest": False, "limit": 100, "whole_values": True, **options}
     rows = sql.execute(select(filters, **settings)).fetchall()
     named = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
@@ -51,9 +51,7 @@ def found(sql: duckdb.DuckDBPyConnection, filters: list[str], **options: Any) ->
         *(0, -1, 2**63 - 1),
     ],
 )
-def test_a_literal_is_its_value_whatever_it_holds(
-    sql: duckdb.DuckDBPyConnection, value: bytes | str | int
-):
+def test_literals_round_trip(sql: duckdb.DuckDBPyConnection, value: bytes | str | int):
     assert sql.execute(f"SELECT {literal(value)}").fetchall() == [(value,)]
 
 
@@ -63,7 +61,7 @@ def test_operations_come_oldest_first_or_newest_first(sql: duckdb.DuckDBPyConnec
     assert found(sql, [], newest=True, limit=3) == expected[:-4:-1]
 
 
-def test_operations_are_chosen_by_key_kind_outcome_and_age(sql: duckdb.DuckDBPyConnection):
+def test_operations_are_filtered_by_key_kind_outcome_and_age(sql: duckdb.DuckDBPyConnection):
     assert found(sql, conditions("k4", None, None, None, NOW_MS)) == [
         ("o'clock", 96),
         ("plain", 96),
@@ -79,7 +77,7 @@ def test_operations_are_chosen_by_key_kind_outcome_and_age(sql: duckdb.DuckDBPyC
     assert len(found(sql, everything)) == 20
 
 
-def test_after_positions_come_newer_ones_and_groups_that_were_not_known(
+def test_after_selects_newer_operations_and_unknown_groups(
     sql: duckdb.DuckDBPyConnection,
 ):
     assert len(found(sql, after({}))) == 20
@@ -89,14 +87,14 @@ def test_after_positions_come_newer_ones_and_groups_that_were_not_known(
     assert found(sql, mixed) == [("plain", 100)]
 
 
-def test_only_the_beginning_of_a_value_is_asked_for_when_it_is_shown(
+def test_text_output_fetches_only_a_prefix_of_each_value(
     sql: duckdb.DuckDBPyConnection,
 ):
-    place = COLUMNS.index("value")
+    index = COLUMNS.index("value")
     for whole, size_bytes in ((True, 1000), (False, 200)):
         row = sql.execute(select([], newest=True, limit=1, whole_values=whole)).fetchone()
         assert row is not None
-        assert row[place] == b"v" * size_bytes
+        assert row[index] == b"v" * size_bytes
 
 
 # ---- cells ----
@@ -119,7 +117,7 @@ def test_a_cell_as_text(cell: Any, text: str):
     assert cell_text(cell) == text
 
 
-def test_long_cells_are_cut_in_tables_only():
+def test_long_cells_are_truncated():
     for cell in ("x" * 5000, b"\xff" * 5000):
         assert len(cell_text(cell)) <= 200
         assert cell_text(cell).endswith("…")
@@ -133,13 +131,13 @@ def test_times_are_iso_8601_in_utc():
 
 
 class Pager:
-    """Answers requests for pages of the numbers below 10, at most 4 to a page."""
+    """Serves pages of the numbers below 10, at most 4 to a page."""
 
     def __init__(self) -> None:
-        self.asked: list[dict[str, Any]] = []
+        self.sent: list[dict[str, Any]] = []
 
     async def __call__(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
-        self.asked.append(fields)
+        self.sent.append(fields)
         start = int(fields.get("cursor", 0))
         end = min(start + min(fields.get("limit", 4), 4), 10)
         cursor = None if end == 10 else str(end)
@@ -148,17 +146,17 @@ class Pager:
 
 @pytest.mark.parametrize("limit", [None, 0, 1, 4, 5, 10, 99])
 @pytest.mark.parametrize("page_size", [1, 3, 1000])
-async def test_pages_go_on_to_the_limit_or_the_end(limit: int | None, page_size: int):
+async def test_pages_continue_to_the_limit_or_the_end(limit: int | None, page_size: int):
     pager = Pager()
     fields = {"prefix": b"p"}
     got = [item async for page in pages(pager, "scan", fields, "items", limit, page_size)
            for item in page["items"]]  # fmt: skip
     assert got == [*range(10)][:limit]
-    assert all(asked["prefix"] == b"p" for asked in pager.asked)
+    assert all(sent["prefix"] == b"p" for sent in pager.sent)
     assert fields == {"prefix": b"p"}
 
 
 async def test_counts_of_all_pages_are_added_up():
     pager = Pager()
     assert await count_pages(pager, {"prefix": b"p"}) == 10
-    assert [asked["count_only"] for asked in pager.asked] == [True] * 3
+    assert [sent["count_only"] for sent in pager.sent] == [True] * 3

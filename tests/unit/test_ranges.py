@@ -1,4 +1,4 @@
-"""Tokens, and sets of their ranges against plain sets."""
+"""Tokens, and `Ranges` compared with Python sets."""
 
 from itertools import combinations, product
 
@@ -38,7 +38,7 @@ def test_pairs_may_be_empty_overlap_and_come_in_any_order() -> None:
         assert points_in(*ranges.pairs) == points_in((a, b), (c, d))
 
 
-def test_ranges_know_what_they_have() -> None:
+def test_membership_matches_that_of_sets() -> None:
     for ranges in EVERY:
         points = points_in(*ranges.pairs)
         assert {*filter(ranges.has, POINTS)} == points
@@ -53,7 +53,7 @@ def test_bounds_are_pairs_that_ascend(bounds: bytes) -> None:
     assert not Ranges([bytes([bound]) for bound in bounds]).is_valid
 
 
-def test_a_token_tells_its_key_and_lies_in_its_keyspace_alone() -> None:
+def test_a_token_contains_its_key_and_lies_only_in_its_keyspace() -> None:
     keyspaces = [*product([1, 2, 127, 128, KEYSPACE_NUMBER_MAX], ["range", "hash"])]
     for (number, policy), key in product(keyspaces, [b"\0", b"\xff" * 20]):
         token = prefix_of(number, policy) + position_of(policy, key)

@@ -1,10 +1,10 @@
-"""A receipt asks until it knows enough, with pauses that grow; what it knows already it does not ask."""
+"""Polling the state of a receipt."""
 
 from typing import Any
 
 import pytest
 
-from bus_kv.client.receipts import BusStatusClient
+from bus_kv.client.queries import BusStatusClient
 from bus_kv.client.results import Receipt
 from bus_kv.errors import (
     BusKVError,
@@ -16,21 +16,21 @@ from bus_kv.errors import (
 
 
 class Shard:
-    """Answers receipts with these states or failures, one after the other, the last one for ever."""
+    """Replies with these states or errors in order, and then repeats the last one."""
 
-    def __init__(self, *answers: str | BusKVError, timeout_s: float = 10.0) -> None:
-        self.answers = [*answers]
+    def __init__(self, *replies: str | BusKVError, timeout_s: float = 10.0) -> None:
+        self.replies = [*replies]
         self.asked: list[dict[str, Any]] = []
         self.pauses_s: list[float] = []
-        self.fates = BusStatusClient(self.call, timeout_s, self.pause)
+        self.status = BusStatusClient(self.call, timeout_s, self.pause)
 
     async def call(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
         assert verb == "receipt"
-        answer = self.answers[min(len(self.asked), len(self.answers) - 1)]
+        reply = self.replies[min(len(self.asked), len(self.replies) - 1)]
         self.asked.append(fields)
-        if isinstance(answer, BusKVError):
-            raise answer
-        return {"state": answer}
+        if isinstance(reply, BusKVError):
+            raise reply
+        return {"state": reply}
 
     async def pause(self, pause_s: float) -> None:
         self.pauses_s.append(pause_s)
@@ -38,10 +38,10 @@ class Shard:
             raise TimeoutError  # as the client's timeout does
 
     def receipt(self, level: str = "one", version: tuple[int, int] | None = (3, 43)) -> Receipt:
-        return Receipt("s1", version, True, level, self.fates)
+        return Receipt("s1", version, True, level, self.status)
 
 
-async def test_it_asks_until_the_write_is_committed_and_pauses_longer_each_time() -> None:
+async def test_quorum_polls_with_backoff_until_the_write_is_committed() -> None:
     shard = Shard("unknown", "primary", "primary", "quorum")
     receipt = shard.receipt()
     await receipt.quorum()
@@ -59,7 +59,7 @@ async def test_pauses_have_an_upper_bound() -> None:
 
 
 @pytest.mark.parametrize(("level", "asked"), [("one", 1), ("quorum", 0), ("all", 0)])
-async def test_what_was_acknowledged_at_quorum_is_not_asked_for(level: str, asked: int) -> None:
+async def test_a_write_acknowledged_at_quorum_is_not_polled(level: str, asked: int) -> None:
     shard = Shard("all")
     receipt = shard.receipt(level)
     await receipt.quorum()
@@ -67,7 +67,7 @@ async def test_what_was_acknowledged_at_quorum_is_not_asked_for(level: str, aske
     assert len(shard.asked) == asked
 
 
-async def test_all_is_more_than_quorum() -> None:
+async def test_all_keeps_polling_after_quorum() -> None:
     shard = Shard("quorum", "quorum", "all")
     receipt = shard.receipt("quorum")
     await receipt.all()
@@ -77,7 +77,7 @@ async def test_all_is_more_than_quorum() -> None:
     assert len(shard.asked) == 3
 
 
-async def test_a_delete_of_nothing_has_nothing_to_wait_for() -> None:
+async def test_a_delete_of_an_absent_key_is_not_polled() -> None:
     shard = Shard()
     receipt = shard.receipt("one", None)
     await receipt.quorum()
@@ -86,7 +86,7 @@ async def test_a_delete_of_nothing_has_nothing_to_wait_for() -> None:
 
 
 @pytest.mark.parametrize("wait", ["quorum", "all"])
-async def test_a_write_that_was_rolled_back_is_a_failure_for_ever(wait: str) -> None:
+async def test_rolled_back_is_final(wait: str) -> None:
     shard = Shard("primary", "rolled_back")
     receipt = shard.receipt()
     for _ in range(2):
@@ -97,25 +97,25 @@ async def test_a_write_that_was_rolled_back_is_a_failure_for_ever(wait: str) -> 
     assert len(shard.asked) == 2
 
 
-async def test_no_member_short_of_all_of_them_is_consistency_not_met() -> None:
+async def test_a_timeout_at_quorum_raises_consistency_not_met() -> None:
     with pytest.raises(ConsistencyNotMet, match="committed at quorum") as failure:
         await Shard("primary", "quorum").receipt().all()
     assert failure.value.detail == {"met": "quorum", "version": (3, 43)}
 
 
-async def test_a_shard_that_cannot_be_asked_is_asked_again_and_named_in_the_end() -> None:
+async def test_a_retriable_error_is_retried_and_quoted_at_the_timeout() -> None:
     shard = Shard(ShardUnavailable("nobody serves it"), "quorum")
     await shard.receipt().quorum()
     with pytest.raises(OutcomeUnknown, match="nobody serves it"):
         await Shard(ShardUnavailable("nobody serves it")).receipt().quorum()
 
 
-async def test_the_timeout_ends_a_question_that_is_under_way() -> None:
+async def test_a_timeout_before_quorum_raises_outcome_unknown() -> None:
     shard = Shard("primary", timeout_s=0.0)
-    with pytest.raises(OutcomeUnknown, match="not at quorum in time"):
+    with pytest.raises(OutcomeUnknown, match="did not reach quorum in time"):
         await shard.receipt().quorum()
 
 
-async def test_a_refusal_that_asking_again_does_not_change_is_told() -> None:
+async def test_a_non_retriable_error_is_raised() -> None:
     with pytest.raises(ShardUnknown):
         await Shard(ShardUnknown("there is no shard 's1'")).receipt().quorum()

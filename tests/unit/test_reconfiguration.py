@@ -1,4 +1,4 @@
-"""Reconfiguration, step by step: who is sealed, what is opened, and what proves that a change of the map was made."""
+"""Reconfiguration step by step: the choice of roles, seal, open, and the proof that a map was written."""
 
 from __future__ import annotations
 
@@ -24,12 +24,10 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import (
-    Configuration,
     Group,
     GroupState,
     Keyspace,
     Member,
-    Node,
     NodeState,
     ShardMap,
     from_document,
@@ -37,22 +35,19 @@ from bus_kv.protocol.shard_map import (
     to_document,
 )  # fmt: skip
 from bus_kv.subjects import Subjects
-from coordinator.machine import plan
+from coordinator.machine import coordinator as machine
 from coordinator.machine import roles as role_changes
-from coordinator.machine.attempt import Attempt
 from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.coordinator import (
-    TELL_WITHIN_NS,
-    CoordinatorConfig,
-    CoordinatorMachine,
-)  # fmt: skip
-from coordinator.machine.hand_over import REFUSED_NS
-from coordinator.machine.roles import Roles, next_roles, nodes_to_ask
-from nodes.replication.status import Status
+from coordinator.machine.context import QUERY_TIMEOUT_NS, CoordinatorConfig
+from coordinator.machine.coordinator import CoordinatorMachine, next_map
+from coordinator.machine.ranges import REFUSAL_RETRY_NS
+from coordinator.machine.roles import Roles
+from coordinator.machine.takeover import Attempt, next_roles, nodes_to_poll
+from nodes.replication.local_log import Status
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from tests.simulation import test_planted_replication as planted
-from tests.support.maps import WHOLE, a_group, a_map
+from tests.support.maps import WHOLE, a_configuration, a_group, a_map, nodes_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -66,7 +61,7 @@ def group_of(members: int = 3, **fields: Any) -> Group:
 
 
 def map_of(group: Group, nodes: int = 5) -> ShardMap:
-    known = [Node(m.node, m.incarnation, NodeState.UP) for m in MEMBERS[:nodes]]
+    known = nodes_of(MEMBERS[:nodes]).values()
     return a_map(group, version=7, keyspace=Keyspace(replication_factor=group.factor), nodes=known)
 
 
@@ -80,74 +75,81 @@ def beat(
     return Heartbeat(f"n{node}", f"i{node}", (1, "r"), groups=[report])
 
 
-def heard_of(group: Group, *beats: Heartbeat) -> ClusterView:
+def view_of(group: Group, *beats: Heartbeat) -> ClusterView:
     del group
     return ClusterView(beats={b.node: b for b in beats})
 
 
 def all_well(group: Group) -> ClusterView:
-    """Every member says what it should."""
+    """Return a view in which every replica is healthy."""
     names = [int(m.node[1:]) for m in (*group.members, *group.learners)]
     beats = [beat(n, group, "active" if f"n{n}" == group.primary else "following") for n in names]
-    return heard_of(group, *beats)
+    return view_of(group, *beats)
 
 
 # ---- step 1: the record ----
 
 
-def test_an_unfinished_attempt_is_never_what_has_to_be_sealed() -> None:
+def test_the_last_active_configuration_is_sealed_not_an_unfinished_attempt() -> None:
     active = group_of()
     first = role_changes.reconfigured(active, Roles(MEMBERS[1:3], "n2"), 6, "t6")
     second = role_changes.reconfigured(first, Roles(MEMBERS[2:3], "n3"), 7, "t7")
-    wanted = Configuration(5, "t5", MEMBERS[:3], "n1")
+    wanted = a_configuration(5, "t5", MEMBERS[:3], "n1")
     assert first.last_active == second.last_active == wanted
     assert (first.attempts, second.attempts) == ((), ((6, "t6"),))
 
 
 @pytest.mark.parametrize(("members", "enough"), [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3)])
-def test_as_many_are_sealed_as_no_majority_can_avoid(members: int, enough: int) -> None:
+def test_the_seal_quorum_intersects_every_majority(members: int, enough: int) -> None:
     group = role_changes.reconfigured(group_of(members), Roles(MEMBERS[:members], "n1"), 6, "t6")
     attempt = Attempt(group, 0, 0)
     for i, member in enumerate(group.members):
         assert attempt.is_sealed is (i >= enough)
-        attempt.on_answer(member, {"type": "sealed", "epoch": 6, "token": "t6", "last": [5, i]})
+        attempt.on_reply(member, {"type": "sealed", "epoch": 6, "token": "t6", "last": [5, i]})
 
 
 @pytest.mark.parametrize(("survivor", "is_enough"), [(0, True), (1, False)])
-def test_where_no_majority_is_left_the_former_primary_alone_can_be_sealed(
+def test_without_a_majority_sealing_the_old_primary_is_enough(
     survivor: int, is_enough: bool
 ) -> None:
-    """Nothing was committed without its disk, and another member may lack what the two that are lost had."""
+    """Every commit needed the primary's disk. A backup may lack writes that the two lost members had."""
     member = MEMBERS[survivor]
     group = role_changes.reconfigured(group_of(), Roles((member,), member.node), 6, "t6")
     attempt = Attempt(group, 0, 0)
-    attempt.on_answer(member, {"type": "sealed", "epoch": 6, "token": "t6", "last": (5, 3)})
+    attempt.on_reply(member, {"type": "sealed", "epoch": 6, "token": "t6", "last": (5, 3)})
     assert attempt.is_sealed is is_enough
 
 
-def test_the_new_primary_is_sent_to_the_longest_sealed_log() -> None:
+def test_the_new_primary_is_sent_to_the_newest_sealed_log() -> None:
     attempt = Attempt(
         role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0
     )
     for member, last in ((MEMBERS[1], (4, 99)), (MEMBERS[2], (5, 3))):
         fields = {"type": "sealed", "epoch": 6, "token": "t6", "last": last}
-        attempt.on_answer(member, fields)
+        attempt.on_reply(member, fields)
     ((to, message),) = attempt.messages()
     assert to == MEMBERS[1]
     assert (message["best"], message["source"]) == ((5, 3), ["n3", "i3"])
 
 
-def test_answers_of_another_attempt_count_for_nothing() -> None:
+def test_replies_for_another_attempt_are_ignored() -> None:
     attempt = Attempt(
         role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0
     )
-    attempt.on_answer(MEMBERS[1], {"type": "sealed", "epoch": 6, "token": "other", "last": [5, 3]})
-    attempt.on_answer(MEMBERS[1], {"type": "opened", "epoch": 5, "token": "t5"})
+    attempt.on_reply(MEMBERS[1], {"type": "sealed", "epoch": 6, "token": "other", "last": [5, 3]})
+    attempt.on_reply(MEMBERS[1], {"type": "opened", "epoch": 5, "token": "t5"})
     assert not attempt.sealed
     assert not attempt.opened
 
 
-# ---- who should have which part ----
+# ---- the choice of roles ----
+
+
+def test_a_forged_heartbeat_does_not_remove_the_primary_from_its_own_configuration() -> None:
+    group = group_of()
+    view = all_well(group)
+    view.beats["n1"] = beat(1, group, "needs_snapshot")
+    assert next_roles(group, map_of(group), view) == Roles(group.members, "n1")
 
 
 def test_nothing_changes_while_all_is_well() -> None:
@@ -156,128 +158,129 @@ def test_nothing_changes_while_all_is_well() -> None:
 
 
 @pytest.mark.parametrize("status", ["restarted", "promised"])
-def test_a_primary_that_cannot_go_on_is_replaced_by_the_longest_log(status: str) -> None:
+def test_a_lost_primary_is_replaced_by_the_member_with_the_newest_log(status: str) -> None:
     group = group_of()
     beats = [beat(1, group, status, 10), beat(2, group, seq=11), beat(3, group, seq=12)]
-    assert next_roles(group, map_of(group), heard_of(group, *beats)) == Roles(MEMBERS[:3], "n3")
+    assert next_roles(group, map_of(group), view_of(group, *beats)) == Roles(MEMBERS[:3], "n3")
 
 
-def test_a_silent_primary_leaves_and_two_of_three_go_on() -> None:
+def test_a_silent_primary_leaves_and_two_of_three_continue() -> None:
     group = group_of()
-    heard = all_well(group)
-    heard.down.add("n1")
-    roles = next_roles(group, map_of(group), heard)
+    view = all_well(group)
+    view.down.add("n1")
+    roles = next_roles(group, map_of(group), view)
     assert roles == Roles(MEMBERS[1:3], "n2")
 
 
 @pytest.mark.parametrize("others", ["down", "empty", "full"])
-def test_a_primary_that_has_lost_all_backups_goes_on_alone(others: str) -> None:
+def test_a_primary_that_has_lost_all_backups_continues_alone(others: str) -> None:
     group = group_of()
-    heard = all_well(group)
+    view = all_well(group)
     for node in ("n2", "n3"):
         if others == "empty":
-            heard.beats[node] = replace(heard.beats[node], incarnation="new")
+            view.beats[node] = replace(view.beats[node], incarnation="new")
         else:
-            (heard.down if others == "down" else heard.full).add(node)
-    assert next_roles(group, map_of(group, nodes=3), heard) == Roles(MEMBERS[:1], "n1")
+            (view.down if others == "down" else view.full).add(node)
+    assert next_roles(group, map_of(group, nodes=3), view) == Roles(MEMBERS[:1], "n1")
 
 
 def test_one_witness_is_enough_only_when_all_nodes_that_are_up_have_been_heard() -> None:
-    """One of them may have seen a newer map, which the store has forgotten (R10)."""
+    """One of them may have seen a newer map that the store has lost (R10)."""
     group = group_of()
-    heard = all_well(group)
-    heard.beats["n4"] = replace(beat(4, group), groups=[])
-    heard.down |= {"n2", "n3", "n5"}
+    view = all_well(group)
+    view.beats["n4"] = replace(beat(4, group), groups=[])
+    view.down |= {"n2", "n3", "n5"}
     heard_ns = {"n1": 11, "n4": 9}
-    heard.fell_ns, heard.heard_ns = lambda _: 10, lambda node: heard_ns.get(node, 0)
+    view.down_at_ns, view.heard_ns = lambda _: 10, lambda node: heard_ns.get(node, 0)
     map = map_of(group)
-    assert (next_roles(group, map, heard), nodes_to_ask(map, heard)) == (None, {"n4"})
+    assert (next_roles(group, map, view), nodes_to_poll(map, view)) == (None, {"n4"})
     heard_ns["n4"] = 11
-    assert next_roles(group, map, heard) == Roles(MEMBERS[:1], "n1")
+    assert next_roles(group, map, view) == Roles(MEMBERS[:1], "n1")
 
 
-def test_without_enough_to_seal_nothing_is_begun() -> None:
-    """It could only leave the map under an epoch that nobody can open."""
+def test_no_attempt_begins_without_a_seal_quorum() -> None:
+    """The map would be left with an epoch that cannot be opened."""
     group = group_of()
-    heard = all_well(group)
-    heard.down |= {"n1", "n2"}
-    assert next_roles(group, map_of(group), heard) is None
+    view = all_well(group)
+    view.down |= {"n1", "n2"}
+    assert next_roles(group, map_of(group), view) is None
 
 
-def test_the_survivor_of_two_goes_on_alone() -> None:
+def test_the_survivor_of_two_continues_alone() -> None:
     group = group_of(2)
-    heard = all_well(group)
-    heard.down.add("n1")
-    assert next_roles(group, map_of(group, nodes=2), heard) == Roles(MEMBERS[1:2], "n2")
+    view = all_well(group)
+    view.down.add("n1")
+    assert next_roles(group, map_of(group, nodes=2), view) == Roles(MEMBERS[1:2], "n2")
 
 
 def test_another_disk_under_the_same_name_is_another_member() -> None:
     group = group_of()
-    heard = all_well(group)
-    heard.beats["n3"] = replace(heard.beats["n3"], incarnation="new")
-    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[:2], "n1")
+    view = all_well(group)
+    view.beats["n3"] = replace(view.beats["n3"], incarnation="new")
+    assert next_roles(group, map_of(group), view) == Roles(MEMBERS[:2], "n1")
 
 
 def test_a_spare_node_becomes_a_learner_and_then_a_member() -> None:
     group = group_of(2)
-    heard = all_well(group)
-    heard.beats["n4"] = replace(beat(4, group), groups=[])
-    roles = next_roles(group, map_of(group), heard)
+    view = all_well(group)
+    view.beats["n4"] = replace(beat(4, group), groups=[])
+    roles = next_roles(group, map_of(group), view)
     assert roles == Roles(MEMBERS[:2], "n1", (MEMBERS[3],))
     learning = replace(group, epoch=6, token="t6", learners=roles.learners)
-    assert next_roles(learning, map_of(learning), heard) is None, "not heard of as a learner yet"
+    assert next_roles(learning, map_of(learning), view) is None, "not heard of as a learner yet"
     caught_up = all_well(learning)
     roles = next_roles(learning, map_of(learning), caught_up)
     assert roles == Roles((*MEMBERS[:2], MEMBERS[3]), "n1")
 
 
-def test_a_learner_that_lags_stays_one() -> None:
+def test_a_lagging_learner_is_not_promoted() -> None:
     group = group_of(2, learners=(MEMBERS[3],))
-    heard = all_well(group)
-    heard.beats["n1"].groups[0].commit_seq = 100_000
-    assert next_roles(group, map_of(group), heard) is None
+    view = all_well(group)
+    view.beats["n1"].groups[0].commit_seq = 100_000
+    assert next_roles(group, map_of(group), view) is None
 
 
 def test_a_member_that_needs_a_snapshot_leaves() -> None:
     group = group_of()
-    heard = all_well(group)
-    heard.beats["n2"].groups[0].status = "needs_snapshot"
-    assert next_roles(group, map_of(group), heard) == Roles((MEMBERS[0], MEMBERS[2]), "n1")
+    view = all_well(group)
+    view.beats["n2"].groups[0].status = "needs_snapshot"
+    assert next_roles(group, map_of(group), view) == Roles((MEMBERS[0], MEMBERS[2]), "n1")
 
 
-def test_the_primary_goes_on_alone_when_one_member_is_lost_and_the_other_needs_a_snapshot() -> None:
-    """Both that are there promise; without the change nothing would ever commit (found by a seed)."""
+def test_the_primary_continues_alone_when_one_member_is_lost_and_the_other_needs_a_snapshot() -> (
+    None
+):
+    """Both live members are sealed. Without the change no write could commit."""
     group = group_of()
-    heard = all_well(group)
-    heard.down.add("n3")
-    heard.beats["n2"].groups[0].status = "needs_snapshot"
-    assert next_roles(group, map_of(group), heard) == Roles((MEMBERS[0],), "n1")
+    view = all_well(group)
+    view.down.add("n3")
+    view.beats["n2"].groups[0].status = "needs_snapshot"
+    assert next_roles(group, map_of(group), view) == Roles((MEMBERS[0],), "n1")
 
 
-def test_a_member_that_needs_a_snapshot_is_no_part_of_a_takeover() -> None:
-    """It is sealed, and could never take the opening entry: the group would not be served again (found by a seed)."""
+def test_a_takeover_excludes_a_member_that_needs_a_snapshot() -> None:
+    """The member could never accept the opening entry, so the group would stay unavailable."""
     group = group_of()
-    heard = all_well(group)
-    heard.down.add("n1")
-    heard.beats["n2"].groups[0].status = "needs_snapshot"
-    heard.beats["n2"].groups[0].last = (1, 1)
-    assert next_roles(group, map_of(group), heard) == Roles((MEMBERS[2],), "n3")
+    view = all_well(group)
+    view.down.add("n1")
+    view.beats["n2"].groups[0].status = "needs_snapshot"
+    view.beats["n2"].groups[0].last = (1, 1)
+    assert next_roles(group, map_of(group), view) == Roles((MEMBERS[2],), "n3")
 
 
-def test_an_attempt_with_a_member_that_needs_a_snapshot_gives_way_to_one_without() -> None:
-    """Its primary is sent to open again and again, and W of its members never have the opening entry (a seed found a
-    group of which one of two needed a snapshot: it was not served again)."""
+def test_an_attempt_is_retried_without_a_member_that_needs_a_snapshot() -> None:
+    """Otherwise `open` would be resent forever, because the opening entry cannot reach W members."""
     tried = role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n3"), 6, "t6")
-    heard = heard_of(tried, beat(2, tried), beat(3, tried, "opening", seq=11))
-    heard.running["g1"] = (6, "t6")
-    assert next_roles(tried, map_of(tried), heard) is None, "it is under way"
-    heard.beats["n3"].groups[0].status = "needs_snapshot"
-    assert next_roles(tried, map_of(tried), heard) is None, "n3 said so before it was chosen"
-    heard.beats["n2"].groups[0].status = "needs_snapshot"
-    assert next_roles(tried, map_of(tried), heard) == Roles((MEMBERS[2],), "n3")
+    view = view_of(tried, beat(2, tried), beat(3, tried, "opening", seq=11))
+    view.not_to_replace["g1"] = (6, "t6")
+    assert next_roles(tried, map_of(tried), view) is None, "the attempt is in progress"
+    view.beats["n3"].groups[0].status = "needs_snapshot"
+    assert next_roles(tried, map_of(tried), view) is None, "n3 said so before it was chosen"
+    view.beats["n2"].groups[0].status = "needs_snapshot"
+    assert next_roles(tried, map_of(tried), view) == Roles((MEMBERS[2],), "n3")
 
 
-def test_a_smaller_replication_factor_lets_a_backup_go() -> None:
+def test_a_smaller_replication_factor_removes_a_backup() -> None:
     group = group_of(factor=2)
     roles = next_roles(group, map_of(group), all_well(group))
     assert roles is not None
@@ -294,90 +297,90 @@ def test_a_smaller_replication_factor_keeps_the_member_in_another_zone() -> None
 
 def test_an_operator_moves_the_primary() -> None:
     group = group_of()
-    heard = all_well(group)
-    heard.transfers["g1"] = "n3"
-    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[:3], "n3")
+    view = all_well(group)
+    view.transfers["g1"] = "n3"
+    assert next_roles(group, map_of(group), view) == Roles(MEMBERS[:3], "n3")
 
 
-def test_one_that_was_down_lately_is_passed_over_as_a_primary() -> None:
+def test_a_node_on_probation_is_not_chosen_as_primary() -> None:
     group = group_of()
     beats = [beat(1, group, "restarted"), beat(2, group, seq=12), beat(3, group, seq=11)]
-    heard = heard_of(group, *beats)
-    heard.on_probation |= {"n1", "n2"}
-    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[:3], "n3")
+    view = view_of(group, *beats)
+    view.on_probation |= {"n1", "n2"}
+    assert next_roles(group, map_of(group), view) == Roles(MEMBERS[:3], "n3")
 
 
-def test_where_all_were_down_lately_one_of_them_goes_on() -> None:
+def test_probation_is_ignored_if_all_members_are_on_it() -> None:
     group = group_of()
     beats = [beat(1, group, "restarted"), beat(2, group, seq=12), beat(3, group, seq=11)]
-    heard = heard_of(group, *beats)
-    heard.on_probation |= {"n1", "n2", "n3"}
-    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[:3], "n2")
+    view = view_of(group, *beats)
+    view.on_probation |= {"n1", "n2", "n3"}
+    assert next_roles(group, map_of(group), view) == Roles(MEMBERS[:3], "n2")
 
 
 @pytest.mark.parametrize("why", ["held", "not heard since"])
-def test_one_that_may_be_gone_again_is_no_learner(why: str) -> None:
+def test_a_node_that_may_be_down_does_not_become_a_learner(why: str) -> None:
     group = group_of(2)
-    heard = all_well(group)
-    heard.beats["n4"] = replace(beat(4, group), groups=[])
+    view = all_well(group)
+    view.beats["n4"] = replace(beat(4, group), groups=[])
     if why == "held":
-        heard.quarantined.add("n4")
+        view.quarantined.add("n4")
     else:
-        heard.since_ns["g1"], heard.heard_ns = 10, lambda node: 9 if node == "n4" else 11
-    assert next_roles(group, map_of(group), heard) is None
-    assert nodes_to_ask(map_of(group), heard) == (set() if why == "held" else {"n4"})
+        view.since_ns["g1"], view.heard_ns = 10, lambda node: 9 if node == "n4" else 11
+    assert next_roles(group, map_of(group), view) is None
+    assert nodes_to_poll(map_of(group), view) == (set() if why == "held" else {"n4"})
 
 
-def test_learners_and_their_primaries_are_asked() -> None:
+def test_learners_and_their_primaries_are_polled() -> None:
     group = group_of(2, learners=(MEMBERS[3],))
-    assert nodes_to_ask(map_of(group), all_well(group)) == {"n1", "n4"}
+    assert nodes_to_poll(map_of(group), all_well(group)) == {"n1", "n4"}
 
 
-def test_the_target_of_a_move_is_asked_if_it_was_not_heard_since_the_epoch_began() -> None:
+def test_a_move_target_is_polled_if_silent_since_the_epoch_began() -> None:
     """Otherwise the move of an empty group would wait for the next heartbeats."""
     group = group_of(move=("n1", "n4"))
-    heard = all_well(group)
-    assert nodes_to_ask(map_of(group), heard) == set()
-    heard.since_ns["g1"], heard.heard_ns = 10, lambda node: 9 if node == "n4" else 11
-    assert nodes_to_ask(map_of(group), heard) == {"n4"}
+    view = all_well(group)
+    assert nodes_to_poll(map_of(group), view) == set()
+    view.since_ns["g1"], view.heard_ns = 10, lambda node: 9 if node == "n4" else 11
+    assert nodes_to_poll(map_of(group), view) == {"n4"}
 
 
-def test_without_automatic_failover_a_silent_primary_stays_one_until_an_operator_says_so() -> None:
+def test_without_automatic_failover_only_an_operator_replaces_a_silent_primary() -> None:
     group = group_of()
-    heard = all_well(group)
-    heard.auto_failover = False
-    heard.down.add("n1")
-    assert next_roles(group, map_of(group), heard) is None
-    heard.failovers.add("g1")
-    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[1:3], "n2")
+    view = all_well(group)
+    view.auto_failover = False
+    view.down.add("n1")
+    assert next_roles(group, map_of(group), view) is None
+    view.requested_failovers.add("g1")
+    assert next_roles(group, map_of(group), view) == Roles(MEMBERS[1:3], "n2")
 
 
-def test_without_automatic_failover_a_restarted_primary_goes_on_itself() -> None:
+def test_without_automatic_failover_a_restarted_primary_keeps_its_role() -> None:
     group = group_of()
     beats = [beat(1, group, "restarted", 10), beat(2, group, seq=12), beat(3, group, seq=11)]
-    heard = heard_of(group, *beats)
-    heard.auto_failover = False
-    assert next_roles(group, map_of(group), heard) == Roles(MEMBERS[:3], "n1")
+    view = view_of(group, *beats)
+    view.auto_failover = False
+    assert next_roles(group, map_of(group), view) == Roles(MEMBERS[:3], "n1")
 
 
-def test_all_groups_of_a_dead_node_change_hands_in_one_change_of_the_map() -> None:
+def test_all_groups_of_a_dead_node_fail_over_in_one_map_change() -> None:
     base = group_of()
     groups = {f"g{i}": replace(base, id=f"g{i}", token=f"t{i}") for i in range(200)}
     map = a_map(*groups.values(), nodes=map_of(base, nodes=3).nodes.values())
     reports = [replace(beat(1, base).groups[0], id=id) for id in groups]
     beats = [replace(beat(n, base), groups=reports) for n in (1, 2, 3)]
-    heard = heard_of(base, *beats)
-    heard.down.add("n1")
+    view = view_of(base, *beats)
+    view.down.add("n1")
     map = replace(map, nodes={**map.nodes, "n1": replace(map.nodes["n1"], state=NodeState.DOWN)})
     tokens = count()
-    changed = plan.next_map(map, heard, Knobs(), lambda: f"new{next(tokens)}")
+    changed = next_map(map, view, Knobs(), lambda: f"new{next(tokens)}")
     assert changed.map_version == map.map_version + 1
     assert {group.primary for group in changed.groups.values()} == {"n2"}
     assert {group.state for group in changed.groups.values()} == {GroupState.RECOVERING}
     assert len({group.epoch for group in changed.groups.values()}) == 200
 
 
-# ---- what proves a change of the map ----
+# ---- the proof that a map was written ----
 
 
 class Coordinator:
@@ -401,7 +404,7 @@ class Coordinator:
         answer_requests(self, self.effects(), self.beats())
 
     def beats(self) -> dict[str, bytes]:
-        """What each node says about itself."""
+        """Return the heartbeat of each node."""
         beats: dict[str, bytes] = {}
         for node, status in self.statuses.items():
             heartbeat = beat(node, group_of(), status)
@@ -416,8 +419,8 @@ class Coordinator:
     def step(self, event: Any) -> None:
         self.machine.step(event, self.now_ns)
 
-    def answer(self, question: Any, revision: int, document: Any) -> None:
-        self.step(Stored(question.correlation, revision, document))
+    def answer(self, query: Any, revision: int, document: Any) -> None:
+        self.step(Stored(query.correlation, revision, document))
 
     def effects(self) -> list[Any]:
         return self.machine.take_ready(self.now_ns).effects
@@ -436,7 +439,7 @@ def seals(effects: list[Any]) -> list[str]:
     return [body["type"] for body in bodies if body["type"] == "seal"]
 
 
-def test_nothing_is_sealed_before_the_change_is_known_to_be_made() -> None:
+def test_nothing_is_sealed_before_the_map_change_is_confirmed() -> None:
     coordinator = Coordinator()
     cas = coordinator.take(StoreCas)
     assert cas.document["groups"]["g1"]["state"] == "recovering"
@@ -444,47 +447,47 @@ def test_nothing_is_sealed_before_the_change_is_known_to_be_made() -> None:
     coordinator.pass_ms(300)
     effects = coordinator.effects()
     assert seals(effects) == []
-    question = next(effect for effect in effects if isinstance(effect, StoreGet))
-    coordinator.answer(question, 3, cas.document)
+    query = next(effect for effect in effects if isinstance(effect, StoreGet))
+    coordinator.answer(query, 3, cas.document)
     assert len(seals(coordinator.effects())) == 3, "the map shows the own writer"
 
 
-def test_a_change_that_another_made_is_not_ones_own() -> None:
+def test_a_coordinator_does_not_drive_the_attempt_of_another_writer() -> None:
     coordinator = Coordinator()
     cas = coordinator.take(StoreCas)
     coordinator.step(Stored(cas.correlation, failure="no answer"))
     coordinator.pass_ms(300)
-    question = coordinator.take(StoreGet)
+    query = coordinator.take(StoreGet)
     other = {**cas.document, "writer": "somebody else"}
-    coordinator.answer(question, 3, other)
+    coordinator.answer(query, 3, other)
     assert seals(coordinator.effects()) == []
 
 
 def test_only_the_attempt_that_opened_becomes_active() -> None:
-    group = group_of(state=GroupState.RECOVERING, last_active=Configuration(4, "t4", MEMBERS[:3]))
-    old, heard = map_of(group), all_well(group)
-    heard.running = {"g1": (5, "t5")}
-    heard.opened = {"g1": (5, "another")}
-    assert plan.next_map(old, heard, Knobs(), lambda: "w") is old
-    heard.opened = {"g1": (5, "t5")}
-    new = plan.next_map(old, heard, Knobs(), lambda: "w")
+    group = group_of(state=GroupState.RECOVERING, last_active=a_configuration(4, "t4", MEMBERS[:3]))
+    old, view = map_of(group), all_well(group)
+    view.not_to_replace = {"g1": (5, "t5")}
+    view.opened = {"g1": (5, "another")}
+    assert machine.next_map(old, view, Knobs(), lambda: "w") is old
+    view.opened = {"g1": (5, "t5")}
+    new = machine.next_map(old, view, Knobs(), lambda: "w")
     assert new.groups["g1"].state is GroupState.ACTIVE
 
 
-# ---- attempts that come to nothing ----
+# ---- failed attempts ----
 
 
-def answer_requests(coordinator: Coordinator, effects: list[Any], answers: dict[str, Any]) -> None:
-    """Answer the questions to these nodes."""
+def answer_requests(coordinator: Coordinator, effects: list[Any], replies: dict[str, Any]) -> None:
+    """Reply to the requests that were sent to these nodes."""
     for effect in effects:
         node = effect.subject.split(".")[2] if isinstance(effect, Request) else ""
-        if node in answers:
-            answer = answers[node]
+        if node in replies:
+            answer = replies[node]
             body = answer if isinstance(answer, bytes) else encode_cbor(answer)
             coordinator.step(Responded(effect.correlation, body))
 
 
-def test_a_primary_that_cannot_get_the_longest_log_makes_way_for_who_has_it() -> None:
+def test_the_holder_of_the_newest_log_leads_if_it_cannot_be_fetched() -> None:
     coordinator = Coordinator()
     cas = coordinator.take(StoreCas)
     record = cas.document["groups"]["g1"]
@@ -501,7 +504,7 @@ def test_a_primary_that_cannot_get_the_longest_log_makes_way_for_who_has_it() ->
 
 
 def test_a_seal_that_arrives_after_its_attempt_became_active_does_not_stop_the_group() -> None:
-    """The store has the change, its answer is late, and a node that has read it is asked to seal once more."""
+    """The store's reply is late, and a node that already has the new map receives a repeated seal."""
     coordinator = Coordinator()
     cas = coordinator.take(StoreCas)
     coordinator.answer(cas, 3, cas.document)
@@ -519,7 +522,7 @@ def test_a_seal_that_arrives_after_its_attempt_became_active_does_not_stop_the_g
     assert coordinator.take(StoreCas).document["groups"]["g1"]["epoch"] > active.epoch
 
 
-def test_an_operator_s_primary_comes_although_another_epoch_was_about_to_begin() -> None:
+def test_a_transfer_survives_a_concurrent_new_epoch() -> None:
     coordinator = Coordinator()
     cas = coordinator.take(StoreCas)
     order = encode_json({"shard": "s1", "to": "n2"})
@@ -540,7 +543,7 @@ def test_an_operator_s_primary_comes_although_another_epoch_was_about_to_begin()
     assert coordinator.take(StoreCas).document["groups"]["g1"]["primary"] == "n2"
 
 
-def test_a_new_primary_says_at_once_that_the_longest_log_begins_too_far_behind() -> None:
+def test_a_new_primary_reports_a_gap_to_the_newest_log_at_once() -> None:
     node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     node.membership.new_replica(group_of()).log.promise(5, "t5")
     record = role_changes.reconfigured(group_of(), Roles(MEMBERS[:3], "n2"), 6, "t6")
@@ -549,9 +552,9 @@ def test_a_new_primary_says_at_once_that_the_longest_log_begins_too_far_behind()
     }  # fmt: skip
     node.step(Received("node", "n2", encode_cbor(message), "reply"), SECOND_NS)
     effects = node.take_ready(SECOND_NS).effects
-    [question] = [effect for effect in effects if isinstance(effect, Request)]
+    [query] = [effect for effect in effects if isinstance(effect, Request)]
     trimmed = encode_cbor({"type": "trimmed"})
-    node.step(Responded(question.correlation, trimmed), SECOND_NS)
+    node.step(Responded(query.correlation, trimmed), SECOND_NS)
     [refusal] = replies(node.take_ready(SECOND_NS).effects)
     assert (refusal["type"], refusal["unreached"]) == ("refused", [6, "t6"])
 
@@ -576,7 +579,7 @@ def test_an_epoch_begins_with_the_right_time_although_the_message_was_late(
 
 @pytest.mark.parametrize(("refusal", "most"), [(None, 40), ("promised", 330)])
 def test_the_record_stays_small_for_a_day_without_success(refusal: str | None, most: int) -> None:
-    """Nodes beat, and never answer or always refuse: attempts follow one another ever more slowly."""
+    """Attempts back off while the nodes send heartbeats but ignore or refuse every seal."""
     coordinator = Coordinator(Knobs(heartbeat_interval_s=60.0))
     begun: list[int] = []
     while coordinator.now_ns < 24 * 3600 * SECOND_NS:
@@ -603,7 +606,7 @@ def test_the_record_stays_small_for_a_day_without_success(refusal: str | None, m
 
 
 def test_a_primary_that_was_never_active_hears_of_the_next_attempt() -> None:
-    """A group without a past has nobody to seal, so only the next primary can tell (found by a seed)."""
+    """A new group has nothing to seal, so only the next primary can notify the old one."""
     node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     node.is_running = True
     first = group_of(token="t5", state=GroupState.RECOVERING, primary="n2")
@@ -624,8 +627,8 @@ def test_a_primary_that_was_never_active_hears_of_the_next_attempt() -> None:
 # ---- R1: the report of a seal ----
 
 
-def test_a_seal_report_covers_what_is_still_on_its_way_to_the_disk() -> None:
-    """It will be acknowledged: the answer waits for the disk, and names it."""
+def test_a_seal_report_includes_entries_that_are_not_durable_yet() -> None:
+    """Such an entry will be acknowledged, so the report includes it and waits for the disk."""
     config = NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret")
     node = NodeMachine(config, Knobs())
     group = group_of(token="t5")
@@ -666,21 +669,21 @@ def replies(effects: list[Any]) -> list[dict[str, Any]]:
     return [decode_cbor(publish.body) for publish in sent]
 
 
-# ---- broken rules make these stories fail ----
+# ---- planted bugs make these tests fail ----
 
 
 @pytest.mark.parametrize(
     ("plant", "story"),
     [
-        (planted.seals_the_pending_attempt, test_an_unfinished_attempt_is_never_what_has_to_be_sealed),
-        (planted.too_few_sealed, lambda: test_as_many_are_sealed_as_no_majority_can_avoid(3, 2)),
-        (planted.newest_heartbeat_wins, test_the_new_primary_is_sent_to_the_longest_sealed_log),
-        (planted.unanswered_cas_is_success, test_nothing_is_sealed_before_the_change_is_known_to_be_made),
-        (planted.report_leaves_out_what_is_in_flight, test_a_seal_report_covers_what_is_still_on_its_way_to_the_disk),
+        (planted.seals_the_pending_attempt, test_the_last_active_configuration_is_sealed_not_an_unfinished_attempt),
+        (planted.too_few_sealed, lambda: test_the_seal_quorum_intersects_every_majority(3, 2)),
+        (planted.newest_heartbeat_wins, test_the_new_primary_is_sent_to_the_newest_sealed_log),
+        (planted.unanswered_cas_is_success, test_nothing_is_sealed_before_the_map_change_is_confirmed),
+        (planted.report_leaves_out_what_is_in_flight, test_a_seal_report_includes_entries_that_are_not_durable_yet),
         (planted.active_cas_checks_only_the_state, test_only_the_attempt_that_opened_becomes_active),
     ],
 )  # fmt: skip
-def test_a_broken_rule_makes_its_story_fail(
+def test_a_planted_bug_makes_its_test_fail(
     plant: Callable[[pytest.MonkeyPatch], None], story: Callable[[], None],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip
@@ -690,7 +693,7 @@ def test_a_broken_rule_makes_its_story_fail(
 
 
 def test_a_forged_heartbeat_does_not_take_the_place_of_a_node() -> None:
-    """Anybody can publish a heartbeat of a disk that the node does not have."""
+    """Any client can publish a heartbeat with a false incarnation."""
     coordinator = Coordinator()
     forged = {**json.loads(coordinator.beats()["n2"]), "incarnation": "forged"}
     coordinator.step(Received("heartbeat", "n2", encode_json(forged)))
@@ -705,7 +708,7 @@ def test_a_forged_heartbeat_does_not_take_the_place_of_a_node() -> None:
 
 
 def test_a_map_that_is_lost_twice_never_has_the_same_version_twice() -> None:
-    """Its coordinator is deposed each time, and no node has heard of the restored one yet."""
+    """The coordinator loses its lease each time, before any node has seen the restored map."""
     coordinator = Coordinator(primary="active")
     remembered = {"type": "remembered", "map": to_document(coordinator.map), "records": []}
     versions: list[int] = []
@@ -746,12 +749,12 @@ def orders(effects: list[Any]) -> list[Request]:
 
 
 def test_a_shard_whose_primary_is_frozen_is_deleted_by_force() -> None:
-    """Its keys are not counted then. The order is repeated until the log has lost them."""
+    """The keys cannot be counted. The order is resent until the log has lost the range."""
     coordinator = Coordinator(Knobs(lease_s=60), primary="active")
     order = encode_json({"shard": "s1", "force": True})
     coordinator.step(Received("admin", "delete_shard", order, "reply"))
     assert not any(isinstance(effect, StoreCas) for effect in coordinator.effects())
-    coordinator.pass_ms(TELL_WITHIN_NS // MILLISECOND_NS)
+    coordinator.pass_ms(QUERY_TIMEOUT_NS // MILLISECOND_NS)
     effects = coordinator.effects()
     assert orders(effects) == [], "the store may not take the change"
     (cas,) = [effect for effect in effects if isinstance(effect, StoreCas)]
@@ -763,7 +766,7 @@ def test_a_shard_whose_primary_is_frozen_is_deleted_by_force() -> None:
     (second,) = orders(coordinator.effects())
     answer_requests(coordinator, [second], {"n1": {"type": "refused", "reason": "older map"}})
     assert orders(coordinator.effects()) == []
-    coordinator.pass_ms(REFUSED_NS // MILLISECOND_NS)
+    coordinator.pass_ms(REFUSAL_RETRY_NS // MILLISECOND_NS)
     (third,) = orders(coordinator.effects())
     answer_requests(
         coordinator, [third], {"n1": {"type": "ranges", "version": 8, "ranges": [], "handed": none}}

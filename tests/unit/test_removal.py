@@ -1,4 +1,4 @@
-"""Which copies a node throws away: those that an ACTIVE and complete configuration does without, after a while (R8)."""
+"""A node empties its replica some time after a complete configuration without it is ACTIVE (R8)."""
 
 from __future__ import annotations
 
@@ -7,22 +7,21 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.machine import AppendCompleted, Load, Mark, Truncation
+from bus_kv.core.disk import Load, Mark, Truncation
+from bus_kv.core.machine import AppendCompleted
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.shard_map import (
     Group,
     GroupState,
     Member,
-    Node,
-    NodeState,
 )  # fmt: skip
 from bus_kv.subjects import Subjects
 from nodes.kv.store import Recovered
-from nodes.replication.status import Status
+from nodes.replication.local_log import Status
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from nodes.server.views import stats
-from tests.support.maps import a_group, a_map
+from tests.support.maps import a_group, a_map, a_node
 
 A, B, C = Member("a", "i"), Member("b", "i"), Member("c", "i")
 WITH = a_group(epoch=3, members=(A, B, C), primary="a")
@@ -31,7 +30,7 @@ AFTER_S = 10
 
 
 class Former:
-    """Node c, which has followed epoch 3 of g1 up to seq 9, and reads a map."""
+    """Node c, which has followed epoch 3 of g1 up to seq 9."""
 
     def __init__(self) -> None:
         config = NodeConfig("c", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret")
@@ -45,12 +44,12 @@ class Former:
 
     def read_map(self, group: Group, factor: int = 2) -> None:
         self.version += 1
-        nodes = [Node(member.node, "i", NodeState.UP) for member in (A, B, C)]
+        nodes = [a_node(member.node) for member in (A, B, C)]
         group = replace(group, factor=factor)
         self.node._adopt(a_map(group, version=self.version, nodes=nodes))
 
     def pass_s(self, seconds: int) -> Any:
-        """The log transaction of the turn that follows, if there is one with entries."""
+        """Advance the time. Return the next log transaction if it has entries."""
         self.now_ns += seconds * SECOND_NS
         self.node.on_deadline(self.now_ns)
         return self.take_ready()
@@ -60,15 +59,15 @@ class Former:
         return ready.append if ready.append and ready.append.entries else None
 
     @property
-    def has_copy(self) -> bool:
-        return self.node.replicas["g1"].store.flusher.mark.last == 9
+    def has_data(self) -> bool:
+        return self.node.replicas.use("g1").store.flusher.mark.last == 9
 
 
-def test_a_copy_goes_after_a_while_first_the_log_then_the_state() -> None:
+def test_removal_empties_the_log_and_then_the_state_after_a_delay() -> None:
     former = Former()
     former.read_map(WITHOUT)
     assert former.pass_s(AFTER_S - 1) is None
-    assert former.has_copy
+    assert former.has_data
     append = former.pass_s(1)
     assert append.entries == [Truncation("g1", 0, keep=False)]
     (row,) = append.replicas
@@ -78,7 +77,7 @@ def test_a_copy_goes_after_a_while_first_the_log_then_the_state() -> None:
     assert loads(former) == [], "not before the log is gone for certain"
     former.node.step(AppendCompleted(append.ticket), former.now_ns)
     assert [(load.group, load.table, load.mark) for load in loads(former)] == [("g1", "", None)]
-    assert not former.has_copy
+    assert not former.has_data
     former.read_map(replace(WITHOUT, epoch=5, token="t5"))
     assert former.pass_s(2 * AFTER_S) is None, "it is empty already"
 
@@ -98,22 +97,22 @@ def loads(former: Former) -> list[Load]:
     ],
     ids=["a member", "a learner", "a member is missing", "an attempt"],
 )
-def test_a_copy_that_may_be_needed_stays(group: Group, factor: int) -> None:
+def test_a_replica_that_may_be_needed_stays(group: Group, factor: int) -> None:
     former = Former()
     former.read_map(group, factor)
     assert former.pass_s(2 * AFTER_S) is None
-    assert former.has_copy
+    assert former.has_data
 
 
-def test_a_copy_stays_where_something_newer_than_the_map_is_promised() -> None:
+def test_a_replica_stays_if_its_promise_is_newer_than_the_map() -> None:
     former = Former()
-    former.node.replicas["g1"].log.promise(5, "t5")
+    former.node.replicas.use("g1").log.promise(5, "t5")
     former.read_map(WITHOUT)
     former.pass_s(2 * AFTER_S)
-    assert former.has_copy
+    assert former.has_data
 
 
-def test_who_comes_back_in_time_keeps_its_copy() -> None:
+def test_a_node_that_returns_in_time_keeps_its_replica() -> None:
     former = Former()
     former.read_map(WITHOUT)
     former.pass_s(AFTER_S - 1)
@@ -121,12 +120,12 @@ def test_who_comes_back_in_time_keeps_its_copy() -> None:
     former.pass_s(AFTER_S)
     former.read_map(replace(WITHOUT, epoch=6, token="t6"))
     former.pass_s(1)
-    assert former.has_copy
-    assert former.node.replicas["g1"].log.status is not Status.ACTIVE
+    assert former.has_data
+    assert former.node.replicas.use("g1").log.status is not Status.ACTIVE
 
 
-def test_a_kept_copy_does_not_count_as_a_replica() -> None:
+def test_stats_omit_a_replica_that_awaits_removal() -> None:
     former = Former()
     former.read_map(WITHOUT)
-    assert former.has_copy
+    assert former.has_data
     assert [node["replicas"] for node in stats(former.node, [])["nodes"]] == [1, 1, 0]

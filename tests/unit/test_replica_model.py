@@ -1,7 +1,7 @@
-"""One replica over a state on disk, against a plain dictionary: writes, reads, scans, losses, flushes, restarts.
+"""Compares one replica with a dictionary under writes, reads, scans, lost ranges, flushes and restarts.
 
-The disk answers in two steps that other things may come between: it looks, and later it tells. A flush is on disk when
-it looks; so a restart in between finds a mark that nobody was told of.
+The disk handles a query in two steps: it executes the query, and later it delivers the result. Other events may come
+in between. A restart between the steps of a flush finds a mark that the replica has never seen.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from bus_kv.core.machine import EntryRow, Flush, KeysAfter, Lookup
+from bus_kv.core.disk import EntryRow, Flush, KeysAfter, Lookup
 from bus_kv.errors import BusKVError, ShardUnavailable, WrongShard
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, BatchReply
-from bus_kv.protocol.commands import touch
+from bus_kv.protocol.batch import Batch, BatchReply, Sizes
+from bus_kv.protocol.commands import TOUCH
 from bus_kv.protocol.messages import RangesChange
 from bus_kv.protocol.ranges import HASH_BYTES, NO_TOKENS, Ranges, token_range
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.shard_map import Member
-from bus_kv.protocol.sizes import Sizes
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
 from nodes.replication.local_log import Environment
 from nodes.server.replica import Replica
-from nodes.server.tokens import to_tokens
+from nodes.server.requests import to_keys, to_tokens
 from tests.simulator import state
 from tests.support.maps import KEYSPACE, PREFIX, WHOLE, a_group
+from tests.support.trio import calling
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -39,12 +39,12 @@ if TYPE_CHECKING:
     from bus_kv.protocol.requests import KeyRange
 
 KEYS = st.sampled_from([b"a", b"b", b"c", b"ca", b"cc-hash-k", b"d", b"dd-hash-j", b"\xff"])
-"""Two of them are such as the positions of the keys k and j."""
+"""Two of these have the form of the hashed positions of the keys k and j."""
 FILTERS = st.sampled_from([None, None, (b"", b"k"), (b"k", None), (b"j", b"k")])
 
 
 def is_inside(token: bytes, request: ScanRequest) -> bool:
-    """Whether a scan or a count finds it."""
+    """Return whether a scan or count includes the key."""
     ranges = [(token, request.start, request.end)]
     if request.keys is not None:
         ranges.append((token[HASH_BYTES:], *request.keys))
@@ -53,12 +53,12 @@ def is_inside(token: bytes, request: ScanRequest) -> bool:
 
 WRITES = st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=4)), min_size=1, max_size=5)
 OPERATIONS = st.lists(
-    st.tuples(st.sampled_from([b.GET, b.PUT, b.DELETE, touch.KIND]), KEYS, st.binary(max_size=4)),
+    st.tuples(st.sampled_from([b.GET, b.PUT, b.DELETE, TOUCH]), KEYS, st.binary(max_size=4)),
     min_size=2, max_size=6,
 ).filter(lambda operations: {kind for kind, *_ in operations} != {b.GET})  # fmt: skip
 ALL_BYTES = 1 << 20
 TTL_MS = 200_000
-"""Longer than a run lasts without `lifetimes_end`."""
+"""Long enough that only `expire_all` makes records expire."""
 LATE_NS = 2**62
 GROUP = a_group(epoch=0, token="t", members=(Member("n1", "i"),))
 
@@ -69,13 +69,13 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.model: dict[bytes, bytes] = {}
         self.versions: dict[bytes, b.Version | None] = {}
         self.mortal: set[bytes] = set()
-        """Keys with a lifetime."""
+        """Keys with a TTL."""
         self.disk = state.Group()
         self.log: list[EntryRow] = []
         self.now_ns = 0
         self.number = self.losses = 0
         self.sent: list[tuple[Batch, BatchReply]] = []
-        """Writes with their answers, to be sent again."""
+        """Earlier writes and their replies, for repeats."""
         self.late: list[Batch] = []
         self.pages: list[dict[str, Any]] = []
 
@@ -101,15 +101,15 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """Kill the process: memory is gone, what the disk was looking at is not told."""
+        """Restart the process, losing its memory and all undelivered disk results."""
         self.asked: list[tuple[Any, Any, Any]] = []
         recovered = Recovered(self.disk.mark, [*self.disk.clients.items()])
         environment = Environment(
-            lambda query, then: self.asked.append((query, then, None)), lambda: self.now_ns
+            lambda query, on_done: self.asked.append((query, on_done, None)), lambda: self.now_ns
         )
         own, sizes = Member("n1", "i"), Sizes(1 << 20)
         self.replica = Replica(GROUP, own, self.knobs, sizes, recovered, environment)
-        # Less than a reply takes, so that few and small values fill it.
+        # A low limit, so that a few small values reach it.
         self.replica.store.loader.values_bytes_max = self.lookup_bytes
         for row in self.log:
             if row.last > self.disk.mark.last:
@@ -126,7 +126,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.log += [entry for entry in rows if isinstance(entry, EntryRow)]
         if rows or row:
             self.replica.log.on_durable()
-        self.replica.settle()
+        self.replica.run_deferred()
         trim = self.replica.end_turn()
         if trim is not None:
             assert trim.last <= self.disk.mark.last, "the log was cut before the flush"
@@ -134,38 +134,38 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     # ---- the disk ----
 
-    @rule(place=st.integers(0, 3))
-    def look(self, place: int) -> None:
-        """The disk carries out a question, whichever; it does not tell yet."""
+    @rule(index=st.integers(0, 3))
+    def execute_query(self, index: int) -> None:
+        """Execute one pending query without delivering its result."""
         waiting = [i for i, (_, _, rows) in enumerate(self.asked) if rows is None]
         if not waiting:
             return
-        i = waiting[place % len(waiting)]
-        query, then, _ = self.asked[i]
+        i = waiting[index % len(waiting)]
+        query, on_done, _ = self.asked[i]
         if isinstance(query, Flush):
             self.disk.apply(query)
-            self.asked[i] = (query, then, [self.disk.mark])
+            self.asked[i] = (query, on_done, [self.disk.mark])
         else:
-            self.asked[i] = (query, then, self.disk.answer(query))
+            self.asked[i] = (query, on_done, self.disk.answer(query))
 
-    @rule(place=st.integers(0, 3))
-    def tell(self, place: int) -> None:
+    @rule(index=st.integers(0, 3))
+    def deliver_result(self, index: int) -> None:
         ready = [i for i, (_, _, rows) in enumerate(self.asked) if rows is not None]
         if ready:
-            _, then, rows = self.asked.pop(ready[place % len(ready)])
-            then(rows, None)
+            _, on_done, rows = self.asked.pop(ready[index % len(ready)])
+            on_done(rows, None)
             self.turn()
 
     @rule()
     def flush_overtakes(self) -> None:
-        """A flush begins and ends while older questions are still open."""
+        """Complete a flush while older queries are still pending."""
         self.time_passes()
-        for i, (query, then, rows) in enumerate(self.asked):
+        for i, (query, on_done, rows) in enumerate(self.asked):
             if isinstance(query, Flush):
                 if rows is None:
                     self.disk.apply(query)
                 del self.asked[i]
-                then(rows or [self.disk.mark], None)
+                on_done(rows or [self.disk.mark], None)
                 return self.turn()
         return None
 
@@ -174,19 +174,19 @@ class ReplicaMachine(RuleBasedStateMachine):
         for _ in range(200):
             if not self.asked:
                 return
-            self.look(0)
-            self.tell(0)
+            self.execute_query(0)
+            self.deliver_result(0)
         raise AssertionError("the disk is asked without end")
 
     @rule()
     def time_passes(self) -> None:
-        """Long enough for a flush."""
+        """Advance the time until a flush is due."""
         self.now_ns += self.knobs.flush_interval_ms * 1_000_000
         self.turn()
 
     @rule(is_restarted=st.booleans())
-    def lifetimes_end(self, is_restarted: bool) -> None:
-        """All that were written until now; each gets its EXPIRE."""
+    def expire_all(self, is_restarted: bool) -> None:
+        """Let all records with a TTL expire."""
         self.wait_for_the_disk()
         self.now_ns += TTL_MS * 1_000_000
         ended = sorted(self.mortal)
@@ -195,8 +195,8 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.mortal.clear()
         if is_restarted and ended:
             self.restart()
-            self.ask_for(ended)  # no EXPIRE is in the log yet
-        while self.replica.store.lifetimes.next_ms() * 1_000_000 <= self.now_ns:
+            self.send_gets(ended)  # no EXPIRE is in the log yet
+        while self.replica.store.expiries.next_ms() * 1_000_000 <= self.now_ns:
             self.replica.on_deadline(self.now_ns)
             self.turn()
             self.wait_for_the_disk()
@@ -209,7 +209,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         is_flushed=st.booleans(),
     )
     def lose_and_gain(self, start: bytes, end: bytes | None, is_flushed: bool) -> None:
-        """A shard is deleted and made again, whatever the disk is asked just now."""
+        """Delete and recreate a shard, regardless of pending queries."""
         ranges = Ranges(token_range(PREFIX, start, end))
         self.losses += 1
         self.change(ranges, NO_TOKENS)
@@ -227,52 +227,52 @@ class ReplicaMachine(RuleBasedStateMachine):
     # ---- requests ----
 
     def send(self, request: Request) -> None:
-        """Only a request that meets a loss may be refused."""
-        respond, losses, stale = request.respond, self.losses, self.replica.store.ranges.stale
+        """A request may be refused only because of a lost range."""
+        deliver, losses, stale = request.on_reply, self.losses, self.replica.store.ranges.stale
 
-        def answered(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             may_fail = stale or losses != self.losses
             if not (may_fail and isinstance(reply, WrongShard | ShardUnavailable)):
-                respond(reply)
+                deliver(request, to_keys(reply))
 
-        request.respond = answered
+        request.on_reply = calling(on_reply)
         to_tokens(request, "default", {"default": KEYSPACE})
         self.replica.submit(request)
 
     @rule(key=KEYS, value=st.binary(max_size=4))
-    def write_for_a_time(self, key: bytes, value: bytes) -> None:
+    def write_with_ttl(self, key: bytes, value: bytes) -> None:
         batch = self.batch([(key, value)])
         batch.ttls_ms[0] = TTL_MS
-        self.submit(batch, self.first_answer(batch))
+        self.submit(batch, self.on_first_reply(batch))
 
     @rule(writes=WRITES)
     def write(self, writes: list[tuple[bytes, bytes | None]]) -> None:
         batch = self.batch(writes)
-        self.submit(batch, self.first_answer(batch))
+        self.submit(batch, self.on_first_reply(batch))
 
     @rule(key=KEYS, value=st.binary(max_size=4))
     def hold_back(self, key: bytes, value: bytes) -> None:
-        """A write that is on its way for long: later ones overtake it."""
+        """Delay a write, so that later writes overtake it."""
         self.late.append(self.batch([(key, value)]))
 
     @rule()
     def arrive_late_twice(self) -> None:
-        """It arrives, and its repeat as well, before the disk has told what it knows about the first."""
+        """Deliver the delayed write and its repeat before the dedup query for the first one returns."""
         if not self.late:
             return
         batch = self.late.pop(0)
-        first = self.first_answer(batch)
+        first = self.on_first_reply(batch)
         answers: list[BatchReply] = []
 
-        def answered(reply: BatchReply | BusKVError) -> None:
+        def on_reply(reply: BatchReply | BusKVError) -> None:
             assert isinstance(reply, BatchReply)
             if not answers:
                 first(reply)
             answers.append(reply)
             assert reply.versions() == answers[0].versions()
 
-        self.submit(batch, answered)
-        self.submit(batch, answered)
+        self.submit(batch, on_reply)
+        self.submit(batch, on_reply)
 
     def batch(self, writes: list[tuple[bytes, bytes | None]]) -> Batch:
         kinds = bytes([b.DELETE if value is None else b.PUT for _, value in writes])
@@ -281,22 +281,22 @@ class ReplicaMachine(RuleBasedStateMachine):
         values = [value for _, value in writes] if b.PUT in kinds else []
         return Batch(kinds, [key for key, _ in writes], values, "c", numbers)
 
-    def first_answer(self, batch: Batch) -> Callable[[BatchReply | BusKVError], None]:
-        def answered(reply: BatchReply | BusKVError) -> None:
+    def on_first_reply(self, batch: Batch) -> Callable[[BatchReply | BusKVError], None]:
+        def on_reply(reply: BatchReply | BusKVError) -> None:
             assert isinstance(reply, BatchReply)
-            judged = self.check_write(batch, reply)
-            if judged == len(batch):
+            evaluated = self.check_write(batch, reply)
+            if evaluated == len(batch):
                 self.sent.append((batch, reply))
 
-        return answered
+        return on_reply
 
     def check_write(self, batch: Batch, reply: BatchReply) -> int:
-        """How many operations were judged; what comes after a value that was not reached is not."""
+        """Return the number of evaluated operations. Evaluation stops at a value that was not loaded."""
         for i, (kind, key) in enumerate(zip(batch.kinds, batch.keys, strict=True)):
             existed, outcome = key in self.model, reply.outcomes[i]
-            if outcome == b.UNANSWERED and kind == touch.KIND:
+            if outcome == b.UNANSWERED and kind == TOUCH:
                 assert self.lookup_bytes < ALL_BYTES
-                assert i, "nothing is judged"
+                assert i, "no operation was evaluated"
                 assert {*reply.outcomes[i:]} == {b.UNANSWERED}
                 return i
             if kind == b.GET:
@@ -310,7 +310,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             if kind == b.DELETE:
                 assert outcome == (b.DELETED if existed else b.ABSENT)
                 self.model.pop(key, None)
-            elif kind == touch.KIND:
+            elif kind == TOUCH:
                 assert outcome == (b.REPLACED if existed else b.ABSENT)
             else:
                 assert outcome == (b.REPLACED if existed else b.CREATED)
@@ -333,27 +333,27 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     @rule(operations=OPERATIONS)
     def mix(self, operations: list[tuple[int, bytes, bytes]]) -> None:
-        """Gets among writes see what stands before them in their batch."""
+        """A get sees the earlier writes of its batch."""
         batch = self.batch([(key, value) for _, key, value in operations])
         batch.kinds = bytes([kind for kind, *_ in operations])
         puts = [value if kind == b.PUT else None for kind, _, value in operations]
         batch.values = [*puts] if b.PUT in batch.kinds else []
-        self.submit(batch, self.first_answer(batch))
+        self.submit(batch, self.on_first_reply(batch))
 
     @rule(key=KEYS, value=st.binary(max_size=4), met=st.booleans())
     def write_on_condition(self, key: bytes, value: bytes, met: bool) -> None:
         batch = self.batch([(key, value)])
         batch.conditions[0] = self.versions.get(key) if met else (1, 1)
-        self.submit(batch, self.first_answer(batch))
+        self.submit(batch, self.on_first_reply(batch))
 
-    @rule(place=st.integers(0, 20))
-    def send_again(self, place: int) -> None:
-        """A repeat is answered as the first was, and does nothing, whatever has become of the keys."""
+    @rule(index=st.integers(0, 20))
+    def send_again(self, index: int) -> None:
+        """A repeat gets the first reply and has no effect, even if the keys have changed."""
         if not self.sent:
             return
-        batch, first = self.sent[place % len(self.sent)]
+        batch, first = self.sent[index % len(self.sent)]
 
-        def answered(reply: BatchReply | BusKVError) -> None:
+        def on_reply(reply: BatchReply | BusKVError) -> None:
             assert isinstance(reply, BatchReply)
             for i, kind in enumerate(batch.kinds):
                 if kind == b.GET:
@@ -363,54 +363,54 @@ class ReplicaMachine(RuleBasedStateMachine):
                 assert reply.version(i) == first.version(i)
                 assert code_of(reply, i) == code_of(first, i)
 
-        self.submit(batch, answered)
+        self.submit(batch, on_reply)
 
-    @rule(place=st.integers(0, 20))
-    def reuse_an_id(self, place: int) -> None:
-        """Another operation under an id that was used is refused, and does nothing."""
+    @rule(index=st.integers(0, 20))
+    def reuse_an_id(self, index: int) -> None:
+        """A different operation under a used id is refused and has no effect."""
         if not self.sent:
             return
-        batch, _ = self.sent[place % len(self.sent)]
+        batch, _ = self.sent[index % len(self.sent)]
         other = replace(batch, keys=[key + b"!" for key in batch.keys])
 
-        def answered(reply: BatchReply | BusKVError) -> None:
+        def on_reply(reply: BatchReply | BusKVError) -> None:
             assert isinstance(reply, BatchReply)
             assert {code_of(reply, i) for i in range(len(batch))} == {"MALFORMED_REQUEST"}
 
-        self.submit(other, answered)
+        self.submit(other, on_reply)
 
     @rule(keys=st.lists(KEYS, min_size=1, max_size=4))
     def read(self, keys: list[bytes]) -> None:
-        self.ask_for(keys)
+        self.send_gets(keys)
 
-    def ask_for(self, keys: list[bytes]) -> list[list[bytes]]:
-        """What comes of it, once it has come: the keys that were left out of the reply."""
+    def send_gets(self, keys: list[bytes]) -> list[list[bytes]]:
+        """Send gets. When the reply arrives, the returned list receives the keys that it omits."""
         left: list[list[bytes]] = []
 
-        def answered(reply: BatchReply | BusKVError) -> None:
+        def on_reply(reply: BatchReply | BusKVError) -> None:
             assert isinstance(reply, BatchReply)
             for i, key in enumerate(keys):
                 self.check_get(key, i, reply)
             unanswered = [i for i, outcome in enumerate(reply.outcomes) if outcome == b.UNANSWERED]
-            assert len(unanswered) < len(keys), "nothing is answered"
+            assert len(unanswered) < len(keys), "no get was served"
             left.append([keys[i] for i in unanswered])
 
-        self.submit(Batch(bytes([b.GET]) * len(keys), keys), answered)
+        self.submit(Batch(bytes([b.GET]) * len(keys), keys), on_reply)
         return left
 
     @rule(keys=st.lists(KEYS, min_size=1, max_size=6))
     def read_until_all_is_answered(self, keys: list[bytes]) -> None:
-        """What a reply leaves out is asked for again."""
+        """Request omitted values again until all have arrived."""
         if self.replica.store.ranges.stale:
             self.wait_for_the_disk()
         while keys:
-            left = self.ask_for(keys)
+            left = self.send_gets(keys)
             self.wait_for_the_disk()
             (keys,) = left
 
-    def submit(self, batch: Batch, answered: Any) -> None:
+    def submit(self, batch: Batch, on_reply: Any) -> None:
         epoch = self.replica.log.group.epoch
-        self.send(Request(batch, batch.encode(), epoch, LATE_NS, answered))
+        self.send(Request(batch, batch.encode(), epoch, LATE_NS, calling(on_reply)))
         self.turn()
 
     @rule(
@@ -423,7 +423,7 @@ class ReplicaMachine(RuleBasedStateMachine):
     ) -> None:  # fmt: skip
         request = ScanRequest("default", None, start, end, limit, reverse, keys_only, keys=keys)
 
-        def answered(page: dict[str, Any] | BusKVError) -> None:
+        def on_reply(page: dict[str, Any] | BusKVError) -> None:
             assert isinstance(page, dict)
             inside = sorted(k for k in self.model if is_inside(k, request))
             wanted = inside[::-1] if reverse else inside
@@ -442,12 +442,14 @@ class ReplicaMachine(RuleBasedStateMachine):
             else:
                 assert rest == [key for key in inside if key >= position]
 
-        self.send(Request.ask(request, self.replica.log.group.epoch, LATE_NS, answered))
+        self.send(
+            Request.for_query(request, self.replica.log.group.epoch, LATE_NS, calling(on_reply))
+        )
         self.turn()
 
     @rule(limit=st.integers(1, 2), reverse=st.booleans())
     def scan_to_the_end(self, limit: int, reverse: bool) -> None:
-        """Page after page: later ones come from what was read ahead."""
+        """Read all pages. Later pages come from the read-ahead."""
         self.wait_for_the_disk()
         request = ScanRequest("default", None, limit=limit, reverse=reverse)
         found: list[bytes] = []
@@ -457,7 +459,11 @@ class ReplicaMachine(RuleBasedStateMachine):
                 request = replace(request, end=position)
             elif position:
                 request = replace(request, start=position)
-            self.send(Request.ask(request, self.replica.log.group.epoch, LATE_NS, pages.append))
+            self.send(
+                Request.for_query(
+                    request, self.replica.log.group.epoch, LATE_NS, calling(pages.append)
+                )
+            )
             self.turn()
             self.wait_for_the_disk()
             found += [item["key"] for item in pages[-1]["items"]]
@@ -469,28 +475,30 @@ class ReplicaMachine(RuleBasedStateMachine):
         request = ScanRequest("default", None, start, end, count_only=True, keys=keys)
         inside = [k for k in self.model if is_inside(k, request)]
 
-        def answered(page: dict[str, Any] | BusKVError) -> None:
+        def on_reply(page: dict[str, Any] | BusKVError) -> None:
             assert isinstance(page, dict)
             counts.append(page["count"])
 
         counts: list[int] = []
-        self.send(Request.ask(request, self.replica.log.group.epoch, LATE_NS, answered))
+        self.send(
+            Request.for_query(request, self.replica.log.group.epoch, LATE_NS, calling(on_reply))
+        )
         self.turn()
         self.wait_for_the_disk()
         assert counts == [len(inside)]
 
-    # ---- what always holds ----
+    # ---- invariants ----
 
     @invariant()
     def the_disk_is_the_log_up_to_its_mark(self) -> None:
         seqs = [(row[0], row[1]) for row in self.disk.oplog]
-        assert seqs == sorted(set(seqs)), "an operation stands in the oplog twice"
+        assert seqs == sorted(set(seqs)), "an operation is in the oplog twice"
 
     @invariant()
     def the_counters_are_right(self) -> None:
         if not hasattr(self, "replica") or self.replica.store.ranges.stale:
-            return  # the flush counts what is lost
-        if self.replica.log.commit_seq == self.replica.log.last[1]:
+            return  # the flush corrects the totals after a loss
+        if self.replica.log.applied_seq == self.replica.log.last[1]:
             sizes = sum(len(key) + len(value) for key, value in self.model.items())
             assert self.replica.store.table.keys == len(self.model)
             assert self.replica.store.table.data_bytes == sizes
@@ -501,7 +509,7 @@ def code_of(reply: BatchReply, i: int) -> str | None:
 
 
 def check_found_again(first: BatchReply, reply: BatchReply, i: int) -> None:
-    """A get's repeat finds what it found, or says that it cannot tell."""
+    """A repeated get returns its first value or reports that the value is unknown."""
     if code_of(reply, i) == "OUTCOME_UNKNOWN" or b.UNANSWERED in (
         first.outcomes[i], reply.outcomes[i],
     ):  # fmt: skip
@@ -514,7 +522,7 @@ ReplicaMachine.TestCase.settings = settings(max_examples=300, stateful_step_coun
 TestReplicaModel = ReplicaMachine.TestCase
 
 
-# ---- moments that chance finds too rarely: a flush ends between the disk's look and its telling ----
+# ---- rare interleavings: a flush ends between the execution of a query and its delivery ----
 
 
 def rig(flush_bytes: int, lookup_bytes: int = ALL_BYTES) -> ReplicaMachine:
@@ -529,22 +537,22 @@ def test_a_page_read_before_a_flush_is_not_used_after_it() -> None:
     machine.write([(b"a", b"1")])
     machine.flush_overtakes()
     machine.scan(b"", None, 3, False, False)
-    machine.look(0)
+    machine.execute_query(0)
     machine.write([(b"b", b"2")])
     machine.flush_overtakes()
     machine.wait_for_the_disk()
     assert len(machine.pages) == 1
 
 
-def test_what_the_disk_said_of_requests_before_a_flush_is_not_used_after_it() -> None:
+def test_runs_read_before_a_flush_are_not_used_after_it() -> None:
     machine = rig(flush_bytes=1 << 20)
     machine.hold_back(b"a", b"1")
     machine.write([(b"b", b"2")])
     machine.flush_overtakes()
     machine.arrive_late_twice()
-    machine.look(0)
-    machine.look(0)
-    machine.tell(0)
+    machine.execute_query(0)
+    machine.execute_query(0)
+    machine.deliver_result(0)
     machine.flush_overtakes()
     machine.wait_for_the_disk()
     assert [row[5:7] for row in machine.disk.oplog] == [("c", 2), ("c", 1)]
@@ -555,7 +563,7 @@ def test_keys_that_are_written_while_the_filter_is_built_are_in_it() -> None:
     machine.write([(b"a", b"1")])
     machine.flush_overtakes()
     machine.restart()
-    machine.look(0)
+    machine.execute_query(0)
     machine.write([(b"b", b"2")])
     machine.wait_for_the_disk()
     machine.flush_overtakes()
@@ -574,7 +582,7 @@ def test_a_record_read_before_a_flush_is_not_used_after_it() -> None:
     machine.restart()
     machine.read([b"b"])
     lookup = next(i for i, (query, _, _) in enumerate(machine.asked) if isinstance(query, Lookup))
-    _, told, _ = machine.asked.pop(lookup)  # the disk looks now, b is not there, and tells late
+    _, deliver, _ = machine.asked.pop(lookup)  # b is absent now; the result is delivered late
     machine.wait_for_the_disk()
     assert machine.replica.store.table.filter.complete
     machine.write([(b"b", b"2")])
@@ -582,7 +590,7 @@ def test_a_record_read_before_a_flush_is_not_used_after_it() -> None:
     for key in (b"c", b"d"):
         machine.write([(key, b"3")])
     machine.flush_overtakes()
-    told([], None)
+    deliver([], None)
     machine.turn()
     machine.wait_for_the_disk()
 
@@ -592,18 +600,18 @@ def answer_lookups(machine: ReplicaMachine) -> None:
         at = next((i for i, (q, _, _) in enumerate(machine.asked) if isinstance(q, Lookup)), None)
         if at is None:
             return
-        query, then, _ = machine.asked.pop(at)
-        then(machine.disk.answer(query), None)
+        query, on_done, _ = machine.asked.pop(at)
+        on_done(machine.disk.answer(query), None)
         machine.turn()
 
 
-def test_a_key_that_was_looked_for_before_it_was_written_is_in_the_filter() -> None:
+def test_a_key_that_was_looked_up_before_it_was_written_is_in_the_filter() -> None:
     machine = rig(flush_bytes=1 << 20)
     machine.write([(b"a", b"1")])
     machine.flush_overtakes()
     machine.restart()
     machine.replica.store.table.cache_bytes_max = 5000
-    machine.write([(b"b", b"2")])  # the filter is not complete: it is looked for first
+    machine.write([(b"b", b"2")])  # the filter is incomplete, so a lookup comes first
     machine.wait_for_the_disk()
     machine.flush_overtakes()
     for i in range(40):
@@ -626,13 +634,21 @@ def test_two_copies_of_a_delete_prefix_delete_once() -> None:
     )  # fmt: skip
     answers: list[Any] = []
     for _ in range(2):
-        machine.send(Request.ask(request, machine.replica.log.group.epoch, LATE_NS, answers.append))
+        machine.send(
+            Request.for_query(
+                request, machine.replica.log.group.epoch, LATE_NS, calling(answers.append)
+            )
+        )
         machine.turn()
         answer_lookups(machine)
     machine.wait_for_the_disk()
     machine.model.pop(b"p1", None)
     machine.write([(b"p1", b"new"), (b"p2", b"new")])
-    machine.send(Request.ask(request, machine.replica.log.group.epoch, LATE_NS, answers.append))
+    machine.send(
+        Request.for_query(
+            request, machine.replica.log.group.epoch, LATE_NS, calling(answers.append)
+        )
+    )
     machine.turn()
     machine.wait_for_the_disk()
     machine.read([b"p1", b"p2"])
@@ -640,7 +656,7 @@ def test_two_copies_of_a_delete_prefix_delete_once() -> None:
     assert [answer["deleted"] for answer in answers] == [1, 1, 1]
 
 
-def test_what_the_disk_said_of_requests_is_not_used_after_a_second_wait_and_a_flush() -> None:
+def test_runs_are_not_used_after_a_flush_during_a_second_lookup() -> None:
     machine = rig(flush_bytes=1 << 20)
     machine.hold_back(b"c", b"late")
     machine.write([(b"b", b"2")])
@@ -650,11 +666,11 @@ def test_what_the_disk_said_of_requests_is_not_used_after_a_second_wait_and_a_fl
     machine.asked = [entry for entry in machine.asked if not isinstance(entry[0], KeysAfter)]
     machine.arrive_late_twice()
     for _ in range(2):
-        machine.look(0)
-        machine.tell(0)
+        machine.execute_query(0)
+        machine.deliver_result(0)
     at = next(i for i, (query, _, _) in enumerate(machine.asked) if isinstance(query, Lookup))
-    query, then, _ = machine.asked.pop(at)
-    then(machine.disk.answer(query), None)
+    query, on_done, _ = machine.asked.pop(at)
+    on_done(machine.disk.answer(query), None)
     machine.turn()
     machine.flush_overtakes()
     machine.wait_for_the_disk()
@@ -670,7 +686,7 @@ def test_nothing_that_was_read_before_a_loss_is_used_after_a_new_gain(
 ) -> None:
     machine, keys = rig(flush_bytes=1 << 20), [b"a", b"b", b"c", b"ca", b"d"]
     machine.write([(key, b"old") for key in keys])
-    machine.write_for_a_time(b"c", b"old")
+    machine.write_with_ttl(b"c", b"old")
     machine.flush_overtakes()
     if is_cold:
         machine.restart()
@@ -678,21 +694,21 @@ def test_nothing_that_was_read_before_a_loss_is_used_after_a_new_gain(
     machine.read(keys)
     machine.scan(b"", None, 3, False, False)
     for _ in machine.asked:
-        machine.look(0)
+        machine.execute_query(0)
     machine.lose_and_gain(b"b", b"d", is_flushed=True)
     machine.scan_to_the_end(1, reverse=False)
     machine.read_until_all_is_answered(keys)
     machine.write([(b"c", b"new")])
-    machine.lifetimes_end(is_restarted=False)
+    machine.expire_all(is_restarted=False)
     machine.scan_to_the_end(1, reverse=True)
     machine.the_counters_are_right()
 
 
-def test_a_key_that_is_written_twice_with_the_same_end_gets_its_expire() -> None:
+def test_a_key_written_twice_with_the_same_expiry_gets_its_expire() -> None:
     machine = rig(flush_bytes=1 << 20)
-    machine.lifetimes_end(is_restarted=False)
+    machine.expire_all(is_restarted=False)
     for value in (b"1", b"2"):
-        machine.write_for_a_time(b"a", value)
+        machine.write_with_ttl(b"a", value)
     machine.flush_overtakes()
-    machine.lifetimes_end(is_restarted=False)
+    machine.expire_all(is_restarted=False)
     assert machine.replica.store.table.keys == 0

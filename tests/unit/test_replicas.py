@@ -1,16 +1,16 @@
-"""What a turn has left to be done after it: by the driver at once, or by the next turn."""
+"""Deferred work runs right after its turn, or else in the next turn."""
 
 from __future__ import annotations
 
 import pytest
 
-from bus_kv.core.machine import Lookup
+from bus_kv.core.disk import Lookup
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.subjects import Subjects
-from nodes.kv.key_filter import KeyFilter
+from nodes.kv.cache import KeyFilter
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
-from nodes.server.replicas import Replicas
+from nodes.server.replica import Replicas
 from tests.support.trio import Trio
 
 
@@ -22,15 +22,15 @@ def trio() -> Trio:
 
 
 def reading(trio: Trio) -> Replicas:
-    """The replicas of n1 after a turn in which it was asked for a key that may be on its disk."""
+    """Return the replicas of n1 after a turn with a get of a key that may be on disk."""
     replica, replicas = trio.nodes["n1"].replica, Replicas()
     replica.store.table.filter = KeyFilter(1, complete=False)
     replicas.put(replica)
     trio.get("n1", b"k")
     assert replicas.take_dirty() == [replica]
     replica.end_turn()
-    replicas.checked(replica)
-    assert not replicas.are_settled
+    replicas.end_turn()
+    assert replicas.deferred
     return replicas
 
 
@@ -41,60 +41,61 @@ def asked_for(trio: Trio) -> list[list[bytes]]:
 def test_a_read_that_misses_memory_asks_the_disk_without_another_turn(trio: Trio) -> None:
     replicas = reading(trio)
     assert asked_for(trio) == []
-    replicas.settle()
-    assert replicas.are_settled
+    replicas.run_deferred()
+    assert not replicas.deferred
     assert asked_for(trio) == [[b"k"]]
 
 
-def test_what_there_was_no_time_for_is_done_in_the_next_turn(trio: Trio) -> None:
-    """That looks at other replicas: this one must not wait until somebody reaches for it."""
+def test_deferred_work_that_has_not_run_runs_in_the_next_turn(trio: Trio) -> None:
+    """The next turn may be about other replicas only."""
     replicas = reading(trio)
     (replica,) = replicas.take_dirty()
     replica.end_turn()
-    assert replicas.are_settled
+    assert not replicas.deferred
     assert asked_for(trio) == [[b"k"]]
 
 
-def test_a_node_says_when_what_was_done_after_a_turn_needs_another(
+def test_deferred_work_with_effects_requests_another_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = NodeMachine(NodeConfig("n1", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
-    assert not node.settle(SECOND_NS)
+    assert not node.run_deferred(SECOND_NS)
     question = Lookup(0, "g1", [], [b"k"], 1000)
-    monkeypatch.setattr(node.replicas, "settle", lambda: node.ask(question, lambda *_: None))
-    assert node.settle(SECOND_NS)
+    monkeypatch.setattr(
+        node.replicas, "run_deferred", lambda: node.query_disk(question, lambda *_: None)
+    )
+    assert node.run_deferred(SECOND_NS)
     assert node.take_ready(SECOND_NS).effects == [question]
 
 
 def acknowledged(trio: Trio) -> Replicas:
-    """The replicas of n1 in a turn in which the acknowledgement came that commits its entry."""
+    """Return the replicas of n1 in the turn in which an acknowledgement commits its entry."""
     replicas = Replicas()
     replicas.put(trio.nodes["n1"].replica)
     (replica,) = replicas.take_dirty()
     replica.end_turn()
-    replicas.checked(replica)
     replicas.end_turn()
-    assert replicas.are_settled
+    assert not replicas.deferred
     trio.put("n1", b"k", b"v")
     trio.fsync("n1")
-    assert replicas.get_unmarked("g1") is replica
-    replica.log.commit_soon(replica.log.last[1])
+    assert replicas.use_for_ack("g1") is replica
+    replica.log.mark_committed(replica.log.last[1])
     return replicas
 
 
-def test_what_was_committed_at_a_glance_is_applied_after_the_turn(trio: Trio) -> None:
+def test_an_entry_that_an_acknowledgement_commits_is_applied_after_the_turn(trio: Trio) -> None:
     replicas = acknowledged(trio)
     assert replicas.take_dirty() == []
     replicas.end_turn()
-    assert not replicas.are_settled
-    replicas.settle()
-    assert trio.nodes["n1"].replica.log.commit_seq == trio.nodes["n1"].replica.log.last[1]
+    assert replicas.deferred
+    replicas.run_deferred()
+    assert trio.nodes["n1"].replica.log.applied_seq == trio.nodes["n1"].replica.log.last[1]
 
 
-def test_what_was_left_is_done_before_the_next_glance(trio: Trio) -> None:
+def test_deferred_work_runs_before_the_next_acknowledgement(trio: Trio) -> None:
     replicas = acknowledged(trio)
     replicas.end_turn()
-    replica = replicas.get_unmarked("g1")
+    replica = replicas.use_for_ack("g1")
     assert replica is not None
-    assert replica.is_settled
+    assert not replica.has_deferred
     assert replicas.take_dirty() == [replica]

@@ -1,4 +1,4 @@
-"""The rules of replication, one story each, message by message and fsync by fsync (nodes/DESIGN.md, R1–R8)."""
+"""The rules of replication, message by message and fsync by fsync (nodes/DESIGN.md, R1–R8)."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.machine import EntryRow
+from bus_kv.core.disk import EntryRow
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.protocol.batch import BatchReply
-from bus_kv.protocol.entry import OPENING, Entry, Record
-from nodes.replication.status import Status
-from nodes.server.control import _answer_fetch
+from bus_kv.protocol.entry import OPENING, Entry, LogRecord
+from nodes.replication.follower import reply_to_fetch
+from nodes.replication.local_log import Status
 from tests.simulation import test_planted_replication as planted
 from tests.support.trio import Trio
 
@@ -23,45 +23,45 @@ def trio() -> Trio:
     return three
 
 
-def value_of(answers: list[Any]) -> bytes | None:
-    (reply,) = answers
+def value_of(replies: list[Any]) -> bytes | None:
+    (reply,) = replies
     assert isinstance(reply, BatchReply), reply
     assert reply.values is not None
     return reply.values[0]
 
 
-# ---- R3, R4: what is committed, and what is told ----
+# ---- R3, R4: commits and replies ----
 
 
-def test_a_quorum_put_is_answered_when_two_of_three_have_it_durably(trio: Trio) -> None:
-    answers = trio.put("n1", b"k", b"1")
+def test_a_quorum_put_is_acknowledged_once_durable_on_two_of_three(trio: Trio) -> None:
+    replies = trio.put("n1", b"k", b"1")
     messages = trio.messages("n1")
     trio.fsync("n1")
     trio.deliver(messages, "n2")
     trio.answer("n2")
-    assert answers == [], "received is not durable"
+    assert replies == [], "received is not durable"
     trio.fsync("n2")
     trio.answer("n2")
-    assert len(answers) == 1
-    assert trio["n1"].commit_seq == trio["n1"].last[1]
+    assert len(replies) == 1
+    assert trio["n1"].applied_seq == trio["n1"].last[1]
 
 
 def backups_alone_have(trio: Trio) -> list[Any]:
-    """The answers to a put that is on both backups' disks, and not on the primary's."""
-    answers = trio.put("n1", b"k", b"1")
+    """Return the replies to a put that is durable on both backups but not on the primary."""
+    replies = trio.put("n1", b"k", b"1")
     trio.deliver(trio.messages("n1"), "n2", "n3")
     for backup in ("n2", "n3"):
         trio.fsync(backup)
         trio.answer(backup)
-    return answers
+    return replies
 
 
 def test_nothing_is_committed_without_the_primary_s_own_disk(trio: Trio) -> None:
-    """So that disk has all that was acknowledged, and can go on alone when both others are lost."""
-    answers = backups_alone_have(trio)
-    assert answers == []
+    """That disk then has every acknowledged write, and can continue alone if both others are lost."""
+    replies = backups_alone_have(trio)
+    assert replies == []
     trio.fsync("n1")
-    assert len(answers) == 1
+    assert len(replies) == 1
 
 
 def test_a_primary_that_does_not_wait_for_its_disk_acknowledges_what_it_may_lose(
@@ -71,7 +71,7 @@ def test_a_primary_that_does_not_wait_for_its_disk_acknowledges_what_it_may_lose
     assert len(backups_alone_have(trio)) == 1
 
 
-def test_a_put_at_one_is_answered_by_the_own_disk_and_one_at_all_by_every_disk(trio: Trio) -> None:
+def test_one_waits_for_the_local_disk_and_all_for_every_disk(trio: Trio) -> None:
     trio["n1"].members_for_all = 3
     one, all = trio.put("n1", b"a", b"1", "one"), trio.put("n1", b"b", b"2", "all")
     messages = trio.messages("n1")
@@ -90,13 +90,13 @@ def test_a_primary_answers_nothing_before_it_knows_that_it_is_active() -> None:
     trio = Trio()
     trio.open(trio.group)
     trio.settle()
-    assert trio["n1"].is_opened
-    assert trio["n1"].commit_seq == 0
+    assert trio["n1"].opening_has_quorum
+    assert trio["n1"].applied_seq == 0
     assert isinstance(trio.get("n1", b"k", "one")[0], BusKVError)
 
 
 def test_an_entry_of_an_earlier_epoch_is_committed_with_the_opening_entry_only(trio: Trio) -> None:
-    """Copies on a majority are not enough: another log without it could still be chosen (Raft, figure 8)."""
+    """A majority is not enough: a log without the entry could still be chosen (Raft, figure 8)."""
     trio.put("n1", b"k", b"1")
     trio.deliver(trio.messages("n1"), "n2")
     trio.fsync("n1")
@@ -106,16 +106,16 @@ def test_an_entry_of_an_earlier_epoch_is_committed_with_the_opening_entry_only(t
     trio["n3"].promise(2, "t2")
     trio.open(group)
     trio.fsync("n2")
-    before, (message,) = trio["n2"].commit_seq, trio.messages("n2")
+    before, (message,) = trio["n2"].applied_seq, trio.messages("n2")
     trio.deliver([{**message, "entries": []}], "n1")
     trio.fsync("n1")
     trio.answer("n1")
     assert trio["n2"].progress is not None
     assert trio["n2"].progress.match["n1"] == 2, "the old entry is on two of three disks"
-    assert trio["n2"].commit_seq == before
+    assert trio["n2"].applied_seq == before
     trio.settle()
     trio.activate(group)
-    assert trio["n2"].commit_seq == trio["n2"].last[1]
+    assert trio["n2"].applied_seq == trio["n2"].last[1]
 
 
 # ---- R5: reads ----
@@ -130,48 +130,48 @@ def test_a_read_waits_for_a_round_that_begins_after_it(trio: Trio) -> None:
     assert len(first) == 1
     assert second == [], "its round has not begun"
     trio.messages("n1")
-    trio.nodes["n1"].replica.settle()
-    assert second == [], "nobody has confirmed it"
+    trio.nodes["n1"].replica.run_deferred()
+    assert second == [], "no member has confirmed it"
     trio.answer("n1")
     trio.answer("n2")
     assert len(second) == 1
 
 
-def test_members_are_asked_to_confirm_before_the_answer_is_made(trio: Trio) -> None:
+def test_a_round_begins_before_the_read_is_executed(trio: Trio) -> None:
     trio.get("n1", b"k")
     primary = trio.nodes["n1"].replica
     trio.turn("n1")
     primary.log.take_messages()
     asked = [fields["type"] for _, fields in trio.nodes["n1"].tells]
     assert ("read_index" in asked, primary.store.operations) == (True, 0)
-    primary.settle()
+    primary.run_deferred()
     assert primary.store.operations == 1
 
 
-def test_an_answer_that_is_made_after_the_members_have_confirmed_leaves_at_once(trio: Trio) -> None:
-    """It was read from disk. Without other messages it waited for the next keepalive."""
-    log, answers = trio["n1"], list[Any]()
-    round = log.begin_round("quorum")
+def test_a_reply_leaves_at_once_if_its_round_is_already_complete(trio: Trio) -> None:
+    """A slow disk read must not make the reply wait for the next keepalive."""
+    log, replies = trio["n1"], list[Any]()
+    round = log.request_round("quorum")
     trio.messages("n1")
     trio.answer("n1")
     trio.answer("n2")
-    log.confirm("quorum", 2**60, answers.append, "found", log.commit_seq, round=round)
-    assert answers == ["found"]
+    log.reply_when_confirmed("quorum", 2**60, replies.append, "found", log.applied_seq, round=round)
+    assert replies == ["found"]
 
 
 def test_a_write_is_answered_before_it_is_applied(trio: Trio) -> None:
-    answers = trio.put("n1", b"k", b"1")
+    replies = trio.put("n1", b"k", b"1")
     trio.fsync("n1")
     trio.deliver(trio.messages("n1"), "n2")
     trio.fsync("n2")
     primary = trio.nodes["n1"].replica
-    before = primary.log.commit_seq
+    before = primary.log.applied_seq
     trio.answer("n2")
-    assert (len(answers), primary.log.commit_seq) == (1, before)
-    assert trio["n1"].commit_seq == before + 1, "whoever looks sees it"
+    assert (len(replies), primary.log.applied_seq) == (1, before)
+    assert trio["n1"].applied_seq == before + 1, "the next use applies it"
 
 
-def test_a_round_is_asked_of_no_more_members_than_it_takes(trio: Trio) -> None:
+def test_a_round_contacts_only_a_majority(trio: Trio) -> None:
     for _ in range(3):
         trio.get("n1", b"k")
         assert trio.messages("n1") == []
@@ -182,7 +182,7 @@ def test_a_round_is_asked_of_no_more_members_than_it_takes(trio: Trio) -> None:
         trio.answer("n2")
 
 
-def test_when_that_member_keeps_silent_all_are_asked_and_another_one_then(trio: Trio) -> None:
+def test_a_round_falls_back_to_other_members_if_one_is_silent(trio: Trio) -> None:
     got = trio.get("n1", b"k")
     trio.messages("n1")
     trio.nodes["n1"].tells.clear()
@@ -231,7 +231,7 @@ def test_a_former_primary_answers_no_read(trio: Trio) -> None:
     assert isinstance(got[0], ShardUnavailable)
 
 
-# ---- R1, R2: promises, matching, cutting ----
+# ---- R1, R2: promises, matching, truncation ----
 
 
 def test_lower_epochs_and_other_tokens_are_refused_for_ever(trio: Trio) -> None:
@@ -259,7 +259,7 @@ def test_a_promise_is_durable_before_anything_is_acknowledged_under_it(trio: Tri
     assert trio["n3"].promised == (2, "t2")
 
 
-def test_what_a_former_primary_had_alone_is_cut_and_the_rest_matches(trio: Trio) -> None:
+def test_unreplicated_entries_of_a_former_primary_are_truncated(trio: Trio) -> None:
     trio.put("n1", b"lost", b"1", "one", client="c", numbers=[1])
     trio.fsync("n1")
     group = trio.record("n2", "n2", "n3", epoch=2)
@@ -285,8 +285,8 @@ def test_what_a_former_primary_had_alone_is_cut_and_the_rest_matches(trio: Trio)
     assert again[0].versions() == [(3, 5)], "it never happened, so it is done now"
 
 
-def test_an_acknowledgement_names_what_matches_not_the_end_of_the_log(trio: Trio) -> None:
-    """n3 has an entry of epoch 1 that nobody else has. Under epoch 2 it must not count for what stands there."""
+def test_an_acknowledgement_covers_only_the_matching_prefix(trio: Trio) -> None:
+    """n3 has an entry of epoch 1 that n2 lacks. It must not count for the entry of epoch 2 at the same seq."""
     trio.put("n1", b"k", b"1")
     trio.deliver(trio.messages("n1"), "n3")
     trio.fsync("n3")
@@ -301,7 +301,7 @@ def test_an_acknowledgement_names_what_matches_not_the_end_of_the_log(trio: Trio
     assert trio["n3"].last == (1, 2)
 
 
-def test_a_backup_commits_no_more_than_what_matches(trio: Trio) -> None:
+def test_a_backup_commits_only_the_matching_prefix(trio: Trio) -> None:
     trio.put("n1", b"k", b"1")
     trio.deliver(trio.messages("n1"), "n3")
     trio.fsync("n3")
@@ -311,14 +311,14 @@ def test_a_backup_commits_no_more_than_what_matches(trio: Trio) -> None:
     message = {**trio.messages("n2")[0], "entries": [], "commit": 2}
     trio.deliver([message], "n3")
     trio.fsync("n3")
-    assert trio["n3"].commit_seq == 1
+    assert trio["n3"].applied_seq == 1
 
 
-def test_a_log_that_lacks_what_is_committed_is_not_followed(trio: Trio) -> None:
-    """It cannot happen while the other rules hold; if it does, the node stops before anything is lost."""
+def test_a_log_that_lacks_committed_entries_is_not_followed(trio: Trio) -> None:
+    """The other rules prevent this. If it happens anyway, the committed entries stay."""
     trio.put("n1", b"k", b"1")
     trio.settle()
-    assert trio["n3"].commit_seq == 2
+    assert trio["n3"].applied_seq == 2
     wrong = Trio()
     wrong.open(wrong.record("n2", "n2", "n3", epoch=2))
     wrong.fsync("n2")
@@ -327,11 +327,11 @@ def test_a_log_that_lacks_what_is_committed_is_not_followed(trio: Trio) -> None:
     message = {
         "type": "append", "group": "g1", "epoch": 2, "token": "t2", "from": "n2",
         "to": {"n2": "i", "n3": "i"}, "previous": (0, 0), "entries": [row.body for row in rows],
-        "commit": 0, "created": 0, "round": 0, "at": 0, "seen": {},
+        "commit": 0, "created": 0, "fully_replicated": 0, "round": 0, "at": 0, "seen": {},
     }  # fmt: skip
     trio.deliver([message], "n3")
     trio.fsync("n3")
-    assert trio["n3"].commit_seq == 2
+    assert trio["n3"].applied_seq == 2
     assert trio.logs()["n3"] == [(1, 1), (1, 2)]
 
 
@@ -347,13 +347,13 @@ def test_a_gap_is_fetched(trio: Trio) -> None:
     trio.fsync("n3")
     trio.answer("n3")
     assert trio["n3"].last == trio["n1"].last
-    assert trio["n1"].commit_seq == trio["n1"].last[1]
+    assert trio["n1"].applied_seq == trio["n1"].last[1]
 
 
 # ---- R7: takeover ----
 
 
-def test_a_sealed_backup_answers_at_one_and_says_since_when_it_may_be_old(trio: Trio) -> None:
+def test_a_sealed_backup_serves_reads_at_one_and_reports_their_age(trio: Trio) -> None:
     trio.put("n1", b"k", b"1")
     trio.settle()
     trio["n2"].promise(2, "t2")
@@ -364,8 +364,8 @@ def test_a_sealed_backup_answers_at_one_and_says_since_when_it_may_be_old(trio: 
     assert reply.read[2] >= 5000
 
 
-def test_who_has_not_followed_in_this_life_answers_nothing(trio: Trio) -> None:
-    """Neither after a restart nor after an attempt to open that came to nothing: it may have missed much."""
+def test_a_replica_that_has_not_followed_since_its_restart_serves_no_reads(trio: Trio) -> None:
+    """After a restart or a failed opening the age of its data is unknown."""
     trio.put("n1", b"k", b"1")
     trio.settle()
     trio.restart("n2")
@@ -375,7 +375,7 @@ def test_who_has_not_followed_in_this_life_answers_nothing(trio: Trio) -> None:
 
 
 class Measured(bytes):
-    """Bytes that know how often they were measured."""
+    """Bytes that count calls of `len`."""
 
     times = 0
 
@@ -384,10 +384,10 @@ class Measured(bytes):
         return super().__len__()
 
 
-def test_an_entry_that_comes_too_early_is_kept_at_the_same_cost_however_many_are(
+def test_buffering_an_early_entry_takes_constant_time(
     trio: Trio,
 ) -> None:
-    """Else a replica that lags falls ever further behind (found by `bus-kv chaos --fault wipe-disk`)."""
+    """Otherwise a lagging replica falls further and further behind."""
     trio.put("n1", b"missed", b"1")
     trio.messages("n1")
     Measured.times = 0
@@ -397,10 +397,10 @@ def test_an_entry_that_comes_too_early_is_kept_at_the_same_cost_however_many_are
             entries = [Measured(body) for body in message["entries"]]
             trio.deliver([{**message, "entries": entries}], "n3")
     assert Measured.times < 200 * 10
-    assert trio["n3"].catch_up.is_on
+    assert trio["n3"].catch_up._fetch
 
 
-def test_a_new_primary_takes_over_the_longest_sealed_log(trio: Trio) -> None:
+def test_a_new_primary_takes_over_the_newest_sealed_log(trio: Trio) -> None:
     done = trio.put("n1", b"k", b"1")
     trio.deliver(trio.messages("n1"), "n3")
     for name in ("n1", "n3"):
@@ -423,14 +423,14 @@ def test_a_new_primary_takes_over_the_longest_sealed_log(trio: Trio) -> None:
 
 def test_a_restarted_primary_does_not_resume(trio: Trio) -> None:
     trio.restart("n1")
-    assert trio["n1"].status is Status.RESTARTED
+    assert trio["n1"].status is Status.NO_ROLE
     assert isinstance(trio.get("n1", b"k", "one")[0], BusKVError)
     with pytest.raises(AssertionError, match="R7"):
         trio.open(trio.group)
 
 
 @pytest.mark.parametrize("primary", ["n1", "n2"])
-def test_a_write_that_was_everywhere_stays_so_when_a_member_is_replaced(primary: str) -> None:
+def test_write_status_all_survives_the_replacement_of_a_member(primary: str) -> None:
     trio = Trio()
     for node in trio.nodes.values():
         node.replica.log.members_for_all = 3
@@ -453,7 +453,7 @@ def test_a_write_that_was_everywhere_stays_so_when_a_member_is_replaced(primary:
     assert trio[primary].write_status((2, 4)) == "quorum"
 
 
-def test_a_repeat_shares_the_fate_of_the_first_while_that_is_uncommitted(trio: Trio) -> None:
+def test_a_repeat_of_an_uncommitted_write_shares_its_outcome(trio: Trio) -> None:
     first = trio.put("n1", b"k", b"1", client="c", numbers=[7])
     again = trio.put("n1", b"k", b"1", client="c", numbers=[7])
     end = trio["n1"].last
@@ -476,22 +476,22 @@ def test_a_request_is_known_after_a_takeover(trio: Trio) -> None:
     assert again[0].versions() == [(1, 2)]
 
 
-# ---- broken rules make these stories fail ----
+# ---- broken rules make these scenarios fail ----
 
 
 STORIES = [
     (
         planted.backup_acknowledges_before_fsync,
-        test_a_quorum_put_is_answered_when_two_of_three_have_it_durably,
+        test_a_quorum_put_is_acknowledged_once_durable_on_two_of_three,
     ),
-    (planted.read_joins_a_round_under_way, test_a_read_waits_for_a_round_that_begins_after_it),
+    (planted.read_joins_a_round_in_flight, test_a_read_waits_for_a_round_that_begins_after_it),
     (planted.read_from_the_tail, test_a_read_shows_committed_values_only),
     (planted.read_without_a_round, test_a_former_primary_answers_no_read),
     (
         planted.ack_names_the_end_of_the_log,
-        test_an_acknowledgement_names_what_matches_not_the_end_of_the_log,
+        test_an_acknowledgement_covers_only_the_matching_prefix,
     ),
-    (planted.commit_seq_beyond_the_match, test_a_backup_commits_no_more_than_what_matches),
+    (planted.commit_seq_beyond_the_match, test_a_backup_commits_only_the_matching_prefix),
     (
         planted.older_epochs_are_counted,
         test_an_entry_of_an_earlier_epoch_is_committed_with_the_opening_entry_only,
@@ -506,14 +506,14 @@ STORIES = [
     ),
     (
         planted.dedup_not_shared_while_uncommitted,
-        test_a_repeat_shares_the_fate_of_the_first_while_that_is_uncommitted,
+        test_a_repeat_of_an_uncommitted_write_shares_its_outcome,
     ),
     (planted.epoch_opened_twice, test_a_restarted_primary_does_not_resume),
 ]
 
 
 @pytest.mark.parametrize(("plant", "story"), STORIES)
-def test_a_broken_rule_makes_its_story_fail(
+def test_a_broken_rule_makes_its_scenario_fail(
     plant: Any, story: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     three = Trio()
@@ -523,26 +523,26 @@ def test_a_broken_rule_makes_its_story_fail(
         story(three)
 
 
-# ---- logs that begin later ----
+# ---- trimmed logs ----
 
 
 @pytest.mark.parametrize(
     ("begins", "expected"), [((3, 9), "trimmed"), ((4, 3), "trimmed"), ((2, 3), "elsewhere")]
 )
-def test_a_log_that_begins_behind_what_is_asked_for_is_trimmed(
+def test_a_fetch_before_the_start_of_the_log_gets_trimmed(
     trio: Trio, begins: tuple[int, int], expected: str
 ) -> None:
-    """Also in a later epoch at a lower seq: "elsewhere" would be asked for ever."""
-    replica, answers = trio.nodes["n1"].replica, list[dict[str, Any]]()
-    first, records = begins[1] + 1, [Record(OPENING, {})]
+    """This includes a later epoch at a lower seq, where "elsewhere" would cause an endless loop."""
+    replica, replies = trio.nodes["n1"].replica, list[dict[str, Any]]()
+    first, records = begins[1] + 1, [LogRecord(OPENING, {})]
     body = Entry("g1", begins[0], first, first, begins, 0, records).encode()
     rows = [None, [EntryRow("g1", first, begins[0], body)]]
-    _answer_fetch(replica, replica.log.promised, (3, 5), answers.append, rows, None)
-    assert [answer["type"] for answer in answers] == [expected]
+    reply_to_fetch(replica.log, replica.log.promised, (3, 5), replies.append, rows, None)
+    assert [answer["type"] for answer in replies] == [expected]
 
 
-def test_members_put_off_their_first_flush_by_different_times() -> None:
-    """They have the same log at the same time; a majority is to answer while one of them flushes."""
+def test_members_stagger_their_first_flush() -> None:
+    """A majority must stay responsive while one member flushes."""
     trio = Trio()
     trio.serve()
     trio.put("n1", b"k", b"v")
@@ -550,37 +550,36 @@ def test_members_put_off_their_first_flush_by_different_times() -> None:
     assert len({node.replica.store.flusher.next_ns() for node in trio.nodes.values()}) == 3
 
 
-def test_a_turn_looks_at_who_has_answered_somebody(trio: Trio) -> None:
-    """What he asks for next, in that very moment, is for this turn: a delete_prefix goes on so. One acknowledgement
-    that answers nobody is nothing to look at."""
+def test_an_acknowledgement_causes_work_only_if_it_releases_a_reply(trio: Trio) -> None:
+    """A reply may cause another request in the same turn, as in delete_prefix."""
     primary = trio["n1"]
-    answers = trio.put("n1", b"k", b"1")
+    replies = trio.put("n1", b"k", b"1")
     trio.turn("n1")
     trio.deliver(trio.messages("n1"), "n2", "n3")
     for name in ("n2", "n3"):
         trio.fsync(name)
     acknowledged = [fields for n in ("n2", "n3") for _, fields in trio.nodes[n].tells]
-    assert not primary.on_answer(acknowledged[0])
-    assert answers == []
+    assert not primary.on_acknowledgement(acknowledged[0])
+    assert replies == []
     trio.fsync("n1")
-    assert len(answers) == 1
-    assert not primary.on_answer(acknowledged[-1])
-    answers = trio.put("n1", b"k", b"2")
+    assert len(replies) == 1
+    assert not primary.on_acknowledgement(acknowledged[-1])
+    replies = trio.put("n1", b"k", b"2")
     trio.turn("n1")
     trio.deliver(trio.messages("n1"), "n2")
     trio.fsync("n1")
     trio.nodes["n2"].tells.clear()
     trio.fsync("n2")
-    assert answers == []
-    assert primary.on_answer(trio.nodes["n2"].tells[-1][1])
-    assert len(answers) == 1
+    assert replies == []
+    assert primary.on_acknowledgement(trio.nodes["n2"].tells[-1][1])
+    assert len(replies) == 1
 
 
-def test_a_turn_looks_at_a_backup_whose_epoch_a_confirm_round_begins(trio: Trio) -> None:
-    """Its promise has to become durable, and it listens anew."""
+def test_a_round_of_a_new_epoch_causes_work_on_a_backup(trio: Trio) -> None:
+    """The promise has to be written, and the subscriptions updated."""
     trio.get("n1", b"k")
     trio.messages("n1")
-    question = next(f for _, f in trio.nodes["n1"].tells if f["type"] == "read_index")
-    assert not trio["n2"].follower.on_read_index(question)
-    assert trio["n2"].follower.on_read_index({**question, "epoch": 2, "token": "t2"})
+    request = next(f for _, f in trio.nodes["n1"].tells if f["type"] == "read_index")
+    assert not trio["n2"].follower.on_read_index(request)
+    assert trio["n2"].follower.on_read_index({**request, "epoch": 2, "token": "t2"})
     assert trio["n2"].promised == (2, "t2")

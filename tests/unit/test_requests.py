@@ -1,4 +1,4 @@
-"""Decoded bodies become requests; what a node answers on a subject of a shard that it does not serve."""
+"""Parsing of requests, and a node's replies for a shard that it does not serve."""
 
 import contextlib
 from typing import Any
@@ -16,7 +16,7 @@ from bus_kv.errors import (
     ValueTooLarge,
 )  # fmt: skip
 from bus_kv.knobs import CLIENT_CHARS_MAX, NUMBER_MAX, Knobs
-from bus_kv.protocol.batch import DELETE, GET, PUT
+from bus_kv.protocol.batch import DELETE, GET, PUT, Sizes
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.requests import (
@@ -31,7 +31,6 @@ from bus_kv.protocol.requests import (
     prefix_end,
 )  # fmt: skip
 from bus_kv.protocol.shard_map import GroupState, Member, to_document
-from bus_kv.protocol.sizes import Sizes
 from bus_kv.subjects import Subjects
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
@@ -45,7 +44,7 @@ def parse(verb: str, **fields: Any) -> Any:
     return parse_request(verb, fields, SIZES)
 
 
-def test_a_put_has_its_condition_and_lifetime() -> None:
+def test_a_put_keeps_its_condition_and_ttl() -> None:
     request = parse("put", key=b"k", value=b"v", if_version=[3, 42], ttl_ms=5)
     assert isinstance(request, DataRequest)
     assert (request.batch.kinds, request.batch.keys, request.batch.values) == (
@@ -76,7 +75,7 @@ def test_a_receipt_is_a_shard_and_a_version() -> None:
 @pytest.mark.parametrize(
     ("fields", "says"),
     [
-        ({}, "needs a shard"), ({"shard": ""}, "needs a shard"), ({"shard": "s1"}, "needs a version"),
+        ({}, "needs a shard"), ({"shard": ""}, "shard of"), ({"shard": "s1"}, "needs a version"),
         ({"version": [3, 43]}, "needs a shard"), ({"shard": 1, "version": [3, 43]}, "shard of"),
         ({"shard": "s1", "version": None}, "version of"), ({"shard": "s1", "version": 3}, "version of"),
         ({"shard": "s1", "version": [3]}, "two whole numbers"),
@@ -86,22 +85,37 @@ def test_a_receipt_is_a_shard_and_a_version() -> None:
         ({"shard": "s1", "version": [3, 43], "consistency": "some"}, "consistency"),
     ],
 )  # fmt: skip
-def test_anything_else_is_no_receipt(fields: dict[str, Any], says: str) -> None:
+def test_an_invalid_receipt_is_refused(fields: dict[str, Any], says: str) -> None:
     with pytest.raises(MalformedRequest, match=says):
         parse("receipt", **fields)
 
 
-def test_a_shard_whose_name_is_no_id_is_unknown() -> None:
+def test_an_invalid_shard_name_is_an_unknown_shard() -> None:
     with pytest.raises(ShardUnknown, match=r"'s\.1'"):
         parse("receipt", shard="s.1", version=[3, 43])
 
 
-def test_verbs_are_known_by_name() -> None:
+@pytest.mark.parametrize(
+    ("extra", "message"),
+    [
+        ({"ttl_ms": 0}, "ttl_ms of operation 0 must be a whole number of milliseconds"),
+        ({"if_version": [1, -1]}, "if_version of operation 0 must be"),
+        ({"op": "touch"}, "operation 0 needs ttl_ms"),
+        ({"ttl": 1}, "operation 0 has no field 'ttl'"),
+        ({1: 2}, "operation 0 must be a map with text field names"),
+    ],
+)
+def test_msgspec_errors_are_reworded_for_users(extra: dict[Any, Any], message: str) -> None:
+    with pytest.raises(MalformedRequest, match=message):
+        parse("batch", ops=[{"op": "incr", "key": b"k", **extra}])
+
+
+def test_an_unknown_verb_is_named() -> None:
     with pytest.raises(UnknownVerb, match="'fly'"):
         parse("fly")
 
 
-def test_a_value_may_have_the_largest_size_and_no_byte_more() -> None:
+def test_the_value_size_limit_is_exact() -> None:
     parse("put", key=b"k", value=b"v" * SIZES.value)
     with pytest.raises(ValueTooLarge, match=str(SIZES.value)):
         parse("put", key=b"k", value=b"v" * (SIZES.value + 1))
@@ -120,7 +134,7 @@ def test_a_request_id_is_a_client_and_a_number(client: str, number: int) -> None
              "a:1.0", "a:\u0663", "a:\u00b2", f"a:{NUMBER_MAX + 1}", "a:" + "0" * 21,
              "x" * 65 + ":1"],
 )  # fmt: skip
-def test_anything_else_is_no_request_id(text: str) -> None:
+def test_an_invalid_request_id_is_refused(text: str) -> None:
     with pytest.raises(MalformedRequest, match="request_id"):
         parse_request_id(text)
 
@@ -133,15 +147,15 @@ def test_anything_else_is_no_request_id(text: str) -> None:
     | st.binary(max_size=4) | st.lists(st.integers(), max_size=3) | st.just([{"op": "get"}])
     | st.just({"a": 1}),
 ), st.sampled_from(["get", "put", "delete", "batch", "scan", "receipt", "health", "map"]))  # fmt: skip
-def test_any_fields_are_a_request_or_a_failure_with_a_code(
-    fields: dict[str, Any], verb: str
-) -> None:
+def test_arbitrary_fields_parse_or_raise_a_request_error(fields: dict[str, Any], verb: str) -> None:
     with contextlib.suppress(RequestError):
         assert parse_request(verb, fields, SIZES).verb == verb
 
 
 @given(KEYS, KEYS)
-def test_a_prefix_holds_what_begins_with_it(prefix: bytes, key: bytes) -> None:
+def test_a_prefix_range_contains_exactly_the_keys_with_the_prefix(
+    prefix: bytes, key: bytes
+) -> None:
     end = prefix_end(prefix)
     inside = prefix <= key and (end is None or key < end)
     assert inside is key.startswith(prefix)
@@ -176,7 +190,7 @@ def test_a_cursor_narrows_the_scan_it_came_from(
 
 
 @given(RANGES, st.booleans(), KEYS)
-def test_a_cursor_of_a_hash_keyspace_leaves_the_range_of_keys_as_it_is(
+def test_a_cursor_in_a_hash_keyspace_keeps_the_key_filter(
     bounds: tuple[bytes, bytes | None], reverse: bool, position: bytes
 ) -> None:
     first = located("hash", bounds, reverse=reverse)
@@ -188,7 +202,7 @@ def test_a_cursor_of_a_hash_keyspace_leaves_the_range_of_keys_as_it_is(
 
 
 @given(st.sampled_from(["range", "hash"]), st.booleans(), KEYS)
-def test_a_page_that_was_cut_goes_on_with_the_key_that_its_cursor_names(
+def test_a_truncated_page_resumes_at_the_key_of_its_cursor(
     policy: str, reverse: bool, key: bytes
 ) -> None:
     token = position_of(policy, key)
@@ -204,17 +218,17 @@ def test_a_node_that_does_not_serve_a_shard_says_so() -> None:
     node = NodeMachine(config, Knobs())
     body = encode_cbor({"epoch": 1, "ops": [{"op": "get", "key": b"a"}]})
     node.step(Received("shard", "s9", body, reply="inbox"), 0)
-    (answer,) = node.take_ready(0).effects
-    assert isinstance(answer, Publish)
-    fields = decode_cbor(answer.body)
+    (reply,) = node.take_ready(0).effects
+    assert isinstance(reply, Publish)
+    fields = decode_cbor(reply.body)
     assert (fields["code"], fields["retry"]) == ("NOT_PRIMARY", True)
-    assert answer.headers is not None
-    assert answer.headers["Nats-Service-Error-Code"] == "421"
+    assert reply.headers is not None
+    assert reply.headers["Nats-Service-Error-Code"] == "421"
 
 
 @pytest.mark.parametrize(("epoch", "code"), [(1, "NOT_PRIMARY"), (2, "OUTCOME_UNKNOWN")])
-def test_a_former_primary_refuses_only_what_is_of_its_epoch_for_good(epoch: int, code: str) -> None:
-    """It hears for a moment longer what is for the next one, which may do it (found by a seed)."""
+def test_a_former_primary_refuses_definitely_only_in_its_own_epoch(epoch: int, code: str) -> None:
+    """A former primary briefly still receives requests for its successor, which may execute them."""
     node = NodeMachine(NodeConfig("n1", "i1", (1, "run"), Subjects(), 1 << 20, b"secret"), Knobs())
     record = a_group(members=(Member("n1", "i1"),), state=GroupState.RECOVERING)
     node.restore_map(to_document(a_map(record)))
@@ -225,16 +239,15 @@ def test_a_former_primary_refuses_only_what_is_of_its_epoch_for_good(epoch: int,
     node.take_ready(0)
     body = encode_cbor({"epoch": epoch, "ops": [{"op": "put", "key": b"a", "value": b"1"}]})
     node.step(Received("shard", "s1", body, reply="inbox"), 0)
-    (answer,) = [e for e in node.take_ready(0).effects if isinstance(e, Publish)]
-    assert decode_cbor(answer.body)["code"] == code
+    (reply,) = [e for e in node.take_ready(0).effects if isinstance(e, Publish)]
+    assert decode_cbor(reply.body)["code"] == code
 
 
 @pytest.mark.parametrize(("epoch", "code"), [(2, "NOT_PRIMARY"), (1, "OUTCOME_UNKNOWN")])
 def test_a_primary_listens_before_it_serves_and_leaves_earlier_epochs_to_their_primary(
     epoch: int, code: str
 ) -> None:
-    """Clients hear that the shard is served as soon as it does; and should its attempt come to nothing, what an earlier
-    primary still does may yet be chosen."""
+    """The new primary subscribes early. If its attempt fails, a write of the earlier primary may still survive."""
     node = NodeMachine(NodeConfig("n1", "i1", (1, "run"), Subjects(), 1 << 20, b"secret"), Knobs())
     node.start(0)
     node.on_deadline(Knobs().hello_wait_ms * 1_000_000)
@@ -248,5 +261,5 @@ def test_a_primary_listens_before_it_serves_and_leaves_earlier_epochs_to_their_p
     assert Subscribe("shard", "s1", True) in node.take_ready(0).effects
     body = encode_cbor({"epoch": epoch, "ops": [{"op": "put", "key": b"a", "value": b"1"}]})
     node.step(Received("shard", "s1", body, reply="inbox"), 0)
-    (answer,) = [e for e in node.take_ready(0).effects if isinstance(e, Publish)]
-    assert decode_cbor(answer.body)["code"] == code
+    (reply,) = [e for e in node.take_ready(0).effects if isinstance(e, Publish)]
+    assert decode_cbor(reply.body)["code"] == code

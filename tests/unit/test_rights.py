@@ -1,4 +1,4 @@
-"""What NATS refuses, told to the requests that wait for it."""
+"""NATS permission errors become replies to the affected requests."""
 
 from nats.errors import Error
 
@@ -18,41 +18,41 @@ def codes(answers: list[Responded]) -> list[tuple[int, str, bool]]:
     return [(correlation, fields["code"], fields["retry"]) for correlation, fields in told]
 
 
-def test_a_refusal_is_told_to_the_requests_to_that_subject() -> None:
+def test_a_refusal_fails_the_requests_to_that_subject() -> None:
     rights = Rights("user u", "_INBOX.x")
     for correlation, subject in ((1, SQL), (2, PUT), (3, SQL)):
         rights.on_request(correlation, subject)
     forbidden = [(1, "FORBIDDEN", False), (3, "FORBIDDEN", False)]
     assert codes(rights.on_error(refused(SQL))) == forbidden
-    assert rights.on_error(refused(SQL)) == [], "each is told once"
-    assert rights.on_error(refused("bkv.event.suspect.n1")) == [], "that is no request"
+    assert rights.on_error(refused(SQL)) == [], "each is reported once"
+    assert rights.on_error(refused("bkv.event.suspect.n1")) == [], "an event is not a request"
     assert rights.on_error(Error("nats: slow consumer")) == []
 
 
-def test_what_was_sent_before_the_rights_were_changed_may_have_been_done() -> None:
+def test_a_request_sent_before_a_permission_change_has_an_unknown_outcome() -> None:
     rights = Rights("user u", "_INBOX.x")
     for correlation in (1, 2, 3):
         rights.on_request(correlation, PUT)
-    rights.on_answer(1)
+    rights.on_reply(1)
     unknown = [(2, "OUTCOME_UNKNOWN", False), (3, "OUTCOME_UNKNOWN", False)]
     assert codes(rights.on_error(refused(PUT))) == unknown
     rights.on_request(4, PUT)
     assert codes(rights.on_error(refused(PUT))) == [(4, "FORBIDDEN", False)]
 
 
-def test_without_an_inbox_nothing_is_known_of_what_was_sent() -> None:
+def test_a_forbidden_inbox_makes_pending_outcomes_unknown() -> None:
     rights = Rights("user u", "_INBOX.x")
     rights.on_request(1, PUT)
     assert (
         rights.on_error(Error('nats: permissions violation for subscription to "$srv.ping"')) == []
     )
-    assert rights.no_answers is None
+    assert rights.inbox_refusal is None
     violation = 'nats: permissions violation for subscription to "_inbox.x.*" (sid "1")'
     assert codes(rights.on_error(Error(violation))) == [(1, "OUTCOME_UNKNOWN", False)]
-    assert rights.no_answers is not None
+    assert rights.inbox_refusal is not None
 
 
-def test_requests_that_are_never_answered_take_no_more_memory() -> None:
+def test_the_number_of_tracked_requests_is_bounded() -> None:
     rights = Rights("user u", "_INBOX.x")
     for correlation in range(2 * REQUESTS_MAX):
         rights.on_request(correlation, PUT)

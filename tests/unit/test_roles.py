@@ -1,4 +1,4 @@
-"""Who gets which part in a group, from the map and what nodes say about themselves."""
+"""The choice of roles in a group, from the map and the heartbeats."""
 
 from itertools import permutations
 
@@ -6,22 +6,20 @@ import pytest
 
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import (
-    Configuration,
     GroupState,
     Member,
-    Node,
-    NodeState,
 )
 from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.roles import Roles, next_roles, nodes_to_ask
-from tests.support.maps import a_group, a_map
+from coordinator.machine.roles import Roles
+from coordinator.machine.takeover import next_roles, nodes_to_poll
+from tests.support.maps import a_configuration, a_group, a_map, nodes_of
 
 N1, N2 = Member("n1", "i1"), Member("n2", "i2")
 EPOCH, TOKEN = 5, "t"
 
 
-def heard(**last: tuple[int, int]) -> ClusterView:
-    """Nodes that follow the epoch, each with a log that ends there; n1 is the primary."""
+def view(**last: tuple[int, int]) -> ClusterView:
+    """Return a view of nodes in the current epoch with these log ends. n1 is the primary."""
     beats = {}
     for node, end in last.items():
         status = "active" if node == "n1" else "following"
@@ -37,48 +35,48 @@ def heard(**last: tuple[int, int]) -> ClusterView:
 def test_a_learner_becomes_a_member_once_its_log_has_joined_the_primarys(
     last: tuple[int, int], joins: bool
 ) -> None:
-    """However little it lacks: what it lacks may be nowhere any more."""
+    """Even a small gap matters, because the missing entries may no longer exist anywhere."""
     group = a_group(epoch=EPOCH, token=TOKEN, members=(N1,), learners=(N2,))
-    nodes = {m.node: Node(m.node, m.incarnation, NodeState.UP) for m in (N1, N2)}
+    nodes = nodes_of((N1, N2))
     map = a_map(group, nodes=nodes.values())
-    roles = next_roles(group, map, heard(n1=(5, 900), n2=last))
+    roles = next_roles(group, map, view(n1=(5, 900), n2=last))
     assert roles == (Roles((N1, N2), "n1") if joins else None)
 
 
 def test_a_member_that_is_down_leaves_once_all_others_were_heard_since() -> None:
-    """They may have died together: then nobody could open another epoch, and this one would be sealed for nothing."""
+    """The members may have died together. The group would then be sealed without a way to open a new epoch."""
     n3 = Member("n3", "i3")
     group = a_group(epoch=EPOCH, token=TOKEN, members=(N1, N2, n3))
-    nodes = {m.node: Node(m.node, m.incarnation, NodeState.UP) for m in group.members}
+    nodes = nodes_of(group.members)
     map = a_map(group, nodes=nodes.values())
-    known = heard(n1=(5, 9), n2=(5, 9), n3=(5, 9))
+    known = view(n1=(5, 9), n2=(5, 9), n3=(5, 9))
     heard_ns = {"n1": 120, "n2": 50, "n3": 90}
-    known.down, known.fell_ns, known.heard_ns = {"n2"}, lambda _: 100, heard_ns.__getitem__
-    assert (next_roles(group, map, known), nodes_to_ask(map, known)) == (None, {"n3"})
+    known.down, known.down_at_ns, known.heard_ns = {"n2"}, lambda _: 100, heard_ns.__getitem__
+    assert (next_roles(group, map, known), nodes_to_poll(map, known)) == (None, {"n3"})
     heard_ns["n3"] = 110
     assert next_roles(group, map, known) == Roles((N1, n3), "n1")
-    assert nodes_to_ask(map, known) == set()
+    assert nodes_to_poll(map, known) == set()
 
 
 @pytest.mark.parametrize("order", [*permutations(("n1", "n2", "n3"))])
-def test_a_coordinator_that_has_just_started_takes_nobody_for_dead(order: tuple[str, ...]) -> None:
-    """Heartbeats come in any order; a primary whose own is not the first was replaced for nothing."""
+def test_a_new_coordinator_presumes_no_node_dead(order: tuple[str, ...]) -> None:
+    """Heartbeats arrive in any order. A primary must not be replaced because its heartbeat is not the first."""
     n3 = Member("n3", "i3")
     group = a_group(epoch=EPOCH, token=TOKEN, members=(N1, N2, n3))
-    nodes = {m.node: Node(m.node, m.incarnation, NodeState.UP) for m in group.members}
+    nodes = nodes_of(group.members)
     map = a_map(group, nodes=nodes.values())
     for count in range(len(order)):
-        known = heard(**dict.fromkeys(order[:count], (5, 9)))
+        known = view(**dict.fromkeys(order[:count], (5, 9)))
         assert next_roles(group, map, known) is None
-        assert nodes_to_ask(map, known) == {*order[count:]}
-    # Nobody listens where the primary was asked.
-    known = heard(n2=(5, 9), n3=(5, 9))
+        assert nodes_to_poll(map, known) == {*order[count:]}
+    # The request to the primary had no responders.
+    known = view(n2=(5, 9), n3=(5, 9))
     known.down = {"n1"}
     assert next_roles(group, map, known) == Roles((N2, n3), "n2")
 
 
-def test_of_an_attempt_that_nobody_drives_all_former_members_are_asked() -> None:
-    """A coordinator that starts with the whole cluster would else go on with the first two it hears."""
+def test_all_former_members_of_an_orphaned_attempt_are_polled() -> None:
+    """Otherwise, when the whole cluster starts, the group would continue with only the first two nodes."""
     n3 = Member("n3", "i3")
     members = (N1, N2, n3)
     group = a_group(
@@ -86,8 +84,8 @@ def test_of_an_attempt_that_nobody_drives_all_former_members_are_asked() -> None
         token="new",
         members=(N1, N2),
         state=GroupState.RECOVERING,
-        last_active=Configuration(EPOCH, TOKEN, members),
+        last_active=a_configuration(EPOCH, TOKEN, members),
     )
-    nodes = {m.node: Node(m.node, m.incarnation, NodeState.UP) for m in members}
+    nodes = nodes_of(members)
     map = a_map(group, nodes=nodes.values())
-    assert nodes_to_ask(map, heard(n1=(5, 9))) == {"n2", "n3"}
+    assert nodes_to_poll(map, view(n1=(5, 9))) == {"n2", "n3"}

@@ -1,4 +1,4 @@
-"""Many scans of keys that only the disk has: how often it is asked."""
+"""Counts the disk reads of concurrent scans over keys that are not cached."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.machine import Mark, RangeRead
-from bus_kv.knobs import MILLISECOND_NS, Knobs
+from bus_kv.core.disk import Mark, RangeRead
+from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, Knobs
+from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.sizes import Sizes
 from nodes.kv import scan
 from nodes.kv.scan import Scans
 from nodes.kv.store import Recovered, Store
@@ -26,24 +26,24 @@ SCANS = 16
 
 @dataclass
 class Disk:
-    """Answers one question after the other."""
+    """A disk that executes one query at a time."""
 
     asked: list[tuple[RangeRead, Any]] = field(default_factory=list)
     reads: int = 0
     rows: int = 0
 
-    def ask(self, query: Any, then: Any) -> None:
+    def ask(self, query: Any, on_done: Any) -> None:
         if isinstance(query, RangeRead):
-            self.asked.append((query, then))
+            self.asked.append((query, on_done))
 
     def answer(self) -> None:
-        query, then = self.asked.pop(0)
+        query, on_done = self.asked.pop(0)
         keys = KEYS[bisect_left(KEYS, query.start) :]
         if query.reverse:
             keys = KEYS[: None if query.end is None else bisect_left(KEYS, query.end)][::-1]
         rows = [(key, b"v", 1, 1, None) for key in keys[: query.limit]]
         self.reads, self.rows = self.reads + 1, self.rows + len(rows)
-        then(rows, None)
+        on_done(rows, None)
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ class Time:
 
 
 def scans_of(disk: Disk, time: Time | None = None) -> Scans:
-    """Of a store that has just been started, and knows nothing but its mark."""
+    """Return the scans of a freshly started store with an empty cache."""
     recovered, time = Recovered(Mark(1, 5, 0, len(KEYS), 6 * len(KEYS))), time or Time()
     clock = lambda: time.ns  # noqa: E731
     store = Store("g1", recovered, Knobs(), Sizes(1 << 20), disk.ask, clock)
@@ -66,7 +66,7 @@ def scans_of(disk: Disk, time: Time | None = None) -> Scans:
 
 
 class Client:
-    """Reads one page after the other."""
+    """A client that reads one page at a time."""
 
     def __init__(self, scans: Scans, start: bytes = b"", *, reverse: bool = False) -> None:
         self._scans = scans
@@ -76,7 +76,7 @@ class Client:
         self.next()
 
     def next(self) -> None:
-        """Ask for the next page, if the last one has come."""
+        """Request the next page if the previous one has arrived."""
         if self._request is not None:
             request, self._request = self._request, None
             self._scans.scan(request, lambda page: self._take(request, page))
@@ -100,7 +100,7 @@ def finish(disk: Disk, clients: list[Client]) -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_scans_that_go_together_read_the_disk_once(disk: Disk, reverse: bool) -> None:
+def test_scans_at_the_same_position_share_one_read(disk: Disk, reverse: bool) -> None:
     scans = scans_of(disk)
     clients = [Client(scans, reverse=reverse) for _ in range(SCANS)]
     finish(disk, clients)
@@ -108,7 +108,7 @@ def test_scans_that_go_together_read_the_disk_once(disk: Disk, reverse: bool) ->
     assert disk.reads <= 2 * len(KEYS) / AHEAD
 
 
-def test_scans_in_different_places_do_not_take_from_each_other_what_was_read(disk: Disk) -> None:
+def test_scans_at_different_positions_do_not_evict_each_other(disk: Disk) -> None:
     scans = scans_of(disk)
     starts = KEYS[:: len(KEYS) // SCANS]
     clients = [Client(scans, start) for start in starts]
@@ -116,7 +116,7 @@ def test_scans_in_different_places_do_not_take_from_each_other_what_was_read(dis
     assert all(c.found == KEYS[KEYS.index(s) :] for c, s in zip(clients, starts, strict=True))
     pages = sum(len(client.found) for client in clients) // PAGE
     assert disk.reads < pages / 3, "several pages come from each read"
-    assert disk.rows < 2 * pages * PAGE, "and little is read in vain"
+    assert disk.rows < 2 * pages * PAGE, "few rows are read in vain"
 
 
 def test_one_page_is_read_at_a_time_and_none_for_clients_that_have_gone(disk: Disk) -> None:
@@ -126,6 +126,6 @@ def test_one_page_is_read_at_a_time_and_none_for_clients_that_have_gone(disk: Di
         request = ScanRequest("default", None, key, key + b"!", PAGE)
         scans.scan(request, pages.append, MILLISECOND_NS)
     assert len(disk.asked) == 1
-    time.ns = 2 * Knobs().page_within_ms * MILLISECOND_NS
+    time.ns = 2 * PAGE_TIMEOUT_MS * MILLISECOND_NS
     disk.answer()
     assert (len(pages), disk.asked) == (1, [])

@@ -1,4 +1,4 @@
-"""The client's machine alone: where gets at ONE go, how it follows the map, and what it sends once only."""
+"""The router's rules (C1-C10), tested through a Session without a bus."""
 
 from __future__ import annotations
 
@@ -21,21 +21,19 @@ from bus_kv.errors import (
     Overloaded,
     ShardUnavailable,
 )  # fmt: skip
-from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, SECOND_NS, Knobs
+from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, decode_batch
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.shard_map import (
     GroupState,
     Keyspace,
-    Node,
-    NodeState,
     ShardMap,
     delta,
 )  # fmt: skip
-from bus_kv.routing.router import LATE_NS_MIN
+from bus_kv.routing.pending import LATE_NS_MIN, PendingBatch
 from bus_kv.subjects import Subjects
-from tests.support.maps import a_group, a_map, a_shard, members_of
+from tests.support.maps import a_group, a_map, a_node, a_shard, members_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,7 +48,7 @@ def shard_map(version: int, level: str = "quorum", epoch: int = 3) -> ShardMap:
 
 
 def map_of_three(version: int, state: GroupState = GroupState.ACTIVE) -> ShardMap:
-    """Groups a and b under n1, c under n2, a shard each; since version 8 under epoch 4, and n3."""
+    """Return groups a and b on n1, and c on n2. From version 8, the epoch is 4 and n3 replaces n1."""
     epoch, first = (3, "n1") if version < 8 else (4, "n3")
     served: dict[str, Any] = {"epoch": epoch, "state": state}
     return a_map(
@@ -61,70 +59,74 @@ def map_of_three(version: int, state: GroupState = GroupState.ACTIVE) -> ShardMa
 
 
 @dataclass(frozen=True)
-class Asked:
-    """A request to one group, which is its subject, of a message that may hold several; or any other."""
+class Sent:
+    """A sent request. For a batch in a message to a node, `subject` is the group id."""
 
     correlation: int
     subject: str
     body: bytes
-    place: int | None = None
+    position: int | None = None
 
 
-def asked_in(effects: list[Any]) -> list[Asked]:
-    asked: list[Asked] = []
+def requests_in(effects: list[Any]) -> list[Sent]:
+    asked: list[Sent] = []
     for effect in effects:
         if not isinstance(effect, Request):
             continue
         if ".node." not in effect.subject:
-            asked.append(Asked(effect.correlation, effect.subject, effect.body))
+            asked.append(Sent(effect.correlation, effect.subject, effect.body))
             continue
-        for place, fields in enumerate(decode_cbor(effect.body)["requests"]):
+        for position, fields in enumerate(decode_cbor(effect.body)["requests"]):
             subject = fields["group"]
-            asked.append(Asked(effect.correlation, subject, encode_cbor(fields), place))
+            asked.append(Sent(effect.correlation, subject, encode_cbor(fields), position))
     return asked
 
 
 class Client:
-    """A session that has read this map (version 7), and what it has sent and told."""
+    """A session that has read a map (version 7 by default). Records its outcomes and events."""
 
     def __init__(self, map: ShardMap | None = None) -> None:
         self.now_ns = 0
         self.outcomes: list[Any] = []
-        self.said: list[Publish] = []
+        self.published: list[Publish] = []
         self.session = Session(
             "c", Subjects(), Knobs(), 1 << 20, lambda _, outcomes: self.outcomes.extend(outcomes)
         )
         self.session.fetch_map(0)
         (asked,) = self.sent()
-        self.answer(asked, (map or shard_map(7)).public())
+        self.reply(asked, (map or shard_map(7)).public())
 
-    def sent(self) -> list[Asked]:
+    def sent(self) -> list[Sent]:
         effects = self.session.take_ready(self.now_ns).effects
-        self.said += [effect for effect in effects if isinstance(effect, Publish)]
-        return asked_in(effects)
+        self.published += [effect for effect in effects if isinstance(effect, Publish)]
+        return requests_in(effects)
 
-    def answer(self, request: Asked, fields: dict[str, Any] | None) -> None:
-        told = fields if request.place is None else {"places": [request.place], "answers": [fields]}
-        body = None if fields is None else encode_cbor(told)
+    def reply(self, request: Sent, fields: dict[str, Any] | None) -> None:
+        response = (
+            fields
+            if request.position is None
+            else {"places": [request.position], "answers": [fields]}
+        )
+        body = None if fields is None else encode_cbor(response)
         self.session.step(Responded(request.correlation, body), self.now_ns)
 
-    def hear(self, change: dict[str, Any]) -> None:
+    def on_change(self, change: dict[str, Any]) -> None:
         self.session.step(Received("map", "map", encode_json(change)), self.now_ns)
 
-    def get(self, level: str | None = "one") -> Asked:
+    def get(self, level: str | None = "one") -> Sent:
         self.session.get(b"k", "get", self.now_ns, consistency=level)
         (request,) = self.sent()
         return request
 
-    def put(self) -> Asked:
+    def put(self) -> Sent:
         (request,) = self.put_to(b"k")
         return request
 
-    def put_to(self, key: bytes) -> list[Asked]:
+    def put_to(self, key: bytes) -> list[Sent]:
         self.session.write(b.PUT, key, b"v", "put", self.now_ns)
         return self.sent()
 
-    def later(self, delay_ms: int) -> list[Asked]:
+    def later(self, delay_ms: int) -> list[Sent]:
         self.now_ns += delay_ms * MILLISECOND_NS
         self.session.on_deadline(self.now_ns)
         return self.sent()
@@ -135,15 +137,15 @@ def found(**more: Any) -> dict[str, Any]:
     return {"batch": reply.to_wire(), **more}
 
 
-def level_of(request: Asked) -> str:
+def level_of(request: Sent) -> str:
     return decode_batch(decode_cbor(request.body)["batch"]).consistency
 
 
-def count_in(request: Asked) -> int:
+def count_in(request: Sent) -> int:
     return len(decode_batch(decode_cbor(request.body)["batch"]))
 
 
-def found_all(request: Asked) -> dict[str, Any]:
+def found_all(request: Sent) -> dict[str, Any]:
     count = count_in(request)
     reply = BatchReply(
         bytes([b.FOUND]) * count, 3, [42] * count, values=[b"v"] * count, read=(3, 42, 5)
@@ -154,7 +156,7 @@ def found_all(request: Asked) -> dict[str, Any]:
 # ---- coalescing ----
 
 
-def test_gets_of_long_keys_travel_in_messages_that_fit() -> None:
+def test_gets_with_long_keys_are_split_to_fit_messages() -> None:
     client, count = Client(), 800
     for i in range(count):
         key = b"%d" % i
@@ -162,17 +164,17 @@ def test_gets_of_long_keys_travel_in_messages_that_fit() -> None:
     requests = client.sent()
     assert all(len(request.body) <= 1 << 20 for request in requests)
     for request in requests:
-        client.answer(request, found_all(request))
+        client.reply(request, found_all(request))
         requests += client.sent()
     assert len(client.outcomes) == count
     assert len({entry.key for entry in client.outcomes}) == count
     assert len(requests) < 8
 
 
-def test_a_get_is_sent_again_as_it_was() -> None:
+def test_a_retried_get_is_unchanged() -> None:
     client = Client()
     first = client.get("quorum")
-    client.answer(first, ShardUnavailable("not now").to_body())
+    client.reply(first, ShardUnavailable("not now").to_body())
     (again,) = client.later(1000)
     for request in (first, again):
         batch = decode_batch(decode_cbor(request.body)["batch"])
@@ -182,39 +184,39 @@ def test_a_get_is_sent_again_as_it_was() -> None:
 @pytest.mark.parametrize(
     "messages", [[64], [200], [128, 128], [150, 150], [500, 500]], ids=lambda m: sum(m)
 )
-def test_calls_travel_in_one_message_or_in_two_large_ones(messages: list[int]) -> None:
-    """So that the nodes work on one while the client works on the other, round after round."""
+def test_a_large_load_is_split_into_two_messages(messages: list[int]) -> None:
+    """The nodes then work on one message while the client prepares the other."""
     callers = sum(messages)
     client = Client()
 
-    def ask(count: int) -> list[Asked]:
+    def ask(count: int) -> list[Sent]:
         for _ in range(count):
             client.session.get(b"k", "get", client.now_ns)
         return client.sent()
 
-    under_way = ask(callers)
-    assert [*map(count_in, under_way)] == messages
+    in_flight = ask(callers)
+    assert [*map(count_in, in_flight)] == messages
     for _ in range(10):
-        answered = under_way.pop(0)
-        client.answer(answered, found_all(answered))
-        under_way += ask(count_in(answered))  # each caller has its next question
-        assert [*map(count_in, under_way)] == messages
+        answered = in_flight.pop(0)
+        client.reply(answered, found_all(answered))
+        in_flight += ask(count_in(answered))  # each caller sends its next get
+        assert [*map(count_in, in_flight)] == messages
 
 
-def test_few_calls_wait_for_those_that_are_under_way() -> None:
+def test_a_small_batch_waits_for_the_one_in_flight() -> None:
     client = Client()
     first = client.get("quorum")
     few = Knobs().client_fill_operations // 2 - 1
     for _ in range(few):
         client.session.get(b"k", "get", client.now_ns)
     assert client.sent() == []
-    client.answer(first, found_all(first))
+    client.reply(first, found_all(first))
     (second,) = client.sent()
     assert count_in(second) == few
 
 
-def test_calls_that_trickle_in_leave_as_soon_as_they_are_worth_a_message() -> None:
-    """Not only when an answer comes: one that was lost would hold up all that gather behind it."""
+def test_a_batch_is_sent_as_soon_as_it_is_full() -> None:
+    """Otherwise one lost reply would block the lane."""
     client = Client()
 
     def ask(count: int) -> list[int]:
@@ -228,76 +230,77 @@ def test_calls_that_trickle_in_leave_as_soon_as_they_are_worth_a_message() -> No
     assert ask(1) == [fill]
 
 
-def test_few_calls_leave_when_an_answer_is_late() -> None:
-    """A message that waits for a disk, say, is no reason for others to wait."""
-    client, patience_ms = Client(), LATE_NS_MIN // MILLISECOND_NS
+def test_a_small_batch_is_sent_when_a_reply_is_late() -> None:
+    """A batch that waits for a slow disk must not delay others."""
+    client, late_ms = Client(), LATE_NS_MIN // MILLISECOND_NS
     slow = client.get("quorum")
     client.session.get(b"k", "get", client.now_ns)
     assert client.sent() == []
     assert client.session.next_deadline_ns() == client.now_ns + LATE_NS_MIN
-    assert client.later(patience_ms - 1) == []
+    assert client.later(late_ms - 1) == []
     (quick,) = client.later(1)
     for message in (quick, slow):
-        client.answer(message, found_all(message))
+        client.reply(message, found_all(message))
 
 
-def test_what_is_usual_is_not_late() -> None:
+def test_average_latency_does_not_count_as_late() -> None:
     client, usual_ms = Client(), 40
     for _ in range(50):
         request = client.get("quorum")
         client.later(usual_ms)
-        client.answer(request, found_all(request))
+        client.reply(request, found_all(request))
     client.get("quorum")
     client.session.get(b"k", "get", client.now_ns)
     assert client.later(usual_ms) == []
     assert len(client.later(usual_ms)) == 1
 
 
-# ---- a primary that is silent ----
+# ---- late replies ----
 
 
 @pytest.mark.parametrize("level", ["quorum", "all"])
-def test_only_at_all_is_silence_no_reason_to_send_again_soon(level: str) -> None:
-    """It may be another member that is waited for: the primary will say so in its time."""
+def test_silence_causes_an_early_retry_except_at_all(level: str) -> None:
+    """At ALL the primary may be waiting for another member, and reports its own timeout."""
     client, knobs = Client(), Knobs()
     client.session.write(b.PUT, b"k", b"v", "put", client.now_ns, consistency=level)
     (sent,) = client.sent()
     assert client.later(knobs.suspect_after_ms) == []
-    assert len(client.said) == 1, "it is suspected"
+    assert len(client.published) == 1, "the primary is suspected"
+    assert client.session.peers["n1"].is_blocked == (level == "quorum")
     client.later(knobs.suspect_after_ms)
     again = client.later(knobs.suspect_after_ms)
     assert len(again) == (level == "quorum")
     assert client.outcomes == []
     reply = BatchReply(bytes([b.CREATED]), 3, [42])
-    client.answer(again[0] if again else sent, {"batch": reply.to_wire()})
+    client.reply(again[0] if again else sent, {"batch": reply.to_wire()})
     (receipt,) = client.outcomes
     assert receipt.version == (3, 42)
 
 
-@pytest.mark.parametrize("is_under_way", [True, False])
-def test_an_answer_that_comes_after_its_write_was_given_up_counts(is_under_way: bool) -> None:
-    """A node that is slower than the client's patience would otherwise do everything again, and never be done."""
+@pytest.mark.parametrize("is_resent", [True, False])
+def test_a_late_reply_completes_an_abandoned_write(is_resent: bool) -> None:
+    """Otherwise a node that is slower than the client's timeout would never complete a write."""
     client, knobs = Client(), Knobs()
     sent = client.put()
     client.later(knobs.suspect_after_ms)
     client.later(knobs.suspect_after_ms)
-    again = client.later(knobs.suspect_after_ms) if is_under_way else []
-    assert len(again) == is_under_way
-    client.answer(sent, ShardUnavailable("not now").to_body())
-    assert client.outcomes == [], "only what was done counts"
+    again = client.later(knobs.suspect_after_ms) if is_resent else []
+    assert len(again) == is_resent
+    client.reply(sent, ShardUnavailable("not now").to_body())
+    assert client.outcomes == [], "a late failure is ignored"
     reply = {"batch": BatchReply(bytes([b.CREATED]), 3, [42]).to_wire()}
-    client.answer(sent, reply)
+    client.reply(sent, reply)
     (receipt,) = client.outcomes
     assert receipt.version == (3, 42)
     for request in (sent, *again):
-        client.answer(request, reply)
+        client.reply(request, reply)
     assert len(client.outcomes) == 1
     assert client.later(knobs.client_pause_ms_max) == []
-    assert client.session.pending == 0
+    assert client.session.outstanding == 0
 
 
-def test_many_groups_of_a_node_are_asked_in_several_messages() -> None:
-    """Each is an entry in another log: the first ones are answered while the node works on the others."""
+def test_a_message_holds_a_bounded_number_of_batches() -> None:
+    """The node can then reply to the first batches before it reads the last."""
     map = shard_map(7)
     ranges = {f"s{i}": (b"%03d" % i, b"%03d" % (i + 1)) for i in range(100)}
     shards = {
@@ -315,12 +318,12 @@ def test_many_groups_of_a_node_are_asked_in_several_messages() -> None:
 # ---- gets at ONE ----
 
 
-def test_a_get_at_one_goes_to_any_replica_and_tells_how_fresh_it_is() -> None:
+def test_a_get_at_one_goes_to_any_replica_and_reports_freshness() -> None:
     client = Client()
     request = client.get()
     assert request.subject == READ
     assert "epoch" not in decode_cbor(request.body)
-    client.answer(request, found(node="n2"))
+    client.reply(request, found(node="n2"))
     (entry,) = client.outcomes
     assert isinstance(entry, Entry)
     assert entry.read is not None
@@ -336,18 +339,18 @@ def test_a_get_at_another_level_goes_to_the_primary(level: str | None) -> None:
 
 
 @pytest.mark.parametrize("failure", [None, NotPrimary("not here").to_body()])
-def test_when_no_replica_has_an_answer_the_primary_is_asked_at_once(
+def test_a_refused_get_at_one_goes_to_the_primary_at_once(
     failure: dict[str, Any] | None,
 ) -> None:
     client = Client()
-    client.answer(client.get(), failure)
+    client.reply(client.get(), failure)
     (again,) = client.sent()
     assert (again.subject, level_of(again)) == (WRITE, "one")
-    client.answer(again, found())
+    client.reply(again, found())
     assert isinstance(client.outcomes[0], Entry)
 
 
-def test_a_replica_that_is_silent_is_not_waited_for_long() -> None:
+def test_a_get_at_one_goes_to_the_primary_if_a_replica_is_silent() -> None:
     client = Client()
     client.get()
     assert client.session.next_deadline_ns() == Knobs().suspect_after_ms * MILLISECOND_NS
@@ -355,27 +358,27 @@ def test_a_replica_that_is_silent_is_not_waited_for_long() -> None:
     assert again.subject == WRITE
 
 
-def test_after_the_primary_has_failed_too_the_replicas_have_another_chance() -> None:
+def test_replicas_are_retried_after_the_primary_fails() -> None:
     client = Client()
-    client.answer(client.get(), None)
+    client.reply(client.get(), None)
     (at_primary,) = client.sent()
-    client.answer(at_primary, None)
+    client.reply(at_primary, None)
     later = [request.subject for request in client.later(500)]
     assert READ in later
     assert not client.outcomes
 
 
-def test_a_replica_with_too_much_to_do_is_asked_again_after_a_pause() -> None:
+def test_an_overloaded_replica_is_retried_after_a_pause() -> None:
     client = Client()
-    client.answer(client.get(), Overloaded("too much").to_body())
+    client.reply(client.get(), Overloaded("too much").to_body())
     assert client.sent() == []
     assert [request.subject for request in client.later(500)] == [READ]
 
 
 def balanced(strategy: str) -> Client:
-    nodes = {member.node: Node(member.node, "i", NodeState.UP) for member in MEMBERS}
+    nodes = {member.node: a_node(member.node) for member in MEMBERS}
     client = Client(replace(shard_map(7), nodes=nodes))
-    client.session.balancer.use(strategy)
+    client.session.peers.use_strategy(strategy)
     return client
 
 
@@ -383,14 +386,16 @@ def chosen(client: Client) -> list[Request]:
     return [e for e in client.session.take_ready(client.now_ns).effects if isinstance(e, Request)]
 
 
-def test_a_strategy_chooses_the_replica_and_another_one_when_that_is_gone() -> None:
+def test_a_strategy_skips_a_replica_without_responders() -> None:
     client = balanced("round_robin")
     asked: list[str] = []
     for answer in (None, found(), found(), found()):
         client.session.get(b"k", "get", client.now_ns, consistency="one")
         [request] = chosen(client)
         asked.append(request.subject)
-        assert "epoch" not in decode_cbor(request.body)["requests"][0], "else it needs the primary"
+        assert "epoch" not in decode_cbor(request.body)["requests"][0], (
+            "an epoch would require the primary"
+        )
         if answer is None:
             client.session.step(Responded(request.correlation, None), client.now_ns)
             [request] = chosen(client)
@@ -401,9 +406,9 @@ def test_a_strategy_chooses_the_replica_and_another_one_when_that_is_gone() -> N
     assert [outcome.value for outcome in client.outcomes] == [b"v"] * 4
 
 
-def test_a_strategy_by_key_asks_each_replica_about_its_own_keys() -> None:
+def test_consistent_hash_sends_each_key_to_one_replica() -> None:
     client = balanced("consistent_hash")
-    keys, told = [b"%d" % i for i in range(100)], dict[str, set[bytes]]()
+    keys, seen = [b"%d" % i for i in range(100)], dict[str, set[bytes]]()
     for _ in range(2):
         for key in keys:
             client.session.get(key, key, client.now_ns, consistency="one")
@@ -411,13 +416,13 @@ def test_a_strategy_by_key_asks_each_replica_about_its_own_keys() -> None:
             for request in requests:
                 forms = decode_cbor(request.body)["requests"]
                 asked = [decode_batch(form["batch"]).keys for form in forms]
-                told.setdefault(request.subject, set()).update(*asked)
-                answers = [found_all(Asked(0, "", encode_cbor(form))) for form in forms]
+                seen.setdefault(request.subject, set()).update(*asked)
+                answers = [found_all(Sent(0, "", encode_cbor(form))) for form in forms]
                 body = encode_cbor({"places": [*range(len(forms))], "answers": answers})
                 client.session.step(Responded(request.correlation, body), client.now_ns)
     assert len(client.outcomes) == 200
-    assert len(told) == 3
-    assert sum(map(len, told.values())) == 100, "a key has one replica"
+    assert len(seen) == 3
+    assert sum(map(len, seen.values())) == 100, "a key has one replica"
 
 
 def test_a_strategy_chooses_the_gateway_of_a_call() -> None:
@@ -431,7 +436,7 @@ def test_a_strategy_chooses_the_gateway_of_a_call() -> None:
     assert [first.subject, second.subject] == ["bkv.node.n1.verb.health", "bkv.node.n2.verb.health"]
 
 
-def test_a_quick_call_has_many_attempts_to_miss_a_frozen_node() -> None:
+def test_a_quick_verb_gets_many_short_attempts() -> None:
     client, attempts = Client(), 0
     client.session.call("health", {}, "call", client.now_ns)
     while not client.outcomes:
@@ -444,7 +449,7 @@ def test_a_quick_call_has_many_attempts_to_miss_a_frozen_node() -> None:
 def test_a_shard_without_a_primary_is_still_read_at_one() -> None:
     client = Client()
     recovering = a_map(a_group(epoch=4, state=GroupState.RECOVERING), version=8)
-    client.hear(delta(shard_map(7), recovering))
+    client.on_change(delta(shard_map(7), recovering))
     assert client.get().subject == READ
 
 
@@ -454,49 +459,49 @@ def test_a_shard_without_a_primary_is_still_read_at_one() -> None:
 def test_a_default_level_that_changes_reaches_a_running_client() -> None:
     client = Client()
     assert level_of(client.put()) == "quorum"
-    client.hear(delta(shard_map(7), shard_map(8, "one")))
+    client.on_change(delta(shard_map(7), shard_map(8, "one")))
     assert client.get(None).subject == READ
     put = client.put()
     assert level_of(put) == "one"
     reply = BatchReply(bytes([b.CREATED]), 3, 43)
-    client.answer(put, {"batch": reply.to_wire()})
+    client.reply(put, {"batch": reply.to_wire()})
     (receipt,) = client.outcomes
     assert isinstance(receipt, Receipt)
     assert (receipt.version, receipt.consistency) == ((3, 43), "one")
 
 
-def test_a_change_that_was_missed_has_the_map_read() -> None:
+def test_a_missed_change_triggers_a_map_read() -> None:
     client = Client()
-    client.hear(delta(shard_map(8), shard_map(9, "one")))
+    client.on_change(delta(shard_map(8), shard_map(9, "one")))
     assert [request.subject for request in client.sent()] == ["bkv.map"]
 
 
-def test_a_change_that_is_known_or_is_none_changes_nothing() -> None:
+def test_a_known_change_is_ignored() -> None:
     client = Client()
-    client.hear(delta(shard_map(6), shard_map(7, "one")))
+    client.on_change(delta(shard_map(6), shard_map(7, "one")))
     assert client.sent() == []
     assert level_of(client.put()) == "quorum"
 
 
 @pytest.mark.parametrize("change", [{}, {"map_version": "x"}, {"map_version": 9, "previous": 7}])
-def test_what_is_no_change_has_the_map_read(change: dict[str, Any]) -> None:
+def test_a_malformed_change_triggers_a_map_read(change: dict[str, Any]) -> None:
     client = Client()
-    client.hear(change)
+    client.on_change(change)
     assert [request.subject for request in client.sent()] == ["bkv.map"]
 
 
-def test_an_answer_from_a_node_with_a_newer_map_has_it_read() -> None:
+def test_a_reply_with_a_newer_map_version_triggers_a_map_read() -> None:
     client = Client()
-    client.answer(client.get(), found(map_version=8))
+    client.reply(client.get(), found(map_version=8))
     assert [request.subject for request in client.sent()] == ["bkv.map"]
-    client.answer(client.get("quorum"), found(map_version=7))
+    client.reply(client.get("quorum"), found(map_version=7))
     assert client.sent() == []
 
 
 # ---- administration ----
 
 
-def test_administration_is_asked_for_once() -> None:
+def test_an_admin_change_is_sent_once() -> None:
     client = Client()
     client.session.administer("failover", {"shard": "s1"}, "token", client.now_ns)
     (request,) = client.sent()
@@ -508,14 +513,14 @@ def test_administration_is_asked_for_once() -> None:
     assert isinstance(outcome, OutcomeUnknown)
 
 
-def test_what_only_reads_is_asked_again_until_a_standby_has_become_active() -> None:
+def test_an_admin_read_is_retried_until_a_standby_takes_over() -> None:
     client = Client()
     client.session.administer("failovers", {}, "token", client.now_ns)
     client.sent()
     (again,) = client.later(Knobs().client_attempt_ms)
-    client.answer(again, Overloaded("later").to_body())
+    client.reply(again, Overloaded("later").to_body())
     (third,) = client.later(1000)
-    client.answer(third, {"failovers": []})
+    client.reply(third, {"failovers": []})
     assert client.outcomes == [{"failovers": []}]
     client.session.administer("failovers", {}, "token", client.now_ns)
     client.sent()
@@ -524,24 +529,24 @@ def test_what_only_reads_is_asked_again_until_a_standby_has_become_active() -> N
     assert isinstance(client.outcomes[1], OutcomeUnknown)
 
 
-def test_a_refusal_of_administration_is_told_and_not_repeated() -> None:
+def test_a_refused_admin_change_is_not_retried() -> None:
     client = Client()
     client.session.administer("failover", {"shard": "s1"}, "token", client.now_ns)
     (request,) = client.sent()
-    client.answer(request, Overloaded("later").to_body())
+    client.reply(request, Overloaded("later").to_body())
     assert client.later(1000) == []
     assert isinstance(client.outcomes[0], Overloaded)
 
 
-def test_nobody_to_administer_is_told_at_once() -> None:
+def test_an_admin_call_without_a_coordinator_fails_at_once() -> None:
     client = Client()
     client.session.administer("failover", {"shard": "s1"}, "token", client.now_ns)
     (request,) = client.sent()
-    client.answer(request, None)
+    client.reply(request, None)
     assert isinstance(client.outcomes[0], NoCoordinator)
 
 
-def test_calls_of_different_patience_end_each_in_its_time() -> None:
+def test_each_verb_has_its_own_timeout() -> None:
     client = Client()
     knobs = Knobs()
     client.session.call("sql", {"query": "SELECT 1"}, "sql", 0)
@@ -551,7 +556,7 @@ def test_calls_of_different_patience_end_each_in_its_time() -> None:
     again = [request.subject for request in client.later(knobs.client_attempt_ms)]
     again += [request.subject for request in client.later(500)]
     assert again == ["bkv.get"]
-    assert client.session.next_deadline_ns() == (knobs.page_within_ms + 500) * MILLISECOND_NS
+    assert client.session.next_deadline_ns() == (PAGE_TIMEOUT_MS + 500) * MILLISECOND_NS
     assert client.now_ns < 3 * SECOND_NS
     assert not any(isinstance(outcome, BusKVError) for outcome in client.outcomes)
 
@@ -559,35 +564,35 @@ def test_calls_of_different_patience_end_each_in_its_time() -> None:
 # ---- a primary that does not answer ----
 
 
-def writes(sent: list[Asked]) -> list[Asked]:
-    return [request for request in sent if request.place is not None]
+def writes(sent: list[Sent]) -> list[Sent]:
+    return [request for request in sent if request.position is not None]
 
 
 def suspects_of(client: Client) -> list[str]:
-    return [publish.subject for publish in client.said]
+    return [publish.subject for publish in client.published]
 
 
-def test_who_meets_nobody_or_no_answer_says_so_on_the_bus() -> None:
+def test_no_responders_or_silence_publishes_a_suspicion() -> None:
     for fails in ("nobody", "silence"):
         client = Client()
         request = client.put()
         if fails == "nobody":
-            client.answer(request, None)
+            client.reply(request, None)
             client.sent()
         else:
             client.later(Knobs().suspect_after_ms)
         assert suspects_of(client) == ["bkv.event.suspect.n1"], fails
 
 
-def test_a_primary_whose_heartbeats_come_is_suspected_all_the_same() -> None:
-    """Any client can send a heartbeat: it must not hide that the node does not answer."""
+def test_heartbeats_do_not_prevent_a_suspicion() -> None:
+    """Any client can forge a heartbeat."""
     client = Client()
     client.put()
     for _ in range(5):
         client.session.on_sign_of_life("n1", client.now_ns)
         client.later(Knobs().suspect_after_ms // 4)
-    (said,) = client.said
-    assert said.subject == Subjects().suspect_event("n1")
+    (published,) = client.published
+    assert published.subject == Subjects().suspect_event("n1")
 
 
 def test_a_primary_that_answers_others_is_not_suspected() -> None:
@@ -599,7 +604,7 @@ def test_a_primary_that_answers_others_is_not_suspected() -> None:
     )
     (quick, *_) = client.sent()
     reply = BatchReply(bytes([b.CREATED]) * 300, 3, 42)
-    client.answer(quick, {"batch": reply.to_wire()})
+    client.reply(quick, {"batch": reply.to_wire()})
     client.later(1)
     assert suspects_of(client) == []
     client.later(Knobs().suspect_after_ms)
@@ -607,76 +612,78 @@ def test_a_primary_that_answers_others_is_not_suspected() -> None:
     assert slow.subject == WRITE
 
 
-def test_the_map_is_asked_of_any_node_and_of_the_store_when_that_knows_nothing_newer() -> None:
+def test_a_map_read_bypasses_the_cache_if_the_last_brought_nothing_new() -> None:
     client = Client()
     asked: list[bool] = []
     for version in (7, 7, 8, 8):
         client.session.fetch_map(client.now_ns)
         (request,) = client.sent()
         asked.append(bool(decode_cbor(request.body).get("cached")))
-        client.answer(request, shard_map(version).public())
+        client.reply(request, shard_map(version).public())
     assert asked == [True, False, False, True]
 
 
-def test_what_a_silent_primary_has_is_sent_to_the_next_one_under_the_same_number() -> None:
+def test_a_write_keeps_its_number_at_the_next_primary() -> None:
     client = Client()
     first = client.put()
     client.later(Knobs().suspect_after_ms)
-    client.hear(delta(shard_map(7), shard_map(8, epoch=4)))
+    client.on_change(delta(shard_map(7), shard_map(8, epoch=4)))
     (again,) = writes(client.later(10))
     assert decode_cbor(again.body)["epoch"] == 4
     numbers = [decode_batch(decode_cbor(r.body)["batch"]).numbers for r in (first, again)]
     assert numbers[0] == numbers[1]
 
 
-def test_of_a_silent_primary_one_message_at_a_time_is_asked() -> None:
+def test_a_silent_primary_gets_one_batch_at_a_time() -> None:
     client = Client()
     client.put()
     client.later(Knobs().suspect_after_ms)
     client.session.submit_many(
         b.PUT, [b"m"] * 1000, [b"v"] * 1000, [*range(1000)], client.now_ns, "default", None, None
     )
-    assert client.sent() == []
+    numbered = b.Batch(bytes([b.PUT]), [b"n"], [b"v"], "other", [1])  # bypasses the lane
+    client.session.submit(PendingBatch("default", [0], [10 * SECOND_NS], numbered), client.now_ns)
+    assert writes(client.sent()) == []
     assert len(writes(client.later(Knobs().client_attempt_ms))) == 1
 
 
-def test_of_a_silent_primary_one_message_at_a_time_is_asked_for_all_its_groups() -> None:
+def test_the_limit_for_a_silent_primary_covers_all_its_groups() -> None:
     client = Client(map_of_three(7))
-    (trial,) = client.put_to(b"a")
+    (probe,) = client.put_to(b"a")
     client.later(Knobs().suspect_after_ms)
-    assert client.put_to(b"b") == [], "it would wait there, too"
+    assert client.put_to(b"b") == [], "b has the same silent primary"
     assert [sent.subject for sent in client.put_to(b"c")] == ["c"]
     reply = BatchReply(bytes([b.CREATED]), 3, [42])
-    client.answer(trial, {"batch": reply.to_wire()})
+    client.reply(probe, {"batch": reply.to_wire()})
     assert [sent.subject for sent in client.sent()] == ["b"]
 
 
-def test_after_two_failovers_in_a_row_a_silent_primary_is_still_asked() -> None:
-    """What waited for its next attempt counted as answered, once for each change of the map."""
+def test_a_silent_primary_is_still_probed_after_two_map_changes() -> None:
+    """A map change must not decrement the in-flight count for a batch that is waiting for its retry."""
     client = Client()
     client.put()
     client.later(Knobs().suspect_after_ms)
     for version in (8, 9):
         old, new = (shard_map(v, epoch=v) for v in (version - 1, version))
-        client.hear(delta(old, new))
+        client.on_change(delta(old, new))
     assert len(writes(client.later(10))) == 1
 
 
-def test_what_waits_for_a_shard_is_not_sent_to_a_primary_that_does_not_serve_yet() -> None:
+def test_waiting_writes_are_not_sent_to_a_recovering_group() -> None:
     client = Client(map_of_three(7))
     client.put_to(b"a")
     client.later(Knobs().suspect_after_ms)
     client.put_to(b"b")
-    client.hear(delta(map_of_three(7), map_of_three(8, GroupState.RECOVERING)))
+    client.on_change(delta(map_of_three(7), map_of_three(8, GroupState.RECOVERING)))
     assert writes(client.sent()) == []
     assert suspects_of(client) == ["bkv.event.suspect.n1"]
-    client.hear(delta(map_of_three(8, GroupState.RECOVERING), map_of_three(9)))
+    client.on_change(delta(map_of_three(8, GroupState.RECOVERING), map_of_three(9)))
     assert {sent.subject for sent in client.later(10)} == {
         "a", "b",
     }  # fmt: skip
 
 
-def test_a_group_that_cannot_commit_holds_up_no_other_one_of_its_primary() -> None:
+def test_a_stuck_group_does_not_block_other_groups_of_its_primary() -> None:
     client = Client(map_of_three(7))
     for _ in range(3):
         client.put_to(b"a")
@@ -689,17 +696,17 @@ def test_a_group_that_cannot_commit_holds_up_no_other_one_of_its_primary() -> No
     assert "b" in asked
 
 
-def test_before_a_keyspace_is_said_to_be_unknown_the_map_is_read() -> None:
+def test_the_map_is_read_before_a_keyspace_is_reported_unknown() -> None:
     client = Client()
     client.session.write(b.PUT, b"k", b"v", "put", client.now_ns, "young")
     (asked,) = client.sent()
     assert decode_cbor(asked.body) == {}
-    client.answer(asked, shard_map(7).public())
+    client.reply(asked, shard_map(7).public())
     client.later(100)
     assert isinstance(client.outcomes[0], KeyspaceUnknown)
 
 
-# ---- answers that are none ----
+# ---- malformed replies ----
 
 JUNK = [
     b"", b"{}", b"\xa0\xa0", b"\x01", encode_cbor({"batch": 5}), encode_cbor({"batch": {}}),
@@ -713,16 +720,16 @@ JUNK = [
 
 
 @pytest.mark.parametrize("junk", JUNK)
-def test_an_answer_that_cannot_be_read_counts_as_none(junk: bytes) -> None:
+def test_a_malformed_reply_is_ignored(junk: bytes) -> None:
     client = Client()
     request = client.put()
     client.session.step(Responded(request.correlation, junk), client.now_ns)
     assert client.outcomes == []
-    client.answer(request, {"batch": BatchReply(bytes([b.CREATED]), 3, 42).to_wire()})
+    client.reply(request, {"batch": BatchReply(bytes([b.CREATED]), 3, 42).to_wire()})
     assert [outcome.version for outcome in client.outcomes] == [(3, 42)]
 
 
-def test_a_call_and_the_map_wait_for_an_answer_that_can_be_read() -> None:
+def test_calls_and_map_reads_ignore_malformed_replies() -> None:
     client = Client()
     client.session.fetch_map(client.now_ns)
     client.session.call("batch", {"ops": []}, "batch", client.now_ns)
@@ -730,14 +737,14 @@ def test_a_call_and_the_map_wait_for_an_answer_that_can_be_read() -> None:
     for junk in (b"\x01", encode_cbor({"results": [5]})):
         client.session.step(Responded(fetch.correlation, junk), client.now_ns)
         client.session.step(Responded(call.correlation, junk), client.now_ns)
-    client.answer(fetch, shard_map(8).public())
-    client.answer(call, {"results": []})
+    client.reply(fetch, shard_map(8).public())
+    client.reply(call, {"results": []})
     assert client.session.map is not None
     assert client.session.map.map_version == 8
     assert client.outcomes == [{"results": []}]
 
 
-def test_a_successor_takes_no_answer_to_the_session_before_it() -> None:
+def test_a_successor_ignores_replies_to_the_previous_session() -> None:
     client = Client()
     late = client.put()
     client.session.close("failed")
@@ -745,17 +752,17 @@ def test_a_successor_takes_no_answer_to_the_session_before_it() -> None:
     client.session = client.session.successor("d")
     client.session.write(b.PUT, b"another", b"v", "put", client.now_ns)
     (asked,) = client.sent()
-    client.answer(asked, shard_map(7).public())
+    client.reply(asked, shard_map(7).public())
     (own,) = client.sent()
     created = {"batch": BatchReply(bytes([b.CREATED]), 3, 42).to_wire()}
-    client.answer(late, created)
+    client.reply(late, created)
     assert client.outcomes == []
-    client.answer(own, created)
+    client.reply(own, created)
     assert len(client.outcomes) == 1
     assert decode_batch(decode_cbor(own.body)["batch"]).client == "d"
 
 
-def test_what_a_closed_client_had_under_way_may_have_happened() -> None:
+def test_close_reports_writes_in_flight_as_unknown() -> None:
     client = Client()
     put, transaction = {"op": "put", "key": b"k", "value": b"v"}, "txn"
     asks: list[Callable[[], object]] = [
@@ -776,8 +783,8 @@ def test_what_a_closed_client_had_under_way_may_have_happened() -> None:
     assert kinds == {OutcomeUnknown: 4, ShardUnavailable: 3}
 
 
-def test_who_may_not_read_the_map_is_told_so() -> None:
-    """And the next call asks for it again: rights can be given."""
+def test_a_forbidden_map_read_fails_the_waiting_operations() -> None:
+    """The next operation reads the map again, because permissions can change."""
     client = Client()
     client.session.map = None
     for _ in range(2):
@@ -785,17 +792,17 @@ def test_who_may_not_read_the_map_is_told_so() -> None:
         client.session.get(b"k", "get", client.now_ns)
         (asked,) = client.sent()
         assert asked.subject == "bkv.map"
-        client.answer(asked, Forbidden("not you").to_body())
+        client.reply(asked, Forbidden("not you").to_body())
         assert [type(outcome) for outcome in client.outcomes] == [Forbidden]
         client.outcomes.clear()
         assert client.later(100) == []
 
 
 def test_an_atomic_read_at_one_asks_one_replica() -> None:
-    """Two replicas may have got differently far."""
-    nodes = {name: Node(name, "i", NodeState.UP) for name in ("n1", "n2", "n3")}
+    """Two replicas may be at different log positions."""
+    nodes = {name: a_node(name) for name in ("n1", "n2", "n3")}
     client = Client(replace(shard_map(7, "one"), nodes=nodes))
-    client.session.balancer.use("consistent_hash")
+    client.session.peers.use_strategy("consistent_hash")
     operations = [{"op": "get", "key": b"k%d" % i} for i in range(12)]
     client.session.call("txn", {"ops": operations}, "t", client.now_ns)
     assert len(client.sent()) == 1
@@ -815,5 +822,5 @@ def test_writes_to_shards_of_one_group_are_one_batch_and_receipts_name_their_sha
     for key in (b"z", b"a"):
         client.session.write(b.PUT, key, b"v", "put", client.now_ns)
     (request,) = client.sent()
-    client.answer(request, {"batch": BatchReply(bytes([b.CREATED] * 2), 1, 5).to_wire()})
+    client.reply(request, {"batch": BatchReply(bytes([b.CREATED] * 2), 1, 5).to_wire()})
     assert [(r.shard, r.version) for r in client.outcomes] == [("s2", (1, 5)), ("s1", (1, 6))]

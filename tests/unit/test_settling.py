@@ -1,4 +1,4 @@
-"""A transaction that holds keys of one group in several pieces, as the node that carries it out sends them."""
+"""Settling a transaction that has several holds in one group."""
 
 from __future__ import annotations
 
@@ -7,18 +7,17 @@ from typing import Any
 import pytest
 
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, BatchReply, joined
-from bus_kv.protocol.sizes import ENVELOPE_BYTES, Sizes, operation_bytes
-from bus_kv.protocol.transactions import DECIDED, HOLD, NONE_LEFT, SETTLE, Order
+from bus_kv.protocol.batch import ENVELOPE_BYTES, Batch, BatchReply, Sizes, joined, operation_bytes
+from bus_kv.protocol.transactions import COMMITTED, HOLD, NONE_LEFT, SETTLE, Step
 from nodes.kv.request import Request
 from tests.support.state import puts
-from tests.support.trio import LATE_NS, Trio
+from tests.support.trio import LATE_NS, Trio, calling
 
-ORDER = Order(HOLD, ("client", 1), "run", ("default", b"a"), [("g1", 0)], pieces=2)
+STEP = Step(HOLD, ("client", 1), "run", ("default", b"a"), [("g1", 0)], pieces=2)
 
 
-def lock(key: bytes, order: Order | None = None) -> Batch:
-    return Batch(bytes([b.LOCK]), [key], [order.encode() if order else None])
+def step_batch(key: bytes, step: Step | None = None) -> Batch:
+    return Batch(bytes([b.TXN_STEP]), [key], [step.encode() if step else None])
 
 
 class Group:
@@ -26,11 +25,11 @@ class Group:
         self.trio = Trio()
         self.trio.serve()
 
-    def do(self, batch: Batch, number: int, client: str = "carrier") -> BatchReply:
+    def do(self, batch: Batch, number: int, client: str = "driver") -> BatchReply:
         answers: list[Any] = []
         batch.client, batch.numbers = client, [number] * len(batch)
         batch.indexes, batch.atomic = [*range(len(batch))], True
-        request = Request(batch, batch.encode(), 1, LATE_NS, answers.append)
+        request = Request(batch, batch.encode(), 1, LATE_NS, calling(answers.append))
         self.trio.nodes["n1"].replica.submit(request)
         self.trio.settle()
         [reply] = answers
@@ -38,9 +37,9 @@ class Group:
         return reply
 
     def settle(self, number: int) -> bytes | None:
-        """How many holds are left, as the answer says."""
-        order = ORDER._replace(what=SETTLE, commit=True)
-        reply = self.do(joined(lock(b"m", order), lock(b"o")), number)
+        """Send a SETTLE and return the number of remaining holds from its reply."""
+        step = STEP._replace(kind=SETTLE, commit=True)
+        reply = self.do(joined(step_batch(b"m", step), step_batch(b"o")), number)
         assert not reply.failures
         return (reply.values or [None])[0]
 
@@ -51,14 +50,14 @@ class Group:
 
 @pytest.mark.parametrize("pieces", [(b"m", b"no"), (b"mn", b"o"), (b"m", b"o")])
 def test_a_repeated_settle_settles_nothing_more(pieces: tuple[bytes, bytes]) -> None:
-    """Its first answer was lost. If the repeat said that nothing is left, the home would forget the decision."""
+    """If the repeat reported that no hold is left, the home group would forget the decision too early."""
     group = Group()
     for number, keys in enumerate(pieces, 1):
         held = puts([bytes([key]) for key in keys])
-        assert not group.do(joined(lock(held.keys[0], ORDER), held), number).failures
-    decided = ORDER._replace(what=DECIDED)
+        assert not group.do(joined(step_batch(held.keys[0], STEP), held), number).failures
+    decided = STEP._replace(kind=COMMITTED)
     decide = Batch(bytes([b.DECIDE]), [b"a"], [None])
-    assert not group.do(joined(decide, lock(b"a", decided)), 1, "client").failures
+    assert not group.do(joined(decide, step_batch(b"a", decided)), 1, "client").failures
     assert (group.settle(3), group.holds) == (b"1", 1)
     assert (group.settle(3), group.holds) == (None, 1)
     assert (group.settle(4), group.holds) == (NONE_LEFT, 0)
@@ -67,15 +66,15 @@ def test_a_repeated_settle_settles_nothing_more(pieces: tuple[bytes, bytes]) -> 
 
 
 @pytest.mark.parametrize("spare", [0, 60, 500, 6000])
-def test_what_can_be_held_can_be_settled(spare: int) -> None:
-    """A touch brings the value into the log, and the order that settles it may be longer than the one that holds it."""
+def test_every_accepted_hold_can_be_settled(spare: int) -> None:
+    """A touch copies the value into the log, and the SETTLE step may be longer than the HOLD step."""
     group = Group()
-    room = Sizes(1 << 20).batch - ENVELOPE_BYTES - 3 * operation_bytes(b"m", ORDER.encode()) - spare
+    room = Sizes(1 << 20).batch - ENVELOPE_BYTES - 3 * operation_bytes(b"m", STEP.encode()) - spare
     for number, (key, size) in enumerate([(b"m", room // 2), (b"o", room // 2)], 1):
         group.do(Batch(bytes([b.PUT]), [key], [b"x" * size]), number)
-    lifetimes = {0: 10**6, 1: 10**6}
-    touch = Batch(bytes([b.KINDS["touch"]]) * 2, [b"m", b"o"], [None] * 2, ttls_ms=lifetimes)
-    is_held = not group.do(joined(lock(b"m", ORDER), touch), 5).failures
+    ttls_ms = {0: 10**6, 1: 10**6}
+    touch = Batch(bytes([b.KINDS["touch"]]) * 2, [b"m", b"o"], [None] * 2, ttls_ms=ttls_ms)
+    is_held = not group.do(joined(step_batch(b"m", STEP), touch), 5).failures
     assert is_held == (spare == 6000)
     assert group.settle(6) == NONE_LEFT
     assert group.holds == 0

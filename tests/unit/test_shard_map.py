@@ -12,17 +12,13 @@ from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import decode_change
 from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.shard_map import (
-    Configuration,
     Group,
     Keyspace,
     Member,
-    Node,
     NodeState,
     Settings,
-    Shard,
     ShardMap,
     ShardState,
-    Was,
     apply_delta,
     delta,
     from_document,
@@ -30,7 +26,7 @@ from bus_kv.protocol.shard_map import (
     stored_map,
     to_document,
 )  # fmt: skip
-from tests.support.maps import a_group, a_map, a_shard
+from tests.support.maps import a_configuration, a_deleted_range, a_group, a_map, a_node, a_shard
 
 KEYS = st.binary(min_size=1, max_size=4)
 BOUNDS = KEYS | st.sampled_from([b"base64:x", b"\xff\xfe", b"base64:"])
@@ -39,7 +35,7 @@ BOUNDS = KEYS | st.sampled_from([b"base64:x", b"\xff\xfe", b"base64:"])
 def make_group(id: str, epoch: int) -> Group:
     member = Member("n1", "incarnation")
     last = (
-        Configuration(epoch - 1, "before", (member, Member("n2", "other"))) if epoch > 1 else None
+        a_configuration(epoch - 1, "before", (member, Member("n2", "other"))) if epoch > 1 else None
     )
     return a_group(
         id, epoch=epoch, members=(member,), last_active=last, attempts=((epoch, "tried"),),
@@ -49,7 +45,7 @@ def make_group(id: str, epoch: int) -> Group:
 
 @st.composite
 def maps(draw: st.DrawFn, policy: str = "range") -> ShardMap:
-    """Shards beside each other, some with a gap between."""
+    """Generate consecutive shards, some with gaps between them."""
     bounds = sorted(draw(st.sets(BOUNDS, min_size=2, max_size=7)))
     groups = {
         f"g{n}": make_group(f"g{n}", draw(st.integers(1, 3)))
@@ -60,18 +56,20 @@ def maps(draw: st.DrawFn, policy: str = "range") -> ShardMap:
         group, state = draw(st.sampled_from([*groups])), draw(st.sampled_from(ShardState))
         if draw(st.booleans()):
             since = 0 if state is ShardState.OK else 1
-            shards[f"s{i}"] = Shard(f"s{i}", "default", start, end, group, state, since)
+            shards[f"s{i}"] = a_shard(f"s{i}", start, end, group=group, state=state, since=since)
         elif state is ShardState.DELETED:
-            was.append(Was("default", 1, policy, start, end, group, 1000))
-    nodes = {"n1": Node("n1", "incarnation", NodeState.UP, "zone", 2)}
+            was.append(a_deleted_range(start, end, group=group, policy=policy))
+    nodes = [a_node("n1", incarnation="incarnation", zone="zone", weight=2)]
     version = draw(st.integers(1, 100))
     settings = draw(st.sampled_from([None, Settings(5.0, 3, 3), Settings(0.5, 2, 4, False)]))
-    keyspaces = {"default": Keyspace(policy)}
-    return ShardMap(version, 9, "writer", keyspaces, groups, shards, nodes, settings, was=(*was,))
+    return a_map(
+        *groups.values(), version=version, keyspace=Keyspace(policy), nodes=nodes, shards=shards,
+        last_epoch=9, writer="writer", settings=settings, was=(*was,),
+    )  # fmt: skip
 
 
 def owner(map: ShardMap, token: bytes) -> str | None:
-    """By the definition: the shard whose [start, end) holds the token."""
+    """Find the owner by linear search, as a reference."""
     for shard in map.shards.values():
         if shard.start <= token and (shard.end is None or token < shard.end):
             return shard.id
@@ -87,7 +85,7 @@ def test_a_key_belongs_to_the_shard_whose_range_holds_it(map: ShardMap, key: byt
 
 
 @given(maps(policy="hash"), KEYS)
-def test_a_hashed_key_lies_behind_its_hash(map: ShardMap, key: bytes) -> None:
+def test_a_hashed_position_is_the_hash_followed_by_the_key(map: ShardMap, key: bytes) -> None:
     token = hashlib.blake2b(key, digest_size=8).digest() + key
     assert position_of("hash", key) == token
     shard = map.shard_of("default", key)
@@ -95,13 +93,13 @@ def test_a_hashed_key_lies_behind_its_hash(map: ShardMap, key: bytes) -> None:
 
 
 @given(maps())
-def test_a_map_comes_back_from_its_document(map: ShardMap) -> None:
+def test_a_map_round_trips_through_its_document(map: ShardMap) -> None:
     assert from_document(json.loads(json.dumps(to_document(map)))) == map
     assert stored_map(to_document(map), known=map) == map
 
 
 @given(maps(), KEYS)
-def test_a_stretch_leads_where_the_shard_does(map: ShardMap, other: bytes) -> None:
+def test_a_stretch_routes_to_the_same_group_as_its_shards(map: ShardMap, other: bytes) -> None:
     for key in (other, *[shard.start for shard in map.shards.values()]):
         shard, stretch = map.shard_of("default", key), map.stretch_of("default", key)
         assert (stretch and stretch[2:]) == (shard and (shard.group, shard.state is ShardState.OK))
@@ -135,8 +133,8 @@ def test_a_client_follows_a_delta(old: ShardMap, new: ShardMap, keys: list[bytes
 
 
 def test_a_delta_of_another_history_is_not_applied() -> None:
-    """The store has lost a map, and its next one has the same version. (A node then missed a keyspace, and ended.)"""
-    first, second = (ShardMap(7, writer=writer) for writer in ("a", "b"))
+    """After the store loses a map, a different map can have the same version."""
+    first, second = (a_map(version=7, writer=writer) for writer in ("a", "b"))
     change = decode_change(encode_json(delta(second, second.changed(writer="c"))))
     assert apply_delta(first, change) is None
     followed = apply_delta(second, change)
@@ -147,7 +145,7 @@ def test_a_delta_of_another_history_is_not_applied() -> None:
 def test_a_delta_names_what_changed_and_nothing_else() -> None:
     old = a_map(
         a_shard("a", b"", b"m"), a_shard("b", b"m", group="g2"), version=7,
-        nodes=[Node("n1", "i", NodeState.UP)],
+        nodes=[a_node("n1")],
     )  # fmt: skip
     new = old.changed(groups=old.groups | {"g1": a_group(epoch=3)}, shards={"a": old.shards["a"]})
     change = delta(old, new)
@@ -156,8 +154,8 @@ def test_a_delta_names_what_changed_and_nothing_else() -> None:
     assert (change["removed"], change["nodes"]) == (["b"], [])
 
 
-def test_the_public_map_is_as_promised() -> None:
-    nodes = [Node("n1", "i", NodeState.DOWN)]
+def test_the_public_map_matches_the_contract() -> None:
+    nodes = [a_node("n1", NodeState.DOWN)]
     map = a_map(make_group("g1", 3), a_shard(end=b"\xff"), version=7, nodes=nodes)
     assert json.loads(encode_json(map.public())) == {
         "map_version": 7,
@@ -185,6 +183,6 @@ def test_a_quorum_is_more_than_half(members: int) -> None:
 
 
 @pytest.mark.parametrize("junk", [None, [], "x", {}, {"map_version": "x"}, {"map_version": 1}])
-def test_a_document_that_is_no_map_is_refused(junk: object) -> None:
+def test_an_invalid_document_is_refused(junk: object) -> None:
     with pytest.raises((KeyError, TypeError, ValueError)):
         from_document(junk)  # type: ignore[arg-type]

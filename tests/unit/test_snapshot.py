@@ -1,4 +1,4 @@
-"""How a learner takes a snapshot while epochs change."""
+"""Snapshot transfers across epoch changes, failures and restarts."""
 
 from __future__ import annotations
 
@@ -8,24 +8,17 @@ from zlib import crc32
 
 import pytest
 
-from bus_kv.core.machine import (
-    Answered,
-    AppendCompleted,
-    Flush,
-    Load,
-    Mark,
-    Received,
-    Trim,
-)
+from bus_kv.core.disk import Flush, Load, Mark, Trim
+from bus_kv.core.machine import Answered, AppendCompleted, Received
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.shard_map import Keyspace, Member, ShardMap
+from bus_kv.protocol.shard_map import Member
 from bus_kv.subjects import Subjects
-from nodes.kv.records import Committed
-from nodes.replication.status import Status
+from nodes.kv.flush import Committed
+from nodes.replication.local_log import Status
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
-from tests.support.maps import a_group
+from tests.support.maps import a_group, a_map
 from tests.support.trio import Trio
 
 A, B, C = Member("a", "i"), Member("b", "i"), Member("c", "i")
@@ -34,17 +27,17 @@ CHUNK = b"rows"
 
 
 class Learner:
-    """Node c, a learner of g1, and what it asks other nodes."""
+    """Node c, a learner of g1. Its requests are recorded in `calls`."""
 
-    def __init__(self, **knobs: int) -> None:
+    def __init__(self, **knobs: Any) -> None:
         config = NodeConfig("c", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret")
         self.node = NodeMachine(config, Knobs(**knobs))
-        self.node.map = ShardMap(1, 1, "w", {"default": Keyspace()})
+        self.node.map = a_map(last_epoch=1)
         self.node.now_ns = SECOND_NS
         self.calls: list[tuple[str, dict[str, Any], Any]] = []
-        self.node.transport.call = self._note_call  # type: ignore[method-assign]
-        self.node.membership.follow(GROUP)
-        self.replica = self.node.replicas["g1"]
+        self.node.transport.request = self._note_call  # type: ignore[assignment]
+        self.node.takeover.take_role(GROUP)
+        self.replica = self.node.replicas.use("g1")
         self.replica.log.status = Status.FOLLOWING
         assert self.replica.log.is_learner
 
@@ -58,10 +51,10 @@ class Learner:
         return then
 
     def enter_epoch(self, epoch: int, primary: Member) -> None:
-        """Another primary is heard, and the map says that it is ACTIVE."""
-        self.node.replicas["g1"].log.promise(epoch, f"t{epoch}")
+        """Promise a new epoch and learn that it is ACTIVE."""
+        self.node.replicas.use("g1").log.promise(epoch, f"t{epoch}")
         later = replace(GROUP, epoch=epoch, token=f"t{epoch}", primary=primary.node)
-        self.node.membership.follow(later)
+        self.node.takeover.take_role(later)
 
 
 def chunk() -> dict[str, Any]:
@@ -73,10 +66,10 @@ def chunk() -> dict[str, Any]:
 
 def test_a_chunk_that_comes_after_the_epoch_has_changed_changes_nothing() -> None:
     learner = Learner()
-    answered = learner.ask_for_snapshot()
-    learner.node.replicas["g1"].log.promise(2, "t2")
-    answered(chunk())
-    assert learner.node.replicas["g1"] is learner.replica, "its log is still there"
+    on_reply = learner.ask_for_snapshot()
+    learner.node.replicas.use("g1").log.promise(2, "t2")
+    on_reply(chunk())
+    assert learner.node.replicas.use("g1") is learner.replica, "its log is still there"
 
 
 def test_in_the_next_epoch_the_new_primary_is_asked() -> None:
@@ -88,7 +81,7 @@ def test_in_the_next_epoch_the_new_primary_is_asked() -> None:
     assert learner.calls[-1][1]["place"] is None, "from the beginning"
 
 
-def test_a_learner_begins_anew_after_a_chunk_that_its_disk_refuses() -> None:
+def test_a_learner_restarts_the_transfer_after_an_unwritable_chunk() -> None:
     learner = Learner()
     learner.ask_for_snapshot()(chunk())
     node = learner.node
@@ -103,11 +96,11 @@ def test_a_learner_begins_anew_after_a_chunk_that_its_disk_refuses() -> None:
     node.step(Answered(loads[0].ticket, failure="a key is there twice"), node.now_ns)
     assert [(load.table, load.mark) for load in loads_in(node)] == [("", None)]
     learner.ask_for_snapshot()
-    assert node.replicas["g1"].log.is_learner
+    assert node.replicas.use("g1").log.is_learner
 
 
 def test_a_source_that_has_flushed_nothing_is_followed_from_the_beginning() -> None:
-    """But not before the old state is cleared: the replica might be a member by then."""
+    """The old state must be cleared first, before the replica can become a member."""
     learner = Learner()
     node = learner.node
     learner.ask_for_snapshot()({**chunk(), "mark": asdict(Mark()), "place": None})
@@ -116,20 +109,22 @@ def test_a_source_that_has_flushed_nothing_is_followed_from_the_beginning() -> N
     node.step(AppendCompleted(append.ticket), node.now_ns)
     [load] = loads_in(node)
     assert (load.table, load.mark) == ("", None)
-    assert node.replicas["g1"].log.base_seq > node.replicas["g1"].log.last[1], "nothing joins it"
+    assert node.replicas.use("g1").log.base_seq > node.replicas.use("g1").log.last[1], (
+        "it accepts no entries"
+    )
     node.step(Answered(load.ticket), node.now_ns)
     assert loads_in(node) == []
     assert not node.membership.snapshots._transfers
-    assert node.replicas["g1"].log.base_seq == node.replicas["g1"].log.last[1] == 0
+    assert node.replicas.use("g1").log.base_seq == node.replicas.use("g1").log.last[1] == 0
 
 
-def test_a_late_answer_to_the_former_log_begins_no_other_snapshot() -> None:
+def test_a_late_reply_to_the_replaced_log_starts_no_snapshot() -> None:
     learner = Learner()
     learner.replica.log.catch_up.start(A)
-    _, fields, answered = learner.calls.pop()
+    _, fields, on_reply = learner.calls.pop()
     assert fields["type"] == "fetch"
     learner.node.membership.replace(learner.replica, Mark(1, 10, 1, 1, 1, ((1, 1),)), (), 10)
-    answered({"type": "trimmed"})
+    on_reply({"type": "trimmed"})
     assert learner.calls == []
 
 
@@ -152,35 +147,35 @@ def test_after_a_restart_a_snapshot_is_not_read_before_the_log_has_filled_its_ho
     assert trio["n3"].status is Status.FOLLOWING
     assert trio["n3"].is_whole is not bool(base_seq)
     trio.settle()
-    assert trio["n3"].commit_seq == 4
+    assert trio["n3"].applied_seq == 4
     assert trio["n3"].is_whole
 
 
 @pytest.mark.parametrize("type", ["fetch", "snapshot"])
-def test_the_log_stays_for_who_keeps_asking_and_goes_when_he_stops(type: str) -> None:
+def test_the_log_is_not_trimmed_while_a_replica_fetches(type: str) -> None:
     node = Learner(log_keep_bytes=0, log_bytes_max=1).node
-    replica = node.replicas["g1"]
+    replica = node.replicas.use("g1")
     if type == "snapshot":
         replica.log.status = Status.ACTIVE
     for seq in (1, 2, 3):
         replica.store.flusher.add(Committed([], [], 10, Mark(1, seq)), node.now_ns)
 
     def trims(after_s: int) -> list[Trim]:
-        node.replicas.mark_dirty("g1")
+        node.replicas.use("g1")
         effects = node.take_ready(node.now_ns + after_s * SECOND_NS).effects
         for flush in [effect for effect in effects if isinstance(effect, Flush)]:
             node.step(Answered(flush.ticket, [flush.mark]), node.now_ns)
         return [effect for effect in effects if isinstance(effect, Trim)]
 
     epoch, token = replica.log.promised
-    question = encode_cbor(
+    request = encode_cbor(
         {
             "type": type, "group": "g1", "epoch": epoch, "token": token, "incarnation": "i",
             "after": (0, 0), "last": None, "place": None, "part": "",
         }
     )  # fmt: skip
     for _ in range(10):
-        node.step(Received("node", "c", question, "reply"), node.now_ns)
+        node.step(Received("node", "c", request, "reply"), node.now_ns)
         assert trims(after_s=3) == []
     assert replica.store.flusher.mark.last == 3, "nothing else holds the log"
     assert trims(after_s=60) == [Trim("g1", 2)]

@@ -1,4 +1,4 @@
-"""User SQL: what runs and how it comes back, what is refused, what is stopped, and that nothing gets out or in."""
+"""User SQL: results, refusals, limits and isolation."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -6,25 +6,26 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.machine import Answered, Sql
+from bus_kv.core.disk import Sql
+from bus_kv.core.machine import Answered
 from bus_kv.protocol.ranges import Ranges
 from nodes.storage.sql_check import SqlRefused
 from tests.support.state import S1, State, Writer, puts, tokens
 
 ENDLESS = "SELECT count(*) FROM kv, range(1000000000000) a WHERE a.range * seq = -1"
 UNINTERRUPTIBLE = "SELECT length((string_agg('9', '')::bignum)::varchar) FROM range(3000000)"
-"""DuckDB is in one function for minutes."""
+"""A query that keeps DuckDB inside one function for minutes."""
 UNCOUNTED = (
     "SELECT max(length(replace(s, 'x', s))) FROM"
     " (SELECT string_agg('x', '') AS s FROM range(30000)), range(10000)"
 )
-"""DuckDB does not count what its function takes: gigabytes at once."""
+"""A query that allocates gigabytes which DuckDB does not count."""
 FIRST_MS = 1767225600678
-Z, BEHIND_Z = tokens(b"z", b"{")
-OF_G2 = Ranges([Z, BEHIND_Z])
+Z, AFTER_Z = tokens(b"z", b"{")
+OF_G2 = Ranges([Z, AFTER_Z])
 SHARDS = [
-    S1._replace(end=Z), S1._replace(start=Z, end=BEHIND_Z, shard="s2"),
-    S1._replace(start=BEHIND_Z, shard="s3"),
+    S1._replace(end=Z), S1._replace(start=Z, end=AFTER_Z, shard="s2"),
+    S1._replace(start=AFTER_Z, shard="s3"),
 ]  # fmt: skip
 
 
@@ -60,7 +61,7 @@ def failure_in(answer: Answered) -> SqlRefused:
     return SqlRefused(code, message)
 
 
-# ---- what runs ----
+# ---- results ----
 
 
 @pytest.mark.parametrize(
@@ -97,7 +98,7 @@ def failure_in(answer: Answered) -> SqlRefused:
         ("SELECT 1 AS x, x + 1 AS y, y + 1 AS z", ["x", "y", "z"], [[1, 2, 3]]),
     ],
 )  # fmt: skip
-def test_a_select_answers_columns_and_rows(
+def test_a_select_returns_columns_and_rows(
     state: State, query: str, columns: list[str], rows: list[Any]
 ) -> None:
     assert run(state, query) == [columns, rows]
@@ -127,14 +128,14 @@ def test_every_type_has_a_value_on_the_wire(state: State, expression: str, value
     assert type(row[0]) is type(value)
 
 
-def test_the_texts_of_times_have_the_order_of_the_times(state: State) -> None:
+def test_timestamp_texts_sort_by_time(state: State) -> None:
     _, rows = run(
         state, "SELECT make_timestamp_ms(7 * n) AS time FROM range(300) AS r(n) ORDER BY n"
     )
     assert rows == sorted(rows)
 
 
-def test_explain_and_describe_tell_about_a_query(state: State) -> None:
+def test_explain_and_describe_work(state: State) -> None:
     assert "Projections: key" in run(state, "explain SELECT key FROM kv;")[1][0][1]
     assert run(state, "DESCRIBE kv")[1][2][:2] == ["key", "BLOB"]
 
@@ -144,7 +145,7 @@ def test_explain_and_describe_tell_about_a_query(state: State) -> None:
     [(("g1",), ["apple"]), (("g2",), ["zebra"]), (("g1", "g2"), ["apple", "zebra"]),
      ((), []), (("g1') OR ('1' = '1",), [])],
 )  # fmt: skip
-def test_only_rows_of_the_groups_asked_for_are_seen(
+def test_only_the_requested_groups_are_visible(
     state: State, groups: tuple[str, ...], keys: list[str]
 ) -> None:
     for view in ("kv", "oplog"):
@@ -152,13 +153,13 @@ def test_only_rows_of_the_groups_asked_for_are_seen(
         assert run(state, query, groups=[*groups])[1] == [[key] for key in keys]
 
 
-# ---- what is refused ----
+# ---- refusals ----
 
 
 @pytest.mark.parametrize(
     "query",
     [
-        # Statements that are no SELECT, and several at once.
+        # Statements other than SELECT, and multiple statements.
         "INSERT INTO state.kv_1 VALUES ('a', 'b', 1)", "DELETE FROM kv", "UPDATE kv SET seq = 1",
         "DROP TABLE state.kv_1", "CREATE TABLE x (a INT)", "CREATE TEMP TABLE x AS SELECT 1",
         "CREATE MACRO m(a) AS a", "SET threads = 1", "RESET threads", "PRAGMA database_size",
@@ -174,7 +175,7 @@ def test_only_rows_of_the_groups_asked_for_are_seen(
         "WITH x AS (INSERT INTO state.kv_1 VALUES ('a', 'b', 1) RETURNING *) FROM x",
         "WITH x AS (DELETE FROM state.kv_1 RETURNING *) FROM x", "SELECT nextval('numbers')",
         "WITH x AS (UPDATE state.kv_1 SET seq = 9 RETURNING *) FROM x",
-        # Relations other than kv, oplog and what the query itself names.
+        # Relations other than the views and the query's CTEs.
         "FROM main.kv", "FROM memory.main.kv", "FROM temp.kv", "FROM state.kv_1", "FROM state.main.kv_1",
         'FROM "state"."secrets"', "FROM secrets", "FROM sqlite_master", "FROM duckdb_tables",
         "FROM pg_catalog.pg_tables", "FROM information_schema.tables", "FROM 'x.csv'",
@@ -208,13 +209,13 @@ def test_only_rows_of_the_groups_asked_for_are_seen(
         "SELECT range(9)", "SELECT list_resize([1], 9)", "SELECT levenshtein('a', 'b')",
         "SELECT * EXCLUDE (key) REPLACE (nextval('numbers') AS seq) FROM kv", "SELECT current_query()",
         "SELECT printf('%9d', 1)", "SELECT no_such_function(1)", 'SELECT "nextval"(\'numbers\')',
-        # Types, parameters, and what has no place on a list.
+        # Types, parameters, and unlisted syntax.
         "SELECT NULL::INTEGER[100000]", "SELECT NULL::state.main.t", "SELECT ?", "SELECT $1",
         "SELECT $name", "FROM kv PIVOT (count(*) FOR shard IN ('s1'))", "SELECT 1\0",
         "SELECT count(DISTINCT seq) OVER () FROM kv",
     ],
 )  # fmt: skip
-def test_what_is_not_known_to_be_harmless_is_refused(state: State, query: str) -> None:
+def test_anything_not_on_the_allowlist_is_refused(state: State, query: str) -> None:
     assert failure(state, query).code == "SQL_REFUSED"
 
 
@@ -225,7 +226,7 @@ def test_what_is_not_known_to_be_harmless_is_refused(state: State, query: str) -
      "SELECT error('stop')", "SELECT \ud800", "SELECT abs('a', 'b')", "SELECT 1 FROM",
      "SELECT 1 INTO x", "EXPLAIN (ANALYZE) SELECT 1"],
 )  # fmt: skip
-def test_what_cannot_work_fails(state: State, query: str) -> None:
+def test_an_invalid_query_fails(state: State, query: str) -> None:
     assert failure(state, query).code == "SQL_FAILED"
 
 
@@ -252,7 +253,7 @@ def test_a_query_that_planning_would_choke_on_is_refused(state: State, query: st
     assert failure(state, query).code == "SQL_REFUSED"
 
 
-# ---- what is stopped ----
+# ---- limits ----
 
 
 @pytest.mark.parametrize(
@@ -301,11 +302,11 @@ def test_the_next_query_is_answered_at_once(state: State, text: str) -> None:
         assert run(state, "SELECT count(*) FROM kv", timeout_ms=5000)[1] == [[3]]
 
 
-# ---- what a query leaves behind ----
+# ---- concurrent writes ----
 
 
 def answer_while_flushing(state: State, sql: Sql, writer: Writer) -> tuple[Answered, int]:
-    """The answer, and how many flushes were written until it came, a new key each."""
+    """Flush one new key at a time while a query runs. Return its result and the number of flushes."""
     state.store.submit(sql)
     answer, flushes = None, 0
     while answer is None:
@@ -328,7 +329,7 @@ def test_writes_go_on_while_a_query_runs(tmp_path: Path) -> None:
 
 
 def test_a_query_sees_one_state(tmp_path: Path) -> None:
-    """A write is seen by the next query, never by half of one."""
+    """All reads of one query see the same flushes."""
     state, writer = State(tmp_path), Writer()
     text = "SELECT (SELECT count(*) FROM kv) = (SELECT max(seq) FROM oplog) AS same"
     state.do(writer.flush(puts(tokens(b"first"))))

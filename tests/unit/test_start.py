@@ -1,4 +1,4 @@
-"""Where a node begins after a crash: whether its log has all that the last checkpoint of its state lacks."""
+"""After a crash a node starts from the state's last checkpoint only if the log has everything since."""
 
 import queue
 from collections.abc import Iterator
@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.machine import Append, AppendCompleted, EntryRow, Mark, ReplicaRow, Truncation
-from bus_kv.protocol.entry import RANGES, WRITE, Entry, Record
+from bus_kv.core.disk import Append, EntryRow, Mark, ReplicaRow, Truncation
+from bus_kv.core.machine import AppendCompleted
+from bus_kv.protocol.entry import RANGES, WRITE, Entry, LogRecord
 from bus_kv.protocol.ranges import ALL_TOKENS, HandOver
-from nodes.process import _goes_on
+from nodes.process import _can_replay
 from nodes.storage.log import NodeLog
 from tests.support.command import DEADLINE_S
 
@@ -23,9 +24,9 @@ def node_log(tmp_path: Path) -> Iterator[NodeLog]:
 
 
 def fill(
-    log: NodeLog, *, first: int, last: int, base_seq: int = 0, record: Record | None = None
+    log: NodeLog, *, first: int, last: int, base_seq: int = 0, record: LogRecord | None = None
 ) -> None:
-    """A replica whose log has the entries `first` … `last`, of one operation each."""
+    """Write the entries `first` … `last`, with one operation each."""
     done: queue.Queue[Any] = queue.Queue()
     log.start(done.put, done.put)
     rows: list[EntryRow | Truncation] = [
@@ -33,7 +34,7 @@ def fill(
             "g1",
             seq,
             1,
-            Entry("g1", 1, seq, seq, (1, seq - 1), 0, [record or Record(WRITE, [])]).encode(),
+            Entry("g1", 1, seq, seq, (1, seq - 1), 0, [record or LogRecord(WRITE, [])]).encode(),
         )
         for seq in range(first, last + 1)
     ]
@@ -45,43 +46,43 @@ def fill(
     ("first", "last", "mark", "expected"),
     [
         pytest.param(1, 9, 0, True, id="the whole log"),
-        pytest.param(4, 9, 3, True, id="just behind the checkpoint"),
-        pytest.param(4, 9, 6, True, id="before it"),
-        pytest.param(4, 9, 9, True, id="nothing behind it"),
+        pytest.param(4, 9, 3, True, id="starts at the checkpoint"),
+        pytest.param(4, 9, 6, True, id="starts before the checkpoint"),
+        pytest.param(4, 9, 9, True, id="ends at the checkpoint"),
         pytest.param(5, 9, 3, False, id="an entry is missing"),
         pytest.param(4, 9, 10, False, id="an older log"),
     ],
 )
-def test_a_log_goes_on_from_a_checkpoint_or_not(
+def test_replay_needs_a_log_that_covers_the_checkpoint(
     node_log: NodeLog, first: int, last: int, mark: int, expected: bool
 ) -> None:
     fill(node_log, first=first, last=last)
-    assert _goes_on(node_log, {"g1": Mark(1, mark, created=1)}) is expected
+    assert _can_replay(node_log, {"g1": Mark(1, mark, created=1)}) is expected
 
 
-def test_a_log_does_not_go_on_from_a_checkpoint_of_a_deleted_group_with_the_same_id(
+def test_the_checkpoint_of_a_deleted_group_with_the_same_id_is_rejected(
     node_log: NodeLog,
 ) -> None:
     fill(node_log, first=1, last=9)
-    assert not _goes_on(node_log, {"g1": Mark(0, 3)})
+    assert not _can_replay(node_log, {"g1": Mark(0, 3)})
 
 
 @pytest.mark.parametrize(("mark", "expected"), [(7, True), (0, False), (3, False)])
-def test_an_empty_log_behind_a_snapshot_goes_on_from_that_only(
+def test_an_empty_log_needs_the_checkpoint_of_its_snapshot(
     node_log: NodeLog, mark: int, expected: bool
 ) -> None:
-    """What the snapshot brought may be in the write-ahead log of the state alone."""
+    """The snapshot may exist only in the state's write-ahead log."""
     fill(node_log, first=8, last=7, base_seq=7)
     marks = {"g1": Mark(1, mark, created=1)} if mark else {}
-    assert _goes_on(node_log, marks) is expected
+    assert _can_replay(node_log, marks) is expected
 
 
-def test_a_log_with_a_gain_goes_on_only_from_a_checkpoint_that_has_the_rows(
+def test_a_log_with_a_gain_needs_a_checkpoint_with_the_part(
     node_log: NodeLog,
 ) -> None:
     handed = HandOver(5, "g2", "g1", ALL_TOKENS, 1)
-    fill(node_log, first=4, last=4, record=Record(RANGES, [1, [], ALL_TOKENS, handed]))
+    fill(node_log, first=4, last=4, record=LogRecord(RANGES, [1, [], ALL_TOKENS, handed]))
     before = {"g1": Mark(1, 3, created=1)}
-    assert not _goes_on(node_log, before)
-    assert _goes_on(node_log, before | {handed.part: Mark(1, 9)})
-    assert _goes_on(node_log, {"g1": Mark(1, 4, created=1)})
+    assert not _can_replay(node_log, before)
+    assert _can_replay(node_log, before | {handed.part: Mark(1, 9)})
+    assert _can_replay(node_log, {"g1": Mark(1, 4, created=1)})

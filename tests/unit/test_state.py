@@ -1,4 +1,4 @@
-"""The state on disk: what is flushed is what every query finds, and what retention leaves."""
+"""Flushes and queries of the state on disk."""
 
 import threading
 from collections.abc import Iterator
@@ -9,7 +9,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from bus_kv.core.machine import (
+from bus_kv.core.disk import (
     Drop,
     Expiring,
     HistoryOf,
@@ -51,7 +51,7 @@ def writer() -> Writer:
 
 
 def read(state: State, start: bytes = b"", end: bytes | None = None, **fields: Any) -> list[Any]:
-    """[(key, value)] of a range."""
+    """Return the (key, value) pairs of a range."""
     query = RangeRead(7, "g1", start, end, **{"limit": 1000, "bytes_max": MANY_BYTES, **fields})
     return [row[:2] for row in state.ask(query)]
 
@@ -59,21 +59,21 @@ def read(state: State, start: bytes = b"", end: bytes | None = None, **fields: A
 # ---- flushes ----
 
 
-def test_what_is_flushed_is_there(state: State) -> None:
+def test_flushed_data_is_stored(state: State) -> None:
     writer = RandomWriter(seed=1)
     for _ in range(20):
         state.do(writer.next_flush())
     assert state.contents("g1") == writer.on_disk
 
 
-def test_a_flush_of_many_pieces_is_there(state: State) -> None:
+def test_a_flush_of_many_pieces_is_stored(state: State) -> None:
     writer = RandomWriter(seed=4)
     batches = [batch for n in range(700) for batch in writer.next_batches(n)]
     state.do(writer.flush(*batches))
     assert state.contents("g1") == writer.on_disk
 
 
-def test_it_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_flushed_data_survives_a_restart(tmp_path: Path) -> None:
     writer = RandomWriter(seed=2)
     for _ in range(2):
         state = State(tmp_path)
@@ -96,7 +96,7 @@ def test_only_applied_operations_are_in_the_oplog(state: State, writer: Writer) 
     assert state.contents("g1") == writer.on_disk
 
 
-def test_what_the_primary_did_by_itself_has_no_client(state: State, writer: Writer) -> None:
+def test_internal_operations_have_no_client(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(1))))
     state.do(writer.flush((Batch(bytes([b.EXPIRE]), keys(1)), bytes([b.DELETED]))))
     rows = state.sql("SELECT op, client, request_id, outcome FROM oplog ORDER BY seq")
@@ -112,7 +112,7 @@ def test_a_flush_without_operations_moves_the_mark(state: State, writer: Writer)
     assert state.store.marks() == {"g1": flush.mark}
 
 
-def test_groups_are_apart(state: State) -> None:
+def test_groups_are_isolated(state: State) -> None:
     one, other = Writer("g1"), Writer("it's; DROP TABLE kv")
     state.do(one.flush(puts(keys(1), b"one")))
     state.do(other.flush(puts(keys(1), b"other")))
@@ -122,7 +122,7 @@ def test_groups_are_apart(state: State) -> None:
     assert rows == [[other.group, "other"], [one.group, "one"]]
 
 
-def test_a_group_that_is_dropped_takes_nothing_of_the_others(tmp_path: Path) -> None:
+def test_dropping_a_group_keeps_the_others(tmp_path: Path) -> None:
     state, writers = State(tmp_path), {f"g{n}": RandomWriter(seed=n) for n in range(3)}
     for id, writer in writers.items():
         state.do(replace(writer.next_flush(), group=id))
@@ -138,10 +138,10 @@ def test_a_group_that_is_dropped_takes_nothing_of_the_others(tmp_path: Path) -> 
     state.store.close()
 
 
-def test_a_flush_that_cannot_be_done_ends_the_node(tmp_path: Path, writer: Writer) -> None:
+def test_an_invalid_flush_stops_the_node(tmp_path: Path, writer: Writer) -> None:
     state = State(tmp_path)
     state.do(writer.flush(puts(keys(1))))
-    with state.store.cursor() as cursor:
+    with state.cursor() as cursor:
         cursor.execute("DROP TABLE state.requests")
     before = state.store.marks()
     state.store.submit(writer.flush(puts(keys(2), client="c", numbers=range(1))))
@@ -154,7 +154,7 @@ def test_a_flush_that_cannot_be_done_ends_the_node(tmp_path: Path, writer: Write
 # ---- records ----
 
 
-def test_lookup_finds_what_is_there(state: State, writer: Writer) -> None:
+def test_a_lookup_finds_existing_keys(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(*range(1000))), expires_at=5000))
     wanted = keys(*range(500, 1500))
     rows = state.records(wanted)
@@ -174,7 +174,7 @@ def test_a_lookup_ends_with_the_value_that_fills_it(
     batch = puts(keys(*range(10)))
     batch.values = [b"v" * size for size in (1, 100, 1, 1, 100, 1, 100, 100, 1, 1)]
     state.do(writer.flush(batch))
-    # 90 and 91 are absent, and gone through like the others.
+    # Keys 90 and 91 are absent, but count as processed.
     wanted = keys(0, 90, 5, 1, 91, 2, 8, 4, 3, 6)
     for bytes_max, reached in {
         1: 1,
@@ -186,8 +186,8 @@ def test_a_lookup_ends_with_the_value_that_fills_it(
         105: 8,
         10_000: 10,
     }.items():
-        told, *rows = state.ask(Lookup(1, "g1", [], wanted, bytes_max))
-        assert told == reached, bytes_max
+        reported, *rows = state.ask(Lookup(1, "g1", [], wanted, bytes_max))
+        assert reported == reached, bytes_max
         assert {row[0] for row in rows} == {*wanted[:reached]} - {*keys(90, 91)}
         assert all(
             len(row[1]) == len(batch.values[batch.keys.index(row[0])] or b"") for row in rows
@@ -219,15 +219,15 @@ def test_large_values_among_many_small_ones_are_not_read_all_at_once(
 
 
 def _sizes_read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Bytes of the values that each statement of the reader brings."""
+    """Record the value bytes that each statement of the reader returns."""
     sizes: list[int] = []
 
     def fetch(self: state_queries.Reader, statement: str, parameters: list[Any]) -> list[Any]:
-        rows = honest(self, statement, parameters)
+        rows = original(self, statement, parameters)
         sizes.append(sum(len(row[1]) for row in rows if isinstance(row[1], bytes)))
         return rows
 
-    honest = state_queries.Reader._fetch
+    original = state_queries.Reader._fetch
     monkeypatch.setattr(state_queries.Reader, "_fetch", fetch)
     return sizes
 
@@ -235,24 +235,24 @@ def _sizes_read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_a_lookup_does_not_wait_for_a_page(
     state: State, writer: Writer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A page is a look at every key; writes wait for lookups."""
+    """A page scans all keys, and writes wait for lookups."""
     state.do(writer.flush(puts(keys(1))))
     is_found = threading.Event()
-    honest = state_queries.Reader.answer
+    original = state_queries.Reader.read
 
     def answer(self: state_queries.Reader, query: Any) -> list[Any]:
         if isinstance(query, RangeRead):
             assert is_found.wait(ANSWER_WITHIN_S)
-        return honest(self, query)
+        return original(self, query)
 
-    monkeypatch.setattr(state_queries.Reader, "answer", answer)
+    monkeypatch.setattr(state_queries.Reader, "read", answer)
     state.store.submit(RangeRead(7, "g1", b"", None, 10, 1000))
     assert len(state.records(keys(1))) == 1
     is_found.set()
     assert state.next_event().ticket == 7
 
 
-def test_a_lookup_tells_how_long_values_are(state: State) -> None:
+def test_a_lookup_returns_value_lengths(state: State) -> None:
     writer = RandomWriter(seed=3)
     for _ in range(20):
         state.do(writer.next_flush())
@@ -281,7 +281,7 @@ def test_a_group_that_was_never_flushed_is_empty(state: State, query: Any) -> No
     assert state.ask(query) == []
 
 
-def test_what_is_counted_and_remembered_of_an_unknown_group(state: State) -> None:
+def test_counts_and_requests_of_an_unknown_group(state: State) -> None:
     assert state.ask(RangeCount(1, "none", b"", None)) == [0]
     assert state.ask(RequestsOf(1, "none", "c", 0, 9)) == [-1]
     assert state.ask(Lookup(1, "none", [b"k"], [b"a", b"b"], 1)) == [2]
@@ -303,7 +303,7 @@ def test_ranges(state: State, writer: Writer) -> None:
     assert state.ask(RangeCount(1, "g1", b"", None)) == [100]
 
 
-def test_keys_are_found_behind_their_hashes(state: State, writer: Writer) -> None:
+def test_key_bounds_work_in_a_hash_keyspace(state: State, writer: Writer) -> None:
     tokens = sorted(prefix_of(2, "hash") + position_of("hash", key) for key in keys(*range(100)))
     state.do(writer.flush(puts(tokens)))
     start, end = keys(10, 20)
@@ -350,7 +350,7 @@ def test_a_page_is_read_in_smaller_pieces_where_memory_is_short() -> None:
     assert asked[:5] == [50, 25, 12, 6, 3]
 
 
-def test_a_row_for_which_there_is_no_memory_is_an_error() -> None:
+def test_a_row_that_exceeds_memory_is_an_error() -> None:
     def piece(after: Any, count: int) -> list[Any]:
         raise duckdb.OutOfMemoryException("no memory")
 
@@ -358,7 +358,7 @@ def test_a_row_for_which_there_is_no_memory_is_an_error() -> None:
         state_queries.read_page(piece, 4, 4, MANY_BYTES, lambda row: 1)
 
 
-def test_expiring_tells_the_earliest_first(state: State, writer: Writer) -> None:
+def test_expiring_returns_the_earliest_first(state: State, writer: Writer) -> None:
     for number, expires_at in ((1, 300), (2, 100), (3, None), (4, 200), (5, 400)):
         state.do(writer.flush(puts(keys(number)), expires_at=expires_at))
     first = state.ask(Expiring(1, "g1", (0, b""), 2))
@@ -370,7 +370,7 @@ def test_expiring_tells_the_earliest_first(state: State, writer: Writer) -> None
 # ---- a walk over all keys ----
 
 
-def test_a_walk_misses_no_key_that_was_there(tmp_path: Path, writer: Writer) -> None:
+def test_a_walk_misses_no_existing_key(tmp_path: Path, writer: Writer) -> None:
     state = State(tmp_path, checkpoint_wal_bytes=1)
     there = keys(*range(30_000))
     state.do(writer.flush(puts(there)))
@@ -396,7 +396,7 @@ def test_a_walk_that_is_lost_starts_over(state: State, writer: Writer) -> None:
     assert (len(page), len(again)) == (60, 60)
 
 
-# ---- what was asked and done ----
+# ---- requests and history ----
 
 
 def test_requests_are_found_by_their_numbers(state: State, writer: Writer) -> None:
@@ -409,8 +409,8 @@ def test_requests_are_found_by_their_numbers(state: State, writer: Writer) -> No
             puts(keys(1, 2), client="c", numbers=[2**64 - 2, 2**64 - 1]),
         )
     )
-    told: dict[int, bytes] = {}
-    dense = (range(5, 8), (), bytes([b.CREATED] * 3), b.digests(gapless), 3, 1, 1000, told)
+    reported: dict[int, bytes] = {}
+    dense = (range(5, 8), (), bytes([b.CREATED] * 3), b.digests(gapless), 3, 1, 1000, reported)
     sparse = (
         [10, 10, 12],
         [0, 1, 0],
@@ -419,7 +419,7 @@ def test_requests_are_found_by_their_numbers(state: State, writer: Writer) -> No
         3,
         4,
         1000,
-        told,
+        reported,
     )
     assert state.ask(RequestsOf(1, "g1", "c", 7, 9)) == [-1, dense]
     assert state.ask(RequestsOf(1, "g1", "c", 8, 9)) == [-1]
@@ -447,7 +447,7 @@ def test_history_is_newest_first(state: State, writer: Writer) -> None:
     assert len(state.ask(HistoryOf(1, "g1", key, (3, 7), 100, 2))) == 2
 
 
-def test_history_is_of_one_group(state: State, writer: Writer) -> None:
+def test_history_is_per_group(state: State, writer: Writer) -> None:
     state.do(Writer("g0").flush(puts([b"other", b"key"])))
     state.do(writer.flush(puts([b"key"])))
     for group, seqs in (("g0", [2]), ("g1", [1])):
@@ -456,7 +456,7 @@ def test_history_is_of_one_group(state: State, writer: Writer) -> None:
 
 
 @pytest.mark.parametrize("is_back", [False, True], ids=["there", "and back"])
-def test_history_is_found_although_another_version_of_duckdb_hashes_keys_otherwise(
+def test_history_survives_a_change_of_the_hash_function(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_back: bool
 ) -> None:
     writer, key = Writer(), b"key"
@@ -499,7 +499,7 @@ def test_the_views_show_data_and_operations(state: State, writer: Writer) -> Non
 
 def test_the_instance_reaches_no_other_file(state: State, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("x")
-    with state.store.cursor() as cursor, pytest.raises(duckdb.PermissionException):
+    with state.cursor() as cursor, pytest.raises(duckdb.PermissionException):
         cursor.execute(f"SELECT * FROM read_text('{tmp_path / 'secret'}')")
 
 
@@ -516,7 +516,7 @@ def test_sql_is_answered_or_refused_with_a_code(state: State, writer: Writer) ->
     assert str(state.do(sql("SELECT nothing FROM kv")).failure).startswith("SQL_FAILED: ")
 
 
-def test_a_query_too_many_is_refused_at_once(state: State, writer: Writer) -> None:
+def test_a_query_is_refused_when_the_queue_is_full(state: State, writer: Writer) -> None:
     endless = "SELECT count(*) FROM range(1000000000000) WHERE range < 0"
     for _ in range(SQL_THREADS + SQL_QUERIES_MAX + 1):
         state.store.submit(sql(endless))

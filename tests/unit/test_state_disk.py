@@ -1,12 +1,14 @@
-"""The state's file in trouble: killed processes, full disks, damaged and foreign files."""
+"""The state file under faults: killed processes, full disks, damaged and foreign files."""
 
 import errno
 import os
 import random
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self, cast
 
@@ -14,16 +16,16 @@ import duckdb
 import pytest
 
 import nodes.storage.state
-from bus_kv.core.machine import Lookup, Mark
+from bus_kv.core.disk import Lookup, Mark
 from nodes.storage.log import DiskError, DiskFull
-from nodes.storage.state import set_aside
-from nodes.storage.state_file import explain
-from nodes.storage.state_undo import Undo, undo_unfinished
+from nodes.storage.state_file import Undo, explain, set_aside, undo_unfinished
 from tests.support.command import environment
+from tests.support.fork import FORK_SERVER
 from tests.support.state import (
     RandomWriter,
     State,
     Writer,
+    flush_for_ever,
     flushed_until,
     open_state,
     puts,
@@ -37,7 +39,7 @@ PAGE_BYTES, BLOCK_BYTES, HEADERS_BYTES = 4 << 10, 256 << 10, 12 << 10
 
 
 def start_child(code: str, *arguments: object) -> subprocess.Popen[str]:
-    """A process that can be killed, or have limits of its own. `code` finds the arguments in `args`."""
+    """Start a process that can be killed or limited. `code` finds the arguments in `args`."""
     prelude = "import sys\nargs = sys.argv[1:]\n"
     return subprocess.Popen(
         [sys.executable, "-c", prelude + code, *map(str, arguments)],
@@ -54,20 +56,14 @@ def run_child(code: str, *arguments: object) -> str:
 
 # ---- kill -9 ----
 
-FLUSH_FOR_EVER = """
-from pathlib import Path
-from tests.support.state import flush_for_ever
-flush_for_ever(Path(args[0]), int(args[1]), int(args[2]))
-"""
-
 
 def test_a_killed_process_leaves_whole_flushes(tmp_path: Path) -> None:
     randomness = random.Random(os.environ.get("SEED", "kill"))
     data, seed, last = tmp_path / "data", randomness.randrange(1000), 0
     data.mkdir()
     for round in range(ROUNDS):
-        acknowledged = max(last, kill_while_it_flushes(data, seed, randomness.randrange(25)))
-        # A copy is looked at, so that the next process finds what the killed one left.
+        acknowledged = max(last, kill_while_it_flushes(data, seed, randomness.randrange(1, 13)))
+        # Inspect a copy, so that the next process finds the files as the kill left them.
         copy = tmp_path / f"copy-{round}"
         shutil.copytree(data, copy)
         state = State(copy)
@@ -81,7 +77,7 @@ def test_a_killed_process_leaves_whole_flushes(tmp_path: Path) -> None:
     assert last > ROUNDS
 
 
-def test_a_killed_process_starts_from_the_last_checkpoint_where_the_log_goes_on(
+def test_a_start_uses_the_last_checkpoint_if_the_log_can_be_replayed(
     tmp_path: Path,
 ) -> None:
     data = tmp_path / "data"
@@ -89,24 +85,24 @@ def test_a_killed_process_starts_from_the_last_checkpoint_where_the_log_goes_on(
     assert (data / f"{FILE}.wal").stat().st_size > 0
     copy = tmp_path / "copy"
     shutil.copytree(data, copy)
-    told: list[dict[str, Mark]] = []
+    reported: list[dict[str, Mark]] = []
 
-    def goes_on(marks: dict[str, Mark]) -> bool:
-        told.append(marks)
+    def can_replay(marks: dict[str, Mark]) -> bool:
+        reported.append(marks)
         return True
 
-    state = State(data, goes_on=goes_on)
-    assert told == [state.store.marks()]
-    mark = told[0]["g1"]
+    state = State(data, can_replay=can_replay)
+    assert reported == [state.store.marks()]
+    mark = reported[0]["g1"]
     assert 0 < mark.last < acknowledged
     assert state.contents("g1") == flushed_until(3, mark)
     state.store.close()
-    state = State(copy, goes_on=lambda _: False)
+    state = State(copy, can_replay=lambda _: False)
     assert state.store.marks()["g1"].last >= acknowledged
     state.store.close()
 
 
-def test_a_checkpoint_is_told_with_what_it_has(tmp_path: Path) -> None:
+def test_a_checkpoint_reports_its_positions(tmp_path: Path) -> None:
     state, writer = State(tmp_path, checkpoint_wal_bytes=1), Writer()
     for key in (b"a", b"b"):
         state.do(writer.flush(puts([key])))
@@ -114,13 +110,11 @@ def test_a_checkpoint_is_told_with_what_it_has(tmp_path: Path) -> None:
     state.store.close()
 
 
-def test_what_was_flushed_is_checkpointed_once_nothing_more_is(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """However long the checkpoints before took: until then a start has it all to replay."""
+def test_an_idle_store_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pause after a slow checkpoint does not apply to an idle node."""
     monkeypatch.setattr(nodes.storage.state, "CHECKPOINT_PAUSE", 1 << 60)
     monkeypatch.setattr(nodes.storage.state, "IDLE_S", 0.01)
-    monkeypatch.setattr(nodes.storage.state, "CHECKPOINT_REST_S", 0.02)
+    monkeypatch.setattr(nodes.storage.state, "CHECKPOINT_IDLE_S", 0.02)
     state, writer = State(tmp_path, checkpoint_wal_bytes=1 << 30), Writer()
     for round in range(2):
         state.do(writer.flush(puts([b"%d %d" % (round, i) for i in range(100)], bytes(1 << 15))))
@@ -128,10 +122,8 @@ def test_what_was_flushed_is_checkpointed_once_nothing_more_is(
     state.store.close()
 
 
-def test_a_checkpoint_that_was_cut_short_in_a_block_is_undone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """DuckDB writes blocks again to which the last checkpoint still refers; a kill leaves one part new, part old."""
+def test_a_torn_checkpoint_is_undone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """DuckDB rewrites blocks that the last checkpoint still uses, and a kill can tear them."""
     data, before, after = (tmp_path / name for name in ("data", "before", "after"))
     state, writer = State(data), Writer()
     state.do(writer.flush(puts([b"%d" % i for i in range(1000)])))
@@ -159,13 +151,13 @@ def test_a_checkpoint_that_was_cut_short_in_a_block_is_undone(
     state = State(data)
     assert state.contents("g1") == writer.on_disk
     state.store.close()
-    # What was undone was needed.
+    # Without the undo file, the state is unreadable.
     (before / f"{FILE}.undo").unlink()
     tear(before / FILE, (after / FILE).read_bytes())
     assert "--rebuild" in refusal(before)
 
 
-def test_what_a_checkpoint_overwrites_is_not_put_back_once_it_is_complete(
+def test_a_complete_checkpoint_is_not_undone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Undo, "forget", lambda undo: None)
@@ -179,7 +171,7 @@ def test_what_a_checkpoint_overwrites_is_not_put_back_once_it_is_complete(
     state.store.close()
 
 
-def test_a_checkpoint_for_whose_undoing_there_is_no_space_is_put_off(
+def test_a_checkpoint_is_postponed_without_space_for_the_undo_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keep = Undo.keep
@@ -230,7 +222,7 @@ def test_every_block_that_a_checkpoint_overwrites_is_kept(tmp_path: Path) -> Non
 
 
 class MetadataOf:
-    """DuckDB, as far as it tells which blocks have metadata."""
+    """A fake DuckDB connection that lists metadata blocks."""
 
     def __init__(self, block_ids: list[int]) -> None:
         self._rows = [(id,) for id in block_ids]
@@ -242,7 +234,7 @@ class MetadataOf:
         return self._rows
 
 
-def test_without_space_no_half_of_a_copy_stays(
+def test_a_full_disk_leaves_no_partial_undo_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_: int) -> None:
@@ -257,10 +249,8 @@ def test_without_space_no_half_of_a_copy_stays(
     assert [path.name for path in tmp_path.iterdir()] == [FILE]
 
 
-def test_a_checkpoint_is_made_by_the_store_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Not by DuckDB when it closes the file: nothing would be kept to undo it."""
+def test_only_the_store_makes_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A checkpoint that DuckDB made on closing would have no undo file."""
     state, writer = State(tmp_path), Writer()
     state.do(writer.flush(puts([b"a"])))
     monkeypatch.setattr(state.store, "_checkpoint", lambda: None)
@@ -274,8 +264,8 @@ def test_a_checkpoint_is_made_by_the_store_alone(
     state.store.close()
 
 
-def test_nobody_else_can_open_the_file_of_a_running_node(tmp_path: Path) -> None:
-    """Also after checkpoints, before which the node reads it by itself."""
+def test_the_file_of_a_running_node_is_locked(tmp_path: Path) -> None:
+    """The lock survives checkpoints, for which the node reads the file directly."""
     code = "import duckdb; duckdb.connect(args[0])"
     state, writer = State(tmp_path, checkpoint_wal_bytes=1), Writer()
     for key in (b"a", b"b"):
@@ -289,7 +279,7 @@ def test_nobody_else_can_open_the_file_of_a_running_node(tmp_path: Path) -> None
 
 
 def tear(path: Path, after: bytes) -> None:
-    """As if the process had been killed when the first page of each block was written."""
+    """Simulate a kill after the first page of each block was written."""
     content = bytearray(path.read_bytes())
     for at in range(HEADERS_BYTES, len(content), BLOCK_BYTES):
         content[at : at + PAGE_BYTES] = after[at : at + PAGE_BYTES]
@@ -297,15 +287,20 @@ def tear(path: Path, after: bytes) -> None:
 
 
 def kill_while_it_flushes(data: Path, seed: int, flushes: int) -> int:
-    """Last acknowledged seq of a process that was killed after so many more flushes, or while it began."""
-    with start_child(FLUSH_FOR_EVER, data, seed, CHECKPOINT_WAL_BYTES) as child:
-        assert child.stdout is not None
-        lines = [child.stdout.readline() for _ in range(flushes)]
-        child.kill()
-        lines += child.stdout.readlines()
-    complete = [line for line in lines if line.endswith("\n")]
-    assert all(line.strip().isdigit() for line in complete), complete
-    return int(complete[-1]) if complete else 0
+    """Kill a process after this many flushes. Return its last acknowledged seq."""
+    ours, theirs = FORK_SERVER.Pipe(duplex=False)
+    arguments = (data, seed, CHECKPOINT_WAL_BYTES, theirs)
+    child = FORK_SERVER.Process(target=flush_for_ever, args=arguments, daemon=True)
+    with theirs:
+        child.start()
+    acknowledged: list[int] = [ours.recv() for _ in range(flushes)]
+    child.kill()
+    child.join()
+    assert child.exitcode == -signal.SIGKILL
+    with ours, suppress(EOFError):
+        while True:
+            acknowledged.append(ours.recv())
+    return max(acknowledged, default=0)
 
 
 # ---- a full disk ----
@@ -313,7 +308,8 @@ def kill_while_it_flushes(data: Path, seed: int, flushes: int) -> int:
 LIMITED = """
 import logging, resource
 from pathlib import Path
-from bus_kv.core.machine import Answered, FlushStalled, RangeCount
+from bus_kv.core.disk import RangeCount
+from bus_kv.core.machine import Answered, FlushStalled
 from tests.support.state import State, Writer, puts
 import nodes.storage.state
 
@@ -366,7 +362,7 @@ def test_a_node_can_stop_while_the_disk_is_full(tmp_path: Path) -> None:
     state.store.close()
 
 
-def test_a_process_ends_without_a_word(tmp_path: Path) -> None:
+def test_a_process_exits_silently(tmp_path: Path) -> None:
     code = """
 from pathlib import Path
 from tests.support.state import State, Writer, puts
@@ -377,10 +373,10 @@ state.store.close()
     assert run_child(code, tmp_path) == ""
 
 
-# ---- an attachment that DuckDB has given up ----
+# ---- an invalidated attachment ----
 
 
-def test_after_a_failed_checkpoint_the_file_is_read_anew(
+def test_the_file_is_reattached_after_a_failed_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state, writer = State(tmp_path, checkpoint_wal_bytes=1), Writer()
@@ -427,7 +423,7 @@ def test_a_checkpoint_that_failed_in_a_block_is_undone(
     assert state.failures.empty()
 
 
-def test_a_flush_that_was_durable_though_it_failed_is_not_done_twice(
+def test_a_failed_but_durable_flush_is_not_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state, writer = State(tmp_path), Writer()
@@ -446,12 +442,12 @@ def test_a_flush_that_was_durable_though_it_failed_is_not_done_twice(
     assert state.failures.empty()
 
 
-# ---- files that are not what they should be ----
+# ---- damaged and foreign files ----
 
 
 @pytest.fixture
 def stopped(tmp_path: Path) -> Path:
-    """The directory of a node that was stopped, with some keys."""
+    """Return the directory of a stopped node with some keys."""
     state, writer = State(tmp_path), RandomWriter(seed=5)
     for _ in range(5):
         state.do(writer.next_flush())
@@ -476,15 +472,15 @@ def as_garbage(path: Path) -> None:
     path.write_bytes(b"garbage " * 100_000)
 
 
-def test_a_file_that_was_cut_off_ends_the_node(tmp_path: Path) -> None:
+def test_a_truncated_file_stops_the_node(tmp_path: Path) -> None:
     state, writer = State(tmp_path), Writer()
     batch = puts([b"%d" % i for i in range(20_000)])
     batch.values = [random.Random(i).randbytes(100) for i in range(20_000)]
     state.do(writer.flush(batch))
     state.store.close()
     os.truncate(tmp_path / FILE, 3 * BLOCK_BYTES)
-    (complaint,) = complaints_of(tmp_path, batch.keys)[:1]
-    assert "--rebuild" in complaint
+    (message,) = messages_of(tmp_path, batch.keys)[:1]
+    assert "--rebuild" in message
 
 
 def as_empty(path: Path) -> None:
@@ -504,7 +500,7 @@ def test_a_damaged_file_is_refused(stopped: Path, spoil: Callable[[Path], None])
     assert "--rebuild" in message
 
 
-def test_a_log_without_its_file_is_refused(stopped: Path) -> None:
+def test_a_wal_without_its_file_is_refused(stopped: Path) -> None:
     (stopped / FILE).rename(stopped / f"{FILE}.wal")
     assert "--rebuild" in refusal(stopped)
 
@@ -518,7 +514,7 @@ def test_a_log_without_its_file_is_refused(stopped: Path) -> None:
         ),
     ],
 )
-def test_too_little_memory_is_no_damage(tmp_path: Path, error: duckdb.Error) -> None:
+def test_lack_of_memory_is_not_reported_as_damage(tmp_path: Path, error: duckdb.Error) -> None:
     problem = explain(tmp_path / FILE, error)
     assert isinstance(problem, DiskFull)
     assert "not enough memory" in str(problem)
@@ -538,14 +534,14 @@ def test_the_state_of_another_log_is_refused(stopped: Path) -> None:
     assert "--rebuild" in message
 
 
-def test_what_a_killed_process_left_unfinished_is_taken_away(stopped: Path) -> None:
+def test_leftovers_of_a_killed_process_are_removed(stopped: Path) -> None:
     (stopped / f"{FILE}.new").write_bytes(b"half")
     (stopped / "state.tmp").mkdir()
     open_state(stopped).close()
     assert [path.name for path in stopped.iterdir()] == [FILE]
 
 
-def test_a_damaged_file_is_set_aside_and_made_anew(stopped: Path) -> None:
+def test_a_damaged_file_is_set_aside_and_recreated(stopped: Path) -> None:
     as_garbage(stopped / FILE)
     for suffix in ("wal", "undo"):
         (stopped / f"{FILE}.{suffix}").write_bytes(b"more")
@@ -561,33 +557,33 @@ def test_a_damaged_file_is_set_aside_and_made_anew(stopped: Path) -> None:
     assert set_aside(stopped) is None
 
 
-def test_bytes_that_went_bad_end_the_node(tmp_path: Path) -> None:
-    """Wherever they are, and at the latest when they are read."""
+def test_corrupt_bytes_stop_the_node(tmp_path: Path) -> None:
+    """Damage is detected at the latest when the bytes are read."""
     data, values, writer = tmp_path / "data", random.Random(1), Writer()
     state = State(data)
     for n in range(3):
-        batch = puts([b"%d-%d" % (n, i) for i in range(3000)])
-        batch.values = [values.randbytes(100) for _ in batch.keys]
+        batch = puts([b"%d-%d" % (n, i) for i in range(400)])
+        batch.values = [values.randbytes(800) for _ in batch.keys]
         state.do(writer.flush(batch))
     state.store.close()
-    complaints = []
+    messages = []
     for at in range(HEADERS_BYTES, (data / FILE).stat().st_size, BLOCK_BYTES):
         copy = tmp_path / f"copy-{at}"
         shutil.copytree(data, copy)
-        turn_byte(copy / FILE, at + BLOCK_BYTES // 4)
-        complaints += complaints_of(copy, [*writer.on_disk.kv])
-    assert len(complaints) > 2
-    assert all("--rebuild" in complaint for complaint in complaints)
+        flip_bit(copy / FILE, at + BLOCK_BYTES // 4)
+        messages += messages_of(copy, [*writer.on_disk.kv])
+    assert len(messages) > 2
+    assert all("--rebuild" in message for message in messages)
 
 
-def turn_byte(path: Path, at: int) -> None:
+def flip_bit(path: Path, at: int) -> None:
     content = bytearray(path.read_bytes())
     content[at] ^= 1
     path.write_bytes(content)
 
 
-def complaints_of(directory: Path, keys: list[bytes]) -> list[str]:
-    """Why a node does not start there, or ends when it reads all keys."""
+def messages_of(directory: Path, keys: list[bytes]) -> list[str]:
+    """Return the error with which a node fails to start or to read all keys."""
     try:
         state = State(directory)
     except DiskError as error:

@@ -1,4 +1,4 @@
-"""Rows change their owner and stay where they are: whatever happens, each owner has what plain dicts say."""
+"""Rows change owner without moving. Each owner's contents are compared with a model made of dicts."""
 
 import random
 import threading
@@ -11,10 +11,10 @@ from typing import Any
 import duckdb
 import pytest
 
-from bus_kv.core import machine as m
+from bus_kv.core import disk
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, is_part
-from nodes.storage import state_ranges, state_snapshot
+from nodes.storage import state_file, state_snapshot
 from nodes.storage.state_layout import Layout
 from nodes.storage.state_queries import Reader
 from tests.support.maps import PREFIX, WHOLE
@@ -28,7 +28,7 @@ WINDOW_MS, KEEP_MS, MUCH = 15_000, 30_000, 1 << 20
 
 
 class Node:
-    """A real state, and for each of its owners what that must have. Every request is traced under its number."""
+    """A real state with the expected contents of each owner. A request's trace id is its number."""
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._numbers = directory, count(10)
@@ -41,7 +41,7 @@ class Node:
         self.state = State(self._directory, **settings)
 
     def group(self, name: str) -> Writer:
-        """In a new epoch."""
+        """Return the group's writer, in a new epoch."""
         writer = self.owners.setdefault(name, Writer(name, NO_TOKENS))
         writer.epoch = next(self._numbers)
         return writer
@@ -87,19 +87,20 @@ class Node:
         assert self.state.ask(replace(flush, takes=True)) == [own.mark, clients_in(given)]
 
     def copy(self, name: str) -> None:
-        """By snapshots to another node and back."""
-        for way in ((self.state, self.other), (self.other, self.state)):
-            transfer(*way, self.owners[name].on_disk.mark, chunk_bytes=2200, name=name)
+        """Send an owner to another node and back, by snapshots."""
+        mark = self.owners[name].on_disk.mark
+        transfer(self.state, self.other, mark, chunk_bytes=2200, name=name)
+        transfer(self.other, self.state, mark, chunk_bytes=2200, name=name)
 
     def drop(self, name: str, keeps_name: bool = False) -> None:
-        self.state.ask(m.Load(1, name, "", b"") if keeps_name else m.Drop(1, name))
+        self.state.ask(disk.Load(1, name, "", b"") if keeps_name else disk.Drop(1, name))
         del self.owners[name]
 
     def retain(self, **settings: Any) -> None:
-        """Start again, with one pass of retention."""
+        """Restart the store with one pass of retention."""
         self.state.store.close()
         self.start(dedup_window_ms=WINDOW_MS, oplog_keep_s=KEEP_MS / 1000, **settings)
-        self.state.ask(m.Drop(1, "nobody"))
+        self.state.ask(disk.Drop(1, "nobody"))
         self.state.store.close()
         self.start()
         owned = [writer.on_disk for writer in self.owners.values()]
@@ -128,23 +129,23 @@ class Node:
         )
 
     def _check_requests(self, name: str, own: Contents) -> None:
-        """Each is known once, or is old and not above the floor."""
-        floor, *runs = self.state.ask(m.RequestsOf(1, name, "c", 0, MUCH))
+        """Check that each request is stored once, or is old and covered by the floor."""
+        floor, *runs = self.state.ask(disk.RequestsOf(1, name, "c", 0, MUCH))
         known, times_ms = [run[0][0] for run in runs], {row[1]: row[6] for row in own.requests}
         assert sorted(known) == sorted(times_ms.keys() & known)
         assert floor in (-1, *times_ms)
         assert all(number <= floor for number in times_ms.keys() - known)
         assert floor == -1 or times_ms[floor] < own.mark.time_ms - WINDOW_MS
-        assert self.state.ask(m.ClientsOf(1, name)) == clients_in(own)
+        assert self.state.ask(disk.ClientsOf(1, name)) == clients_in(own)
 
     def _check_records(self, name: str, own: Contents) -> None:
         ask, records = self.state.ask, sorted((key, *record) for key, record in own.kv.items())
         assert self.state.records(KEYS, name) == records
-        assert ask(m.RangeRead(1, name, b"", None, 9, MUCH)) == records[:9]
-        assert ask(m.RangeCount(1, name, RIGHT[0], RIGHT[1])) == [sum(map(RIGHT.has, own.kv))]
-        assert ask(m.RangeSizes(1, name, WHOLE.pairs)) == [(len(records), own.mark.data_bytes)]
-        assert {key for _, page in ask(m.KeysAfter(1, name, 0, 99)) for key in page} == {*own.kv}
-        history = [row[:2] for row in ask(m.HistoryOf(1, name, KEYS[9], None, 99, MUCH))]
+        assert ask(disk.RangeRead(1, name, b"", None, 9, MUCH)) == records[:9]
+        assert ask(disk.RangeCount(1, name, RIGHT[0], RIGHT[1])) == [sum(map(RIGHT.has, own.kv))]
+        assert ask(disk.RangeSizes(1, name, WHOLE.pairs)) == [(len(records), own.mark.data_bytes)]
+        assert {key for _, page in ask(disk.KeysAfter(1, name, 0, 99)) for key in page} == {*own.kv}
+        history = [row[:2] for row in ask(disk.HistoryOf(1, name, KEYS[9], None, 99, MUCH))]
         assert history[::-1] == [row[:2] for row in own.oplog if row[4] == KEYS[9]]
 
 
@@ -168,7 +169,7 @@ def step(node: Node, dice: random.Random) -> None:
     name, some = dice.choice(["g1", "g2", "g3"]), Ranges.of(dice.sample(SHARDS, 2))
     if name not in node.owners:
         node.change(name)
-    own, anybody = node.owners[name].ranges, dice.choice([*node.owners])
+    own, owner = node.owners[name].ranges, dice.choice([*node.owners])
     parts = [id for id, part in node.owners.items() if is_part(id) and not part.ranges & own]
     if keys := [*filter(own.has, dice.sample(KEYS, 12))]:
         node.write(name, node.batch(keys), node.batch(dice.sample(keys, 1), b.DELETE))
@@ -177,8 +178,8 @@ def step(node: Node, dice: random.Random) -> None:
         (12 * bool(parts), lambda: node.take(name, dice.choice(parts))),
         (2, lambda: node.change(name, gain=some - own)),
         (2, lambda: node.change(name, lose=some & own)),
-        (3, lambda: node.copy(anybody)),
-        (1, lambda: node.drop(anybody, keeps_name=dice.random() < 0.5)),
+        (3, lambda: node.copy(owner)),
+        (1, lambda: node.drop(owner, keeps_name=dice.random() < 0.5)),
         (1, node.retain),
     ]
     weights, actions = zip(*weighted, strict=True)
@@ -190,10 +191,10 @@ def test_every_owner_has_its_own_rows(
     node: Node, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nodes.storage.state.URGENT_S", seed % 2)
-    monkeypatch.setattr(state_ranges, "SLICE_ROWS", 20)
-    monkeypatch.setattr(state_snapshot, "STRETCH_BYTES", 4000)
-    monkeypatch.setattr(state_snapshot, "STRETCH_RUNS", 3)
-    monkeypatch.setattr(state_snapshot, "RESTS_MAX", seed % 3)
+    monkeypatch.setattr(state_file, "SLICE_ROWS", 20)
+    monkeypatch.setattr(state_snapshot, "SECTION_BYTES", 4000)
+    monkeypatch.setattr(state_snapshot, "SECTION_RUNS", 3)
+    monkeypatch.setattr(state_snapshot, "REMAINDERS_MAX", seed % 3)
     dice = random.Random(seed)
     for _ in range(15):
         for _ in range(4):
@@ -205,7 +206,7 @@ def test_every_owner_has_its_own_rows(
 def test_a_hand_over_copies_nothing_and_waits_for_no_checkpoint(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("URGENT_S", "PUT_OFF_MAX_S"):
+    for name in ("URGENT_S", "POSTPONE_MAX_S"):
         monkeypatch.setattr(f"nodes.storage.state.{name}", 1e6)
     part, checkpoints = node.give("g1", LEFT), node.state.checkpoints.qsize()
     node.state.store._checkpoint_due_ns = 0
@@ -214,12 +215,12 @@ def test_a_hand_over_copies_nothing_and_waits_for_no_checkpoint(
     assert node.state.checkpoints.qsize() == checkpoints
     assert [*map(node.rows, ("kv_1", "oplog", "requests"))] == [24, 24, 1]
     node.check()
-    monkeypatch.setattr("nodes.storage.state.PUT_OFF_MAX_S", 0)
+    monkeypatch.setattr("nodes.storage.state.POSTPONE_MAX_S", 0)
     node.change("g2")
     node.state.wait_checkpointed("g2", 3)
 
 
-def test_a_hand_over_that_was_durable_though_it_failed_is_answered_alike(
+def test_a_failed_but_durable_hand_over_gives_the_same_result(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any) -> None:
@@ -233,7 +234,7 @@ def test_a_hand_over_that_was_durable_though_it_failed_is_answered_alike(
     monkeypatch.setattr(node.state.store._file, "_publish", fail)
     node.take("g2", part)
     node.check()
-    assert "no part" in str(node.state.do(m.SnapshotRead(1, part, (99, 99), None, MUCH)).failure)
+    assert "no part" in str(node.state.do(disk.SnapshotRead(1, part, (99, 99), None, MUCH)).failure)
 
 
 def test_a_part_outlives_its_giver_and_its_requests_end_with_the_window(node: Node) -> None:
@@ -258,7 +259,7 @@ def test_a_part_outlives_its_giver_and_its_requests_end_with_the_window(node: No
     node.check()
 
 
-def test_travels_leave_no_copies_of_requests(node: Node) -> None:
+def test_repeated_moves_leave_no_duplicate_requests(node: Node) -> None:
     for _ in range(3):
         node.take("g2", node.give("g1", LEFT))
         node.copy("g2")
@@ -270,7 +271,7 @@ def test_travels_leave_no_copies_of_requests(node: Node) -> None:
     node.check()
 
 
-def test_history_that_came_by_a_snapshot_goes_by_size(node: Node) -> None:
+def test_history_from_a_snapshot_is_deleted_by_size(node: Node) -> None:
     node.write("g1", node.batch(KEYS[:1], value_bytes=50_000))
     node.take("g2", node.give("g1", LEFT | RIGHT))
     node.now_ms += 1
@@ -285,19 +286,19 @@ def test_history_that_came_by_a_snapshot_goes_by_size(node: Node) -> None:
 def test_a_query_that_a_hand_over_overtakes_finds_no_foreign_rows(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    has_begun, may_go_on, honest = threading.Event(), threading.Event(), Reader._fetch
+    has_begun, may_continue, original = threading.Event(), threading.Event(), Reader._fetch
 
     def fetch(*arguments: Any) -> Any:
         has_begun.set()
-        assert may_go_on.wait(ANSWER_WITHIN_S)
-        return honest(*arguments)
+        assert may_continue.wait(ANSWER_WITHIN_S)
+        return original(*arguments)
 
     monkeypatch.setattr(Reader, "_fetch", fetch)
-    node.state.store.submit(m.RangeCount(1, "g1", b"", None))
+    node.state.store.submit(disk.RangeCount(1, "g1", b"", None))
     assert has_begun.wait(ANSWER_WITHIN_S)
     node.take("g2", node.give("g1", LEFT))
     node.write("g2", node.batch(tokens(b"00-new")))
-    may_go_on.set()
+    may_continue.set()
     assert node.state.next_event().rows == [12]
 
 

@@ -1,4 +1,4 @@
-"""Ranges in the state: what a group has lost is in no answer and leaves the disk; rows are told by their shards."""
+"""Ranges in the state: lost rows are hidden and then deleted, and rows are attributed to their shards."""
 
 import queue
 from collections.abc import Iterator
@@ -10,11 +10,11 @@ from typing import Any
 import duckdb
 import pytest
 
-from bus_kv.core.machine import Expiring, KeysAfter, MiddleKey, RangeSizes, SaveRecords, ShardBounds
-from bus_kv.load.files import Format, Place, open_rows
+from bus_kv.core.disk import Expiring, KeysAfter, MiddleKey, RangeSizes, SaveRecords, ShardBounds
+from bus_kv.load.files import Format, Position, open_rows
 from bus_kv.load.rows import Shape, chunks
 from bus_kv.protocol.ranges import ALL_TOKENS, Ranges, position_of, prefix_of, token_range
-from nodes.storage import state_ranges
+from nodes.storage import state_file
 from nodes.storage.state_file import StateFile
 from nodes.storage.state_scan import COMPARISONS
 from tests.support.maps import PREFIX, WHOLE
@@ -29,8 +29,8 @@ HASHED = prefix_of(2, "hash")
 
 @pytest.fixture
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[State]:
-    """It deletes nothing in the background."""
-    monkeypatch.setattr(state_ranges, "SLICE_ROWS", 30)
+    """Start a store that deletes nothing in the background."""
+    monkeypatch.setattr(state_file, "SLICE_ROWS", 30)
     state = State(tmp_path)
     state.store._deletion_due_ns = 1 << 63
     yield state
@@ -43,13 +43,13 @@ def lose(state: State, lost: Ranges) -> Writer:
     writer = Writer()
     first = puts(tokens(*KEYS[:120]), client="c", numbers=range(120))
     state.do(writer.flush(first, expires_at=9000))
-    told = state.ask(writer.change(puts(tokens(*KEYS[120:])), lose=lost))
-    assert told == [replace(writer.on_disk.mark, keys=100, data_bytes=400)]
+    reported = state.ask(writer.change(puts(tokens(*KEYS[120:])), lose=lost))
+    assert reported == [replace(writer.on_disk.mark, keys=100, data_bytes=400)]
     return writer
 
 
 @pytest.mark.parametrize("lost", [ONE_RANGE, MANY_RANGES], ids=["one", "many"])
-def test_dead_rows_are_in_no_answer(state: State, lost: Ranges) -> None:
+def test_dead_rows_are_invisible(state: State, lost: Ranges) -> None:
     writer = lose(state, lost)
     left = sorted(writer.on_disk.kv)
     assert sorted(state.ask(KeysAfter(1, "g1", 0, 999))[0][1]) == left
@@ -85,12 +85,12 @@ def test_dead_rows_leave_the_disk_despite_a_restart_and_a_full_disk(
     writer = lose(state, ONE_RANGE)
     state.store.close()
     dead: queue.Queue[Ranges] = queue.Queue()
-    honest, failures = StateFile.delete_dead, [duckdb.IOException("No space left on device")]
+    original, failures = StateFile.delete_dead, [duckdb.IOException("No space left on device")]
 
     def delete_dead(file: StateFile, space: int, ranges: Ranges) -> None:
         if failures:
             raise failures.pop()
-        honest(file, space, ranges)
+        original(file, space, ranges)
         dead.put(file.layout.dead[space])
 
     monkeypatch.setattr(StateFile, "delete_dead", delete_dead)
@@ -118,7 +118,7 @@ def two_keyspaces(state: State) -> dict[bytes, bytes]:
 
 
 @pytest.mark.parametrize("step", [40, 1], ids=["few", "many"])
-def test_rows_are_told_and_counted_by_their_shards(state: State, step: int) -> None:
+def test_rows_are_listed_and_counted_by_shard(state: State, step: int) -> None:
     keys = two_keyspaces(state)
     shards = [
         ShardBounds(start, end, "default" if start < HASHED else "users", f"s{n}")
@@ -141,13 +141,13 @@ def test_rows_are_told_and_counted_by_their_shards(state: State, step: int) -> N
     for view in ("kv", "oplog"):
         for at, (column, constant) in enumerate(constants.items()):
             for sign, holds in COMPARISONS.items():
-                told = state.view(
+                reported = state.view(
                     view, *constants, conditions=[(column, sign, constant)], shards=shards
                 )
-                assert sorted(told) == [row for row in rows if holds(row[at], constant)]
+                assert sorted(reported) == [row for row in rows if holds(row[at], constant)]
 
 
-def test_the_middle_is_that_of_the_range(state: State) -> None:
+def test_the_middle_key_respects_the_range(state: State) -> None:
     two_keyspaces(state)
     for end, middle in {b"021": [b"015"], b"012": [b"011"], b"011": []}.items():
         assert state.ask(MiddleKey(1, "g1", *token_range(PREFIX, b"010", end))) == tokens(*middle)
@@ -163,5 +163,5 @@ def test_each_keyspace_is_saved_as_rows_that_can_be_loaded(state: State) -> None
 def saved_in(path: str) -> dict[bytes, bytes]:
     with open(path, "rb") as stream:
         rows = open_rows(stream, Format.PARQUET, None)
-        (chunk,) = chunks(rows, Shape(value_bytes_max=9), Place(0, 0), skip_bad=False)
+        (chunk,) = chunks(rows, Shape(value_bytes_max=9), Position(0, 0), skip_bad=False)
     return dict(sorted(chunk.by_ttl()[None]))

@@ -1,10 +1,10 @@
-"""What the state on disk forgets, and what it must not."""
+"""Retention of operations, requests and clients."""
 
 from pathlib import Path
 
 import pytest
 
-from bus_kv.core.machine import RequestsOf
+from bus_kv.core.disk import RequestsOf
 from tests.support.state import State, Writer, open_state, puts
 
 
@@ -17,7 +17,7 @@ def writer() -> Writer:
     return Writer()
 
 
-def test_old_operations_go_by_log_time(tmp_path: Path, writer: Writer) -> None:
+def test_old_operations_are_deleted_by_log_time(tmp_path: Path, writer: Writer) -> None:
     state = State(tmp_path, oplog_keep_s=2)
     state.do(writer.flush(puts(keys(1)), time_ms=1000))
     state.do(writer.flush(puts(keys(2)), time_ms=9000))
@@ -33,7 +33,7 @@ def test_old_operations_go_by_log_time(tmp_path: Path, writer: Writer) -> None:
     state.store.close()
 
 
-def test_old_operations_go_by_size(tmp_path: Path, writer: Writer) -> None:
+def test_old_operations_are_deleted_by_size(tmp_path: Path, writer: Writer) -> None:
     state = State(tmp_path)
     for number in range(6):
         state.do(writer.flush(puts(keys(number), b"v" * 10_000), time_ms=number))
@@ -46,7 +46,7 @@ def test_old_operations_go_by_size(tmp_path: Path, writer: Writer) -> None:
     state.store.close()
 
 
-def test_forgotten_requests_leave_their_greatest_number(tmp_path: Path, writer: Writer) -> None:
+def test_deleted_requests_raise_the_floor(tmp_path: Path, writer: Writer) -> None:
     for last, time_ms in ((10, 0), (20, 1000), (30, 5000)):
         state = State(tmp_path, dedup_window_ms=3000)
         batch = puts(keys(1), client="c", numbers=range(last, last + 1))
@@ -62,7 +62,7 @@ def test_forgotten_requests_leave_their_greatest_number(tmp_path: Path, writer: 
     state.store.close()
 
 
-def test_of_many_clients_the_latest_are_remembered(tmp_path: Path, writer: Writer) -> None:
+def test_only_the_most_recent_clients_are_kept(tmp_path: Path, writer: Writer) -> None:
     state = State(tmp_path)
     for number in range(20):
         batch = puts(keys(1), client=f"c{number}", numbers=range(number, number + 1))

@@ -1,4 +1,4 @@
-"""What a query reads of the state: all of it once, in pieces that are bounded by bytes, whatever values there are."""
+"""A scan returns every row once, in pieces of bounded size."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from bus_kv.core.machine import ShardBounds
+from bus_kv.core.disk import ShardBounds
 from bus_kv.protocol.ranges import Ranges, position_of, prefix_of, token_range
 from nodes.storage import state_scan
 from nodes.storage.sql_worker import conditions
@@ -28,7 +28,7 @@ def state(tmp_path: Path) -> Iterator[State]:
 
 
 @pytest.mark.parametrize("view", ["kv", "oplog"])
-def test_pieces_hold_everything_once_and_no_more_than_is_allowed(
+def test_pieces_are_complete_and_bounded(
     state: State, view: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(state_scan, "PIECE_BYTES", 10_000)
@@ -75,10 +75,10 @@ def test_a_hash_keyspace_is_read_by_its_keys(
     assert sorted(row["key"] for row in rows) == found
 
 
-def test_all_is_read_as_it_was_at_the_beginning(state: State) -> None:
+def test_a_scan_sees_the_state_at_its_start(state: State) -> None:
     writer = Writer()
     state.do(writer.flush(puts(tokens(b"before"))))
-    with state.store.cursor() as cursor:
+    with state.cursor() as cursor:
         scans = Scans(cursor, ["g1"], [S1])
         state.do(writer.flush(puts(tokens(b"after"))))
         for view in ("kv", "oplog"):
@@ -102,6 +102,6 @@ def test_all_is_read_as_it_was_at_the_beginning(state: State) -> None:
         (pc.field("seq").is_null(), []),
     ],
 )  # fmt: skip
-def test_what_an_arrow_filter_demands_is_told(filter: Any, found: list[Any]) -> None:
-    """And nothing that it does not: rows that are not read are missing in the answer."""
+def test_conditions_are_extracted_from_an_arrow_filter(filter: Any, found: list[Any]) -> None:
+    """A condition that the filter does not imply would drop rows from the result."""
     assert conditions(str(filter), SCHEMA) == found

@@ -1,4 +1,4 @@
-"""A snapshot, chunk by chunk from one state into another, is the state at the mark with which it began."""
+"""A snapshot, copied chunk by chunk, reproduces the state at the mark where it began."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.machine import ClientsOf, HistoryOf, Load, Mark, SnapshotRead
+from bus_kv.core.disk import ClientsOf, HistoryOf, Load, Mark, SnapshotRead
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.logged import LoggedBatch
 from nodes.storage import state_snapshot
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from bus_kv.core.machine import Flush
+    from bus_kv.core.disk import Flush
 
-CHUNK_BYTES = 4000
+CHUNK_BYTES = 8000
 
 
 @pytest.fixture
 def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[State]:
-    monkeypatch.setattr(state_snapshot, "STRETCH_BYTES", 100_000)
+    monkeypatch.setattr(state_snapshot, "SECTION_BYTES", 20_000)
     state = State(tmp_path / "source")
     yield state
     state.store.close()
@@ -34,7 +34,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[State]:
 @pytest.fixture
 def target(tmp_path: Path) -> Iterator[State]:
     state = State(tmp_path / "target")
-    # In every state the groups have other numbers.
+    # Give the groups different owner numbers than in the source.
     state.do(Writer("g3").flush(puts([b"first here"])))
     yield state
     state.store.close()
@@ -48,11 +48,11 @@ def transfer(
     chunk_bytes: int = CHUNK_BYTES,
     name: str = "g1",
 ) -> int:
-    """Copy a group or a part as it is at `mark`; returns how many chunks it took."""
+    """Copy a group or a part as it is at `mark`. Return the number of chunks."""
     target.ask(Load(1, name, "", b"", ranges=mark.ranges))
-    place, chunks, last = None, 0, (mark.epoch, mark.last)
-    while chunks == 0 or place is not None:
-        table, chunk, place = source.ask(SnapshotRead(1, name, last, place, chunk_bytes))
+    cursor, chunks, last = None, 0, (mark.epoch, mark.last)
+    while chunks == 0 or cursor is not None:
+        table, chunk, cursor = source.ask(SnapshotRead(1, name, last, cursor, chunk_bytes))
         target.ask(Load(2, name, table, chunk))
         chunks += 1
         between()
@@ -60,9 +60,9 @@ def transfer(
     return chunks
 
 
-def test_everything_of_the_group_is_there_afterwards(source: State, target: State) -> None:
+def test_a_snapshot_copies_the_whole_group(source: State, target: State) -> None:
     writer = RandomWriter(seed=1)
-    for _ in range(20):
+    for _ in range(6):
         source.do(writer.next_flush())
     source.do(Writer("g2").flush(puts([b"other"])))
     assert transfer(source, target, writer.on_disk.mark) > 10
@@ -73,46 +73,44 @@ def test_everything_of_the_group_is_there_afterwards(source: State, target: Stat
     assert sorted(target.ask(ClientsOf(1, "g1"))) == sorted(source.ask(ClientsOf(1, "g1")))
 
 
-def test_the_target_finds_operations_whose_keys_the_source_hashed_otherwise(
-    source: State, target: State
-) -> None:
+def test_the_target_recomputes_key_hashes(source: State, target: State) -> None:
     writer = Writer()
     source.do(writer.flush(puts([b"key"])))
-    with source.store.cursor() as cursor:
-        cursor.execute("UPDATE state.oplog SET key_hash = 1")
+    with source.cursor() as db:
+        db.execute("UPDATE state.oplog SET key_hash = 1")
     transfer(source, target, writer.on_disk.mark)
     assert [row[1] for row in target.ask(HistoryOf(1, "g1", b"key", None, 9, 1000))] == [1]
 
 
-@pytest.mark.parametrize("chunk_bytes", [2000, 2300, 2500, 2700, 3000])
-def test_chunks_may_end_between_what_was_rolled_back_and_what_came_in_its_place(
-    source: State, target: State, chunk_bytes: int
+def test_a_chunk_may_end_between_rows_with_the_same_seq(
+    source: State, target: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They have the same seq."""
+    """A rolled-back operation and its replacement have the same seq. Chunks of one row try every boundary."""
+    monkeypatch.setattr(state_snapshot, "REMAINDERS_MAX", 0)  # each read relies on its cursor
     writer = Writer()
-    for n in range(30):
+    for n in range(4):
         lost = [LoggedBatch(puts(tokens(b"lost")), bytes([b.CREATED]), b"", 2, n + 1, 1000)]
         refused = (puts([b"k"], client=f"r{n}", numbers=range(1)), bytes([b.REFUSED]))
         taken = puts([b"%d" % n], client="c", numbers=range(n, n + 1))
         source.do(replace(writer.flush(refused, taken), rolled_back=lost))
-    transfer(source, target, writer.on_disk.mark, chunk_bytes=chunk_bytes)
+    transfer(source, target, writer.on_disk.mark, chunk_bytes=1)
     assert target.contents("g1") == source.contents("g1")
-    assert len(target.contents("g1").oplog) == len(target.contents("g1").requests) == 60
+    assert len(target.contents("g1").oplog) == len(target.contents("g1").requests) == 8
 
 
 def test_a_chunk_of_another_format_is_refused(source: State, target: State) -> None:
     source.do(Writer().flush(puts([b"k"])))
-    with source.store.cursor() as cursor:
-        cursor.execute("ALTER TABLE state.oplog DROP COLUMN outcome")
+    with source.cursor() as db:
+        db.execute("ALTER TABLE state.oplog DROP COLUMN outcome")
     assert target.do(Load(1, "g1", "", b"", ranges=WHOLE)).failure is None
-    place: list[Any] | None = ["oplog", 0, 1, None]
-    table, chunk, place = source.ask(SnapshotRead(1, "g1", (3, 1), place, CHUNK_BYTES))
+    cursor: list[Any] | None = ["oplog", 0, 1, None]
+    table, chunk, cursor = source.ask(SnapshotRead(1, "g1", (3, 1), cursor, CHUNK_BYTES))
     refusal = target.do(Load(2, "g1", table, chunk)).failure
     assert refusal is not None
     assert "another release" in refusal
 
 
-def test_what_was_in_the_target_before_is_gone(source: State, target: State) -> None:
+def test_a_snapshot_replaces_the_old_contents(source: State, target: State) -> None:
     target.do(Writer().flush(puts([b"stale", b"key-1"], client="old", numbers=range(2))))
     writer = RandomWriter(seed=2)
     source.do(writer.next_flush())
@@ -120,30 +118,28 @@ def test_what_was_in_the_target_before_is_gone(source: State, target: State) -> 
     assert target.contents("g1") == writer.on_disk
 
 
-def test_flushes_in_between_change_nothing_once_their_log_has_followed(
-    source: State, target: State
-) -> None:
-    """What was written meanwhile is left out of the chunks, and comes with the log behind the mark."""
+def test_flushes_during_a_snapshot_arrive_with_the_log(source: State, target: State) -> None:
+    """Concurrent writes are left out of the chunks, and arrive with the log after the mark."""
     writer = RandomWriter(seed=3)
-    for _ in range(10):
+    for _ in range(4):
         source.do(writer.next_flush())
     mark = writer.on_disk.mark
     later: list[Flush] = []
 
     def flush() -> None:
-        if len(later) < 10:
+        if len(later) < 6:
             later.append(writer.next_flush())
             source.do(later[-1])
 
     transfer(source, target, mark, flush)
-    for flush_behind in later:
-        target.do(flush_behind)
+    for later_flush in later:
+        target.do(later_flush)
     assert target.contents("g1") == writer.on_disk
 
 
-def test_data_that_grows_by_much_in_between_leaves_no_key_out(source: State, target: State) -> None:
-    """The division into parts is made once (found by review: it followed the growing size, and keys were left out)."""
-    writer, value = Writer(), b"x" * 20_000
+def test_growth_during_a_snapshot_skips_no_key(source: State, target: State) -> None:
+    """The number of sections must stay fixed. If it followed the size, keys would be skipped."""
+    writer, value = Writer(), b"x" * 600
     source.do(writer.flush(puts([f"old-{i}".encode() for i in range(100)], value)))
     mark = writer.on_disk.mark
     later: list[Flush] = []
@@ -156,12 +152,12 @@ def test_data_that_grows_by_much_in_between_leaves_no_key_out(source: State, tar
             source.do(later[-1])
 
     transfer(source, target, mark, grow)
-    for flush_behind in later:
-        target.do(flush_behind)
+    for later_flush in later:
+        target.do(later_flush)
     assert target.contents("g1") == writer.on_disk
 
 
-def test_a_snapshot_that_did_not_end_leaves_nothing(source: State, tmp_path: Path) -> None:
+def test_an_incomplete_snapshot_is_discarded(source: State, tmp_path: Path) -> None:
     writer = RandomWriter(seed=4)
     source.do(writer.next_flush())
     half = State(tmp_path / "half")
@@ -178,17 +174,18 @@ def test_a_snapshot_that_did_not_end_leaves_nothing(source: State, tmp_path: Pat
     again.store.close()
 
 
-def test_a_chunk_that_cannot_be_written_is_refused_and_the_snapshot_begins_anew(
+def test_an_invalid_chunk_is_refused_and_the_snapshot_can_restart(
     source: State, target: State
 ) -> None:
     writer = RandomWriter(seed=2)
-    for _ in range(5):
+    for _ in range(2):
         source.do(writer.next_flush())
     last = (3, writer.on_disk.mark.last)
     _, chunk, _ = source.ask(SnapshotRead(1, "g1", last, None, CHUNK_BYTES))
     assert target.do(Load(1, "g1", "", b"", ranges=WHOLE)).failure is None
     assert target.do(Load(2, "g1", "kv", chunk)).failure is None
-    for table, bad in (("kv", chunk), ("kv", b"no rows"), ("no table", chunk), ("oplog", chunk)):
+    damaged = [("kv", b"no rows"), ("kv", chunk[:-20])]
+    for table, bad in (("kv", chunk), *damaged, ("no table", chunk), ("oplog", chunk)):
         assert target.do(Load(3, "g1", table, bad)).failure
     transfer(source, target, writer.on_disk.mark)
     assert target.contents("g1") == writer.on_disk

@@ -1,4 +1,4 @@
-"""What the state tells of transactions, wherever the group goes; and that nothing which a client sends can break it."""
+"""The views `txns` and `locks`, across restarts, snapshots and malformed client input."""
 
 from __future__ import annotations
 
@@ -8,18 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.machine import (
-    Ended,
-    HistoryOf,
-    Mark,
-    RangeCount,
-    RangeRead,
-    ShardBounds,
-)
+from bus_kv.core.disk import Ended, HistoryOf, Mark, RangeCount, RangeRead, ShardBounds
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, shown_client
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, position_of, prefix_of, token_range
-from bus_kv.protocol.transactions import ABORTED, DECIDED, HOLD, SETTLE, Held, Hold, Order
+from bus_kv.protocol.transactions import ABORTED, COMMITTED, HOLD, SETTLE, Held, Hold, Step
 from tests.support.maps import PREFIX, WHOLE
 from tests.support.state import S1, State, Writer, puts, tokens
 from tests.unit.test_state_snapshot import transfer
@@ -28,10 +21,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from bus_kv.core.machine import Flush
+    from bus_kv.core.disk import Flush
 
 HOME, SHOP = PREFIX + b"a", shown_client("shop")
-ORDER = Order("", ("shop", 7), "run", ("default", b"a"), shards=["s1", "s2"], took_ms=12)
+STEP = Step("", ("shop", 7), "run", ("default", b"a"), shards=["s1", "s2"], took_ms=12)
 
 
 @pytest.fixture
@@ -55,9 +48,9 @@ def numbered(number: int, *parts: Batch) -> Batch:
 
 
 def decisions(writer: Writer) -> Flush:
-    """One in this group, one over two groups, one that this group refuses, one that another has refused."""
-    decide, refused = one(b.DECIDE, HOME), ORDER._replace(what=ABORTED, refused=PREFIX + b"z")
-    decided = one(b.LOCK, HOME, ORDER._replace(what=DECIDED).encode())
+    """Cover four transactions: local, over two groups, refused by this group, and refused by another."""
+    decide, refused = one(b.DECIDE, HOME), STEP._replace(kind=ABORTED, refused=PREFIX + b"z")
+    decided = one(b.TXN_STEP, HOME, STEP._replace(kind=COMMITTED).encode())
     done, undone = bytes([b.MISSING]), bytes([b.UNDONE])
     return writer.flush(
         (numbered(1, decide, puts(tokens(b"a"))), done + bytes([b.CREATED])),
@@ -73,29 +66,29 @@ TOLD = [
 ]  # fmt: skip
 
 
-def told(state: State, **more: Any) -> list[Any]:
+def reported(state: State, **more: Any) -> list[Any]:
     columns = ("txn_id", "outcome", "participants", "duration_ms", "key_text")
     return sorted(state.view("txns", *columns, **more))
 
 
-def test_every_decision_is_told_after_a_restart(tmp_path: Path) -> None:
+def test_decisions_survive_a_restart(tmp_path: Path) -> None:
     state = State(tmp_path)
     state.do(decisions(Writer()))
     state.store.close()
     state = State(tmp_path)
-    assert told(state) == TOLD
+    assert reported(state) == TOLD
     state.store.close()
 
 
-def test_it_comes_with_a_snapshot(state: State, tmp_path: Path) -> None:
+def test_a_snapshot_copies_decisions(state: State, tmp_path: Path) -> None:
     state.do(decisions(Writer()))
     copy = State(tmp_path / "copy")
     transfer(state, copy, state.store.marks()["g1"])
-    assert told(copy) == TOLD
+    assert reported(copy) == TOLD
     copy.store.close()
 
 
-def test_it_is_forgotten_with_the_operations_of_its_time(tmp_path: Path) -> None:
+def test_decisions_are_deleted_with_old_operations(tmp_path: Path) -> None:
     state, writer = State(tmp_path), Writer()
     state.do(decisions(writer))
     state.do(writer.flush(puts(tokens(b"later")), time_ms=9000))
@@ -104,7 +97,7 @@ def test_it_is_forgotten_with_the_operations_of_its_time(tmp_path: Path) -> None
     state.do(writer.flush(time_ms=9001))
     state.store.close()
     state = State(tmp_path)
-    assert told(state) == []
+    assert reported(state) == []
     assert len(state.contents("g1").oplog) == 1
     state.store.close()
 
@@ -113,26 +106,26 @@ def test_it_is_forgotten_with_the_operations_of_its_time(tmp_path: Path) -> None
 def test_an_abort_that_any_client_may_send_breaks_nothing(state: State, value: Any) -> None:
     batch = numbered(1, one(b.DECIDE, HOME), one(b.ABORT, HOME, value))
     state.do(Writer().flush((batch, bytes([b.UNDONE, b.REFUSED]))))
-    assert told(state) == [[f"{SHOP}:1", "aborted", "s1", 0, None]]
+    assert reported(state) == [[f"{SHOP}:1", "aborted", "s1", 0, None]]
 
 
-def test_what_was_held_is_written_under_the_request_id_of_the_transaction(state: State) -> None:
-    settle = one(b.LOCK, b"x", ORDER._replace(what=SETTLE, commit=True).encode())
+def test_held_writes_get_the_request_id_of_their_transaction(state: State) -> None:
+    settle = one(b.TXN_STEP, b"x", STEP._replace(kind=SETTLE, commit=True).encode())
     batch = numbered(1, settle, puts(tokens(b"x", b"y")))
     batch.client = "a node"
     state.do(Writer().flush((batch, bytes([b.MISSING, b.CREATED, b.CREATED]))))
     [version] = state.ask(HistoryOf(1, "g1", PREFIX + b"y", None, 9, 1000))
     assert version[-2:] == (SHOP, 7)
     assert state.view("oplog", "txn_id") == [[f"{SHOP}:7"]] * 2
-    assert told(state) == [], "its home tells it"
+    assert reported(state) == [], "its home tells it"
 
 
 @pytest.mark.parametrize("policy", ["range", "hash"])
-def test_keys_that_are_held_are_told(state: State, policy: str) -> None:
+def test_held_keys_are_listed(state: State, policy: str) -> None:
     prefix = prefix_of(2, policy)
     x, y = (prefix + position_of(policy, key) for key in (b"x", b"y"))
     part, ranges = joined(puts([x]), one(b.GET, y)), Ranges(token_range(prefix))
-    held = Held([Hold(ORDER._replace(what=HOLD), part.encode(), 1500)])
+    held = Held([Hold(STEP._replace(kind=HOLD), part.encode(), 1500)])
     flush = replace(Writer().flush(), mark=Mark(3, 1, 2000, ranges=ranges, held=held.encode()))
     state.do(flush)
     shards = [ShardBounds(*token_range(prefix), "other", "s1")]
@@ -144,10 +137,10 @@ def test_keys_that_are_held_are_told(state: State, policy: str) -> None:
     assert state.view("locks", *columns, shards=shards, conditions=of_y) == [get]
 
 
-def test_what_has_ended_at_the_mark_is_in_no_answer_unless_it_is_held(state: State) -> None:
+def test_expired_keys_are_invisible_unless_held(state: State) -> None:
     writer, held = (
         Writer(),
-        Held([Hold(ORDER._replace(what=HOLD), puts(tokens(b"h")).encode(), 1500)]),
+        Held([Hold(STEP._replace(kind=HOLD), puts(tokens(b"h")).encode(), 1500)]),
     )
     state.do(writer.flush(puts(tokens(b"a", b"h")), time_ms=1000, expires_at=2000))
     state.do(writer.flush(puts(tokens(b"long")), time_ms=1000, expires_at=9000))
@@ -183,7 +176,7 @@ def test_decisions_follow_their_home_key(state: State) -> None:
     assert state.view("txns", "group_id") == [["g2"]] * len(TOLD)
 
 
-def test_the_transactions_of_one_batch_are_told_apart(state: State, tmp_path: Path) -> None:
+def test_each_transaction_of_a_batch_has_a_row(state: State, tmp_path: Path) -> None:
     done, undone = [b.MISSING, b.CREATED, b.CREATED], [b.UNDONE, b.UNDONE, b.REFUSED]
     txns = [
         (b"za", done),

@@ -1,4 +1,4 @@
-"""The key-value store without replication: its journal is a list."""
+"""The key-value store without replication: its log is a list."""
 
 from __future__ import annotations
 
@@ -8,21 +8,20 @@ import pytest
 
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, BatchReply
+from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.commands import incr, touch
-from bus_kv.protocol.entry import Entry, Record, decode_entry
+from bus_kv.protocol.commands import INCR, TOUCH
+from bus_kv.protocol.entry import Entry, LogRecord, decode_entry
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.sizes import Sizes
-from bus_kv.protocol.transactions import HOLD, SETTLE, Order
-from nodes.kv.erase import erased, erasing
+from bus_kv.protocol.transactions import HOLD, SETTLE, Step
 from nodes.kv.request import Request
 from nodes.kv.scan import Scans
 from nodes.kv.store import Recovered, Store
-from tests.support.trio import EMPTY
+from nodes.server.replica import delete_prefix_batch, delete_prefix_result
+from tests.support.trio import EMPTY, calling
 
 
-class Journal:
+class Log:
     epoch, clock_ms, uncommitted_ns = 1, 1000, 0
 
     def __init__(self) -> None:
@@ -35,7 +34,7 @@ class Journal:
     def ns_at(self, time_ms: int) -> int:
         return time_ms * 1_000_000
 
-    def append(self, record: Record, size: int) -> int:
+    def append(self, record: LogRecord, size: int) -> int:
         first, last = self.last[1] + 1, self.last[1] + record.seqs
         self.entries.append(
             Entry("g1", self.epoch, first, last, self.last, self.clock_ms, [record])
@@ -46,17 +45,17 @@ class Journal:
 class Alone:
     def __init__(self, knobs: Knobs | None = None, recovered: Recovered = EMPTY) -> None:
         self.asked: list[Any] = []
-        """Questions to the disk, each with what takes the answer."""
+        """Pending disk queries with their callbacks."""
         self.store = Store(
             "g1", recovered, knobs or Knobs(), Sizes(1 << 20),
             lambda *question: self.asked.append(question), lambda: 0,
         )  # fmt: skip
-        self.journal = self.store.journal = Journal()
+        self.log = self.store.log = Log()
         self.committed = 0
 
     def do(self, batch: Batch) -> BatchReply:
         replies: list[Any] = []
-        request = Request(batch, batch.encode(), 1, 2**62, replies.append)
+        request = Request(batch, batch.encode(), 1, 2**62, calling(replies.append))
         self.store.execute(request, lambda reply, _has_grown: replies.append(reply))
         [reply] = replies
         assert isinstance(reply, BatchReply)
@@ -73,12 +72,14 @@ class Alone:
     def delete_prefix(self, request: ScanRequest) -> Any:
         pages: list[Any] = []
         Scans(self.store, lambda: 0).scan(request, pages.append)
-        return erased(request, self.do(erasing(request, pages[0])), may_be_gained=False)
+        return delete_prefix_result(
+            request, self.do(delete_prefix_batch(request, pages[0])), may_be_gained=False
+        )
 
     def commit(self) -> None:
-        for entry in self.journal.entries[self.committed :]:
+        for entry in self.log.entries[self.committed :]:
             self.store.apply(entry, ())
-        self.committed = len(self.journal.entries)
+        self.committed = len(self.log.entries)
 
 
 @pytest.fixture
@@ -93,7 +94,7 @@ def test_a_put_is_read_once_it_is_committed(alone: Alone) -> None:
     assert alone.get(b"k") == b"1"
 
 
-def test_a_condition_is_judged_at_the_end_of_the_journal(alone: Alone) -> None:
+def test_a_condition_is_evaluated_at_the_end_of_the_log(alone: Alone) -> None:
     alone.put(b"k", b"1")
     assert alone.put(b"k", b"2", conditions={0: None}).failures[0]["code"] == "PRECONDITION_FAILED"
     assert alone.put(b"k", b"3", conditions={0: (1, 1)}).outcomes == bytes([b.REPLACED])
@@ -101,8 +102,8 @@ def test_a_condition_is_judged_at_the_end_of_the_journal(alone: Alone) -> None:
     assert alone.get(b"k") == b"3"
 
 
-def test_two_reads_of_versions_differ_if_a_key_was_there_in_between(alone: Alone) -> None:
-    """It is absent both times, so only the deletion tells."""
+def test_version_reads_differ_if_a_key_existed_in_between(alone: Alone) -> None:
+    """The key is absent both times, so only the position of the last delete differs."""
 
     def versions() -> list[b.Version | None]:
         reply = alone.do(Batch(bytes([b.GET_VERSION]) * 2, [b"k", b"other"]))
@@ -122,11 +123,11 @@ def test_two_reads_of_versions_differ_if_a_key_was_there_in_between(alone: Alone
     assert versions()[1] == before[1] == (1, 1)
 
 
-def test_a_repeat_gets_the_first_answer_and_writes_nothing(alone: Alone) -> None:
+def test_a_repeat_gets_the_first_reply_and_writes_nothing(alone: Alone) -> None:
     first = alone.put(b"k", b"1", 7)
     again = alone.put(b"k", b"1", 7)
     assert again.versions() == first.versions()
-    assert len(alone.journal.entries) == 1
+    assert len(alone.log.entries) == 1
 
 
 def test_a_repeated_delete_prefix_deletes_nothing_more(alone: Alone) -> None:
@@ -141,11 +142,11 @@ def test_a_repeated_delete_prefix_deletes_nothing_more(alone: Alone) -> None:
     assert (alone.get(b"p1"), alone.get(b"p3"), alone.get(b"q")) == (None, b"1", b"1")
 
 
-def test_what_is_rolled_back_has_not_happened(alone: Alone) -> None:
+def test_a_rolled_back_write_has_no_effect(alone: Alone) -> None:
     alone.put(b"k", b"1")
     alone.commit()
     alone.put(b"k", b"lost", 7)
-    del alone.journal.entries[1:]
+    del alone.log.entries[1:]
     alone.store.rollback("another log was chosen")
     assert alone.put(b"k", b"2", 7, conditions={0: (1, 1)}).outcomes == bytes([b.REPLACED])
     alone.commit()
@@ -153,17 +154,17 @@ def test_what_is_rolled_back_has_not_happened(alone: Alone) -> None:
 
 
 def entry_of(alone: Alone, key: bytes) -> tuple[bytes | None, b.Version | None, int | None]:
-    """Value, version and end of the key's life."""
+    """Return the key's value, version and expiry time."""
     reply = alone.do(Batch(bytes([b.GET]), [key]))
     return (reply.values or [None])[0], reply.version(0), reply.expires_at.get(0)
 
 
 def touching(*keys: bytes, number: int = 1, **fields: Any) -> Batch:
-    kinds, numbers = bytes([touch.KIND]) * len(keys), range(number, number + len(keys))
+    kinds, numbers = bytes([TOUCH]) * len(keys), range(number, number + len(keys))
     return Batch(kinds, [*keys], client="t", numbers=numbers, **fields)
 
 
-def test_touch_gives_a_key_another_lifetime_and_keeps_its_value(alone: Alone) -> None:
+def test_touch_changes_the_ttl_and_keeps_the_value(alone: Alone) -> None:
     alone.put(b"k", b"1", ttls_ms={0: 50})
     reply = alone.do(touching(b"k", ttls_ms={0: 700}))
     assert (reply.outcomes, reply.versions()) == (bytes([b.REPLACED]), [(1, 2)])
@@ -184,13 +185,13 @@ def test_touch_of_an_absent_key_leaves_it_absent(alone: Alone) -> None:
     assert entry_of(alone, b"k") == (b"1", (1, 2), None)
 
 
-def test_a_repeated_touch_gets_the_first_answer_also_from_a_copy_of_the_log(alone: Alone) -> None:
+def test_a_repeated_touch_gets_the_first_reply_from_any_replica(alone: Alone) -> None:
     alone.put(b"k", b"1")
     first = alone.do(touching(b"k", ttls_ms={0: 700}))
     alone.put(b"k", b"2")
     copy = Alone()
-    for entry in alone.journal.entries:
-        copy.journal.entries.append(decode_entry(entry.encode()))
+    for entry in alone.log.entries:
+        copy.log.entries.append(decode_entry(entry.encode()))
     copy.commit()
     alone.commit()
     for store in (alone, copy):
@@ -201,11 +202,11 @@ def test_a_repeated_touch_gets_the_first_answer_also_from_a_copy_of_the_log(alon
         assert entry_of(store, b"k") == (b"2", (1, 3), None)
 
 
-def test_touch_has_conditions_and_its_place_in_a_batch(alone: Alone) -> None:
+def test_touch_respects_conditions_and_batch_order(alone: Alone) -> None:
     alone.put(b"k", b"1")
     refused = alone.do(touching(b"k", ttls_ms={0: 700}, conditions={0: (1, 9)}))
     assert refused.failures[0]["code"] == "PRECONDITION_FAILED"
-    kinds = bytes([b.PUT, touch.KIND, b.GET, b.DELETE, touch.KIND])
+    kinds = bytes([b.PUT, TOUCH, b.GET, b.DELETE, TOUCH])
     batch = Batch(
         kinds, [b"k"] * 5, [b"2", None, None, None, None], "t", [2] * 5, [*range(5)],
         ttls_ms={1: 5, 4: 5},
@@ -216,8 +217,8 @@ def test_touch_has_conditions_and_its_place_in_a_batch(alone: Alone) -> None:
     assert reply.expires_at == {2: 1005}
 
 
-def test_values_that_fill_the_log_entry_leave_touches_for_another_one(alone: Alone) -> None:
-    """Their sender has let requests of several callers travel together, and sends these again."""
+def test_touches_that_do_not_fit_the_log_entry_are_unanswered(alone: Alone) -> None:
+    """The batch combines independent requests, so the router sends the skipped ones again."""
     keys = [b"%d" % i for i in range(5)]
     for key in keys:
         alone.put(key, bytes(400_000))
@@ -226,14 +227,14 @@ def test_values_that_fill_the_log_entry_leave_touches_for_another_one(alone: Alo
         reply = alone.do(batch)
         left = [i for i, outcome in enumerate(reply.outcomes) if outcome == b.UNANSWERED]
         batch, rounds = batch.select(left), rounds + 1
-        assert len(alone.journal.entries[-1].encode()) < 1 << 20
+        assert len(alone.log.entries[-1].encode()) < 1 << 20
     alone.commit()
     assert rounds == 3
     assert [entry_of(alone, key)[1] for key in keys] == [(1, seq) for seq in range(6, 11)]
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_a_batch_is_told_which_touches_did_not_fit(alone: Alone, atomic: bool) -> None:
+def test_a_batch_reports_the_touches_that_did_not_fit(alone: Alone, atomic: bool) -> None:
     keys = [b"%d" % i for i in range(3)]
     for key in keys:
         alone.put(key, bytes(400_000))
@@ -245,9 +246,9 @@ def test_a_batch_is_told_which_touches_did_not_fit(alone: Alone, atomic: bool) -
     assert [*again.failures] == ([0, 1, 2] if atomic else [])
 
 
-def test_a_repeated_batch_tells_again_what_its_get_found_behind_a_touch(alone: Alone) -> None:
+def test_a_repeated_batch_returns_the_result_of_a_get_after_a_touch(alone: Alone) -> None:
     batch = Batch(
-        bytes([b.PUT, touch.KIND, b.GET]), [b"k"] * 3, [b"1", None, None], "t", [1] * 3,
+        bytes([b.PUT, TOUCH, b.GET]), [b"k"] * 3, [b"1", None, None], "t", [1] * 3,
         [*range(3)], ttls_ms={1: 5},
     )  # fmt: skip
     first = alone.do(batch)
@@ -261,11 +262,11 @@ def test_a_repeated_batch_tells_again_what_its_get_found_behind_a_touch(alone: A
 
 
 def counting(*keys: bytes, by: bytes = b"1", number: int = 1, **fields: Any) -> Batch:
-    kinds, numbers = bytes([incr.KIND]) * len(keys), range(number, number + len(keys))
+    kinds, numbers = bytes([INCR]) * len(keys), range(number, number + len(keys))
     return Batch(kinds, [*keys], [by] * len(keys), "i", numbers, **fields)
 
 
-def test_counters_add_up_within_a_batch_and_keep_their_lifetime(alone: Alone) -> None:
+def test_counters_add_up_within_a_batch_and_keep_their_ttl(alone: Alone) -> None:
     alone.put(b"k", b"40", ttls_ms={0: 50})
     reply = alone.do(counting(b"k", b"new", b"k"))
     assert reply.values == [b"41", b"1", b"42"]
@@ -274,7 +275,7 @@ def test_counters_add_up_within_a_batch_and_keep_their_lifetime(alone: Alone) ->
     assert entry_of(alone, b"k") == (b"42", (1, 4), 1050)
 
 
-def test_a_counter_keeps_the_lifetime_with_which_it_was_created(alone: Alone) -> None:
+def test_a_counter_keeps_its_initial_ttl(alone: Alone) -> None:
     alone.do(counting(b"k", b"k", ttls_ms={0: 50, 1: 7}))
     alone.commit()
     assert entry_of(alone, b"k") == (b"2", (1, 2), 1050)
@@ -300,12 +301,12 @@ def test_only_decimal_integers_are_counted(
     assert alone.get(b"k") == (value if total is None else total)
 
 
-def test_a_repeated_incr_gets_the_first_answer_also_from_a_copy_of_the_log(alone: Alone) -> None:
+def test_a_repeated_incr_gets_the_first_reply_from_any_replica(alone: Alone) -> None:
     first = alone.do(counting(b"k", b"k"))
     alone.do(counting(b"k", number=3))
     copy = Alone()
-    for entry in alone.journal.entries:
-        copy.journal.entries.append(decode_entry(entry.encode()))
+    for entry in alone.log.entries:
+        copy.log.entries.append(decode_entry(entry.encode()))
     copy.commit()
     alone.commit()
     for store in (alone, copy):
@@ -314,8 +315,8 @@ def test_a_repeated_incr_gets_the_first_answer_also_from_a_copy_of_the_log(alone
         assert store.get(b"k") == b"3"
 
 
-def test_counters_that_fill_a_reply_are_left_for_another_one(alone: Alone) -> None:
-    """Each message takes some of them, however many and however long they are."""
+def test_counters_that_do_not_fit_the_reply_are_unanswered(alone: Alone) -> None:
+    """Every message makes progress, whatever the number and length of the counters."""
     keys = [b"%d" % i for i in range(3000)]
     batch, digits = counting(*keys, by=b"7" * 300), 0
     assert len(batch.encode()) < 1 << 20
@@ -338,16 +339,14 @@ def test_a_counter_is_no_longer_than_a_value(alone: Alone) -> None:
     ]
 
 
-def test_a_get_is_not_told_again_what_a_put_of_its_batch_did_later(alone: Alone) -> None:
-    """The put had to wait for a transaction that has read the key, and the get not."""
+def test_a_repeated_get_does_not_see_a_put_that_was_executed_later(alone: Alone) -> None:
+    """A read hold blocks the put but not the get."""
 
     def carry(what: str, *reads: bytes) -> None:
-        order = Order(what, ("client", 1), "run", ("default", b"a"), [("g1", 0)]).encode()
-        kinds, count = bytes([b.LOCK, *[b.GET] * len(reads)]), 1 + len(reads)
+        order = Step(what, ("client", 1), "run", ("default", b"a"), [("g1", 0)]).encode()
+        kinds, count = bytes([b.TXN_STEP, *[b.GET] * len(reads)]), 1 + len(reads)
         values = [order, *[None] * len(reads)]
-        batch = Batch(
-            kinds, [b"k"] * count, values, "carrier", [len(alone.journal.entries)] * count
-        )
+        batch = Batch(kinds, [b"k"] * count, values, "driver", [len(alone.log.entries)] * count)
         batch.indexes, batch.atomic = [*range(count)], True
         assert not alone.do(batch).failures
 

@@ -1,4 +1,4 @@
-"""A range goes from one store to another on the same node: what the taker knows of it afterwards."""
+"""The taker's state after a hand-over between two stores on one node."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.machine import Flush
+from bus_kv.core.disk import Flush
 from bus_kv.errors import WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
@@ -15,13 +15,14 @@ from bus_kv.protocol.messages import RangesChange
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges
 from bus_kv.protocol.requests import ScanRequest
 from nodes.kv import cache
-from nodes.kv.erase import erased, erasing
 from nodes.kv.expiry import Expiry
 from nodes.kv.request import Request
 from nodes.kv.scan import Scans
 from nodes.kv.store import Recovered
+from nodes.server.replica import delete_prefix_batch, delete_prefix_result
 from tests.simulator.state import Group
 from tests.support.maps import PREFIX, WHOLE
+from tests.support.trio import calling
 from tests.unit.test_store_alone import Alone
 
 A, M, Z = PREFIX + b"a", PREFIX + b"m", PREFIX + b"z"
@@ -41,14 +42,18 @@ class Side(Alone):
             self.store.end_turn(self.learns_keys)
             if not self.asked:
                 return
-            query, then = self.asked.pop(0)
+            query, on_done = self.asked.pop(0)
             is_flush = isinstance(query, Flush)
-            then(self.disk.apply(query, self._part) if is_flush else self.disk.answer(query), None)
+            on_done(
+                self.disk.apply(query, self._part) if is_flush else self.disk.answer(query), None
+            )
         raise AssertionError("the store keeps asking")
 
     def do(self, batch: Batch, handed: int | None = None) -> Any:
         replies: list[Any] = []
-        request = Request(batch, batch.encode(), 1, 2**62, replies.append, handed=handed)
+        request = Request(
+            batch, batch.encode(), 1, 2**62, calling(replies.append), last_hand_over=handed
+        )
         self.store.execute(request, lambda reply, _: replies.append(reply))
         self.work()
         return replies[0]
@@ -60,15 +65,17 @@ class Side(Alone):
         return pages[0]
 
     def erase(self, ranges: Ranges, handed: int | None = None) -> Any:
-        """Always the same request, for what the group has."""
+        """Send a delete_prefix for the group's keys, always with the same request id."""
         page = self.page(ScanRequest("default", None, start=ranges[0], end=ranges[1]))
         request = ScanRequest("default", None, start=WHOLE[0], end=WHOLE[1], erase=("c", 9))
-        return erased(request, self.do(erasing(request, page), handed), bool(page["items"]))
+        return delete_prefix_result(
+            request, self.do(delete_prefix_batch(request, page), handed), bool(page["items"])
+        )
 
     def commit(self) -> None:
-        for entry in self.journal.entries[self.committed :]:
+        for entry in self.log.entries[self.committed :]:
             self.store.apply(entry, [(entry.epoch, 0)])
-        self.committed = len(self.journal.entries)
+        self.committed = len(self.log.entries)
 
 
 @pytest.fixture
@@ -81,8 +88,8 @@ def sides() -> tuple[Side, Side]:
 
 
 def move(giver: Side, taker: Side, ranges: Ranges) -> None:
-    number = taker.journal.epoch = max(giver.journal.epoch, taker.journal.epoch) + 1
-    handed = HandOver(number, "giver", "taker", ranges, giver.journal.epoch)
+    number = taker.log.epoch = max(giver.log.epoch, taker.log.epoch) + 1
+    handed = HandOver(number, "giver", "taker", ranges, giver.log.epoch)
     giver.store.change_ranges(RangesChange(number, ranges, NO_TOKENS, handed))
     giver.work()
     taker.store.change_ranges(RangesChange(number, NO_TOKENS, ranges, handed))
@@ -92,7 +99,7 @@ def move(giver: Side, taker: Side, ranges: Ranges) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_ranges_go_to_and_fro_while_memory_forgets_and_learns_them(
+def test_ranges_move_back_and_forth_while_the_cache_catches_up(
     sides: tuple[Side, Side], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cache, "FORGOTTEN_KEYS", 2)
@@ -130,29 +137,29 @@ def test_a_repeat_gets_its_first_result_from_the_taker(sides: tuple[Side, Side])
     assert isinstance(giver.put(Z, b"old", 1), WrongShard)
 
 
-def test_what_has_ended_stays_ended_in_a_log_whose_time_is_behind(sides: tuple[Side, Side]) -> None:
+def test_expired_records_stay_expired_if_the_takers_time_lags(sides: tuple[Side, Side]) -> None:
     giver, taker = sides
     giver.put(Z, b"1", ttls_ms={0: 100})
-    giver.journal.clock_ms += 100
+    giver.log.clock_ms += 100
     move(giver, taker, UPPER)
     taker.put(M, b"1", ttls_ms={0: 50})
     assert (taker.get(Z), taker.get(M)) == (None, b"1")
 
 
-def test_the_taker_logs_the_end_of_a_gained_lifetime(sides: tuple[Side, Side]) -> None:
+def test_the_taker_logs_the_expire_of_a_gained_record(sides: tuple[Side, Side]) -> None:
     giver, taker = sides
     expiry = Expiry(taker.store)
     expiry.expire()
     giver.put(Z, b"1", ttls_ms={0: 100})
     move(giver, taker, UPPER)
-    taker.journal.clock_ms += 100
+    taker.log.clock_ms += 100
     for _ in range(2):
         expiry.expire()
         taker.work()
     assert taker.store.table.keys == 0
 
 
-def test_a_delete_prefix_that_two_groups_have_judged_tells_what_it_deleted(
+def test_a_delete_prefix_evaluated_by_two_groups_reports_its_deletions(
     sides: tuple[Side, Side],
 ) -> None:
     first, second = sides
@@ -171,7 +178,9 @@ def test_a_delete_prefix_leaves_gained_keys_to_the_next_request(sides: tuple[Sid
     assert (taker.erase(UPPER).get("skipped"), taker.get(Z)) == (True, b"written later")
 
 
-def test_a_delete_prefix_by_a_map_from_before_the_move_is_refused(sides: tuple[Side, Side]) -> None:
+def test_a_delete_prefix_with_a_map_from_before_the_move_is_refused(
+    sides: tuple[Side, Side],
+) -> None:
     giver, taker = sides
     giver.put(A, b"1")
     move(giver, taker, UPPER)

@@ -1,4 +1,4 @@
-"""LOSS and GAIN in the store: from when on they count (R11), and what is left of a lost range (H3)."""
+"""When losses and gains take effect in the store (R11), and what remains of a lost range (H3)."""
 
 from __future__ import annotations
 
@@ -7,19 +7,20 @@ from typing import Any
 
 import pytest
 
-from bus_kv.core.machine import Flush
+from bus_kv.core.disk import Flush
 from bus_kv.errors import WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.messages import RangesChange
 from bus_kv.protocol.ranges import NO_KEYSPACE, NO_TOKENS, Ranges
-from bus_kv.protocol.transactions import HOLD, SETTLE, Order
+from bus_kv.protocol.transactions import HOLD, SETTLE, Step
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
 from tests.simulator.state import Group
 from tests.support.maps import WHOLE
 from tests.support.state import puts, tokens
+from tests.support.trio import calling
 from tests.unit.test_store_alone import Alone
 
 A, M, Z = tokens(b"a", b"m", b"z")
@@ -37,19 +38,19 @@ class Owner(Alone):
         self.store.change_ranges(RangesChange(self.store.ranges.version + 1, lose, gain))
 
     def flush(self) -> None:
-        """Commit all, and bring it to disk."""
+        """Commit and flush all entries."""
         self.commit()
         self.store.flusher.barrier(lambda: None)
         while self.disk.mark.last < self.store.applied:
             self.store.end_turn(is_primary=False)
-            flush, then = self.asked.pop()
+            flush, on_done = self.asked.pop()
             assert isinstance(flush, Flush)
             self.disk.apply(flush)
-            then([self.disk.mark], None)
+            on_done([self.disk.mark], None)
 
     def refuses(self, *keys: bytes) -> bool:
         batch, failures = Batch(bytes([b.GET]) * len(keys), [*keys]), list[Any]()
-        self.store.execute(Request(batch, b"", 1, 2**62, failures.append), lambda *_: None)
+        self.store.execute(Request(batch, b"", 1, 2**62, calling(failures.append)), lambda *_: None)
         return [*map(type, failures)] == [WrongShard]
 
     @property
@@ -79,18 +80,18 @@ def test_a_gain_counts_from_its_commit() -> None:
 def test_a_loss_counts_from_its_append_until_it_is_rolled_back(owner: Owner) -> None:
     owner.change(lose=UPPER)
     assert (owner.refuses(A), owner.refuses(A, Z), owner.store.ranges.version) == (False, True, 2)
-    owner.journal.entries.pop()
+    owner.log.entries.pop()
     owner.store.rollback("another log was chosen")
     assert (owner.get(Z), owner.store.ranges.version) == (b"1", 1)
 
 
-def test_lost_keys_are_taken_off_once_also_by_a_copy_of_the_log(owner: Owner) -> None:
+def test_lost_keys_are_subtracted_once_on_every_replica(owner: Owner) -> None:
     owner.put(M, b"not flushed")
     owner.change(lose=UPPER)
     owner.put(A, b"123")
     owner.change(lose=UPPER)
     copy = Owner()
-    copy.journal.entries = [decode_entry(entry.encode()) for entry in owner.journal.entries]
+    copy.log.entries = [decode_entry(entry.encode()) for entry in owner.log.entries]
     for each in (owner, copy):
         each.flush()
         assert each.sizes == Owner(each.disk).sizes == (1, 4)
@@ -106,20 +107,20 @@ def test_a_range_that_is_gained_again_is_empty_and_knows_its_requests(
         owner.flush()
     owner.change(gain=UPPER)
     owner.commit()
-    assert owner.refuses(Z) is not is_flushed, "not while the disk has it"
+    assert owner.refuses(Z) is not is_flushed, "the range is refused until its old rows are gone"
     owner.flush()
-    with owner.store.having({Z: None}):
-        assert owner.put(Z, b"1", 2).versions() == [(1, 3)]
-        owner.commit()
-        assert (owner.get(Z), [*owner.disk.rows]) == (None, [A])
+    owner.store._loaded = {Z: None}  # as if a lookup had found nothing on disk
+    assert owner.put(Z, b"1", 2).versions() == [(1, 3)]
+    owner.commit()
+    assert (owner.get(Z), [*owner.disk.rows]) == (None, [A])
 
 
 def test_a_hold_of_a_lost_key_writes_nothing(owner: Owner) -> None:
     def carry(number: int, what: str, *held: Batch) -> None:
-        order = Order(what, ("client", 1), "run", ("default", b"h"), [("g2", 2)], commit=True)
-        batch = joined(Batch(bytes([b.LOCK]), [A], [order.encode()]), *held)
+        order = Step(what, ("client", 1), "run", ("default", b"h"), [("g2", 2)], commit=True)
+        batch = joined(Batch(bytes([b.TXN_STEP]), [A], [order.encode()]), *held)
         batch.client, batch.numbers, batch.indexes = (
-            "carrier",
+            "driver",
             [number] * len(batch),
             [*range(len(batch))],
         )
@@ -132,10 +133,10 @@ def test_a_hold_of_a_lost_key_writes_nothing(owner: Owner) -> None:
     assert (owner.get(A), owner.sizes, owner.disk.mark.held) == (b"held", (1, 5), b"")
 
 
-def test_a_hold_is_not_settled_from_what_a_range_had_before_it_was_lost(owner: Owner) -> None:
+def test_a_hold_is_not_settled_against_lost_records(owner: Owner) -> None:
     def step(number: int, what: str, key: bytes, *held: Batch) -> Batch:
-        order = Order(what, ("t", 1), "run", ("default", b"h"), [("g2", 2)], commit=True)
-        batch = joined(Batch(bytes([b.LOCK]), [key], [order.encode()]), *held)
+        order = Step(what, ("t", 1), "run", ("default", b"h"), [("g2", 2)], commit=True)
+        batch = joined(Batch(bytes([b.TXN_STEP]), [key], [order.encode()]), *held)
         return replace(
             batch, client="n", numbers=[number] * len(batch), indexes=[*range(len(batch))]
         )
@@ -143,30 +144,30 @@ def test_a_hold_is_not_settled_from_what_a_range_had_before_it_was_lost(owner: O
     owner.change(lose=UPPER)
     owner.change(gain=UPPER)
     owner.flush()
-    with owner.store.having({Z: None}):
-        owner.do(step(1, HOLD, Z, Batch(bytes([b.KINDS["incr"]]), [Z], [b"1"])))
+    owner.store._loaded = {Z: None}  # as if a lookup had found nothing on disk
+    owner.do(step(1, HOLD, Z, Batch(bytes([b.KINDS["incr"]]), [Z], [b"1"])))
     successor, told = Owner(), list[Any]()
-    successor.journal.entries = [decode_entry(entry.encode()) for entry in owner.journal.entries]
+    successor.log.entries = [decode_entry(entry.encode()) for entry in owner.log.entries]
     successor.commit()
     settle = step(2, SETTLE, NO_KEYSPACE + b"-")
     successor.store.execute(
-        Request(settle, settle.encode(), 1, 2**62, told.append), lambda *_: None
+        Request(settle, settle.encode(), 1, 2**62, calling(told.append)), lambda *_: None
     )
     assert [*map(type, told)] == [WrongShard]
     successor.flush()
-    with successor.store.having({Z: None}):
-        successor.do(settle)
+    successor.store._loaded = {Z: None}  # as if a lookup had found nothing on disk
+    successor.do(settle)
     successor.commit()
     assert successor.get(Z) == b"1"
 
 
-def test_a_copy_whose_snapshot_lacks_lost_rows_counts_again_once_it_is_whole(owner: Owner) -> None:
+def test_a_replica_recounts_if_its_snapshot_lacks_lost_rows(owner: Owner) -> None:
     disk = Group()
     disk.rows, disk.mark = {A: owner.disk.rows[A]}, replace(owner.disk.mark, whole_seq=5)
     owner.change(lose=UPPER)
     owner.change()
-    for entry in owner.journal.entries[-2:]:
-        copy = Owner(disk)  # it restarts in between
-        copy.journal.entries = [entry]
+    for entry in owner.log.entries[-2:]:
+        copy = Owner(disk)  # the replica restarts in between
+        copy.log.entries = [entry]
         copy.flush()
     assert (copy.sizes, disk.mark.keys, disk.mark.whole_seq) == ((1, 2), 1, 0)

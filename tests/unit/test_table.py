@@ -1,4 +1,4 @@
-"""The layers of memory: what may be dropped, what may not, and what a filter may say."""
+"""Eviction from the layers of `Table`, and the guarantee of the key filter."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bus_kv.core.machine import Mark
-from nodes.kv.cache import RECORD_BYTES, UNKNOWN, Table
-from nodes.kv.key_filter import KeyFilter
+from bus_kv.core.disk import Mark
+from nodes.kv.cache import RECORD_BYTES, UNKNOWN, KeyFilter, Table
 
 if TYPE_CHECKING:
     from nodes.kv.cache import Writes
@@ -29,14 +28,14 @@ def test_after_a_start_every_key_may_be_on_disk() -> None:
     assert table.get(b"a") is UNKNOWN
 
 
-def test_what_is_not_flushed_stays_however_small_the_cache() -> None:
+def test_unflushed_records_are_never_evicted() -> None:
     table = Table(Mark(), 0)
     for i in range(100):
         table.apply(write(b"k%d" % i, seq=i + 1), (), 1, 0)
     assert [table.get(b"k%d" % i)[2] for i in range(100)] == [*range(1, 101)]
 
 
-def test_what_is_flushed_leaves_a_cache_that_is_full() -> None:
+def test_flushed_records_are_evicted_from_a_full_cache() -> None:
     room_for_ten = 20 * (RECORD_BYTES + 30)
     table = Table(Mark(), room_for_ten)
     for i in range(100):
@@ -48,7 +47,7 @@ def test_what_is_flushed_leaves_a_cache_that_is_full() -> None:
     assert len(held) <= 20
 
 
-def test_a_flush_under_way_and_newer_writes_of_the_same_key() -> None:
+def test_a_write_during_a_flush_takes_precedence() -> None:
     table = Table(Mark(), 0)
     table.apply(write(b"a", seq=1), (), 1, 0)
     assert table.freeze() == write(b"a", seq=1)
@@ -59,7 +58,7 @@ def test_a_flush_under_way_and_newer_writes_of_the_same_key() -> None:
 
 
 @given(st.sets(st.binary(min_size=1, max_size=8), max_size=50), st.binary(min_size=1, max_size=8))
-def test_the_filter_never_denies_a_key_that_is_there(keys: set[bytes], other: bytes) -> None:
+def test_the_filter_has_no_false_negatives(keys: set[bytes], other: bytes) -> None:
     filter = KeyFilter(len(keys), complete=True)
     assert not filter.may_hold(other)
     filter.add(keys)

@@ -1,4 +1,4 @@
-"""Trace contexts: what is read from a header, and how they stay with their operations."""
+"""Trace contexts are parsed from headers and stay with their operations."""
 
 from __future__ import annotations
 
@@ -6,10 +6,9 @@ import pytest
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import Batch, check_batch, decode_batch
-from bus_kv.protocol.sizes import Sizes
-from bus_kv.protocol.tracing import context_in
-from bus_kv.routing.lane import Columns
+from bus_kv.protocol.batch import Batch, Sizes, check_batch, decode_batch
+from bus_kv.protocol.codec import context_in
+from bus_kv.routing.pending import Columns
 
 SIZES = Sizes(1 << 20)
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
@@ -52,7 +51,7 @@ def test_a_trace_stays_with_its_operations() -> None:
     "traces",
     [[(0, 3, ONE)], [(1, 1, ONE)], [(1, 2, ONE), (0, 1, ONE)], [(0, 1, "x")], [(0, 1)], 7],
 )
-def test_traces_of_no_operations_are_refused(traces: list[tuple[int, int, str]]) -> None:
+def test_traces_that_cover_no_operations_are_refused(traces: list[tuple[int, int, str]]) -> None:
     with pytest.raises(MalformedRequest):
         check_batch(decode_batch(puts(2, traces).encode()), SIZES)
 

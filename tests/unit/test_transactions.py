@@ -1,4 +1,4 @@
-"""What the client makes of a transaction: its requests, and when they are sent again."""
+"""The requests and retries of a client's transaction."""
 
 from __future__ import annotations
 
@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from bus_kv.client.key_locks import KeyLocks
 from bus_kv.client.results import Entry
-from bus_kv.client.transactions import Transaction, run_in_transaction
+from bus_kv.client.transactions import KeyLocks, Transaction, run_in_transaction
 from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, PreconditionFailed
-from bus_kv.protocol.sizes import Sizes
+from bus_kv.protocol.batch import Sizes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Cluster:
-    """Has key k at version (3, 7), and answers commits with these failures first."""
+    """Holds every key at version (3, 7). The first commits fail with the given errors."""
 
     def __init__(self, *failures: BusKVError) -> None:
         self.sizes, self.key_locks = Sizes(1 << 20), KeyLocks()
@@ -48,8 +47,8 @@ def run(cluster: Cluster, work: Any) -> Any:
     return asyncio.run(run_in_transaction(cast("Database", cluster), work, "default", 10.0))
 
 
-def test_a_commit_without_an_answer_is_sent_again_and_the_work_is_done_once() -> None:
-    """Its own write looked like that of somebody else, and the work was done again."""
+def test_an_unanswered_commit_is_retried_without_rerunning_the_work() -> None:
+    """A rerun would apply the work twice if the first commit had succeeded."""
     cluster, runs = Cluster(OutcomeUnknown("no answer")), []
 
     async def work(tx: Transaction) -> None:
@@ -62,7 +61,7 @@ def test_a_commit_without_an_answer_is_sent_again_and_the_work_is_done_once() ->
     assert first == again
 
 
-def test_what_is_raised_after_a_commit_reaches_the_caller() -> None:
+def test_an_exception_after_the_commit_reaches_the_caller() -> None:
     for error in (ValueError("later"), Conflict("of something else")):
         cluster = Cluster()
 
@@ -85,8 +84,8 @@ async def test_a_definite_refusal_ends_a_transaction() -> None:
         await tx.commit()
 
 
-async def test_of_several_writes_of_a_key_the_last_one_is_sent() -> None:
-    """Under the condition of the first. One that is written back under its own version has no condition."""
+async def test_only_the_last_write_of_a_key_is_sent() -> None:
+    """It keeps the condition of the first write. A condition on the uncommitted version is dropped."""
     cluster = Cluster()
     async with cluster.begin() as tx:
         tx.put("k", "2", if_version=(3, 7))

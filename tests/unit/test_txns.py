@@ -1,4 +1,4 @@
-"""What `bus-kv txns` makes of the answers of the nodes."""
+"""`bus-kv txns` merges the rows of several nodes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 import duckdb
 import pytest
 
-from bus_kv.cli.txns import newest, one
+from bus_kv.cli.query import find_txn, newest_txns
 from bus_kv.client.results import Rows
 
 if TYPE_CHECKING:
@@ -55,18 +55,18 @@ def nodes() -> Iterator[Nodes]:
 
 
 @pytest.mark.asyncio
-async def test_the_newest_of_all_nodes_are_listed_and_what_is_undecided(nodes: Nodes) -> None:
+async def test_the_list_covers_all_nodes_and_undecided_transactions(nodes: Nodes) -> None:
     for i in range(6):
         nodes.decide(i % 2, f"{i}", f"c:{i}")
     nodes.hold(0, "1", "c:0")  # decided long ago, and not settled yet
     nodes.hold(1, "5.5", "c:9")
     db = cast("Client", nodes)
 
-    found: list[dict[str, Any]] = await newest(db, 3)
+    found: list[dict[str, Any]] = await newest_txns(db, 3)
 
     assert [(txn["txn_id"], txn["outcome"]) for txn in found] == [
         ("c:9", "undecided"), ("c:5", "committed"), ("c:4", "committed")
     ]  # fmt: skip
-    txn, operations, held = await one(db, "txn_id = 'c:9'")
+    txn, operations, held = await find_txn(db, "txn_id = 'c:9'")
     assert (txn["outcome"], operations, held[0]["key"]) == ("undecided", [], b"k")
-    assert await one(db, "txn_id = 'c:10'") == (None, [], [])
+    assert await find_txn(db, "txn_id = 'c:10'") == (None, [], [])

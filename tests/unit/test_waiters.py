@@ -1,16 +1,14 @@
-"""Answers that wait for the log: those whose time is over are found wherever they stand."""
-
-from typing import Any
+"""Deadlines of the replies that wait for the log."""
 
 from bus_kv.core.timers import NEVER_NS
-from nodes.replication.waiters import Waiters, Waiting
+from nodes.replication.log import Waiters, Waiting
 
 
-def waiting(seq: int, deadline_ns: int) -> Waiting[Any]:
+def waiting(seq: int, deadline_ns: int) -> Waiting:
     return Waiting(seq, 0, deadline_ns, lambda _: None, seq, False)
 
 
-def test_the_late_are_found_behind_those_with_more_time() -> None:
+def test_late_replies_are_found_anywhere_in_the_queue() -> None:
     waiters = Waiters()
     for seq, deadline_ns in enumerate([30, 10, 20]):
         waiters.add(waiting(seq, deadline_ns))
@@ -21,7 +19,7 @@ def test_the_late_are_found_behind_those_with_more_time() -> None:
     assert waiters.next_ns == NEVER_NS
 
 
-def test_an_answer_in_time_delays_nobody() -> None:
+def test_a_released_reply_does_not_affect_later_deadlines() -> None:
     waiters = Waiters()
     waiters.add(waiting(1, 10))
     waiters.add(waiting(2, 20))

@@ -1,0 +1,231 @@
+"""Cluster administration.
+
+The module's functions run changes that take several steps, and return when the last step is in effect. They have no
+timeout. If the caller stops waiting, the coordinator continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.client.arguments import as_bytes, as_key, as_many, check_scope
+from bus_kv.client.results import ClusterStats
+from bus_kv.errors import OutcomeUnknown, PreconditionFailed, ShardUnavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from bus_kv.client.arguments import Text
+
+POLL_S = 0.1
+
+
+class Administration:
+    """The methods of `Client` that inspect or change the cluster."""
+
+    @abstractmethod
+    async def call(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]: ...
+
+    @abstractmethod
+    async def admin(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]: ...
+
+    async def health(self) -> dict[str, Any]:
+        """Return one node's view of the cluster's health.
+
+        `status` is "ok", or "degraded" with `reasons`. `serving` says whether every shard accepts reads and writes.
+        """
+        return await self.call("health", {})
+
+    async def stats(self) -> dict[str, Any]:
+        """Return cluster totals and the latest report of every node, group and shard."""
+        return await self.call("stats", {})
+
+    async def get_cluster_stats(self) -> ClusterStats:
+        """Return a typed summary of `stats`."""
+        return ClusterStats.from_wire(await self.stats())
+
+    async def is_cluster_healthy(self) -> bool:
+        """Return whether `health` reports the status "ok": every shard is served, and no replica is missing."""
+        return bool((await self.health())["status"] == "ok")
+
+    async def map(self) -> dict[str, Any]:
+        """Return the current shard map from the store."""
+        return await self.call("map", {})
+
+    async def create_keyspace(
+        self, keyspace: str, *, split_at: Iterable[Text] = (), replication_factor: int | None = None,
+        consistency: str | None = None, policy: str | None = None, shards: int | None = None,
+        group: str | None = None,
+    ) -> dict[str, Any]:  # fmt: skip
+        """Create a keyspace. Return its settings and shards once they are served.
+
+        It has one shard, plus one for each of the ascending keys in `split_at`. With `policy` "hash", keys are
+        spread evenly over `shards` shards and scans are not in key order. The shards are spread over the groups
+        unless `group` is given. An unused group id creates a group.
+        """
+        check_scope(keyspace, consistency)
+        fields = {"keyspace": keyspace, "split_at": [*map(as_key, as_many(split_at, "split_at"))]}
+        given = {
+            "replication_factor": replication_factor, "consistency": consistency, "policy": policy,
+            "shards": shards, "group": group,
+        }  # fmt: skip
+        return await self.admin(
+            "create_keyspace", fields | {k: v for k, v in given.items() if v is not None}
+        )
+
+    async def delete_keyspace(self, keyspace: str, *, force: bool = False) -> dict[str, Any]:
+        """Delete a keyspace and its shards. Raises PreconditionFailed if it has keys and `force` is not set.
+
+        `keys` in the reply is the number of deleted keys, or None if a shard was unavailable.
+        """
+        return await self.admin("delete_keyspace", {"keyspace": keyspace, "force": force})
+
+    async def create_shard(
+        self, shard: str, *, start: Text = b"", end: Text | None = None, keyspace: str = "default",
+        group: str | None = None,
+    ) -> dict[str, Any]:  # fmt: skip
+        """Create a shard for [start, end). Return it once it is served. Raises PreconditionFailed on an overlap.
+
+        With policy "hash", omit the bounds: the shard gets the unowned hashes. It joins the group of its left
+        neighbour unless `group` is given. An unused group id creates a group.
+        """
+        check_scope(keyspace, None)
+        fields = {"shard": shard, "keyspace": keyspace, "start": as_bytes(start, "start")}
+        if end is not None:
+            fields["end"] = as_bytes(end, "end")
+        if group is not None:
+            fields["group"] = group
+        return await self.admin("create_shard", fields)
+
+    async def delete_shard(self, shard: str, *, force: bool = False) -> dict[str, Any]:
+        """Delete a shard, leaving its range unowned. Raises PreconditionFailed if it has keys and `force` is not
+        set.
+
+        `keys` in the reply is the number of deleted keys, or None if the shard was unavailable.
+        """
+        return await self.admin("delete_shard", {"shard": shard, "force": force})
+
+    async def move_shard(self, shard: str, group: str) -> dict[str, Any]:
+        """Move a shard to another group and return it. An unused group id creates a group on the same nodes.
+
+        The shard stays in service. The call has no timeout, because data may have to be copied, and the move
+        continues if the caller stops waiting. Raises ShardUnavailable if an operator cancels the move.
+        """
+        await self.admin("move", {"shard": shard, "group": group})
+        current = await with_group(self, shard)
+        while current.get("taker") or current.get("to") == group:
+            await asyncio.sleep(POLL_S)
+            current = await with_group(self, shard)
+        if current.get("group") != group:
+            raise ShardUnavailable(
+                f"shard {shard} has not moved to group {group}: the move was cancelled or "
+                "superseded; see `bus-kv shards list`, and move it again"
+            )
+        return current
+
+
+async def rebalance(db: Administration) -> dict[str, Any]:
+    """Spread shards, replicas and primaries evenly. Return the initial plan."""
+    first = moves = await db.admin("rebalance", {})
+    while moves["steps"]:
+        await asyncio.sleep(POLL_S)
+        # Poll by repeating the command, so that it also reaches a coordinator that has just taken over.
+        moves = await db.admin("rebalance", {})
+    return first
+
+
+async def move(db: Administration, shard: str, source: str, target: str) -> dict[str, Any]:
+    """Move a replica of a group, or of a shard's group, to another node. Return the result of `with_group`.
+
+    Raises ShardUnavailable if the coordinator abandons the move.
+    """
+    await db.admin("move", {"shard": shard, "from": source, "to": target})
+    current = await with_group(db, shard)
+    while current and (current.get("move") == [source, target] or current["state"] != "active"):
+        await asyncio.sleep(POLL_S)
+        current = await with_group(db, shard)
+    if target not in current.get("members", ()):
+        raise ShardUnavailable(
+            f"{shard} has not moved: the move was cancelled, or node {target} is down or cannot "
+            "take it; see `bus-kv status`, and move it again"
+        )
+    return current
+
+
+async def merge(db: Administration, left: str, right: str) -> dict[str, Any]:
+    """Merge two adjacent shards.
+
+    If their groups differ, the coordinator first moves the right shard. The move may outlast a request.
+    """
+    while True:
+        groups = {s["group"] for s in (await db.map())["shards"] if s["id"] in (left, right)}
+        is_moving = len(groups) > 1
+        try:
+            return await db.admin("merge", {"left": left, "right": right})
+        except OutcomeUnknown:
+            if not is_moving:
+                raise
+
+
+async def migrate(db: Administration, shard: str, node: str) -> None:
+    """Make a node the primary of a shard's group. If it has no replica, first move the primary's replica there."""
+    current = await with_group(db, shard)
+    if current and node not in current["members"]:
+        await move(db, shard, current["primary"], node)
+    await db.admin("transfer", {"shard": shard, "to": node})
+
+
+async def drained(db: Administration, node: str) -> dict[str, Any]:
+    """Wait until a draining node has no replicas. Raises PreconditionFailed if the drain is cancelled."""
+    state = "draining"
+    while state == "draining":
+        await asyncio.sleep(POLL_S)
+        nodes = {known["id"]: known["state"] for known in (await db.map())["nodes"]}
+        state = nodes.get(node, "removed")
+    if state not in ("drained", "removed"):
+        raise PreconditionFailed(f"node {node} is {state} and no longer draining: drain it again")
+    return {"node": node, "state": state}
+
+
+async def set_replication_factor(db: Administration, count: int) -> None:
+    """Set the replication factor of the default keyspace, and wait for it to take effect."""
+    await db.admin("config", {"replication_factor": count})
+    await replicated(db)
+
+
+async def replicated(db: Administration) -> None:
+    """Wait until each group of the default keyspace has its target size, or a member on every live node."""
+    map = await db.map()
+    while not _is_replicated(map):
+        await asyncio.sleep(POLL_S)
+        map = await db.map()
+    await announced(db)
+
+
+def _is_replicated(map: dict[str, Any]) -> bool:
+    wanted = map["keyspaces"]["default"]["replication_factor"]
+    up = sum(node["state"] == "up" for node in map["nodes"])
+    shards = [shard for shard in map["shards"] if shard["keyspace"] == "default"]
+    group_ids = {shard["group"] for shard in shards}
+    return not any("to" in shard for shard in shards) and all(
+        group["state"] == "active"
+        and not group["learners"]
+        and min(wanted, up) <= len(group["members"]) <= wanted
+        for group in map["groups"]
+        if group["id"] in group_ids
+    )
+
+
+async def announced(db: Administration) -> None:
+    """Wait until the coordinator has announced the current map."""
+    # Before it replies, the coordinator reads the store and announces any change.
+    await db.admin("check", {})
+
+
+async def with_group(db: Administration, id: str) -> dict[str, Any]:
+    """Return a shard merged with its group's fields, or the group with this id, or {} if there is neither."""
+    map = await db.map()
+    shard = next((s for s in map["shards"] if s["id"] == id), {"id": id, "group": id})
+    return next((group | shard for group in map["groups"] if group["id"] == shard["group"]), {})

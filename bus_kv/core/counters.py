@@ -1,0 +1,79 @@
+"""Counters and histograms of a process, for metrics, `bkv.stats` and `$SRV.STATS` (NATS ADR-32)."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from bus_kv.core.machine import Warn
+from bus_kv.knobs import SECOND_NS
+
+if TYPE_CHECKING:
+    from bus_kv.errors import BusKVError
+
+BOUNDS_S = (
+    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
+    5.0, 10.0,
+)  # fmt: skip
+"""Upper bounds of the histogram's buckets. One more bucket has no bound."""
+_BOUNDS_NS = [int(bound * SECOND_NS) for bound in BOUNDS_S]
+
+
+class Durations:
+    __slots__ = ("counts", "total_ns")
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(BOUNDS_S) + 1)
+        self.total_ns = 0
+
+    def add(self, elapsed_ns: int, count: int = 1) -> None:
+        """Record `count` operations that took `elapsed_ns` each."""
+        self.counts[bisect_left(_BOUNDS_NS, elapsed_ns)] += count
+        self.total_ns += elapsed_ns * count
+
+    @property
+    def count(self) -> int:
+        return sum(self.counts)
+
+
+OK = "ok"
+"""The outcome of a success. The outcome of a failure is its error code."""
+
+
+@dataclass(slots=True)
+class Endpoint:
+    outcomes: defaultdict[str, Durations] = field(default_factory=lambda: defaultdict(Durations))
+    last_failure: str = ""
+
+    def record(self, elapsed_ns: int, failure: BusKVError | None) -> None:
+        self.outcomes[OK if failure is None else failure.code].add(elapsed_ns)
+        if failure is not None:
+            self.last_failure = f"{failure.status}:{failure.code}"
+
+    @property
+    def requests(self) -> int:
+        return sum([durations.count for durations in self.outcomes.values()])
+
+    @property
+    def failures(self) -> int:
+        return self.requests - (self.outcomes[OK].count if OK in self.outcomes else 0)
+
+    @property
+    def processing_ns(self) -> int:
+        return sum([durations.total_ns for durations in self.outcomes.values()])
+
+
+class Dropped:
+    def __init__(self) -> None:
+        self.counts: dict[str, int] = {}
+        """Invalid messages that were dropped, by kind."""
+
+    def note(self, kind: str, error: BusKVError) -> list[Warn]:
+        """Count a dropped message. Return a warning for the 1st, 10th, 100th … of its kind."""
+        count = self.counts[kind] = self.counts.get(kind, 0) + 1
+        if str(count).strip("0") != "1":
+            return []
+        times = "" if count == 1 else f", {count} times by now"
+        return [Warn(f"a {kind} message was dropped{times}: {error.message}")]

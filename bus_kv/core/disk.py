@@ -1,0 +1,430 @@
+"""The effects that a node's machine sends to its log and to its state (nodes/storage).
+
+An effect with a ticket completes with an event. "->" in a docstring describes the rows of that `Answered` event.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from bus_kv.protocol.logged import LoggedBatch
+
+    Record: TypeAlias = tuple[bytes, int, int, int | None]
+    """(value, epoch, seq, expires_at)."""
+    Lineage: TypeAlias = tuple[tuple[int, int], ...]
+    """(epoch, seq) of opening entries, in log order."""
+
+
+# ---- the log ----
+
+
+@dataclass(slots=True)
+class Append:
+    """One transaction of the log. All its rows become durable together."""
+
+    ticket: int
+    entries: list[EntryRow | Truncation]
+    """Applied in order."""
+    replicas: list[ReplicaRow]
+    map: dict[str, Any] | None = None
+    """The change of the shard map (R10), as `document_change` returns it."""
+    deleted: list[str] = field(default_factory=list)
+    """Groups whose entries and promises are deleted."""
+    set_aside: list[str] = field(default_factory=list)
+    """Groups whose promises are deleted. Their entries may exist nowhere else, so they are kept as discarded
+    entries."""
+
+
+@dataclass(frozen=True, slots=True)
+class EntryRow:
+    group: str
+    last: int
+    epoch: int
+    body: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Truncation:
+    """Move a group's entries after `last` to the discarded entries, because a later epoch has a different log (R2)."""
+
+    group: str
+    last: int
+    keep: bool = True
+    """False if a snapshot replaces the entries. They are deleted then."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaRow:
+    """The durable state of a replica besides its log (R1, R7). There is one row per group."""
+
+    group: str
+    promised_epoch: int
+    promised_token: str
+    opened_epoch: int
+    record: dict[str, Any]
+    """The newest group record that the replica knows."""
+    base_seq: int = 0
+    """After a snapshot: the seq up to which the state replaces the log. The log may be empty."""
+
+    def owns(self, mark: Mark) -> bool:
+        """Return whether a mark belongs to this replica, and not to a deleted group with the same id."""
+        return bool(mark.created == self.record.get("created", 0))
+
+
+@dataclass(slots=True)
+class LogRead:
+    """Read a group's log entries after the position `after` -> [have, entries].
+
+    `have` is the last position in the log whose epoch and seq are both at most those of `after`. The entries fill up
+    to `bytes_max`, but there is at least one. If no such position exists, `have` is None and the entries are the
+    first of the log.
+    """
+
+    ticket: int
+    group: str
+    after: tuple[int, int]
+    bytes_max: int
+
+
+@dataclass(slots=True)
+class DiscardedRead:
+    """Delete a group's discarded entries up to row `reported`, and read the next ones -> [(row, EntryRow)…].
+
+    They come oldest first and fill up to `bytes_max`. The first one is returned whatever its size.
+    """
+
+    ticket: int
+    group: str
+    reported: int
+    bytes_max: int
+
+
+@dataclass(slots=True)
+class Trim:
+    """Allow the log to delete a group's entries up to seq `last`."""
+
+    group: str
+    last: int
+
+
+# ---- the state ----
+
+
+class Ended(NamedTuple):
+    """Records in `ranges` from before `epoch` have seen the log time `time_ms`. Those that had expired stay expired."""
+
+    epoch: int
+    time_ms: int
+    ranges: Ranges
+
+
+class Inherited(NamedTuple):
+    """An epoch of another group that came with a part. Its writes between `first` and `end` are committed."""
+
+    epoch: int
+    first: int
+    end: int
+    is_over: bool
+    """No later write of the epoch is committed."""
+    gained_seq: int
+    """The seq at which this group gained the part."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mark:
+    """The last log entry that a group's state contains, and a summary of the group at that entry.
+
+    The field names are part of the formats on disk and on the wire.
+    """
+
+    epoch: int = 0
+    last: int = 0
+    time_ms: int = 0
+    keys: int = 0
+    data_bytes: int = 0
+    """Total size of values and tokens, without keyspace prefixes."""
+    lineage: Lineage = ()
+    """(epoch, seq) of every opening entry up to here."""
+    ranges: Ranges = NO_TOKENS
+    """The tokens that the group has (R11)."""
+    ranges_version: int = 0
+    """The map version that ordered the last change of `ranges` (H2)."""
+    created: int = 0
+    """The group's first epoch. It distinguishes the group from a deleted one with the same id."""
+    held: bytes = b""
+    """The encoded holds and decisions of transactions (protocol/transactions.py)."""
+    set_back: tuple[Ended, ...] = ()
+    """The points at which a new epoch or a hand-over set log time back. Each is kept until log time catches up."""
+    handed: HandOver = NO_HAND_OVER
+    """The last hand-over in the log, as giver or as taker."""
+    inherited: tuple[Inherited, ...] = ()
+    whole_seq: int = 0
+    """A state from a snapshot may lack rows until its mark reaches this seq. 0 if the state is complete."""
+
+
+def mark_of(fields: Mapping[str, Any]) -> Mark:
+    """Build a mark from decoded fields, in which tuples have become lists."""
+    number, giver, taker, bounds, epoch = fields["handed"]
+    typed = {
+        "lineage": tuple(map(tuple, fields["lineage"])),
+        "ranges": Ranges(fields["ranges"]),
+        "set_back": tuple([Ended(e, ms, Ranges(own)) for e, ms, own in fields["set_back"]]),
+        "handed": HandOver(number, giver, taker, Ranges(bounds), epoch),
+        "inherited": tuple(map(Inherited._make, fields["inherited"])),
+    }
+    return Mark(**{**fields, **typed})
+
+
+class ShardBounds(NamedTuple):
+    """The keyspace and shard of the tokens [start, end). Logs and tables do not store these names."""
+
+    start: bytes
+    end: bytes
+    keyspace: str
+    shard: str
+
+
+@dataclass(slots=True)
+class Flush:
+    """Write a group's committed operations and its new mark in one transaction -> [stored mark].
+
+    A range that is gained without a hand-over begins empty.
+    """
+
+    ticket: int
+    group: str
+    records: dict[bytes, Record | None]
+    """The newest record of each written key. None for a deleted key."""
+    batches: list[LoggedBatch]
+    mark: Mark
+    rolled_back: list[LoggedBatch] = field(default_factory=list)
+    """Batches that were truncated from some replica's log. Versions that the oplog already has are skipped."""
+    lost: Ranges = NO_TOKENS
+    """The tokens that the last entry removed from the group. Their records and history become invisible, and the
+    state subtracts their keys and bytes from the mark."""
+    gives: bool = False
+    """The lost rows and all request ids of the group become the part `mark.handed.part` -> [mark, mark of the part].
+
+    The part's mark is `mark` with the ranges, keys and bytes of the hand-over, and without holds. `SnapshotRead`,
+    `Load` and `Drop` accept the name of a part as `group`.
+    """
+    takes: bool = False
+    """The group absorbs the records, history and request ids of the part `mark.handed.part`, and the state adds its
+    keys and bytes to the mark -> [mark, `ClientsOf` the part]."""
+    is_urgent: bool = False
+    """A hand-over waits for this flush, so checkpoints and retention are postponed."""
+    recount: bool = False
+    """The state recounts the keys and bytes of the mark."""
+    size: int = 0
+    """The size of the flushed entries in the log, in bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unread:
+    """Placeholder for a value on disk, with its length."""
+
+    value_bytes: int
+
+    def __len__(self) -> int:
+        return self.value_bytes
+
+
+@dataclass(slots=True)
+class Lookup:
+    """Read records by key -> [reached, (key, value, epoch, seq, expires_at)…]. Absent keys are omitted.
+
+    The records of `heads` come first, with `Unread` as their value. Those of `whole` follow in order until their
+    values reach `bytes_max`. `reached` is the number of keys of `whole` that were processed, at least one.
+    """
+
+    ticket: int
+    group: str
+    heads: list[bytes]
+    whole: list[bytes]
+    bytes_max: int
+
+
+@dataclass(slots=True)
+class RangeRead:
+    """Read the records of [start, end) in key order -> [(key, value, epoch, seq, expires_at)].
+
+    The read ends after `limit` records, or when keys and values reach `bytes_max`. Without `values`, all values are
+    None.
+    """
+
+    ticket: int
+    group: str
+    start: bytes
+    end: bytes | None
+    limit: int
+    bytes_max: int
+    reverse: bool = False
+    values: bool = True
+    keys: tuple[bytes, bytes | None] | None = None
+    """For a hash keyspace: the range in which the key after the hash has to lie."""
+
+    def goes_on(self, rows: list[Any]) -> bool:
+        """Return whether the range may have more records after `rows`."""
+        sizes = sum([len(row[0]) + len(row[1] or b"") for row in rows])
+        return len(rows) >= self.limit or sizes >= self.bytes_max
+
+
+@dataclass(slots=True)
+class RangeCount:
+    """Count the keys in [start, end) -> [count]. `keys` is as in `RangeRead`."""
+
+    ticket: int
+    group: str
+    start: bytes
+    end: bytes | None
+    keys: tuple[bytes, bytes | None] | None = None
+
+
+@dataclass(slots=True)
+class KeysAfter:
+    """Read keys in table order from position `after` -> [(next position, [keys])], or [] at the end."""
+
+    ticket: int
+    group: str
+    after: int
+    count: int
+
+
+@dataclass(slots=True)
+class Expiring:
+    """Read up to `limit` records with a TTL, ordered by (expires_at, key) and starting after `after` ->
+    [(expires_at, key, seq, epoch, length of the value)]."""
+
+    ticket: int
+    group: str
+    after: tuple[int, bytes]
+    limit: int
+
+
+@dataclass(slots=True)
+class RequestsOf:
+    """Read a client's floor and its logged batches that may contain the request numbers `first` to `last` -> [floor,
+    (numbers, indexes, outcomes, epoch, first, time_ms)…]."""
+
+    ticket: int
+    group: str
+    client: str
+    first: int
+    last: int
+
+
+@dataclass(slots=True)
+class HistoryOf:
+    """Read up to `limit` versions of a key below `before`, newest first -> [(epoch, seq, op, value, time_ms, client,
+    number)]."""
+
+    ticket: int
+    group: str
+    key: bytes
+    before: tuple[int, int] | None
+    limit: int
+    bytes_max: int
+
+
+@dataclass(slots=True)
+class Sql:
+    """Run a user's query over these groups -> [columns, rows]. A failure carries an error code and a message."""
+
+    ticket: int
+    groups: list[str]
+    query: str
+    rows_max: int
+    bytes_max: int
+    timeout_ms: int
+    shards: Sequence[ShardBounds] = ()
+    """The shards of these groups, in ascending order. Rows outside them are hidden."""
+
+
+@dataclass(slots=True)
+class SnapshotRead:
+    """Read a chunk of a group's state as of position `last` -> [table, chunk, next cursor or None at the end].
+
+    `cursor` is None for the first chunk. Later versions are omitted. Rows from a part have lower epochs, so they are
+    included.
+    """
+
+    ticket: int
+    group: str
+    last: tuple[int, int]
+    cursor: Any
+    bytes_max: int
+
+
+@dataclass(slots=True)
+class ClientsOf:
+    """List the clients whose requests the state has -> [(client, newest request number)]."""
+
+    ticket: int
+    group: str
+
+
+@dataclass(slots=True)
+class MiddleKey:
+    """Estimate the median key of [start, end) -> [key], or [] if there are fewer than two keys."""
+
+    ticket: int
+    group: str
+    start: bytes
+    end: bytes
+
+
+@dataclass(slots=True)
+class RangeSizes:
+    """Measure ascending, disjoint ranges -> [(keys, bytes)], counted as in a mark."""
+
+    ticket: int
+    group: str
+    ranges: Sequence[tuple[bytes, bytes]]
+
+
+@dataclass(slots=True)
+class SaveRecords:
+    """Export a group's records to Parquet files in the data directory, one per keyspace with records -> [paths]."""
+
+    ticket: int
+    group: str
+    keyspaces: Mapping[bytes, str]
+    """Prefix -> name. The file of any other keyspace is named after its number."""
+
+
+@dataclass(slots=True)
+class Load:
+    """Write a chunk of a snapshot.
+
+    A load without a table clears the group and begins the snapshot. A load with a mark completes it and makes it
+    visible.
+    """
+
+    ticket: int
+    group: str
+    table: str
+    chunk: bytes
+    mark: Mark | None = None
+    ranges: Ranges = NO_TOKENS
+    """In the first load: the tokens that the chunks may contain."""
+
+
+@dataclass(slots=True)
+class Drop:
+    """Remove a deleted group or a part from the state."""
+
+    ticket: int
+    group: str
+
+
+PointQuery: TypeAlias = (
+    Lookup | RangeRead | RangeCount | KeysAfter | Expiring | RequestsOf | HistoryOf | SnapshotRead
+    | ClientsOf | MiddleKey | RangeSizes | SaveRecords
+)  # fmt: skip
+Query: TypeAlias = PointQuery | Sql

@@ -1,0 +1,424 @@
+"""The router's data. An operation waits in a `Lane`, then belongs to a `PendingBatch` until it has an outcome."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from dataclasses import dataclass, field
+from itertools import accumulate, repeat
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, WrongShard, from_body
+from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, Knobs
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import (
+    ENVELOPE_BYTES,
+    OPERATION_BYTES,
+    TRACE_BYTES,
+    Batch,
+    Traces,
+    Version,
+    operation_bytes,
+    select_traces,
+)
+from bus_kv.protocol.shard_map import ShardMap, ShardState
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+LATE_NS_MIN = 5 * MILLISECOND_NS
+"""A reply is late when it takes longer than this and twice the lane's average."""
+BACKOFF_NS = 30 * MILLISECOND_NS
+SHORT_BACKOFF_NS = 4 * MILLISECOND_NS
+"""About as long as a transaction holds a key. A hand-over takes a few times as long."""
+
+
+@dataclass(slots=True)
+class Columns:
+    """Operations as parallel arrays, which avoids an object per operation. Rare attributes are sparse."""
+
+    keys: list[bytes] = field(default_factory=list)
+    handles: list[Any] = field(default_factory=list)
+    deadlines_ns: list[int] = field(default_factory=list)
+    kinds: bytearray = field(default_factory=bytearray)
+    values: list[bytes | None] = field(default_factory=list)
+    """Empty in a lane of gets, like `kinds`."""
+    conditions: dict[int, Version | None] = field(default_factory=dict)
+    ttls_ms: dict[int, int] = field(default_factory=dict)
+    traces: Traces = field(default_factory=list)
+    keyspaces: list[str] = field(default_factory=list)
+    client: str = ""
+    numbers: list[int] = field(default_factory=list)
+    indexes: list[int] = field(default_factory=list)
+    """Set only for transactions, like `client` and `numbers`. Other writes are numbered when they are sent."""
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def extend(
+        self, kind: int, keys: list[bytes], values: Sequence[bytes | None], handles: list[Any],
+        keyspace: str, deadline_ns: int, trace: str,
+    ) -> None:  # fmt: skip
+        if trace:
+            self.traces.append((len(self), len(self) + len(keys), trace))
+        if kind != b.GET:
+            self.kinds += bytes([kind]) * len(keys)
+            self.values += values
+        self.keys += keys
+        self.keyspaces += [keyspace] * len(keys)
+        self.handles += handles
+        self.deadlines_ns += [deadline_ns] * len(keys)
+
+    def add_transaction(
+        self, keyspace: str, batch: Batch, handles: list[Any], deadline_ns: int
+    ) -> bool:
+        """Append a transaction. Return False if the batch would not have one client and ascending numbers."""
+        at, count = len(self.keys), len(batch.keys)
+        if at and (batch.client != self.client or batch.numbers[0] <= self.numbers[-1]):
+            return False
+        for i, condition in batch.conditions.items():
+            self.conditions[at + i] = condition
+        for i, ttl_ms in batch.ttls_ms.items():
+            self.ttls_ms[at + i] = ttl_ms
+        for *_, trace in batch.traces:
+            self.traces.append((at, at + count, trace))
+        self.client = batch.client
+        self.numbers += batch.numbers
+        self.indexes += batch.indexes
+        self.kinds += batch.kinds
+        self.keys += batch.keys
+        self.values += batch.values
+        self.keyspaces += batch.keyspaces or [keyspace] * count
+        self.handles += handles
+        self.deadlines_ns += [deadline_ns] * count
+        return True
+
+    def fitting(self, count: int, bytes_max: int) -> int:
+        """Return how many of the first `count` operations fit: at least one, and only whole transactions."""
+        keys, values = self.keys[:count], [v for v in self.values[:count] if v]
+        bytes_max -= ENVELOPE_BYTES + _name_bytes(self.keyspaces[:count])
+        if self.traces:
+            bytes_max -= TRACE_BYTES * len([first for first, _, _ in self.traces if first < count])
+        if sum(map(len, keys)) + sum(map(len, values)) + count * OPERATION_BYTES > bytes_max:
+            sizes = map(operation_bytes, keys, self.values or repeat(None))
+            count = max(1, bisect_right([*accumulate(sizes)], bytes_max))
+        if count < len(self.numbers):
+            cut = self.numbers[count]
+            return bisect_left(self.numbers, cut) or bisect_right(self.numbers, cut)
+        return count
+
+    def split(self, count: int) -> tuple[Columns, Columns]:
+        """Return the first `count` operations and the rest."""
+        if count == len(self):
+            return self, Columns()
+        return self._slice(0, count), self._slice(count, len(self))
+
+    def _slice(self, start: int, end: int) -> Columns:
+        return Columns(
+            self.keys[start:end],
+            self.handles[start:end],
+            self.deadlines_ns[start:end],
+            self.kinds[start:end],
+            self.values[start:end],
+            {i - start: c for i, c in self.conditions.items() if start <= i < end},
+            {i - start: t for i, t in self.ttls_ms.items() if start <= i < end},
+            select_traces(self.traces, range(start, end)),
+            self.keyspaces[start:end],
+            self.client,
+            self.numbers[start:end],
+            self.indexes[start:end],
+        )
+
+    def batch(self, consistency: str) -> Batch:
+        kinds = bytes(self.kinds) or bytes([b.GET]) * len(self)
+        has_values = b.PUT in kinds or any(self.values)
+        return Batch(
+            kinds, self.keys, self.values if has_values else [], self.client, self.numbers,
+            self.indexes, self.conditions, self.ttls_ms, consistency, bool(self.numbers), self.traces,
+            self.keyspaces if _name_bytes(self.keyspaces) else (),
+        )  # fmt: skip
+
+
+def _name_bytes(keyspaces: list[str]) -> int:
+    """Return the size of the keyspace column. A batch omits it if all names are equal."""
+    return 0 if keyspaces.count(keyspaces[0]) == len(keyspaces) else sum(map(len, keyspaces))
+
+
+READS, WRITES, TRANSACTIONS = range(3)
+"""The kinds of lanes."""
+
+
+class Route(NamedTuple):
+    """The properties that all operations of a lane share."""
+
+    group: str
+    """Empty if the map is unknown, or the key's shard is missing or changing."""
+    kind: int
+    """READS, WRITES or TRANSACTIONS."""
+    level: str | None
+    """None for the keyspace's default, if `group` is empty."""
+    keyspace: str = ""
+    """Set only if `group` is empty."""
+
+
+@dataclass(slots=True, eq=False)
+class Lane:
+    """A queue of operations that can share a batch. They may belong to different shards and keyspaces."""
+
+    id: int
+    route: Route
+    waiting: Columns = field(default_factory=Columns)
+    in_flight: int = 0
+    """Number of batches from this lane that await a reply."""
+    on_time: dict[int, int] = field(default_factory=dict)
+    """Batch id -> number of operations, for the batches in flight that are not late."""
+    latency_ns: int = 0
+    """Moving average of the reply time."""
+    late_ns: int = 0
+    """Time at which the batches in flight become late."""
+
+    @property
+    def at_one(self) -> bool:
+        return self.route.kind == READS and self.route.level == "one"
+
+    def due(self, now_ns: int, knobs: Knobs) -> int:
+        """Return how many waiting operations a client should send now (C2).
+
+        A message costs as much as dozens of operations, so operations gather while a reply is expected soon. A large
+        load is split into two messages: the nodes work on one while the client prepares the other.
+        """
+        count, fill = len(self.waiting), knobs.client_fill_operations
+        if not fill:
+            return count
+        if self.route.kind == READS:
+            fill //= 2  # a message of gets is cheaper, because it creates no log entry
+        if self.in_flight >= knobs.client_window_messages:
+            return 0
+        if self.on_time and now_ns < self.late_ns:
+            return count if count >= max(sum(self.on_time.values()) // 2, fill) else 0
+        half = (count + 1) // 2
+        return half if half >= fill else count
+
+    def take(self, count: int) -> PendingBatch:
+        """Remove the first `count` operations and return them as a batch."""
+        taken, self.waiting = self.waiting.split(count)
+        batch = taken.batch(self.route.level or "")
+        pending = PendingBatch(taken.keyspaces[0], taken.handles, taken.deadlines_ns, batch)
+        pending.is_one_request = batch.atomic
+        pending.at_one = pending.to_any_replica = self.at_one
+        return pending
+
+    def on_sent(self, pending: PendingBatch, now_ns: int) -> None:
+        if now_ns >= self.late_ns:
+            self.on_time.clear()
+        self.in_flight += 1
+        self.on_time[pending.id] = len(pending.handles)
+        self.late_ns = now_ns + max(LATE_NS_MIN, 2 * self.latency_ns)
+
+
+class Retried:
+    """Base of requests that may be sent several times. Tracks whether an attempt may have been applied (C5)."""
+
+    attempts = 0
+    """Number of failed attempts."""
+    may_be_applied = False
+
+    @property
+    def is_read(self) -> bool:
+        raise NotImplementedError
+
+    @property
+    def request_id(self) -> str | None:
+        raise NotImplementedError
+
+    def note_no_reply(self) -> None:
+        self.may_be_applied = not self.is_read
+
+    def note_failure(self, failure: BusKVError) -> None:
+        self.attempts += 1
+        if not failure.definite:
+            self.note_no_reply()
+
+    def pause_ns(self, failure: BusKVError, knobs: Knobs) -> int:
+        """Return the delay before the next attempt."""
+        return min(BACKOFF_NS << min(self.attempts, 8), knobs.client_pause_ms_max * MILLISECOND_NS)
+
+    def final_error(self, failure: BusKVError) -> BusKVError:
+        """Return the caller's error, given the failure of the last attempt.
+
+        A refusal says nothing about an earlier attempt without a reply, unless the refusal is final.
+        """
+        if self.may_be_applied and failure.definite and not failure.is_final:
+            failure = OutcomeUnknown(
+                "an earlier attempt may have been applied; send it again with the same request_id "
+                f"to find out (last attempt: {failure.message})"
+            )
+        if isinstance(failure, OutcomeUnknown) and self.request_id and failure.request_id is None:
+            return from_body({**failure.to_body(), "request_id": self.request_id})
+        return failure
+
+
+class Query(Protocol):
+    """A request to one group that is not a batch, such as a page of a scan."""
+
+    @property
+    def request_id(self) -> str | None:
+        """None for a query that only reads."""
+
+    def route(self, map: ShardMap) -> str | None:
+        """Prepare the next attempt and return its group, if there is one."""
+
+    def fields(self) -> dict[str, Any]:
+        """Return the wire fields of the request."""
+
+    def read(self, fields: dict[str, Any]) -> dict[str, Any]:
+        """Validate and return a reply. Raises MalformedRequest."""
+
+
+@dataclass(slots=True, eq=False)
+class PendingBatch(Retried):
+    """A batch or a query, with the state that the router needs to retry it and to report its outcome."""
+
+    keyspace: str
+    """Keyspace of all operations, unless `batch.keyspaces` is set."""
+    handles: Sequence[Any]
+    """The caller's handle for each operation, or one for the query."""
+    deadlines_ns: Sequence[int]
+    """Deadline for each handle, ascending."""
+    batch: Batch = field(default_factory=lambda: Batch(b"", []))
+    """Empty if there is a query."""
+    query: Query | None = None
+    at_one: bool = False
+    """Whether the batch holds only gets at ONE."""
+    is_one_request: bool = False
+    """Whether a `Collector` combines the results into one reply."""
+    only_group: str = ""
+    """A fixed destination that overrides the map."""
+    by_shard: bool = False
+    """Whether to split the retry by shard, because the group keeps refusing one of them."""
+    may_be_applied: bool = False
+    attempts: int = 0
+
+    # The latest attempt:
+    id: int = 0
+    """Timer key, new for each attempt and each pause. 0 once the batch is finished or split."""
+    is_sent: bool = False
+    lane: Lane | None = None
+    """The source lane, while the first attempt is in flight."""
+    to_any_replica: bool = False
+    """Whether this attempt goes to any replica instead of the primary."""
+    node: str = ""
+    message: int = 0
+    """Correlation number of the message; 0 if the batch is not on the bus."""
+    position: int = 0
+    """Index of the batch in its message."""
+    map: ShardMap | None = None
+    group: str = ""
+    epoch: int = 0
+    sent_ns: int = 0
+    give_up_ns: int = 0
+    is_suspected: bool = False
+    """Whether this attempt has raised a suspicion of the primary."""
+    replied_by: str = ""
+
+    @property
+    def is_read(self) -> bool:
+        return self.batch.is_read if self.query is None else self.query.request_id is None
+
+    @property
+    def request_id(self) -> str | None:
+        if self.query is not None:
+            return self.query.request_id
+        return f"{self.batch.client}:{self.batch.numbers[0]}" if self.batch.numbers else None
+
+    @property
+    def resends_unanswered(self) -> bool:
+        """Whether operations that a reply marks UNANSWERED are sent again."""
+        return not self.is_one_request or self.batch.is_bundle
+
+    @property
+    def keyspaces(self) -> Sequence[str]:
+        """The keyspace of each operation."""
+        return self.batch.keyspaces or [self.keyspace] * len(self.handles)
+
+    def to_wire(self) -> tuple[dict[str, Any], int]:
+        """Return the request's fields and an upper bound of their encoded size."""
+        head: dict[str, Any] = {"group": self.group}
+        if self.keyspace:
+            head["keyspace"] = self.keyspace
+        if not self.to_any_replica:
+            head["epoch"] = self.epoch
+        if self.query is not None:
+            return {**head, **self.query.fields()}, 3 * KEY_BYTES_MAX + ENVELOPE_BYTES
+        batch = self.batch.encode()
+        return {**head, "batch": batch}, len(batch) + ENVELOPE_BYTES // 2
+
+    def shards(self) -> list[str]:
+        """Return the shard of each operation, according to the map of the latest attempt."""
+        assert self.map is not None
+        if not self.batch.keyspaces:
+            return self.map.shard_ids(self.keyspace, self.batch.keys)
+        keys = zip(self.batch.keyspaces, self.batch.keys, strict=True)
+        return [self.map.shard_ids(keyspace, (key,))[0] for keyspace, key in keys]
+
+    # ---- retries ----
+
+    def note_no_reply(self) -> None:
+        # A lost step does not put a transaction in doubt. Only its decision determines the outcome.
+        if self.query is not None or self.batch.kinds[0] != b.TXN_STEP:
+            Retried.note_no_reply(self)
+
+    def pause_ns(self, failure: BusKVError, knobs: Knobs) -> int:
+        if isinstance(failure, Conflict | WrongShard):
+            return SHORT_BACKOFF_NS << min(self.attempts - 1, 5)
+        return Retried.pause_ns(self, failure, knobs)
+
+    def final_errors(self, failure: BusKVError) -> list[BusKVError]:
+        """Return the error for each operation. Each OUTCOME_UNKNOWN carries its own request_id."""
+        error = self.final_error(failure)
+        if not isinstance(error, OutcomeUnknown) or self.query is not None or self.is_read:
+            return [error] * len(self.handles)
+        ids = [f"{self.batch.client}:{number}" for number in self.batch.numbers]
+        return [from_body({**error.to_body(), "request_id": id}) for id in ids]
+
+    def select(self, positions: Sequence[int]) -> PendingBatch:
+        """Return a batch of the operations at `positions`. They keep their request numbers (C1)."""
+        assert self.query is None, "a query cannot be split"
+        return PendingBatch(
+            self.keyspace, [self.handles[i] for i in positions],
+            [self.deadlines_ns[i] for i in positions], self.batch.select(positions),
+            at_one=self.at_one, is_one_request=self.is_one_request, only_group=self.only_group,
+            may_be_applied=self.may_be_applied, attempts=self.attempts, map=self.map,
+        )  # fmt: skip
+
+    def split_by_group(self, map: ShardMap) -> list[tuple[str | None, PendingBatch]]:
+        """Fill in the default level and return (group, piece) pairs. The group is None if no single one owns a piece.
+
+        Operations that are likely to be refused get their own piece, so that they delay nothing else. These are each
+        transaction of a bundle, and the keys of a shard that is being created, deleted or moved.
+        """
+        batch = self.batch
+        if self.only_group:
+            return [(self.only_group, self)]
+        if self.query is not None:
+            return [(self.query.route(map), self)]
+        if batch.is_bundle:
+            return [self.select(txn).split_by_group(map)[0] for txn in batch.transactions()]
+        if not batch.consistency and self.keyspace in map.keyspaces:
+            batch.consistency = map.keyspaces[self.keyspace].consistency
+            self.at_one = self.to_any_replica = self.is_read and batch.consistency == "one"
+        pieces: dict[tuple[str | None, object], list[int]] = {}
+        for i, (keyspace, key) in enumerate(zip(self.keyspaces, batch.keys, strict=True)):
+            shard = map.shard_of(keyspace, key)
+            if shard is None:
+                pieces.setdefault((None, keyspace), []).append(i)
+            elif shard.state is ShardState.MOVING:
+                # The map does not show the progress of a hand-over, so alternate between giver and taker.
+                group = shard.taker if self.attempts % 2 and not batch.atomic else shard.group
+                pieces.setdefault((group, shard.number), []).append(i)
+            else:
+                is_alone = self.by_shard or shard.state is not ShardState.OK
+                pieces.setdefault((shard.group, shard.id if is_alone else None), []).append(i)
+        groups = [id for id, _ in pieces]
+        if batch.atomic or len(groups) == 1:
+            return [(groups[0] if len({*groups}) == 1 else None, self)]
+        return [(id, self.select(positions)) for (id, _), positions in pieces.items()]

@@ -1,0 +1,259 @@
+"""Builds the replies to gets, and loads records that are not in memory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from bus_kv.core.disk import Lookup, RequestsOf, Unread
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import GET, READ_BYTES, UNANSWERED_BYTES, BatchReply
+from bus_kv.protocol.commands import COMMANDS
+from nodes.kv.cache import UNKNOWN
+from nodes.kv.dedup import DiskRuns, Run
+from nodes.kv.locks import held_by_another
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container
+
+    from bus_kv.protocol.batch import Batch
+    from nodes.kv.cache import Ask, Table
+
+    Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
+    """A record, with or without its value."""
+    Loaded: TypeAlias = dict[bytes, Known | None]
+    """Records from disk. None marks an absent key."""
+    Resume: TypeAlias = Callable[[Loaded | str], None]
+    """Receives the records, or the reason why the lookup failed."""
+
+LOOKUP_KEYS_MAX = 2048
+"""Most keys in one lookup, unless a single request has more."""
+NUMBERS_MAX = 1000
+"""Dedup queries for request numbers within this distance are merged."""
+UNREACHED: Known = (Unread(0), 0, 0, None)
+"""Placeholder for the record of a get that the lookup skipped because the reply was full."""
+BLOCKED_BYTES = 128
+"""Size of the failure of a blocked get in a reply."""
+_NO_RECORD = (None, 0, 0, None)
+
+
+def get_reply(
+    batch: Batch,
+    records: list[Known | None],
+    blocked: list[int],
+    bytes_max: int,
+    last_delete: b.Version,
+) -> BatchReply:
+    """Build the reply to a batch of GET or GET_VERSION. The `blocked` operations fail with a retriable conflict."""
+    if blocked:
+        bytes_max -= len(blocked) * BLOCKED_BYTES
+        room = bytes_max - READ_BYTES - UNANSWERED_BYTES * len(records)
+        if records[0] is not None and len(records[0][0]) > room:
+            blocked = [*{0, *blocked}]  # `read_reply` would keep the first value at any size
+        for i in blocked:
+            records[i] = None
+    if batch.kinds[0] == b.GET_VERSION:
+        outcomes = bytes([b.MISSING if r is None else b.FOUND for r in records])
+        epochs, seqs = zip(*[last_delete if r is None else r[1:3] for r in records], strict=True)
+        reply = BatchReply(outcomes, [*epochs], [*seqs], [None] * len(records))
+    else:
+        reply = read_reply(records, bytes_max)
+    if blocked:
+        reply.failures = dict.fromkeys(blocked, held_by_another().to_body())
+    return reply
+
+
+def read_reply(records: list[Known | None], bytes_max: int) -> BatchReply:
+    """Build a reply with as many values as fit, always including the first. The other gets are UNANSWERED."""
+    outcomes = bytes([b.FOUND]) * len(records)
+    if not all(records):
+        outcomes = bytes([b.MISSING if r is None else b.FOUND for r in records])
+    columns: Any = zip(*[r or _NO_RECORD for r in records], strict=True)
+    values, epochs, seqs, expires_at = map(list, columns)  # `fit_values` removes Unread values
+    reply = BatchReply(outcomes, epochs, seqs, values)
+    if expires_at.count(None) < len(records):
+        reply.expires_at = {i: at for i, at in enumerate(expires_at) if at is not None}
+    fit_values(reply, bytes_max, keep=1)
+    if epochs.count(epochs[0]) == len(epochs):
+        reply.epochs = epochs[0]
+    return reply
+
+
+def fit_values(reply: BatchReply, bytes_max: int, keep: int = 0) -> None:
+    """Mark gets as UNANSWERED if their values are Unread or do not fit. The first `keep` values always fit."""
+    values: list[Any] | None = reply.values
+    epochs, seqs = reply.epochs, reply.seqs
+    assert isinstance(values, list)
+    assert isinstance(epochs, list)
+    assert isinstance(seqs, list)
+    room = bytes_max - READ_BYTES * len(values)
+    types = {*map(type, values)}
+    sizes = (
+        [*map(len, values)] if types == {bytes} else [0 if v is None else len(v) for v in values]
+    )
+    if sum(sizes) <= room and Unread not in types:
+        return
+    outcomes = bytearray(reply.outcomes)
+    for i, value in enumerate(values):
+        is_unread = type(value) is Unread
+        size = 0 if is_unread else sizes[i]
+        room -= size
+        if is_unread or (room < 0 and value is not None and i >= keep):
+            outcomes[i] = b.UNANSWERED
+            values[i], epochs[i], seqs[i] = None, 0, 0
+            room += size + READ_BYTES - UNANSWERED_BYTES
+            reply.expires_at.pop(i, None)
+    reply.outcomes = bytes(outcomes)
+
+
+@dataclass(slots=True)
+class _Miss:
+    """The keys that one request needs: `heads` without their values, `whole` with them."""
+
+    heads: dict[bytes, None]
+    whole: dict[bytes, None]
+    resume: Resume
+    is_open: Callable[[], bool]
+
+
+@dataclass(slots=True)
+class _DedupQuery:
+    """A request that needs its client's runs with the numbers from `first` to `last`."""
+
+    first: int
+    last: int
+    resume: Callable[[DiskRuns | str], None]
+    is_open: Callable[[], bool]
+
+
+class Loader:
+    """Reads records and earlier requests from disk for parked requests.
+
+    One lookup of records is in flight at a time, and new misses wait for the next one. A lookup reads values until they
+    fill one reply. That bounds memory and is enough for the oldest request; the others may need another lookup.
+
+    A read is repeated if a flush ends while it is in flight (F3).
+    """
+
+    def __init__(self, group: str, table: Table, ask: Ask, reply_bytes_max: int) -> None:
+        self._group, self._table, self._ask = group, table, ask
+        self.values_bytes_max = reply_bytes_max
+        self._misses: list[_Miss] = []
+        self._busy = False
+        self._dedup_queries: dict[str, list[_DedupQuery]] = {}
+        """Waiting queries by client."""
+        self._busy_clients: set[str] = set()
+        """Clients with a query in flight."""
+
+    def load_records(
+        self, batch: Batch, cold: Container[bytes], resume: Resume, is_open: Callable[[], bool]
+    ) -> None:
+        """Queue the batch's `cold` keys for a lookup. They are skipped if `is_open` is false by then."""
+        operations = [*zip(batch.kinds, batch.keys, strict=True)]
+        heads = [key for kind, key in operations if kind != GET and key in cold]
+        whole = [k for kind, k in operations if (kind == GET or kind in COMMANDS) and k in cold]
+        self._misses.append(_Miss(dict.fromkeys(heads), dict.fromkeys(whole), resume, is_open))
+
+    def start_lookup(self) -> None:
+        """Send the queued misses to the disk, unless a lookup is in flight."""
+        if self._busy:
+            return
+        self._misses = [miss for miss in self._misses if miss.is_open()]
+        if not self._misses:
+            return
+        taken: list[_Miss] = []
+        heads: dict[bytes, None] = {}
+        whole: dict[bytes, None] = {}
+        keys = 0
+        for miss in self._misses:
+            keys += len(miss.heads) + len(miss.whole)
+            if taken and keys > LOOKUP_KEYS_MAX:
+                break
+            taken.append(miss)
+            heads |= miss.heads
+            whole |= miss.whole
+        del self._misses[: len(taken)]
+        self._busy = True
+        lookup = Lookup(0, self._group, [*heads], [*whole], self.values_bytes_max)
+        self._ask(lookup, partial(self._on_rows, taken, lookup, self._table.flushes))
+
+    def _on_rows(
+        self, taken: list[_Miss], lookup: Lookup, flushes: int, rows: list[Any], failure: str | None
+    ) -> None:
+        self._busy = False
+        if failure is None and flushes != self._table.flushes:
+            self._misses = taken + self._misses
+            self._table.reads_repeated = True
+            return
+        if failure is not None:
+            for miss in taken:
+                miss.resume(failure)
+            return
+        reached = dict.fromkeys(lookup.whole[: rows[0]])
+        loaded = self._learn(dict.fromkeys(lookup.heads) | reached, rows[1:])
+        first = next((miss for miss in taken if miss.whole), None)
+        ready: list[_Miss] = []
+        left: list[_Miss] = []
+        for miss in taken:
+            is_ready = miss is first or miss.whole.keys() <= reached.keys()
+            (ready if is_ready else left).append(miss)
+        self._misses = left + self._misses
+        for miss in ready:
+            miss.resume({key: loaded.get(key, UNREACHED) for key in [*miss.heads, *miss.whole]})
+
+    def _learn(self, keys: dict[bytes, None], rows: list[Any]) -> Loaded:
+        """Return the records of `keys`. Cache those that are absent or complete, unless memory has a newer state."""
+        loaded: dict[bytes, Any] = {**keys}
+        loaded |= {key: (value, epoch, seq, ends) for key, value, epoch, seq, ends in rows}
+        get = self._table.get
+        self._table.learn(
+            {
+                key: record for key, record in loaded.items()
+                if (record is None or type(record[0]) is not Unread) and get(key) is UNKNOWN
+            }
+        )  # fmt: skip
+        return loaded
+
+    def load_requests(
+        self, batch: Batch, resume: Callable[[DiskRuns | str], None],
+        is_open: Callable[[], bool] = lambda: True,
+    ) -> None:  # fmt: skip
+        """Load the runs that the batch may repeat (R6).
+
+        One query per client is in flight. Otherwise a client that repeats many requests could outpace the disk.
+        """
+        wanted = _DedupQuery(batch.numbers[0], batch.numbers[-1], resume, is_open)
+        self._dedup_queries.setdefault(batch.client, []).append(wanted)
+        if batch.client not in self._busy_clients:
+            self._query_requests(batch.client)
+
+    def _query_requests(self, client: str) -> None:
+        waiting = [wanted for wanted in self._dedup_queries.pop(client, []) if wanted.is_open()]
+        if not waiting:
+            return
+        first, last = waiting[0].first, waiting[0].last
+        taken: list[_DedupQuery] = []
+        for wanted in waiting:
+            low, high = min(first, wanted.first), max(last, wanted.last)
+            if wanted is waiting[0] or high - low < NUMBERS_MAX:
+                first, last = low, high
+                taken.append(wanted)
+            else:
+                self._dedup_queries.setdefault(client, []).append(wanted)
+        self._busy_clients.add(client)
+        query = RequestsOf(0, self._group, client, first, last)
+        self._ask(query, partial(self._on_requests, client, taken, self._table.flushes))
+
+    def _on_requests(
+        self, client: str, taken: list[_DedupQuery], flushes: int, rows: list[Any],
+        failure: str | None,
+    ) -> None:  # fmt: skip
+        self._busy_clients.discard(client)
+        if failure is None and flushes != self._table.flushes:
+            self._table.reads_repeated = True
+            self._dedup_queries[client] = taken + self._dedup_queries.get(client, [])
+            taken = []
+        self._query_requests(client)
+        for wanted in taken:
+            wanted.resume(failure or DiskRuns(rows[0], [Run(*row) for row in rows[1:]], flushes))

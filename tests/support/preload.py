@@ -1,0 +1,26 @@
+"""The work that the fork server (`fork.py`) does once for all forks. No other process should import this module."""
+
+import atexit
+import functools
+import gc
+import os
+from importlib import import_module
+
+import typer.main
+
+from bus_kv.cli.app import app
+
+# A process must have a single thread when it forks, and Arrow's allocator would start a second one.
+os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
+
+for name in ("nodes.process", "coordinator.process", "rich.table", "typer.rich_utils", "uvloop"):
+    import_module(name)
+
+# Typer builds its parser on every call, and imports its validators when it first parses a command.
+typer.main.get_command = functools.cache(typer.main.get_command)
+commands = vars(typer.main.get_command(app))["commands"]
+commands["scan"].make_context("scan", ["--limit=1"])
+
+# Otherwise the first collection in each fork would copy all pages. DuckDB reports frozen objects as leaks at exit.
+gc.freeze()
+atexit.register(gc.unfreeze)
