@@ -102,9 +102,12 @@ def restored_map(
     lost_epochs = (after if lost else newest.last_epoch, last_epoch)
     groups = _remembered(newest, view)
     for id, group in sorted(groups.items()):
+        must_seal = not group.served_epoch and _may_have_served(group, view)
+        if must_seal:
+            group = replace(group, state=GroupState.ACTIVE, attempts=())
         served, known = group.served_epoch, {(group.epoch, group.token), *group.attempts}
         promises = {(r.epoch, r.token) for r in reports if r.id == id and r.epoch > served} - known
-        if promises:
+        if promises or must_seal:
             last_epoch += 1
             roles = Roles(group.members, group.primary, group.learners)
             again = reconfigured(group, roles, last_epoch, token())
@@ -121,6 +124,17 @@ def restored_map(
         writer=token(),
         lost_epochs=lost_epochs,
     )
+
+
+def _may_have_served(group: Group, view: ClusterView) -> bool:
+    """Return whether a group's first epoch has entries, and enough members left to seal it.
+
+    Its activation may be lost with the map and the primary's disk. Without a seal the next epoch would start empty.
+    """
+    reports = [view.report(group.id, member) for member in group.members]
+    present = [report for report in reports if report is not None and report.epoch >= group.epoch]
+    has_entries = any(report.last[0] == group.epoch for report in present)
+    return has_entries and len(present) > len(group.members) - group.quorum
 
 
 def _remembered(newest: ShardMap, view: ClusterView) -> dict[str, Group]:

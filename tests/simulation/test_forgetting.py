@@ -467,3 +467,13 @@ def test_a_map_from_before_the_first_group_does_not_replace_a_lost_one() -> None
     for beats in (view.beats, {"n1": Heartbeat("n1", "i1", (1, "r"), map_version=2)}):
         lost = EMPTY_MAP
         assert next_map(lost, replace(view, beats=beats), Knobs(), lambda: "token") is lost
+
+
+def test_a_first_epoch_that_may_have_served_is_sealed_after_a_restore() -> None:
+    """Only the lost map and the primary's lost disk knew of the activation (seed 7800). n2 has the entries."""
+    members = (Member("n1", "i1"), Member("n2", "i2"))
+    map = a_map(a_group(epoch=5, members=members, state=GroupState.RECOVERING), version=5)
+    view = restoring_view(map, ("n2", 5, "t5"))
+    restored = next_map(map, view, Knobs(), lambda: "token").groups["g1"]
+    assert restored.state is GroupState.RECOVERING
+    assert restored.last_active == a_configuration(5, "t5", members, "n1")
