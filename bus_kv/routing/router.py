@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 from bus_kv.core.timers import NEVER_NS, Timers
 from bus_kv.errors import (
     BusKVError,
+    Conflict,
     KeyspaceUnknown,
     NoShard,
     Overloaded,
@@ -392,8 +393,13 @@ class Router:
         if done:
             self.outstanding -= len(done)
             self._deliver([pending.handles[i] for i in done], [results[i] for i in done])
+        # A request's operations on one held key are retried together, so that they keep their order.
+        retries: dict[bytes | int, list[int]] = {}
         for i, failure in failures.items():
-            self._retry_later(pending.select([i]), failure, now_ns)
+            is_held = pending.is_one_request and isinstance(failure, Conflict) and failure.retriable
+            retries.setdefault(pending.batch.keys[i] if is_held else i, []).append(i)
+        for positions in retries.values():
+            self._retry_later(pending.select(positions), failures[positions[0]], now_ns)
         if left:
             rest = pending.select(left)
             rest.to_any_replica = pending.to_any_replica

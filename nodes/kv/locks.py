@@ -117,14 +117,16 @@ class LockTable:
         """Return the indexes of the operations that conflict with a hold, ignoring the holds of `attempt`."""
         if not self.holds:
             return []
-        blocked = []
+        blocked, blocked_keys = [], set()
         for i, (kind, key) in enumerate(zip(batch.kinds, batch.keys, strict=True)):
             readers = () if kind in _READING else self._readers.get(key, ())
             is_held = self.writers.get(key, attempt) != attempt or any(
                 r != attempt for r in readers
             )
-            if is_held and kind not in _NEVER_BLOCKED:
+            # A get must see an earlier write of its batch, so it waits with that write.
+            if (is_held or key in blocked_keys) and kind not in _NEVER_BLOCKED:
                 blocked.append(i)
+                blocked_keys.add(key)
         return blocked
 
     def holders_of(self, key: bytes) -> set[str]:

@@ -366,7 +366,7 @@ class Evaluator:
         batch, record = self.batch, self.before[self.batch.keys[i]]
         for j in reversed(range(i)):
             write = self.seen.get(j) if batch.keys[j] == batch.keys[i] else None
-            # An earlier put may have been blocked by a transaction and executed after the get.
+            # A put that was retried separately may have been executed after the get.
             if write is not None and write.outcome in b.APPLIED and write.version < first.version:
                 if batch.kinds[j] != b.PUT:
                     break  # the full result of a command is not stored either

@@ -9,10 +9,11 @@ from bus_kv.errors import BusKVError, OutcomeUnknown, Overloaded
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.shard_map import Member, to_document
 from bus_kv.subjects import Subjects
+from nodes.kv.locks import held_by_another
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
 from nodes.server.views import health
@@ -134,3 +135,20 @@ def test_a_reply_with_a_failure_of_no_operation_is_dropped() -> None:
     reply = {"outcomes": bytes([b.REPLACED]), "epochs": 1, "seqs": 1, "failures": failures}
     gateway.node.step(Responded(gateway.asked[0], encode_cbor({"batch": reply})), gateway.now_ns)
     assert (gateway.answers, gateway.node.dropped.counts) == ([], {"answer": 1})
+
+
+def test_operations_of_a_batch_on_a_held_key_are_retried_together() -> None:
+    """Otherwise the get could overtake the put (seed 7249)."""
+    gateway = Gateway()
+    node = gateway.node
+    batch = Batch(bytes([b.PUT, b.GET, b.GET]), [b"held", b"free", b"held"], [b"v", None, None])
+    request = DataRequest("batch", "default", "quorum", ("c", 1), batch)
+    node.gateway.start(request, gateway.now_ns, gateway.answers.append)
+    gateway.later(0)
+    failures = [[i, held_by_another().to_body()] for i in (0, 2)]
+    reply = {"outcomes": bytes([0, b.MISSING, 0]), "epochs": 2, "seqs": 0, "failures": failures}
+    node.step(Responded(gateway.asked[0], encode_cbor({"batch": reply})), gateway.now_ns)
+    node.on_deadline(gateway.now_ns + SECOND_NS // 2)
+    [retry] = [e for e in node.take_ready(node.now_ns).effects if isinstance(e, Request)]
+    sent = [b.decode_batch(fields["batch"]) for fields in decode_cbor(retry.body)["requests"]]
+    assert [[*batch.indexes] for batch in sent] == [[0, 2]]

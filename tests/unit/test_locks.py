@@ -118,3 +118,10 @@ def test_a_read_at_one_is_as_old_as_the_hold_on_its_key() -> None:
         submit(Batch(bytes([b.GET]), [key], consistency="one"))
     [(_, _, held_ms), (_, _, free_ms)] = [reply.read for reply in answers[-2:]]
     assert held_ms >= (trio.now_ns - began_ns) // 1_000_000 > free_ms
+
+
+def test_a_get_does_not_overtake_a_blocked_put_of_its_batch() -> None:
+    """A hold for reading blocks the put only, but a later get has to see that put."""
+    locks = Locks(Held([Hold(STEP, Batch(bytes([b.GET]), [b"m"]).encode())]).encode())
+    batch = Batch(bytes([b.GET, b.PUT, b.GET, b.GET]), [b"m", b"m", b"m", b"other"])
+    assert locks.end.blocked(batch) == [1, 2]

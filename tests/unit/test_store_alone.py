@@ -13,7 +13,6 @@ from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.protocol.entry import Entry, LogRecord, decode_entry
 from bus_kv.protocol.requests import ScanRequest
-from bus_kv.protocol.transactions import HOLD, SETTLE, Step
 from nodes.kv.request import Request
 from nodes.kv.scan import Scans
 from nodes.kv.store import Recovered, Store
@@ -340,22 +339,10 @@ def test_a_counter_is_no_longer_than_a_value(alone: Alone) -> None:
 
 
 def test_a_repeated_get_does_not_see_a_put_that_was_executed_later(alone: Alone) -> None:
-    """A read hold blocks the put but not the get."""
-
-    def carry(what: str, *reads: bytes) -> None:
-        order = Step(what, ("client", 1), "run", ("default", b"a"), [("g1", 0)]).encode()
-        kinds, count = bytes([b.TXN_STEP, *[b.GET] * len(reads)]), 1 + len(reads)
-        values = [order, *[None] * len(reads)]
-        batch = Batch(kinds, [b"k"] * count, values, "driver", [len(alone.log.entries)] * count)
-        batch.indexes, batch.atomic = [*range(count)], True
-        assert not alone.do(batch).failures
-
     both = Batch(bytes([b.PUT, b.GET]), [b"k", b"k"], [b"new", None], "c", [1, 1], [0, 1])
     alone.put(b"k", b"old")
     alone.commit()
-    carry(HOLD, b"k")
-    first = alone.do(both)
-    assert (first.failures[0]["code"], (first.values or [])[1]) == ("CONFLICT", b"old")
-    carry(SETTLE)
+    get_first = Batch(bytes([b.GET, b.PUT]), [b"k", b"x"], [None, b"v"], "c", [1, 1], [1, 2])
+    assert (alone.do(get_first).values or [])[0] == b"old"
     assert alone.do(both.select([0])).outcomes == bytes([b.REPLACED])
     assert alone.do(both).failures[1]["code"] == "OUTCOME_UNKNOWN"
