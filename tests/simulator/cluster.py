@@ -298,6 +298,9 @@ class Cluster:
         map = self.map()
         if self.store.late or not self.is_serving or any(s.to for s in map.shards.values()):
             return False
+        nodes = [node.machine for node in self.nodes if isinstance(node.machine, NodeMachine)]
+        if any(node.map.map_version > map.map_version for node in nodes):
+            return False  # The store has lost changes, and a restore will bring them back.
         if any(n.state in (NodeState.DRAINING, NodeState.DRAINED) for n in map.nodes.values()):
             return False  # The operator will undrain it.
         is_whole = all(self._is_at_rest(group) for group in map.groups.values())
