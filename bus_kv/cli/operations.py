@@ -79,7 +79,8 @@ def _phase_lines(operation: dict[str, Any]) -> Iterator[str]:
 async def operations_cancel(call: Call, shard: ShardOrGroup) -> None:
     """Cancel the move of a shard to another group, or of a replica of its group to another node.
 
-    Completed steps are not undone, and no data is lost. A hand-over that has begun runs to its end.
+    A copy in progress stops. Completed steps are not undone, and no data is lost.
+    A hand-over that has begun runs to its end.
 
     - `bus-kv operations cancel g1`
     """

@@ -163,6 +163,17 @@ def move_replica(group: Group, map: ShardMap, view: ClusterView) -> Roles | None
     return None if is_done else Roles(left, group.primary, learners)
 
 
+def drop_surplus_learners(group: Group) -> Roles | None:
+    """Stop the copies that a complete group does not need, such as that of a cancelled move.
+
+    Otherwise the learner would become a member, and `shrink` could remove any backup in its place.
+    """
+    wanted = tuple(m for m in group.learners if group.move and m.node == group.move[1])
+    if len(group.members) < group.factor or wanted == group.learners:
+        return None
+    return Roles(group.members, group.primary, wanted)
+
+
 def _promote(group: Group, view: ClusterView, among: Sequence[Member]) -> Roles | None:
     """Make a learner that has caught up a member."""
     for learner in group.learners:

@@ -27,6 +27,7 @@ from bus_kv.protocol.shard_map import GroupState, Member, NodeState, group_to_do
 from coordinator.machine.roles import (
     Roles,
     awaits_shards,
+    drop_surplus_learners,
     during_hand_over,
     fittest,
     grow,
@@ -96,6 +97,8 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         return Roles(group.members, group.primary, group.learners)
     if group.id in map.moving:
         return during_hand_over(group, map, view)
+    if roles := drop_surplus_learners(group):
+        return roles
     move = move_replica(group, map, view) if group.move else None
     return move or grow(group, map, view) or shrink(group, map) or transfer(group, view)
 

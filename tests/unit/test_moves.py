@@ -252,6 +252,19 @@ def test_an_abandoned_move_leaves_the_shard_available(why: str) -> None:
     assert cluster.story()[-1] == ("cancelled" if why == "cancelled" else "given_up")
 
 
+@pytest.mark.parametrize(
+    "move", [{"group": "g2"}, {"from": "n3", "to": "n4"}], ids=["shard", "replica"]
+)
+def test_a_move_that_is_cancelled_while_it_copies_changes_no_member(move: dict[str, str]) -> None:
+    cluster = beside("n1 n2 n4")
+    cluster.ask("move", shard="s2", **move)
+    cluster.until(lambda: cluster.map.group_of("s2").learners)
+    cluster.ask("cancel", shard="s2")
+    cluster.until(lambda: not cluster.map.group_of("s2").learners)
+    assert cluster.map.group_of("s2").members == members_of("n1 n2 n3")
+    assert not cluster.has_moved()
+
+
 # ---- operators ----
 
 
