@@ -8,7 +8,7 @@ import cbor2
 import pytest
 import pytest_asyncio
 
-from tests.support.cluster import Bus, Cluster, Reply, assert_failure, cluster_on, encode
+from tests.support.cluster import Bus, Cluster, Reply, assert_failure, cluster_on, encode, flush
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -404,5 +404,5 @@ async def test_junk_on_the_control_plane_crashes_no_process(bus: Bus) -> None:
         for fields in ({}, {"run": 5}, {"group": "g1"}, {"record": 5}, {"record": {"id": "g1"}}):
             body = cbor2.dumps({"type": type, **fields})
             await bus.client.publish(f"{bus.root}.node.n1.inbox", body)
-    await bus.client.flush()
+    await flush(bus.client)
     assert (await bus.ok("get", key="marker"))["found"] is True

@@ -10,7 +10,7 @@ import pytest
 
 import bus_kv
 from bus_kv.errors import OutcomeUnknown, ShardUnavailable
-from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.cluster import Cluster, cluster_on, flush, until
 from tests.support.recorded import Recorder
 from tests.support.replicas import LEVELS, NODES, assert_kept
 
@@ -54,7 +54,7 @@ class Events:
             self.received.append(json.loads(message.data))
 
         await cluster.bus.client.subscribe(f"{cluster.root}.event.failover.g1", cb=hear)
-        await cluster.bus.client.flush()
+        await flush(cluster.bus.client)
 
     @property
     def states(self) -> list[str]:

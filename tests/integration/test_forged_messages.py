@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from bus_kv.protocol.shard_map import GroupState, Member, group_to_document
 from bus_kv.subjects import Subjects
-from tests.support.cluster import Cluster, assert_failure, cluster_on
+from tests.support.cluster import Cluster, assert_failure, cluster_on, flush
 from tests.support.command import DEADLINE_S
 from tests.support.maps import a_configuration, a_group
 
@@ -239,7 +239,7 @@ async def test_malformed_headers_do_not_stop_the_read_loop(
     size, subject = len(header), f"{cluster.root}.event.heartbeat.n1"
     await nats._send_publish(subject, "", b"", 0, None)  # the library would not send such a header
     await nats._send_command(f"HPUB {subject} {size} {size}\r\n".encode() + header + b"\r\n")
-    await nats.flush()
+    await flush(nats)
     await until_handled(cluster)
 
 

@@ -236,6 +236,7 @@ async def test_commands_move_shards_and_show_progress(cluster: Cluster, db: Clie
     await run("operations cancel s2")
     with pytest.raises(ShardUnavailable, match="has not moved to group far"):
         await moving
+    await cluster.until_members(*{*NODES} - {node}, shard="s2")
     await cluster.lose(node)
     cluster.start_node(node, f"--knob=snapshot_bytes_per_s={Knobs().snapshot_bytes_per_s}")
     await cluster.wait_healthy()

@@ -21,6 +21,7 @@ from nats.aio.msg import Msg
 
 from bus_kv.runtime.connection import ConnectOptions
 from tests.support import secure_nats
+from tests.support.cluster import flush
 from tests.support.command import DEADLINE_S
 from tests.support.secure_nats import SecureNats
 
@@ -132,13 +133,7 @@ async def serve_pong(nc: Client, subject: str) -> None:
         await nc.publish(msg.reply, b"pong:" + msg.data)
 
     await nc.subscribe(subject, cb=pong)
-    await settled(nc)
-
-
-async def settled(nc: Client) -> None:
-    """Wait until the server has received everything. The first PING can overtake buffered data."""
-    await nc.flush()
-    await nc.flush()
+    await flush(nc)
 
 
 class TestAccepted:
@@ -163,7 +158,7 @@ class TestAccepted:
             await secure.server.start()
             await node.reconnected()
             await client.reconnected()
-            await settled(node.nc)
+            await flush(node.nc)
             reply = await client.nc.request("bkv.get", b"a", timeout=DEADLINE_S)
             assert reply.data == b"pong:a"
 

@@ -11,7 +11,7 @@ import pytest
 
 import bus_kv
 from bus_kv.runtime.nats_server import NatsServer
-from tests.support.cluster import Bus, Cluster, cluster_on, decode, encode, until
+from tests.support.cluster import Bus, Cluster, cluster_on, decode, encode, flush, until
 from tests.support.command import DEADLINE_S
 from tests.support.recorded import Recorder
 from tests.support.replicas import (
@@ -273,7 +273,7 @@ async def test_a_former_primary_that_resumes_serves_nothing(manual: Cluster) -> 
     for request in requests:
         body = encode({"epoch": epoch, **request}, "json")
         await bus.client.publish(f"{bus.root}.shard.s1.request", body, reply=inbox)
-    await bus.client.flush()
+    await flush(bus.client)
     manual.resume("n1")
     # Both the former and the new primary reply to each request.
     received = [decode((await replies.next_msg(DEADLINE_S)).data) for _ in range(2 * len(requests))]
@@ -332,7 +332,7 @@ class Prober:
         while not self._stopping:
             for body in self._bodies:
                 await self._bus.client.publish(subject, body, reply=self._inbox)
-            await self._bus.client.flush()
+            await flush(self._bus.client)
             await asyncio.sleep(0.001)
 
     async def end(self) -> list[dict[str, Any]]:

@@ -117,6 +117,15 @@ def decode(body: bytes) -> dict[str, Any]:
     return fields
 
 
+async def flush(client: NatsClient) -> None:
+    """Wait until the server has processed the client's publishes and subscriptions.
+
+    One `client.flush()` is not enough, because nats-py's PING overtakes its queued commands.
+    """
+    await client.flush(int(DEADLINE_S))
+    await client.flush(int(DEADLINE_S))
+
+
 RETRY_S = 0.1
 
 
@@ -370,15 +379,17 @@ class Cluster:
         map = await self.bus.ok("map")
         return next(s for s in map["shards"] if s["id"] == shard)
 
-    async def until_members(self, *nodes: str) -> None:
-        """Wait until shard s1 is active with exactly these members and no learner."""
+    async def until_members(self, *nodes: str, shard: str = "s1") -> None:
+        """Wait until the shard is active with exactly these members and no learner."""
 
         async def are_members() -> bool:
             map = (await self.bus.ask("map", timeout_s=1.0)).fields
             states = [
-                (s["state"], sorted(s["members"]), s["learners"]) for s in map.get("shards", ())
+                (s["state"], sorted(s["members"]), s["learners"])
+                for s in map.get("shards", ())
+                if s["id"] == shard
             ]
-            return states[:1] == [("active", sorted(nodes), [])]
+            return states == [("active", sorted(nodes), [])]
 
         await until(are_members)
 
