@@ -195,7 +195,11 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
     used = {m.node for m in (*group.members, *group.learners)}
     spares = [m for m in spares if m.node not in used and view.is_up(m)]
     # Adding a learner costs an epoch, so skip nodes that may have died when this epoch began.
-    spares = [m for m in spares if m.node not in view.quarantined and view.is_fresh(group.id, m)]
+    spares = [
+        m
+        for m in spares
+        if m.node not in view.quarantined | view.full and view.is_fresh(group.id, m)
+    ]
     spares = [m for m in spares if m in only or not only]
     if not spares:
         return None

@@ -97,10 +97,14 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         return Roles(group.members, group.primary, group.learners)
     if group.id in map.moving:
         return during_hand_over(group, map, view)
-    if roles := drop_surplus_learners(group):
+    if group.move and (roles := move_replica(group, map, view)):
         return roles
-    move = move_replica(group, map, view) if group.move else None
-    return move or grow(group, map, view) or shrink(group, map) or transfer(group, view)
+    return (
+        drop_surplus_learners(group)
+        or grow(group, map, view)
+        or shrink(group, map)
+        or transfer(group, view)
+    )
 
 
 def _primary_is_lost(group: Group, view: ClusterView) -> bool:

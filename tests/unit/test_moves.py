@@ -265,6 +265,21 @@ def test_a_move_that_is_cancelled_while_it_copies_changes_no_member(move: dict[s
     assert not cluster.has_moved()
 
 
+def test_a_repair_continues_while_a_replica_is_about_to_leave() -> None:
+    cluster = Moving()
+    cluster.change("g1", learners=members_of("n4"), move=("n2", "n3"))
+    cluster.until(lambda: not cluster.map.groups["g1"].learners)
+    assert cluster.map.groups["g1"].members == members_of("n1 n3 n4")
+
+
+def test_a_node_with_a_full_disk_is_not_chosen_for_a_repair() -> None:
+    cluster = Moving()
+    cluster.view.full |= {"n3"}
+    cluster.change("g1", members=members_of("n1 n2"))
+    cluster.until(lambda: cluster.map.groups["g1"].learners)
+    assert cluster.map.groups["g1"].learners == members_of("n4")
+
+
 # ---- operators ----
 
 
