@@ -9,6 +9,7 @@ import pytest
 import pytest_asyncio
 
 from tests.support.cluster import Bus, Cluster, Reply, assert_failure, cluster_on, encode, flush
+from tests.support.replicas import NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -24,7 +25,9 @@ REPLY_BYTES_MAX = 4096
 async def cluster(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path_factory.mktemp("bad"), nodes=2) as cluster:
+    async with cluster_on(
+        nats_url, tmp_path_factory.mktemp("bad"), nodes=2, **NO_DETECTION
+    ) as cluster:
         yield cluster
 
 

@@ -26,6 +26,7 @@ from tests.support.command import (
     start_module,
     until_gone,
 )
+from tests.support.replicas import NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -35,7 +36,9 @@ async def cluster(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[LocalCluster]:
     options = ConnectOptions(servers=(nats_url,), root=f"test.cli-{secrets.token_hex(4)}")
-    async with LocalCluster(tmp_path_factory.mktemp("cluster"), connection=options) as cluster:
+    async with LocalCluster(
+        tmp_path_factory.mktemp("cluster"), connection=options, knobs=NO_DETECTION
+    ) as cluster:
         yield cluster
 
 

@@ -20,6 +20,7 @@ from tests.support.cluster import (
     unique,
     until,
 )
+from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -35,7 +36,9 @@ async def cluster(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Cluster]:
     """Three nodes, all members of shard s1; its primary is n1."""
-    async with cluster_on(nats_url, tmp_path_factory.mktemp("contract"), nodes=3) as cluster:
+    async with cluster_on(
+        nats_url, tmp_path_factory.mktemp("contract"), nodes=3, **NO_DETECTION
+    ) as cluster:
         yield cluster
 
 
@@ -283,8 +286,8 @@ async def test_all_is_met_by_three_members(bus: Bus, key: str) -> None:
 @asynccontextmanager
 async def without_n3(nats_url: str, folder: Path, *, is_member: bool) -> AsyncIterator[Cluster]:
     """Run three nodes and kill n3. With `is_member` it stays a member; otherwise the group drops it."""
-    misses_max = 1000 if is_member else 1
-    async with cluster_on(nats_url, folder, nodes=3, heartbeat_misses_max=misses_max) as cluster:
+    knobs = NO_DETECTION if is_member else FAST_DETECTION
+    async with cluster_on(nats_url, folder, nodes=3, **knobs) as cluster:
         await cluster.lose("n3")
         if not is_member:
             await cluster.until_members("n1", "n2")
@@ -300,19 +303,19 @@ async def test_all_without_enough_members_is_written_at_quorum(
     }  # fmt: skip
     async with without_n3(nats_url, tmp_path, is_member=is_member) as cluster:
         bus = cluster.bus
-        reply = await bus.ask("put", **put)
+        reply = await bus.final("put", **put)
         assert_failure(reply, "CONSISTENCY_NOT_MET", 424, says="member")
         assert reply.fields["met"] == "quorum"
         entry = await bus.ok("get", key="a")
         assert (entry["value"], entry["version"]) == ("1", reply.fields["version"])
         # A retry fails in the same way and writes nothing.
-        assert (await bus.ask("put", **put)).fields == reply.fields
+        assert (await bus.final("put", **put)).fields == reply.fields
         assert await bus.ok("get", key="a") == entry
         cluster.restart("n3")
         await cluster.until_members("n1", "n2", "n3")
 
         async def is_met() -> bool:
-            again = await bus.ask("put", **put)
+            again = await bus.final("put", **put)
             assert again.fields["version"] == entry["version"]
             return again.code is None
 
@@ -327,7 +330,7 @@ async def test_every_node_reports_that_all_was_not_met(nats_url: str, tmp_path: 
     ]  # fmt: skip
     async with without_n3(nats_url, tmp_path, is_member=True) as cluster:
         await cluster.bus.ok("put", key="a", value="1")
-        asked = [cluster.bus.ask(verb, consistency="all", **f) for verb, f in requests * 6]
+        asked = [cluster.bus.final(verb, consistency="all", **f) for verb, f in requests * 6]
         for reply in await asyncio.gather(*asked):
             assert_failure(reply, "CONSISTENCY_NOT_MET", 424, says="member")
             assert reply.fields["met"] == "quorum"

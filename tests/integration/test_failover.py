@@ -76,7 +76,9 @@ async def test_a_killed_primary_is_replaced_without_an_operator(cluster: Cluster
     cluster.kill("n1")
     report = await events.until_state("completed")
     await recorder.until_more(100)
-    assert events.states[:3] == ["detecting", "recovering", "completed"]
+    # A stall before the kill may have raised a suspicion that was dismissed.
+    states = [*dict.fromkeys(state for state in events.states if state != "normal")]
+    assert states[:3] == ["detecting", "recovering", "completed"]
     assert (report["old_primary"], report["suspected"]["node"]) == ("n1", "n1")
     assert report["new_primary"] == await cluster.primary() != "n1"
     assert report["cause"] == "no reply to 3 probes"

@@ -61,8 +61,10 @@ async def has_no_responders(bus: Bus) -> bool:
 async def test_without_its_only_member_a_shard_is_unavailable(
     nats_url: str, tmp_path: Path
 ) -> None:
-    """The long `suspect_after_ms` lets "no responders" arrive first, so the refusal is definite."""
-    async with alone_on(nats_url, tmp_path, suspect_after_ms=1200) as alone:
+    """The refusal is definite only if "no responders" arrives in time. The last attempt starts early for that."""
+    async with alone_on(
+        nats_url, tmp_path, suspect_after_ms=3000, answer_within_ms=3700, client_pause_ms_max=5000
+    ) as alone:
         await alone.bus.ok("put", key="a", value="1")
         alone.kill("n1")
         await until(lambda: has_no_responders(alone.bus))

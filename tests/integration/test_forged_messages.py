@@ -30,7 +30,9 @@ COLUMNS = {"kinds": b"\0", "keys": [b"x"]}
 async def cluster(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Cluster]:
-    async with cluster_on(nats_url, tmp_path_factory.mktemp("forged"), nodes=3) as cluster:
+    async with cluster_on(
+        nats_url, tmp_path_factory.mktemp("forged"), nodes=3, heartbeat_misses_max=10, probes_max=20
+    ) as cluster:
         yield cluster
 
 

@@ -61,7 +61,7 @@ async def test_a_full_backup_does_not_block_writes_and_catches_up(
         await recorder.until_more(100)
         filler = fill(small_disk)
         await recorder.until_more(100)
-        reply = await cluster.bus.ask(
+        reply = await cluster.bus.final(
             "put", key="a", value="1", consistency="all", request_id="a:1"
         )
         assert_failure(reply, "CONSISTENCY_NOT_MET", 424, says="not every member")

@@ -37,5 +37,5 @@ async def test_a_late_copy_does_not_delete_what_was_written_since(
     await cluster.until_ok("node.n1.verb.put", key="late", value="acknowledged")
     cluster.resume("n2")
     late = json.loads((await replies.next_msg(DEADLINE_S)).data)
-    assert late.get("code") == "OUTCOME_UNKNOWN" or not is_done(late)
+    assert late.get("results", [late])[0].get("code") == "OUTCOME_UNKNOWN" or not is_done(late)
     assert (await cluster.until_ok("get", key="late")).get("value") == "acknowledged"

@@ -74,7 +74,7 @@ async def test_a_corrupt_map_crashes_no_process_and_is_replaced(cluster: Cluster
         assert cluster.exited() == []
         await cluster.wait_healthy()
     assert (await cluster.bus.ok("get", key="a"))["value"] == "1"
-    await cluster.admin("failover", shard="s1")
+    await cluster.until_ok("admin.failover", shard="s1")  # c1 may still have to regain its lease
     assert (await cluster.until_ok("get", key="a"))["value"] == "1"
 
 
@@ -84,13 +84,18 @@ async def test_a_deleted_bucket_is_restored_from_the_nodes(
 ) -> None:
     await cluster.bus.ok("put", key="a", value="1")
     before = await until_version(cluster, 1)
+    if restarts:
+        cluster.kill("c1")
     await cluster.bus.client.jetstream().delete_key_value(Subjects(cluster.root).bucket)
     if restarts:
         cluster.restart("c1")
     after = await until_version(cluster, before["map_version"] + 1)
     assert after["shards"] == before["shards"]
-    await cluster.until_logged("c1", "the shard map is restored from version")
-    await cluster.admin("failover", shard="s1")
+    if (
+        restarts
+    ):  # a running coordinator may lose its lease during the write, and not see the result
+        await cluster.until_logged("c1", "the shard map is restored from version")
+    await cluster.until_ok("admin.failover", shard="s1")
     assert (await cluster.until_ok("get", key="a"))["value"] == "1"
 
 

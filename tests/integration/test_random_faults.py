@@ -10,7 +10,7 @@ from nats.errors import NoRespondersError
 
 from tests.support.cluster import Cluster, cluster_on, encode
 from tests.support.recorded import Recorder
-from tests.support.replicas import FAST_DETECTION, LEVELS, NODES, state_of, until_flushed
+from tests.support.replicas import LEVELS, NODES, state_of, until_flushed
 
 FAULTS = 10
 SEED = 1
@@ -76,7 +76,10 @@ class Faults:
 
 
 async def test_random_faults_lose_nothing(nats_url: str, tmp_path: Path) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION, **SHORT_LOGS) as cluster:
+    """Heartbeats are frequent enough that the longer pauses cause takeovers."""
+    async with cluster_on(
+        nats_url, tmp_path, nodes=3, heartbeat_interval_s=0.2, **SHORT_LOGS
+    ) as cluster:
         cluster.start_coordinator("c2")
         recorder, faults = Recorder(cluster, levels=LEVELS), Faults(cluster, SEED)
         for _ in range(FAULTS):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.support.cluster import cluster_on, until
 from tests.support.recorded import entries_in_log
+from tests.support.replicas import FAST_DETECTION
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -22,7 +23,7 @@ TRIMMED: dict[str, Any] = {
     "log_keep_bytes": 1,
     "log_bytes_max": 1,
     "flush_interval_ms": 200,
-    "heartbeat_interval_s": 0.2,
+    **FAST_DETECTION,
 }
 """Settings that trim the log up to the last flush."""
 

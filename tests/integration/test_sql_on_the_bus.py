@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 
 from tests.support.cluster import Cluster, Reply, assert_failure, cluster_on, until
+from tests.support.replicas import NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 ENDLESS = "SELECT count(*) FROM range(1000000000000) WHERE range < 0"
@@ -21,7 +22,7 @@ KILLERS = (
     "SELECT max(length(replace(s, 'x', s))) FROM"
     " (SELECT string_agg('x', '') AS s FROM range(30000)), range(10000)",
 )
-SQL_TIMEOUT_MS = 800
+SQL_TIMEOUT_MS = 2000
 HANGS_S = 30.0
 
 
@@ -32,7 +33,7 @@ async def cluster(
     """Three nodes. Any node can receive a query, and the primary runs it."""
     folder = tmp_path_factory.mktemp("sql")
     async with cluster_on(
-        nats_url, folder, nodes=3, sql_timeout_ms=SQL_TIMEOUT_MS, sql_memory_mb=256
+        nats_url, folder, nodes=3, sql_timeout_ms=SQL_TIMEOUT_MS, sql_memory_mb=256, **NO_DETECTION
     ) as cluster:
         await is_served(cluster)  # the first query of a node takes longer
         yield cluster

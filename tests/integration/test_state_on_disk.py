@@ -145,8 +145,12 @@ async def test_the_log_stays_small_and_a_restart_has_everything(single: Cluster)
         await put_all(single, more, batch=10)
         values |= more
         await _until_trimmed(single, part * 1000)
-    # Each round has appended at least 100 entries.
-    assert entries_in_log(single.data("n1"))[0] < 100
+
+    async def is_smaller_than_a_round() -> bool:
+        await single.bus.ok("put", key="x", value="1" * 1000)
+        return entries_in_log(single.data("n1"))[0] < 100
+
+    await until(is_smaller_than_a_round)
     single.restart("n1")
     assert await get_all(single, [*values]) == values
     assert (await single.bus.ok("scan", prefix="3-", count_only=True))["count"] == 1000

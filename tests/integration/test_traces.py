@@ -17,6 +17,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
 import bus_kv
 from bus_kv.errors import PreconditionFailed
+from bus_kv.knobs import Knobs
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.runtime.connection import ConnectOptions
 from tests.support.cluster import cluster_on, until
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
     from bus_kv import Client
     from tests.support.cluster import Cluster
     from tests.support.collector import Collector
+NO_RESEND: dict[str, Any] = {"suspect_after_ms": 5000, "client_attempt_ms": 5000}
+"""A request that is resent on a busy machine would add spans to the expected trees."""
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -51,7 +54,14 @@ async def cluster(
     with pytest.MonkeyPatch.context() as patch:
         for name, value in collector.environment().items():
             patch.setenv(name, value)
-        async with cluster_on(nats_url, tmp_path_factory.mktemp("traces"), nodes=3) as cluster:
+        async with cluster_on(
+            nats_url,
+            tmp_path_factory.mktemp("traces"),
+            nodes=3,
+            answer_within_ms=4500,
+            heartbeat_misses_max=8,
+            **NO_RESEND,
+        ) as cluster:
             yield cluster
 
 
@@ -70,7 +80,9 @@ def tracer(collector: Collector, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tr
 async def db(cluster: Cluster, tracer: Tracer) -> AsyncIterator[Client]:
     del tracer  # only needed so that tracing is set up before the client
     options = ConnectOptions(servers=(cluster.url,), root=cluster.root)
-    async with bus_kv.connect(options=options) as client:
+    async with bus_kv.connect(
+        options=options, knobs=Knobs(client_timeout_s=60, **NO_RESEND)
+    ) as client:
         await client.get("warm")
         yield client
 

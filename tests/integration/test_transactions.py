@@ -23,6 +23,7 @@ from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
 from tests.support.cluster import cluster_on
 from tests.support.command import DEADLINE_S
+from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -45,7 +46,7 @@ async def db(
     bounds = ("account/3", "o", "s")
     groups_at = bounds if request.param == "four groups" else ()
     async with (
-        cluster_on(nats_url, folder, nodes=3, groups_at=groups_at) as cluster,
+        cluster_on(nats_url, folder, nodes=3, groups_at=groups_at, **NO_DETECTION) as cluster,
         bus_kv.connect(nats_url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db,
     ):
         for key in bounds if request.param == "four shards" else ():

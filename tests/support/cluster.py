@@ -164,8 +164,8 @@ class Bus:
         """Encode the fields, send them to a subject below the root, and return the reply."""
         return await self.ask_raw(subject, encode(fields, codec), timeout_s)
 
-    async def ok(self, subject: str, *, codec: str = "json", **fields: Any) -> dict[str, Any]:
-        """Send a request that must succeed, and return the fields of the reply.
+    async def final(self, subject: str, *, codec: str = "json", **fields: Any) -> Reply:
+        """Send a request and return its final reply, which may be a failure.
 
         Retriable failures are retried as the contract prescribes, because a busy node can miss its deadline.
         """
@@ -176,6 +176,11 @@ class Bus:
                     fields["request_id"] = failure["request_id"]
                 await asyncio.sleep(RETRY_S)
                 reply = await self.ask(subject, codec=codec, **fields)
+        return reply
+
+    async def ok(self, subject: str, *, codec: str = "json", **fields: Any) -> dict[str, Any]:
+        """Send a request whose final reply must be a success, and return its fields."""
+        reply = await self.final(subject, codec=codec, **fields)
         assert reply.code is None, reply.fields
         return reply.fields
 
@@ -437,6 +442,10 @@ class Cluster:
         async def is_done() -> bool:
             nonlocal reply
             reply = await self.bus.ask(subject, timeout_s=2.0, **fields)
+            if reply.code is None and (failure := _retriable_failure(reply.fields)):
+                if "request_id" in failure:  # the batch's other operations may have been applied
+                    fields["request_id"] = failure["request_id"]
+                return False
             is_final = reply.code in (None, or_code)
             assert is_final or reply.fields["retry"], reply.fields
             return is_final

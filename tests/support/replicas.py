@@ -27,8 +27,12 @@ if TYPE_CHECKING:
 NODES = ("n1", "n2", "n3")
 LEVELS = ("quorum", "quorum", "all")
 """Consistency levels for the tasks of a `Recorder`."""
-FAST_DETECTION: dict[str, Any] = {"heartbeat_interval_s": 0.2}
-"""Settings with which a dead node is detected within two seconds."""
+FAST_DETECTION: dict[str, Any] = {
+    "heartbeat_interval_s": 0.2,
+    "heartbeat_misses_max": 10,
+    "probes_max": 10,
+}
+"""Settings with which a node is down after two seconds of silence. A busy machine causes shorter stalls."""
 NO_DETECTION: dict[str, Any] = {"heartbeat_misses_max": 1000, "probes_max": 1_000_000}
 """Settings that disable failure detection, so that only an operator replaces a dead node."""
 
