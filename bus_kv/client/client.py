@@ -454,9 +454,8 @@ class Client(Administration):
         fields: dict[str, Any] = {"ops": list(operations), "atomic": atomic, "keyspace": keyspace}
         if consistency is not None:
             fields["consistency"] = consistency
-        parse_request(
-            "batch", decode_body(encode_cbor(fields))[1], self.sizes
-        )  # validate like a node
+        # Validate like a node.
+        parse_request("batch", decode_body(encode_cbor(fields))[1], self.sizes)
         results: list[dict[str, Any]] = (await self.call("batch", fields))["results"]
         return results
 

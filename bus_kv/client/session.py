@@ -13,7 +13,7 @@ from bus_kv.client import unfinished
 from bus_kv.client.calls import ADMIN_READING_VERBS, WRITING_VERBS, Call, NoCoordinator, timeouts_ns
 from bus_kv.client.results import Count, Entry, ReadState, Receipt, StatusClient
 from bus_kv.client.unfinished import KeyRef, Unfinished, Write
-from bus_kv.core.machine import Effect, Event, Publish, Ready, Received, Request, Responded
+from bus_kv.core.machine import Effect, Event, Publish, Ready, Received, Responded, SendRequest
 from bus_kv.core.timers import Timers
 from bus_kv.errors import (
     BusKVError,
@@ -107,7 +107,7 @@ class Session(Router):
     def _request(self, subject: str, body: bytes, trace: str = "") -> int:
         self._correlation += 1
         headers = {TRACE_HEADER: trace} if trace else None
-        self._effects.append(Request(self._correlation, subject, body, headers))
+        self._effects.append(SendRequest(self._correlation, subject, body, headers))
         return self._correlation
 
     def _publish(self, subject: str, body: bytes) -> None:
@@ -330,7 +330,7 @@ class Session(Router):
         if self.outstanding >= self._outstanding_max:
             return self._deliver((call.handle,), (Overloaded(TOO_MANY_CALLS),))
         if len(call.body) > self.sizes.message:
-            refusal = ValueTooLarge(f"a request has at most {self.sizes.message} bytes; send less")
+            refusal = ValueTooLarge(f"a request has at most {self.sizes.message} bytes; split it")
             return self._deliver((call.handle,), (refusal,))
         self.outstanding += 1
         self._send_call(call, now_ns)
@@ -375,11 +375,11 @@ class Session(Router):
         call = self._end_call_attempt(correlation, now_ns, has_reply=False)
         if not call.to_coordinator:
             call.note_no_reply()
-            self._retry_call(call, ShardUnavailable("no node has answered in time"), now_ns)
+            self._retry_call(call, ShardUnavailable("no node replied in time"), now_ns)
         elif call.is_read and now_ns + call.attempt_ns <= call.deadline_ns:
             self._send_call(call, now_ns)  # a standby may have become active
         else:
-            reason = "no active coordinator has answered in time; the change may still take effect"
+            reason = "no active coordinator replied in time; the change may still take effect"
             self._finish_call(call, OutcomeUnknown(f"{reason}: see `bus-kv status`"))
 
     def _end_call_attempt(self, correlation: int, now_ns: int, *, has_reply: bool) -> Call:

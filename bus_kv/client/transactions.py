@@ -228,7 +228,7 @@ class Transaction:
 
     def _check_open(self) -> None:
         if self.is_over or self.may_be_committed:
-            raise PreconditionFailed("the transaction is over: begin another one")
+            raise PreconditionFailed("the transaction has ended: begin a new one")
 
 
 async def run_in_transaction(

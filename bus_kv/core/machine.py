@@ -42,7 +42,7 @@ class Received:
 
 @dataclass(slots=True)
 class Responded:
-    """The reply to a `Request`. `body` is None if the subject has no subscriber (NATS "no responders")."""
+    """The reply to a `SendRequest`. `body` is None if the subject has no subscriber (NATS "no responders")."""
 
     correlation: int
     body: bytes | None
@@ -116,7 +116,7 @@ class Publish:
 
 
 @dataclass(slots=True)
-class Request:
+class SendRequest:
     """Publish a request. Its reply arrives as `Responded`. The machine handles the timeout."""
 
     correlation: int
@@ -203,7 +203,7 @@ class Span:
 
 
 Effect: TypeAlias = (
-    Publish | Request | Subscribe | StoreGet | StoreCas | Halt | Warn | Note | Span | Trim | Flush
+    Publish | SendRequest | Subscribe | StoreGet | StoreCas | Halt | Warn | Note | Span | Trim | Flush
     | Load | Drop | LogRead | DiscardedRead | Query
 )  # fmt: skip
 

@@ -363,7 +363,7 @@ def check_values(values: Sequence[bytes], value_bytes_max: int) -> None:
     longest = max(map(len, values), default=0)
     if longest > value_bytes_max:
         raise ValueTooLarge(
-            f"a value of {longest} bytes; this cluster takes values up to {value_bytes_max} bytes"
+            f"a value of {longest} bytes; this cluster accepts values up to {value_bytes_max} bytes"
         )
 
 

@@ -33,12 +33,12 @@ class LogRecord:
     body: bytes = b""
     seqs: int = 1
     """Number of log positions that the record uses."""
-    decided: Any = field(default=None, compare=False, repr=False)
-    """Cache of the decoded record. It is not logged."""
+    decoded: Any = field(default=None, compare=False, repr=False)
+    """Cache of the decoded header and body. It is not logged."""
 
 
 @dataclass(slots=True)
-class Entry:
+class LogEntry:
     group: str
     epoch: int
     first: int
@@ -67,7 +67,7 @@ class _Fields(TypedDict):
     bodies: list[bytes]
 
 
-def decode_entry(body: bytes) -> Entry:
+def decode_entry(body: bytes) -> LogEntry:
     """Decode an entry without interpreting its records. Raises MalformedRequest."""
     fields = shaped(decode_cbor(body), _Fields)
     group, epoch, first, last, previous, time_ms, records = fields["header"]
@@ -82,4 +82,4 @@ def decode_entry(body: bytes) -> Entry:
     seqs = [record.seqs for record in decoded]
     if 0 in seqs or (first, last) != (previous[1] + 1, previous[1] + sum(seqs)):
         raise MalformedRequest("the records do not follow the entry before them")
-    return Entry(group, epoch, first, last, previous, time_ms, decoded)
+    return LogEntry(group, epoch, first, last, previous, time_ms, decoded)

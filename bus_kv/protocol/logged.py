@@ -9,7 +9,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.batch import APPLIED, TXN_STEP, Batch, check_logged, decode_batch
 from bus_kv.protocol.codec import Difference, TraceContext, shaped
 from bus_kv.protocol.commands import RETURNS_VALUE
-from bus_kv.protocol.entry import WRITE, Entry, LogRecord
+from bus_kv.protocol.entry import WRITE, LogEntry, LogRecord
 from bus_kv.protocol.transactions import check_steps
 
 if TYPE_CHECKING:
@@ -82,10 +82,10 @@ def read_write(record: LogRecord, epoch: int, first: int, time_ms: int) -> Logge
     return LoggedBatch(batch, outcomes, digests, epoch, first, time_ms, data_bytes, trace)
 
 
-def logged_in(entry: Entry) -> Iterator[LoggedBatch]:
+def logged_in(entry: LogEntry) -> Iterator[LoggedBatch]:
     """Yield the batches of an entry in order. Raises MalformedRequest."""
     first = entry.first
     for record in entry.records:
         if record.kind == WRITE:
-            yield record.decided or read_write(record, entry.epoch, first, entry.time_ms)
+            yield record.decoded or read_write(record, entry.epoch, first, entry.time_ms)
         first += record.seqs

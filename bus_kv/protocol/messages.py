@@ -214,7 +214,7 @@ _Head = TypedDict(
     "_Head",
     {
         "type": str, "group": Id, "epoch": Count, "token": Text, "from": Id, "to": dict[str, str],
-        "round": Count, "at": Count, "fully_replicated": Count, "created": Count,
+        "round": Count, "at": Count, "fully_replicated": Count, "begun": Count,
     },
 )  # fmt: skip
 """The fields common to all messages from a primary to its replicas."""
@@ -227,7 +227,7 @@ class _Append(_Head):
     seen: dict[str, tuple[Count, Difference]]
 
 
-class _Matched(_Replica):
+class _Ack(_Replica):
     node: Id
     incarnation: Text
     match: Count
@@ -247,9 +247,9 @@ class _Refused(_Message):
     reason: NotRequired[str]
     promised: NotRequired[Promise]
     """The replica's promise, if it supersedes the requested one."""
-    unreached: NotRequired[Promise]
+    log_gap: NotRequired[Promise]
     """The attempt whose primary cannot get the newest log."""
-    forgotten: NotRequired[GroupRecord]
+    known_record: NotRequired[GroupRecord]
     """A configuration that the replica knows but the requester's map has lost."""
 
 
@@ -311,7 +311,7 @@ _HandOver: TypeAlias = tuple[Count, Text, Text, list[bytes], Count]
 
 
 class _ChangeRanges(_AboutGroup):
-    created: Count
+    begun: Count
     """`Group.begun`, so that another group with the same id does not execute the order."""
     change: list[Any]
     """See `checked_change`."""
@@ -399,16 +399,16 @@ Shapes: TypeAlias = dict[str, Any]
 NODE_REQUESTS: Shapes = {
     "hello": _Hello, "seal": _Seal, "open": _Open,
     "active": _Configuration, "fetch": _Fetch, "rolled_back": _RolledBack, "snapshot": _Snapshot,
-    "told": _Items, "remembered": _Message, "sql": _Sql,
+    "notices": _Items, "remembered": _Message, "sql": _Sql,
     "piece": _FetchPiece, "middle": _FindMiddle, "copies": _Message, "ranges": _ChangeRanges,
     "count": _CountKeys, "part": _AwaitPart,
 }  # fmt: skip
 """Messages to a node's inbox."""
 APPEND: Shapes = {"append": _Append}
 NOTICES: Shapes = {
-    "matched": _Matched, "read_index": _Head, "here": _AboutGroup, "refused": _PromisedMore,
+    "ack": _Ack, "read_index": _Head, "here": _AboutGroup, "refused": _PromisedMore,
 }  # fmt: skip
-"""Notices between replicas. One "told" message carries several."""
+"""Notices between replicas. One "notices" message carries several."""
 REPLIES: Shapes = {
     "here": _Hello, "sealed": _Sealed, "opened": _Replica, "refused": _Refused, "ranges": _Ranges,
     "count": _Count, "part": _PartStored,

@@ -83,9 +83,9 @@ class Configuration:
         """W, the size of a majority."""
         return len(self.members) // 2 + 1
 
-    def is_sealed_by(self, promised: Collection[Member]) -> bool:
-        """Return whether n−W+1 members have promised a later epoch, so that nothing more can be committed."""
-        return sum(member in promised for member in self.members) > len(self.members) - self.quorum
+    def intersects_every_majority(self, replicas: Collection[Member]) -> bool:
+        """Return whether `replicas` include n−W+1 members. Without these, the others cannot commit."""
+        return sum(member in replicas for member in self.members) > len(self.members) - self.quorum
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,7 +48,7 @@ Reply: TypeAlias = tuple[BatchReply, list[Any]] | dict[str, Any] | BusKVError | 
 UNREADABLE = (BusKVError, KeyError, TypeError, ValueError, AttributeError)
 """Exceptions that a malformed reply raises. Such a reply is ignored (C10)."""
 MAP_LAG_NS = 5 * MILLISECOND_NS
-"""Delay between a map change and the retries. A new primary does not receive the map earlier than its clients."""
+"""Delay between a map change and the retries. It gives the new primary time to receive the same change."""
 MAP_POLL_NS = 100 * MILLISECOND_NS
 """Interval between map reads while a lane waits for its group, in case the change event was lost."""
 MESSAGE_BATCHES_MAX = 32
@@ -480,7 +480,7 @@ class Router:
             self._finish(pending, no_keyspace(unknown[0]) if unknown else _no_shard())
         else:
             self._refresh_map(now_ns, from_store=True)
-            self._retry_later(pending, ShardUnavailable("no shard is laid out yet"), now_ns)
+            self._retry_later(pending, ShardUnavailable("no shards exist yet"), now_ns)
 
     # ---- timeouts, silent primaries and map changes (C8) ----
 

@@ -87,11 +87,11 @@ class ConnectOptions:
         methods = [name for name in ("creds", "nkey", "user") if getattr(self, name) is not None]
         if len(methods) > 1:
             raise ConnectionConfigError(
-                f"{' and '.join(methods)} are given together: keep one of creds, nkey or user"
+                f"{' and '.join(methods)} cannot be combined: use one of creds, nkey or user"
             )
         if self.password is not None and methods and methods != ["user"]:
             raise ConnectionConfigError(
-                f"{methods[0]} and password are given together: a password goes with user"
+                f"{methods[0]} and password cannot be combined: a password requires user"
             )
         for pair in (("user", "password"), ("tls_cert", "tls_key")):
             for present, missing in (pair, pair[::-1]):

@@ -18,7 +18,7 @@ from bus_kv.core.machine import (
     Note,
     Publish,
     Received,
-    Request,
+    SendRequest,
     Span,
     StoreCas,
     Stored,
@@ -48,7 +48,7 @@ REQUESTS_AT_ONCE = 200
 _NOTHING = Inbox(0, 0)
 
 
-class Log(Protocol):
+class DiskLog(Protocol):
     def append(self, append: Append) -> None:
         """Make the rows durable. `AppendCompleted` events follow in order."""
 
@@ -71,7 +71,7 @@ class Driver:
         inbox_wait_ms: int = 1000,
         requests: NatsBus | None = None,
         store: MapStore | None = None,
-        log: Log | None = None,
+        log: DiskLog | None = None,
         state: State | None = None,
         subjects: dict[str, tuple[Callable[[str], str], str]] | None = None,
         refuse: Callable[[Received], Publish | None] | None = None,
@@ -222,7 +222,7 @@ class Driver:
         self._turned.set()
 
     @property
-    def _disk(self) -> Log:
+    def _disk(self) -> DiskLog:
         assert self._log is not None, "only a machine with a log appends"
         return self._log
 
@@ -270,7 +270,7 @@ class Driver:
         match effect:
             case Publish(subject, body, headers):
                 await self._bus.publish(subject, body, headers=headers)
-            case Request(correlation, subject, body, headers):
+            case SendRequest(correlation, subject, body, headers):
                 await self._bus.ask(correlation, subject, body, headers)
             case StoreGet(correlation, key):
                 assert self._store is not None

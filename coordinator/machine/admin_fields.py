@@ -131,7 +131,7 @@ def bounds_between(fields: dict[str, Any], policy: str) -> tuple[bytes, ...]:
             raise MalformedRequest("shards requires policy hash: use split_at instead")
         return ascending(fields.get("split_at", []))
     if fields.get("split_at"):
-        raise MalformedRequest("split_at requires policy range: say how many shards you want")
+        raise MalformedRequest("split_at requires policy range: use shards instead")
     count = fields.get("shards", 1)
     if type(count) is not int or not 1 <= count <= SHARDS_MAX:
         raise MalformedRequest(f"shards must be a whole number from 1 to {SHARDS_MAX}")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.counters import Dropped
 from bus_kv.core.loads import Loads
-from bus_kv.core.machine import Request
+from bus_kv.core.machine import SendRequest
 from bus_kv.core.timers import Timers
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
@@ -72,7 +72,7 @@ class Context:
         """Send a request to a node. `on_body` gets None for "no responders" and may raise MalformedRequest."""
         correlation = next(self.correlations)
         self._requests[correlation] = on_body
-        self.emit(Request(correlation, self.config.subjects.node_inbox(node), body))
+        self.emit(SendRequest(correlation, self.config.subjects.node_inbox(node), body))
         if len(self._requests) > REQUESTS_MAX:
             del self._requests[next(iter(self._requests))]
         return correlation

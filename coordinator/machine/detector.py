@@ -89,6 +89,7 @@ class Detector:
         self._knobs = knobs
         self.settings = settings
         self.down: set[str] = set()
+        """`ClusterView` shares this set and the next two, so `next_map` sees every change."""
         self.on_probation: set[str] = set()
         self.quarantined: set[str] = set()
         self.outages: dict[str, Outage] = {}

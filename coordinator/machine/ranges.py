@@ -106,7 +106,7 @@ def order_of(
     """Build an order. It carries the version of its map, so a log can refuse an outdated one (H2)."""
     assert group.state is GroupState.ACTIVE, "H2: only a serving primary gets orders"
     change = [map.map_version, [*lose], [*gain], [*handed[:3], [*handed.ranges], handed.epoch]]
-    return {"type": "ranges", "group": group.id, "created": group.begun, "change": change}
+    return {"type": "ranges", "group": group.id, "begun": group.begun, "change": change}
 
 
 def _to_lose_and_gain(group: Group, map: ShardMap, version: int) -> tuple[Ranges, Ranges]:

@@ -63,7 +63,7 @@ def last_active(group: Group) -> Configuration | None:
 
 def can_take_over(last: Configuration, present: list[Member]) -> bool:
     """Return whether these members are enough to seal a configuration."""
-    return last.is_sealed_by(present) or last.primary in {m.node for m in present}
+    return last.intersects_every_majority(present) or last.primary in {m.node for m in present}
 
 
 def is_stopped(group: Group, view: ClusterView) -> bool:

@@ -1,4 +1,4 @@
-"""Replaces the primary of a group (DESIGN.md, "One takeover, in order").
+"""Replaces the primary of a group (DESIGN.md, "Life of a takeover").
 
 detector.py declares the old primary down. At the end of each turn, coordinator.py calls `next_groups` and writes the
 result to the map store by compare-and-set. So of two competing coordinators only one can proceed.
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 ATTEMPT_TIMEOUT_NS_MAX = 3600 * SECOND_NS
 """Upper bound of the timeout. It is long because the map lists every attempt until one succeeds."""
 
-REFUSED_AT_ONCE = 8
+IMMEDIATE_RETRIES_MAX = 8
 """How many refused attempts follow each other without a pause."""
 REFUSED_PAUSE_MAX_NS = 300 * SECOND_NS
 
@@ -157,7 +157,7 @@ def _can_be_sealed(group: Group, present: Members, map: ShardMap, view: ClusterV
     that primary may have been replaced without knowing it (R10). So every live node must report its map version first.
     """
     last = last_active(group)
-    if last is None or last.is_sealed_by(present):
+    if last is None or last.intersects_every_majority(present):
         return True
     return last.primary in {m.node for m in present} and not _unheard(map, view)
 
@@ -212,10 +212,11 @@ class Attempt:
         started with too few members for that; see `_can_be_sealed`.
         """
         last = self.group.last_active
-        if last is None or last.is_sealed_by(self.sealed):
+        if last is None or last.intersects_every_majority(self.sealed):
             return True
-        primary_sealed = last.primary in {member.node for member in self.sealed}
-        return primary_sealed and not last.is_sealed_by(self.group.members)
+        if last.intersects_every_majority(self.group.members):
+            return False  # enough members are up, so wait for their promises
+        return last.primary in {member.node for member in self.sealed}
 
     def _open_message(self, primary: Member) -> dict[str, Any]:
         """Build the `open` message. It names the sealed log with the greatest (epoch, seq), and its holder."""
@@ -234,7 +235,7 @@ class Attempt:
 
     def pause_ns(self, knobs: Knobs) -> int:
         """Return the backoff before the next attempt if this one is refused."""
-        refusals = len(self.group.attempts) - REFUSED_AT_ONCE
+        refusals = len(self.group.attempts) - IMMEDIATE_RETRIES_MAX
         if refusals < 0:
             return 0
         return min(
@@ -294,17 +295,22 @@ class Takeovers:
         if attempt.opened:
             attempt.opened_ns = attempt.opened_ns or self._context.now_ns
             view.log_gaps.discard(group.id)
-            # The last heartbeat predates the opening and must not trigger another takeover.
+            # The last heartbeat predates the opening. Update it, or it would trigger another takeover.
             if report := view.primary_report(group):
                 report.epoch, report.token, report.status = group.epoch, group.token, "opened"
         if reply["type"] == "refused":
             self._on_refused(attempt, reply)
 
     def _on_refused(self, attempt: Attempt, reply: dict[str, Any]) -> None:
-        """Abandon an attempt that cannot succeed. `_retry` then chooses the roles of the next one."""
+        """Handle a replica's refusal.
+
+        After a later promise or a gap in the log the attempt cannot succeed, so it ends, and `_retry` chooses the roles
+        of the next one. If the map store has lost data, the group waits until the map is restored. After any other
+        refusal the attempt continues until its timeout.
+        """
         context, view, group = self._context, self._view, attempt.group
-        if "forgotten" in reply:
-            if checked_group(reply["forgotten"]).served_epoch >= group.epoch:
+        if "known_record" in reply:
+            if checked_group(reply["known_record"]).served_epoch >= group.epoch:
                 context.map_is_stale = True  # this attempt or a later one is already ACTIVE
             else:
                 view.lost_from_map.add(group.id)  # the map store has lost data (R10)
@@ -312,7 +318,7 @@ class Takeovers:
         if promised_epoch >= group.epoch:
             # The epochs are equal if the primary restarted after opening. It never resumes an epoch (R7).
             view.epoch_floor = max(view.epoch_floor, promised_epoch)
-        elif reply.get("unreached") == attempt.id:
+        elif reply.get("log_gap") == attempt.id:
             # The newest log begins after the end of the primary's, so its holder must become primary.
             view.log_gaps.add(group.id)
             for member, last in attempt.sealed.items():  # seals are more recent than heartbeats
@@ -456,7 +462,7 @@ def nodes_to_poll(map: ShardMap, view: ClusterView) -> set[str]:
     for group in map.groups.values():
         last = last_active(group)
         past = last.members if last else ()
-        if last and not last.is_sealed_by([m for m in past if view.is_up(m)]):
+        if last and not last.intersects_every_majority([m for m in past if view.is_up(m)]):
             nodes |= unheard
         if group.state is not GroupState.ACTIVE:
             nodes |= {m.node for m in past if not (view.is_up(m) or view.is_missing(m))}

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.logged import LoggedBatch
     from bus_kv.protocol.ranges import Ranges
 
-    Ask: TypeAlias = Callable[[Query, Callable[[list[Any], str | None], None]], None]
+    QueryDisk: TypeAlias = Callable[[Query, Callable[[list[Any], str | None], None]], None]
     """Sends a query to the state on disk. The callback gets the rows, and the reason for a failure or None."""
 
 
@@ -385,8 +385,8 @@ class FilterBuilder:
     Concurrent writes go into both the old and the new filter, so the new one misses no key.
     """
 
-    def __init__(self, group: str, table: Table, ask: Ask) -> None:
-        self._group, self._table, self._ask = group, table, ask
+    def __init__(self, group: str, table: Table, query_disk: QueryDisk) -> None:
+        self._group, self._table, self._query_disk = group, table, query_disk
         self._now_ns = self._not_before_ns = 0
 
     def build_if_needed(self, now_ns: int) -> None:
@@ -403,7 +403,7 @@ class FilterBuilder:
 
     def _step(self, filter: KeyFilter, position: int) -> None:
         query = KeysAfter(0, self._group, position, BUILD_KEYS)
-        self._ask(query, partial(self._on_keys, filter))
+        self._query_disk(query, partial(self._on_keys, filter))
 
     def _on_keys(self, filter: KeyFilter, rows: list[Any], failure: str | None) -> None:
         if filter is not self._table.next_filter:

@@ -45,7 +45,7 @@ class Expiry:
         if queue.needs_more and queue.query_ms <= time_ms:
             queue.query_ms = NEVER_MS
             query = Expiring(0, store.group, queue.reach, queue.ahead)
-            store.ask(query, partial(self._on_rows, store.rollbacks, store.table.flushes))
+            store.query_disk(query, partial(self._on_rows, store.rollbacks, store.table.flushes))
         expired = queue.take_expired(time_ms, store.knobs.expire_batch_operations_max)
         newest = self._newest(expired, time_ms)
         if newest:

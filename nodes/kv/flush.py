@@ -62,7 +62,7 @@ class Committed:
 class Flusher:
     def __init__(
         self, group: str, mark: Mark, table: Table, expiries: ExpiryQueue, ranges: Ownership,
-        knobs: Knobs, ask: Callable[[Any, Any], None], phase: float = 0.0,
+        knobs: Knobs, query_disk: Callable[[Any, Any], None], phase: float = 0.0,
         on_handed: Callable[[Flush, Any], None] = lambda _flush, _result: None,
     ) -> None:  # fmt: skip
         """Start at `mark`. `on_handed` receives the result of a flush that gives or takes a part.
@@ -80,7 +80,8 @@ class Flusher:
         self.replicas = 1
         """The number of replicas that share the node's limits."""
         self._group, self._ranges = group, ranges
-        self._table, self._expiries, self._knobs, self._ask = table, expiries, knobs, ask
+        self._table, self._expiries, self._knobs = table, expiries, knobs
+        self._query_disk = query_disk
         self._waiting: deque[Committed] = deque()
         self._flush_bytes_max = min(
             2 * knobs.flush_bytes, (knobs.duckdb_memory_mb << 20) // FLUSH_MEMORY_SHARE
@@ -184,7 +185,7 @@ class Flusher:
             recount=0 < whole_seq <= end.last, size=flushed_bytes,
         )  # fmt: skip
         self._is_urgent &= bool(self._waiting)
-        self._ask(flush, partial(self._on_flushed, flush))
+        self._query_disk(flush, partial(self._on_flushed, flush))
 
     def _take(self) -> tuple[list[Committed], int]:
         """Remove as many of the oldest entries as fit into one flush. Return them and their size."""

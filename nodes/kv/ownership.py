@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from bus_kv.core.disk import Ended, Inherited
 from bus_kv.errors import BusKVError, WrongShard
-from bus_kv.protocol.entry import RANGES, Entry
+from bus_kv.protocol.entry import RANGES, LogEntry
 from bus_kv.protocol.messages import checked_change
 from bus_kv.protocol.ranges import NO_TOKENS
 
@@ -114,7 +114,7 @@ def outside(group: str) -> BusKVError:
     return WrongShard(f"a key lies outside the shards of group {group}; read the map")
 
 
-def part_gained_by(entry: Entry) -> str:
+def part_gained_by(entry: LogEntry) -> str:
     """Return the name of the part that the entry gains, or an empty string. Raises MalformedRequest."""
     if entry.records[0].kind != RANGES:
         return ""

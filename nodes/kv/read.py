@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container
 
     from bus_kv.protocol.batch import Batch
-    from nodes.kv.cache import Ask, Table
+    from nodes.kv.cache import QueryDisk, Table
 
     Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
     """A record, with or without its value."""
@@ -136,8 +136,10 @@ class Loader:
     A read is repeated if a flush ends while it is in flight (F3).
     """
 
-    def __init__(self, group: str, table: Table, ask: Ask, reply_bytes_max: int) -> None:
-        self._group, self._table, self._ask = group, table, ask
+    def __init__(
+        self, group: str, table: Table, query_disk: QueryDisk, reply_bytes_max: int
+    ) -> None:
+        self._group, self._table, self._query_disk = group, table, query_disk
         self.values_bytes_max = reply_bytes_max
         self._misses: list[_Miss] = []
         self._busy = False
@@ -176,7 +178,7 @@ class Loader:
         del self._misses[: len(taken)]
         self._busy = True
         lookup = Lookup(0, self._group, [*heads], [*whole], self.values_bytes_max)
-        self._ask(lookup, partial(self._on_rows, taken, lookup, self._table.flushes))
+        self._query_disk(lookup, partial(self._on_rows, taken, lookup, self._table.flushes))
 
     def _on_rows(
         self, taken: list[_Miss], lookup: Lookup, flushes: int, rows: list[Any], failure: str | None
@@ -243,7 +245,7 @@ class Loader:
                 self._dedup_queries.setdefault(client, []).append(wanted)
         self._busy_clients.add(client)
         query = RequestsOf(0, self._group, client, first, last)
-        self._ask(query, partial(self._on_requests, client, taken, self._table.flushes))
+        self._query_disk(query, partial(self._on_requests, client, taken, self._table.flushes))
 
     def _on_requests(
         self, client: str, taken: list[_DedupQuery], flushes: int, rows: list[Any],

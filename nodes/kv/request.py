@@ -35,7 +35,7 @@ class ReplyTo:
 
 @dataclass(slots=True)
 class Request:
-    """A batch or a query. It carries all that its reply needs as data."""
+    """A batch or a query, with everything that is needed to count, trace and send its reply."""
 
     batch: Batch
     """Empty for a query."""

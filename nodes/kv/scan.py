@@ -102,7 +102,7 @@ def _rows_needed(request: ScanRequest, rows: Rows, page_bytes: int) -> int:
 
 class Scans:
     def __init__(self, store: Store, clock: Callable[[], int]) -> None:
-        self._store, self._ask, self._page_bytes = store, store.ask, store.sizes.page
+        self._store, self._query_disk, self._page_bytes = store, store.query_disk, store.sizes.page
         self._clock = clock
         self._buffers: list[_Buffer] = []
         """Buffers, least recently used first."""
@@ -148,7 +148,7 @@ class Scans:
         def on_rows(rows: list[Any], failure: str | None) -> None:
             respond(to_page(rows) if failure is None else self._store.unavailable(failure))
 
-        self._store.flusher.barrier(partial(self._ask, query, on_rows))
+        self._store.flusher.barrier(partial(self._query_disk, query, on_rows))
 
     def _serve_from(self, buffer: _Buffer, request: ScanRequest, respond: Respond) -> bool:
         """Reply from a buffer. Return False if it is stale or does not cover the page."""
@@ -193,7 +193,7 @@ class Scans:
             max(bytes_max, self._page_bytes), request.reverse, not request.keys_only, request.keys,
         )  # fmt: skip
         self._is_reading = True
-        self._ask(query, partial(self._on_rows, query, table.flushes))
+        self._query_disk(query, partial(self._on_rows, query, table.flushes))
 
     def _on_rows(self, query: RangeRead, flushes: int, rows: Rows, failure: str | None) -> None:
         self._is_reading = False

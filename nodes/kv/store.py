@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.batch import Sizes
     from bus_kv.protocol.codec import TraceContext
-    from bus_kv.protocol.entry import Entry
+    from bus_kv.protocol.entry import LogEntry
     from bus_kv.protocol.messages import RangesChange
     from nodes.kv.cache import Writes
     from nodes.kv.read import Known, Loaded
@@ -71,7 +71,7 @@ FORGET_PAUSE_NS = 3_000_000
 """Pause between two steps that remove lost keys from memory."""
 
 
-class Log(Protocol):
+class GroupLog(Protocol):
     """The store's view of the replicated log."""
 
     @property
@@ -130,18 +130,18 @@ class _Parked:
 
 
 class Store:
-    log: Log
+    log: GroupLog
     """The log. The owner sets it before the first request."""
 
     def __init__(
         self, group: str, recovered: Recovered, knobs: Knobs, sizes: Sizes,
-        ask: Callable[[Any, Any], None], clock: Callable[[], int], phase: float = 0.0,
+        query_disk: Callable[[Any, Any], None], clock: Callable[[], int], phase: float = 0.0,
         trace: Callable[[str, TraceContext], None] = lambda _name, _context: None,
     ) -> None:  # fmt: skip
         """Start from the state on disk. See `Flusher` for `phase`, and `Environment` for the callbacks."""
         mark = recovered.mark
         self.group, self.knobs, self.sizes = group, knobs, sizes
-        self.ask, self._clock, self._trace = ask, clock, trace
+        self.query_disk, self._clock, self._trace = query_disk, clock, trace
         self.table = Table(mark, knobs.cache_bytes)
         self.expiries = ExpiryQueue(knobs.lifetimes_ahead)
         self.ranges = Ownership(mark)
@@ -157,8 +157,8 @@ class Store:
             phase,
             self._on_handed,
         )
-        self.loader = Loader(group, self.table, ask, sizes.entry)
-        self._filter_builder = FilterBuilder(group, self.table, ask)
+        self.loader = Loader(group, self.table, query_disk, sizes.entry)
+        self._filter_builder = FilterBuilder(group, self.table, query_disk)
         self._dedup = DedupWindow(knobs, recovered.clients, mark.time_ms)
         self.key_sample = KeySample()
         self.operations = self.cache_misses = self.rollbacks = 0
@@ -332,8 +332,11 @@ class Store:
         if logged.batch.client:
             self._dedup.add(logged.batch.client, run_of(logged))
 
-    def is_ready_for(self, entry: Entry) -> bool:
-        """Return whether a backup may log the entry: a gain requires its part (H5). Raises MalformedRequest."""
+    def is_ready_for(self, entry: LogEntry) -> bool:
+        """Return whether a backup may log the entry: a gain requires its part. Raises MalformedRequest.
+
+        This is H5 in coordinator/DESIGN.md.
+        """
         name = part_gained_by(entry)
         return not name or name in self._parts
 
@@ -346,22 +349,22 @@ class Store:
 
     # ---- step 3: apply, or roll back ----
 
-    def apply(self, entry: Entry, lineage: Sequence[tuple[int, int]]) -> None:
+    def apply(self, entry: LogEntry, lineage: Sequence[tuple[int, int]]) -> None:
         """Make a committed entry visible and queue it for the next flush."""
         self._set_time(entry)
         first, committed, change = entry.first, Committed(), None
         for record in entry.records:
-            if record.decided is None:
-                record.decided = _decode_record(record, entry.epoch, first, entry.time_ms)
+            if record.decoded is None:
+                record.decoded = _decode_record(record, entry.epoch, first, entry.time_ms)
             if record.kind == WRITE:
-                committed.batches.append(record.decided)
+                committed.batches.append(record.decoded)
             elif record.kind == RANGES:
-                change = record.decided
+                change = record.decoded
             elif record.kind == DISCARDED:
-                committed.discarded += record.decided
+                committed.discarded += record.decoded
                 committed.size += sum(map(len, record.header))
             elif record.kind == OPENING and len(lineage) == 1:
-                self._created = record.decided.created
+                self._created = record.decoded.created
             first += record.seqs
             committed.size += len(record.body)
         self._apply_batches(committed.batches, entry)
@@ -380,7 +383,7 @@ class Store:
         )  # fmt: skip
         self.flusher.add(committed, self._clock())
 
-    def _apply_batches(self, batches: list[LoggedBatch], entry: Entry) -> None:
+    def _apply_batches(self, batches: list[LoggedBatch], entry: LogEntry) -> None:
         turn = self._uncommitted[0] if self._uncommitted else None
         if turn and (turn.first, turn.last) == (entry.first, entry.last):
             writes = turn.writes  # the primary has computed them in step 1
@@ -397,9 +400,8 @@ class Store:
                 self._last_delete = entry.epoch, entry.last
             keys += logged.outcomes.count(b.CREATED) - deleted
             data_bytes += logged.data_bytes
-        if (
-            self.ranges.is_changing
-        ):  # a regained key is new, even if its lost record is still cached
+        # A regained key is new, even if its lost record is still cached.
+        if self.ranges.is_changing:
             self.table.evict(writes)
         self.table.apply(writes, batches, keys, data_bytes)
 
@@ -500,7 +502,7 @@ class Store:
 
     # ---- expiry ----
 
-    def _set_time(self, entry: Entry) -> None:
+    def _set_time(self, entry: LogEntry) -> None:
         """Adopt the entry's log time. Expired records stay expired if the time goes back (R5)."""
         before_ms, self._time_ms = self._time_ms, entry.time_ms
         if entry.time_ms < before_ms:
@@ -554,13 +556,13 @@ class Store:
     def change_ranges(self, change: RangesChange) -> None:
         """Append a loss and a gain to the log. No later record writes a lost key or settles a hold on one."""
         assert change.version >= self.ranges.version, "H2: an older order is refused"
-        record = LogRecord(RANGES, [*change], decided=change)
+        record = LogRecord(RANGES, [*change], decoded=change)
         self.log.append(record, 2 * sum(map(len, (*change.lose, *change.gain))))
         self._has_written = False
         self.ranges.append(change)
         self.locks.lose_at_end(change.lose)
 
-    def _apply_change(self, committed: Committed, change: RangesChange, entry: Entry) -> None:
+    def _apply_change(self, committed: Committed, change: RangesChange, entry: LogEntry) -> None:
         if change.hand_over.number:
             committed.gives, committed.takes = bool(change.lose), bool(change.gain)
         committed.lost = self.ranges.commit(change, entry.last)
@@ -580,7 +582,7 @@ class Store:
     def _send_flush(self, flush: Flush, on_done: Callable[[list[Any], str | None], None]) -> None:
         if flush.takes:  # from now on no snapshot may read the part
             del self._parts[flush.mark.handed.part]
-        self.ask(flush, on_done)
+        self.query_disk(flush, on_done)
 
     def _on_handed(self, flush: Flush, result: Any) -> None:
         """Finish the flush of a hand-over. The giver's `result` is the part's mark; the taker's lists its clients."""

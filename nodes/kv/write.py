@@ -238,9 +238,8 @@ class Evaluator:
             self._log_room -= operation_bytes(key, None) + size
             if self._log_room < 0 or (record is not None and type(record[0]) is Unread):
                 return False
-            returned_bytes = (
-                size + 1 if kind in RETURNS_VALUE else 0
-            )  # a sum may have one more digit
+            # A sum may have one more digit.
+            returned_bytes = size + 1 if kind in RETURNS_VALUE else 0
         self._reply_room -= max(0, returned_bytes - RESULT_VALUE_BYTES)
         # The first of several independent requests always fits, so the sender makes progress.
         return self._reply_room >= 0 or (i == 0 and not self.batch.indexes)
@@ -318,7 +317,7 @@ class Evaluator:
         cause = next(i for i in operations if i in self.failures)
         index = cause - operations.start - head_count(self.batch.kinds[operations.start :])
         failure = PreconditionFailed(
-            f"operation {index} of the atomic batch was refused; nothing was done", cause=index
+            f"operation {index} of the atomic batch was refused; nothing was written", cause=index
         )
         self._fail([i for i in operations if i not in self.failures], failure)
         self._reset(operations, b.REFUSED, b.UNDONE)

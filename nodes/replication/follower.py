@@ -106,7 +106,7 @@ class Follower:
         attempt, primary = (fields["epoch"], fields["token"]), fields["from"]
         if fields["to"].get(log.node) != log.incarnation or primary == log.node:
             return False
-        if log.promised[0] < fields["created"]:
+        if log.promised[0] < fields["begun"]:
             return False  # this log predates the group: see `Group.begun`
         if attempt != log.promised:
             if not log.may_promise(*attempt):
@@ -169,7 +169,7 @@ class Follower:
             self.fresh_ns = max(self.fresh_ns, self._primary_commit_ns)
         epoch, token = log.promised
         acknowledgement = {
-            "type": "matched", "group": log.group.id, "epoch": epoch, "token": token,
+            "type": "ack", "group": log.group.id, "epoch": epoch, "token": token,
             "node": log.node, "incarnation": log.incarnation, "match": match,
             "round": self._round, "heard": self._primary_clock_ns,
             "at": (self._first_ack_ns, log.now_ns),

@@ -17,7 +17,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from bus_kv.core.disk import EntryRow, ReplicaRow, Truncation
-from bus_kv.protocol.entry import OPENING, Entry, LogRecord, decode_entry
+from bus_kv.protocol.entry import OPENING, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.shard_map import GroupState, Member
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def refusal(reason: str, **details: Any) -> dict[str, Any]:
 
 class Status(StrEnum):
     NO_ROLE = "restarted"
-    """No role, after a restart or after stepping down."""
+    """No role, after a restart or after stepping down. Heartbeats report both as "restarted"."""
     PROMISED = "promised"
     """Sealed: refuses all older epochs (R1)."""
     FOLLOWING = "following"
@@ -51,7 +51,8 @@ class Status(StrEnum):
     OPENING = "opening"
     """Primary whose opening entry is not on its disk yet."""
     OPENED = "opened"
-    """Primary that replicates its opening entry and waits for the map to say ACTIVE."""
+    """Primary whose opening entry is on its own disk. It replicates the entry, sends the reply "opened" once a
+    majority has it, and waits for the map to say ACTIVE."""
     ACTIVE = "active"
     """Primary that serves requests."""
 
@@ -63,12 +64,12 @@ class StateMachine(Protocol):
     """The log's view of the store."""
 
     def read(self, record: LogRecord, epoch: int, first: int, time_ms: int) -> Any:
-        """Decode a received record for `record.decided`. Raises MalformedRequest if it could not be applied."""
+        """Decode a received record for `record.decoded`. Raises MalformedRequest if it could not be applied."""
 
-    def is_ready_for(self, entry: Entry) -> bool:
+    def is_ready_for(self, entry: LogEntry) -> bool:
         """Return False if the entry needs data that this node does not have yet. Raises MalformedRequest."""
 
-    def apply(self, entry: Entry, lineage: Sequence[Position]) -> None:
+    def apply(self, entry: LogEntry, lineage: Sequence[Position]) -> None:
         """Apply a committed entry. `lineage` must be persisted with it."""
 
     def rollback(self, reason: str) -> None:
@@ -95,7 +96,7 @@ class Environment:
 
 @dataclass(slots=True)
 class TailEntry:
-    entry: Entry
+    entry: LogEntry
     size: int
     """Bytes of its records."""
 
@@ -116,7 +117,7 @@ class Tail:
     def end(self) -> Position:
         return self.entries[-1].end if self.entries else self.base
 
-    def append(self, entry: Entry, size: int) -> TailEntry:
+    def append(self, entry: LogEntry, size: int) -> TailEntry:
         item = TailEntry(entry, size)
         self.entries.append(item)
         self.bytes += size
@@ -140,13 +141,13 @@ class Tail:
 
 class LocalLog:
     def __init__(
-        self, group: Group, own: Member, applied: Mark, machine: StateMachine, knobs: Knobs,
+        self, group: Group, own: Member, applied: Mark, store: StateMachine, knobs: Knobs,
         entry_bytes_max: int, environment: Environment,
     ) -> None:  # fmt: skip
         self.group = group
         self.own, self.node, self.incarnation = own, own.node, own.incarnation
         self.knobs, self.entry_bytes_max, self.environment = knobs, entry_bytes_max, environment
-        self._machine = machine
+        self._store = store
 
         self.status = Status.NO_ROLE
         self.promised = self.durable_promise = (0, "")
@@ -206,6 +207,7 @@ class LocalLog:
 
     @property
     def is_whole(self) -> bool:
+        """Whether the data is complete. After a snapshot it is not, until the log has filled the holes."""
         return self.applied_seq >= self.whole_seq
 
     def may_promise(self, epoch: int, token: str) -> bool:
@@ -241,20 +243,20 @@ class LocalLog:
 
     # ---- entries from another replica ----
 
-    def check_ready(self, entry: Entry) -> bool:
+    def check_ready(self, entry: LogEntry) -> bool:
         """Return whether the state machine accepts the entry, and update `blocked_ns`. Raises MalformedRequest."""
-        is_ready = self._machine.is_ready_for(entry)
+        is_ready = self._store.is_ready_for(entry)
         if is_ready and self.blocked_ns:
             self.needs_snapshot = False  # the missing data has arrived after all
         self.blocked_ns = 0 if is_ready else self.blocked_ns or self.now_ns
         return is_ready
 
-    def append_received(self, entry: Entry, body: bytes) -> None:
+    def append_received(self, entry: LogEntry, body: bytes) -> None:
         """Append another replica's entry, byte for byte. Raises MalformedRequest."""
         assert entry.previous == self.last, "R2: an entry directly follows its predecessor"
         first = entry.first
         for record in entry.records:
-            record.decided = self._machine.read(record, entry.epoch, first, entry.time_ms)
+            record.decoded = self._store.read(record, entry.epoch, first, entry.time_ms)
             first += record.seqs
         assert first == entry.last + 1, "the records fill the entry's seqs"
         self.tail.append(entry, len(body))
@@ -297,7 +299,7 @@ class LocalLog:
             tail.base, self._applied_time_ms = item.end, entry.time_ms
             if entry.records[0].kind == OPENING:
                 self.lineage.append((entry.epoch, entry.first))
-            self._machine.apply(entry, self.lineage)
+            self._store.apply(entry, self.lineage)
             self.applied_seq = entry.last
         assert tail.entries or tail.bytes == 0
         self._commit_seq = self.applied_seq

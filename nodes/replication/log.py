@@ -31,7 +31,7 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import ENTRY_BYTES
-from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, Entry, LogRecord, decode_entry
+from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.shard_map import Member, group_to_document
 from nodes.replication.follower import Follower
 from nodes.replication.local_log import LEADING, LocalLog, Status
@@ -47,10 +47,10 @@ if TYPE_CHECKING:
 
 class ReplicatedLog(LocalLog):
     def __init__(
-        self, group: Group, own: Member, applied: Mark, machine: StateMachine, knobs: Knobs,
+        self, group: Group, own: Member, applied: Mark, store: StateMachine, knobs: Knobs,
         entry_bytes_max: int, environment: Environment,
     ) -> None:  # fmt: skip
-        super().__init__(group, own, applied, machine, knobs, entry_bytes_max, environment)
+        super().__init__(group, own, applied, store, knobs, entry_bytes_max, environment)
         self.progress: Progress | None = None
         """Set while this replica is the primary."""
         self.follower = Follower(self, self.promise)
@@ -106,7 +106,7 @@ class ReplicatedLog(LocalLog):
         self._clock_offset_ms = time_ms - self.now_ns // MILLISECOND_NS
         if is_time_agreed and self.time_ms - time_ms > self.knobs.clock_skew_max_ms:
             self.time_ms = time_ms
-        opening = self.append(LogRecord(OPENING, group_to_document(group), decided=group), 0)
+        opening = self.append(LogRecord(OPENING, group_to_document(group), decoded=group), 0)
         self.progress = Progress(self, opening)
         self._on_opened = on_opened
 
@@ -149,7 +149,7 @@ class ReplicatedLog(LocalLog):
         ):
             assert self.status in LEADING, "R7: only the primary appends records"
             epoch, first = self.epoch, self.last[1] + 1
-            entry = Entry(self.group.id, epoch, first, first - 1, self.last, self.time_ms)
+            entry = LogEntry(self.group.id, epoch, first, first - 1, self.last, self.time_ms)
             item = self.tail.append(entry, 0)
             self._new_entries += 1
         first = item.entry.last + 1
@@ -163,6 +163,9 @@ class ReplicatedLog(LocalLog):
         self, level: str, deadline_ns: int, respond: Callable[[Any], None], reply: Any
     ) -> None:
         """Call `respond(reply)` once everything appended so far is as durable as `level` requires (R3, R4)."""
+        assert level != "all" or len(self.group.members) >= self.members_for_all, (
+            "R4: ALL requires a complete group"
+        )
         queues = {"one": self._await_disk, "quorum": self._await_commit, "all": self._await_all}
         queues[level].add(Waiting(self.last[1], 0, deadline_ns, respond, reply, is_read=False))
 
@@ -278,7 +281,7 @@ class ReplicatedLog(LocalLog):
         progress = self.progress
         if level == "one" or progress is None or len(progress.group.members) == 1:
             return 0
-        return progress.want_round(of_all=level == "all")
+        return progress.schedule_round(of_all=level == "all")
 
     def reply_when_confirmed(
         self, level: str, deadline_ns: int, respond: Callable[[Any], None], reply: Any,
@@ -299,7 +302,7 @@ class ReplicatedLog(LocalLog):
                 return respond(reply)
             return self._await_commit.add(Waiting(seq, 0, deadline_ns, respond, reply, is_read))
         queue = self._await_all if level == "all" else self._await_round
-        awaited = round or progress.want_round(of_all=level == "all")
+        awaited = round or progress.schedule_round(of_all=level == "all")
         queue.add(Waiting(seq, awaited, deadline_ns, respond, reply, is_read))
         if round and len(queue) == 1:
             self._commit_and_reply()  # the round may have completed during a disk read
@@ -322,11 +325,11 @@ class ReplicatedLog(LocalLog):
                     unmet = "confirms; read with quorum" if waiting.is_read else "has it"
                     waiting.respond(ConsistencyNotMet(f"not every member {unmet}", met="quorum"))
                 else:
-                    waiting.fail(self.group.id, "too few members answer")
+                    waiting.fail(self.group.id, "too few members replied in time")
         self.catch_up.on_deadline(now_ns)
 
     def fail_waiting(self, reason: str) -> None:
-        self._machine.rollback(reason)
+        self._store.rollback(reason)
         for queue in self._queues:
             for waiting in queue.take_all():
                 waiting.fail(self.group.id, reason)
@@ -367,7 +370,7 @@ class ReplicatedLog(LocalLog):
             reply({"type": "refused"} if isinstance(result, BusKVError) else result)
 
         record = LogRecord(DISCARDED, [bodies[i] for i in lost])
-        record.decided = self._machine.read(record, 0, 0, 0)
+        record.decoded = self._store.read(record, 0, 0, 0)
         self.append(record, sum([len(bodies[i]) for i in lost]))
         deadline_ns = self.now_ns + self.knobs.answer_within_ms * MILLISECOND_NS
         return self.reply_when_durable("quorum", deadline_ns, respond, noted)
@@ -461,7 +464,7 @@ class Progress:
         """Send a message to all replicas at the end of this turn."""
         self._keepalive_ns = 0
 
-    def want_round(self, of_all: bool = False) -> int:
+    def schedule_round(self, of_all: bool = False) -> int:
         """Return the number of the next read-index round, which begins at the end of this turn."""
         self._round_wanted = True
         self._all_wanted |= of_all
@@ -519,7 +522,7 @@ class Progress:
         return {
             "type": type, "group": group.id, "epoch": group.epoch, "token": group.token,
             "from": log.node, "to": self.incarnations, "round": self.round, "at": now_ns,
-            "fully_replicated": log.fully_replicated_seq, "created": group.begun,
+            "fully_replicated": log.fully_replicated_seq, "begun": group.begun,
         }  # fmt: skip
 
     def _freshness(self, now_ns: int) -> dict[str, tuple[int, int]]:

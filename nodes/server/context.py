@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from bus_kv.core.counters import Dropped, Durations, Endpoint
 from bus_kv.core.loads import Loads
-from bus_kv.core.machine import Publish, Request, Warn
+from bus_kv.core.machine import Publish, SendRequest, Warn
 from bus_kv.core.timers import Timers
 from bus_kv.core.tracing import Tracer
 from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable
@@ -168,7 +168,7 @@ class Context:
     def request_node(self, node: str, body: bytes) -> int:
         correlation = self.next_correlation()
         subject = self.config.subjects.node_inbox(node)
-        self._effects.append(Request(correlation, subject, body))
+        self._effects.append(SendRequest(correlation, subject, body))
         return correlation
 
     def reply(self, message: Received, body: bytes, headers: dict[str, str] | None = None) -> None:

@@ -55,7 +55,7 @@ class Control:
             "part": hand_overs.on_part_request,
             "snapshot": snapshots.on_request,
             "piece": transport.on_piece_wanted,
-            "told": self._on_notices,
+            "notices": self._on_notices,
             "fetch": self._on_fetch,
             "rolled_back": self._on_rolled_back,
             "hello": self._on_hello,
@@ -126,13 +126,14 @@ class Control:
         """Handle the one-way messages that another node's replicas sent in one turn."""
         replicas = self._node.replicas
         for item in [self._check(item, NOTICES) for item in fields["items"]]:
-            replica = replicas.use_for_ack(item["group"])
+            replicas.run_deferred_of(item["group"])
+            replica = replicas.get(item["group"])
             if replica is None:
                 continue
             log, has_work = replica.log, True
             try:
                 match item["type"]:
-                    case "matched":
+                    case "ack":
                         has_work = log.on_acknowledgement(item)
                     case "read_index":
                         has_work = log.follower.on_read_index(item)
@@ -142,7 +143,7 @@ class Control:
                         self._node.fetch_map()
                         has_work = False
             except MalformedRequest as error:
-                self._node.drop("told", error)
+                self._node.drop("notices", error)
             if has_work:
                 replicas.mark_dirty(item["group"])
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from bus_kv.core.machine import Publish, Request
+from bus_kv.core.machine import Publish, SendRequest
 from bus_kv.errors import (
     BusKVError,
     Overloaded,
@@ -24,7 +24,7 @@ from bus_kv.protocol.requests import DataRequest, ScanRequest, locate
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import PendingBatch
 from bus_kv.routing.router import Router, no_keyspace
-from nodes.kv.request import Request as ReplicaRequest
+from nodes.kv.request import Request
 from nodes.server.pages import Page
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class Gateway(Router):
             return respond(Overloaded("this node has too many requests in progress; send it again"))
         keyspace = self._node.map.keyspaces.get(request.keyspace)
         if keyspace is None:
-            not_ready = ShardUnavailable("no shard is laid out yet; send it again in a moment")
+            not_ready = ShardUnavailable("no shards exist yet; send it again in a moment")
             return respond(no_keyspace(request.keyspace) if self._node.map.keyspaces else not_ready)
         request.consistency = request.consistency or keyspace.consistency
         if not isinstance(request, DataRequest):
@@ -188,7 +188,7 @@ class Gateway(Router):
 
     def _request(self, subject: str, body: bytes) -> int:
         correlation = self._node.next_correlation()
-        self._node.add_effect(Request(correlation, subject, body))
+        self._node.add_effect(SendRequest(correlation, subject, body))
         return correlation
 
     def _publish(self, subject: str, body: bytes) -> None:
@@ -216,13 +216,11 @@ class Gateway(Router):
         pending.replied_by = self._name
         deadline_ns = node.now_ns + (pending.give_up_ns - node.now_ns) * 4 // 5
         if isinstance(page := pending.query, Page):
-            request = ReplicaRequest.for_query(
-                page.group_request, pending.epoch, deadline_ns, reply
-            )
+            request = Request.for_query(page.group_request, pending.epoch, deadline_ns, reply)
             request.last_hand_over, request.trace = page.handed, page.trace
         else:
             epoch = None if pending.to_any_replica else pending.epoch
-            request = ReplicaRequest(pending.batch, b"", epoch, deadline_ns, reply)
+            request = Request(pending.batch, b"", epoch, deadline_ns, reply)
         request.reply_to = partial(self._on_local_reply, pending, pending.id)
         self._requests.admit(pending.group, pending.keyspace, request)
         return True

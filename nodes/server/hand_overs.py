@@ -107,7 +107,7 @@ class HandOvers(TimedComponent):
     def on_order(self, fields: dict[str, Any], reply: Reply) -> None:
         """Log a change of ranges. Orders may arrive late, twice and from several coordinators (H2)."""
         change = checked_change(fields["change"])
-        order = _Order(fields["group"], fields["created"], change, reply)
+        order = _Order(fields["group"], fields["begun"], change, reply)
         replica = self._admit(order)
         if replica is None:
             return

@@ -212,7 +212,7 @@ class NodeMachine(Context):
         while self._appended and self._appended[0][0] <= ticket:
             _, appending, callbacks = self._appended.popleft()
             for replica in appending:
-                self.replicas.use_for_ack(replica.id)
+                self.replicas.run_deferred_of(replica.id)
                 if replica.log.on_durable():
                     self.replicas.mark_dirty(replica.id)
             for callback in callbacks:
@@ -350,7 +350,7 @@ class NodeMachine(Context):
         self._transactions.on_map(map)
         before, own = old.nodes.get(self.config.id), self.map.nodes.get(self.config.id)
         if own is not None and own.clock_ahead_ms != (before.clock_ahead_ms if before else 0):
-            self.warn(f"this node {views.clock_trouble(own) or 'has the right time again'}")
+            self.warn(f"this node {views.clock_trouble(own) or 'has the correct time again'}")
 
     # ---- heartbeats ----
 
@@ -386,9 +386,8 @@ class NodeMachine(Context):
     def _run(self) -> None:
         self.is_running = True
         self._effects.append(Subscribe("verb", "", True))
-        self._effects.append(
-            Subscribe("verb", self.config.id, True)
-        )  # for clients that pick a node
+        # These two are for clients that choose a node.
+        self._effects.append(Subscribe("verb", self.config.id, True))
         self._effects.append(Subscribe("requests", self.config.id, True))
         for group in self.replicas:
             self.replicas.use(group)  # the end of the turn subscribes it

@@ -227,7 +227,10 @@ class Suspicions(TimedComponent):
             self.start()
 
     def find_silent(self) -> list[Publish]:
-        """Return a suspicion of each node that is silent in all groups. Clients miss backups and idle primaries."""
+        """Return a suspicion of each node that is silent in all groups.
+
+        Clients cannot detect the failure of a backup or of an idle primary, so the members watch each other.
+        """
         node = self._node
         timeout_ns = KEEPALIVE_MISSES_MAX * node.knobs.keepalive_idle_ms * MILLISECOND_NS
         silent: dict[str, tuple[str, str]] = {}

@@ -2,6 +2,15 @@
 
 `Replica.submit` checks role, epoch and load. The store evaluates the request. The log holds the reply back until the
 request's consistency level is met.
+
+A turn has three phases:
+
+1. Events. Requests append to the log. Acknowledgements commit entries and release replies.
+2. `end_turn`. The node collects the messages and disk writes, and the driver sends them.
+3. `run_deferred`. The replica applies committed entries, and reads for the read-index round that has just left.
+
+So a reply can leave before its write is applied. No request sees that: `Replicas.use` and `Replica.submit` complete
+phase 3 first.
 """
 
 from __future__ import annotations
@@ -69,12 +78,12 @@ class Replica:
         self.copied = 0.0
         """The fraction of a snapshot that has arrived."""
         self._fetched_until_ns = 0
-        self._after_turn: list[Callable[[], None]] = []
-        """Work that waits until this turn's messages are sent."""
+        self._to_defer: list[Callable[[], None]] = []
+        """Work that has to wait until this turn's messages are sent. `end_turn` moves it to `_deferred`."""
         self._deferred: list[Callable[[], None]] = []
-        """The `_after_turn` of the last turn, ready to run."""
-        self._next_turn: list[Callable[[], None]] = []
-        """Steps of delete_prefix. They append to the log, so they have to run inside a turn."""
+        """Work that `run_deferred` may do now."""
+        self._delete_steps: list[Callable[[], None]] = []
+        """Steps of delete_prefix for the next turn. They append to the log, so they cannot be deferred work."""
 
     # ---- batches ----
 
@@ -91,7 +100,7 @@ class Replica:
         elif round := self.log.request_round(request.batch.consistency):
             # Send the read-index round first, and read while the members confirm it.
             on_read = partial(self._on_read, request, round)
-            self._after_turn.append(partial(self.store.execute, request, on_read))
+            self._to_defer.append(partial(self.store.execute, request, on_read))
         else:
             self.store.execute(request, partial(self._on_read, request, 0))
 
@@ -103,7 +112,7 @@ class Replica:
             members, needed = len(log.group.members), log.members_for_all
             if members < needed:
                 level = "quorum"
-                mark_quorum_only(reply, f"ALL takes {needed} members and the group has {members}")
+                mark_quorum_only(reply, f"ALL requires {needed} members; the group has {members}")
         if level == "one" and applied_count(reply.outcomes) < len(reply.outcomes):
             level = "quorum"  # a refusal reveals data, which has to be committed first (R5)
         if is_appended:
@@ -151,8 +160,9 @@ class Replica:
     def is_refusal_definite(self, epoch: int) -> bool:
         """Return whether no other replica can execute a request for `epoch` that this one refuses.
 
-        Two primaries may receive the same message. A later epoch belongs to the other one. So does an earlier epoch,
-        until this replica is ACTIVE: if its takeover fails, the earlier primary's log may still be chosen.
+        During a takeover the old and the new primary both subscribe to a shard's subject, so both may get a request.
+        The refusal is definite if the request names this replica's own epoch, or an epoch that is over. An earlier
+        epoch is over only once this replica is ACTIVE: if its takeover fails, the old primary's log may be chosen.
         """
         is_over = epoch < self.log.opened_epoch and self.log.is_active
         return is_over or epoch == self.log.opened_epoch
@@ -172,15 +182,15 @@ class Replica:
     def end_turn(self) -> Trim | None:
         """Start this turn's disk reads and a flush that is due. Return how far the log may be trimmed."""
         log = self.log
-        self.make_due()
+        self.release_deferred()
         self.store.end_turn(log.is_active)
         log.discarded.report_if_due()
         return self.store.flusher.trim(log.lowest_match, log.now_ns < self._fetched_until_ns)
 
-    def make_due(self) -> None:
+    def release_deferred(self) -> None:
         """Release the work that waited for this turn's messages."""
-        self._deferred += self._after_turn
-        self._after_turn = []
+        self._deferred += self._to_defer
+        self._to_defer = []
 
     @property
     def has_deferred(self) -> bool:
@@ -202,11 +212,11 @@ class Replica:
     @property
     def is_waiting(self) -> bool:
         """Whether a reply waits for the log, for other replicas or for the disk."""
-        has_work = bool(self._after_turn or self._deferred or self._next_turn)
+        has_work = bool(self._to_defer or self._deferred or self._delete_steps)
         return self.log.waiting_count > 0 or self.store.is_waiting or has_work
 
     def next_deadline_ns(self) -> int:
-        if self._after_turn or self._next_turn:
+        if self._to_defer or self._delete_steps:
             return self.log.now_ns
         expiry_ns = self._expiry.next_ns() if self.log.is_active else NEVER_NS
         return min(self.log.next_deadline_ns(), self.store.next_deadline_ns(), expiry_ns)
@@ -214,7 +224,7 @@ class Replica:
     def on_deadline(self, now_ns: int) -> None:
         self.log.on_deadline(now_ns)
         self.store.on_deadline(now_ns)
-        steps, self._next_turn = self._next_turn, []
+        steps, self._delete_steps = self._delete_steps, []
         for step in steps:
             step()
         if self.log.is_active:
@@ -299,7 +309,7 @@ class Replica:
             return request.respond(page)
         if rest and not page["items"] and page["next"] is None:
             # One range per turn: there may be thousands of empty ones.
-            return self._next_turn.append(partial(self._find_keys, request, query, rest))
+            return self._delete_steps.append(partial(self._find_keys, request, query, rest))
         batch = delete_prefix_batch(query, {**page, "next": rest[0][0]} if rest else page)
         batch.traces = [(0, len(batch), request.trace)] if request.trace else []
         may_be_gained = len(batch) > 1 and bool(self.store.inherited)
@@ -328,7 +338,7 @@ class Replica:
                 return on_done(failure)
             if self.log.progress is not None:
                 self.log.progress.request_keepalive()  # backups flush when they learn of the commit
-            self._after_turn.append(on_applied)
+            self._to_defer.append(on_applied)
 
         def on_applied() -> None:
             ranges = self.store.ranges
@@ -412,7 +422,7 @@ class Replicas(dict[str, Replica]):
             replica.store.share_with(len(self))
 
     def use(self, group: str) -> Replica:
-        """Bring a replica up to date, mark it dirty and return it."""
+        """Apply the replica's committed entries, run its deferred work, mark it dirty and return it."""
         replica = self[group]
         self.mark_dirty(group)
         self.deferred.pop(group, None)
@@ -428,12 +438,14 @@ class Replicas(dict[str, Replica]):
         replica = self.try_use(group)
         return replica if replica is not None and replica.log.is_active else None
 
-    def use_for_ack(self, group: str) -> Replica | None:
-        """Call `use` only if work is deferred: most acknowledgements just change a number.
+    def run_deferred_of(self, group: str) -> None:
+        """Bring a replica up to date before an acknowledgement.
 
-        The caller calls `mark_dirty` if the acknowledgement has further effects.
+        Unlike `use`, this leaves an up-to-date replica clean, because most acknowledgements only change a number. The
+        caller calls `mark_dirty` if the acknowledgement has further effects.
         """
-        return self.use(group) if group in self.deferred else self.get(group)
+        if group in self.deferred:
+            self.use(group)
 
     def mark_dirty(self, group: str) -> None:
         self._dirty[group] = None

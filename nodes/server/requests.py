@@ -16,7 +16,8 @@ five forms:
 
 Any member serves gets without an epoch, at ONE. They arrive on the node's subject or on `shard.<s>.read`.
 
-Clients use keys. Replicas use tokens (bus_kv/protocol/ranges.py). This module translates in both directions.
+Replicas store each key with the prefix of its keyspace (a *token*, bus_kv/protocol/ranges.py). This module adds the
+prefixes to requests and strips them from replies.
 """
 
 from __future__ import annotations
@@ -123,7 +124,9 @@ class Requests:
         try:
             requests = _decode(message.body, _are_batches).get("requests") or ()
             if type(requests) is not list or not all(type(fields) is dict for fields in requests):
-                raise MalformedRequest("a request to a node needs requests, a list of maps")
+                raise MalformedRequest(
+                    "a request to a node needs the field requests, a list of maps"
+                )
         except BusKVError as error:
             return self.send(ReplyTo(*address), error)
         for index, fields in enumerate(requests):
@@ -160,7 +163,7 @@ class Requests:
             node.fetch_map()
             raise NotPrimary(f"shard {fields['shard']} is not served here; read the map")
 
-        # 4/5: a failure such as CONSISTENCY_NOT_MET has to reach a gateway before its own deadline.
+        # Use 80 % of the time limit, so that a failure reaches a gateway before the gateway's own deadline.
         epoch, deadline_ns = fields.get("epoch"), node.now_ns + node.answer_within_ns * 4 // 5
         if "batch" in fields:
             raw = fields["batch"]
@@ -211,11 +214,9 @@ class Requests:
             replica = node.replicas.try_use(group)
             if replica is None or (request.epoch is None and not replica.serves_at_one):
                 raise NotPrimary(f"group {group} is not served here; read the map")
-            to_tokens(request, keyspace, node.map.keyspaces)
+            add_prefixes(request, keyspace, node.map.keyspaces)
             if len(request.raw) > node.sizes.batch:
-                raise ValueTooLarge(
-                    f"a batch has at most {node.sizes.batch} bytes; send less at once"
-                )
+                raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")
             if replica.log.group.recovered:
                 check_given(replica.log.group, request.batch, node.map)
             if not request.is_read and node.log_stalled:
@@ -267,12 +268,12 @@ class Requests:
     # ---- 3. reply ----
 
     def reply(self, request: Request, result: BatchReply | dict[str, Any] | BusKVError) -> None:
-        """Count a request, deliver its result and end its span. Every admitted request ends here, once."""
+        """Count a request, deliver its result and end its span. Every admitted request ends here exactly once."""
         node, reply_to = self._node, request.reply_to
         assert reply_to is not None
         if request.timer:
             self._queries.stop(request.timer)
-            result = to_keys(result)
+            result = strip_prefixes(result)
 
         if request.counted_as is not None:
             verb, level, count = request.counted_as
@@ -311,7 +312,7 @@ class Requests:
             room = node.sizes.message - (0 if to.index is None else REPLY_OVERHEAD_BYTES)
             body = encode_fitting(to.codec, result, room)
         if body is None:
-            hint = "ask in CBOR" if to.codec is Codec.JSON else "ask for less at once"
+            hint = "ask in CBOR" if to.codec is Codec.JSON else "request less data"
             failure = failure or ValueTooLarge(f"the reply is too big for one message; {hint}")
             body = encode_body(to.codec, failure.to_body())
         self._count(to.endpoint, node.now_ns - to.arrived_ns, failure)
@@ -368,7 +369,7 @@ class Requests:
 
     def on_deadline(self, now_ns: int) -> None:
         for request in self._queries.pop_due(now_ns):
-            text = f"the disk of node {self._node.config.id} takes too long; send it again"
+            text = f"the disk of node {self._node.config.id} is too slow; send it again"
             if _deletes(request):
                 request.respond(OutcomeUnknown(f"{text} with the same request_id"))
             else:
@@ -434,10 +435,10 @@ def _deletes(request: Request) -> bool:
     return isinstance(request.query, ScanRequest) and request.query.erase is not None
 
 
-# ---- keys and tokens ----
+# ---- keyspace prefixes ----
 
 
-def to_tokens(request: Request, keyspace: str, known: Mapping[str, Keyspace]) -> None:
+def add_prefixes(request: Request, keyspace: str, known: Mapping[str, Keyspace]) -> None:
     """Replace the keys of a request by tokens. Raises WrongShard for an unknown keyspace, and MalformedRequest."""
     query = request.query
     try:
@@ -467,7 +468,7 @@ def _tokens(batch: Batch, keyspace: str, known: Mapping[str, Keyspace]) -> list[
     return [prefix + key for key in batch.keys]
 
 
-def to_keys(result: Any) -> Any:
+def strip_prefixes(result: Any) -> Any:
     """Replace the tokens in a page by keys, and that of the next page by its position. Other results pass unchanged."""
     if isinstance(result, dict):
         for item in (result, *result.get("items", ())):

@@ -95,4 +95,4 @@ class ShardSizes:
                 self._counted_seq = seq
                 on_counted()
 
-        self._store.ask(RangeSizes(0, self._store.group, [b[:2] for b in bounds]), on_rows)
+        self._store.query_disk(RangeSizes(0, self._store.group, [b[:2] for b in bounds]), on_rows)

@@ -80,7 +80,7 @@ class SqlGateway(TimedComponent):
         for group in node.map.groups.values():
             by_primary.setdefault(group.primary, {})[group.id] = node.map.handed(group.id)
         if not by_primary:
-            return respond(ShardUnavailable("no shard is laid out yet; send it again in a moment"))
+            return respond(ShardUnavailable("no shards exist yet; send it again in a moment"))
         if len(self._calls) >= node.knobs.calls_max:
             return respond(Overloaded("this node has too many queries in progress; send it again"))
         self._next += 1
@@ -133,7 +133,7 @@ class SqlGateway(TimedComponent):
 
     def on_deadline(self, now_ns: int) -> None:
         for id in self._timers.pop_due(now_ns):
-            late = ShardUnavailable("not all primaries have answered in time; send it again")
+            late = ShardUnavailable("a primary did not reply in time; send it again")
             self._finish(int(id), late)
 
     # ---- on each primary ----

@@ -72,11 +72,13 @@ class Takeover:
             return reply(refusal(SUPERSEDED, promised=log.promised))
         if self._has_map_lost_data(group, log):
             known = group_to_document(self._node.map.groups.get(group.id, log.group))
-            return reply(refusal("the map has forgotten what this replica knows", forgotten=known))
+            return reply(
+                refusal("the map lacks an epoch that this replica knows", known_record=known)
+            )
         if attempt != log.promised:
             log.promise(*attempt)
         # The report includes entries that are not durable yet. They are durable before it is sent.
-        report = log.message("sealed", last=log.last, commit_seq=log.applied_seq)
+        report = log.message("sealed", last=log.last)
         return self._node.when_durable(partial(reply, report))
 
     def _use_log(self, group: Group) -> ReplicatedLog | None:
@@ -85,7 +87,11 @@ class Takeover:
         return replica.log if replica and replica.log.epoch >= group.begun else None
 
     def _has_map_lost_data(self, group: Group, log: ReplicatedLog) -> bool:
-        """Return whether this node knows an attempt or an ACTIVE epoch that the coordinator's map lacks (R10)."""
+        """Return whether this node knows an attempt or an ACTIVE epoch that the coordinator's map lacks (R10).
+
+        Example: epoch 6 has served writes, and then JetStream is restored from a backup that ends at epoch 5. A seal
+        of epoch 5 would ask the wrong members and could miss those writes.
+        """
         last = group.last_active
         if last is None:
             return False
@@ -126,7 +132,7 @@ class Takeover:
         newest_end = fields["best"]
         if log.last >= newest_end:
             return self._on_caught_up(opening)
-        gap = refusal("the newest log starts after the end of this one", unreached=[*attempt])
+        gap = refusal("the newest log starts after the end of this one", log_gap=[*attempt])
         return log.catch_up.start(
             Member(*fields["source"]),
             goal=newest_end,
@@ -163,7 +169,7 @@ class Takeover:
     # ---- activate ----
 
     def on_active(self, fields: dict[str, Any], _reply: Reply) -> None:
-        """Handle the coordinator's direct notice, which may arrive before the map change."""
+        """Handle an ACTIVE record that the coordinator has resent, because this node missed the map change."""
         if fields["record"].id in self._node.replicas:
             self.take_role(fields["record"])
         self._node.fetch_map()
@@ -175,7 +181,7 @@ class Takeover:
             self._membership.schedule_removal(group.id)
 
     def take_role(self, group: Group) -> None:
-        """Take the role that a group record assigns to this node."""
+        """Take the role that a group record assigns to this node. An ACTIVE record lets the new primary serve."""
         node = self._node
         if group.id not in node.replicas:
             return self._membership.create_if_named(group)

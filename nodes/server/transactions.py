@@ -107,7 +107,7 @@ class _Transaction:
             elif not isinstance(result, BusKVError):
                 result = committed(result["results"], self.request.reads)
         elif isinstance(result, DataError) and result.is_final:
-            failure = type(result)(f"nothing was done: {result.message}")
+            failure = type(result)(f"nothing was written: {result.message}")
             result = {"results": [failure.to_body()] * len(self.request.batch)}
         self.respond(result)
 

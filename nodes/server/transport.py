@@ -84,7 +84,7 @@ class Transport:
             subject, items = self._node.config.subjects.node_inbox(node), [*queued.values()]
             count = self._node.sizes.message // NOTICE_BYTES
             for at in range(0, len(items), count):
-                message = {"type": "told", "items": items[at : at + count]}
+                message = {"type": "notices", "items": items[at : at + count]}
                 effects.append(Publish(subject, encode_cbor(message)))
         return effects
 

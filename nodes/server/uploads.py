@@ -51,9 +51,8 @@ class Uploads(TimedComponent):
         (number, count), id = request.piece, "{}:{}".format(*request.request_id)
         upload = self._uploads.get(id)
         if upload is None or upload.count != count or number in upload.pieces:
-            upload = self._uploads[id] = _Upload(
-                count
-            )  # a new upload, or the client has started over
+            # A new upload, or the client has started over.
+            upload = self._uploads[id] = _Upload(count)
         upload.pieces[number] = request
         upload.keys.update(request.batch.keys)
         upload.operations += len(request.batch)

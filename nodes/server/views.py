@@ -128,7 +128,7 @@ def _absence(node: Context, member: Member, beats: Beats | None) -> str:
     if here is None:
         return "does not answer"
     if here.incarnation != member.incarnation:
-        return "has come back without its data: start it with its former data directory"
+        return "has returned without its data: start it with its former data directory"
     return ""
 
 

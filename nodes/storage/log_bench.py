@@ -20,7 +20,7 @@ from bus_kv.bench.measure import Result, Timing
 from bus_kv.core.disk import Append, EntryRow
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.entry import Entry
+from bus_kv.protocol.entry import LogEntry
 from bus_kv.protocol.logged import LoggedBatch, write_record
 from nodes.storage.log import DiskError, NodeLog
 
@@ -60,7 +60,7 @@ def _body(count: int, arguments: argparse.Namespace) -> bytes:
     )
     outcomes = bytes([b.CREATED]) * count
     logged = LoggedBatch(batch, outcomes, b.digests(batch), 1, 1, 0)
-    return Entry("s1", 1, 1, count, (1, 0), 0, [write_record(logged, batch.encode())]).encode()
+    return LogEntry("s1", 1, 1, count, (1, 0), 0, [write_record(logged, batch.encode())]).encode()
 
 
 def measure(directory: Path, body: bytes, count: int, timing: Timing) -> dict[str, Any]:

@@ -67,9 +67,8 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(
         await asyncio.gather(*writers)
         found = {e.key.decode(): e.text async for e in db.scan(keyspace="spread")}
         assert found == written
-        await cluster.wait_healthy(
-            "n2", "n3", "n4"
-        )  # primaries still change places to share the load
+        # Primaries still change places to share the load.
+        await cluster.wait_healthy("n2", "n3", "n4")
 
 
 async def test_a_fourth_node_gets_half_of_one_shard_and_leads_it_while_clients_write(

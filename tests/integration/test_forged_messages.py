@@ -139,7 +139,7 @@ async def test_an_implausible_epoch_is_refused(
     append = {
         "type": "append", **head, "to": {n: b["incarnation"] for n, b in beats.items()},
         "previous": [0, 0], "entries": [], "commit": 0, "fully_replicated": 0, "at": 1, "seen": {},
-        "created": 0,
+        "begun": 0,
     }  # fmt: skip
     await nats.publish(subjects.group_replicate("g1"), cbor2.dumps(append))
     last = a_configuration(shard["epoch"], "t", members)
@@ -155,7 +155,7 @@ async def test_an_implausible_epoch_is_refused(
     for member in members:
         inbox = subjects.node_inbox(member.node)
         confirm = {**append, "type": "read_index"}
-        await nats.publish(inbox, cbor2.dumps({"type": "told", "items": [confirm]}))
+        await nats.publish(inbox, cbor2.dumps({"type": "notices", "items": [confirm]}))
         await nats.publish(inbox, cbor2.dumps({"type": "active", "record": record}))
         for kind in ("seal", "open"):
             asked = {
@@ -187,12 +187,12 @@ async def test_a_record_with_another_epoch_token_is_ignored(
 
 
 CONTROL: list[Any] = [
-    {}, {"type": []}, {"type": "seal"}, {"type": "told", "items": {}}, {"type": "told", "items": [[]]},
-    {"type": "ranges", "group": "g1", "created": 1, "change": [1, [b"b", b"a"], [], [0, "", "", [], 0]]},
-    {"type": "ranges", "group": "g1", "created": 1, "change": [1, [], [], [9, "g1", "g2", [b"a", b"b"], 0]]},
+    {}, {"type": []}, {"type": "seal"}, {"type": "notices", "items": {}}, {"type": "notices", "items": [[]]},
+    {"type": "ranges", "group": "g1", "begun": 1, "change": [1, [b"b", b"a"], [], [0, "", "", [], 0]]},
+    {"type": "ranges", "group": "g1", "begun": 1, "change": [1, [], [], [9, "g1", "g2", [b"a", b"b"], 0]]},
     {"type": "part"}, {"type": "part", "number": -1},
     {"type": "count", "group": "g1", "ranges": [b"a"]}, {"type": "middle", "group": "g1"},
-    {"type": "told", "items": [{"type": "matched"}]}, {"type": "told", "items": [{"type": "here", "group": {}}]},
+    {"type": "notices", "items": [{"type": "ack"}]}, {"type": "notices", "items": [{"type": "here", "group": {}}]},
     {"type": "fetch", "group": "g1", "epoch": "1", "token": 1, "incarnation": 1, "after": 5},
     {"type": "snapshot", "group": ["g1"]}, {"type": "sql", "groups": [1], "query": None},
     {"type": "rolled_back", "group": "g1", "epoch": 1, "token": "", "entries": 7}, {"type": "hello"},

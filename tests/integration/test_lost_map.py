@@ -91,9 +91,8 @@ async def test_a_deleted_bucket_is_restored_from_the_nodes(
         cluster.restart("c1")
     after = await until_version(cluster, before["map_version"] + 1)
     assert after["shards"] == before["shards"]
-    if (
-        restarts
-    ):  # a running coordinator may lose its lease during the write, and not see the result
+    # A running coordinator may lose its lease during the write, and not see the result.
+    if restarts:
         await cluster.until_logged("c1", "the shard map is restored from version")
     await cluster.until_ok("admin.failover", shard="s1")
     assert (await cluster.until_ok("get", key="a"))["value"] == "1"

@@ -22,7 +22,7 @@ from tests.simulation.test_planted_ranges import refused_from_the_commit_only, t
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.protocol.entry import Entry
+    from bus_kv.protocol.entry import LogEntry
     from bus_kv.protocol.messages import RangesChange
     from bus_kv.protocol.ranges import Ranges
     from bus_kv.protocol.shard_map import ShardMap
@@ -37,13 +37,13 @@ def part_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
         if change.lose:
             mark = replace(self.flusher.mark, handed=change.hand_over)
             flush = Flush(0, self.group, {}, [], mark, gives=True)
-            self.ask(flush, lambda rows, _: self._on_handed(flush, rows[1]))
+            self.query_disk(flush, lambda rows, _: self._on_handed(flush, rows[1]))
 
     def as_primary(self: Store, change: RangesChange) -> None:
         change_ranges(self, change)
         give(self, change)
 
-    def as_backup(self: Store, entry: Entry) -> bool:
+    def as_backup(self: Store, entry: LogEntry) -> bool:
         if entry.records[0].kind == RANGES:
             self.flusher.hurry(partial(give, self, checked_change(entry.records[0].header)))
         return is_ready_for(self, entry)
@@ -55,7 +55,7 @@ def part_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
 def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
     """A backup logs a gain and treats a missing part as empty."""
 
-    def is_ready_for(self: Store, entry: Entry) -> bool:
+    def is_ready_for(self: Store, entry: LogEntry) -> bool:
         if name := part_gained_by(entry):
             handed = checked_change(entry.records[0].header).hand_over
             self._parts.setdefault(name, Mark(lineage=((1, 1),), handed=handed))

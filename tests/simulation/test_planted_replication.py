@@ -69,10 +69,10 @@ def commits_without_the_primary_s_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 def any_single_member_is_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Any single member can be sealed alone, not only the former primary."""
 
-    def is_sealed_by(self: Configuration, promised: Collection[Member]) -> bool:
+    def intersects_every_majority(self: Configuration, promised: Collection[Member]) -> bool:
         return any(member in promised for member in self.members)
 
-    monkeypatch.setattr(Configuration, "is_sealed_by", is_sealed_by)
+    monkeypatch.setattr(Configuration, "intersects_every_majority", intersects_every_majority)
 
 
 def replicas_before_a_recovery_count(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -255,8 +255,8 @@ def read_joins_a_round_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
             return self.round
         return want(self, of_all)
 
-    want = Progress.want_round
-    monkeypatch.setattr(Progress, "want_round", join)
+    want = Progress.schedule_round
+    monkeypatch.setattr(Progress, "schedule_round", join)
 
 
 def dedup_not_shared_while_uncommitted(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -53,12 +53,12 @@ def holds_lost_in_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def reads_are_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction is committed although a key has changed since it was read."""
-    judge_alone = Evaluator._evaluate_no_write
+    evaluate = Evaluator._evaluate_no_write
 
-    def judge(self: Evaluator, i: int, kind: int) -> None:
-        judge_alone(self, i, b.DECIDE if kind == b.CHECK else kind)
+    def without_checks(self: Evaluator, i: int, kind: int) -> None:
+        evaluate(self, i, b.DECIDE if kind == b.CHECK else kind)
 
-    monkeypatch.setattr(Evaluator, "_evaluate_no_write", judge)
+    monkeypatch.setattr(Evaluator, "_evaluate_no_write", without_checks)
 
 
 def reads_are_not_held(monkeypatch: pytest.MonkeyPatch) -> None:

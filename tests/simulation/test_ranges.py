@@ -124,7 +124,7 @@ def test_a_late_order_does_not_delete_a_range_that_was_created_again() -> None:
     stage.request("put", keyspace="k", key="pz", value="new")
     group = cluster.map().groups["g1"]
     change = [old.map_version + 1, [*old.tokens_of(old.shards["s3"])], [], NO_HAND_OVER]
-    order = encode_cbor({"type": "ranges", "group": "g1", "created": group.begun, "change": change})
+    order = encode_cbor({"type": "ranges", "group": "g1", "begun": group.begun, "change": change})
     inbox = cluster.subjects.node_inbox(group.primary)
     cluster.bus.publish(cluster.coordinators[0], inbox, order, "_INBOX.c1.0.0")
     stage.world.run_until(stage.world.now_ns + SECOND_NS)

@@ -34,7 +34,7 @@ from tests.simulator.world import Violation
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from bus_kv.protocol.entry import Entry
+    from bus_kv.protocol.entry import LogEntry
     from bus_kv.protocol.shard_map import Group
     from nodes.replication.local_log import Position
     from nodes.server.replica import Replica
@@ -100,7 +100,7 @@ def dedup_lost_at_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node remembers only requests that it evaluated, not those that it received or replayed."""
     apply = Store.apply
 
-    def forgetful(self: Store, entry: Entry, lineage: Sequence[Position]) -> None:
+    def forgetful(self: Store, entry: LogEntry, lineage: Sequence[Position]) -> None:
         with monkeypatch.context() as now:
             now.setattr(DedupWindow, "add", lambda *_: None)
             apply(self, entry, lineage)
@@ -118,8 +118,8 @@ def refusals_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     find = Runs.find
 
     def find_applied(self: Runs, number: int, index: int) -> FirstResult | None:
-        judged = find(self, number, index)
-        return judged if judged is None or judged.outcome in b.APPLIED else None
+        first = find(self, number, index)
+        return first if first is None or first.outcome in b.APPLIED else None
 
     monkeypatch.setattr(Runs, "find", find_applied)
 
@@ -220,9 +220,8 @@ def late_expirations(monkeypatch: pytest.MonkeyPatch) -> None:
 def reads_by_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads expire records by the primary's clock instead of log time."""
     late_expirations(monkeypatch)
-    monkeypatch.setattr(
-        workload, "TTL_MS", (5, 10)
-    )  # Otherwise few records expire before their next write.
+    # Otherwise few records expire before their next write.
+    monkeypatch.setattr(workload, "TTL_MS", (5, 10))
     read = Store._read
 
     def read_now(self: Store, batch: Any, records: list[Any]) -> Any:

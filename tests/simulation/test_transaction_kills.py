@@ -321,8 +321,8 @@ def holds_lost_at_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def forget(self: ReplicatedLog, group: GroupRecord) -> None:
         activate(self, group)
-        assert isinstance(self._machine, Store)
-        self._machine.locks = Locks(b"")
+        assert isinstance(self._store, Store)
+        self._store.locks = Locks(b"")
 
     monkeypatch.setattr(ReplicatedLog, "activate", forget)
 

@@ -213,7 +213,7 @@ def check_no_work_left(node: NodeMachine, replica: Replica) -> None:
     node._subscriptions.update(replica)
     left: dict[str, Any] = {
         "rows for the log": replica.log._rows or replica.log._row_changed,
-        "a request to evaluate": replica._after_turn,
+        "a request to evaluate": replica._to_defer,
         "a decision without an entry": replica.log._new_entries,
         "a subscription": node._subscriptions._shards is not node.map.shards,
         "a deadline": group in node.replicas._deadlines_ns

@@ -124,14 +124,14 @@ def _position(position: Any) -> str:
     return f"({position[0]}, {position[1]})"
 
 
-def _told(fields: dict[str, Any]) -> str:
+def _notices(fields: dict[str, Any]) -> str:
     return "; ".join(map(_answer, fields["items"]))
 
 
 def _answer(item: dict[str, Any]) -> str:
     if item["type"] == "read_index":
         return f"still epoch {item['epoch']}? round {item['round']}"
-    if item["type"] == "matched":
+    if item["type"] == "ack":
         return f"{item['node']} matches up to {item['match']}, round {item['round']}"
     return "here I am" if item["type"] == "here" else f"refused, promised {item['promised'][0]}"
 
@@ -150,7 +150,7 @@ def _seal(fields: dict[str, Any]) -> str:
 
 _DESCRIBE: dict[Any, Any] = {
     "append": _append,
-    "told": _told,
+    "notices": _notices,
     "seal": _seal,
     "ranges": _ranges,
     "part": lambda f: f"it has part {f['handed'][0]}" if "handed" in f else f"part {f['number']}?",

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import EntryRow
     from bus_kv.protocol.batch import Version
-    from bus_kv.protocol.entry import Entry
+    from bus_kv.protocol.entry import LogEntry
     from bus_kv.protocol.logged import LoggedBatch
     from tests.simulator.cluster import Cluster
 
@@ -99,7 +99,7 @@ class Logs:
             if both := ranges & other & self.cluster.used_tokens:
                 raise Violation(f"H8: {taker.rows[0].group} gains {both}, which is another group's")
 
-    def take(self, handed: HandOver, entry: Entry, committed_ns: int) -> Part:
+    def take(self, handed: HandOver, entry: LogEntry, committed_ns: int) -> Part:
         if entry.epoch <= handed.epoch:
             raise Violation(f"H5: versions do not grow: {handed} is gained in epoch {entry.epoch}")
         if handed not in self.parts and self.cluster.store.recovered:
@@ -156,7 +156,7 @@ class Replay:
             if expires_at <= self._time_ms and not self._held.holds_key(key):
                 self._ended.setdefault(version, committed_ns)
 
-    def _change_ranges(self, entry: Entry, committed_ns: int) -> None:
+    def _change_ranges(self, entry: LogEntry, committed_ns: int) -> None:
         change, version = checked_change(entry.records[0].header), (entry.epoch, entry.first)
         if change.version < self._ranges_version:
             raise Violation(f"H2: {entry.group} obeys {change} after map {self._ranges_version}")

@@ -30,8 +30,8 @@ from bus_kv.core.machine import (
     Publish,
     Ready,
     Received,
-    Request,
     Responded,
+    SendRequest,
     Span,
     StoreCas,
     Stored,
@@ -210,7 +210,7 @@ class Process:
             case Publish(subject, body):
                 self.tap(effect)
                 self.bus.publish(self, subject, body)
-            case Request(correlation, subject, body):
+            case SendRequest(correlation, subject, body):
                 reply = f"_INBOX.{self.name}.{self.life}.{correlation}"
                 self.bus.publish(self, subject, body, reply)
             case StoreGet() | StoreCas():

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from pathlib import Path
 
-    from bus_kv.protocol.entry import Entry
+    from bus_kv.protocol.entry import LogEntry
     from tests.support.cluster import Cluster
     from tests.support.recorded import Operation, Recorder
     from tests.support.state import Contents
@@ -51,7 +51,7 @@ def log_of(cluster: Cluster, node: str) -> list[Row]:
     return _rows(cluster.data(node), query)
 
 
-def discarded_of(cluster: Cluster, node: str) -> list[Entry]:
+def discarded_of(cluster: Cluster, node: str) -> list[LogEntry]:
     """Return the entries that were truncated from a node's log after a takeover."""
     return [
         decode_entry(body) for (body,) in _rows(cluster.data(node), "SELECT body FROM discarded")
@@ -70,7 +70,7 @@ async def until_logs_equal(cluster: Cluster, *nodes: str) -> list[Row]:
     return logs[0]
 
 
-def requests_in(entries: Iterable[Entry]) -> Iterator[tuple[str, tuple[int, int], bytes]]:
+def requests_in(entries: Iterable[LogEntry]) -> Iterator[tuple[str, tuple[int, int], bytes]]:
     """Yield (request id, version, key) of every applied operation."""
     for entry in entries:
         for logged in logged_in(entry):

@@ -60,7 +60,7 @@ class Trace:
             (at, item["match"])
             for at, fields in result
             for item in _items(fields)
-            if item.get("type") == "matched"
+            if item.get("type") == "ack"
         ]
 
     def replied_at(self, seq: int) -> float:

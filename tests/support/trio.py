@@ -119,7 +119,7 @@ class Trio:
         rows, row = node.replica.log.take_rows()
         if rows or row:
             node.pending.append((rows, row))
-        node.replica.make_due()
+        node.replica.release_deferred()
 
     def fsync(self, name: str) -> None:
         """End a turn and make all pending writes durable."""
@@ -175,7 +175,7 @@ class Trio:
         for to, fields in tells:
             if to not in self.nodes:
                 continue
-            if fields["type"] == "matched":
+            if fields["type"] == "ack":
                 self[to].on_acknowledgement(fields)
             elif fields["type"] == "read_index":
                 self[to].follower.on_read_index(fields)

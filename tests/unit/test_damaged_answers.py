@@ -8,7 +8,7 @@ from typing import Any
 import cbor2
 import pytest
 
-from bus_kv.core.machine import Publish, Received, Request, Responded, StoreCas, StoreGet
+from bus_kv.core.machine import Publish, Received, Responded, SendRequest, StoreCas, StoreGet
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import FOUND, BatchReply
 from bus_kv.protocol.shard_map import group_to_document, to_document
@@ -44,7 +44,7 @@ def test_a_gateway_still_replies_exactly_once(asked: str) -> None:
         node.step(Received("verb", verb, codec(fields), "_INBOX.client"), now_ns)
         for _ in range(40):
             for effect in node.take_ready(now_ns).effects:
-                if isinstance(effect, Request):
+                if isinstance(effect, SendRequest):
                     node.step(Responded(effect.correlation, fuzzer.next()[1]), now_ns)
                 answers += isinstance(effect, Publish) and effect.subject == "_INBOX.client"
             now_ns += SECOND_NS // 2
@@ -59,7 +59,7 @@ def test_a_coordinator_survives_malformed_replies() -> None:
     for answer in (
         {"type": "sealed", **attempt, "last": [5, 10]}, {"type": "opened", **attempt, "last": [6, 11]},
         {"type": "refused", "reason": "r", "promised": [6, "t"]},
-        {"type": "refused", "reason": "r", "unreached": [6, "token1"]},
+        {"type": "refused", "reason": "r", "log_gap": [6, "token1"]},
         {"type": "ranges", "version": 1, "ranges": [b"a", b"b"], "handed": [0, "", "", [], 0]},
         {"type": "count", "keys": 1},
         {"type": "remembered", "map": to_document(coordinator.map), "records": [group_to_document(GROUP)]},
@@ -69,7 +69,7 @@ def test_a_coordinator_survives_malformed_replies() -> None:
     document: Any = to_document(coordinator.map)
     for revision in range(3, 1500):
         for effect in coordinator.effects():
-            if isinstance(effect, Request):
+            if isinstance(effect, SendRequest):
                 coordinator.step(Responded(effect.correlation, fuzzer.next()[1]))
             elif isinstance(effect, StoreCas | StoreGet) and effect.key == "map":
                 document = effect.document if isinstance(effect, StoreCas) else document

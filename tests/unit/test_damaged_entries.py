@@ -11,7 +11,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.commands import TOUCH
-from bus_kv.protocol.entry import DISCARDED, RANGES, WRITE, Entry, LogRecord, decode_entry
+from bus_kv.protocol.entry import DISCARDED, RANGES, WRITE, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, write_record
 from nodes.replication.local_log import LocalLog, Tail
 from nodes.storage.state_flush import _operations, _requests, _txns
@@ -40,14 +40,14 @@ DECIDED = (
     (TOUCHED, bytes([b.REPLACED, b.ABSENT])),
     (BUNDLE, bytes([b.MISSING, b.CREATED, b.UNDONE, b.REFUSED])),
 )  # fmt: skip
-ENTRY = Entry(
+ENTRY = LogEntry(
     "g1", 1, 5, 13, (1, 4), 1_700_000_000_000,
     [
         write_record(LoggedBatch(batch, outcomes, b.digests(batch), 1, 5, 0, 10), batch.encode())
         for batch, outcomes in DECIDED
     ],
 )  # fmt: skip
-ROLLED = Entry(
+ROLLED = LogEntry(
     "g1", 2, 11, 11, (1, 10), 1_700_000_000_000, [LogRecord(DISCARDED, [ENTRY.encode()])]
 )
 CHANGED = replace(
@@ -57,7 +57,7 @@ CHANGED = replace(
 )
 
 
-def receive(log: LocalLog, body: bytes) -> Entry:
+def receive(log: LocalLog, body: bytes) -> LogEntry:
     """Append an entry to a log that ends just before it."""
     entry = decode_entry(body)
     log.tail = Tail(entry.previous)
@@ -80,8 +80,8 @@ def test_every_accepted_entry_can_be_applied(seed: int) -> None:
             refused += 1
             continue
         replica.store.apply(entry, ())
-        written = [record.decided for record in entry.records if record.kind == WRITE]
-        rolled_back = [record.decided for record in entry.records if record.kind == DISCARDED]
+        written = [record.decoded for record in entry.records if record.kind == WRITE]
+        rolled_back = [record.decoded for record in entry.records if record.kind == DISCARDED]
         _operations([*written, *chain(*rolled_back)])
         _requests(written)
         _txns(written)
@@ -100,7 +100,7 @@ def test_every_accepted_entry_can_be_applied(seed: int) -> None:
     ],
     ids=["a gap", "no position", "no bytes", "no entry in it", "unknown kind", "no range"],
 )
-def test_a_malformed_entry_is_refused(entry: Entry) -> None:
+def test_a_malformed_entry_is_refused(entry: LogEntry) -> None:
     replica = Trio(1).nodes["n1"].replica
     with pytest.raises(MalformedRequest):
         receive(replica.log, entry.encode())

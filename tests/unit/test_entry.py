@@ -18,7 +18,7 @@ from bus_kv.protocol.batch import (
     decode_batch,
 )  # fmt: skip
 from bus_kv.protocol.codec import COUNT_MAX, TIME_MS_MAX, encode_cbor
-from bus_kv.protocol.entry import Entry, LogRecord, decode_entry
+from bus_kv.protocol.entry import LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, logged_in, seqs_taken, write_record
 
 SEQS = st.integers(0, COUNT_MAX - 15)
@@ -37,7 +37,7 @@ def test_an_entry_round_trips(
     epoch: int, time_ms: int, previous: tuple[int, int], records: list[LogRecord]
 ) -> None:
     last = previous[1] + sum(record.seqs for record in records)
-    entry = Entry("g1", epoch, previous[1] + 1, last, previous, time_ms, records)
+    entry = LogEntry("g1", epoch, previous[1] + 1, last, previous, time_ms, records)
     assert decode_entry(entry.encode()) == entry
     assert decode_entry(entry.encode()).encode() == entry.encode()
 
@@ -45,7 +45,7 @@ def test_an_entry_round_trips(
 def test_an_entry_holds_the_clients_bytes_unchanged() -> None:
     raw = Batch(bytes([PUT]), [b"k"], [b"v"], "c", [1]).encode()
     decided = LoggedBatch(decode_batch(raw), bytes([CREATED]), b"sum.", 1, 2, 5, 1)
-    entry = Entry("g1", 1, 2, 2, (1, 1), 5, [write_record(decided, raw)])
+    entry = LogEntry("g1", 1, 2, 2, (1, 1), 5, [write_record(decided, raw)])
     assert raw in entry.encode()
     (logged,) = logged_in(decode_entry(entry.encode()))
     assert (logged.outcomes, logged.digests, logged.first) == (bytes([CREATED]), b"sum.", 2)

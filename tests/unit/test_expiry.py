@@ -41,7 +41,7 @@ def scanned(alone: Alone, **fields: Any) -> list[bytes]:
 
 def logged(alone: Alone) -> list[tuple[int, bytes]]:
     """Return the (kind, key) of the operations logged after the initial puts."""
-    batches = [entry.records[0].decided.batch for entry in alone.log.entries[1:]]
+    batches = [entry.records[0].decoded.batch for entry in alone.log.entries[1:]]
     return [pair for batch in batches for pair in zip(batch.kinds, batch.keys, strict=True)]
 
 

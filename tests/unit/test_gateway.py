@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from bus_kv.core.machine import Request, Responded, Stored
+from bus_kv.core.machine import Responded, SendRequest, Stored
 from bus_kv.errors import BusKVError, OutcomeUnknown, Overloaded
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
@@ -56,7 +56,9 @@ class Gateway:
 
     def _sent(self) -> int:
         effects = self.node.take_ready(self.now_ns).effects
-        asked = [e.correlation for e in effects if isinstance(e, Request) and "node" in e.subject]
+        asked = [
+            e.correlation for e in effects if isinstance(e, SendRequest) and "node" in e.subject
+        ]
         self.asked += asked
         return len(asked)
 
@@ -113,7 +115,7 @@ def test_a_late_reply_cancels_the_retry_that_is_about_to_be_sent() -> None:
     def sent_after(delay_ms: int) -> list[int]:
         node.on_deadline(node.now_ns + delay_ms * 1_000_000)
         effects = node.take_ready(node.now_ns).effects
-        return [e.correlation for e in effects if isinstance(e, Request)]
+        return [e.correlation for e in effects if isinstance(e, SendRequest)]
 
     get = DataRequest("get", "default", "one", None, Batch(bytes([b.GET]), [b"k"]))
     node.gateway.start(get, node.now_ns, gateway.answers.append)
@@ -149,6 +151,6 @@ def test_operations_of_a_batch_on_a_held_key_are_retried_together() -> None:
     reply = {"outcomes": bytes([0, b.MISSING, 0]), "epochs": 2, "seqs": 0, "failures": failures}
     node.step(Responded(gateway.asked[0], encode_cbor({"batch": reply})), gateway.now_ns)
     node.on_deadline(gateway.now_ns + SECOND_NS // 2)
-    [retry] = [e for e in node.take_ready(node.now_ns).effects if isinstance(e, Request)]
+    [retry] = [e for e in node.take_ready(node.now_ns).effects if isinstance(e, SendRequest)]
     sent = [b.decode_batch(fields["batch"]) for fields in decode_cbor(retry.body)["requests"]]
     assert [[*batch.indexes] for batch in sent] == [[0, 2]]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.machine import Publish, Received, Request, Responded, Stored, StoreGet
+from bus_kv.core.machine import Publish, Received, Responded, SendRequest, Stored, StoreGet
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.messages import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport
@@ -46,7 +46,7 @@ def examined(of: dict[str, Heartbeat], late_ns: int = 0, map: ShardMap = MAP) ->
     for effect in node.take_ready(SECOND_NS).effects:
         if isinstance(effect, StoreGet):
             node.step(Stored(effect.correlation, 1, to_document(map)), SECOND_NS)
-        elif isinstance(effect, Request) and effect.body == HEARTBEAT_REQUEST:
+        elif isinstance(effect, SendRequest) and effect.body == HEARTBEAT_REQUEST:
             beat = of.get(effect.subject.split(".")[-2])
             if beat is not None or not late_ns:
                 node.step(Responded(effect.correlation, beat.encode() if beat else None), SECOND_NS)
@@ -77,7 +77,7 @@ def test_a_node_with_an_empty_disk_is_reported_at_once() -> None:
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        (lambda beat: replace(beat, incarnation="new"), "has come back without its data"),
+        (lambda beat: replace(beat, incarnation="new"), "has returned without its data"),
         (lambda beat: replace(beat, groups=[]), "does not serve it yet"),
         (lambda beat: replace(beat, groups=[replace(REPORT, status="restarted")]), "does not serve"),
     ],

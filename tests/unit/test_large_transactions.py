@@ -67,7 +67,7 @@ async def test_after_a_silent_node_only_a_decision_is_final(
 ) -> None:
     def answer_with(second: BusKVError) -> Callable[[str], dict[str, Any]]:
         def answer(node: str) -> dict[str, Any]:
-            raise OutcomeUnknown("no node has answered in time") if node == "n1" else second
+            raise OutcomeUnknown("no node replied in time") if node == "n1" else second
 
         return answer
 

@@ -18,7 +18,7 @@ from tests.support.maps import a_group, members_of
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from bus_kv.protocol.entry import Entry
+    from bus_kv.protocol.entry import LogEntry
 
 ADD = 9
 MEMBERS = members_of("n1 n2 n3")
@@ -34,10 +34,10 @@ class Counter:
     def read(self, record: LogRecord, epoch: int, first: int, time_ms: int) -> int:
         return int(record.header) if record.kind == ADD else 0
 
-    def is_ready_for(self, entry: Entry) -> bool:
+    def is_ready_for(self, entry: LogEntry) -> bool:
         return True
 
-    def apply(self, entry: Entry, lineage: Sequence[tuple[int, int]]) -> None:
+    def apply(self, entry: LogEntry, lineage: Sequence[tuple[int, int]]) -> None:
         self.total += sum(record.header for record in entry.records if record.kind == ADD)
 
     def rollback(self, reason: str) -> None:
@@ -72,7 +72,7 @@ class Logs:
                         self.logs[other].follower.on_append(message)
             while self.sent:
                 to, fields = self.sent.popleft()
-                if to in names and fields["type"] == "matched":
+                if to in names and fields["type"] == "ack":
                     self.logs[to].on_acknowledgement(fields)
             for name in names:
                 self.logs[name].apply_committed()

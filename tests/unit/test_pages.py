@@ -10,7 +10,7 @@ from bus_kv.protocol.ranges import NO_TOKENS, Ranges, token_range
 from bus_kv.protocol.requests import ScanRequest
 from nodes.kv.request import Request
 from nodes.server.pages import Page
-from nodes.server.requests import to_keys, to_tokens
+from nodes.server.requests import add_prefixes, strip_prefixes
 from tests.support.maps import PREFIX, a_map, a_shard
 from tests.support.state import puts, tokens
 from tests.support.trio import LATE_NS, Trio, calling
@@ -32,10 +32,10 @@ def test_a_reverse_scan_over_a_lost_range_is_refused() -> None:
         page = Page(ScanRequest("default", None, reverse=True))
         assert page.route(map)
         request = Request.for_query(page.group_request, 1, LATE_NS, calling(answers.append))
-        to_tokens(request, "default", map.keyspaces)
+        add_prefixes(request, "default", map.keyspaces)
         replica.submit(request)
         trio.settle()
-        return to_keys(answers.pop())
+        return strip_prefixes(answers.pop())
 
     assert isinstance(scan(None), WrongShard)
     assert [item["key"] for item in scan(b"m")["items"]] == [b"a"]

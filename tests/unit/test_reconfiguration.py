@@ -13,8 +13,8 @@ from bus_kv.core.machine import (
     AppendCompleted,
     Publish,
     Received,
-    Request,
     Responded,
+    SendRequest,
     StoreCas,
     Stored,
     StoreGet,
@@ -434,7 +434,7 @@ class Coordinator:
 
 
 def seals(effects: list[Any]) -> list[str]:
-    requests = [effect for effect in effects if isinstance(effect, Request)]
+    requests = [effect for effect in effects if isinstance(effect, SendRequest)]
     bodies = [decode_cbor(request.body) for request in requests]
     return [body["type"] for body in bodies if body["type"] == "seal"]
 
@@ -480,7 +480,7 @@ def test_only_the_attempt_that_opened_becomes_active() -> None:
 def answer_requests(coordinator: Coordinator, effects: list[Any], replies: dict[str, Any]) -> None:
     """Reply to the requests that were sent to these nodes."""
     for effect in effects:
-        node = effect.subject.split(".")[2] if isinstance(effect, Request) else ""
+        node = effect.subject.split(".")[2] if isinstance(effect, SendRequest) else ""
         if node in replies:
             answer = replies[node]
             body = answer if isinstance(answer, bytes) else encode_cbor(answer)
@@ -497,7 +497,7 @@ def test_the_holder_of_the_newest_log_leads_if_it_cannot_be_fetched() -> None:
     sealed = {"type": "sealed", "group": "g1", "epoch": epoch, "token": token}
     ends = {"n1": {**sealed, "last": [5, 10]}, "n3": {**sealed, "last": [5, 3000]}}
     answer_requests(coordinator, coordinator.effects(), ends)
-    refusal = {"type": "refused", "reason": "trimmed", "unreached": [epoch, token]}
+    refusal = {"type": "refused", "reason": "trimmed", "log_gap": [epoch, token]}
     answer_requests(coordinator, coordinator.effects(), {"n1": refusal})
     again = coordinator.take(StoreCas).document["groups"]["g1"]
     assert (again["epoch"], again["primary"]) == (epoch + 1, "n3")
@@ -511,7 +511,7 @@ def test_a_seal_that_arrives_after_its_attempt_became_active_does_not_stop_the_g
     begun = from_document(cas.document)
     active = replace(begun.groups["g1"], state=GroupState.ACTIVE, last_active=None, attempts=())
     refusal = {
-        "type": "refused", "reason": "the map has forgotten", "forgotten": group_to_document(active)
+        "type": "refused", "reason": "the map has forgotten", "known_record": group_to_document(active)
     }  # fmt: skip
     answer_requests(coordinator, coordinator.effects(), {"n2": refusal})
     newer = begun.changed(groups={"g1": active}, writer="w")
@@ -552,11 +552,11 @@ def test_a_new_primary_reports_a_gap_to_the_newest_log_at_once() -> None:
     }  # fmt: skip
     node.step(Received("node", "n2", encode_cbor(message), "reply"), SECOND_NS)
     effects = node.take_ready(SECOND_NS).effects
-    [query] = [effect for effect in effects if isinstance(effect, Request)]
+    [query] = [effect for effect in effects if isinstance(effect, SendRequest)]
     trimmed = encode_cbor({"type": "trimmed"})
     node.step(Responded(query.correlation, trimmed), SECOND_NS)
     [refusal] = replies(node.take_ready(SECOND_NS).effects)
-    assert (refusal["type"], refusal["unreached"]) == ("refused", [6, "t6"])
+    assert (refusal["type"], refusal["log_gap"]) == ("refused", [6, "t6"])
 
 
 @pytest.mark.parametrize(("clock_ms", "begins_ms"), [(9130, 9130), (8990, 9000), (20_000, 9000)])
@@ -648,7 +648,7 @@ def test_a_seal_report_includes_entries_that_are_not_durable_yet() -> None:
         "type": "append", "group": "g1", "epoch": 5, "token": "t5", "from": "n1",
         "to": {"n1": "i1", "n2": "i2", "n3": "i3"}, "previous": (0, 0),
         "entries": [row.body for row in rows if hasattr(row, "body")], "commit": 0,
-        "round": 0, "fully_replicated": 0, "created": 0, "at": 0, "seen": {},
+        "round": 0, "fully_replicated": 0, "begun": 0, "at": 0, "seen": {},
     }  # fmt: skip
     node.step(Received("replicate", "g1", encode_cbor(message)), SECOND_NS)
     in_flight = node.take_ready(SECOND_NS).append
@@ -728,7 +728,7 @@ def test_a_map_that_is_lost_twice_never_has_the_same_version_twice() -> None:
                 if effect.key == "map":
                     restored = effect.document
                     versions.append(restored["map_version"])
-        asked = [e for e in effects if isinstance(e, Request)]
+        asked = [e for e in effects if isinstance(e, SendRequest)]
         asked = [e for e in asked if decode_cbor(e.body)["type"] == "remembered"]
         answer_requests(coordinator, asked, dict.fromkeys(("n1", "n2", "n3"), remembered))
         for node, heartbeat in coordinator.beats().items():
@@ -743,8 +743,8 @@ def test_a_map_that_is_lost_twice_never_has_the_same_version_twice() -> None:
 # ---- deletions ----
 
 
-def orders(effects: list[Any]) -> list[Request]:
-    requests = [effect for effect in effects if isinstance(effect, Request)]
+def orders(effects: list[Any]) -> list[SendRequest]:
+    requests = [effect for effect in effects if isinstance(effect, SendRequest)]
     return [request for request in requests if decode_cbor(request.body)["type"] == "ranges"]
 
 

@@ -28,7 +28,7 @@ from nodes.kv.request import Request
 from nodes.kv.store import Recovered
 from nodes.replication.local_log import Environment
 from nodes.server.replica import Replica
-from nodes.server.requests import to_keys, to_tokens
+from nodes.server.requests import add_prefixes, strip_prefixes
 from tests.simulator import state
 from tests.support.maps import KEYSPACE, PREFIX, WHOLE, a_group
 from tests.support.trio import calling
@@ -233,10 +233,10 @@ class ReplicaMachine(RuleBasedStateMachine):
         def on_reply(reply: Any) -> None:
             may_fail = stale or losses != self.losses
             if not (may_fail and isinstance(reply, WrongShard | ShardUnavailable)):
-                deliver(request, to_keys(reply))
+                deliver(request, strip_prefixes(reply))
 
         request.on_reply = calling(on_reply)
-        to_tokens(request, "default", {"default": KEYSPACE})
+        add_prefixes(request, "default", {"default": KEYSPACE})
         self.replica.submit(request)
 
     @rule(key=KEYS, value=st.binary(max_size=4))

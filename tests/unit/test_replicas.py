@@ -78,7 +78,7 @@ def acknowledged(trio: Trio) -> Replicas:
     assert not replicas.deferred
     trio.put("n1", b"k", b"v")
     trio.fsync("n1")
-    assert replicas.use_for_ack("g1") is replica
+    replicas.run_deferred_of("g1")
     replica.log.mark_committed(replica.log.last[1])
     return replicas
 
@@ -95,7 +95,7 @@ def test_an_entry_that_an_acknowledgement_commits_is_applied_after_the_turn(trio
 def test_deferred_work_runs_before_the_next_acknowledgement(trio: Trio) -> None:
     replicas = acknowledged(trio)
     replicas.end_turn()
-    replica = replicas.use_for_ack("g1")
-    assert replica is not None
+    replicas.run_deferred_of("g1")
+    replica = replicas["g1"]
     assert not replica.has_deferred
     assert replicas.take_dirty() == [replica]

@@ -9,7 +9,7 @@ import pytest
 from bus_kv.core.disk import EntryRow
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.protocol.batch import BatchReply
-from bus_kv.protocol.entry import OPENING, Entry, LogRecord
+from bus_kv.protocol.entry import OPENING, LogEntry, LogRecord
 from nodes.replication.follower import reply_to_fetch
 from nodes.replication.local_log import Status
 from tests.simulation import test_planted_replication as planted
@@ -327,7 +327,7 @@ def test_a_log_that_lacks_committed_entries_is_not_followed(trio: Trio) -> None:
     message = {
         "type": "append", "group": "g1", "epoch": 2, "token": "t2", "from": "n2",
         "to": {"n2": "i", "n3": "i"}, "previous": (0, 0), "entries": [row.body for row in rows],
-        "commit": 0, "created": 0, "fully_replicated": 0, "round": 0, "at": 0, "seen": {},
+        "commit": 0, "begun": 0, "fully_replicated": 0, "round": 0, "at": 0, "seen": {},
     }  # fmt: skip
     trio.deliver([message], "n3")
     trio.fsync("n3")
@@ -535,7 +535,7 @@ def test_a_fetch_before_the_start_of_the_log_gets_trimmed(
     """This includes a later epoch at a lower seq, where "elsewhere" would cause an endless loop."""
     replica, replies = trio.nodes["n1"].replica, list[dict[str, Any]]()
     first, records = begins[1] + 1, [LogRecord(OPENING, {})]
-    body = Entry("g1", begins[0], first, first, begins, 0, records).encode()
+    body = LogEntry("g1", begins[0], first, first, begins, 0, records).encode()
     rows = [None, [EntryRow("g1", first, begins[0], body)]]
     reply_to_fetch(replica.log, replica.log.promised, (3, 5), replies.append, rows, None)
     assert [answer["type"] for answer in replies] == [expected]

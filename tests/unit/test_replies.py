@@ -8,8 +8,8 @@ from bus_kv.core.machine import (
     AppendCompleted,
     Publish,
     Received,
-    Request,
     Responded,
+    SendRequest,
     Span,
 )
 from bus_kv.knobs import SECOND_NS, Knobs
@@ -63,6 +63,6 @@ def test_a_reply_of_the_wrong_type_to_a_piece_request_is_ignored():
     bodies: list[bytes] = []
     for reply in ({"type": "trimmed"}, {"type": "piece", "piece": b"ab"}):
         node.transport.fetch_large({"node": "n2", "number": 1, "bytes": 2}, bodies.append)
-        [request] = [e for e in node.take_ready(0).effects if isinstance(e, Request)]
+        [request] = [e for e in node.take_ready(0).effects if isinstance(e, SendRequest)]
         node.step(Responded(request.correlation, encode_cbor({"node": "n2", **reply})), 0)
     assert bodies == [b"ab"]

@@ -11,7 +11,7 @@ import pytest
 from bus_kv.client.calls import NoCoordinator
 from bus_kv.client.results import Entry, Receipt
 from bus_kv.client.session import Session
-from bus_kv.core.machine import Publish, Received, Request, Responded
+from bus_kv.core.machine import Publish, Received, Responded, SendRequest
 from bus_kv.errors import (
     BusKVError,
     Forbidden,
@@ -71,7 +71,7 @@ class Sent:
 def requests_in(effects: list[Any]) -> list[Sent]:
     asked: list[Sent] = []
     for effect in effects:
-        if not isinstance(effect, Request):
+        if not isinstance(effect, SendRequest):
             continue
         if ".node." not in effect.subject:
             asked.append(Sent(effect.correlation, effect.subject, effect.body))
@@ -382,8 +382,10 @@ def balanced(strategy: str) -> Client:
     return client
 
 
-def chosen(client: Client) -> list[Request]:
-    return [e for e in client.session.take_ready(client.now_ns).effects if isinstance(e, Request)]
+def chosen(client: Client) -> list[SendRequest]:
+    return [
+        e for e in client.session.take_ready(client.now_ns).effects if isinstance(e, SendRequest)
+    ]
 
 
 def test_a_strategy_skips_a_replica_without_responders() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from bus_kv.core.disk import Append, EntryRow, Mark, ReplicaRow, Truncation
 from bus_kv.core.machine import AppendCompleted
-from bus_kv.protocol.entry import RANGES, WRITE, Entry, LogRecord
+from bus_kv.protocol.entry import RANGES, WRITE, LogEntry, LogRecord
 from bus_kv.protocol.ranges import ALL_TOKENS, HandOver
 from nodes.process import _can_replay
 from nodes.storage.log import NodeLog
@@ -34,7 +34,7 @@ def fill(
             "g1",
             seq,
             1,
-            Entry("g1", 1, seq, seq, (1, seq - 1), 0, [record or LogRecord(WRITE, [])]).encode(),
+            LogEntry("g1", 1, seq, seq, (1, seq - 1), 0, [record or LogRecord(WRITE, [])]).encode(),
         )
         for seq in range(first, last + 1)
     ]

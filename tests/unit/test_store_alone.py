@@ -11,7 +11,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.commands import INCR, TOUCH
-from bus_kv.protocol.entry import Entry, LogRecord, decode_entry
+from bus_kv.protocol.entry import LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.requests import ScanRequest
 from nodes.kv.request import Request
 from nodes.kv.scan import Scans
@@ -24,7 +24,7 @@ class Log:
     epoch, clock_ms, uncommitted_ns = 1, 1000, 0
 
     def __init__(self) -> None:
-        self.entries: list[Entry] = []
+        self.entries: list[LogEntry] = []
 
     @property
     def last(self) -> tuple[int, int]:
@@ -36,7 +36,7 @@ class Log:
     def append(self, record: LogRecord, size: int) -> int:
         first, last = self.last[1] + 1, self.last[1] + record.seqs
         self.entries.append(
-            Entry("g1", self.epoch, first, last, self.last, self.clock_ms, [record])
+            LogEntry("g1", self.epoch, first, last, self.last, self.clock_ms, [record])
         )
         return first
 
