@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.cli.command import Call, CommandFailed, is_confirmed
+from bus_kv.cli.command import Call, CommandFailed, UsageError, is_confirmed
 from bus_kv.cli.output import ids_text, time_text
 from bus_kv.client.calls import NoCoordinator
 from bus_kv.errors import BusKVError, OutcomeUnknown
@@ -194,9 +194,7 @@ async def recover(
     - `bus-kv recover --plan 7f3a01bc --lost n2,n3`
     """
     if (plan is None) != (lost is None):
-        raise CommandFailed(
-            "USAGE", "use --plan together with --lost, as bus-kv recover prints them"
-        )
+        raise UsageError("use --plan together with --lost, as bus-kv recover prints them")
     if plan is None or lost is None:
         found = await call.admin("recover", {})
         if call.out.as_json:

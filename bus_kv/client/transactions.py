@@ -119,13 +119,15 @@ class Transaction:
         self._check_open()
         keyspace = keyspace or self._keyspace
         places = [(keyspace, as_key(key)) for key in as_many(keys)]
-        missing = [*dict.fromkeys(p for p in places if p not in self._written | self._read)]
+        unique = dict.fromkeys(places)
+        missing = [p for p in unique if p not in self._written and p not in self._read]
         if missing:
             entries = await self._db.get_many(
                 [key for _, key in missing], consistency="quorum", keyspace=keyspace
             )
             # If another task has read a key meanwhile, keep that earlier result.
-            self._read = dict(zip(missing, entries, strict=True)) | self._read
+            for place, entry in zip(missing, entries, strict=True):
+                self._read.setdefault(place, entry)
         return [self._written.get(ref) or self._read[ref] for ref in places]
 
     def put(

@@ -264,7 +264,7 @@ class NatsBus:
                 )
         except TimeoutError:
             await self._abandon(client)
-            reason = f": {errors[-1] or type(errors[-1]).__name__}" if errors else ""
+            reason = f": {reason_of(errors[-1])}" if errors else ""
             raise BusUnreachable(
                 f"no NATS server answers at {self._options.addresses}{reason}"
             ) from None
@@ -286,7 +286,7 @@ class NatsBus:
             self._on_response(reply)
         is_optional = any(s.is_optional and s.is_named_in(error) for s in self._subscriptions)
         level = logging.DEBUG if is_optional else logging.WARNING
-        log.log(level, "NATS: %s", error or type(error).__name__)
+        log.log(level, "NATS: %s", reason_of(error))
 
     async def _on_disconnected(self) -> None:
         self._rights.inbox_refusal = None
@@ -342,7 +342,7 @@ class NatsBus:
         try:
             message = await self._client.request(subject, body, timeout_s)
         except (NatsError, TimeoutError, OSError) as error:
-            raise BusError(f"{subject}: {error or type(error).__name__}") from None
+            raise BusError(f"{subject}: {reason_of(error)}") from None
         return bytes(message.data)
 
     def reply_subject(self, correlation: int) -> str:
@@ -438,7 +438,7 @@ class NatsBus:
                 await self._client.flush()
                 await self._client.flush()
         except (NatsError, TimeoutError, OSError, RuntimeError) as error:
-            raise BusError(f"NATS does not answer: {error or type(error).__name__}") from None
+            raise BusError(f"NATS does not answer: {reason_of(error)}") from None
 
     def map_store(self, bucket: str, timeout_s: float) -> MapStore:
         return MapStore(self, bucket, timeout_s)
@@ -469,7 +469,7 @@ class NatsBus:
                     await reader.unsubscribe()
         except (NatsError, TimeoutError, OSError) as error:
             if not messages:
-                reason = _reason(error)
+                reason = reason_of(error)
                 raise BusError(f"JetStream stream {stream} cannot be used: {reason}") from None
         return [(message.subject, message.data) for message in messages]
 
@@ -534,9 +534,9 @@ class MapStore:
         self._timeout_s = timeout_s
 
     async def prepare(self, timeout_s: float = 30.0) -> None:
-        """Create the bucket if it does not exist. Raises BusError without JetStream, or without a leader in time.
+        """Create the bucket if it does not exist. Raises BusError if JetStream is disabled or elects no leader.
 
-        In a NATS cluster the bucket gets three replicas, or one if too few servers are up for a third of
+        In a NATS cluster the bucket gets three replicas, or one if too many servers stay down for a third of
         `timeout_s`.
         """
         loop = asyncio.get_running_loop()
@@ -565,12 +565,12 @@ class MapStore:
                 await self._bus.jetstream(self._timeout_s).create_key_value(config)
         except ServiceUnavailableError as error:
             if error.err_code in TRANSIENT_CODES:
-                return _reason(error), error.err_code
+                return reason_of(error), error.err_code
             return f"{error}; enable JetStream for this account (see nats.conf)", error.err_code
         except APIError as error:
-            return _reason(error), error.err_code
+            return reason_of(error), error.err_code
         except (NatsError, TimeoutError, OSError) as error:
-            return _reason(error), NO_LEADER if self._bus.is_clustered else None
+            return reason_of(error), NO_LEADER if self._bus.is_clustered else None
         return "", None
 
     async def _open_bucket(self) -> KeyValue:
@@ -586,7 +586,7 @@ class MapStore:
         except (BucketNotFoundError, NotFoundError):
             return Stored(correlation)
         except (NatsError, TimeoutError, OSError) as error:
-            return Stored(correlation, failure=_reason(error))
+            return Stored(correlation, failure=reason_of(error))
         try:
             document = json.loads(entry.value or b"")
         except (ValueError, RecursionError):
@@ -600,18 +600,19 @@ class MapStore:
             body = json.dumps(document, separators=(",", ":")).encode()
             written = await (await self._open_bucket()).update(key, body, last=revision)
         except KeyWrongLastSequenceError as error:
-            return Stored(correlation, failure=_reason(error), conflict=True)
+            return Stored(correlation, failure=reason_of(error), conflict=True)
         except (BucketNotFoundError, NotFoundError):
             # The bucket was deleted. The machines restore its contents.
             failure, _ = await self._try_to_open(3 if self._bus.is_clustered else 1)
             return Stored(correlation, failure=failure or "the bucket is new", conflict=not failure)
         except APIError as error:
             conflict = error.err_code in WRONG_SEQUENCE_CODES
-            return Stored(correlation, failure=_reason(error), conflict=conflict)
+            return Stored(correlation, failure=reason_of(error), conflict=conflict)
         except (NatsError, TimeoutError, OSError) as error:
-            return Stored(correlation, failure=_reason(error))
+            return Stored(correlation, failure=reason_of(error))
         return Stored(correlation, written, document)
 
 
-def _reason(error: Exception) -> str:
+def reason_of(error: Exception) -> str:
+    """Return the message of an exception, or its class if it has none, like a timeout."""
     return str(error) or type(error).__name__

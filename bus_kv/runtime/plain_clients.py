@@ -1,4 +1,4 @@
-"""Ordinary nats-py clients for `bus-kv bench`: of bus_kv (`--plain`) and of JetStream KV (`--jetstream`)."""
+"""Ordinary nats-py clients for `bus-kv bench`: one for bus_kv (`--plain`), one for JetStream KV (`--jetstream`)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from nats.errors import Error as NatsError
 from nats.js.api import KeyValueConfig, StorageType
 
 from bus_kv.errors import from_body
-from bus_kv.runtime.nats_bus import BusError, NatsBus
+from bus_kv.runtime.nats_bus import BusError, NatsBus, reason_of
 from bus_kv.subjects import Subjects
 
 if TYPE_CHECKING:
@@ -114,6 +114,6 @@ async def _connected(options: ConnectOptions) -> AsyncIterator[NatsBus]:
     try:
         yield bus
     except (NatsError, TimeoutError) as error:
-        raise BusError(f"the NATS request failed: {error or type(error).__name__}") from None
+        raise BusError(f"the NATS request failed: {reason_of(error)}") from None
     finally:
         await bus.close()

@@ -146,7 +146,7 @@ def test_a_late_pong_does_not_break_the_connection(nats_url: str) -> None:
         await listener.bus.subscribe(SUBJECT, listener.on_message)
         await listener.bus.flush()
         link.cut()
-        with pytest.raises(BusError):
+        with pytest.raises(BusError, match="does not answer: TimeoutError"):
             await listener.bus.flush(deadline_s=0.01)
         link.mend()
         await listener.bus.flush()

@@ -65,6 +65,7 @@ async def test_two_machines_are_gone_for_good_and_the_third_has_all_the_data(
     assert service["advice"].startswith("start n1, n2 with the existing data")
     assert "bus-kv recover" in service["advice"]
 
+    assert (await cluster.command("recover", "--lost", "n1,n2")).code == 2  # --plan is missing
     refused = await cluster.command("recover", stdin=b"n\n")
     assert (refused.code, refused.err.split(": ")[-1]) == (1, "nothing was changed\n")
     assert (await cluster.shard())["members"] != ["n3"]
