@@ -43,7 +43,7 @@ _DELETED_MAX = 2000
 _STREAM_WRITERS = 64
 _STREAM_WRITES_EACH = 60
 _KILL_AFTER_WRITES = 1000
-"""Acknowledged writes of the stream after which the primary is killed."""
+"""The primary is killed after this many acknowledged writes."""
 _STREAM_DEADLINE_S = 60.0
 _LONG_S = 0.25
 """Latency above which a write counts as delayed."""
@@ -148,7 +148,7 @@ async def _put_singly(db: Client, items: list[tuple[bytes, bytes]]) -> None:
 
 
 async def _compare(demo: Demo, what: str) -> None:
-    """Verify every key that was ever written, and check that a scan found no others."""
+    """Verify every key that was ever written, and check that a scan finds no others."""
     keys = [key_of(c) for c in demo.code_points]
 
     async def compare(chunk: Sequence[bytes]) -> None:

@@ -11,7 +11,7 @@
     ├── BusyError             definite, retriable with back-off
     │   └── ShardUnavailable · Overloaded
     ├── ClientClosed          definite: the program has closed this client
-    └── IndefiniteError       the operation may have happened, or may yet
+    └── IndefiniteError       the operation may have been applied, or may be applied later
         └── OutcomeUnknown · ConsistencyNotMet · Internal
 
 Retry loops read these attributes instead of listing classes (as in aiokafka and maelstrom):
@@ -182,7 +182,7 @@ class OutcomeUnknown(IndefiniteError):
 
 
 class ConsistencyNotMet(IndefiniteError):
-    """The write did not reach ALL. It is committed at level `detail["met"]`, with version `detail["version"]`."""
+    """The write at `detail["version"]` missed its level. `detail["met"]` is the level reached, or "rolled_back"."""
 
     code, status = "CONSISTENCY_NOT_MET", 424
 

@@ -63,11 +63,11 @@ class Knobs:
     lease_s: float = 3.0
     """A standby coordinator takes over when the lease has not changed for this long."""
     clock_skew_max_ms: int = 10_000
-    """A node whose clock differs from the majority's by more is primary only if no other node can be."""
+    """A node whose clock is further than this from the majority's becomes primary only as a last resort."""
     split_load_s: float = 30.0
     """How long a high load must last before a shard is split or a primary is relieved."""
     tidy_after_s: float = 600.0
-    """How long shards stay small and idle before they merge, and a group stays unneeded before it is removed."""
+    """Delay before small, idle shards are merged, and before an unneeded group is removed."""
     balance_bytes_min: int = 64 << 20
     """Smallest difference in data between nodes that balancing corrects."""
     balance_load_min: int = 500
@@ -92,13 +92,13 @@ class Knobs:
     log_bytes_max: int = 1 << 30
     """Entries that the log keeps for a lagging member. A member that lags further needs a snapshot."""
     log_fetched_bytes_max: int = 16 << 30
-    """Entries that the log keeps while a replica is fetching. It needs all writes made during its snapshot."""
+    """Entries that the log keeps while a replica fetches a snapshot. The replica needs all writes made meanwhile."""
     oplog_keep_s: float = 30 * 24 * 3600.0
     """Retention time of the operation log."""
     oplog_keep_mb: int = 16 << 10
     """Size limit of the keys and values in the operation log."""
     remove_after_s: float = 600.0
-    """How long a node keeps its replica of a group that is complete without it, in case it rejoins."""
+    """How long a node keeps a replica that its group no longer needs, in case the node rejoins the group."""
 
     # ---- For operators: requests ----
 
@@ -120,7 +120,7 @@ class Knobs:
     hello_wait_ms: int = 300
     """How long a starting node waits for another process to claim its id."""
     layout_wait_s: float = 5.0
-    """How long after the first node a new cluster waits for `replication_factor` nodes."""
+    """How long a new cluster waits for `replication_factor` nodes after the first one joins."""
     load_window_s: float = 10.0
     """Approximate window over which the load of a shard is averaged."""
     probes_max: int = 3

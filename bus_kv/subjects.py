@@ -1,4 +1,4 @@
-"""All NATS subjects of bus_kv. No other module builds a subject."""
+"""All NATS subjects of bus_kv. Only cli/permissions.py adds wildcards of its own."""
 
 from __future__ import annotations
 

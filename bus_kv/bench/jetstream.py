@@ -92,7 +92,7 @@ async def measure_jetstream(plan: Plan, setup: Setup, is_plain: bool = False) ->
         setup.note(f"loading {plan.keys:,} keys")
         async with bus_kv.connect(options=ours) as db:
             await load(db, data)
-        # The servers that fsync stay empty: loading them takes minutes, and they only get puts.
+        # The servers that fsync are not preloaded: that would take minutes, and they receive only puts.
         async with jetstream_kv(ours, _BUCKET, _UNACKNOWLEDGED_MAX) as kv:
             await load(kv, text_data)
         await _until_quiet(pids)

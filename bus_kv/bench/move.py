@@ -30,7 +30,7 @@ _WRITERS = 8
 """Writers per keyspace."""
 _PAUSE_S = 0.01
 _AFTER_S = 0.5
-"""Time for the nodes to clean up, which is measured together with the move."""
+"""Time for the nodes to clean up. It is measured as part of the move."""
 
 
 async def measure_moves(plan: Plan, setup: Setup, *, is_far: bool = False) -> Rows:

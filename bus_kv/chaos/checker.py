@@ -204,7 +204,7 @@ class _NotLinearizable(Exception):
 class _KeyHistory:
     """The calls of one key, and its states: absent at index 0, then one for each row of the log.
 
-    From the time `gaps_ns` on rows may be missing. For later replies only the order of versions is checked.
+    Starting at time `gaps_ns`, rows may be missing. For later replies, only the order of versions is checked.
     """
 
     def __init__(
@@ -313,7 +313,7 @@ class _KeyHistory:
                     raise _NotLinearizable(f"no call, applied exactly once, explains {row}")
 
     def _state_of(self, call: Call, floor: int) -> int | None:
-        """Return the oldest state from `floor` on that explains the reply; None if the reply proves nothing."""
+        """Return the oldest state at or after `floor` that explains the reply; None if the reply proves nothing."""
         states = self._states
         if call.outcome not in (Outcome.DONE, Outcome.UNMET):
             return None

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 COORDINATORS = (COORDINATOR, "c2")
 FAILURES = (BusKVError, NatsServerError, TimeoutError)
-"""Exceptions that count as a violation once the cluster runs. They do not abort the command."""
+"""Exceptions that count as a violation once the cluster is running. They do not abort the command."""
 WHOLE_DEADLINE_S = 180.0
 _POLL_S = 0.05
 _REQUEST_TIMEOUT_S = 2.0

@@ -51,9 +51,9 @@ class Fault:
     servers: int = 1
     nodes: int = 3
     moves_shards: bool = False
-    """Whether the fault moves shards. Some then also move before each strike, to measure undisturbed hand-overs."""
+    """Whether the fault moves shards. If so, shards also move before each strike, to measure calm hand-overs."""
     groups: int = 1
-    """Minimum number of groups; 0: the number follows the number of nodes."""
+    """Minimum number of groups. With 0, it depends on the number of nodes."""
     is_tolerated: bool = True
     """Whether the cluster accepts writes again while the fault lasts."""
     may_be_short: bool = False

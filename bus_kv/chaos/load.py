@@ -40,7 +40,7 @@ ALL_WORKERS_EACH = 2
 _SHARES = {"get": 40, "put": 36, "put if version": 12, "put if absent": 4, "delete": 8}
 """Percentage of each kind of call."""
 _BATCH_SHARE, _PREFIX_SHARE = 0.12, 0.02
-"""Fractions of a plain client's requests that are a batch, and a delete_prefix."""
+"""Fractions of a plain client's requests that are batches and delete_prefix requests, respectively."""
 _BATCH_KEYS_MAX = 5
 _SLOW_CALLS_PER_S = 480
 _CANCELLED_SHARE, _CLOSED_SHARE = 0.05, 0.002

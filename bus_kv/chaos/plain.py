@@ -48,7 +48,7 @@ class PlainClient:
         self.name = name
         self._bus = NatsBus(options)
         self._requests: list[_Request] = []
-        """All requests by number. None is dropped, because a reply can be arbitrarily late."""
+        """All requests by number. They are never removed, because a reply can be arbitrarily late."""
 
     async def __aenter__(self) -> Self:
         await self._bus.open()

@@ -240,7 +240,7 @@ class Trial:
         hold_s = self._random.uniform(0.05, _SHORT_S_MAX if injection.is_short else _HOLD_S_MAX)
         await self._until_more(injection.after_operations)
         if self._fault.moves_shards:
-            # Under full load a write waits for the CPU longer than for a hand-over.
+            # Under full load, waiting for the CPU would delay a write more than the hand-over does.
             self._load.is_slow = True
             await move_calmly(db, self._random)
             self._load.is_slow = False
@@ -276,7 +276,7 @@ class Trial:
             await self._load.until_accepted(injection.struck_ns)
 
     async def _until_whole(self, cluster: ChaosCluster, db: Client) -> None:
-        """Wait for full recovery. The map hides a fault until it is detected, so also wait for a write at ALL."""
+        """Wait for full recovery. The map shows only detected faults, so also wait for a write at ALL."""
         await cluster.wait_whole(db)
         healed_ns = monotonic_ns()
         async with in_time("after healing, no write at ALL was acknowledged"):

@@ -30,7 +30,7 @@ PAUSE_S_MAX = 0.1
 class Ledger:
     """Generates and records transactions, here and in the simulator.
 
-    A list is text with a space before each element, and an account is a number. An absent key is empty, or 0.
+    A list is text with a space before each element, and an account is a number. An absent key counts as empty or 0.
     """
 
     def __init__(self, rng: random.Random, lists: Sequence[bytes], accounts: Sequence[bytes]):
@@ -78,7 +78,7 @@ class Ledger:
 
 
 class TransactionLoad:
-    """Runs transactions on keys in the first and the last shard, so with several groups some span two."""
+    """Runs transactions on keys in the first and the last shard, so that some span two groups if there are several."""
 
     def __init__(self, seed: str) -> None:
         self._random = random.Random(f"{seed}/transactions")

@@ -67,8 +67,8 @@ async def chaos(
 ) -> int:
     """Inject faults into a private cluster under load and check its guarantees.
 
-    For each fault, the command starts nats-server, three nodes and two coordinators. Clients write, delete and read
-    a few hot keys at all consistency levels, with and without conditions. The fault is injected on a seeded
+    For each fault, the command starts nats-server, three or four nodes and two coordinators. Clients write, delete
+    and read a few hot keys at all consistency levels, with and without conditions. The fault is injected on a seeded
     schedule, and the cluster must recover each time. Some clients use the Python client. The others (`--plain`)
     send JSON or CBOR to any node and retry under the same request_id.
 

@@ -211,7 +211,7 @@ async def _probe(db: Client) -> bool:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             await db.health()
     except Forbidden:
-        return True  # this user may not probe, so assume that nodes are running
+        return True  # this user is not allowed to probe, so assume that nodes are running
     except (TimeoutError, BusKVError):
         return False
     return True

@@ -23,7 +23,7 @@ _IDS_MAX = 10
 
 
 class Output:
-    """Prints either JSON or text. A command provides both forms, and the other one is ignored."""
+    """Prints either JSON or text. A command provides both forms, and only the selected one is printed."""
 
     def __init__(self, as_json: bool) -> None:
         self.as_json = as_json

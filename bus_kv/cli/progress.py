@@ -35,7 +35,7 @@ async def operations_of(db: Client) -> list[dict[str, Any]]:
 
 
 async def watched(call: Call, db: Client, work: Coroutine[Any, Any, T], *about: str) -> T:
-    """Await the work. On a terminal, show the operations on these nodes and groups (default: all) meanwhile."""
+    """Await the work. On a terminal, show the progress of operations on these nodes and groups (default: all)."""
     if call.out.as_json or not sys.stderr.isatty():
         return await work
     from rich.console import Console

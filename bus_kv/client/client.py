@@ -454,7 +454,7 @@ class Client(Administration):
         fields: dict[str, Any] = {"ops": list(operations), "atomic": atomic, "keyspace": keyspace}
         if consistency is not None:
             fields["consistency"] = consistency
-        # Validate like a node.
+        # Apply the same validation as a node.
         parse_request("batch", decode_body(encode_cbor(fields))[1], self.sizes)
         results: list[dict[str, Any]] = (await self.call("batch", fields))["results"]
         return results

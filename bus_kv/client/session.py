@@ -1,6 +1,6 @@
 """The client's state machine. It connects the router to the driver, and turns replies into entries and receipts.
 
-A put or get uses only the first section. The others follow the shard map, send calls, and order unfinished writes.
+A put or get uses only the first section. The others track the shard map, send calls, and order unfinished writes.
 """
 
 from __future__ import annotations
@@ -320,7 +320,7 @@ class Session(Router):
         return submit_atomic(self, request, id, partial(self._on_group_result, call), now_ns)
 
     def _on_group_result(self, call: Call, result: dict[str, Any] | BusKVError) -> None:
-        self.outstanding += 1  # so far its operations were counted, not the call
+        self.outstanding += 1  # until now, only its operations were counted
         if isinstance(result, BusKVError) and result.retriable:
             self._rerouted.append((call, result))
         else:
@@ -499,7 +499,7 @@ class Session(Router):
             self._deliver(waiting.handles, [failure] * len(waiting))
 
     def resolve_writes(self, handle: Any, now_ns: int) -> bool:
-        """Resolve all unfinished writes; return False if there are none. The outcome is whether all were resolved.
+        """Resolve all unfinished writes; return False if there are none. `handle` receives True if all succeed.
 
         Writes with a caller-supplied request_id are skipped, because the caller may repeat them later.
         """

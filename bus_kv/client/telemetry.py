@@ -1,6 +1,6 @@
 """OpenTelemetry spans and metrics of client calls.
 
-Both use the application's providers. This module never imports the API, so other applications pay nothing.
+Both use the application's providers. This module never imports the API, so it costs nothing without OpenTelemetry.
 """
 
 from __future__ import annotations

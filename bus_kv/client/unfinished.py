@@ -167,7 +167,7 @@ class Unfinished:
         return blocked
 
     def take_due(self) -> list[Write]:
-        """Return the writes to resolve now. Each needs a later call of `on_abort_result`."""
+        """Return the writes to resolve now. The caller must later call `on_abort_result` for each."""
         due = [w for w in self._due if w in self.writes and w not in self._resolving]
         self._due = {}
         self._resolving.update(due)

@@ -56,7 +56,7 @@ class Truncation:
     group: str
     last: int
     keep: bool = True
-    """False if a snapshot replaces the entries. They are deleted then."""
+    """False if a snapshot replaces the entries. In that case they are deleted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,9 +81,9 @@ class ReplicaRow:
 class LogRead:
     """Read a group's log entries after the position `after` -> [have, entries].
 
-    `have` is the last position in the log whose epoch and seq are both at most those of `after`. The entries fill up
-    to `bytes_max`, but there is at least one. If no such position exists, `have` is None and the entries are the
-    first of the log.
+    `have` is the last position in the log whose epoch and seq are both at most those of `after`. The entries total at
+    most `bytes_max`, but at least one is returned. If no such position exists, `have` is None and the read starts at
+    the beginning of the log.
     """
 
     ticket: int
@@ -96,7 +96,7 @@ class LogRead:
 class DiscardedRead:
     """Delete a group's discarded entries up to row `reported`, and read the next ones -> [(row, EntryRow)…].
 
-    They come oldest first and fill up to `bytes_max`. The first one is returned whatever its size.
+    They are returned oldest first, up to `bytes_max` in total. The first one is returned regardless of its size.
     """
 
     ticket: int
@@ -194,7 +194,7 @@ class ShardBounds(NamedTuple):
 class Flush:
     """Write a group's committed operations and its new mark in one transaction -> [stored mark].
 
-    A range that is gained without a hand-over begins empty.
+    A range that is gained without a hand-over starts empty.
     """
 
     ticket: int
@@ -267,7 +267,7 @@ class RangeRead:
     reverse: bool = False
     values: bool = True
     keys: tuple[bytes, bytes | None] | None = None
-    """For a hash keyspace: the range in which the key after the hash has to lie."""
+    """For a hash keyspace: the range that the key must be in, ignoring its hash prefix."""
 
     def goes_on(self, rows: list[Any]) -> bool:
         """Return whether the range may have more records after `rows`."""

@@ -95,7 +95,7 @@ class FlushStalled:
 
 @dataclass(slots=True)
 class Checkpointed:
-    """The state's file has each group's log up to these seqs, without needing DuckDB's write-ahead log."""
+    """DuckDB's main file contains each group's log up to these seqs, independently of its write-ahead log."""
 
     lasts: dict[str, int]
 
@@ -218,7 +218,7 @@ class Machine(Protocol):
     def step(self, event: Event, now_ns: int) -> None: ...
 
     def on_deadline(self, now_ns: int) -> None:
-        """Handle the deadlines that have passed. The call may come when none has."""
+        """Handle the deadlines that have passed. It may be called when none is due."""
 
     def next_deadline_ns(self) -> int:
         """Return the time at which `on_deadline` is due, or NEVER_NS."""
@@ -237,8 +237,7 @@ class Machine(Protocol):
 
     @property
     def is_full(self) -> bool:
-        """Whether the turn has done enough. Its effects then travel while the next turn handles the remaining
-        events."""
+        """Whether the turn should end. Its effects are then sent, and the next turn handles the remaining events."""
 
 
 def turn(machine: Machine, inbox: Inbox, now_ns: int, deadline_ns: int) -> Ready:

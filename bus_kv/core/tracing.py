@@ -1,6 +1,6 @@
 """Tracing inside machines. A span is emitted as an effect when it ends.
 
-Span ids derive from the machine's secret. So a run is reproducible, and different machines make different ids.
+Span ids derive from the machine's secret, so a run is reproducible and different machines generate different ids.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ _CLIENT_KINDS = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, TXN_STEP, GET_VER
 _NO_COMMANDS = bytes([*range(DELETE_PREFIX + 1), CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION])
 _READS = bytes([GET, GET_VERSION])
 
-# Outcome of one operation, a byte each.
+# Outcome of an operation, one byte each.
 REFUSED, CREATED, REPLACED, DELETED, ABSENT = 0, 1, 2, 3, 4
 FOUND, MISSING, UNANSWERED = 5, 6, 7
 """Outcomes of a get. UNANSWERED: the reply was full, and the sender must repeat this operation."""
@@ -61,7 +61,7 @@ APPLIED = (CREATED, REPLACED, DELETED)
 """Outcomes that change a key and use a seq."""
 
 Version: TypeAlias = tuple[int, int]
-"""(epoch, seq) of the write that made a value."""
+"""(epoch, seq) of the write that produced a value."""
 
 
 class LeftOut(Enum):
@@ -93,7 +93,7 @@ class Batch:
     numbers: Sequence[int] = ()
     """Request number of each operation, ascending; empty for a batch of gets."""
     indexes: Sequence[int] = ()
-    """Index within its request of each operation; empty means 0 for all."""
+    """Each operation's index within its request; empty means 0 for all."""
     conditions: dict[int, Version | None] = field(default_factory=dict)
     """Operation -> version its key must have now; None: the key must be absent."""
     ttls_ms: dict[int, int] = field(default_factory=dict)
@@ -584,7 +584,7 @@ class Sizes:
 
     @cached_property
     def operations(self) -> int:
-        """Most operations in one message: their results fit into one reply."""
+        """Maximum number of operations in one message. Their results must fit into one reply."""
         return min(knobs.OPS_MAX, self.entry // RESULT_BYTES)
 
     @cached_property

@@ -31,7 +31,7 @@ BYTE_FIELDS = frozenset({"key", "value", "start", "end", "prefix"})
 _BASE64_FIELDS = {f"{name}_b64": name for name in BYTE_FIELDS}
 
 _DEPTH_MAX = 8
-"""Deepest nesting of containers in a body; the deepest legal request has four."""
+"""Maximum nesting depth of a body. The deepest valid request has four levels."""
 _TAGS = (
     *range(6), *range(21, 26), *range(28, 38), 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799,
 )  # fmt: skip

@@ -54,7 +54,7 @@ def _incr(current: Content | None, arguments: Content) -> Content:
 
 
 def _number(content: Content, what: str) -> Decimal:
-    # A counter may fill a whole value. Decimal parses it in linear time; int needs quadratic time and refuses.
+    # A counter may fill a whole value. Decimal parses it in linear time; int is quadratic and has a digit limit.
     digits = content.value or b""
     if not _INTEGER.fullmatch(digits):
         raise PreconditionFailed(f"{what} is not a decimal integer; read the key, or put a number")

@@ -297,7 +297,7 @@ class _FindMiddle(_AboutGroup):
 
 
 class RangesChange(NamedTuple):
-    """An order from the map with this version: the group loses some tokens (LOSS) and gains others (GAIN)."""
+    """A change that this map version requires: the group loses some tokens (LOSS) and gains others (GAIN)."""
 
     version: int
     lose: Ranges
@@ -312,7 +312,7 @@ _HandOver: TypeAlias = tuple[Count, Text, Text, list[bytes], Count]
 
 class _ChangeRanges(_AboutGroup):
     begun: Count
-    """`Group.begun`, so that another group with the same id does not execute the order."""
+    """`Group.begun`, so that another group with the same id does not apply the change."""
     change: list[Any]
     """See `checked_change`."""
 

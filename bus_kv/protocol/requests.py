@@ -125,7 +125,7 @@ class InfoRequest:
 
 PageRequest: TypeAlias = ScanRequest | HistoryRequest
 ShardRequest: TypeAlias = PageRequest | ReceiptRequest
-"""Requests that a gateway forwards without making a batch of them."""
+"""Requests that a gateway forwards without batching."""
 Request: TypeAlias = DataRequest | ShardRequest | SqlRequest | InfoRequest
 
 

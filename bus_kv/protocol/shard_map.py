@@ -76,7 +76,7 @@ class Configuration:
     token: Text
     members: tuple[Member, ...]
     primary: Text = ""
-    """The primary, whose disk has every committed entry (R3). Empty in records from older releases."""
+    """The primary, whose disk has every committed entry (R3)."""
 
     @property
     def quorum(self) -> int:
@@ -199,7 +199,7 @@ class Keyspace:
     number: KeyspaceNumber = 1
     """Determines the prefix of the keyspace's tokens. `default` has number 1."""
     is_deleted: bool = False
-    """Whether the keyspace leaves the map together with its last shard."""
+    """Whether the keyspace is removed from the map together with its last shard."""
 
     @property
     def prefix(self) -> bytes:
@@ -217,7 +217,7 @@ class Keyspace:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Cluster-wide settings that `bus-kv config set` changes at run time. `Knobs` describes those that it shares."""
+    """Cluster-wide settings that `bus-kv config set` changes at run time. Some are documented in `Knobs`."""
 
     heartbeat_interval_s: Annotated[float, Meta(gt=0, le=10**6)]
     heartbeat_misses_max: Annotated[int, Meta(gt=0, le=10**6)]
@@ -296,7 +296,7 @@ class ShardMap:
     settings: Settings | None = None
     """None before the first layout."""
     lost_epochs: tuple[Count, Count] = (0, 0)
-    """The epochs (after, up to] that a map lost by the store may have assigned (R10)."""
+    """The range (after, last] of epochs that may have been assigned in a map that the store lost (R10)."""
     merged: dict[Id, Id] = field(default_factory=dict)
     """Merged shard -> the shard that now owns its keys. Receipts may still name the former."""
     was: tuple[DeletedRange, ...] = ()

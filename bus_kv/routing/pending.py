@@ -216,7 +216,7 @@ class Lane:
 
 
 class Retried:
-    """Base of requests that may be sent several times. Tracks whether an attempt may have been applied (C5)."""
+    """Base class for requests that may be sent several times. Tracks whether an attempt may have been applied (C5)."""
 
     attempts = 0
     """Number of failed attempts."""

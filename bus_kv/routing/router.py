@@ -275,7 +275,7 @@ class Router:
     # ---- 3. receive replies ----
 
     def on_response(self, correlation: int, body: bytes | None, now_ns: int) -> bool:
-        """Handle a node's replies to some or all batches of a message. Return False if none is awaited."""
+        """Handle a node's replies to some or all batches of a message. Return False if none is expected."""
         batches, late_node = self._messages.get(correlation, {}), ANY
         if correlation in self._abandoned:
             late_node, late = self._abandoned[correlation]
@@ -406,7 +406,7 @@ class Router:
             self._dispatch(rest, now_ns)
 
     def _on_late_reply(self, pending: PendingBatch, reply: Reply, now_ns: int) -> None:
-        """Accept a full success of an abandoned attempt. Otherwise a slow node would never complete anything."""
+        """Accept an abandoned attempt's reply if it fully succeeded. Otherwise a slow node would complete nothing."""
         if not pending.id or reply is None or isinstance(reply, BusKVError):
             return
         if isinstance(reply, tuple) and (reply[0].failures or b.UNANSWERED in reply[0].outcomes):
@@ -450,7 +450,7 @@ class Router:
         self._timers.start(pending.id, retry_ns, pending)
 
     def _dispatch(self, batch: PendingBatch, now_ns: int) -> None:
-        """Route a batch that is not in a lane by the current map. Split it if its keys are in several groups."""
+        """Use the current map to route a batch that is not in a lane. Split it if its keys are in several groups."""
         if (pending := self._before_send(batch, now_ns)) is None:
             return
         if self.map is None:
@@ -542,7 +542,7 @@ class Router:
             self._wake_waiting(now_ns)
 
     def on_map(self, map: ShardMap, now_ns: int) -> None:
-        """Adopt a new map. Soon retry the batches that wait, and the overdue ones from an older epoch."""
+        """Adopt a new map. Schedule an early retry of waiting batches, and of overdue batches from an older epoch."""
         is_first, self.map = self.map is None, map
         self._last_stretch.clear()
         for id in self.peers.silent_groups.keys() - map.groups.keys():

@@ -73,7 +73,7 @@ class Background(Generic[T]):
 
     def submit(self, work: Coroutine[Any, Any, Result]) -> Future[Result]:
         """Schedule a coroutine. Raises ClientClosed after the exit, or in a forked process."""
-        is_forked = self._pid != os.getpid()  # a fork has no thread; its lock may be stuck
+        is_forked = self._pid != os.getpid()  # a fork lacks the thread, and the lock may be held
         if not is_forked:
             with self._lock:
                 if not self._is_closed:

@@ -1,4 +1,4 @@
-"""The clock of a process: nanoseconds since the Unix epoch that never go back.
+"""The clock of a process: nanoseconds since the Unix epoch, never decreasing.
 
 Deadlines use it, so it ignores changes of the system clock. Nodes report the system clock separately in heartbeats,
 and the coordinator determines which clocks are right.
@@ -13,7 +13,7 @@ _UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def uptime_ns() -> int:
-    """Return monotonic nanoseconds that include the time of suspension."""
+    """Return monotonic time in nanoseconds, including time spent suspended."""
     return time.clock_gettime_ns(_UPTIME)
 
 

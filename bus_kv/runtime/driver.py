@@ -189,7 +189,7 @@ class Driver:
     async def _yield_to_callers(self) -> None:
         """Let callers that got a reply run between turns and send their next requests at once.
 
-        Otherwise requests that arrive together stay together, and client and node take turns waiting.
+        Otherwise requests stay bunched together, and the client and the node alternately wait for each other.
         """
         await asyncio.sleep(0)
         await self._turn(_NOTHING)
@@ -227,7 +227,7 @@ class Driver:
         return self._log
 
     async def _wait(self) -> None:
-        """Run deferred work if nothing else waits. Then wait for an event or for the machine's deadline."""
+        """Run deferred work if nothing else is pending. Then wait for an event or for the machine's deadline."""
         if self.machine.has_deferred and not self._has_work:
             if self._has_appended:
                 await asyncio.sleep(0)  # let the log's thread start its fsync first
@@ -330,7 +330,7 @@ class Driver:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no event waits and no request to the store is in flight."""
+        """Whether no event is pending and no request to the store is in flight."""
         return not (self._wake.is_set() or self._inbox or self._tasks)
 
     async def drain(self, channels: tuple[str, ...], deadline_s: float) -> None:

@@ -1,6 +1,6 @@
 """Checks whether this Python is suitable. An unoptimized build is a quarter to a third slower.
 
-Set-up runs this file with each Python that it finds, so it imports only the standard library. The exit code is FIT
+Setup runs this file with each Python that it finds, so it imports only the standard library. The exit code is FIT
 or SLOW; any other code means unusable.
 """
 

@@ -1,6 +1,6 @@
 """Finds or fetches the nats-server program.
 
-Set-up runs `python bus_kv/runtime/nats_program.py --get`, so this file imports only the standard library.
+Setup runs `python bus_kv/runtime/nats_program.py --get`, so this file imports only the standard library.
 """
 
 import argparse
@@ -16,7 +16,7 @@ from pathlib import Path
 Version = tuple[int, int, int]
 
 TOOLS = Path(__file__).resolve().parents[2] / ".tools" / "bin"
-"""Folder for the programs that set-up fetches."""
+"""Folder for the programs that setup fetches."""
 _SBIN = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 """Debian's folders for servers, which are not on a user's PATH."""
 

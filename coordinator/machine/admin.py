@@ -567,7 +567,7 @@ def _merged(left: str, right: str, map: ShardMap) -> dict[str, Any] | None:
 
 
 def _created(what: str, exists: Callable[[ShardMap], bool], check: Check) -> Check:
-    """Run `check` once the new object exists. Fail if it is deleted, or the request would create it again."""
+    """Run `check` once the new object exists. Fail if it is deleted, so that it is not created again."""
     was_there = False
 
     def watch(map: ShardMap) -> Result | None:

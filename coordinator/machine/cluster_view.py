@@ -78,7 +78,7 @@ class Clocks:
 
 
 class Delays:
-    """Time for the planners, which have no clock: sustained conditions, and temporarily blocked actions."""
+    """Tracks sustained conditions and temporarily blocked actions for the planners, which have no clock."""
 
     def __init__(self) -> None:
         self._now_ns = 0
@@ -236,7 +236,7 @@ class ClusterView:
     not_to_replace: dict[str, tuple[int, str]] = field(default_factory=dict)
     """Group -> attempt that this coordinator is driving."""
     epoch_floor: int = 0
-    """The greatest promise with which a replica has refused an attempt. New epochs are greater (I1)."""
+    """The greatest promise that a replica has reported in a refusal. New epochs are greater (I1)."""
     lost_from_map: set[str] = field(default_factory=set)
     """Groups whose replicas know more than the map. They are not changed until the map is restored (R10)."""
     log_gaps: set[str] = field(default_factory=set)

@@ -1,4 +1,4 @@
-"""The state that all components of a coordinator share, and their way to send messages."""
+"""The state that all components of a coordinator share, and their access to the bus."""
 
 from __future__ import annotations
 

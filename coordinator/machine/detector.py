@@ -35,7 +35,7 @@ OUTAGES_WINDOW = 60
 QUARANTINE_MAX = 2
 """The longest quarantine, in heartbeat intervals. It is short because an under-replicated group is the greater risk."""
 ANNOUNCE_AT_PROBE = 2
-"""The probe with which a suspicion is published. A node that is merely busy usually replies to the first."""
+"""A suspicion is published when this probe is sent. A node that is merely busy usually replies to the first."""
 LATE_NS = SECOND_NS // 2
 """A coordinator that misses a deadline by more than this assumes that it was paused."""
 GRACE_NS = 20 * MILLISECOND_NS

@@ -65,7 +65,7 @@ class Operations:
         self._running: dict[str, Operation] = {}
         self._ended: deque[Operation] = deque(maxlen=ENDED_MAX)
         self._takeovers: dict[str, dict[int, Operation]] = {}
-        """Group -> ended epoch -> record. They have limits of their own, so `explain` finds each group's last one."""
+        """Group -> ended epoch -> record. The limit is per group, so `explain` finds each group's last takeover."""
 
     def store(self, operation: Operation) -> Operation:
         """Insert or update a record, within the limits. Return the record."""

@@ -1,4 +1,4 @@
-"""Has the logs execute the creations and deletions in the map (DESIGN.md, "Creation and deletion").
+"""Orders the logs to execute the creations and deletions in the map (DESIGN.md, "Creation and deletion").
 
 A shard is first NEW or DELETED in the map (H1). Its primary gets an *order* to gain or lose the range, and replies
 once that is committed (H2). The shard then becomes OK or leaves the map (H6). For MOVING shards see hand_over.py.
@@ -186,7 +186,7 @@ def without_records(gone: Collection[Shard], map: ShardMap, view: ClusterView) -
 
 
 def _outside(was: DeletedRange, gone: Collection[Shard], map: ShardMap) -> list[DeletedRange]:
-    """Return what remains of a `was` entry without the ranges that are now deleted from other groups."""
+    """Return a `was` entry minus the ranges that are now deleted from other groups."""
     prefix = prefix_of(was.number, was.policy)
     others = map.ranges_of([s for s in gone if s.keyspace == was.keyspace and s.group != was.group])
     rest = Ranges(token_range(prefix, was.start, was.end)) - others

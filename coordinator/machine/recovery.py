@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     """Token ranges, and the field values for the shards in them."""
 
 VERSIONS_SKIPPED = EPOCHS_SKIPPED = 1000
-"""A restored map skips this many, because the store may have lost some that no node has seen."""
+"""Versions and epochs that a restored map skips, because the store may have lost some that no node has seen."""
 DOWN_S = 60
 """How long a node must be down before its disk may be declared lost. Most nodes come back."""
 

@@ -33,7 +33,7 @@ class Roles:
 
 
 def next_epoch(map: ShardMap, view: ClusterView) -> int:
-    """Return an epoch above all that were assigned or that a replica has refused with (I1)."""
+    """Return an epoch above every assigned epoch and every promise reported in a refusal (I1)."""
     return max(map.last_epoch, view.epoch_floor) + 1
 
 

@@ -35,7 +35,7 @@ for small goals and for load, which is an estimate."""
 
 
 def with_factors(map: ShardMap) -> ShardMap:
-    """Change the factor of each group that matches none of its shards to the greatest factor among them."""
+    """If a group's factor matches none of its shards, change it to the greatest factor among them."""
     greatest = max([k.replication_factor for k in map.keyspaces.values()], default=1)
     changed = {}
     for group, wanted in _shards_by_factor(map):

@@ -1,7 +1,7 @@
 """Replaces the primary of a group (DESIGN.md, "Life of a takeover").
 
 detector.py declares the old primary down. At the end of each turn, coordinator.py calls `next_groups` and writes the
-result to the map store by compare-and-set. So of two competing coordinators only one can proceed.
+result to the map store by compare-and-set. So only one of two competing coordinators can proceed.
 
 - New epoch: `next_groups` gives the group new roles, a new epoch and the state RECOVERING.
 - Seal: members of the last active configuration promise the new epoch and report the ends of their logs.
@@ -10,7 +10,7 @@ result to the map store by compare-and-set. So of two competing coordinators onl
 - Activate: `next_groups` sets the state to ACTIVE.
 
 Every other change of a group's members takes the same steps. nodes/server/takeover.py is the nodes' side. The
-invariants R1–R11 are in nodes/DESIGN.md, and those with an I in coordinator/DESIGN.md.
+invariants R1–R11 are in nodes/DESIGN.md, and I1–I6 in coordinator/DESIGN.md.
 """
 
 from __future__ import annotations
@@ -376,7 +376,7 @@ def _activated(group: Group) -> Group:
 def _retry(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     """Replace an attempt that no coordinator drives or that cannot succeed with its members.
 
-    The primary's own report is ignored, as it may predate the attempt. A primary that cannot open refuses.
+    The primary's own report is ignored, as it may predate the attempt. If it cannot open, it will refuse.
     """
     primary = group.member(group.primary)
     present = [

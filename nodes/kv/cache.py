@@ -48,7 +48,7 @@ _FILTER_KEYS_MIN = 1 << 12
 KEY_BYTES = 100
 """Approximate memory per key in a `KeyOrder`."""
 _PENDING_MAX = 4096
-"""Most new keys that stay unsorted until a scan needs them. Sorting in bulk is cheaper."""
+"""Maximum number of new keys that stay unsorted until a scan needs them. Sorting in bulk is cheaper."""
 BUILD_KEYS = 1024
 """Keys read per step while a filter is built. A step takes about a millisecond."""
 RETRY_NS = 1_000_000_000

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.ranges import Ranges
 
 EPOCHS_MAX = 1000
-"""Most inherited epochs kept. Receipts of older epochs become `unknown` once their own group is deleted."""
+"""Limit of inherited epochs. Receipts of older epochs become `unknown` once their own group is deleted."""
 SAMPLE_KEYS = 200
 STRIDE = 89
 """The sampled index advances by this much per batch. A fixed index would be biased if batches are sorted."""

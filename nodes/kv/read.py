@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     """Receives the records, or the reason why the lookup failed."""
 
 LOOKUP_KEYS_MAX = 2048
-"""Most keys in one lookup, unless a single request has more."""
+"""Maximum number of keys in one lookup, unless a single request has more."""
 NUMBERS_MAX = 1000
 """Dedup queries for request numbers within this distance are merged."""
 UNREACHED: Known = (Unread(0), 0, 0, None)

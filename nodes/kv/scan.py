@@ -41,7 +41,7 @@ AHEAD_BYTES = 4 << 20
 KEPT_READS = 4
 """Total size of all buffers, in full read-aheads."""
 PAGES_AT_ONCE = 16
-"""Most pages served after one read. Each blocks the event loop for a millisecond."""
+"""Maximum number of pages served after one read. Each blocks the event loop for a millisecond."""
 VERSION_BYTES = 200
 """Size of one version in a history page, without its value."""
 POSITIONS_MAX = 64
@@ -91,7 +91,7 @@ def _kind(request: ScanRequest) -> tuple[Any, ...]:
 
 
 def _rows_needed(request: ScanRequest, rows: Rows, page_bytes: int) -> int:
-    """Return the rows of one page plus one, which shows whether more follow. The count may exceed `len(rows)`."""
+    """Return the row count of a page, plus one row to show whether more follow. It may exceed `len(rows)`."""
     room = page_bytes
     for at, row in enumerate(rows):
         room -= len(row[0]) + ITEM_BYTES + (0 if request.keys_only else len(row[1] or b""))

@@ -203,7 +203,7 @@ class Store:
         return self._execute_write(request, on_reply, batch, disk)
 
     def _serves(self, batch: Batch, last_hand_over: int | None) -> bool:
-        """Return whether the group serves all keys (R11) and has had no hand-over that the sender does not know."""
+        """Return whether the group serves all keys (R11) and has had no hand-over unknown to the sender."""
         if last_hand_over is not None and last_hand_over < self.ranges.last_number:
             return False
         served = self.ranges.served

@@ -175,7 +175,7 @@ class LocalLog:
         self.needs_snapshot = False
         """Whether this member cannot catch up from any log. It has to become a learner first (R8)."""
         self.blocked_ns = 0
-        """Time since which the state machine is not ready for the next entry, or 0."""
+        """Time since which the state machine has not been ready for the next entry, or 0."""
 
         self._rows: list[EntryRow | Truncation] = []
         """Disk writes of this turn."""
@@ -228,7 +228,7 @@ class LocalLog:
         self.promised = self.durable_promise = (row.promised_epoch, row.promised_token)
         self.opened_epoch, self.base_seq = row.opened_epoch, row.base_seq
         if row.base_seq:
-            self.whole_seq = UNKNOWN_SEQ  # see `Follower.on_append`
+            self.whole_seq = UNKNOWN_SEQ  # see `Follower._track_freshness`
 
     def replay(self, row: EntryRow) -> None:
         """Load an entry from disk as uncommitted. Raises ValueError if it is not the next one."""

@@ -80,7 +80,7 @@ class HandOvers(TimedComponent):
         super().__init__(node)
         self._losses: dict[str, _PendingLoss] = {}
         self._keep_open_until_ns = 0
-        """End of the pause in which no range closes after a timeout: transactions may wait for a stopped group."""
+        """After a timeout no range closes until this time, because transactions may be waiting for a stopped group."""
         self._part_requests: list[tuple[int, int, Reply]] = []
         """(hand-over number, deadline, reply)."""
         self._is_saved: dict[tuple[str, int], bool] = {}

@@ -469,7 +469,7 @@ def _tokens(batch: Batch, keyspace: str, known: Mapping[str, Keyspace]) -> list[
 
 
 def strip_prefixes(result: Any) -> Any:
-    """Replace the tokens in a page by keys, and that of the next page by its position. Other results pass unchanged."""
+    """Convert a page's tokens to keys, and its `next` token to a position. Other results pass unchanged."""
     if isinstance(result, dict):
         for item in (result, *result.get("items", ())):
             if "key" in item:

@@ -76,7 +76,8 @@ HOLD_TIMEOUT_NS = 250 * MILLISECOND_NS
 DECISION_TIMEOUT_NS = SECOND_NS
 """The home group's primary settles a decision that is older than this."""
 LIVE_NODE_FACTOR = 8
-"""Multiplies both timeouts while the driving node is up. It may only be slow, and a query aborts its transaction."""
+"""While the driving node is up, both timeouts are multiplied by this plus the number of pieces. The node may only be
+slow, and a query aborts its transaction."""
 ORPHAN_MS = 5000
 """How long a hold waits if its home group is deleted. A former member may still know of a commit."""
 RETRY_NS = 50 * MILLISECOND_NS
@@ -85,7 +86,7 @@ FORGET_NS, FORGET_COUNT_MAX = 20 * MILLISECOND_NS, 256
 STEP_BYTES, GROUP_BYTES = 1536, 80
 """Upper bounds of an encoded step without its keys, and of each group that it names."""
 SHARDS_MAX = 8
-"""Most shards that a step names for the SQL views."""
+"""Maximum number of shards that a step names for the SQL views."""
 NO_KEY = b"-"
 """Placeholder key of an operation that addresses a whole group."""
 FORGET_TIMER, RETRY_TIMER = "forget/", "retry/"

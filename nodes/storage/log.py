@@ -359,7 +359,7 @@ class NodeLog:
         return meta["incarnation"]
 
     def next_run(self, now_ms: int) -> int:
-        """Number this start of the process: the current time, but greater than any earlier number."""
+        """Return the number of this run of the process: the current time, but greater than any earlier number."""
         with _disk_errors(self.path):
             row = self._db.execute("SELECT value FROM meta WHERE name = 'run'").fetchone()
             run = max(now_ms, int(row[0]) + 1 if row else 0)

@@ -1,8 +1,8 @@
 """Decides whether a user's query may run.
 
 DuckDB's parser serializes the statement, and every node of the tree must be on an allowlist. A denylist would be
-shorter, but wrong with the next DuckDB version. Short queries whose plans grow exponentially (aliases of aliases,
-stars of stars) are weighed and refused too, because planning cannot be interrupted.
+shorter, but would miss features of later DuckDB versions. Short queries whose plans grow exponentially (aliases of
+aliases, stars of stars) are refused too, because planning cannot be interrupted.
 """
 
 from __future__ import annotations

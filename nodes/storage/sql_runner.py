@@ -115,7 +115,7 @@ class SqlRunner:
     def _start_server(self) -> None:
         self._control, theirs = socket.socketpair()
         inherited = {n: value for n, value in os.environ.items() if not n.startswith("BUS_KV")}
-        with theirs:  # without the node's credentials
+        with theirs:  # the server does not inherit the node's credentials
             self._server = subprocess.Popen(
                 [*COMMAND, str(self._memory_mb)], stdin=theirs.fileno(), stdout=subprocess.DEVNULL,
                 env={**inherited, **ENVIRONMENT}, start_new_session=True,

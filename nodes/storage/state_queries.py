@@ -72,8 +72,8 @@ SAVED_ROWS = 2048
 SAMPLE_KEYS = 20_000
 """Sample size for the middle key."""
 REQUESTS_MAX = 10_000
-"""Most batches of one client that may overlap the requested numbers. A client with more does not increase its
-numbers, and all its requests count as forgotten."""
+"""Maximum number of a client's batches that may overlap the requested numbers. A client that exceeds it is not
+increasing its numbers, and all its requests count as forgotten."""
 BUCKET_KEYS = 500_000
 """Approximate number of keys that a walk reads at once."""
 

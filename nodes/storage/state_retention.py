@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from nodes.storage.state_layout import Layout
 
 DEDUPLICATED_MAX = 16
-"""Former owners whose requests are deduplicated in one pass. Flushes wait for it."""
+"""Maximum number of former owners whose requests are deduplicated in one pass. Flushes wait for the pass."""
 _DROPPED_LOTS = """
 SELECT lot FROM (
     SELECT lot, if(is_loaded, -lot, owner) AS series, time_ms < $oldest_ms

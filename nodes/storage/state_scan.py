@@ -46,7 +46,7 @@ PIECE_ROWS = 8 * ROW_GROUP_ROWS
 FIRST_ROWS = 2048
 """Rows in the first piece. It is small because a query with LIMIT may need no more."""
 INDEXED_KEYS_MAX = 16
-"""Most tokens that are read through the index as one piece. A key has one token per keyspace."""
+"""Maximum number of tokens that are read through the index as one piece. A key has one token per keyspace."""
 COMPARISONS = {
     "==": operator.eq, "!=": operator.ne, "<": operator.lt, "<=": operator.le, ">": operator.gt,
     ">=": operator.ge,

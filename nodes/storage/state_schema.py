@@ -157,7 +157,7 @@ HELD = """
 # ---- expressions ----
 
 COMPARED_BOUNDS_MAX = 64
-"""Most bounds for which the search is unrolled into comparisons. These are faster, but each takes memory."""
+"""Up to this many bounds, the search is unrolled into comparisons. These are faster, but each takes memory."""
 SIZES = f"count(*), coalesce(sum(octet_length(key) - {PREFIX_BYTES} + value_bytes), 0)::BIGINT"
 """SQL aggregates for `Mark.keys` and `Mark.data_bytes`."""
 

@@ -511,7 +511,7 @@ async def test_a_future_epoch_gives_outcome_unknown(bus: Bus, cluster: Cluster, 
 @pytest.mark.parametrize("requests", [[], None, 5, [5], {"a": 1}])
 async def test_a_message_to_a_node_without_requests_is_refused(bus: Bus, requests: Any) -> None:
     reply = await bus.ask("node.n1.request", requests=requests)
-    assert_failure(reply, "MALFORMED_REQUEST", 400, says="needs requests")
+    assert_failure(reply, "MALFORMED_REQUEST", 400, says="needs the field requests")
 
 
 async def test_replies_to_a_node_message_carry_the_index_of_their_request(

@@ -119,7 +119,7 @@ async def test_health_reports_a_primary_that_has_lost_its_disk(alone: Cluster) -
     await until(lambda: is_down(alone.bus, "n1"))
     kept = alone.data("n1").rename(alone.data("n1").with_name("kept"))
     alone.restart("n1")
-    await until(lambda: is_degraded(alone.bus, "primary n1 of group g1 has come back without"))
+    await until(lambda: is_degraded(alone.bus, "primary n1 of group g1 has returned without"))
     await alone.stop("n1")
     shutil.rmtree(alone.data("n1"))
     kept.rename(alone.data("n1"))

@@ -128,7 +128,7 @@ HASHES = {
     [
         ("create_keyspace", {"policy": "sorted"}, "range or hash"),
         ("create_keyspace", {"shards": 4}, "split_at"),
-        ("create_keyspace", {"policy": "hash", "split_at": ["m"]}, "how many shards"),
+        ("create_keyspace", {"policy": "hash", "split_at": ["m"]}, "use shards instead"),
         ("create_keyspace", {"policy": "hash", "shards": 0}, "from 1 to"),
         ("create_shard", {"shard": "u2", "start": "m"}, "omit start and end"),
         ("split", {"shard": "u1", "at": "m"}, "omit at"),

@@ -80,7 +80,7 @@ async def test_a_definite_refusal_ends_a_transaction() -> None:
     tx.put("k", "2")
     with pytest.raises(Conflict):
         await tx.commit()
-    with pytest.raises(PreconditionFailed, match="begin another one"):
+    with pytest.raises(PreconditionFailed, match="begin a new one"):
         await tx.commit()
 
 
