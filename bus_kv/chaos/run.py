@@ -225,7 +225,7 @@ class Trial:
         async with self._load.running(cluster.connection):
             for i in range(self._plan.times):
                 await self._strike(cluster, db)
-                self._note(f"  {self._fault.name} {i + 1}/{self._plan.times}: whole again")
+                self._note(f"  {self._fault.name} {i + 1}/{self._plan.times}: recovered")
             missing = self._plan.operations - len(self._load.calls)
             await self._until_more(max(missing, 1))
             await order(db, "config", {"auto_balance": False})

@@ -123,7 +123,7 @@ async def test_an_interrupted_run_keeps_what_it_measured(tmp_path: Path):
     process = await start_module("bus_kv", "chaos", "--data", str(tmp_path), *endless, cwd=tmp_path)
     assert process.stderr is not None
     async with asyncio.timeout(DEADLINE_S):
-        while b"1/1000: whole again" not in await process.stderr.readline():
+        while b"1/1000: recovered" not in await process.stderr.readline():
             assert process.returncode is None
         process.send_signal(signal.SIGINT)
         await process.communicate()
