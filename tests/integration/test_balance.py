@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +13,7 @@ import bus_kv
 from bus_kv.client.admin import rebalance
 from bus_kv.errors import ShardUnavailable
 from tests.support.cluster import cluster_on, until
+from tests.support.command import DEADLINE_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -81,6 +83,15 @@ async def test_a_fourth_node_gets_half_of_one_shard_and_leads_it_while_clients_w
         await db.create_keyspace("spread")
         written = {f"{i % 10}/old/{i}": "x" * 1000 for i in range(2000)}
         await db.put_many([*written.items()], keyspace="spread")
+        # The coordinator learns sizes from heartbeats. It would move a shard that looks empty without splitting it.
+        beats = await cluster.bus.client.subscribe(f"{cluster.root}.event.heartbeat.*")
+
+        async def is_reported() -> bool:
+            groups = json.loads((await beats.next_msg(DEADLINE_S)).data)["groups"]
+            return any(g["status"] == "active" and g["keys"] == len(written) for g in groups)
+
+        await until(is_reported)
+        await beats.unsubscribe()
         stop = asyncio.Event()
         writers = [asyncio.create_task(write(db, written, stop)) for _ in range(2)]
 
