@@ -12,10 +12,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from bus_kv import errors
-from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, PreconditionFailed
+from bus_kv.errors import BusKVError, Conflict, CursorTooOld, OutcomeUnknown, PreconditionFailed
 
 if TYPE_CHECKING:
-    from bus_kv.blocking import BlockingTransaction, DistributedKVDB
+    from bus_kv.blocking import BlockingTransaction, BlockingWatch, DistributedKVDB
     from bus_kv.client.client import Client, connect
     from bus_kv.client.results import (
         ClusterStats,
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
         Rows,
     )
     from bus_kv.client.transactions import Transaction
+    from bus_kv.client.watch import Change, Watch
     from bus_kv.local.cluster import BlockingCluster, LocalCluster
     from bus_kv.protocol.batch import Version
     from bus_kv.runtime.connection import ConnectOptions
@@ -34,15 +35,18 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 
 __all__ = [
-    "BlockingCluster", "BlockingTransaction", "BusKVError", "Client", "ClusterStats", "Conflict", "ConnectOptions",
-    "Count", "DistributedKVDB", "Entry", "LocalCluster", "OutcomeUnknown", "PastVersion", "PreconditionFailed",
-    "ReadState", "Receipt", "Rows", "Transaction", "Version", "__version__", "connect", "errors",
+    "BlockingCluster", "BlockingTransaction", "BlockingWatch", "BusKVError", "Change", "Client", "ClusterStats",
+    "Conflict", "ConnectOptions", "Count", "CursorTooOld", "DistributedKVDB", "Entry", "LocalCluster", "OutcomeUnknown",
+    "PastVersion", "PreconditionFailed", "ReadState", "Receipt", "Rows", "Transaction", "Version", "Watch",
+    "__version__", "connect", "errors",
 ]  # fmt: skip
 
 if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
     _WHERE = {
         "BlockingCluster": "bus_kv.local.cluster",
         "BlockingTransaction": "bus_kv.blocking",
+        "BlockingWatch": "bus_kv.blocking",
+        "Change": "bus_kv.client.watch",
         "Client": "bus_kv.client.client",
         "ClusterStats": "bus_kv.client.results",
         "ConnectOptions": "bus_kv.runtime.connection",
@@ -56,6 +60,7 @@ if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
         "Rows": "bus_kv.client.results",
         "Transaction": "bus_kv.client.transactions",
         "Version": "bus_kv.protocol.batch",
+        "Watch": "bus_kv.client.watch",
         "connect": "bus_kv.client.client",
     }
 

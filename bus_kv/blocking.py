@@ -15,6 +15,7 @@ from bus_kv.client import admin as administration
 from bus_kv.client.arguments import as_key
 from bus_kv.client.client import Client, connect
 from bus_kv.client.transactions import Transaction
+from bus_kv.client.watch import Watch
 from bus_kv.errors import NodeUnknown, OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.protocol.shard_map import from_public
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
     from bus_kv.client.arguments import Text
     from bus_kv.client.results import Entry, Receipt
+    from bus_kv.client.watch import Change
 
 T = TypeVar("T")
 
@@ -154,6 +156,18 @@ class DistributedKVDB:
     async def _ensure_shard(self) -> None:
         if self._is_empty:
             await self._create_shard(FIRST_SHARD, if_empty=True)
+
+    def watch(
+        self, prefix: Text | None = None, *, key: Text | None = None, since: str | None = None,
+        values: bool = False, keys_only: bool = False, details: bool = False,
+        keyspace: str = "default", timeout_s: float | None = 60.0,
+    ) -> BlockingWatch:  # fmt: skip
+        """Begin a watch: `for change in db.watch("jobs/")`. See `Client.watch`."""
+        watch = self._live.run(self._invoke(
+            Client.watch, prefix, key=key, since=since, values=values, keys_only=keys_only,
+            details=details, keyspace=keyspace, timeout_s=timeout_s,
+        ))  # fmt: skip
+        return BlockingWatch(watch, self._live)
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine and return its result, for example `db.wait(receipt.all())`."""
@@ -332,3 +346,28 @@ class BlockingTransaction(Blocking[Transaction]):
 
     def __exit__(self, *error: object) -> None:
         self._call(Transaction.__aexit__, *error)
+
+
+class BlockingWatch(Blocking[Watch]):
+    """A blocking `Watch`. One thread at a time may use it."""
+
+    fetch = blocking(Watch.fetch)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        # Only a poll needs the client's thread.
+        return self._target.take() or self._background.run(self._target.__anext__())
+
+    @property
+    def cursor(self) -> str | None:
+        return self._target.cursor
+
+    @property
+    def is_current(self) -> bool:
+        return self._target.is_current
+
+    @property
+    def lag_ms(self) -> int:
+        return self._target.lag_ms

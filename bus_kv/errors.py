@@ -2,7 +2,7 @@
 
     BusKVError
     ├── RequestError          definite: the request itself is wrong; do not send it again
-    │   ├── MalformedRequest · UnknownVerb · KeyTooLarge · ValueTooLarge · NoShard
+    │   ├── MalformedRequest · UnknownVerb · KeyTooLarge · ValueTooLarge · NoShard · CursorTooOld
     │   └── ShardUnknown · NodeUnknown · KeyspaceUnknown · Forbidden · SqlRefused · SqlFailed
     ├── DataError             definite: the current data prevents the operation
     │   └── PreconditionFailed · Conflict
@@ -106,6 +106,16 @@ class SqlRefused(RequestError):
 
 class SqlFailed(RequestError):
     code, status = "SQL_FAILED", 400
+
+
+class CursorTooOld(RequestError):
+    """A watch cannot continue without a gap. `cursor` continues after the gap."""
+
+    code, status, message_chars_max = "CURSOR_TOO_OLD", 410, 500
+
+    @property
+    def cursor(self) -> str:
+        return str(self.detail["cursor"])
 
 
 class DataError(BusKVError):

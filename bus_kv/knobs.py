@@ -27,6 +27,8 @@ SCAN_LIMIT_MAX = 10_000
 """Items in one page. A page also ends when the reply is full."""
 PAGE_TIMEOUT_MS = 3500
 """Time limit for one page of a scan or history. A page that is not cached may visit every key of its group."""
+WAIT_MS_MAX = 30_000
+"""Longest time that one poll of a watch waits for a change."""
 DELETE_PREFIX_KEYS_MAX = 1000
 """Keys that one delete_prefix request deletes. Its reply says whether more remain."""
 TAIL_BYTES_MAX = 64 << 20
@@ -97,6 +99,8 @@ class Knobs:
     """Retention time of the operation log."""
     oplog_keep_mb: int = 16 << 10
     """Size limit of the keys and values in the operation log."""
+    watch_buffer_bytes: int = 32 << 20
+    """Newest writes that a node keeps in memory while it serves watches. Older ones are read from the oplog."""
     remove_after_s: float = 600.0
     """How long a node keeps a replica that its group no longer needs, in case the node rejoins the group."""
 

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from hashlib import sha256
 
 QUEUE = "bkv"
 """Queue group of the verbs that any node serves. It does not depend on the root."""
 
 ID_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ROOT_PATTERN = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*\Z")
+_UNSAFE = re.compile(rb"[^!-~]|[%*>]|(?<![^.])\.|\.\Z")
+"""A byte that is not visible ASCII, a wildcard, the escape, or a dot that would make an empty token."""
+KEY_CHARS_MAX = 1000
+"""Length of a key in a subject. nats-server accepts 4 KB for the subject, the reply subject and the sizes."""
 
 
 def is_id(text: str) -> bool:
@@ -88,6 +93,20 @@ class Subjects:
     @property
     def any_operation(self) -> str:
         return self.operation_event("*")
+
+    def change(self, keyspace: str, key: bytes) -> str:
+        """Return the subject on which `bus-kv publish` publishes the changes of a key.
+
+        The dots of the key separate tokens. A byte that a subject cannot have there becomes %XX. A longer name than
+        KEY_CHARS_MAX keeps its start, followed by %% and the SHA-256 of the key.
+        """
+        name = _UNSAFE.sub(lambda byte: b"%%%02X" % byte[0][0], key).decode()
+        if len(name) > KEY_CHARS_MAX:
+            name = f"{name[: KEY_CHARS_MAX - 66]}%%{sha256(key).hexdigest()}"
+        return f"{self.root}.change.{keyspace}.{name}"
+
+    def any_change(self, keyspace: str) -> str:
+        return f"{self.root}.change.{keyspace}.>"
 
     @property
     def any_admin(self) -> str:

@@ -22,6 +22,7 @@ from bus_kv.cli import (
     permissions,
     query,
     up,
+    watch,
 )
 from bus_kv.cli.command import Call, add_command
 from bus_kv.runtime.process import FAILED, OK
@@ -67,6 +68,7 @@ def _add_group(name: str, help: str, *commands: Command, **settings: Any) -> typ
 
 _COMMANDS: list[Command] = [
     up.up, data.get, data.put, data.delete, data.incr, data.touch, data.scan, data.batch, load.load,
+    watch.watch, watch.publish,
     query.sql, query.history, query.oplog, cluster.status, doctor.doctor, doctor.recover,
     permissions.permissions, bench.bench, chaos.chaos, version,
 ]  # fmt: skip

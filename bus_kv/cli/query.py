@@ -5,23 +5,29 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.cli.command import Call, CommandFailed
+from bus_kv.cli.command import Call, CommandFailed, UsageError
 from bus_kv.cli.data import Key, Keyspace, duration_ms, up_to
 from bus_kv.cli.output import bytes_text, cell_text, time_text, version_text
+from bus_kv.cli.watch import PATIENCE_S, next_changes
+from bus_kv.errors import BusyError, CursorTooOld, KeyspaceUnknown
 from bus_kv.protocol.batch import shown_client
+from bus_kv.protocol.watch import FROM_BEGINNING
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.process import stop_event, unless_stopped
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from bus_kv.client.client import Client
+    from bus_kv.client.watch import Change
 
 HISTORY_LIMIT_DEFAULT = 100
 
@@ -89,9 +95,8 @@ async def history(
 
 _LOG_ORDER = itemgetter("time", "group_id", "seq")
 LIMIT_DEFAULT = 50
-POLL_INTERVAL_S = 1.0
-POLL_ROWS_MAX = 500
-"""Rows per query with --follow. After a full result the next query follows immediately."""
+KEYSPACES_INTERVAL_S = 1.0
+"""Interval at which --follow looks for new keyspaces."""
 VALUE_BYTES_SHOWN = 200
 """Length of the value prefix that is fetched for text output. JSON output has whole values."""
 
@@ -132,12 +137,17 @@ async def oplog(
     - `bus-kv oplog --outcome rolled_back`
     """
     filters = conditions(key, op, outcome, since, Clock().now_ns() // 1_000_000)
-    log = _Oplog(call, filters)
+    query = select(filters, limit=limit, whole_values=call.out.as_json)
     if follow:
+        if outcome == "rolled_back":
+            raise UsageError("--follow shows only committed operations: leave out --follow")
+        wanted = {name: value for name, value in (("op", op), ("outcome", outcome)) if value}
         stop = stop_event()
-        await call.with_client(lambda db: unless_stopped(log.follow(db, limit), stop))
+        await call.with_client(
+            lambda db: unless_stopped(_follow(call, db, query, limit, key, wanted), stop)
+        )
         return
-    rows = await call.with_client(lambda db: log.newest(db, limit))
+    rows = await call.with_client(lambda db: _newest(db, query, limit))
     call.out.document({"columns": COLUMNS, "rows": [[*row.values()] for row in rows]})
     call.out.table([*SHOWN], map(shown, rows))
 
@@ -172,68 +182,76 @@ def conditions(
     return found
 
 
-def after(positions: Mapping[str, int]) -> list[str]:
-    """Return the condition for operations after `positions` (group -> seq). Unlisted groups match entirely."""
-    if not positions:
-        return []
-    newer = [f"(group_id = {literal(s)} AND seq > {literal(seq)})" for s, seq in positions.items()]
-    known = ", ".join(map(literal, positions))
-    return ["(" + " OR ".join([*newer, f"group_id NOT IN ({known})"]) + ")"]
-
-
-def select(filters: Sequence[str], *, newest: bool, limit: int, whole_values: bool) -> str:
-    """Return the query for the newest operations in descending order, or the oldest in ascending order."""
+def select(filters: Sequence[str], *, limit: int, whole_values: bool) -> str:
+    """Return the query for the newest operations in descending order."""
     value = "value" if whole_values else f"value[1:{VALUE_BYTES_SHOWN}] AS value"
     columns = ", ".join(value if name == "value" else name for name in COLUMNS)
     where = f" WHERE {' AND '.join(filters)}" if filters else ""
-    order = ", ".join(f"{name} DESC" if newest else name for name in ("time", "group_id", "seq"))
+    order = "time DESC, group_id DESC, seq DESC"
     return f"SELECT {columns} FROM oplog{where} ORDER BY {order} LIMIT {literal(limit)}"
 
 
-class _Oplog:
-    """Reads the oplog and tracks the last printed seq of each group.
+async def _newest(db: Client, query: str, limit: int) -> list[dict[str, Any]]:
+    rows = [dict(zip(COLUMNS, row, strict=True)) for row in (await db.sql(query)).rows]
+    return sorted(rows, key=_LOG_ORDER)[-limit:]
 
-    Timestamps cannot serve as a cursor, because the operations of a group may become visible late. With seqs, no
-    operation is skipped or repeated.
-    """
 
-    def __init__(self, call: Call, filters: list[str]) -> None:
-        self._call, self._filters = call, filters
-        self._positions: dict[str, int] = {}
+async def _follow(
+    call: Call, db: Client, query: str, limit: int, key: str | None, wanted: dict[str, str]
+) -> None:
+    """Show the newest operations, then watch every keyspace until cancelled. `wanted` filters by columns."""
+    watch = partial(db.watch, key=key and os.fsencode(key), details=True, timeout_s=PATIENCE_S)
+    # The watches begin before the query, so nothing falls between them. Both may have an operation.
+    watches = {name: await watch(keyspace=name) for name in (await db.map())["keyspaces"]}
+    rows = await _newest(db, query, limit)
+    seen = {(row["epoch"], row["seq"]) for row in rows}
 
-    async def newest(self, db: Client, limit: int) -> list[dict[str, Any]]:
-        rows = await self._fetch(db, self._filters, newest=True, limit=limit)
-        return rows[::-1]
+    def show_row(row: dict[str, Any]) -> None:
+        call.out.document(row)
+        call.out.line("  ".join("-" if cell is None else cell for cell in shown(row)))
 
-    async def follow(self, db: Client, limit: int) -> None:
-        """Show the newest `limit` operations, then poll for new ones until cancelled."""
-        self._positions = dict(
-            (await db.sql("SELECT group_id, max(seq) FROM oplog GROUP BY group_id")).rows
-        )
-        self._show(await self.newest(db, limit))
+    async def follow_keyspace(name: str) -> None:
+        changes = watches[name] if name in watches else watch(keyspace=name, since=FROM_BEGINNING)
+        watches.pop(name, None)
         while True:
-            filters = [*self._filters, *after(self._positions)]
-            rows = await self._fetch(db, filters, newest=False, limit=POLL_ROWS_MAX)
-            self._show(rows)
-            if len(rows) < POLL_ROWS_MAX:
-                await asyncio.sleep(POLL_INTERVAL_S)
+            try:
+                received = await next_changes(call, changes)
+            except KeyspaceUnknown:
+                return call.out.warning(f"the keyspace {name} was deleted")
+            except CursorTooOld as error:
+                call.out.warning(
+                    f"operations of {name} are skipped: {error.message.partition(': ')[0]}"
+                )
+                changes, received = watch(keyspace=name, since=error.cursor), []
+            for row in [_as_row(name, change) for change in received if change.version not in seen]:
+                if wanted.items() <= row.items():
+                    show_row(row)
 
-    async def _fetch(
-        self, db: Client, filters: list[str], *, newest: bool, limit: int
-    ) -> list[dict[str, Any]]:
-        whole = self._call.out.as_json
-        found = await db.sql(select(filters, newest=newest, limit=limit, whole_values=whole))
-        rows = [dict(zip(COLUMNS, row, strict=True)) for row in found.rows]
-        # ORDER BY and LIMIT may have been applied per node.
-        rows.sort(key=_LOG_ORDER, reverse=newest)
-        return rows[:limit]
+    for row in rows:
+        show_row(row)
+    names, tasks = [*watches], dict[str, asyncio.Task[None]]()
+    try:
+        while True:
+            tasks |= {n: asyncio.create_task(follow_keyspace(n)) for n in names if n not in tasks}
+            await asyncio.sleep(KEYSPACES_INTERVAL_S)
+            for name in [name for name, task in tasks.items() if task.done()]:
+                tasks.pop(name).result()
+            with suppress(BusyError):  # the watches report an outage
+                names = [*(await db.call("map", {"cached": True}))["keyspaces"]]
+    finally:
+        for task in tasks.values():
+            task.cancel()
 
-    def _show(self, rows: list[dict[str, Any]]) -> None:
-        for row in rows:
-            group, seq = row["group_id"], row["seq"]
-            self._positions[group] = max(seq, self._positions.get(group, 0))
-            self._call.out.document(row)
-            self._call.out.line("  ".join("-" if cell is None else cell for cell in shown(row)))
+
+def _as_row(keyspace: str, change: Change) -> dict[str, Any]:
+    """Return a change as a row of the view `oplog`."""
+    details, (epoch, seq) = change.details or {}, change.version
+    time = datetime.fromtimestamp((change.time_ms or 0) / 1000, UTC).replace(tzinfo=None)
+    known = {
+        "time": time.isoformat(), "keyspace": keyspace, "epoch": epoch, "seq": seq, "key": change.key,
+        "value": change.value, "group_id": details["group"],
+    }  # fmt: skip
+    return {name: (details | known)[name] for name in COLUMNS}
 
 
 SHOWN = ("time", "shard", "version", "op", "key", "value", "request_id")

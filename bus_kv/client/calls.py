@@ -79,7 +79,7 @@ def timeouts_ns(verb: str, knobs: Knobs) -> tuple[int, int]:
     if verb == "sql":
         query_ns = (knobs.sql_timeout_ms + 3000) * MILLISECOND_NS
         return query_ns, query_ns
-    if verb in ("history", "scan"):
+    if verb in ("history", "scan", "changes"):
         page_ns = (PAGE_TIMEOUT_MS + 500) * MILLISECOND_NS
         return page_ns, max(timeout_ns, 2 * page_ns)
     return knobs.client_attempt_ms * MILLISECOND_NS, timeout_ns

@@ -33,6 +33,7 @@ from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
 from bus_kv.client.session import Session
 from bus_kv.client.telemetry import ClientMetrics, call_tracer
 from bus_kv.client.transactions import KeyLocks, Transaction, read_snapshot, run_in_transaction
+from bus_kv.client.watch import Watch
 from bus_kv.errors import (
     BusKVError,
     ClientClosed,
@@ -379,7 +380,7 @@ class Client(Administration):
                 raise outcome
         return outcomes
 
-    # ---- scans, history and SQL ----
+    # ---- scans, history, watches and SQL ----
 
     def scan(
         self, start: Text | None = None, end: Text | None = None, *, prefix: Text | None = None,
@@ -417,6 +418,35 @@ class Client(Administration):
         fields = {"key": as_key(key), "keyspace": keyspace}
         replies = pages(self.call, "history", fields, "versions", limit)
         return (PastVersion.from_wire(past) async for page in replies for past in page["versions"])
+
+    def watch(
+        self, prefix: Text | None = None, *, key: Text | None = None, since: str | None = None,
+        values: bool = False, keys_only: bool = False, details: bool = False,
+        keyspace: str = "default", timeout_s: float | None = 60.0,
+    ) -> Watch:  # fmt: skip
+        """Follow the keys with a prefix (default: all), or one `key`: `async for change in db.watch("jobs/")`.
+
+        The watch yields every committed change and expiry once, in order per key, across failovers and moves. It
+        begins with its first iteration, or with `await db.watch(…)`. With `values`, it first yields each existing
+        key as a put. `since` continues an earlier watch of the same keys at the `cursor` of a change or of the
+        watch. "beginning" replays the whole history.
+
+        Raises CursorTooOld if changes are missing, and ShardUnavailable after an outage of more than `timeout_s`
+        seconds (None: never).
+        """
+        fields = range_fields(None, None, prefix, keyspace, None)
+        if key is not None:
+            if prefix is not None:
+                raise MalformedRequest("a watch has either a prefix or a key")
+            fields["key"] = as_key(key)
+        for name, flag in (("values", values), ("keys_only", keys_only), ("details", details)):
+            check_kind(name, flag, bool)
+            fields[name] = flag
+        if since is not None:
+            check_kind("since", since, str)
+        if timeout_s is not None and not timeout_s >= 0:
+            raise ValueError("timeout_s must be a number of seconds, or None")
+        return Watch(self.call, self._known_map, fields, since, timeout_s)
 
     async def sql(self, query: str) -> Rows:
         """Run a SELECT over the cluster's views. nodes/SQL.md lists views and limits. Raises SqlRefused or
@@ -562,6 +592,8 @@ class Client(Administration):
         return self._session.peers.select(nodes, b"", count, self._clock.now_ns())
 
     async def _known_map(self) -> ShardMap:
+        if self._session.map is None and not self._closed:
+            self._session.fetch_map(self._clock.now_ns())  # so that the next call finds it
         return self._session.map or from_public(await self.map())
 
     # ---- opening, closing and recovery ----

@@ -31,7 +31,7 @@ from bus_kv.protocol.batch import BatchReply, Sizes
 from bus_kv.protocol.codec import TRACE_HEADER, decode_cbor, encode_cbor
 from bus_kv.protocol.messages import decode_change
 from bus_kv.protocol.requests import CheckedTxn, DataRequest, parse_request, parse_request_id
-from bus_kv.protocol.shard_map import Keyspace, apply_delta, from_public
+from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, apply_delta, from_public
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import READS, WRITES, Columns, PendingBatch
 from bus_kv.routing.router import TOO_MANY_CALLS, UNREADABLE, Router
@@ -262,6 +262,14 @@ class Session(Router):
             self._map_received_ns = now_ns
             self.on_map(new, now_ns)
 
+    def on_map(self, map: ShardMap, now_ns: int) -> None:
+        """Also end the long polls that wait at a node that is now down, so that their watches go elsewhere."""
+        super().on_map(map, now_ns)
+        for correlation, call in self._calls.items():
+            node = map.nodes.get(call.node) if call.verb == "changes" else None
+            if node is not None and node.state is NodeState.DOWN:
+                self._call_timeouts.start(correlation, now_ns)
+
     # ---- calls to any node, or to the coordinator ----
 
     def new_request_id(self) -> str:
@@ -278,6 +286,8 @@ class Session(Router):
         attempt_ns, timeout_ns = timeouts_ns(verb, self._knobs)
         if "piece" in fields:  # the reply to the last piece waits for the entire transaction
             attempt_ns = timeout_ns
+        if verb == "changes" and type(wait_ms := fields.get("wait_ms")) is int:
+            attempt_ns += wait_ms * MILLISECOND_NS
         body, id = encode_cbor({**fields}), fields.get("request_id")
         deadline_ns = now_ns + (0 if node else timeout_ns)
         call = Call(verb, body, handle, deadline_ns, attempt_ns, id, trace=trace, only_node=node)

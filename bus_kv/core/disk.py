@@ -136,6 +136,33 @@ class Inherited(NamedTuple):
     """The seq at which this group gained the part."""
 
 
+class Origin(NamedTuple):
+    """How a group got the tokens [start, end). A watch needs this to continue a cursor from before then."""
+
+    start: bytes
+    end: bytes
+    created: int
+    """The map version that ordered the creation of the range. It stays the same across hand-overs."""
+    left: tuple[int, int]
+    arrived: tuple[int, int]
+    """The positions of the giver's loss, (0, 0) for a new range, and of the gain. No write lies between them."""
+
+
+class Forgotten(NamedTuple):
+    """Retention has deleted the oplog of the tokens [low, high) up to a version. `created` is as in `Origin`."""
+
+    low: bytes
+    high: bytes
+    created: int
+    epoch: int
+    seq: int
+    time_ms: int
+
+    @property
+    def version(self) -> tuple[int, int]:
+        return self.epoch, self.seq
+
+
 @dataclass(frozen=True, slots=True)
 class Mark:
     """The last log entry that a group's state contains, and a summary of the group at that entry.
@@ -164,6 +191,8 @@ class Mark:
     handed: HandOver = NO_HAND_OVER
     """The last hand-over in the log, as giver or as taker."""
     inherited: tuple[Inherited, ...] = ()
+    origins: tuple[Origin, ...] = ()
+    """Ascending. They cover `ranges`, and the ranges of a hand-over that the last change of ranges gave away."""
     whole_seq: int = 0
     """A state from a snapshot may lack rows until its mark reaches this seq. 0 if the state is complete."""
 
@@ -177,6 +206,9 @@ def mark_of(fields: Mapping[str, Any]) -> Mark:
         "set_back": tuple([Ended(e, ms, Ranges(own)) for e, ms, own in fields["set_back"]]),
         "handed": HandOver(number, giver, taker, Ranges(bounds), epoch),
         "inherited": tuple(map(Inherited._make, fields["inherited"])),
+        "origins": tuple(
+            [Origin(s, e, n, tuple(a), tuple(z)) for s, e, n, a, z in fields["origins"]]
+        ),
     }
     return Mark(**{**fields, **typed})
 
@@ -333,6 +365,33 @@ class HistoryOf:
 
 
 @dataclass(slots=True)
+class ChangesRead:
+    """Read the oplog of `ranges` in the order of versions, after `after` and up to `last` -> [[Forgotten…], (epoch,
+    seq, token, value, kind, outcome, time_ms, expires_at)…].
+
+    The read ends after `limit` rows, or when their values reach `bytes_max`. `details` appends (request id, is_txn,
+    trace id) to each row. `keys` is as in `RangeRead`.
+    """
+
+    ticket: int
+    group: str
+    ranges: Ranges
+    keys: tuple[bytes, bytes | None]
+    after: tuple[int, int]
+    last: tuple[int, int]
+    limit: int
+    bytes_max: int
+    values: bool = True
+    details: bool = False
+
+    def goes_on(self, rows: list[Any]) -> bool:
+        """Return whether more rows may follow `rows`."""
+        return (
+            len(rows) >= self.limit or sum([len(row[3] or b"") for row in rows]) >= self.bytes_max
+        )
+
+
+@dataclass(slots=True)
 class Sql:
     """Run a user's query over these groups -> [columns, rows]. A failure carries an error code and a message."""
 
@@ -425,6 +484,6 @@ class Drop:
 
 PointQuery: TypeAlias = (
     Lookup | RangeRead | RangeCount | KeysAfter | Expiring | RequestsOf | HistoryOf | SnapshotRead
-    | ClientsOf | MiddleKey | RangeSizes | SaveRecords
+    | ClientsOf | MiddleKey | RangeSizes | SaveRecords | ChangesRead
 )  # fmt: skip
 Query: TypeAlias = PointQuery | Sql

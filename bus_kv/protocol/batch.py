@@ -59,6 +59,7 @@ UNDONE: another operation of the atomic batch was refused."""
 
 APPLIED = (CREATED, REPLACED, DELETED)
 """Outcomes that change a key and use a seq."""
+OUTCOME_NAMES = {CREATED: "created", REPLACED: "replaced", DELETED: "deleted"}
 
 Version: TypeAlias = tuple[int, int]
 """(epoch, seq) of the write that produced a value."""

@@ -30,7 +30,7 @@ from bus_kv.protocol.codec import (
     encode_cbor,
     shaped,
 )
-from bus_kv.protocol.ranges import NO_HAND_OVER, HandOver, Ranges
+from bus_kv.protocol.ranges import NO_HAND_OVER, PREFIX_BYTES, HandOver, Ranges
 from bus_kv.protocol.shard_map import (
     DeletedRange,
     Group,
@@ -40,6 +40,7 @@ from bus_kv.protocol.shard_map import (
     group_from_document,
     shard_from_public,
 )  # fmt: skip
+from bus_kv.protocol.watch import Read, Segment  # noqa: TC001 (msgspec resolves them)
 
 EPOCHS_AHEAD_MAX = 1_000_000
 """How far an epoch may exceed the newest one in the local map. No process misses this many takeovers. Coordinators
@@ -188,7 +189,7 @@ class _Snapshot(_Replica):
 
 
 _SnapshotCursor: TypeAlias = tuple[
-    Literal["kv", "oplog", "traces", "txns", "requests", "clients"], Count,
+    Literal["kv", "oplog", "traces", "txns", "forgotten", "requests", "clients"], Count,
     Annotated[int, Meta(gt=0, le=2**31)], list[Any] | None,
 ]  # fmt: skip
 """The start of a snapshot chunk, as nodes/storage defines it."""
@@ -234,6 +235,38 @@ class _Ack(_Replica):
     round: Count
     heard: Count
     at: tuple[Count, Count]
+    watched: NotRequired[bool]
+    """Whether the replica serves watches, and so wants to learn of commits early."""
+
+
+class _ReadChanges(_Message):
+    read: Read
+
+
+class _AwaitChange(_AboutGroup):
+    prefix: Annotated[bytes, Meta(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
+    keys: tuple[bytes, bytes | None]
+    after: Position
+
+
+class _KeyChange(TypedDict):
+    op: Literal["put", "delete", "expire"]
+    key: bytes
+    value: NotRequired[bytes]
+    version: Position
+    time: NotRequired[TimeMs]
+    expires_at: NotRequired[Count]
+    details: NotRequired[dict[str, str | None]]
+
+
+class _Changes(_Message):
+    changes: list[_KeyChange]
+    segments: list[Segment]
+    """The segments of the read at their new points."""
+    lag_ms: Count
+    lost: NotRequired[str]
+    """The reason why the read cannot continue without a gap. `since` is the time at which the gap ends."""
+    since: NotRequired[TimeMs]
 
 
 # ---- replies ----
@@ -369,6 +402,7 @@ class _Mark(TypedDict):
     set_back: list[tuple[Count, TimeMs, list[bytes]]]
     handed: _HandOver
     inherited: list[tuple[Count, Count, Count, bool, Count]]
+    origins: list[tuple[bytes, bytes, Count, Position, Position]]
 
 
 class _Chunk(_Message):
@@ -401,7 +435,7 @@ NODE_REQUESTS: Shapes = {
     "active": _Configuration, "fetch": _Fetch, "rolled_back": _RolledBack, "snapshot": _Snapshot,
     "notices": _Items, "remembered": _Message, "sql": _Sql,
     "piece": _FetchPiece, "middle": _FindMiddle, "copies": _Message, "ranges": _ChangeRanges,
-    "count": _CountKeys, "part": _AwaitPart,
+    "count": _CountKeys, "part": _AwaitPart, "changes": _ReadChanges, "wait": _AwaitChange,
 }  # fmt: skip
 """Messages to a node's inbox."""
 APPEND: Shapes = {"append": _Append}
@@ -411,7 +445,7 @@ NOTICES: Shapes = {
 """Notices between replicas. One "notices" message carries several."""
 REPLIES: Shapes = {
     "here": _Hello, "sealed": _Sealed, "opened": _Replica, "refused": _Refused, "ranges": _Ranges,
-    "count": _Count, "part": _PartStored,
+    "count": _Count, "part": _PartStored, "changes": _Changes, "woken": _Message,
     "remembered": _Remembered, "copies": _Copies, "entries": _Entries, "elsewhere": _Elsewhere, "trimmed": _Message,
     "noted": _Noted, "middle": _Middle, "chunk": _Chunk, "large": _Large, "piece": _Piece,
 }  # fmt: skip

@@ -16,6 +16,7 @@ from bus_kv.errors import KeyspaceUnknown, KeyTooLarge, MalformedRequest, ShardU
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.ranges import HASH_BYTES, position_of
+from bus_kv.protocol.watch import ChangesRequest
 from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
@@ -126,7 +127,7 @@ class InfoRequest:
 PageRequest: TypeAlias = ScanRequest | HistoryRequest
 ShardRequest: TypeAlias = PageRequest | ReceiptRequest
 """Requests that a gateway forwards without batching."""
-Request: TypeAlias = DataRequest | ShardRequest | SqlRequest | InfoRequest
+Request: TypeAlias = DataRequest | ShardRequest | ChangesRequest | SqlRequest | InfoRequest
 
 
 # ---- the fields of each verb ----
@@ -238,6 +239,25 @@ class _ShardHistory(_Keyed):
     before: _Version | None = None
 
 
+class _Changes(_Fields):
+    prefix: Annotated[bytes, Meta(max_length=knobs.KEY_BYTES_MAX)] = b""
+    key: _Key = b""
+    cursor: _Text | None = None
+    values: bool = False
+    wait_ms: Annotated[int, Meta(ge=0, le=knobs.WAIT_MS_MAX)] = 0
+    limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
+    keys_only: bool = False
+    details: bool = False
+
+    def request(self, keyspace: str) -> ChangesRequest:
+        if self.key and self.prefix:
+            raise MalformedRequest("changes has both key and prefix; keep one")
+        keys = (self.key, self.key + b"\0") if self.key else (self.prefix, prefix_end(self.prefix))
+        values = self.values and self.cursor is None
+        flags = self.keys_only, self.details
+        return ChangesRequest(keyspace, keys, self.cursor, values, self.wait_ms, self.limit, *flags)
+
+
 class _Receipt(_Fields):
     shard: _Text
     version: _Version
@@ -258,13 +278,15 @@ OPERATIONS = tuple(_OPERATIONS)
 """Operations that a batch may contain. Each is also a verb."""
 ROUTED = (*OPERATIONS, "batch", "txn", "cancel", "scan", "history", "receipt")
 """Verbs that a gateway forwards to a group."""
-VERBS = (*ROUTED, "sql", "health", "stats", "map")
+VERBS = (*ROUTED, "changes", "sql", "health", "stats", "map")
 
 _EXPECTED = {
     **dict.fromkeys(["key", "value", "start", "end", "prefix"], "text or bytes"),
     **dict.fromkeys(["keyspace", "shard", "query"], "non-empty text"),
     **dict.fromkeys(["version", "if_version", "before"], "[epoch, seq], two whole numbers"),
     **dict.fromkeys(["if_absent", "atomic", "reverse", "keys_only"], "true or false"),
+    **dict.fromkeys(["values", "details"], "true or false"),
+    "wait_ms": f"a whole number of milliseconds from 0 to {knobs.WAIT_MS_MAX}",
     "consistency": "one, quorum or all",
     "request_id": "'<client>:<number>', a name of 1 to 64 characters and an unsigned 64-bit number",
     "ttl_ms": f"a whole number of milliseconds from 1 to {knobs.TTL_MS_MAX}",
@@ -327,6 +349,8 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
                 raise ShardUnknown(f"there is no shard {receipt.shard!r}")
             # The keyspace's default does not apply: at ONE a single replica would speak for all.
             return ReceiptRequest(keyspace, receipt.shard, receipt.version, consistency or "quorum")
+        case "changes":
+            return _read(fields, _Changes, verb).request(keyspace)
         case "sql":
             return SqlRequest(_read(fields, _Sql, verb).query)
         case "map":

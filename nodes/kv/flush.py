@@ -86,7 +86,8 @@ class Flusher:
         self._flush_bytes_max = min(
             2 * knobs.flush_bytes, (knobs.duckdb_memory_mb << 20) // FLUSH_MEMORY_SHARE
         )  # fmt: skip
-        self._end = mark
+        self.end = mark
+        """The mark of the last committed entry."""
         self._since_ns: int | None = None
         """The commit time of the oldest waiting entry."""
         self._busy = False
@@ -104,7 +105,7 @@ class Flusher:
     def add(self, committed: Committed, now_ns: int) -> None:
         """Queue a committed entry whose writes are already in the table."""
         self._waiting.append(committed)
-        self._end, entry_bytes = committed.end, committed.size
+        self.end, entry_bytes = committed.end, committed.size
         self.bytes += entry_bytes
         self.kept_bytes += entry_bytes
         if self._kept and self._kept[-1][1] < self._knobs.log_keep_bytes // KEPT_STEPS:
@@ -126,9 +127,9 @@ class Flusher:
 
     def barrier(self, on_done: Callable[[], None]) -> None:
         """Call `on_done` when all entries committed so far are on disk."""
-        if self._end.last == self.mark.last:
+        if self.end.last == self.mark.last:
             return on_done()
-        self._barriers.append((self._end.last, on_done))
+        self._barriers.append((self.end.last, on_done))
 
     @property
     def is_full(self) -> bool:

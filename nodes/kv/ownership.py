@@ -6,24 +6,27 @@ range is served only after its old records are gone, and a part only after the d
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import deque
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from bus_kv.core.disk import Ended, Inherited
+from bus_kv.core.disk import Ended, Inherited, Origin
 from bus_kv.errors import BusKVError, WrongShard
 from bus_kv.protocol.entry import RANGES, LogEntry
 from bus_kv.protocol.messages import checked_change
-from bus_kv.protocol.ranges import NO_TOKENS
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from bus_kv.core.disk import Mark
     from bus_kv.protocol.messages import RangesChange
-    from bus_kv.protocol.ranges import Ranges
 
 EPOCHS_MAX = 1000
 """Limit of inherited epochs. Receipts of older epochs become `unknown` once their own group is deleted."""
+ORIGINS_MAX = 256
+"""Beyond this number, the origins of the oldest hand-overs are merged with their neighbours."""
 SAMPLE_KEYS = 200
 STRIDE = 89
 """The sampled index advances by this much per batch. A fixed index would be biased if batches are sorted."""
@@ -139,6 +142,44 @@ def inherited_epochs(part: Mark, known: tuple[Inherited, ...], seq: int) -> tupl
     # The last item of each epoch wins: the most complete one or, in a tie, the one known before.
     ranked = sorted([*gained, *known], key=lambda past: (past.epoch, past.is_over, past.end))
     return tuple({past.epoch: past for past in ranked}.values())[-EPOCHS_MAX:]
+
+
+def changed_origins(
+    before: Mark, change: RangesChange, part: Mark | None, position: tuple[int, int]
+) -> tuple[Origin, ...]:
+    """Return the origins after a change of ranges at this position. `part` is the part that it gains, if any."""
+    gained = change.gain - before.ranges
+    # The ranges of a part stay until the next change, because the part's mark is a copy of the giver's.
+    origins = _clipped(
+        before.origins, before.ranges if change.hand_over.number else before.ranges - change.lose
+    )
+    if part is not None:
+        left = part.epoch, part.last
+        inherited = _clipped(part.origins, gained)
+        origins += [origin._replace(left=left, arrived=position) for origin in inherited]
+        gained -= Ranges.of([origin[:2] for origin in inherited])
+    origins += [Origin(*pair, change.version, (0, 0), position) for pair in gained.pairs]
+    origins.sort()
+    while len(origins) > ORIGINS_MAX:
+        neighbours = [
+            (max(one.arrived, other.arrived), i) for i, (one, other) in enumerate(pairwise(origins))
+            if (one.end, one.created) == (other.start, other.created)
+        ]  # fmt: skip
+        if not neighbours:
+            break
+        _, i = min(neighbours)
+        end = origins.pop(i + 1).end
+        origins[i] = origins[i]._replace(end=end, left=(0, 0), arrived=(0, 0))
+    return tuple(origins)
+
+
+def _clipped(origins: Sequence[Origin], ranges: Ranges) -> list[Origin]:
+    clipped = []
+    for origin in origins:
+        first, last = bisect_right(ranges, origin.start), bisect_left(ranges, origin.end)
+        bounds = [origin.start] * (first % 2) + [*ranges[first:last]] + [origin.end] * (last % 2)
+        clipped += [origin._replace(start=start, end=end) for start, end in Ranges(bounds).pairs]
+    return clipped
 
 
 class KeySample:

@@ -64,6 +64,8 @@ class Request:
     """The key of the timer that answers a query if the disk is late."""
     reply_at_quorum: BatchReply | None = None
     """For a write at ALL: the reply to send if only a majority acknowledges."""
+    read_at: tuple[int, int, int] | None = None
+    """For a page: the `Point` at which it was read. A watch continues from there."""
     is_answered: bool = False
 
     @classmethod

@@ -35,12 +35,14 @@ from nodes.kv.locks import Locks
 from nodes.kv.ownership import (
     KeySample,
     Ownership,
+    changed_origins,
     inherited_epochs,
     inherited_expirations,
     outside,
     part_gained_by,
 )
 from nodes.kv.read import Loader, get_reply
+from nodes.kv.recent import Recent
 from nodes.kv.ttl import NEVER_MS, ExpiryQueue, is_expired
 from nodes.kv.write import (
     Evaluation,
@@ -161,6 +163,8 @@ class Store:
         self._filter_builder = FilterBuilder(group, self.table, query_disk)
         self._dedup = DedupWindow(knobs, recovered.clients, mark.time_ms)
         self.key_sample = KeySample()
+        self.recent = Recent(knobs.watch_buffer_bytes)
+        self._origins = mark.origins
         self.operations = self.cache_misses = self.rollbacks = 0
         """Counters since the store was created."""
         self._parts, self.inherited = recovered.parts, mark.inherited
@@ -373,13 +377,16 @@ class Store:
         self._has_written = self._has_written and bool(self._uncommitted)
         self.applied = entry.last
         self._remembered = max(self._remembered, entry.last)
+        if self.recent.until_ns:
+            last = entry.epoch, entry.last
+            self.recent.add(committed.batches, committed.size, last, self._clock())
         if change is not None:
             self._apply_change(committed, change, entry)
         table, ranges = self.table, self.ranges
         committed.end = Mark(
             entry.epoch, entry.last, entry.time_ms, table.keys, table.data_bytes, tuple(lineage),
             ranges.committed, ranges.committed_version, self._created, self.locks.encoded,
-            self._set_back, ranges.handed, self.inherited,
+            self._set_back, ranges.handed, self.inherited, self._origins,
         )  # fmt: skip
         self.flusher.add(committed, self._clock())
 
@@ -449,6 +456,7 @@ class Store:
     def share_with(self, replicas: int) -> None:
         """Divide the node's memory and disk limits equally among this many replicas."""
         self.table.cache_bytes_max = self.knobs.cache_bytes // replicas
+        self.recent.bytes_max = self.knobs.watch_buffer_bytes // replicas
         self.flusher.replicas = replicas
 
     # ---- requests that wait for the disk ----
@@ -567,8 +575,11 @@ class Store:
             committed.gives, committed.takes = bool(change.lose), bool(change.gain)
         committed.lost = self.ranges.commit(change, entry.last)
         self.table.forget_now(change.gain)
-        if committed.takes:
-            part = self._parts[change.hand_over.part]
+        part = self._parts[change.hand_over.part] if committed.takes else None
+        self._origins = changed_origins(self.flusher.end, change, part, (entry.epoch, entry.last))
+        if change.gain:  # the earlier changes of these keys are only on disk
+            self.recent.restart((entry.epoch, entry.last))
+        if part is not None:
             self._set_back = (*self._set_back, *inherited_expirations(part))
             self.inherited = inherited_epochs(part, self.inherited, entry.last)
             self._last_delete = entry.epoch, entry.last

@@ -174,6 +174,8 @@ class Follower:
             "round": self._round, "heard": self._primary_clock_ns,
             "at": (self._first_ack_ns, log.now_ns),
         }  # fmt: skip
+        if log.now_ns < log.watched_until_ns:
+            acknowledgement["watched"] = True
         log.environment.send(self.primary, acknowledgement)
         return self.fresh_ns > 0 and not was_readable
 

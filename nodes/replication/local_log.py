@@ -176,6 +176,8 @@ class LocalLog:
         """Whether this member cannot catch up from any log. It has to become a learner first (R8)."""
         self.blocked_ns = 0
         """Time since which the state machine has not been ready for the next entry, or 0."""
+        self.watched_until_ns = 0
+        """Until this time, this replica serves watches and asks the primary to announce commits early."""
 
         self._rows: list[EntryRow | Truncation] = []
         """Disk writes of this turn."""

@@ -44,6 +44,9 @@ if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import Group
     from nodes.replication.local_log import Environment, Position, Reply, StateMachine
 
+ANNOUNCE_NS = 2 * MILLISECOND_NS
+"""Delay before a commit is announced to replicas that serve watches. Under load, the next entry carries it first."""
+
 
 class ReplicatedLog(LocalLog):
     def __init__(
@@ -236,7 +239,7 @@ class ReplicatedLog(LocalLog):
     # ---- 4: commit and reply ----
 
     def _commit_and_reply(self) -> bool:
-        """Advance the commit and send the replies that are now safe. Return whether there were any."""
+        """Advance the commit and send the replies that are now safe. Return whether the turn has work to do."""
         progress = self.progress
         assert progress is not None
         has_replied = False
@@ -250,6 +253,8 @@ class ReplicatedLog(LocalLog):
         seq = min(progress.quorum(progress.match), self.durable_seq)
         if seq >= progress.opening:
             self.mark_committed(seq)
+            if progress.watched:
+                has_replied |= progress.announce(self._commit_seq, self.now_ns)
         if self._await_disk:
             has_replied |= self._await_disk.release(self.durable_seq)
         if self._await_commit:
@@ -450,6 +455,10 @@ class Progress:
         self._round_wanted = self._all_wanted = False
         self.unsent: list[tuple[Position, bytes]] = []
         """(previous position, encoded entry)."""
+        self.watched: set[str] = set()
+        """The replicas that serve watches."""
+        self._announced = 0
+        """The commit seq in the latest message."""
         self._keepalive_ns = 0
         self._pause_ms = log.knobs.keepalive_ms
         """Keepalive interval while acknowledgements are missing. It doubles, to avoid flooding a slow node."""
@@ -463,6 +472,14 @@ class Progress:
     def request_keepalive(self) -> None:
         """Send a message to all replicas at the end of this turn."""
         self._keepalive_ns = 0
+
+    def announce(self, commit_seq: int, now_ns: int) -> bool:
+        """Schedule a message that tells the replicas of a new commit. Return whether the next message moved forward."""
+        due_ns = now_ns + ANNOUNCE_NS
+        is_earlier = commit_seq > self._announced and due_ns < self._keepalive_ns
+        if is_earlier:
+            self._keepalive_ns = due_ns
+        return is_earlier
 
     def schedule_round(self, of_all: bool = False) -> int:
         """Return the number of the next read-index round, which begins at the end of this turn."""
@@ -483,7 +500,7 @@ class Progress:
         seen = self._freshness(now_ns) if commit_seq >= self.opening else {}
         header = {**self._header("append", now_ns), "seen": seen, "commit": commit_seq}
         messages = [] if unsent else [{**header, "previous": log.last, "entries": []}]
-        room = 0
+        room, self._announced = 0, commit_seq
         for previous, body in unsent:
             if len(body) + ENTRY_BYTES > room:
                 messages.append({**header, "previous": previous, "entries": []})
@@ -540,6 +557,10 @@ class Progress:
         self.match[node] = max(self.match[node], fields["match"])
         self.rounds[node] = max(self.rounds[node], fields["round"])
         self._heard_ns[node] = max(self._heard_ns[node], fields["heard"])
+        if "watched" in fields:
+            self.watched.add(node)
+        elif self.watched:
+            self.watched.discard(node)
         if node not in self._clocks:
             self.request_keepalive()  # the replica cannot serve reads until its time is echoed
         self._clocks[node] = (*fields["at"], now_ns)

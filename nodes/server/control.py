@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.messages import Shapes
     from nodes.replication.local_log import Reply
     from nodes.server.context import Context
+    from nodes.server.feeds import Feeds
     from nodes.server.hand_overs import HandOvers
     from nodes.server.snapshot import Snapshots
     from nodes.server.sql import SqlGateway
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
 class Control:
     def __init__(
         self, node: Context, transport: Transport, takeover: Takeover, snapshots: Snapshots,
-        hand_overs: HandOvers, sql: SqlGateway,
+        hand_overs: HandOvers, sql: SqlGateway, feeds: Feeds,
     ) -> None:  # fmt: skip
         self._node, self._transport, self._sql = node, transport, sql
         self._handlers: dict[str, Callable[[dict[str, Any], Reply], None]] = {
@@ -54,6 +55,8 @@ class Control:
             "ranges": hand_overs.on_order,
             "part": hand_overs.on_part_request,
             "snapshot": snapshots.on_request,
+            "changes": feeds.on_read,
+            "wait": feeds.on_wait,
             "piece": transport.on_piece_wanted,
             "notices": self._on_notices,
             "fetch": self._on_fetch,

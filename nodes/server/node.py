@@ -36,6 +36,7 @@ from bus_kv.protocol.shard_map import (
     from_document,
     stored_map,
 )  # fmt: skip
+from bus_kv.protocol.watch import ChangesRequest
 from nodes.kv.request import ReplyTo
 from nodes.replication.local_log import Status
 from nodes.server import views
@@ -52,6 +53,7 @@ from nodes.server.takeover import Takeover
 from nodes.server.transactions import Transactions
 from nodes.server.transport import Subscriptions, Transport
 from nodes.server.uploads import Uploads
+from nodes.server.watches import Watches
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -88,6 +90,7 @@ class NodeMachine(Context):
         self.gateway.start_transaction = self._transactions.start
         self._uploads = Uploads(self)
         self._hand_overs = HandOvers(self)
+        self._watches = Watches(self, self.requests, self.transport)
         self._control = Control(
             self,
             self.transport,
@@ -95,12 +98,13 @@ class NodeMachine(Context):
             self.membership.snapshots,
             self._hand_overs,
             self.sql,
+            self._watches.feeds,
         )
         self.express = self._control.express
         self._components: list[Component] = [
             self._presence, self._map_reader, self.gateway, self.sql, self.membership.snapshots,
             self.membership, self.requests, self.replicas, self.suspicions, self._transactions,
-            self._uploads, self._subscriptions, self._hand_overs,
+            self._uploads, self._subscriptions, self._hand_overs, self._watches,
         ]  # fmt: skip
         self._logged_roles: dict[str, tuple[Status, int]] = {}
         """Group -> the status and epoch that were last logged for the operator."""
@@ -287,6 +291,8 @@ class NodeMachine(Context):
             if verb == "stats":
                 return reply(views.stats(self, self.suspicions.shown()))
             return reply(self.map.public()) if request.cached else self._map_reader.read(reply)
+        if isinstance(request, ChangesRequest):
+            return self._watches.start(request, reply_to)
         if isinstance(request, SqlRequest):
             return self.sql.start(request, reply, trace)
         if isinstance(request, DataRequest) and request.piece is not None:
@@ -348,6 +354,7 @@ class NodeMachine(Context):
             self._hand_overs.on_map(old, map)
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
+        self._watches.on_map()
         before, own = old.nodes.get(self.config.id), self.map.nodes.get(self.config.id)
         if own is not None and own.clock_ahead_ms != (before.clock_ahead_ms if before else 0):
             self.warn(f"this node {views.clock_trouble(own) or 'has the correct time again'}")
@@ -401,6 +408,7 @@ class NodeMachine(Context):
         self.now_ns = now_ns
         for group in self.replicas:
             self.replicas.use(group).log.step_down("the node is shutting down")
+        self._watches.leave()
         if self.is_running:
             self._presence.publish(leaving=True)
 

@@ -268,6 +268,7 @@ class Replica:
             refusal = self.store.unavailable("a shard was moved or deleted")
         if refusal is not None or isinstance(page, BusKVError):
             return request.respond(refusal or page)
+        request.read_at = (*log.tail.base, self.store.ranges.committed_version)
         # The long deadline of a page is for the disk. The members get the usual time.
         timeout_ns = self._knobs.answer_within_ms * MILLISECOND_NS * 4 // 5
         deadline_ns = min(request.deadline_ns, log.now_ns + timeout_ns)

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
     CanReplay: TypeAlias = Callable[[dict[str, Mark]], bool]
 
-FORMAT_VERSION = 11
+FORMAT_VERSION = 12
 STATE_NAME = "state.duckdb"
 TEMPORARY_NAME = "state.tmp"
 TEMPORARY_SIZE_MAX = "4GB"

@@ -105,7 +105,7 @@ _REQUESTS = pa.schema(
 _SEQ = "first_seq + (place - begin)"
 _LOGGED = f"""
 epoch, {_SEQ}, time_ms, op, key, {key_hash("key")}, value, client,
-first_number + if(is_txn, 0, place - begin)::UBIGINT, is_txn
+first_number + if(is_txn, 0, place - begin)::UBIGINT, is_txn, expires_at
 """
 _UPSERT = f"""
 INSERT INTO state.kv_{{space}}
@@ -266,6 +266,9 @@ class FlushWriter:
     def _load(self, db: DuckDBPyConnection, name: str, rows: Any, scope: Scope) -> None:
         if name in ("requests", "clients"):
             db.execute(f"INSERT INTO state.{name} SELECT {scope.number}, * FROM chunk")
+            return
+        if name == "forgotten":
+            db.execute("INSERT INTO state.forgotten FROM chunk")
             return
         (segment,) = scope.segments
         own = f"FROM chunk WHERE {_is_own(segment)}"

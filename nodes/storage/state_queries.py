@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -15,6 +16,7 @@ import cbor2
 import duckdb
 
 from bus_kv.core.disk import (
+    ChangesRead,
     ClientsOf,
     Expiring,
     HistoryOf,
@@ -32,6 +34,7 @@ from bus_kv.core.disk import (
 )
 from bus_kv.knobs import NUMBER_MAX
 from bus_kv.protocol.ranges import PREFIX_BYTES, is_part, keyspace_in, token_range
+from nodes.storage.state_changes import read_changes, read_forgotten
 from nodes.storage.state_layout import EMPTY_SCOPE, Scope, records_in
 from nodes.storage.state_schema import (
     OP_NAME,
@@ -126,7 +129,7 @@ class Reader:
             Lookup: self._lookup, RangeRead: self._range, RangeCount: self._count,
             KeysAfter: self._keys_after, Expiring: self._expiring, RequestsOf: self._requests_of,
             HistoryOf: self._history_of, SnapshotRead: self._chunk, MiddleKey: self._middle,
-            SaveRecords: self._save, RangeSizes: self._sizes,
+            SaveRecords: self._save, RangeSizes: self._sizes, ChangesRead: self._changes,
             ClientsOf: lambda _: clients_of(self._cursor, self._holding),
         }  # fmt: skip
         while True:
@@ -419,6 +422,16 @@ class Reader:
                 parameters,
             )
 
+        return self._read_oplog(query, piece)
+
+    def _changes(self, query: ChangesRead) -> list[Any]:
+        rows = self._read_oplog(query, partial(read_changes, self._cursor, self._holding, query))
+        # Read the records last, so that they cover all that retention has deleted during the read.
+        return [read_forgotten(self._cursor, query.ranges), *rows]
+
+    def _read_oplog(
+        self, query: HistoryOf | ChangesRead, piece: Callable[[Row | None, int], list[Row]]
+    ) -> list[Row]:
         piece_rows = min(query.bytes_max, PIECE_BYTES) // (
             self._mean_bytes(query.group) + ROW_BYTES
         )

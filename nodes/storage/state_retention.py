@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from nodes.storage.state_changes import note_forgotten
 from nodes.storage.state_file import Change
 from nodes.storage.state_schema import HISTORY
 
@@ -71,18 +72,27 @@ class Retention:
         self._deduplicated &= former
 
     def _forget(self, file: StateFile, db: DuckDBPyConnection) -> Change:
-        self._forget_history(db, max([mark.time_ms for mark in file.marks.values()], default=0))
+        self._forget_history(file, db)
         layout = self._forget_requests(file, db)
         db.execute(_FORGET_CLIENTS, [self.clients_max, [o.number for o in layout.owners.values()]])
         return Change(layout)
 
-    def _forget_history(self, db: DuckDBPyConnection, now_ms: int) -> None:
+    def _forget_history(self, file: StateFile, db: DuckDBPyConnection) -> None:
+        now_ms = max([mark.time_ms for mark in file.marks.values()], default=0)
         oldest_ms = now_ms - int(self.oplog_keep_s * 1000)
         kept = {"oldest_ms": oldest_ms, "keep_bytes": self.oplog_keep_bytes}
-        for table in (*HISTORY, "lots"):
-            db.execute(f"DELETE FROM state.{table} WHERE lot IN ({_DROPPED_LOTS})", kept)
-        for table in HISTORY:  # the lot of a snapshot chunk has rows of any age
-            db.execute(f"DELETE FROM state.{table} WHERE time_ms < {oldest_ms}")
+        # An unfinished snapshot keeps its rows: without its mark, their loss could not be recorded.
+        loading = [file.scopes[name].number for name, mark in file.marks.items() if not mark.last]
+        is_kept = (
+            f"lot IN (SELECT lot FROM state.lots WHERE list_contains({loading}::BIGINT[], owner))"
+        )
+        is_dropped = f"lot IN ({_DROPPED_LOTS}) AND NOT {is_kept}"
+        is_old = f"time_ms < {oldest_ms} AND NOT {is_kept}"  # a chunk's lot has rows of any age
+        for condition, parameters in ((is_dropped, kept), (is_old, {})):
+            note_forgotten(db, file, condition, parameters)
+            for table in HISTORY:
+                db.execute(f"DELETE FROM state.{table} WHERE {condition}", parameters)
+        db.execute(f"DELETE FROM state.lots WHERE {is_dropped}", kept)
 
     def _forget_requests(self, file: StateFile, db: DuckDBPyConnection) -> Layout:
         """Delete the requests that have left the window of every owner that knows them, and raise those floors."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.protocol.batch import CREATED, DELETED, KIND_NAMES, REPLACED, decode_batch, shown_client
+from bus_kv.protocol.batch import KIND_NAMES, OUTCOME_NAMES, decode_batch, shown_client
 from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES
 from bus_kv.protocol.transactions import read_held
 
@@ -21,9 +21,6 @@ if TYPE_CHECKING:
 
 ROLLED_BACK = 255
 """Outcome of an operation that a takeover has undone. It never appears in a log entry."""
-OUTCOME_NAMES = {
-    CREATED: "created", REPLACED: "replaced", DELETED: "deleted", ROLLED_BACK: "rolled_back"
-}  # fmt: skip
 
 SCHEMA = """
 CREATE TABLE state.meta (name VARCHAR, value VARCHAR);
@@ -42,11 +39,15 @@ CREATE TABLE state.oplog (
     client VARCHAR USING COMPRESSION DICT_FSST,
     number UBIGINT USING COMPRESSION BITPACKING,
     is_txn BOOLEAN USING COMPRESSION RLE,
+    expires_at BIGINT USING COMPRESSION BITPACKING,
     outcome UTINYINT USING COMPRESSION BITPACKING
 );
 CREATE TABLE state.lots (
     space INTEGER, lot BIGINT, owner BIGINT, is_loaded BOOLEAN, epoch BIGINT, seq BIGINT,
     time_ms BIGINT, written BIGINT, bytes BIGINT, share DOUBLE
+);
+CREATE TABLE state.forgotten (
+    low BLOB, high BLOB, created BIGINT, epoch BIGINT, seq BIGINT, time_ms BIGINT
 );
 CREATE TABLE state.traces (
     space INTEGER, lot BIGINT, epoch BIGINT, seq BIGINT, time_ms BIGINT, key BLOB, trace_id VARCHAR
@@ -109,7 +110,7 @@ _KEY_AND_VALUE = {
     **_KEY,
     "value": ("BLOB", "value"), "value_text": ("VARCHAR", "TRY(decode(value))"),
 }  # fmt: skip
-_TRACE_ID = """
+TRACE_ID = """
 (SELECT max(trace_id) FROM state.traces
 WHERE (traces.space, traces.epoch, traces.seq) = (oplog.space, oplog.epoch, oplog.seq))
 """
@@ -118,20 +119,20 @@ _SHARD = {"keyspace": ("VARCHAR", "{keyspace}"), "shard": ("VARCHAR", "{shard}")
 _GROUP = {"group_id": ("VARCHAR", "{group}")}
 _VERSION = {"epoch": ("BIGINT", "epoch"), "seq": ("BIGINT", "seq")}
 _TIME = {"time": ("TIMESTAMP", "make_timestamp_ms(time_ms)")}
-_REQUEST_ID = "client || ':' || number"
+REQUEST_ID = "client || ':' || number"
 VIEWS = {
     "kv": {
         **_SHARD, **_KEY_AND_VALUE, **_VERSION, "expires_at": ("BIGINT", "expires_at"), **_GROUP,
     },
     "oplog": {
         **_SHARD, **_VERSION, **_TIME, "op": ("VARCHAR", OP_NAME), **_KEY_AND_VALUE,
-        "client": ("VARCHAR", "client"), "request_id": ("VARCHAR", _REQUEST_ID),
-        "txn_id": ("VARCHAR", f"CASE WHEN is_txn THEN {_REQUEST_ID} END"),
-        "trace_id": ("VARCHAR", _TRACE_ID),
-        "outcome": ("VARCHAR", _named("outcome", OUTCOME_NAMES)), **_GROUP,
+        "client": ("VARCHAR", "client"), "request_id": ("VARCHAR", REQUEST_ID),
+        "txn_id": ("VARCHAR", f"CASE WHEN is_txn THEN {REQUEST_ID} END"),
+        "trace_id": ("VARCHAR", TRACE_ID),
+        "outcome": ("VARCHAR", _named("outcome", OUTCOME_NAMES | {ROLLED_BACK: "rolled_back"})), **_GROUP,
     },
     "txns": {
-        "txn_id": ("VARCHAR", _REQUEST_ID), **_SHARD, **_VERSION, **_TIME,
+        "txn_id": ("VARCHAR", REQUEST_ID), **_SHARD, **_VERSION, **_TIME,
         "duration_ms": ("BIGINT", "took_ms"),
         "outcome": ("VARCHAR", "if(is_committed, 'committed', 'aborted')"),
         "participants": ("VARCHAR", "coalesce(participants, {shards})"), **_KEY,

@@ -29,10 +29,11 @@ REMAINDERS_MAX = 4
 """Cached remainders, and thus the number of snapshots that can be read concurrently at full speed."""
 _ORDER = {
     "kv": ("key",), "oplog": ("epoch", "seq"), "traces": ("epoch", "seq"),
-    "txns": ("epoch", "seq", "place"), "requests": ("epoch", "first_seq"), "clients": ("client",),
+    "txns": ("epoch", "seq", "place"), "forgotten": ("low", "high", "created", "epoch", "seq"),
+    "requests": ("epoch", "first_seq"), "clients": ("client",),
 }  # fmt: skip
-"""The sort key of each table. `clients` follows `requests`, because retention may turn requests into floors
-meanwhile."""
+"""The sort key of each table. `forgotten` follows `oplog`, and `clients` follows `requests`, because they record
+what retention deletes meanwhile."""
 TABLES = tuple(_ORDER)
 _LOCAL = ("space", "lot", "owner", "key_hash")
 _SENT = f"COLUMNS(lambda name: name NOT IN {_LOCAL})"
@@ -86,7 +87,7 @@ class ChunkReader:
             wanted = f"hash(key) % {sections} = {section} AND {up_to(last)}"
             if section + 1 < sections:
                 following = _Cursor(name, section + 1, sections, None)
-        elif name != "clients":
+        elif name not in ("forgotten", "clients"):
             first = (int(after[0]), int(after[1])) if after else (0, 0)
             end = self._section_end(scope, name, first, last)
             wanted = between(first, end or last, _ORDER[name][1])
@@ -138,6 +139,8 @@ def rows_of(scope: Scope, name: str) -> str | None:
     if name in HISTORY:
         selects = [f"FROM state.{name} WHERE {s.own_history}" for s in scope.segments]
         return f"({' UNION ALL '.join(selects)})" if selects else None
+    if name == "forgotten":
+        return "(SELECT DISTINCT * FROM state.forgotten)"
     if name == "requests":
         return f"(FROM state.requests WHERE {scope.own_requests})"
     return (

@@ -14,17 +14,18 @@ from tests.support.cluster import Cluster, cluster_on, until
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
-PYTHON, BLOCKING = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+PYTHON, BLOCKING, WORKER = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 URL = '"nats://127.0.0.1:4222"'
 
 
-VARYING = ("node", "time", "request_id", "state")
+VARYING = ("node", "time", "request_id", "state", "from")
 
 
 def without_varying(reply: Any) -> Any:
     """Return a reply without the fields that differ between runs."""
     if isinstance(reply, dict):
-        return {k: without_varying(v) for k, v in reply.items() if k not in VARYING}
+        varying = (*VARYING, "cursor") if "changes" in reply else VARYING  # it is abbreviated
+        return {k: without_varying(v) for k, v in reply.items() if k not in varying}
     return [without_varying(item) for item in reply] if isinstance(reply, list) else reply
 
 
@@ -49,6 +50,8 @@ async def test_examples(nats_url: str, tmp_path: Path) -> None:
         assert URL in PYTHON
         example = PYTHON.replace(URL, f'"{cluster.url}", root="{cluster.root}"')
         assert await run(example, tmp_path) == ("fruit\nb'apple' b'red fruit'\n", "")
+        worker = WORKER.replace(URL, f'"{cluster.url}", root="{cluster.root}"')
+        assert await run(worker, tmp_path) == ("put b'eu.order-17' paid\n", "")
 
 
 @pytest.mark.usefixtures("nats_binary")

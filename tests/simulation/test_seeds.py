@@ -137,7 +137,7 @@ def log_cut_before_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log is trimmed beyond the mark."""
 
     def trim(self: Flusher, others_have: int, is_fetched: bool) -> Trim | None:
-        return Trim(self._group, self._end.last) if self._end.last > self.mark.last else None
+        return Trim(self._group, self.end.last) if self.end.last > self.mark.last else None
 
     monkeypatch.setattr(Flusher, "trim", trim)
 

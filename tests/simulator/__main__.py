@@ -17,9 +17,9 @@ from tests.simulator.run import Result, run
 from tests.simulator.world import Violation
 
 
-def attempt(seed: int, has_disaster: bool) -> Result | str:
+def attempt(seed: int, has_disaster: bool, has_watchers: bool) -> Result | str:
     try:
-        return run(seed, has_disaster=has_disaster)
+        return run(seed, has_disaster=has_disaster, has_watchers=has_watchers)
     except Violation as violation:
         return str(violation)
 
@@ -30,19 +30,23 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=1, help="the first of them")
     parser.add_argument("--seed", type=int, help="run one seed and print its trace")
     parser.add_argument("--disaster", action="store_true", help="lose most nodes, and recover")
+    parser.add_argument("--watch", action="store_true", help="add clients that watch keys")
     arguments = parser.parse_args()
     if arguments.seed is not None:
-        print(run(arguments.seed, trace=True, has_disaster=arguments.disaster))
+        print(run(arguments.seed, True, arguments.disaster, arguments.watch))
         return 0
-    return run_many(range(arguments.first, arguments.first + arguments.seeds), arguments.disaster)
+    seeds = range(arguments.first, arguments.first + arguments.seeds)
+    return run_many(seeds, arguments.disaster, arguments.watch)
 
 
-def run_many(seeds: range, has_disaster: bool = False) -> int:
+def run_many(seeds: range, has_disaster: bool = False, has_watchers: bool = False) -> int:
     started = time.monotonic()
     failures: list[str] = []
     done: list[Result] = []
     with ProcessPoolExecutor(os.cpu_count()) as pool:
-        for result in pool.map(attempt, seeds, repeat(has_disaster), chunksize=8):
+        for result in pool.map(
+            attempt, seeds, repeat(has_disaster), repeat(has_watchers), chunksize=8
+        ):
             if isinstance(result, str):
                 failures.append(result)
                 print(f"FAILED {result}", flush=True)
@@ -57,6 +61,7 @@ def run_many(seeds: range, has_disaster: bool = False) -> int:
         f"{sum(r.shared for r in done)} times several groups "
         f"in one message or fsync, {sum(r.forgot for r in done)} stores that forgot, "
         f"{sum(r.recovered for r in done)} forced recoveries, "
+        f"{sum(r.told for r in done)} watched changes, "
         f"{time.monotonic() - started:.1f} s: {len(failures)} failed"
     )
     return 1 if failures else 0

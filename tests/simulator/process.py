@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import (
+    ChangesRead,
     ClientsOf,
     DiscardedRead,
     Drop,
@@ -230,6 +231,7 @@ class Process:
                 | RangeRead()
                 | RangeCount()
                 | RangeSizes()
+                | ChangesRead()
                 | KeysAfter()
                 | Expiring()
                 | RequestsOf()

@@ -24,6 +24,7 @@ from tests.simulator.logs import Logs
 from tests.simulator.shape import KEYS, Shape, draw_shape
 from tests.simulator.spare import Spare
 from tests.simulator.transactions import Transactions
+from tests.simulator.watchers import WATCHERS, Watchers, for_watchers
 from tests.simulator.workload import Call, Workload
 from tests.simulator.world import SECOND_NS, START_NS, Violation, World
 
@@ -61,26 +62,32 @@ class Result:
     """Whether the map store lost changes."""
     recovered: int
     """Groups that an operator had to recover."""
+    told: int
+    """Changes that watchers received."""
 
 
-def run(seed: int, trace: bool = False, has_disaster: bool = False) -> Result:
+def run(
+    seed: int, trace: bool = False, has_disaster: bool = False, has_watchers: bool = False
+) -> Result:
     """Run one seed. Raises Violation with the seed in its message."""
     world = World(seed, trace)
     shape = for_disaster(draw_shape(world)) if has_disaster else draw_shape(world)
+    shape = for_watchers(shape, world) if has_watchers else shape
     try:
         with without_waiting, without_giving_up, ExitStack() as hasty:
             for module, name in WAITS:
                 hasty.enter_context(
                     patch.object(module, name, getattr(module, name) // shape.haste)
                 )
-            return _run(world, shape, has_disaster)
+            return _run(world, shape, has_disaster, has_watchers)
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)
-        replay = f"make sim SEED={seed}" + (" ARGS=--disaster" if has_disaster else "")
+        flags = " ".join(["--disaster"] * has_disaster + ["--watch"] * has_watchers)
+        replay = f"make sim SEED={seed}" + (f" ARGS='{flags}'" if flags else "")
         raise Violation(f"seed {seed}: {reason}\n  replay: {replay}") from error
 
 
-def _run(world: World, shape: Shape, has_disaster: bool) -> Result:
+def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool) -> Result:
     cluster = Cluster(world, shape)
     faults = Faults(cluster)
     history: list[Call] = []
@@ -97,6 +104,7 @@ def _run(world: World, shape: Shape, has_disaster: bool) -> Result:
     spare.begin()
     deletions.begin()
     faults.begin()
+    watchers = Watchers(cluster, WATCHERS if has_watchers else 0)
     world.run_until(world.now_ns + shape.safety_ns)
     disaster = Disaster(cluster, faults)
     if has_disaster:
@@ -116,7 +124,10 @@ def _run(world: World, shape: Shape, has_disaster: bool) -> Result:
         raise Violation("liveness: epochs change although nothing fails")
     if still_open := sum(c.open for c in clients):
         raise Violation(f"liveness: {still_open} calls have no outcome")
+    final_ns = world.now_ns
+    watchers.drain(final_ns + LIVENESS_NS)
     logs = check_groups(cluster)
+    watchers.check(logs, history, final_ns)
     checkers.check_calls(logs, history)
     if has_disaster:
         disaster.check(logs.log)
@@ -127,6 +138,7 @@ def _run(world: World, shape: Shape, has_disaster: bool) -> Result:
         world.seed, world.digest, world.events, len(history), acknowledged, len(cluster.active),
         cluster.shared, logs.deletions, logs.hand_overs, len(cluster.map().merged),
         cluster.store.has_forgotten, len(cluster.store.recovered),
+        sum(len(watcher.told) for watcher in watchers.all),
     )  # fmt: skip
 
 

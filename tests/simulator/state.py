@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import (
+    ChangesRead,
     ClientsOf,
     Drop,
     Expiring,
@@ -33,6 +34,7 @@ from bus_kv.protocol.ranges import (
     PREFIX_BYTES,
     Ranges,
     is_part,
+    key_in,
     keyspace_in,
 )
 from bus_kv.protocol.transactions import read_held
@@ -63,7 +65,8 @@ class Group:
         """Key -> (position in the table, record)."""
         self.positions = 0
         self.oplog: list[tuple[Any, ...]] = []
-        """(epoch, seq, kind, key, value, client, number, index, time_ms) of every applied operation, in order."""
+        """(epoch, seq, kind, key, value, client, number, index, time_ms, outcome, expires_at) of every applied
+        operation, in order."""
         self.rolled_back: dict[tuple[int, int], bytes] = {}
         """(epoch, seq) -> key of every operation that the log says was rolled back."""
         self.requests: list[tuple[str, Run]] = []
@@ -155,7 +158,8 @@ class Group:
                     value = batch.values[i] if batch.values else None
                     identity = (batch.client, *batch.identity(i)) if batch.client else ("", 0, 0)
                     row = (logged.epoch, seq, batch.kinds[i], batch.keys[i], value, *identity)
-                    self.oplog.append((*row, logged.time_ms))
+                    ends_ms = logged.time_ms + batch.ttls_ms[i] if i in batch.ttls_ms else None
+                    self.oplog.append((*row, logged.time_ms, outcome, ends_ms))
                     seq += 1
             if batch.client:
                 self.requests.append((batch.client, run_of(logged)))
@@ -173,10 +177,21 @@ class Group:
             Lookup: self._lookup, RangeRead: self._range, KeysAfter: self._keys_after,
             Expiring: self._expiring, RequestsOf: self._requests_of, SaveRecords: self._save,
             MiddleKey: self._middle, SnapshotRead: self._chunk, ClientsOf: self._chunk,
+            ChangesRead: self._changes,
             RangeCount: lambda asked: [len(self._asked(asked))],
             RangeSizes: lambda asked: [self._sizes(Ranges(r)) for r in asked.ranges],
         }  # fmt: skip
         return answers[type(query)](query)
+
+    def _changes(self, query: ChangesRead) -> list[Any]:
+        start, end = query.keys
+        rows = [
+            (epoch, seq, token, value, kind, outcome, time_ms, ends_ms)
+            for epoch, seq, kind, token, value, *_, time_ms, outcome, ends_ms in self.oplog
+            if query.after < (epoch, seq) <= query.last and query.ranges.has(token)
+            and start <= key_in(token) and (end is None or key_in(token) < end)
+        ]  # fmt: skip
+        return [[], *sorted(rows)[: query.limit]]
 
     def _expiring(self, query: Expiring) -> list[Any]:
         records = [(key, record) for key, (_, record) in self.rows.items() if record[3]]

@@ -7,7 +7,7 @@ import duckdb
 import pytest
 
 from bus_kv.cli.output import cell_text, time_text
-from bus_kv.cli.query import COLUMNS, after, conditions, literal, select
+from bus_kv.cli.query import COLUMNS, conditions, literal, select
 from bus_kv.client.queries import count_pages, pages
 
 NOW_MS = 1_700_000_000_000
@@ -36,11 +36,11 @@ def sql() -> Iterator[duckdb.DuckDBPyConnection]:
 
 
 def found(sql: duckdb.DuckDBPyConnection, filters: list[str], **options: Any) -> list[Any]:
-    """Return (group, seq) of the matching operations."""
-    settings = {"newest": False, "limit": 100, "whole_values": True, **options}
+    """Return (group, seq) of the matching operations, oldest first."""
+    settings = {"limit": 100, "whole_values": True, **options}
     rows = sql.execute(select(filters, **settings)).fetchall()
     named = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
-    return [(row["group_id"], row["seq"]) for row in named]
+    return [(row["group_id"], row["seq"]) for row in reversed(named)]
 
 
 @pytest.mark.parametrize(
@@ -55,10 +55,10 @@ def test_literals_round_trip(sql: duckdb.DuckDBPyConnection, value: bytes | str 
     assert sql.execute(f"SELECT {literal(value)}").fetchall() == [(value,)]
 
 
-def test_operations_come_oldest_first_or_newest_first(sql: duckdb.DuckDBPyConnection):
+def test_the_limit_keeps_the_newest_operations(sql: duckdb.DuckDBPyConnection):
     expected = [(group, seq) for seq in range(91, 101) for group in ("o'clock", "plain")]
     assert found(sql, []) == expected
-    assert found(sql, [], newest=True, limit=3) == expected[:-4:-1]
+    assert found(sql, [], limit=3) == expected[-3:]
 
 
 def test_operations_are_filtered_by_key_kind_outcome_and_age(sql: duckdb.DuckDBPyConnection):
@@ -77,22 +77,12 @@ def test_operations_are_filtered_by_key_kind_outcome_and_age(sql: duckdb.DuckDBP
     assert len(found(sql, everything)) == 20
 
 
-def test_after_selects_newer_operations_and_unknown_groups(
-    sql: duckdb.DuckDBPyConnection,
-):
-    assert len(found(sql, after({}))) == 20
-    assert found(sql, after({"plain": 100, "o'clock": 99})) == [("o'clock", 100)]
-    assert found(sql, after({"o'clock": 100})) == [("plain", seq) for seq in range(91, 101)]
-    mixed = [*conditions("k0", None, None, None, NOW_MS), *after({"plain": 99, "o'clock": 100})]
-    assert found(sql, mixed) == [("plain", 100)]
-
-
 def test_text_output_fetches_only_a_prefix_of_each_value(
     sql: duckdb.DuckDBPyConnection,
 ):
     index = COLUMNS.index("value")
     for whole, size_bytes in ((True, 1000), (False, 200)):
-        row = sql.execute(select([], newest=True, limit=1, whole_values=whole)).fetchone()
+        row = sql.execute(select([], limit=1, whole_values=whole)).fetchone()
         assert row is not None
         assert row[index] == b"v" * size_bytes
 

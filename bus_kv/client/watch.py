@@ -1,0 +1,189 @@
+"""A watch: a loop around the long poll `bkv.changes`. All its state is the cursor (nodes/WATCH.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Self
+from zlib import crc32
+
+from bus_kv.errors import BusKVError
+from bus_kv.protocol.shard_map import NodeState
+from bus_kv.protocol.watch import Cursor
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Generator
+
+    from bus_kv.protocol.batch import Version
+    from bus_kv.protocol.shard_map import ShardMap
+
+WAIT_MS = 3000
+"""Time that one poll waits for a change. It delays the detection of a node that hangs."""
+CHANGES_MAX = 1000
+PAUSE_S, PAUSE_S_MAX = 0.01, 1.0
+
+
+@dataclass(eq=False)
+class _Reply:
+    before: str
+    after: str
+    last: Change | None = None
+
+    @cached_property
+    def cursors(self) -> tuple[Cursor, Cursor]:
+        return Cursor.decode(self.before), Cursor.decode(self.after)
+
+
+@dataclass(eq=False, slots=True)
+class Change:
+    """A committed change of a key, or a value that existed when the watch began.
+
+    `op` is "put", "delete" or "expire". `incr` and `touch` appear as puts of the resulting value. `value` is None
+    if the key was removed, and with `keys_only`. `time_ms` and `expires_at` are in milliseconds since the Unix
+    epoch. An initial value has no `time_ms`.
+    """
+
+    op: str
+    key: bytes
+    value: bytes | None
+    version: Version
+    time_ms: int | None
+    expires_at: int | None
+    details: dict[str, Any] | None
+    """Set with `details=True`, except for initial values: see REQUESTS.md."""
+    _reply: _Reply = field(repr=False)
+
+    @property
+    def text(self) -> str | None:
+        """The value decoded as UTF-8, or None. Raises UnicodeDecodeError."""
+        return None if self.value is None else self.value.decode()
+
+    @property
+    def cursor(self) -> str:
+        """The position directly after this change. Store it, and pass it as `since` to continue there."""
+        if self is self._reply.last:
+            return self._reply.after
+        before, after = self._reply.cursors
+        return before.up_to(after, self.key, self.version).encode()
+
+
+class Watch:
+    """An endless asynchronous iterator of changes: see `Client.watch`. One task at a time may use it.
+
+    A watch holds nothing on the nodes, so it needs no closing. After an error or a cancellation it can be iterated
+    again, and continues where it was.
+    """
+
+    def __init__(
+        self, call: Callable[..., Awaitable[dict[str, Any]]],
+        known_map: Callable[[], Awaitable[ShardMap]], fields: dict[str, Any], since: str | None,
+        timeout_s: float | None,
+    ) -> None:  # fmt: skip
+        self._call, self._known_map, self._timeout_s = call, known_map, timeout_s
+        self._fields = {**fields, "limit": CHANGES_MAX}
+        self._since, self._cursor = since, ""
+        self._received: deque[Change] = deque()
+        self._delivered: Change | None = None
+        self._node, self._has_values = "", False
+        self.lag_ms = 0
+        """How far the latest reply was behind the newest change of its group, in milliseconds."""
+
+    @property
+    def cursor(self) -> str | None:
+        """The position after the last delivered change. None before a new watch has begun."""
+        if not self._received:
+            return self._cursor or self._since
+        return self._delivered.cursor if self._delivered else self._received[0]._reply.before
+
+    @property
+    def is_current(self) -> bool:
+        """Whether all initial values have been delivered."""
+        return self._has_values and not any(change.time_ms is None for change in self._received)
+
+    def __await__(self) -> Generator[Any, Any, Self]:
+        """Begin the watch now. It then delivers every write that is sent afterwards."""
+        return self._begin().__await__()
+
+    async def _begin(self) -> Self:
+        if not self._cursor:
+            await self._poll(0)
+        return self
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Change:
+        while (change := self.take()) is None:
+            await self._poll(WAIT_MS)
+        return change
+
+    def take(self) -> Change | None:
+        """Return the next change if it has already arrived."""
+        self._delivered = self._received.popleft() if self._received else None
+        return self._delivered
+
+    async def fetch(self, wait_ms: int = WAIT_MS) -> list[Change]:
+        """Return the next changes together. Return an empty list if none arrives within `wait_ms`, or earlier."""
+        if not self._received:
+            await self._poll(wait_ms)
+        changes, self._received = [*self._received], deque()
+        return changes
+
+    async def _poll(self, wait_ms: int) -> None:
+        fields = {**self._fields, "wait_ms": wait_ms, "cursor": self._cursor or self._since}
+        answer = await self._send(fields)
+        before = self._cursor or answer.get("from") or self._since or answer["cursor"]
+        reply = _Reply(before, answer["cursor"])
+        changes = [
+            Change(
+                c["op"], c["key"], c.get("value"), (*c["version"],), c.get("time"),
+                c.get("expires_at"), c.get("details"), reply,
+            )
+            for c in answer["changes"]
+        ]  # fmt: skip
+        reply.last = changes[-1] if changes else None
+        self._received, self._delivered, self._cursor = deque(changes), None, reply.after
+        self._has_values, self.lag_ms = answer["current"], answer["lag_ms"]
+
+    async def _send(self, fields: dict[str, Any]) -> dict[str, Any]:
+        """Send a poll to one node after the other, until one answers or the time is over."""
+        if not self._cursor:  # a watch that cannot begin fails like any other call
+            return await self._call("changes", fields)
+        clock, failed, pause_s = asyncio.get_running_loop().time, set[str](), PAUSE_S
+        failing_since = None
+        while True:
+            try:
+                self._node = self._choose_node(await self._known_map(), failed)
+                return await self._call("changes", fields, node=self._node)
+            except BusKVError as error:
+                failing_since = failing_since or clock()
+                is_late = self._timeout_s is not None and clock() - failing_since > self._timeout_s
+                if is_late or not error.retriable:
+                    raise
+            failed.add(self._node)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+
+    def _choose_node(self, map: ShardMap, failed: set[str]) -> str:
+        """Keep the node while it answers. Otherwise prefer a backup, and the same one as equal watches."""
+        live = [id for id, node in map.nodes.items() if node.state is not NodeState.DOWN]
+        if failed.issuperset(live):
+            failed.clear()
+        if self._node in live and self._node not in failed:
+            return self._node
+        groups = [
+            map.groups[id] for id in {s.group for s in map.stretches(self._fields["keyspace"])}
+        ]
+
+        def rank(node: str) -> tuple[int, int]:
+            score = sum(
+                [
+                    bool(g.member(node)) + (bool(g.member(node)) and g.primary != node)
+                    for g in groups
+                ]
+            )
+            return score, crc32(repr((node, self._fields)).encode())
+
+        return max([node for node in live if node not in failed], key=rank, default="")

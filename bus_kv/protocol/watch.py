@@ -1,0 +1,169 @@
+"""The cursor of a watch, and the reads that a gateway sends to the members of a group (nodes/WATCH.md).
+
+The versions of a key only grow, whichever group owns it. So a cursor needs no knowledge of groups: it divides the
+keyspace into segments, and stores for each the version up to which its changes were delivered.
+"""
+
+from __future__ import annotations
+
+import base64
+from bisect import bisect_left, bisect_right
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import TYPE_CHECKING, Annotated, ClassVar, NamedTuple, TypeAlias
+
+from msgspec import DecodeError, Meta, msgpack
+
+from bus_kv.errors import MalformedRequest
+from bus_kv.protocol.codec import Count, Id
+from bus_kv.protocol.ranges import PREFIX_BYTES, keyspace_in, position_of, token_range
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+Point: TypeAlias = tuple[Count, Count, Count]
+"""(epoch, seq, map version of the group's ranges). The third number reveals a range that was deleted and recreated."""
+
+BEGINNING: Point = (0, 0, 0)
+"""The point before every change. A range without a shard stays here."""
+FROM_BEGINNING = "beginning"
+"""The cursor of a watch that replays the whole history."""
+
+
+class Segment(NamedTuple):
+    """The changes of the tokens [start, end) were delivered up to `point`. None: their values are not delivered yet."""
+
+    start: bytes
+    end: bytes
+    point: Point | None
+
+
+@dataclass(frozen=True, slots=True)
+class ChangesRequest:
+    """The verb `changes`. Equal requests share one reply."""
+
+    keyspace: str
+    keys: tuple[bytes, bytes | None]
+    """The watched keys, [start, end)."""
+    cursor: str | None = None
+    values: bool = False
+    wait_ms: int = 0
+    limit: int = 100
+    keys_only: bool = False
+    details: bool = False
+    verb: ClassVar[str] = "changes"
+
+
+@dataclass(frozen=True, slots=True)
+class Read:
+    """A gateway's request for the next changes of some segments, which all belong to one group.
+
+    Segments without a point go to the primary. It returns its position and, with `values`, a page of the first one.
+    """
+
+    group: Id
+    segments: Annotated[tuple[Segment, ...], Meta(min_length=1)]
+    keys: tuple[bytes, bytes | None]
+    values: bool
+    limit: Annotated[int, Meta(gt=0, le=10**4)]
+    keys_only: bool
+    details: bool
+
+
+_Prefix = Annotated[bytes, Meta(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
+_Starts = Annotated[list[tuple[bytes, Point | None]], Meta(min_length=1)]
+_decode = msgpack.Decoder(tuple[Count, Count, _Prefix, _Starts]).decode
+
+
+@dataclass(frozen=True, slots=True)
+class Cursor:
+    scope: int
+    """A checksum of the keyspace's name and the watched keys."""
+    segments: Sequence[Segment]
+    """Ascending. Together they cover the keyspace."""
+    turn: int = 0
+    """Selects the group that is read first, so that a busy group cannot starve the others."""
+
+    @property
+    def prefix(self) -> bytes:
+        return self.segments[0].start
+
+    def encode(self) -> str:
+        starts = [(start[PREFIX_BYTES:], point) for start, _, point in joined(self.segments)]
+        packed = msgpack.encode((self.scope, self.turn, self.prefix, starts))
+        return base64.urlsafe_b64encode(packed).decode().rstrip("=")
+
+    @classmethod
+    def decode(cls, text: str) -> Cursor:
+        """Raises MalformedRequest."""
+        try:
+            scope, turn, prefix, starts = _decode(base64.urlsafe_b64decode(text + "=="))
+            bounds = [prefix + start for start, _ in starts] + [token_range(prefix)[1]]
+            if bounds[0] != prefix or any(low >= high for low, high in pairwise(bounds)):
+                raise ValueError("the segments are not in order")
+        except (DecodeError, ValueError, OverflowError):
+            raise MalformedRequest("cursor must be the cursor of an earlier reply") from None
+        pairs = zip(pairwise(bounds), starts, strict=True)
+        return cls(scope, [Segment(*ends, point) for ends, (_, point) in pairs], turn)
+
+    def replaced(self, segments: Sequence[Segment]) -> Cursor:
+        """Return the cursor with these ascending segments in place of what it has for their tokens."""
+        bounds = [bound for start, end, _ in segments for bound in (start, end)]
+        kept = [s for s in cut(self.segments, bounds) if bisect_right(bounds, s.start) % 2 == 0]
+        return replace(self, segments=sorted([*kept, *segments], key=lambda s: s.start))
+
+    def up_to(self, later: Cursor, key: bytes, version: Sequence[int]) -> Cursor:
+        """Return the cursor directly after one change of the reply that led from this cursor to `later`.
+
+        A reply comes from one group. It has either values in the order of their tokens, or changes in the order of
+        their versions.
+        """
+        token = self.prefix + position_of(keyspace_in(self.prefix)[1], key)
+        reached = point_at(later.segments, token)
+        assert reached is not None
+        bounds = sorted({token + b"\0", *[s.start for s in later.segments]})
+        own = [
+            s for s in cut(self.segments, bounds) if point_at(later.segments, s.start) == reached
+        ]
+        if point_at(self.segments, token) is None:
+            own = [s._replace(point=reached) for s in own if s.point is None and s.start <= token]
+        else:
+            point = (version[0], version[1], reached[2])
+            own = [s._replace(point=point) for s in own if s.point and s.point < point]
+        return self.replaced(own)
+
+
+def point_at(segments: Sequence[Segment], token: bytes) -> Point | None:
+    """Return the point of the segment that contains the token, or None if there is no such segment."""
+    at = bisect_right(segments, token, key=lambda segment: segment.start)
+    return segments[at - 1].point if at and token < segments[at - 1].end else None
+
+
+def cut(segments: Iterable[Segment], bounds: Sequence[bytes]) -> list[Segment]:
+    """Split the segments at these ascending tokens."""
+    pieces: list[Segment] = []
+    for start, end, point in segments:
+        inner = dict.fromkeys(bounds[bisect_right(bounds, start) : bisect_left(bounds, end)])
+        pieces += [Segment(low, high, point) for low, high in pairwise([start, *inner, end])]
+    return pieces
+
+
+def joined(segments: Iterable[Segment]) -> list[Segment]:
+    """Merge adjacent segments that have the same point."""
+    merged: list[Segment] = []
+    for segment in segments:
+        if merged and (merged[-1].end, merged[-1].point) == (segment.start, segment.point):
+            segment = segment._replace(start=merged.pop().start)
+        merged.append(segment)
+    return merged
+
+
+def watched_tokens(prefix: bytes, keys: tuple[bytes, bytes | None]) -> tuple[bytes, bytes]:
+    """Return the range of tokens that contains the watched keys. Under policy `hash` a prefix is everywhere."""
+    start, end = keys
+    if keyspace_in(prefix)[1] == "range":
+        return token_range(prefix, start, end)
+    if end == start + b"\0":
+        position = position_of("hash", start)
+        return token_range(prefix, position, position + b"\0")
+    return token_range(prefix)

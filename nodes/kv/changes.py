@@ -1,0 +1,228 @@
+"""Reads the committed changes after a watch's cursor, from memory or from the oplog (nodes/WATCH.md).
+
+Every member can do this, because all members apply the same entries, and the history of a key moves with the key.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.disk import ChangesRead
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
+from bus_kv.protocol.watch import BEGINNING, Segment, cut, joined, point_at, watched_tokens
+from nodes.kv.ownership import outside
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from bus_kv.core.disk import Forgotten, Mark, Origin
+    from bus_kv.errors import BusKVError
+    from bus_kv.protocol.batch import Version
+    from bus_kv.protocol.watch import Point, Read
+    from nodes.kv.store import Store
+
+    Respond = Callable[[dict[str, Any] | BusKVError], None]
+
+SECTION_SEQS = 250_000
+"""Positions of the log that one read of the disk examines."""
+MEMORY_WRITES_MAX = 50_000
+"""Writes that one read of the memory examines. Sorting them blocks the event loop for about 15 ms."""
+CHANGE_BYTES = 100
+DETAILS_BYTES = 300
+"""Sizes in a reply, without key and value."""
+
+RECREATED = "a shard of the watched keys was deleted"
+RECOVERED = "a forced recovery lost changes that the watch had passed"
+FOREIGN = "the cursor is ahead of the data, so it comes from another cluster"
+
+
+def read_changes(store: Store, read: Read, respond: Respond) -> None:
+    """Reply with {"changes", "segments", "lag_ms"}. If changes are missing, reply with `lost_changes` instead (W3).
+
+    The replica must have reached every point of the read, and must keep its recent writes.
+    """
+    mark, ranges = store.flusher.end, tokens_of(read)
+    if ranges - store.ranges.committed:
+        return respond(outside(store.group))
+    if ranges - store.ranges.served:  # the rows of a part join the group in a flush
+        store.flusher.barrier(lambda: None)
+        return respond(outside(store.group))
+
+    segments, points = [*read.segments], points_of(read.segments)
+    lowest = min(points)[:2]
+    # The buffer begins after the last gain, so a point in it has no earlier owner to consider.
+    if lowest[0] != mark.epoch or lowest < store.recent.after:
+        segments, reason = _checked(read, mark)
+        if reason:
+            return respond(lost_changes(read, segments, reason))
+        lowest = min(points_of(segments))[:2]
+
+    if lowest >= store.recent.after:
+        rows, reached = _in_memory(store, read, lowest)
+        return respond(_reply(store, read, segments, rows, reached))
+    flushed = store.flusher.mark
+    if lowest >= (
+        flushed.epoch,
+        flushed.last,
+    ):  # these changes are neither in the buffer nor on disk
+        return store.flusher.barrier(partial(read_changes, store, read, respond))
+    query = ChangesRead(
+        0, store.group, ranges, read.keys, lowest, _section_end(flushed, lowest), read.limit,
+        store.sizes.page, not read.keys_only, read.details,
+    )  # fmt: skip
+    losses = store.ranges.losses
+
+    def on_rows(result: list[Any], failure: str | None) -> None:
+        if failure is not None or losses != store.ranges.losses:
+            return respond(store.unavailable(failure or "a shard was moved or deleted"))
+        forgotten, *rows = result
+        if missing := _missing(read, segments, mark, forgotten):
+            return respond(missing)
+        reached = tuple(rows[-1][:2]) if query.goes_on(rows) else query.last
+        return respond(_reply(store, read, segments, rows, reached))
+
+    return store.query_disk(query, on_rows)
+
+
+def tokens_of(read: Read) -> Ranges:
+    """Return the watched tokens of a read. Its outer segments extend to the ends of the keyspace."""
+    low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
+    return Ranges.of([(max(start, low), min(end, high)) for start, end, _ in read.segments])
+
+
+def points_of(segments: Iterable[Segment]) -> list[Point]:
+    return [point for _, _, point in segments if point is not None]
+
+
+def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[Any], Version]:
+    """Return the buffered writes of the watched keys after a version, and the position up to which they are read."""
+    mark, prefix = store.flusher.end, read.segments[0].start[:PREFIX_BYTES]
+    chunks, reached, writes = store.recent.chunks_after(after), (mark.epoch, mark.last), 0
+    for at, chunk in enumerate(chunks):
+        writes += len(chunk.tokens)
+        if writes >= MEMORY_WRITES_MAX:
+            chunks, reached = chunks[: at + 1], chunk.last
+            break
+    rows = (
+        chunk.row(number, read.details)
+        for chunk in chunks
+        for number in chunk.find(prefix, read.keys, after)
+    )
+    return rows, reached
+
+
+def _reply(
+    store: Store, read: Read, segments: list[Segment], rows: Iterable[Any], reached: Version
+) -> dict[str, Any]:
+    """Build a reply from the rows up to `reached`, or from as many as fit. Skip those that were delivered (W1)."""
+    mark, room = store.flusher.end, store.sizes.page
+    changes: list[dict[str, Any]] = []
+    for epoch, seq, token, value, kind, outcome, time_ms, expires_at, *details in rows:
+        point = point_at(segments, token)
+        if point is None or (epoch, seq) <= point[:2]:
+            continue
+        op = "put" if outcome != b.DELETED else "expire" if kind == b.EXPIRE else "delete"
+        change: dict[str, Any] = {"op": op, "key": key_in(token)}
+        if op == "put" and not read.keys_only:
+            change["value"] = value
+            room -= len(value)
+        room -= len(token) + CHANGE_BYTES + DETAILS_BYTES * read.details
+        if changes and (len(changes) == read.limit or room < 0):
+            reached = tuple(changes[-1]["version"])
+            break
+        change["version"], change["time"] = [epoch, seq], time_ms
+        if op == "put" and expires_at is not None:
+            change["expires_at"] = expires_at
+        if read.details:
+            request_id, is_txn, trace_id = details
+            change["details"] = {
+                "op": b.KIND_NAMES[kind], "outcome": b.OUTCOME_NAMES[outcome],
+                "request_id": request_id, "txn_id": request_id if is_txn else None,
+                "trace_id": trace_id, "group": store.group,
+            }  # fmt: skip
+        changes.append(change)
+
+    lag_ms = 0
+    if reached < (mark.epoch, mark.last):
+        lag_ms = max(1, mark.time_ms - changes[-1]["time"] if changes else 0)
+    point = (*reached, mark.ranges_version)
+    advanced = [Segment(start, end, max(old or point, point)) for start, end, old in segments]
+    return {"changes": changes, "segments": joined(advanced), "lag_ms": lag_ms}
+
+
+# ---- the past of the ranges ----
+
+
+def _by_origin(read: Read, segments: Iterable[Segment], mark: Mark) -> list[tuple[Segment, Origin]]:
+    """Split the segments so that the watched tokens of each piece have one origin."""
+    low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
+    origins = iter(mark.origins)
+    origin, pieces = next(origins), []
+    for piece in cut(segments, [o.start for o in mark.origins if low < o.start < high]):
+        while origin.end <= max(piece.start, low):
+            origin = next(origins)
+        pieces.append((piece, origin))
+    return pieces
+
+
+def _checked(read: Read, mark: Mark) -> tuple[list[Segment], str]:
+    """Return the segments at the points from which their history continues, and why some had to move back or on."""
+    ends, segments, reason = _epoch_ends(mark), [], ""
+    for (start, end, point), origin in _by_origin(read, read.segments, mark):
+        epoch, seq, ranges_version = point = point or BEGINNING
+        if epoch and ranges_version < origin.created:
+            point, reason = BEGINNING, RECREATED
+        elif epoch and seq >= ends.get(epoch, 0):
+            kept = max([(e, ends[e] - 1) for e in ends if e <= epoch], default=(0, 0))
+            point, reason = (*kept, ranges_version), reason or RECOVERED
+        if origin.left <= point[:2] < origin.arrived:  # no group owned the range in between
+            point = (*origin.arrived, mark.ranges_version)
+        segments.append(Segment(start, end, point))
+    return segments, reason
+
+
+def _epoch_ends(mark: Mark) -> dict[int, int]:
+    """Return, for each epoch in the history of the group's ranges, the seq after its last committed entry."""
+    ends = [*[first for _, first in mark.lineage[1:]], mark.last + 1]
+    own = {epoch: end for (epoch, _), end in zip(mark.lineage, ends, strict=True)}
+    return {past.epoch: past.end for past in mark.inherited} | own
+
+
+def _section_end(flushed: Mark, after: Version) -> Version:
+    """Return the position at which a read of the oplog ends. It lies in the first epoch that has later entries."""
+    firsts = {past.epoch: past.first for past in flushed.inherited} | dict(flushed.lineage)
+    epoch, end = min([(e, end) for e, end in _epoch_ends(flushed).items() if (e, end - 1) > after])
+    first = after[1] if epoch == after[0] else firsts[epoch]
+    return epoch, min(first + SECTION_SEQS, end - 1)
+
+
+def _missing(
+    read: Read, segments: list[Segment], mark: Mark, forgotten: list[Forgotten]
+) -> dict[str, Any] | None:
+    """Return `lost_changes` if retention has deleted changes after a segment's point."""
+    low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
+    kept, times_ms = [], []
+    for (start, end, point), origin in _by_origin(read, segments, mark) if forgotten else ():
+        for row in forgotten:
+            overlaps = max(start, low) < row.high and row.low < min(end, high)
+            if overlaps and row.created == origin.created and point and point[:2] < row.version:
+                point = (*row.version, mark.ranges_version)
+                times_ms.append(row.time_ms)
+        kept.append(Segment(start, end, point))
+    if not times_ms:
+        return None
+    age_s = max(mark.time_ms - max(times_ms), 0) // 1000
+    reason = (
+        f"the oplog reaches back only to {max(times_ms)} ms since 1970, {age_s:,} s before its end"
+    )
+    return lost_changes(read, kept, reason) | {"since": max(times_ms)}
+
+
+def lost_changes(read: Read, segments: list[Segment], reason: str) -> dict[str, Any]:
+    """Return the reply to a read that cannot continue without a gap. `segments` are the points after the gap."""
+    moved = [s.point for s in segments if s.point and s.point != point_at(read.segments, s.start)]
+    epoch, seq, _ = max(moved, default=BEGINNING)
+    reason += f"; there are changes after version [{epoch}, {seq}]"
+    return {"changes": [], "segments": joined(segments), "lag_ms": 0, "lost": reason}

@@ -1,0 +1,155 @@
+"""The newest committed writes of a group, kept in memory while somebody watches it.
+
+A write costs one list extension here. The keys are sorted only when a watch reads them, once for all watches.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import deque
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.codec import split_context
+from bus_kv.protocol.logged import applied_count
+from bus_kv.protocol.ranges import HASH_BYTES, PREFIX_BYTES, keyspace_in, token_range
+from bus_kv.protocol.transactions import step_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from bus_kv.protocol.batch import Version
+    from bus_kv.protocol.logged import LoggedBatch
+
+KEEP_NS = 60 * SECOND_NS
+"""Time after the last read at which the buffer is dropped."""
+CHUNK_WRITES_MAX = 4096
+CHUNK_WRITES_MIN = 64
+"""A sorted chunk with fewer writes takes more of them, and is sorted again."""
+WRITE_BYTES, BATCH_BYTES = 150, 600
+"""Approximate memory of the objects, without keys and values."""
+
+
+class Chunk:
+    """Consecutive writes. They are numbered from 0 in the order of their versions."""
+
+    def __init__(self) -> None:
+        self.tokens: list[bytes] = []
+        self.last: Version = (0, 0)
+        """The position of the log after the chunk."""
+        self.size = 0
+        self._batches: list[tuple[LoggedBatch, Sequence[int]]] = []
+        """Each batch with the indexes of its applied operations."""
+        self._firsts: list[int] = []
+        """The number of each batch's first write."""
+        self._sorted: dict[str, tuple[list[bytes], list[int]]] = {}
+        """Policy -> the tokens without their hashes in ascending order, and the number of each."""
+
+    @property
+    def is_closed(self) -> bool:
+        return len(self.tokens) >= (CHUNK_WRITES_MIN if self._sorted else CHUNK_WRITES_MAX)
+
+    def add(self, logged: LoggedBatch) -> None:
+        keys = logged.batch.keys
+        applied: Sequence[int] = range(len(keys))
+        if applied_count(logged.outcomes) < len(keys):
+            applied = [i for i, outcome in enumerate(logged.outcomes) if outcome in b.APPLIED]
+            keys = [keys[i] for i in applied]
+        if keys:
+            self._batches.append((logged, applied))
+            self._firsts.append(len(self.tokens))
+            self.tokens += keys
+            self._sorted.clear()
+
+    def find(self, prefix: bytes, keys: tuple[bytes, bytes | None], after: Version) -> list[int]:
+        """Return the numbers of the writes after a version whose keys are in a range of one keyspace, ascending."""
+        policy = keyspace_in(prefix)[1]
+        if policy not in self._sorted:
+            names = self.tokens
+            if policy == "hash":
+                names = [t[:PREFIX_BYTES] + t[PREFIX_BYTES + HASH_BYTES :] for t in names]
+            numbers = sorted(range(len(names)), key=names.__getitem__)
+            self._sorted[policy] = [*map(names.__getitem__, numbers)], numbers
+        names, numbers = self._sorted[policy]
+        start, end = token_range(prefix, *keys)
+        found = sorted(numbers[bisect_left(names, start) : bisect_left(names, end)])
+        return found[bisect_right(found, after, key=self._version) :]
+
+    def _version(self, number: int) -> Version:
+        at = bisect_right(self._firsts, number) - 1
+        logged = self._batches[at][0]
+        return logged.epoch, logged.first + number - self._firsts[at]
+
+    def row(self, number: int, details: bool) -> tuple[Any, ...]:
+        """Return a write as a row of `ChangesRead`."""
+        at = bisect_right(self._firsts, number) - 1
+        (logged, applied), offset = self._batches[at], number - self._firsts[at]
+        batch, i = logged.batch, applied[offset]
+        ttl_ms = batch.ttls_ms.get(i)
+        return (
+            logged.epoch, logged.first + offset, batch.keys[i],
+            batch.values[i] if batch.values else None, batch.kinds[i], logged.outcomes[i],
+            logged.time_ms, None if ttl_ms is None else logged.time_ms + ttl_ms,
+            *(_details(batch, i) if details else ()),
+        )  # fmt: skip
+
+
+def _details(batch: b.Batch, i: int) -> tuple[str | None, bool, str | None]:
+    """Return (request id, whether it names a transaction, trace id) of an operation, as the oplog has them."""
+    client, number = batch.client, batch.numbers[i] if batch.numbers else 0
+    if batch.kinds[0] == b.TXN_STEP:
+        client, number = step_of(batch, 0).txn
+    traces = [split_context(context)[0] for first, end, context in batch.traces if first <= i < end]
+    request_id = f"{b.shown_client(client)}:{number}" if client else None
+    return request_id, batch.kinds[0] in (b.DECIDE, b.TXN_STEP), max(traces, default=None)
+
+
+class Recent:
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+        self.after: Version = (0, 0)
+        """While the buffer is in use, it has every change of the group's ranges after this position."""
+        self.until_ns = 0
+        """The time at which the buffer is dropped. 0 while it is not in use."""
+        self._chunks: deque[Chunk] = deque()
+        self._size = 0
+
+    def keep(self, applied: Version, now_ns: int) -> None:
+        """Keep the writes for another while. If the buffer is not in use, it begins after `applied`."""
+        if not self.until_ns:
+            self.restart(applied)
+        self.until_ns = now_ns + KEEP_NS
+
+    def restart(self, applied: Version) -> None:
+        self.after, self._size = applied, 0
+        self._chunks.clear()
+
+    def add(self, batches: list[LoggedBatch], size: int, last: Version, now_ns: int) -> None:
+        """Add the batches of a committed entry, which has `size` bytes and ends at `last`."""
+        if now_ns > self.until_ns:
+            self.until_ns = 0
+            return self.restart(last)
+        if not self._chunks or self._chunks[-1].is_closed or self._is_large(self._chunks[-1]):
+            self._chunks.append(Chunk())
+        chunk = self._chunks[-1]
+        for logged in batches:
+            chunk.add(logged)
+            size += BATCH_BYTES + WRITE_BYTES * len(logged.outcomes)
+        chunk.last = last
+        chunk.size += size
+        self._size += size
+        while self._size > self.bytes_max:
+            oldest = self._chunks.popleft()
+            self.after = oldest.last
+            self._size -= oldest.size
+        return None
+
+    def _is_large(self, chunk: Chunk) -> bool:
+        """Whether dropping the chunk would empty a good part of the buffer."""
+        return 16 * chunk.size > self.bytes_max
+
+    def chunks_after(self, version: Version) -> list[Chunk]:
+        """Return the chunks that may have later writes, oldest first."""
+        return [*takewhile(lambda chunk: chunk.last > version, reversed(self._chunks))][::-1]

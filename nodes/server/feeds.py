@@ -1,0 +1,204 @@
+"""A member's side of a watch: it answers reads of changes, and wakes the gateways that wait (nodes/WATCH.md)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.timers import NEVER_NS
+from bus_kv.errors import BusKVError, MalformedRequest, NotPrimary, Overloaded
+from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.protocol.ranges import PREFIX_BYTES, key_in, keyspace_in
+from bus_kv.protocol.requests import ScanRequest
+from bus_kv.protocol.watch import Segment, cut, watched_tokens
+from nodes.kv.changes import FOREIGN, lost_changes, points_of, read_changes, tokens_of
+from nodes.kv.ownership import outside
+from nodes.kv.recent import KEEP_NS
+from nodes.kv.request import Request
+from nodes.replication.local_log import refusal
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.protocol.batch import Version
+    from bus_kv.protocol.watch import Point, Read
+    from nodes.kv.changes import Respond
+    from nodes.replication.local_log import Reply
+    from nodes.server.context import Context
+    from nodes.server.replica import Replica
+
+WAKE_KEEPALIVES = 2
+"""A gateway is woken after this many idle keepalive intervals even without a change, so it notices a silent member."""
+STALE_KEEPALIVES = 4
+"""A replica that has not been up to date for this many intervals refuses reads. It may be cut off."""
+
+
+@dataclass(slots=True)
+class _Waiter:
+    prefix: bytes
+    keys: tuple[bytes, bytes | None]
+    after: Version
+    deadline_ns: int
+    wake: Callable[[], None]
+
+
+@dataclass(slots=True)
+class _Waiters:
+    replica: Replica
+    seen: Version
+    """The position up to which all waiters have been compared with the writes."""
+    ranges_version: int
+    waiters: list[_Waiter] = field(default_factory=list)
+    """In the order of their deadlines."""
+
+
+class Feeds:
+    def __init__(self, node: Context) -> None:
+        self._node = node
+        self._keepalive_ns = node.knobs.keepalive_idle_ms * MILLISECOND_NS
+        self.wake_ns = WAKE_KEEPALIVES * self._keepalive_ns
+        self._waiting: dict[str, _Waiters] = {}
+        self.waiting_count = 0
+
+    def _watched(self, group: str) -> Replica | None:
+        """Return the group's replica if it is up to date. From now on it keeps its writes and learns commits early."""
+        node, replica = self._node, self._node.replicas.try_use(group)
+        if replica is None or not replica.serves_at_one:
+            return None
+        replica.store.recent.keep(replica.log.tail.base, node.now_ns)
+        replica.log.watched_until_ns = node.now_ns + KEEP_NS
+        is_fresh = node.now_ns - replica.log.fresh_ns <= STALE_KEEPALIVES * self._keepalive_ns
+        return replica if is_fresh else None
+
+    # ---- reads ----
+
+    def on_read(self, fields: dict[str, Any], reply: Reply) -> None:
+        """Answer another node's read. Raises MalformedRequest."""
+        read: Read = fields["read"]
+        bounds = [bound for start, end, _ in read.segments for bound in (start, end)]
+        if len(bounds[0]) < PREFIX_BYTES or bounds[0][0] == 0xFF or bounds != sorted(bounds):
+            raise MalformedRequest("the segments are not ascending tokens")
+        self.read(read, lambda result: reply(as_message(result)))
+
+    def read(self, read: Read, respond: Respond) -> None:
+        """Reply with the next changes, a page of values or the position. See `read_changes` for the fields."""
+        replica, points = self._watched(read.group), points_of(read.segments)
+        if replica is None:
+            return respond(NotPrimary(f"this node is not up to date in group {read.group}"))
+        low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
+        if not all(max(start, low) < min(end, high) for start, end, _ in read.segments):
+            return respond(MalformedRequest("a segment has none of the watched keys"))
+        if len(points) == len(read.segments) and max(points)[:2] <= replica.log.tail.base:
+            return read_changes(replica.store, read, partial(self._on_changes, replica, respond))
+        return self._read_primary(replica, read, respond)
+
+    def _on_changes(
+        self, replica: Replica, respond: Respond, result: dict[str, Any] | BusKVError
+    ) -> None:
+        if self._node.replicas.get(replica.id) is not replica:  # its rows may have been deleted
+            result = NotPrimary(f"this node has left group {replica.id}")
+        respond(result)
+
+    def _read_primary(self, replica: Replica, read: Read, respond: Respond) -> None:
+        """Answer a read that needs the newest position: the start of a watch, or a point beyond this replica."""
+        log, ranges = replica.log, tokens_of(read)
+        if not log.is_active:
+            return respond(NotPrimary(f"this node is not the primary of group {read.group}"))
+        if ranges - replica.store.ranges.served:
+            return respond(outside(read.group))
+        if log.waiting_count > self._node.knobs.calls_max:
+            return respond(Overloaded(f"group {read.group} has too many requests"))
+        deadline_ns = self._node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
+        if read.values and read.segments[0].point is None:
+            return _read_values(replica, read, ranges.pairs[0], deadline_ns, respond)
+        now: Point = (*log.tail.base, replica.store.ranges.committed_version)
+        segments = [
+            Segment(start, end, min(point or now, now)) for start, end, point in read.segments
+        ]
+        result = {"changes": [], "segments": segments, "lag_ms": 0}
+        if points_of(read.segments):
+            result = lost_changes(read, segments, FOREIGN)
+        return log.reply_when_confirmed("quorum", deadline_ns, respond, result, log.applied_seq)
+
+    # ---- waiting ----
+
+    def on_wait(self, fields: dict[str, Any], reply: Reply) -> None:
+        """Let another node wait."""
+        wake = partial(reply, {"type": "woken"})
+        self.wait(fields["group"], fields["prefix"], fields["keys"], fields["after"], wake)
+
+    def wait(
+        self, group: str, prefix: bytes, keys: tuple[bytes, bytes | None], after: Version,
+        wake: Callable[[], None],
+    ) -> None:  # fmt: skip
+        """Call `wake` once these keys may have changed after a position, and after `wake_ns` at the latest."""
+        replica, waiting = self._watched(group), self._waiting.get(group)
+        is_replaced = waiting is not None and waiting.replica is not replica
+        if replica is None or is_replaced or self.waiting_count >= self._node.knobs.calls_max:
+            return wake()
+        if waiting is None:
+            version = replica.store.ranges.committed_version
+            waiting = self._waiting[group] = _Waiters(replica, after, version)
+        waiting.seen = min(waiting.seen, after)
+        waiting.waiters.append(_Waiter(prefix, keys, after, self._node.now_ns + self.wake_ns, wake))
+        self.waiting_count += 1
+        return None
+
+    def next_ns(self) -> int:
+        """Return the time at which `wake_due` has work."""
+        due_ns = NEVER_NS
+        for waiting in self._waiting.values():
+            if waiting.seen < waiting.replica.log.tail.base:
+                return 0
+            due_ns = min(due_ns, waiting.waiters[0].deadline_ns)
+        return due_ns
+
+    def wake_due(self) -> None:
+        """Wake the waiters whose keys were written or whose time is over. A change of ranges wakes all."""
+        now_ns, woken = self._node.now_ns, []
+        for group, waiting in [*self._waiting.items()]:
+            store, seen = waiting.replica.store, waiting.seen
+            chunks = store.recent.chunks_after(seen)
+            wakes_all = seen < store.recent.after
+            wakes_all |= waiting.ranges_version != store.ranges.committed_version
+            waiters, waiting.waiters = waiting.waiters, []
+            for w in waiters:
+                after = max(seen, w.after)
+                is_due = wakes_all or w.deadline_ns <= now_ns
+                if is_due or any(chunk.find(w.prefix, w.keys, after) for chunk in chunks):
+                    woken.append(w)
+                else:
+                    waiting.waiters.append(w)
+            waiting.seen = max(seen, waiting.replica.log.tail.base)
+            if not waiting.waiters:
+                del self._waiting[group]
+        self.waiting_count -= len(woken)
+        for waiter in woken:
+            waiter.wake()
+
+
+def _read_values(
+    replica: Replica, read: Read, tokens: tuple[bytes, bytes], deadline_ns: int, respond: Respond
+) -> None:
+    """Scan a page of the first segment at QUORUM. The tokens of the page get the position at which it was read."""
+
+    def on_page(request: Request, page: dict[str, Any] | BusKVError) -> None:
+        if isinstance(page, BusKVError):
+            return respond(page)
+        done, *rest = cut(read.segments[:1], [page["next"]] if page["next"] else [])
+        values = [{"op": "put", **item, "key": key_in(item["key"])} for item in page["items"]]
+        segments = [done._replace(point=request.read_at), *rest]
+        return respond({"changes": values, "segments": segments, "lag_ms": 0})
+
+    scan = ScanRequest("", "quorum", *tokens, read.limit, keys_only=read.keys_only)
+    if keyspace_in(tokens[0])[1] == "hash" and read.keys != (b"", None):
+        scan.keys = read.keys
+    replica.submit(Request.for_query(scan, replica.log.group.epoch, deadline_ns, on_page))
+
+
+def as_message(result: dict[str, Any] | BusKVError) -> dict[str, Any]:
+    """Return the result of a read as a reply between nodes."""
+    return (
+        refusal(result.message) if isinstance(result, BusKVError) else {"type": "changes", **result}
+    )
