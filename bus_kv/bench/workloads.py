@@ -72,6 +72,7 @@ class Plan:
     keyspaces: int = 0
     groups: int = 0
     """The numbers of shards, keyspaces and groups to compare with a single one."""
+    watchers: int = 0
 
     def callers_of(self, workload: Workload) -> int:
         return min(self.callers, MANY_CALLERS_MAX) if workload.is_many else self.callers

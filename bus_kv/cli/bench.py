@@ -16,6 +16,7 @@ from bus_kv.bench.floor import measure_floors, with_ratios
 from bus_kv.bench.jetstream import measure_jetstream
 from bus_kv.bench.measure import Timing
 from bus_kv.bench.move import measure_moves
+from bus_kv.bench.watch import measure_watchers
 from bus_kv.bench.workloads import (
     FIXED_LAYOUT,
     Distribution,
@@ -59,6 +60,7 @@ _MODES = {
     "--idle-shards": _Mode("idle", comparisons.measure_idle, [Workload.PUT]),
     "move": _Mode("move", measure_moves, [Workload.MOVE]),
     "--other-nodes": _Mode("move", partial(measure_moves, is_far=True), [Workload.MOVE]),
+    "--watchers": _Mode("watchers", measure_watchers, [Workload.PUT]),
     "--doubled": _Mode("doubled", comparisons.measure_doubled, _PUT_GET),
     "--transactions": _Mode("transactions", comparisons.measure_transactions, [Workload.PUT]),
 }
@@ -109,6 +111,9 @@ async def bench(
     doubled: Annotated[
         bool, typer.Option("--doubled", help="compare twice the nodes in two groups with one group")
     ] = False,
+    watchers: Annotated[
+        int, typer.Option(min=0, max=5000, help="measure what this many watchers cost writers")
+    ] = 0,
     other_nodes: Annotated[
         bool, typer.Option("--other-nodes", help="move the shard to a group on other nodes")
     ] = False,
@@ -150,6 +155,7 @@ async def bench(
     - `bus-kv bench --idle-shards 5000 --seconds 10 --rounds 3`
     - `bus-kv bench --transactions`
     - `bus-kv bench --doubled`
+    - `bus-kv bench --watchers 300`
     - `bus-kv bench move`
     - `bus-kv bench move --other-nodes --keys 1000000`
     """
@@ -163,6 +169,7 @@ async def bench(
         "move": workload is Workload.MOVE and not other_nodes,
         "--other-nodes": other_nodes,
         "--doubled": doubled,
+        "--watchers": watchers,
         "--transactions": transactions,
     }
     flags = [flag for flag, value in given.items() if value]
@@ -178,14 +185,14 @@ async def bench(
         workloads = [workload]
     else:
         raise UsageError(f"{flags[0]} cannot measure {workload}: choose from {', '.join(possible)}")
-    if (profile or idle_shards) and not cpu.is_available():
+    if (profile or idle_shards or watchers) and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{flags[0]} needs Linux: it reads CPU times from /proc")
     if idle_shards and nodes < 3:
         raise UsageError("--idle-shards kills a node: use --nodes 3 or more")
 
     plan = Plan(
         workloads, callers, keys, value_bytes, distribution, Timing(warmup, seconds), rounds,
-        [idle_shards] if idle_shards else shards, keyspaces, groups,
+        [idle_shards] if idle_shards else shards, keyspaces, groups, watchers,
     )  # fmt: skip
     settings = {"private_cluster": not call.names_nats, "plan": plan}
     stop_on_sigterm()

@@ -249,7 +249,7 @@ async def test_the_blocking_client_watches(shared: Cluster):
 
 @in_module
 async def test_the_command_prints_changes_and_the_cursor_to_continue(shared: Cluster, kv: Client):
-    await kv.put_many({"cli/1": "a", "cli/2": b"\xff"})
+    await kv.put_many({"cli/1": b"a", "cli/2": b"\xff"})
     ran = await shared.command("watch", "cli/", "--values", "--limit", "1")
     assert (ran.code, ran.text.split()[1:]) == (0, ["put", "cli/1", "a"])
     env = {"BUS_KV_NATS": shared.url, "BUS_KV_ROOT": shared.root}
