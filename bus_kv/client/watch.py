@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from bus_kv.protocol.batch import Version
     from bus_kv.protocol.shard_map import ShardMap
 
-WAIT_MS = 3000
-"""Time that one poll waits for a change. It delays the detection of a node that hangs."""
+WAIT_MS = 8000
+"""Time that one poll waits for a change. It delays the detection of a hung node that the map still shows as up."""
 CHANGES_MAX = 1000
 PAUSE_S, PAUSE_S_MAX = 0.01, 1.0
 

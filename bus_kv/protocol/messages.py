@@ -30,7 +30,7 @@ from bus_kv.protocol.codec import (
     encode_cbor,
     shaped,
 )
-from bus_kv.protocol.ranges import NO_HAND_OVER, PREFIX_BYTES, HandOver, Ranges
+from bus_kv.protocol.ranges import NO_HAND_OVER, HandOver, Ranges
 from bus_kv.protocol.shard_map import (
     DeletedRange,
     Group,
@@ -40,7 +40,7 @@ from bus_kv.protocol.shard_map import (
     group_from_document,
     shard_from_public,
 )  # fmt: skip
-from bus_kv.protocol.watch import Read, Segment  # noqa: TC001 (msgspec resolves them)
+from bus_kv.protocol.watch import Read, Segment, Wait  # noqa: TC001 (msgspec resolves them)
 
 EPOCHS_AHEAD_MAX = 1_000_000
 """How far an epoch may exceed the newest one in the local map. No process misses this many takeovers. Coordinators
@@ -243,10 +243,12 @@ class _ReadChanges(_Message):
     read: Read
 
 
-class _AwaitChange(_AboutGroup):
-    prefix: Annotated[bytes, Meta(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
-    keys: tuple[bytes, bytes | None]
-    after: Position
+class _AwaitChange(_Message):
+    wait: Wait
+
+
+class _Woken(_Message):
+    quiet: Position
 
 
 class _KeyChange(TypedDict):
@@ -445,7 +447,7 @@ NOTICES: Shapes = {
 """Notices between replicas. One "notices" message carries several."""
 REPLIES: Shapes = {
     "here": _Hello, "sealed": _Sealed, "opened": _Replica, "refused": _Refused, "ranges": _Ranges,
-    "count": _Count, "part": _PartStored, "changes": _Changes, "woken": _Message,
+    "count": _Count, "part": _PartStored, "changes": _Changes, "woken": _Woken,
     "remembered": _Remembered, "copies": _Copies, "entries": _Entries, "elsewhere": _Elsewhere, "trimmed": _Message,
     "noted": _Noted, "middle": _Middle, "chunk": _Chunk, "large": _Large, "piece": _Piece,
 }  # fmt: skip

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, NamedTuple, TypeAlias
 from msgspec import DecodeError, Meta, msgpack
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import Count, Id
+from bus_kv.protocol.codec import Count, Id, Position
 from bus_kv.protocol.ranges import PREFIX_BYTES, keyspace_in, position_of, token_range
 
 if TYPE_CHECKING:
@@ -71,6 +71,19 @@ class Read:
 
 
 _Prefix = Annotated[bytes, Meta(min_length=PREFIX_BYTES, max_length=PREFIX_BYTES)]
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """A gateway's request for a reply when some keys of a keyspace change after a position of the group's log."""
+
+    group: Id
+    prefix: _Prefix
+    keys: tuple[bytes, bytes | None]
+    after: Position
+    duration_ns: Count
+
+
 _Starts = Annotated[list[tuple[bytes, Point | None]], Meta(min_length=1)]
 _decode = msgpack.Decoder(tuple[Count, Count, _Prefix, _Starts]).decode
 

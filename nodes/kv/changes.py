@@ -52,7 +52,7 @@ def read_changes(store: Store, read: Read, respond: Respond) -> None:
 
     segments, points = [*read.segments], points_of(read.segments)
     lowest = min(points)[:2]
-    # The buffer begins after the last gain, so a point in it has no earlier owner to consider.
+    # The buffer begins after the last change of ranges, so a point in it has no earlier owner to consider.
     if lowest[0] != mark.epoch or lowest < store.recent.after:
         segments, reason = _checked(read, mark)
         if reason:

@@ -110,7 +110,7 @@ class Recent:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.after: Version = (0, 0)
-        """While the buffer is in use, it has every change of the group's ranges after this position."""
+        """While the buffer is in use, it has every change after this position, and the group's ranges are unchanged."""
         self.until_ns = 0
         """The time at which the buffer is dropped. 0 while it is not in use."""
         self._chunks: deque[Chunk] = deque()

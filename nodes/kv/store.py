@@ -577,8 +577,8 @@ class Store:
         self.table.forget_now(change.gain)
         part = self._parts[change.hand_over.part] if committed.takes else None
         self._origins = changed_origins(self.flusher.end, change, part, (entry.epoch, entry.last))
-        if change.gain:  # the earlier changes of these keys are only on disk
-            self.recent.restart((entry.epoch, entry.last))
+        # Gained keys have their earlier changes only on disk, and watches must notice a loss.
+        self.recent.restart((entry.epoch, entry.last))
         if part is not None:
             self._set_back = (*self._set_back, *inherited_expirations(part))
             self.inherited = inherited_epochs(part, self.inherited, entry.last)

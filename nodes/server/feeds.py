@@ -14,33 +14,28 @@ from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.watch import Segment, cut, watched_tokens
 from nodes.kv.changes import FOREIGN, lost_changes, points_of, read_changes, tokens_of
 from nodes.kv.ownership import outside
-from nodes.kv.recent import KEEP_NS
 from nodes.kv.request import Request
 from nodes.replication.local_log import refusal
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from bus_kv.protocol.batch import Version
-    from bus_kv.protocol.watch import Point, Read
+    from bus_kv.protocol.watch import Point, Read, Wait
     from nodes.kv.changes import Respond
     from nodes.replication.local_log import Reply
     from nodes.server.context import Context
     from nodes.server.replica import Replica
 
-WAKE_KEEPALIVES = 2
-"""A gateway is woken after this many idle keepalive intervals even without a change, so it notices a silent member."""
 STALE_KEEPALIVES = 4
-"""A replica that has not been up to date for this many intervals refuses reads. It may be cut off."""
+"""A replica that has not been up to date for this many idle keepalive intervals refuses reads. It may be cut off."""
 
 
 @dataclass(slots=True)
 class _Waiter:
-    prefix: bytes
-    keys: tuple[bytes, bytes | None]
-    after: Version
+    wait: Wait
+    quiet: Version
+    """The position up to which its keys have not changed."""
     deadline_ns: int
-    wake: Callable[[], None]
+    reply: Reply
 
 
 @dataclass(slots=True)
@@ -48,28 +43,28 @@ class _Waiters:
     replica: Replica
     seen: Version
     """The position up to which all waiters have been compared with the writes."""
-    ranges_version: int
+    deadline_ns: int = NEVER_NS
     waiters: list[_Waiter] = field(default_factory=list)
-    """In the order of their deadlines."""
 
 
 class Feeds:
     def __init__(self, node: Context) -> None:
         self._node = node
-        self._keepalive_ns = node.knobs.keepalive_idle_ms * MILLISECOND_NS
-        self.wake_ns = WAKE_KEEPALIVES * self._keepalive_ns
+        self.stale_ns = STALE_KEEPALIVES * node.knobs.keepalive_idle_ms * MILLISECOND_NS
+        """Also the longest wait, so that a gateway notices a member that has fallen silent."""
         self._waiting: dict[str, _Waiters] = {}
         self.waiting_count = 0
 
-    def _watched(self, group: str) -> Replica | None:
-        """Return the group's replica if it is up to date. From now on it keeps its writes and learns commits early."""
+    def _up_to_date(self, group: str) -> Replica | None:
         node, replica = self._node, self._node.replicas.try_use(group)
         if replica is None or not replica.serves_at_one:
             return None
-        replica.store.recent.keep(replica.log.tail.base, node.now_ns)
-        replica.log.watched_until_ns = node.now_ns + KEEP_NS
-        is_fresh = node.now_ns - replica.log.fresh_ns <= STALE_KEEPALIVES * self._keepalive_ns
-        return replica if is_fresh else None
+        return replica if node.now_ns - replica.log.fresh_ns <= self.stale_ns else None
+
+    def _watch(self, replica: Replica) -> None:
+        """Make the replica keep its writes for a while, and learn of commits early."""
+        replica.store.recent.keep(replica.log.tail.base, self._node.now_ns)
+        replica.log.watched_until_ns = replica.store.recent.until_ns
 
     # ---- reads ----
 
@@ -83,12 +78,14 @@ class Feeds:
 
     def read(self, read: Read, respond: Respond) -> None:
         """Reply with the next changes, a page of values or the position. See `read_changes` for the fields."""
-        replica, points = self._watched(read.group), points_of(read.segments)
+        replica, points = self._up_to_date(read.group), points_of(read.segments)
         if replica is None:
             return respond(NotPrimary(f"this node is not up to date in group {read.group}"))
         low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
         if not all(max(start, low) < min(end, high) for start, end, _ in read.segments):
             return respond(MalformedRequest("a segment has none of the watched keys"))
+        if len(points) == len(read.segments):
+            self._watch(replica)
         if len(points) == len(read.segments) and max(points)[:2] <= replica.log.tail.base:
             return read_changes(replica.store, read, partial(self._on_changes, replica, respond))
         return self._read_primary(replica, read, respond)
@@ -125,23 +122,24 @@ class Feeds:
 
     def on_wait(self, fields: dict[str, Any], reply: Reply) -> None:
         """Let another node wait."""
-        wake = partial(reply, {"type": "woken"})
-        self.wait(fields["group"], fields["prefix"], fields["keys"], fields["after"], wake)
+        self.wait(fields["wait"], reply)
 
-    def wait(
-        self, group: str, prefix: bytes, keys: tuple[bytes, bytes | None], after: Version,
-        wake: Callable[[], None],
-    ) -> None:  # fmt: skip
-        """Call `wake` once these keys may have changed after a position, and after `wake_ns` at the latest."""
-        replica, waiting = self._watched(group), self._waiting.get(group)
+    def wait(self, wait: Wait, reply: Reply) -> None:
+        """Reply once the keys may have changed, or the time is over. `quiet` says up to where they have not."""
+        node, replica, waiting = (
+            self._node,
+            self._up_to_date(wait.group),
+            self._waiting.get(wait.group),
+        )
         is_replaced = waiting is not None and waiting.replica is not replica
-        if replica is None or is_replaced or self.waiting_count >= self._node.knobs.calls_max:
-            return wake()
-        if waiting is None:
-            version = replica.store.ranges.committed_version
-            waiting = self._waiting[group] = _Waiters(replica, after, version)
-        waiting.seen = min(waiting.seen, after)
-        waiting.waiters.append(_Waiter(prefix, keys, after, self._node.now_ns + self.wake_ns, wake))
+        if replica is None or is_replaced or self.waiting_count >= node.knobs.calls_max:
+            return reply({"type": "woken", "quiet": wait.after})
+        self._watch(replica)
+        waiting = self._waiting.setdefault(wait.group, _Waiters(replica, wait.after))
+        deadline_ns = node.now_ns + min(wait.duration_ns, self.stale_ns)
+        waiting.waiters.append(_Waiter(wait, wait.after, deadline_ns, reply))
+        waiting.seen = min(waiting.seen, wait.after)
+        waiting.deadline_ns = min(waiting.deadline_ns, deadline_ns)
         self.waiting_count += 1
         return None
 
@@ -151,31 +149,33 @@ class Feeds:
         for waiting in self._waiting.values():
             if waiting.seen < waiting.replica.log.tail.base:
                 return 0
-            due_ns = min(due_ns, waiting.waiters[0].deadline_ns)
+            due_ns = min(due_ns, waiting.deadline_ns)
         return due_ns
 
     def wake_due(self) -> None:
-        """Wake the waiters whose keys were written or whose time is over. A change of ranges wakes all."""
-        now_ns, woken = self._node.now_ns, []
+        """Wake the waiters whose keys were written, whose time is over, or whose writes have left the buffer."""
+        now_ns, woken = self._node.now_ns, list[_Waiter]()
         for group, waiting in [*self._waiting.items()]:
-            store, seen = waiting.replica.store, waiting.seen
-            chunks = store.recent.chunks_after(seen)
-            wakes_all = seen < store.recent.after
-            wakes_all |= waiting.ranges_version != store.ranges.committed_version
+            recent, applied = waiting.replica.store.recent, waiting.replica.log.tail.base
+            chunks = recent.chunks_after(waiting.seen)
             waiters, waiting.waiters = waiting.waiters, []
-            for w in waiters:
-                after = max(seen, w.after)
-                is_due = wakes_all or w.deadline_ns <= now_ns
-                if is_due or any(chunk.find(w.prefix, w.keys, after) for chunk in chunks):
-                    woken.append(w)
-                else:
-                    waiting.waiters.append(w)
-            waiting.seen = max(seen, waiting.replica.log.tail.base)
+            for waiter in waiters:
+                wait, quiet = waiter.wait, waiter.quiet
+                if quiet < recent.after or any(
+                    chunk.last > quiet and chunk.find(wait.prefix, wait.keys, quiet)
+                    for chunk in chunks
+                ):
+                    woken.append(waiter)
+                    continue
+                waiter.quiet = max(quiet, applied)
+                (woken if waiter.deadline_ns <= now_ns else waiting.waiters).append(waiter)
+            waiting.seen = applied
+            waiting.deadline_ns = min([w.deadline_ns for w in waiting.waiters], default=NEVER_NS)
             if not waiting.waiters:
                 del self._waiting[group]
         self.waiting_count -= len(woken)
         for waiter in woken:
-            waiter.wake()
+            waiter.reply({"type": "woken", "quiet": waiter.quiet})
 
 
 def _read_values(

@@ -354,7 +354,7 @@ class NodeMachine(Context):
             self._hand_overs.on_map(old, map)
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
-        self._watches.on_map()
+        self._watches.on_map(old, map)
         before, own = old.nodes.get(self.config.id), self.map.nodes.get(self.config.id)
         if own is not None and own.clock_ahead_ms != (before.clock_ahead_ms if before else 0):
             self.warn(f"this node {views.clock_trouble(own) or 'has the correct time again'}")

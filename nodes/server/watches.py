@@ -34,6 +34,7 @@ from bus_kv.protocol.watch import (
     Cursor,
     Read,
     Segment,
+    Wait,
     cut,
     joined,
     watched_tokens,
@@ -60,6 +61,8 @@ RETRY_NS = 20 * MILLISECOND_NS
 """Pause after both a backup and the primary have refused a read. It grows with the number of failures."""
 AVOID_KEEPALIVES = 5
 """For this many idle keepalive intervals, a member that has not replied is asked last."""
+LATE_NS = 2 * TICK_NS_MAX
+"""A member that is this late with its wake-up counts as silent."""
 PAGES_MAX = 16
 """Each page of values adds a segment. After this many, the changes are read, which joins the segments again."""
 
@@ -87,8 +90,8 @@ class _Poll:
     clients: list[ReplyTo] = field(default_factory=list)
     legs: list[_Leg] = field(default_factory=list)
     """The legs that this sweep has yet to read."""
-    swept: list[tuple[str, str, Version]] = field(default_factory=list)
-    """(group, member, position) of the legs that had no changes."""
+    swept: list[tuple[str, str, list[Segment]]] = field(default_factory=list)
+    """(group, member, segments) of the legs that had no changes."""
     read: Read | None = None
     """The read in flight, or the one that failed last."""
     node: str = ""
@@ -104,8 +107,10 @@ class _Wait:
     """One waiter at a member, for all polls of this gateway with the same keys."""
 
     after: Version
-    deadline_ns: int
-    polls: dict[_Poll, None]
+    member: str
+    until_ns: int
+    polls: list[tuple[_Poll, list[Segment]]]
+    """Each poll with its segments in the member's group."""
 
 
 class Watches:
@@ -192,8 +197,9 @@ class Watches:
             return self.feeds.read(read, lambda result: on_answer(as_message(result)))
         timeout_ns = node.knobs.suspect_after_ms * MILLISECOND_NS << min(failures, 3)
         self._timers.start(poll.id, min(node.now_ns + timeout_ns, poll.give_up_ns), poll)
-        message = {"type": "changes", "read": to_builtins(read, builtin_types=(bytes,))}
-        return self._transport.request(member, message, on_answer)
+        return self._transport.request(
+            member, {"type": "changes", "read": _to_wire(read)}, on_answer
+        )
 
     def _member(self, group: Group, is_for_primary: bool, turn: int) -> str:
         """Choose the member to read from: this node, or else a backup, so that the primary has time for writers."""
@@ -226,9 +232,7 @@ class Watches:
         if answer["changes"] or answer["lag_ms"] or is_page:
             poll.cursor = replace(poll.cursor, turn=self._next_turn(poll))
             return self._reply(poll, answer)
-        poll.swept.append(
-            (read.group, member, min(points_of(answer["segments"]), default=BEGINNING)[:2])
-        )
+        poll.swept.append((read.group, member, answer["segments"]))
         return self._read_next(poll)
 
     def _next_turn(self, poll: _Poll) -> int:
@@ -258,33 +262,55 @@ class Watches:
         if request.cursor is None or node.now_ns >= poll.until_ns:
             return self._reply(poll, {"changes": [], "lag_ms": 0})
         poll.give_up_ns = 0
-        deadline_ns = node.now_ns + 3 * self.feeds.wake_ns // 2
-        self._timers.start(poll.id, min(poll.until_ns, deadline_ns), poll)
-        for group, member, after in poll.swept:
-            name = (group, poll.cursor.prefix, request.keys)
-            wait = self._waits.get(name)
-            if wait is not None and wait.after <= after and node.now_ns < wait.deadline_ns:
-                wait.polls[poll] = None
-                self._timers.start_by(poll.id, wait.deadline_ns, poll)
+        until_ns = min(poll.until_ns, node.now_ns + self.feeds.stale_ns)
+        self._timers.start(poll.id, until_ns + LATE_NS if poll.swept else until_ns, poll)
+        for group, member, segments in poll.swept:
+            name, after = (group, poll.cursor.prefix, request.keys), min(points_of(segments))[:2]
+            known = self._waits.get(name)
+            if known and known.after <= after and node.now_ns < known.until_ns <= until_ns:
+                known.polls.append((poll, segments))
                 continue
-            wait = self._waits[name] = _Wait(after, deadline_ns, {poll: None})
-            wake = partial(self._on_woken, name, wait)
+            self._waits[name] = shared = _Wait(after, member, until_ns, [(poll, segments)])
+            wait, on_woken = (
+                Wait(*name, after, until_ns - node.now_ns),
+                partial(self._on_woken, name, shared),
+            )
             if member == node.config.id:
-                self.feeds.wait(*name, after, wake)
+                self.feeds.wait(wait, on_woken)
             else:
-                fields = dict(zip(("group", "prefix", "keys"), name, strict=True))
-                self._transport.request(member, {"type": "wait", **fields, "after": after}, wake)
+                self._transport.request(member, {"type": "wait", "wait": _to_wire(wait)}, on_woken)
         return None
 
-    def _on_woken(self, name: tuple[Any, ...], wait: _Wait, _reply: Any = None) -> None:
-        if self._waits.get(name) is wait:
+    def _on_woken(self, name: tuple[Any, ...], shared: _Wait, reply: dict[str, Any]) -> None:
+        """Skip the positions without changes. Under load they would leave the buffer before the next sweep."""
+        if self._waits.get(name) is shared:
             del self._waits[name]
-        self._due |= {poll: None for poll in wait.polls if poll.clients and not poll.give_up_ns}
+        quiet = reply.get("quiet", shared.after)
+        for poll, segments in shared.polls:
+            # Only a poll that still waits since the same sweep is at these segments.
+            if poll.clients and not poll.give_up_ns and any(s is segments for *_, s in poll.swept):
+                skipped = [
+                    s._replace(point=max(s.point, (*quiet, s.point[2])))
+                    for s in segments
+                    if s.point
+                ]
+                poll.cursor = poll.cursor.replaced(skipped)
+                self._due[poll] = None
 
-    def on_map(self) -> None:
-        """Wake all polls: their members may be gone, or their keys may have another owner."""
-        self._waits.clear()
-        self._due |= {poll: None for poll in self._timers.items() if not poll.give_up_ns}
+    def on_map(self, old: ShardMap, map: ShardMap) -> None:
+        """Wake the polls whose keys have other owners now, or whose member is gone."""
+
+        def is_gone(group: str, member: str) -> bool:
+            known, node = map.groups.get(group), map.nodes.get(member)
+            return not (
+                known and known.member(member) and node and node.state is not NodeState.DOWN
+            )
+
+        self._waits = {k: w for k, w in self._waits.items() if not is_gone(k[0], w.member)}
+        changed = {k for k in old.keyspaces if old.stretches(k) != map.stretches(k)}
+        for poll in [poll for poll in self._timers.items() if not poll.give_up_ns]:
+            if poll.request.keyspace in changed or any(is_gone(*leg[:2]) for leg in poll.swept):
+                self._due[poll] = None
 
     def next_deadline_ns(self) -> int:
         work_ns = 0 if self._due else self.feeds.next_ns()
@@ -300,7 +326,7 @@ class Watches:
                 self._sweep(poll)
             else:
                 self._due[poll] = None
-                self._waits = {k: w for k, w in self._waits.items() if w.deadline_ns > now_ns}
+                self._waits = {k: w for k, w in self._waits.items() if w.until_ns > now_ns}
         if self._tick_ns <= now_ns and (self._due or self.feeds.next_ns() <= now_ns):
             self._tick_ns = now_ns
             self._delay_tick(WAITER_NS * max(self.feeds.waiting_count, 1))
@@ -411,6 +437,10 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     if is_deleted:
         raise _too_old(RECREATED, cursor)
     return cursor, [_Leg(group, taker, (*own,)) for (group, taker, _), own in owned.items()]
+
+
+def _to_wire(message: Read | Wait) -> Any:
+    return to_builtins(message, builtin_types=(bytes,))
 
 
 def _too_old(reason: str, cursor: Cursor, **detail: Any) -> BusKVError:

@@ -402,6 +402,12 @@ LAYOUTS = ["shards", "shards by splits", "keyspaces", "groups"]
         ("--shards 4 --keyspaces 3 --groups 2 --nodes 1", "shards", "of", LAYOUTS * 2),
         ("--transactions --nodes 1", "transactions", "groups", [1, 2] * 4),
         ("--idle-shards 50", "idle", "shards", [50] * 3),
+        (
+            "--watchers 3 --nodes 1",
+            "watchers",
+            "unit",
+            ["keys/s", "primary's us/put"] * 3 + ["p50 ms"],
+        ),
         ("put --doubled --nodes 1", "doubled", "count", [2]),
     ],
 )
