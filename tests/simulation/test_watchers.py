@@ -1,0 +1,113 @@
+"""Watchers are told the history under every fault of the simulator, and the check catches planted bugs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from nodes.kv import changes, store
+from nodes.kv.recent import Chunk, Recent
+from nodes.server import feeds
+from tests.simulator.run import run
+from tests.simulator.world import Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+@pytest.mark.parametrize("first", [1, 11])
+def test_watchers_are_told_exactly_the_history(first: int) -> None:
+    assert sum(run(seed, has_watchers=True).told for seed in range(first, first + 10)) > 0
+
+
+def test_watchers_notice_what_a_forced_recovery_has_lost() -> None:
+    runs = [run(seed, has_disaster=True, has_watchers=True) for seed in range(21, 26)]
+    assert sum(result.recovered for result in runs) > 0
+
+
+def page_at_an_earlier_position(patch: pytest.MonkeyPatch) -> None:
+    """The changes after a page begin before the position at which it was read."""
+
+    def read_values(replica: Any, read: Any, tokens: Any, deadline_ns: int, respond: Any) -> None:
+        def early(page: Any) -> None:
+            if isinstance(page, dict):
+                done = page["segments"][0]
+                page["segments"][0] = done._replace(
+                    point=(done.point[0], done.point[1] - 1, done.point[2])
+                )
+            respond(page)
+
+        honest(replica, read, tokens, deadline_ns, early)
+
+    honest = feeds._read_values
+    patch.setattr(feeds, "_read_values", read_values)
+
+
+def buffer_across_a_gain(patch: pytest.MonkeyPatch) -> None:
+    """The buffer claims to have the changes that came with a part."""
+    honest = Recent.restart
+    patch.setattr(Recent, "restart", lambda self, at: None if self.until_ns else honest(self, at))
+    patch.setattr(changes, "_by_origin", lambda _, segments, mark: [
+        (segment, mark.origins[0]._replace(created=0, left=(0, 0), arrived=(0, 0))) for segment in segments
+    ])  # fmt: skip
+
+
+def gain_skips_the_giver(patch: pytest.MonkeyPatch) -> None:
+    """A cursor continues at the gain although it has not reached the loss."""
+
+    def origins(*arguments: Any) -> Any:
+        return tuple(origin._replace(left=(0, 0)) for origin in honest(*arguments))
+
+    honest = store.changed_origins  # type: ignore[attr-defined]
+    patch.setattr(store, "changed_origins", origins)
+
+
+def recreation_is_not_noticed(patch: pytest.MonkeyPatch) -> None:
+    """A cursor from before the deletion of a range continues in the new range."""
+
+    def origins(before: Any, change: Any, *rest: Any) -> Any:
+        return honest(before, change._replace(version=0), *rest)
+
+    honest = store.changed_origins  # type: ignore[attr-defined]
+    patch.setattr(store, "changed_origins", origins)
+
+
+def waiter_overlooks_a_change(patch: pytest.MonkeyPatch) -> None:
+    """A member reports positions as quiet that have a change."""
+
+    def wait(self: feeds.Feeds, wait: Any, reply: Any) -> None:
+        honest(self, replace(wait, keys=(b"none", b"none")), reply)
+
+    honest = feeds.Feeds.wait
+    patch.setattr(feeds.Feeds, "wait", wait)
+
+
+def refused_write_is_told(patch: pytest.MonkeyPatch) -> None:
+    """The buffer takes operations that changed nothing."""
+    honest = Chunk.add
+    patch.setattr(Chunk, "add", lambda self, logged: honest(self, replace(logged, outcomes=bytes(
+        [outcome if outcome in (1, 2, 3) else 3 for outcome in logged.outcomes]
+    ))))  # fmt: skip
+
+
+PLANTED: dict[Any, int] = {
+    page_at_an_earlier_position: 4, buffer_across_a_gain: 9, gain_skips_the_giver: 2,
+    recreation_is_not_noticed: 13, waiter_overlooks_a_change: 7, refused_write_is_told: 3,
+}  # fmt: skip
+"""Each bug with the seed at which the search begins."""
+
+
+@pytest.mark.parametrize("plant", PLANTED)
+def test_a_planted_bug_is_caught(
+    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(monkeypatch)
+
+    def run_seeds() -> None:
+        for seed in range(PLANTED[plant], 150):
+            run(seed, has_watchers=True)
+
+    with pytest.raises(Violation, match=r"watcher \d+ .*: W\d"):
+        run_seeds()
