@@ -223,6 +223,7 @@ async def _follow(
                     f"operations of {name} are skipped: {error.message.partition(': ')[0]}"
                 )
                 changes, received = watch(keyspace=name, since=error.cursor), []
+                await asyncio.sleep(KEYSPACES_INTERVAL_S)
             for row in [_as_row(name, change) for change in received if change.version not in seen]:
                 if wanted.items() <= row.items():
                     show_row(row)

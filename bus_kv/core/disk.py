@@ -5,6 +5,7 @@ An effect with a ticket completes with an event. "->" in a docstring describes t
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
@@ -146,6 +147,16 @@ class Origin(NamedTuple):
     left: tuple[int, int]
     arrived: tuple[int, int]
     """The positions of the giver's loss, (0, 0) for a new range, and of the gain. No write lies between them."""
+
+
+def clipped_origins(origins: Sequence[Origin], ranges: Ranges) -> list[Origin]:
+    """Return the parts of the origins that lie in these ranges."""
+    clipped = []
+    for origin in origins:
+        first, last = bisect_right(ranges, origin.start), bisect_left(ranges, origin.end)
+        bounds = [origin.start] * (first % 2) + [*ranges[first:last]] + [origin.end] * (last % 2)
+        clipped += [origin._replace(start=start, end=end) for start, end in Ranges(bounds).pairs]
+    return clipped
 
 
 class Forgotten(NamedTuple):

@@ -26,6 +26,8 @@ Point: TypeAlias = tuple[Count, Count, Count]
 
 BEGINNING: Point = (0, 0, 0)
 """The point before every change. A range without a shard stays here."""
+SEGMENTS_MAX = 12_000
+"""More than the largest map can have stretches and gaps. It bounds the work that a forged cursor causes."""
 FROM_BEGINNING = "beginning"
 """The cursor of a watch that replays the whole history."""
 
@@ -62,7 +64,7 @@ class Read:
     """
 
     group: Id
-    segments: Annotated[tuple[Segment, ...], Meta(min_length=1)]
+    segments: Annotated[tuple[Segment, ...], Meta(min_length=1, max_length=SEGMENTS_MAX)]
     keys: tuple[bytes, bytes | None]
     values: bool
     limit: Annotated[int, Meta(gt=0, le=10**4)]
@@ -84,7 +86,7 @@ class Wait:
     duration_ns: Count
 
 
-_Starts = Annotated[list[tuple[bytes, Point | None]], Meta(min_length=1)]
+_Starts = Annotated[list[tuple[bytes, Point | None]], Meta(min_length=1, max_length=SEGMENTS_MAX)]
 _decode = msgpack.Decoder(tuple[Count, Count, _Prefix, _Starts]).decode
 
 

@@ -91,6 +91,8 @@ class Publisher:
         listed = await _jetstream_reply(
             await self._ask(f"{self._api}.STREAM.LIST", body), "JetStream"
         )
+        if absent := [*(listed.get("missing") or ()), *(listed.get("offline") or ())]:
+            raise BusError(f"the stream {absent[0]} is unavailable")
         configs = [stream["config"] for stream in listed.get("streams") or ()]
         self.streams = {c["name"]: c["subjects"] for c in configs if not c.get("no_ack")}
         self._listed_s = asyncio.get_running_loop().time()

@@ -5,10 +5,10 @@ Every member can do this, because all members apply the same entries, and the hi
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import ChangesRead
+from bus_kv.errors import Overloaded
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
 from bus_kv.protocol.watch import BEGINNING, Segment, cut, joined, point_at, watched_tokens
@@ -29,6 +29,8 @@ SECTION_SEQS = 250_000
 """Positions of the log that one read of the disk examines."""
 MEMORY_WRITES_MAX = 50_000
 """Writes that one read of the memory examines. Sorting them blocks the event loop for about 15 ms."""
+DISK_READS_MAX = 8
+"""Reads of a group that wait for the disk, and requests that share one. Scans queue behind them."""
 CHANGE_BYTES = 100
 DETAILS_BYTES = 300
 """Sizes in a reply, without key and value."""
@@ -38,52 +40,67 @@ RECOVERED = "a forced recovery lost changes that the watch had passed"
 FOREIGN = "the cursor is ahead of the data, so it comes from another cluster"
 
 
-def read_changes(store: Store, read: Read, respond: Respond) -> None:
-    """Reply with {"changes", "segments", "lag_ms"}. If changes are missing, reply with `lost_changes` instead (W3).
+class Changes:
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._waiting: dict[Read, list[Respond]] = {}
+        """The reads that wait for the disk. Equal reads share one result."""
 
-    The replica must have reached every point of the read, and must keep its recent writes.
-    """
-    mark, ranges = store.flusher.end, tokens_of(read)
-    if ranges - store.ranges.committed:
-        return respond(outside(store.group))
-    if ranges - store.ranges.served:  # the rows of a part join the group in a flush
-        store.flusher.barrier(lambda: None)
-        return respond(outside(store.group))
+    def read(self, read: Read, respond: Respond) -> None:
+        """Reply with {"changes", "segments", "lag_ms"}. If changes are missing, reply with `lost_changes` (W3).
 
-    segments, points = [*read.segments], points_of(read.segments)
-    lowest = min(points)[:2]
-    # The buffer begins after the last change of ranges, so a point in it has no earlier owner to consider.
-    if lowest[0] != mark.epoch or lowest < store.recent.after:
-        segments, reason = _checked(read, mark)
-        if reason:
-            return respond(lost_changes(read, segments, reason))
-        lowest = min(points_of(segments))[:2]
+        The replica must have reached every point of the read, and must keep its recent writes.
+        """
+        store, mark, ranges = self._store, self._store.flusher.end, tokens_of(read)
+        if ranges - store.ranges.served:
+            if not (ranges - store.ranges.committed or store.flusher.is_awaited):
+                store.flusher.barrier(lambda: None)  # the rows of a part join the group in a flush
+            return respond(outside(store.group))
 
-    if lowest >= store.recent.after:
-        rows, reached = _in_memory(store, read, lowest)
-        return respond(_reply(store, read, segments, rows, reached))
-    flushed = store.flusher.mark
-    if lowest >= (
-        flushed.epoch,
-        flushed.last,
-    ):  # these changes are neither in the buffer nor on disk
-        return store.flusher.barrier(partial(read_changes, store, read, respond))
-    query = ChangesRead(
-        0, store.group, ranges, read.keys, lowest, _section_end(flushed, lowest), read.limit,
-        store.sizes.page, not read.keys_only, read.details,
-    )  # fmt: skip
-    losses = store.ranges.losses
+        segments, lowest = [*read.segments], min(points_of(read.segments))[:2]
+        # The buffer begins after the last change of ranges, so a point in it has no earlier owner to consider.
+        if lowest[0] != mark.epoch or lowest < store.recent.after:
+            segments, reason = checked_points(read, mark)
+            if reason:
+                return respond(lost_changes(read, segments, reason))
+            lowest = min(points_of(segments))[:2]
+        if lowest >= store.recent.after:
+            rows, reached = _in_memory(store, read, lowest)
+            return respond(_reply(store, read, segments, rows, reached))
 
-    def on_rows(result: list[Any], failure: str | None) -> None:
-        if failure is not None or losses != store.ranges.losses:
-            return respond(store.unavailable(failure or "a shard was moved or deleted"))
-        forgotten, *rows = result
-        if missing := _missing(read, segments, mark, forgotten):
-            return respond(missing)
-        reached = tuple(rows[-1][:2]) if query.goes_on(rows) else query.last
-        return respond(_reply(store, read, segments, rows, reached))
+        sharing = self._waiting.get(read, [])
+        if len(sharing) >= DISK_READS_MAX or (not sharing and len(self._waiting) >= DISK_READS_MAX):
+            return respond(Overloaded(f"too many watches read the oplog of group {store.group}"))
+        self._waiting[read] = [*sharing, respond]
+        return None if sharing else self._read_disk(read, segments, lowest)
 
-    return store.query_disk(query, on_rows)
+    def _read_disk(self, read: Read, segments: list[Segment], after: Version) -> None:
+        store, mark, losses = self._store, self._store.flusher.end, self._store.ranges.losses
+        flushed = store.flusher.mark
+
+        def on_flushed() -> None:
+            for respond in self._waiting.pop(read):
+                self.read(read, respond)
+
+        def on_rows(found: list[Any], failure: str | None) -> None:
+            result: dict[str, Any] | BusKVError
+            if failure is not None or losses != store.ranges.losses:
+                result = store.unavailable(failure or "a shard was moved or deleted")
+            else:
+                forgotten, *rows = found
+                reached = tuple(rows[-1][:2]) if query.goes_on(rows) else query.last
+                missing = _missing(read, segments, mark, forgotten)
+                result = missing or _reply(store, read, segments, rows, reached)
+            for respond in self._waiting.pop(read):
+                respond(result)
+
+        if after >= (flushed.epoch, flushed.last):
+            return store.flusher.barrier(on_flushed)  # the changes are neither here nor on disk
+        query = ChangesRead(
+            0, store.group, tokens_of(read), read.keys, after, _section_end(flushed, after),
+            read.limit, store.sizes.page, not read.keys_only, read.details,
+        )  # fmt: skip
+        return store.query_disk(query, on_rows)
 
 
 def tokens_of(read: Read) -> Ranges:
@@ -167,7 +184,7 @@ def _by_origin(read: Read, segments: Iterable[Segment], mark: Mark) -> list[tupl
     return pieces
 
 
-def _checked(read: Read, mark: Mark) -> tuple[list[Segment], str]:
+def checked_points(read: Read, mark: Mark) -> tuple[list[Segment], str]:
     """Return the segments at the points from which their history continues, and why some had to move back or on."""
     ends, segments, reason = _epoch_ends(mark), [], ""
     for (start, end, point), origin in _by_origin(read, read.segments, mark):
@@ -208,7 +225,7 @@ def _missing(
         for row in forgotten:
             overlaps = max(start, low) < row.high and row.low < min(end, high)
             if overlaps and row.created == origin.created and point and point[:2] < row.version:
-                point = (*row.version, mark.ranges_version)
+                point = (*min(row.version, (mark.epoch, mark.last)), mark.ranges_version)
                 times_ms.append(row.time_ms)
         kept.append(Segment(start, end, point))
     if not times_ms:

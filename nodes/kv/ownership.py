@@ -6,12 +6,11 @@ range is served only after its old records are gone, and a part only after the d
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
 from collections import deque
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from bus_kv.core.disk import Ended, Inherited, Origin
+from bus_kv.core.disk import Ended, Inherited, Origin, clipped_origins
 from bus_kv.errors import BusKVError, WrongShard
 from bus_kv.protocol.entry import RANGES, LogEntry
 from bus_kv.protocol.messages import checked_change
@@ -150,12 +149,12 @@ def changed_origins(
     """Return the origins after a change of ranges at this position. `part` is the part that it gains, if any."""
     gained = change.gain - before.ranges
     # The ranges of a part stay until the next change, because the part's mark is a copy of the giver's.
-    origins = _clipped(
+    origins = clipped_origins(
         before.origins, before.ranges if change.hand_over.number else before.ranges - change.lose
     )
     if part is not None:
         left = part.epoch, part.last
-        inherited = _clipped(part.origins, gained)
+        inherited = clipped_origins(part.origins, gained)
         origins += [origin._replace(left=left, arrived=position) for origin in inherited]
         gained -= Ranges.of([origin[:2] for origin in inherited])
     origins += [Origin(*pair, change.version, (0, 0), position) for pair in gained.pairs]
@@ -171,15 +170,6 @@ def changed_origins(
         end = origins.pop(i + 1).end
         origins[i] = origins[i]._replace(end=end, left=(0, 0), arrived=(0, 0))
     return tuple(origins)
-
-
-def _clipped(origins: Sequence[Origin], ranges: Ranges) -> list[Origin]:
-    clipped = []
-    for origin in origins:
-        first, last = bisect_right(ranges, origin.start), bisect_left(ranges, origin.end)
-        bounds = [origin.start] * (first % 2) + [*ranges[first:last]] + [origin.end] * (last % 2)
-        clipped += [origin._replace(start=start, end=end) for start, end in Ranges(bounds).pairs]
-    return clipped
 
 
 class KeySample:

@@ -12,7 +12,7 @@ from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in, keyspace_in
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.watch import Segment, cut, watched_tokens
-from nodes.kv.changes import FOREIGN, lost_changes, points_of, read_changes, tokens_of
+from nodes.kv.changes import FOREIGN, RECREATED, checked_points, lost_changes, points_of, tokens_of
 from nodes.kv.ownership import outside
 from nodes.kv.request import Request
 from nodes.replication.local_log import refusal
@@ -77,7 +77,7 @@ class Feeds:
         self.read(read, lambda result: reply(as_message(result)))
 
     def read(self, read: Read, respond: Respond) -> None:
-        """Reply with the next changes, a page of values or the position. See `read_changes` for the fields."""
+        """Reply with the next changes, a page of values or the position. See `Changes.read` for the fields."""
         replica, points = self._up_to_date(read.group), points_of(read.segments)
         if replica is None:
             return respond(NotPrimary(f"this node is not up to date in group {read.group}"))
@@ -87,7 +87,7 @@ class Feeds:
         if len(points) == len(read.segments):
             self._watch(replica)
         if len(points) == len(read.segments) and max(points)[:2] <= replica.log.tail.base:
-            return read_changes(replica.store, read, partial(self._on_changes, replica, respond))
+            return replica.changes.read(read, partial(self._on_changes, replica, respond))
         return self._read_primary(replica, read, respond)
 
     def _on_changes(
@@ -110,18 +110,20 @@ class Feeds:
         if read.values and read.segments[0].point is None:
             return _read_values(replica, read, ranges.pairs[0], deadline_ns, respond)
         now: Point = (*log.tail.base, replica.store.ranges.committed_version)
-        segments = [
-            Segment(start, end, min(point or now, now)) for start, end, point in read.segments
-        ]
+        segments = [Segment(start, end, now) for start, end, _ in read.segments]
         result = {"changes": [], "segments": segments, "lag_ms": 0}
         if points_of(read.segments):
-            result = lost_changes(read, segments, FOREIGN)
+            # A range that was created again may be in a group with a lower epoch.
+            checked, reason = checked_points(read, replica.store.flusher.end)
+            result = lost_changes(read, checked, reason if reason == RECREATED else FOREIGN)
         return log.reply_when_confirmed("quorum", deadline_ns, respond, result, log.applied_seq)
 
     # ---- waiting ----
 
     def on_wait(self, fields: dict[str, Any], reply: Reply) -> None:
-        """Let another node wait."""
+        """Let another node wait. Raises MalformedRequest."""
+        if fields["wait"].prefix[0] == 0xFF:
+            raise MalformedRequest("no keyspace has this prefix")
         self.wait(fields["wait"], reply)
 
     def wait(self, wait: Wait, reply: Reply) -> None:
@@ -186,7 +188,8 @@ def _read_values(
     def on_page(request: Request, page: dict[str, Any] | BusKVError) -> None:
         if isinstance(page, BusKVError):
             return respond(page)
-        done, *rest = cut(read.segments[:1], [page["next"]] if page["next"] else [])
+        has_more = page["next"] is not None and page["next"] < tokens[1]
+        done, *rest = cut(read.segments[:1], [page["next"]] if has_more else [])
         values = [{"op": "put", **item, "key": key_in(item["key"])} for item in page["items"]]
         segments = [done._replace(point=request.read_at), *rest]
         return respond({"changes": values, "segments": segments, "lag_ms": 0})

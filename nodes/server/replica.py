@@ -34,6 +34,7 @@ from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.logged import applied_count
 from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges
 from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest, ShardRequest
+from nodes.kv.changes import Changes
 from nodes.kv.expiry import Expiry
 from nodes.kv.locks import held_by_another
 from nodes.kv.ownership import outside
@@ -73,6 +74,7 @@ class Replica:
         )
         self.store.log = self.log
         self._scans = Scans(self.store, environment.clock)
+        self.changes = Changes(self.store)
         self._expiry = Expiry(self.store)
         self.shard_sizes = ShardSizes(self.store, environment.clock)
         self.copied = 0.0

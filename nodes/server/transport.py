@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import islice
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import EntryRow, Truncation
@@ -38,7 +38,7 @@ class Transport:
         self._appends: list[Effect] = []
         """Messages from the local primaries to their backups."""
         self._calls: dict[int, tuple[int, OnReply]] = {}
-        """Requests to other nodes: correlation -> (deadline, callback)."""
+        """Requests to other nodes: correlation -> (deadline, callback), oldest first."""
         self._kept: dict[int, bytes] = {}
         """Oversized replies that wait to be fetched, by number."""
         self._count = 0
@@ -49,7 +49,8 @@ class Transport:
 
     def request(self, node: str, fields: dict[str, Any], on_reply: OnReply) -> None:
         """Send a request. `on_reply` is not called if no reply arrives, so the caller retries by itself."""
-        self._calls = {c: call for c, call in self._calls.items() if call[0] > self._node.now_ns}
+        for late in [*takewhile(lambda c: self._calls[c][0] <= self._node.now_ns, self._calls)]:
+            del self._calls[late]
         correlation = self._node.request_node(node, encode_cbor(fields))
         self._calls[correlation] = (self._node.now_ns + REQUEST_TIMEOUT_NS, on_reply)
 

@@ -55,8 +55,9 @@ if TYPE_CHECKING:
 
 REPLY_NS = 1_000_000
 WAITER_NS = 200_000
+SEGMENT_NS = 20_000
 TICK_NS_MAX = 500 * MILLISECOND_NS
-"""Each reply and each waiter delays the next tick by this much, up to the maximum."""
+"""Each reply, waiter and swept segment delays the next tick by this much, up to the maximum."""
 RETRY_NS = 20 * MILLISECOND_NS
 """Pause after both a backup and the primary have refused a read. It grows with the number of failures."""
 AVOID_KEEPALIVES = 5
@@ -98,6 +99,8 @@ class _Poll:
     """The member that has yet to answer the read."""
     failures: Counter[str] = field(default_factory=Counter)
     """Failed reads in a row, by leg."""
+    has_next: bool = False
+    is_looping: bool = False
     give_up_ns: int = 0
     """The end of the time for this sweep. 0 while the poll waits."""
 
@@ -162,6 +165,7 @@ class Watches:
             poll.cursor, legs = _plan(request, poll.cursor, node.map)
         except BusKVError as error:
             return self._fail(poll, error.message) if error.retriable else self._reply(poll, error)
+        self._delay_tick(SEGMENT_NS * len(poll.cursor.segments))
         told = [leg for leg in legs if leg.segments[0].point is not None]
         untold = [leg for leg in legs if leg.segments[0].point is None]
         if request.cursor is None and not request.values:
@@ -175,8 +179,17 @@ class Watches:
         return self._read_next(poll)
 
     def _read_next(self, poll: _Poll) -> None:
-        if not poll.legs:
-            return self._wait(poll)
+        """Read legs until one has to be waited for. A loop, because local replicas answer at once."""
+        poll.has_next = True
+        if poll.is_looping:
+            return
+        poll.is_looping = True
+        while poll.has_next:
+            poll.has_next = False
+            self._read_leg(poll) if poll.legs else self._wait(poll)
+        poll.is_looping = False
+
+    def _read_leg(self, poll: _Poll) -> None:
         node, request, leg = self._node, poll.request, poll.legs[0]
         failures = poll.failures[leg.name]
         is_taken = bool(leg.taker) and failures // 2 % 2 == 1
@@ -219,7 +232,7 @@ class Watches:
         """Take a member's answer. A late one is as good as any, so a slow disk does not stop the watch."""
         if poll.read != read or not poll.legs:
             return None
-        if answer["type"] != "changes":
+        if answer["type"] != "changes" or not _is_answer_to(read, answer["segments"]):
             is_awaited = poll.node == member
             return self._fail(poll, answer.get("reason", "")) if is_awaited else None
         poll.read, poll.node = None, ""
@@ -317,6 +330,7 @@ class Watches:
         return min(self._timers.next_ns, max(work_ns, self._tick_ns))
 
     def on_deadline(self, now_ns: int) -> None:
+        has_silent = False
         for poll in self._timers.pop_due(now_ns):
             if poll.node:
                 avoid_ns = AVOID_KEEPALIVES * self._node.knobs.keepalive_idle_ms * MILLISECOND_NS
@@ -326,7 +340,9 @@ class Watches:
                 self._sweep(poll)
             else:
                 self._due[poll] = None
-                self._waits = {k: w for k, w in self._waits.items() if w.until_ns > now_ns}
+                has_silent = True
+        if has_silent:
+            self._waits = {k: w for k, w in self._waits.items() if w.until_ns > now_ns}
         if self._tick_ns <= now_ns and (self._due or self.feeds.next_ns() <= now_ns):
             self._tick_ns = now_ns
             self._delay_tick(WAITER_NS * max(self.feeds.waiting_count, 1))
@@ -437,6 +453,14 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     if is_deleted:
         raise _too_old(RECREATED, cursor)
     return cursor, [_Leg(group, taker, (*own,)) for (group, taker, _), own in owned.items()]
+
+
+def _is_answer_to(read: Read, segments: list[Segment]) -> bool:
+    """Return whether the segments cover the tokens of the read. Only those after a page may lack a point."""
+    tokens, asked = [
+        joined([s._replace(point=None) for s in own]) for own in (segments, read.segments)
+    ]
+    return tokens == asked and segments[0].point is not None
 
 
 def _to_wire(message: Read | Wait) -> Any:

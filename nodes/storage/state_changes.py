@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import Forgotten
+from bus_kv.core.disk import Forgotten, clipped_origins
 from bus_kv.protocol.ranges import keyspace_in
 from nodes.storage.state_schema import (
     REQUEST_ID,
@@ -76,20 +76,21 @@ def note_forgotten(
                 row for row in before if ranges and ranges[0] < row.high and row.low < ranges[-1]
             }
         oplog = rows_of(file.scopes[name], "oplog")
-        if oplog is None or not mark.origins:
+        origins = clipped_origins(mark.origins, mark.ranges)
+        if oplog is None or not origins:
             continue
         statement = (
-            f"SELECT {index_among([origin.start for origin in mark.origins])}, max([epoch, seq]), max(time_ms) "
+            f"SELECT {index_among([origin.start for origin in origins])}, max([epoch, seq]), max(time_ms) "
             f"FROM {oplog} WHERE outcome <> {ROLLED_BACK} AND ({condition}) GROUP BY 1"
         )
         found = db.execute(statement, parameters).fetchall()
         newest = {place: (*version, time_ms) for place, version, time_ms in found}
-        for place, (start, end, created, _, _) in enumerate(mark.origins, 1):
-            known = [
-                r[3:] for r in before if r.created == created and start < r.high and r.low < end
-            ]
-            if known := known + ([newest[place]] if place in newest else []):
-                after.add(Forgotten(start, end, created, *max(known)))
+        for place, (start, end, created, _, _) in enumerate(origins, 1):
+            own = {r for r in before if r.created == created and start < r.high and r.low < end}
+            # A record beyond the mark may be that of a later owner, and must not spread to the other tokens.
+            later = {row for row in own if row.version > (mark.epoch, mark.last)}
+            known = [row[3:] for row in own - later] + ([newest[place]] if place in newest else [])
+            after |= later | ({Forgotten(start, end, created, *max(known))} if known else set())
     if after != {*before}:
         db.execute("DELETE FROM state.forgotten")
     if after and after != {*before}:

@@ -6,6 +6,7 @@ import asyncio
 import json
 import random
 import signal
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ import pytest_asyncio
 import bus_kv
 from bus_kv.errors import CursorTooOld, KeyspaceUnknown, MalformedRequest, ShardUnavailable
 from bus_kv.knobs import Knobs
+from bus_kv.protocol.watch import SEGMENTS_MAX, Cursor, Segment
 from tests.support.cluster import Cluster, assert_failure, cluster_on, unique, until
 from tests.support.command import DEADLINE_S, start_module
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
@@ -178,9 +180,14 @@ async def test_a_reply_is_shortened_to_fit_and_a_huge_value_names_the_remedy(
 @in_module
 async def test_mistakes_are_refused_with_their_reason(shared: Cluster, kv: Client):
     cursor = (await shared.bus.ok("changes", prefix="a"))["cursor"]
+    known = Cursor.decode(cursor)
+    starts = [known.prefix, *[known.prefix + b"a%05d" % i for i in range(SEGMENTS_MAX)]]
+    segments = [Segment(start, b"", (1, i, 1)) for i, start in enumerate(starts)]
+    huge = replace(known, segments=segments).encode()
     for fields, says in [
         ({"cursor": "nonsense"}, "cursor of an earlier reply"),
         ({"cursor": cursor[:-9], "prefix": "a"}, "cursor of an earlier reply"),
+        ({"cursor": huge, "prefix": "a"}, "cursor of an earlier reply"),
         ({"cursor": "ü"}, "cursor of an earlier reply"),
         ({"cursor": cursor, "prefix": "b"}, "same keyspace and prefix"),
         ({"prefix": "a", "key": "a"}, "keep one"),
@@ -274,7 +281,33 @@ async def test_the_command_prints_changes_and_the_cursor_to_continue(shared: Clu
     assert await kv.watch("cli/", since=line["cursor"]).fetch(0) == []
 
 
+@in_module
+async def test_forged_messages_between_nodes_are_refused(shared: Cluster, kv: Client):
+    put = await kv.put("a-forged", "1")
+    wait = {"group": "g1", "keys": [b"", None], "after": put.version, "duration_ns": 10**9}
+    read = {"group": "g1", "keys": [b"", None], "values": False, "limit": 1}
+    read |= {"keys_only": False, "details": False}
+    messages: list[dict[str, Any]] = [{"type": "wait", "wait": {**wait, "prefix": b"\xff" * 4}}]
+    for start, end in ((b"\xff" * 4, b"\xff" * 5), (b"", b"a"), (b"\0\0\0\2z", b"\0\0\0\2a")):
+        messages.append(
+            {"type": "changes", "read": {**read, "segments": [[start, end, [1, 1, 1]]]}}
+        )
+    inbox = f"node.{await shared.primary()}.inbox"
+    for message in messages:
+        assert (await shared.bus.ask(inbox, codec="cbor", **message)).fields["type"] == "refused"
+
+
 # ---- with faults ----
+
+
+async def test_a_large_value_from_disk_is_the_whole_start_of_a_watch(nats_url: str, tmp_path: Path):
+    async with cluster_on(nats_url, tmp_path, cache_bytes=1) as cluster, connect(cluster) as db:
+        await db.put("large", b"v" * 700_000)
+        assert await db.count() == 1  # flushes
+        watch = db.watch(key="large", values=True)
+        assert len(await watch.fetch()) == 1
+        assert watch.is_current
+        assert await watch.fetch(0) == []
 
 
 async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes(

@@ -73,6 +73,26 @@ def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: 
         node.store.close()
 
 
+def test_the_record_of_a_taker_does_not_spread_to_what_the_giver_has_kept(tmp_path: Path) -> None:
+    """The giver's mark still has the origin of the whole range."""
+    whole = (Origin(WHOLE[0], WHOLE[1], 1, (0, 0), (1, 1)),)
+    giver, taker = (
+        Writer("g1", Ranges([WHOLE[0], MIDDLE])),
+        Writer("g2", Ranges([MIDDLE, WHOLE[1]])),
+    )
+    giver.epoch, taker.epoch = 1, 3
+    state = State(tmp_path)
+    for writer, key, time_ms in ((taker, b"z", 1000), (giver, b"a", 9000)):
+        flush = writer.flush(puts(tokens(key)), time_ms=time_ms)
+        state.ask(replace(flush, mark=replace(flush.mark, origins=whole)))
+    for _ in range(3):
+        state.store.close()
+        state = State(tmp_path, oplog_keep_s=2)
+        state.ask(Drop(1, "nobody"))
+    assert state.fetch("FROM state.forgotten") == [(MIDDLE, WHOLE[1], 1, 3, 1, 1000)]
+    state.store.close()
+
+
 def test_origins_stay_bounded_and_cover_the_ranges_after_many_moves() -> None:
     bounds = tokens(*[b"%04d" % i for i in range(ORIGINS_MAX + 50)])
     part = Mark(1, 5, origins=(Origin(WHOLE[0], WHOLE[1], 7, (0, 0), (1, 1)),))
