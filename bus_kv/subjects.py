@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 QUEUE = "bkv"
 """Queue group of the verbs that any node serves. It does not depend on the root."""
+READ_ONLY = "read"
+"""The token after a keyspace that makes a node refuse writes: `bkv.batch.orders.read`."""
 
 ID_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ROOT_PATTERN = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*\Z")
@@ -34,6 +40,18 @@ class Subjects:
     def verb(self, verb: str, node: str = "") -> str:
         """Return the subject of a verb on the given node (default: any node)."""
         return f"{self.root}.node.{node}.verb.{verb}" if node else f"{self.root}.{verb}"
+
+    def verb_patterns(self, node: str, verbs: Iterable[str]) -> list[str]:
+        """Return a node's subscriptions for verbs, with and without a keyspace.
+
+        The verbs are listed, because `bkv.*.*` would also match `bkv.admin.split` and `bkv.event.map`.
+        """
+        own = self.verb("*", node)
+        return [self.any_verb, own, f"{own}.>", *[f"{self.verb(verb)}.>" for verb in verbs]]
+
+    def request_patterns(self, node: str) -> list[str]:
+        """Return a node's subscriptions for batches, with and without a keyspace."""
+        return [self.node_request(node), f"{self.node_request(node)}.>"]
 
     def shard_request(self, shard: str) -> str:
         return f"{self.root}.shard.{shard}.request"
@@ -105,6 +123,11 @@ class Subjects:
     def failovers_stream(self) -> str:
         """The JetStream stream that keeps the newest failover events."""
         return f"{self.bucket}_failovers"
+
+
+def in_keyspace(subject: str, keyspace: str, is_read_only: bool = False) -> str:
+    """Return the form of a verb's or node's subject on which the node serves only this keyspace."""
+    return f"{subject}.{keyspace}.{READ_ONLY}" if is_read_only else f"{subject}.{keyspace}"
 
 
 def last_token(subject: str) -> str:

@@ -128,10 +128,10 @@ class NodeProcess:
             inbox_wait_ms=options.knobs.inbox_wait_ms, requests=self._requests, store=store,
             log=self._log, state=self._state,
             subjects={
-                "verb": (lambda node: self._subjects.verb("*", node), QUEUE),
+                "verb": (str, QUEUE),
                 "shard": (self._subjects.shard_request, ""),
                 "read": (self._subjects.shard_read, QUEUE),
-                "requests": (self._subjects.node_request, ""),
+                "requests": (str, ""),
                 "replicate": (self._subjects.group_replicate, ""),
             },
             refuse=self._machine.requests.refuse_overloaded,

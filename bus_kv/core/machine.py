@@ -38,6 +38,8 @@ class Received:
     body: bytes
     reply: str = ""
     headers: Mapping[str, str] | None = None
+    scope: str = ""
+    """The rest of a request's subject, if it names a keyspace: `orders` or `orders.read`."""
 
 
 @dataclass(slots=True)
@@ -127,7 +129,10 @@ class SendRequest:
 
 @dataclass(slots=True)
 class Subscribe:
-    """Subscribe to a channel of a shard, a group or the process. With `active` False, unsubscribe."""
+    """Subscribe to a channel of a shard, a group or the process. With `active` False, unsubscribe.
+
+    For a channel of the process, `name` is the subject.
+    """
 
     channel: str
     name: str

@@ -48,6 +48,7 @@ _CLIENT_KINDS = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, TXN_STEP, GET_VER
 """Kinds that a client may send."""
 _NO_COMMANDS = bytes([*range(DELETE_PREFIX + 1), CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION])
 _READS = bytes([GET, GET_VERSION])
+_NO_WRITES = bytes([*_READS, CHECK, DECIDE])
 
 # Outcome of an operation, one byte each.
 REFUSED, CREATED, REPLACED, DELETED, ABSENT = 0, 1, 2, 3, 4
@@ -117,6 +118,11 @@ class Batch:
     def is_read(self) -> bool:
         """Whether the batch only reads. Such a batch is not logged."""
         return not self.kinds.translate(None, _READS)
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether the batch may change a key or cancel a write. A transaction that only checks its reads does not."""
+        return bool(self.kinds.translate(None, _NO_WRITES))
 
     @property
     def has_commands(self) -> bool:

@@ -111,6 +111,8 @@ class ReceiptRequest:
 @dataclass(slots=True)
 class SqlRequest:
     query: str
+    keyspace: str | None = None
+    """The only keyspace that the query may see. None stands for all."""
     verb: str = field(default="sql", init=False)
 
 
@@ -328,7 +330,7 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
             # The keyspace's default does not apply: at ONE a single replica would speak for all.
             return ReceiptRequest(keyspace, receipt.shard, receipt.version, consistency or "quorum")
         case "sql":
-            return SqlRequest(_read(fields, _Sql, verb).query)
+            return SqlRequest(_read(fields, _Sql, verb).query, body.get("keyspace"))
         case "map":
             return InfoRequest(verb, _read(fields, _Map, verb).cached)
         case "health" | "stats":

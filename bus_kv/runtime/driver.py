@@ -137,13 +137,20 @@ class Driver:
     async def listen(
         self, channel: str, subject: str, queue: str = "", is_optional: bool = False
     ) -> Subscription:
-        """Subscribe to a subject and feed its messages to the machine as `Received` events."""
+        """Subscribe to a subject and feed its messages to the machine as `Received` events.
+
+        If the subject ends with `>`, the tokens that match it become the event's `scope`.
+        """
+        in_shard = channel in ("shard", "read", "replicate")
+        scope_at = subject.count(".") if subject.endswith(".>") else 0
 
         async def on_message(message: Any) -> None:
-            subject, body, reply = message.subject, message.data, message.reply
-            in_shard = channel in ("shard", "read", "replicate")
-            name = subject.split(".")[-2] if in_shard else subject.rpartition(".")[2]
-            refusal = self.offer(Received(channel, name, body, reply, message.headers))
+            subject, body, reply, scope = message.subject, message.data, message.reply, ""
+            if scope_at:
+                name, scope = subject.split(".", scope_at)[-2:]
+            else:
+                name = subject.split(".")[-2] if in_shard else subject.rpartition(".")[2]
+            refusal = self.offer(Received(channel, name, body, reply, message.headers, scope))
             if refusal is not None:
                 await self._perform(refusal)
             if channel in REQUESTS:

@@ -27,7 +27,14 @@ from bus_kv.core.machine import (
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
 from bus_kv.protocol.codec import codec_of, context_in, decode_body
 from bus_kv.protocol.messages import decode_change, decode_heartbeat
-from bus_kv.protocol.requests import ROUTED, DataRequest, InfoRequest, SqlRequest, parse_request
+from bus_kv.protocol.requests import (
+    ROUTED,
+    VERBS,
+    DataRequest,
+    InfoRequest,
+    SqlRequest,
+    parse_request,
+)
 from bus_kv.protocol.shard_map import (
     ShardMap,
     apply_delta,
@@ -47,6 +54,7 @@ from nodes.server.map_reader import MapReader
 from nodes.server.membership import Membership
 from nodes.server.presence import Presence, Suspicions
 from nodes.server.requests import Requests
+from nodes.server.scope import Scope
 from nodes.server.sql import SqlGateway
 from nodes.server.takeover import Takeover
 from nodes.server.transactions import Transactions
@@ -278,23 +286,35 @@ class NodeMachine(Context):
             trace = reply_to.span.context
         try:
             reply_to.codec, fields = decode_body(message.body)
+            scope = Scope.parse(message.scope) if message.scope else None
+            if scope is not None:
+                scope.set_keyspace(fields)
             request = parse_request(verb, fields, self.sizes)
+            if scope is not None:
+                scope.check_request(request, self.map)
         except BusKVError as error:
             return reply(error)
         if isinstance(request, InfoRequest):
-            if verb == "health":
-                return self._check_health(reply)
-            if verb == "stats":
-                return reply(views.stats(self, self.suspicions.shown()))
-            return reply(self.map.public()) if request.cached else self._map_reader.read(reply)
+            return self._describe_cluster(request, scope, reply)
         if isinstance(request, SqlRequest):
             return self.sql.start(request, reply, trace)
         if isinstance(request, DataRequest) and request.piece is not None:
-            whole = self._uploads.take(request, reply)
+            whole = self._uploads.take(request, reply, message.scope)
             if whole is None:
                 return None
             request = whole
         return self.gateway.start(request, self.now_ns, reply, trace)
+
+    def _describe_cluster(self, request: InfoRequest, scope: Scope | None, reply: Reply) -> None:
+        def on_map(map: dict[str, Any] | BusKVError) -> None:
+            reply(scope.filter_map(map) if scope and isinstance(map, dict) else map)
+
+        if request.verb == "health":
+            return self._check_health(reply)
+        if request.verb == "stats":
+            stats = views.stats(self, self.suspicions.shown())
+            return reply(scope.filter_stats(stats, self.map) if scope else stats)
+        return on_map(self.map.public()) if request.cached else self._map_reader.read(on_map)
 
     def _check_health(self, reply: Reply) -> None:
         """Reply to `health` when both the map's store and the other nodes have been checked."""
@@ -385,10 +405,9 @@ class NodeMachine(Context):
 
     def _run(self) -> None:
         self.is_running = True
-        self._effects.append(Subscribe("verb", "", True))
-        # These two are for clients that choose a node.
-        self._effects.append(Subscribe("verb", self.config.id, True))
-        self._effects.append(Subscribe("requests", self.config.id, True))
+        id, subjects = self.config.id, self.config.subjects
+        self._effects += [Subscribe("verb", s, True) for s in subjects.verb_patterns(id, VERBS)]
+        self._effects += [Subscribe("requests", s, True) for s in subjects.request_patterns(id)]
         for group in self.replicas:
             self.replicas.use(group)  # the end of the turn subscribes it
         self.takeover.take_roles(self.map.groups.values())

@@ -5,6 +5,8 @@ Replies that are ready in the same turn share a message too:
 
     {"requests": [{"group": "g1", "keyspace": "k", "epoch": 3, "batch": …}, …]} -> {"places": [0, …], "answers": […]}
 
+If the subject continues with a keyspace, the node accepts only columnar batches of that keyspace (scope.py).
+
 Other clients send one request to `shard.<s>.request`. The shard stands for its group and keyspace. A request has one of
 five forms:
 
@@ -30,6 +32,7 @@ from bus_kv.core.machine import PLAIN, REQUESTS, Publish, Received
 from bus_kv.core.timers import Timers
 from bus_kv.errors import (
     BusKVError,
+    Forbidden,
     MalformedRequest,
     NotPrimary,
     OutcomeUnknown,
@@ -82,6 +85,7 @@ from bus_kv.subjects import is_id
 from nodes.kv.request import ReplyTo, Request
 from nodes.server.hand_overs import check_given
 from nodes.server.pages import within
+from nodes.server.scope import Scope
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -127,12 +131,17 @@ class Requests:
                 raise MalformedRequest(
                     "a request to a node needs the field requests, a list of maps"
                 )
+            scope = Scope.parse(message.scope) if message.scope else None
         except BusKVError as error:
             return self.send(ReplyTo(*address), error)
         for index, fields in enumerate(requests):
             reply_to = ReplyTo(*address, index)
             try:
-                self.admit(*self._parse(fields, "epoch" not in fields, reply_to))
+                if scope is not None:
+                    scope.set_keyspace(fields)
+                    if "batch" not in fields:
+                        raise Forbidden("this subject accepts only columnar batches; use a verb")
+                self.admit(*self._parse(fields, "epoch" not in fields, reply_to), scope)
             except BusKVError as error:
                 self.send(reply_to, error)
 
@@ -204,12 +213,16 @@ class Requests:
 
     # ---- 2. admit ----
 
-    def admit(self, group: str, keyspace: str, request: Request) -> None:
+    def admit(
+        self, group: str, keyspace: str, request: Request, scope: Scope | None = None
+    ) -> None:
         """Validate a request from the bus or from the local gateway, and submit it to the group's replica."""
         node = self._node
         try:
             if request.query is None:
                 _check_batch(request, node.sizes)
+            if scope is not None:
+                scope.check_batch(request.batch)
             self._observe(group, keyspace, request)
             replica = node.replicas.try_use(group)
             if replica is None or (request.epoch is None and not replica.serves_at_one):

@@ -160,10 +160,10 @@ class Cluster:
         life = process.life
         disk.open(lambda event: process.receive(life, event))
         process.subjects = {
-            "verb": (lambda node: self.subjects.verb("*", node), QUEUE),
+            "verb": (str, QUEUE),
             "shard": (self.subjects.shard_request, ""),
             "read": (self.subjects.shard_read, QUEUE),
-            "requests": (self.subjects.node_request, ""),
+            "requests": (str, ""),
             "replicate": (self.subjects.group_replicate, ""),
         }
         self.bus.subscribe(process, "node", self.subjects.node_inbox(process.name))

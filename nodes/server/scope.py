@@ -1,0 +1,93 @@
+"""Confines a request to the keyspace in its subject (DESIGN.md, "Rights per keyspace").
+
+NATS checks who may publish to a subject, and never reads a body. This module checks that the body asks for no more
+than the subject says.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from bus_kv.errors import Forbidden, KeyspaceUnknown, MalformedRequest
+from bus_kv.protocol.batch import ABORT, TXN_STEP
+from bus_kv.protocol.requests import DataRequest, ReceiptRequest, ScanRequest
+from bus_kv.subjects import READ_ONLY, is_id
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from bus_kv.protocol.batch import Batch
+    from bus_kv.protocol.requests import Request
+    from bus_kv.protocol.shard_map import ShardMap
+
+
+class Scope(NamedTuple):
+    keyspace: str
+    is_read_only: bool
+
+    @classmethod
+    def parse(cls, tokens: str) -> Scope:
+        """Parse the end of a subject: `orders` or `orders.read`. Raises KeyspaceUnknown or MalformedRequest."""
+        keyspace, _, rest = tokens.partition(".")
+        if not is_id(keyspace):
+            raise KeyspaceUnknown(f"there is no keyspace {keyspace!r}")
+        if rest not in ("", READ_ONLY):
+            raise MalformedRequest(f"a subject must end with <keyspace> or <keyspace>.{READ_ONLY}")
+        return cls(keyspace, is_read_only=bool(rest))
+
+    def set_keyspace(self, fields: dict[str, Any]) -> None:
+        """Write the keyspace into a body that is not parsed yet. Raises Forbidden if the body names another (K1)."""
+        self._check_keyspaces([fields.setdefault("keyspace", self.keyspace)])
+        for items in (fields.get("ops"), fields.get("reads")):
+            if type(items) is list:
+                maps = [item for item in items if type(item) is dict]
+                self._check_keyspaces([item["keyspace"] for item in maps if "keyspace" in item])
+
+    def check_request(self, request: Request, map: ShardMap) -> None:
+        """Refuse a forbidden write (K2), and a receipt of another keyspace (K1). Raises Forbidden."""
+        if isinstance(request, DataRequest):
+            self._check_writes(request.batch.has_writes)
+        elif isinstance(request, ScanRequest):
+            self._check_writes(request.erase is not None)
+        elif isinstance(request, ReceiptRequest):
+            shard = map.shards.get(request.shard) or map.shards.get(
+                map.merged.get(request.shard, "")
+            )
+            if shard is not None and shard.keyspace != self.keyspace:
+                raise Forbidden(f"shard {request.shard} is not in the keyspace {self.keyspace}")
+
+    def check_batch(self, batch: Batch) -> None:
+        """Check a validated columnar batch. Raises Forbidden."""
+        self._check_keyspaces(batch.keyspaces)
+        self._check_writes(batch.has_writes)
+        # A step acts on the transaction that it names, whatever the keyspace of its key (K3).
+        has_abort_step = ABORT in batch.kinds and any(
+            kind == ABORT and value is not None
+            for kind, value in zip(batch.kinds, batch.values, strict=False)
+        )
+        if TXN_STEP in batch.kinds or has_abort_step:
+            raise Forbidden("only nodes send the steps of a transaction")
+
+    def _check_keyspaces(self, names: Iterable[object]) -> None:
+        for name in names:
+            if name != self.keyspace:
+                raise Forbidden(f"this subject is for the keyspace {self.keyspace}, not {name!r}")
+
+    def _check_writes(self, has_writes: bool) -> None:
+        if has_writes and self.is_read_only:
+            raise Forbidden(f"a subject that ends with .{READ_ONLY} accepts only reads")
+
+    # ---- replies that describe the cluster (K4) ----
+
+    def filter_map(self, public: dict[str, Any]) -> dict[str, Any]:
+        """Remove the other keyspaces from the reply to `map`. Their shard bounds are keys."""
+        keyspaces = {n: k for n, k in public["keyspaces"].items() if n == self.keyspace}
+        shards = [shard for shard in public["shards"] if shard["keyspace"] == self.keyspace]
+        return {**public, "keyspaces": keyspaces, "shards": shards}
+
+    def filter_stats(self, stats: dict[str, Any], map: ShardMap) -> dict[str, Any]:
+        """Remove the other keyspaces from the reply to `stats`. A group's figures include them."""
+        ids = {shard.id for shard in map.ordered(self.keyspace)}
+        shards = [shard for shard in stats["shards"] if shard["id"] in ids]
+        totals = {name: sum([shard[name] or 0 for shard in shards]) for name in ("keys", "bytes")}
+        return {**stats, **totals, "total_shards": len(shards), "shards": shards, "groups": []}
