@@ -176,6 +176,8 @@ class Store:
         self._parked_bytes = self._forget_ns = 0
         self._loaded: Loaded = {}
         """Records from disk for the request that is being resumed."""
+        self._resumed: Request | None = None
+        """The request that `_loaded` belongs to."""
 
     # ---- step 1: execute a batch ----
 
@@ -190,6 +192,8 @@ class Store:
     def execute(self, request: Request, on_reply: OnReply, disk: DiskRuns | None = None) -> None:
         """Execute a validated batch. A refusal of the whole batch goes directly to `request.respond`."""
         batch = request.batch
+        if self._resumed is not None and self._resumed is not request:
+            self._loaded = {}  # a reply's callback sent this request, which may need unread values
         if self.locks:  # rare: transactions over several groups hold keys here
             if refusal := self.locks.refusal(batch):
                 return request.respond(refusal)
@@ -476,9 +480,9 @@ class Store:
         elif isinstance(result, DiskRuns):
             self.execute(parked.request, parked.on_reply, result)
         else:
-            self._loaded = result
+            self._loaded, self._resumed = result, parked.request
             self.execute(parked.request, parked.on_reply, parked.disk)
-            self._loaded = {}
+            self._loaded, self._resumed = {}, None
 
     def _unpark(self, parked: _Parked) -> bool:
         """Remove a parked request. Return False if it has already failed."""

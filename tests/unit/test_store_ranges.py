@@ -171,3 +171,28 @@ def test_a_replica_recounts_if_its_snapshot_lacks_lost_rows(owner: Owner) -> Non
         copy.log.entries = [entry]
         copy.flush()
     assert (copy.sizes, disk.mark.keys, disk.mark.whole_seq) == ((1, 2), 1, 0)
+
+
+def test_a_request_from_the_callback_of_a_reply_reads_the_values_that_it_needs() -> None:
+    """Recovery settles a held touch in the callback of its query, whose lookup has not read the value."""
+    writer = Owner()
+    writer.change(gain=Ranges(WHOLE))
+    writer.flush()
+    writer.store._loaded = {A: None}  # as if a lookup had found nothing on disk
+    writer.put(A, b"1")
+    writer.store._loaded = {}
+    writer.flush()
+    owner, replies = Owner(writer.disk), list[Any]()
+    owner.log.entries = writer.log.entries
+
+    def execute(batch: Batch, on_reply: Any) -> None:
+        owner.store.execute(Request(batch, batch.encode(), 1, 2**62, on_reply), on_reply)
+
+    touch = Batch(bytes([b.KINDS["touch"]]), [A], atomic=True)
+    check = Batch(bytes([b.CHECK]), [A], conditions={0: None})
+    execute(check, lambda *_: execute(touch, lambda reply, _: replies.append(reply)))
+    while not replies:
+        owner.store.loader.start_lookup()
+        lookup, on_rows = owner.asked.pop()
+        on_rows(owner.disk._lookup(lookup), None)
+    assert replies[0].outcomes == bytes([b.REPLACED])
