@@ -15,6 +15,7 @@ READ_ONLY = "read"
 """The token after a keyspace that makes a node refuse writes: `bkv.batch.orders.read`."""
 
 ID_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
+_KEYSPACE_INBOX = re.compile(r"_keyspace\.([^.]+)\.[^.]+\Z")
 _ROOT_PATTERN = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*\Z")
 
 
@@ -107,6 +108,9 @@ class Subjects:
     def any_operation(self) -> str:
         return self.operation_event("*")
 
+    def any_change(self, keyspace: str = "*") -> str:
+        return f"{self.root}.change.{keyspace}.>"
+
     @property
     def any_admin(self) -> str:
         return f"{self.root}.admin.*"
@@ -128,6 +132,19 @@ class Subjects:
 def in_keyspace(subject: str, keyspace: str, is_read_only: bool = False) -> str:
     """Return the form of a verb's or node's subject on which the node serves only this keyspace."""
     return f"{subject}.{keyspace}.{READ_ONLY}" if is_read_only else f"{subject}.{keyspace}"
+
+
+def keyspace_inbox(prefix: str, *tokens: str) -> str:
+    """Return the inbox prefix of a user who has the rights of one keyspace. `tokens` are the keyspace and the user.
+
+    These inboxes share their first token, so nodes need no further permission for a new user.
+    """
+    return ".".join([f"{prefix}_keyspace", *tokens])
+
+
+def keyspace_of_inbox(prefix: str) -> str:
+    """Return the keyspace in a prefix from `keyspace_inbox`, or "" for any other prefix."""
+    return match[1] if (match := _KEYSPACE_INBOX.search(prefix)) else ""
 
 
 def last_token(subject: str) -> str:

@@ -28,6 +28,7 @@ from bus_kv.client.arguments import (
     check_strategy,
     check_whole,
 )
+from bus_kv.client.keyspace_session import KeyspaceSession
 from bus_kv.client.queries import BusStatusClient, count_pages, pages, range_fields
 from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
 from bus_kv.client.session import Session
@@ -54,7 +55,7 @@ from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.nats_bus import NatsBus
-from bus_kv.subjects import Subjects, is_id
+from bus_kv.subjects import Subjects, is_id, keyspace_of_inbox
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
@@ -88,6 +89,9 @@ def connect(
     `connection` takes the command line's options: creds, nkey, user, password, tls_ca, tls_cert, tls_key, js_domain
     and inbox_prefix. Defaults come from the `BUS_KV_*` environment variables. `client_id` must never be reused; the
     default is random. For `load_balance`, see `Client.set_load_balance_strategy`.
+
+    A user with the rights of one keyspace passes the `inbox_prefix` that `bus-kv permissions --keyspace` prints. The
+    prefix names the keyspace. Calls for any other keyspace raise Forbidden.
 
     Raises ConnectionConfigError, CredentialsRefused or Forbidden at once, and BusUnreachable after 10 s.
     """
@@ -585,7 +589,9 @@ class Client(Administration):
         self._value_bytes_max = self.sizes.value
         subjects = Subjects(self._options.root)
         self._tracer = call_tracer(self._options.servers[0])
-        self._session = Session(self._id, subjects, self._knobs, payload, self._complete)
+        keyspace = keyspace_of_inbox(self._options.inbox_prefix)
+        new_session = partial(KeyspaceSession, keyspace=keyspace) if keyspace else Session
+        self._session = new_session(self._id, subjects, self._knobs, payload, self._complete)
         self._session.status, self._session.measure = self._status, self._metrics.record
         self._session.peers.use_strategy(self._load_balance)
         self._driver = Driver(
@@ -596,7 +602,8 @@ class Client(Administration):
         except Forbidden:
             await self._bus.close()
             raise
-        await self._driver.listen("map", subjects.map_event, is_optional=True)
+        if not keyspace:  # the events show the shard bounds of all keyspaces
+            await self._driver.listen("map", subjects.map_event, is_optional=True)
         self._closed = ""
         self._task = self._loop.create_task(self._run())
         self._task.add_done_callback(lambda _: self._on_closed())

@@ -219,7 +219,7 @@ class Session(Router):
         """Read the shard map, unless a read is in progress."""
         if self._map_request is None:
             body = encode_cbor({"cached": True} if self._accepts_cached_map else {})
-            self._map_request = self._request(self._subjects.verb("map"), body)
+            self._map_request = self._request(self._verb_subject("map", "", body), body)
             self._map_retry_ns = now_ns + self._knobs.client_attempt_ms * MILLISECOND_NS // 2
 
     def _refresh_map(self, now_ns: int, is_stale: bool = False, from_store: bool = False) -> None:
@@ -350,11 +350,14 @@ class Session(Router):
             call.node = call.only_node or next(iter(self.peers.assign(nodes, [call.body], now_ns)))
             if call.attempts and not call.node:  # NATS might choose the same paused node again
                 call.node = next(iter(self.peers.select(nodes, call.body, 1, now_ns)), "")
-            subject = self._subjects.verb(call.verb, call.node)
+            subject = self._verb_subject(call.verb, call.node, call.body)
         self.peers[call.node].on_chosen(now_ns)
         correlation = self._request(subject, call.body, call.trace)
         self._calls[correlation] = call
         self._call_timeouts.start(correlation, now_ns + call.next_timeout_ns)
+
+    def _verb_subject(self, verb: str, node: str, body: bytes) -> str:
+        return self._subjects.verb(verb, node)
 
     def _on_call_reply(self, correlation: int, body: bytes | None, now_ns: int) -> None:
         try:
@@ -516,13 +519,16 @@ class Session(Router):
     def successor(self, client: str) -> Session:
         """Return a new session for the same inbox. It continues the correlation numbers, so old replies are ignored."""
         payload = self.sizes.max_payload
-        session = Session(client, self._subjects, self._knobs, payload, self._complete)
+        session = self._same_kind(client, self._subjects, self._knobs, payload, self._complete)
         session._unfinished.add(self._unfinished.writes)
         session._client_ids |= self._client_ids
         session._correlation = self._correlation
         session.status, session.measure = self.status, self.measure
         session.peers.use_strategy(self.peers.strategy_name)
         return session
+
+    def _same_kind(self, *arguments: Any) -> Session:
+        return Session(*arguments)
 
 
 def _without(pending: PendingBatch, positions: Sequence[int]) -> PendingBatch | None:

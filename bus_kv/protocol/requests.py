@@ -261,6 +261,8 @@ OPERATIONS = tuple(_OPERATIONS)
 ROUTED = (*OPERATIONS, "batch", "txn", "cancel", "scan", "history", "receipt")
 """Verbs that a gateway forwards to a group."""
 VERBS = (*ROUTED, "sql", "health", "stats", "map")
+VERBS_THAT_WRITE = (*[verb for verb in OPERATIONS if verb != "get"], "batch", "txn", "cancel")
+"""A read-only user may send every verb that is not listed here."""
 
 _EXPECTED = {
     **dict.fromkeys(["key", "value", "start", "end", "prefix"], "text or bytes"),

@@ -214,16 +214,23 @@ class Router:
 
     def _enqueue(self, pending: PendingBatch, group: Group, now_ns: int) -> None:
         """Address a batch to the primary. Address gets at ONE to the replicas that the strategy chooses (C7)."""
-        if not pending.to_any_replica:
-            return self._begin_attempt(pending, group, group.primary, now_ns)
-        assert self.map is not None
         # An atomic read must be served by a single replica.
         keys = pending.batch.keys[:1] if pending.batch.atomic else pending.batch.keys
-        for node, positions in self.peers.assign(self.map.nodes_of(group), keys, now_ns).items():
+        if not (pending.to_any_replica and (members := self._choose_members(group, keys, now_ns))):
+            pending.to_any_replica = False
+            return self._begin_attempt(pending, group, group.primary, now_ns)
+        for node, positions in members.items():
             piece = pending if len(positions) == len(keys) else pending.select(positions)
             piece.to_any_replica, piece.lane = True, pending.lane
             self.peers[node].on_chosen(now_ns)
             self._begin_attempt(piece, group, node, now_ns)
+
+    def _choose_members(
+        self, group: Group, keys: Sequence[bytes], now_ns: int
+    ) -> dict[str, Sequence[int]]:
+        """Return the positions in `keys` for each member that should read them, or for ANY."""
+        assert self.map is not None
+        return self.peers.assign(self.map.nodes_of(group), keys, now_ns)
 
     def _begin_attempt(self, pending: PendingBatch, group: Group, node: str, now_ns: int) -> None:
         """Put a batch into the outbox and start its timer."""

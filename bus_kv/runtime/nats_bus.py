@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import re
 import secrets
 import ssl
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -29,6 +30,7 @@ from nats.js.errors import (
     NotFoundError,
     ServiceUnavailableError,
 )  # fmt: skip
+from nats.protocol import parser
 
 from bus_kv.core.counters import Dropped
 from bus_kv.core.machine import Responded, Stored
@@ -68,6 +70,13 @@ KEPT_AGE_S = 30 * 24 * 3600.0
 WRONG_SEQUENCE_CODES = (10071, 10164)
 """JetStream's error codes for a failed compare-and-set."""
 
+# The server allows a vertical tab or form feed in a subject. nats-py takes it for a space and drops the connection, so
+# any client could disconnect a node with its reply subject.
+parser.MSG_RE, parser.HMSG_RE = (
+    re.compile(regex.pattern.replace(rb"[^\s]", rb"[^ \t\r\n]"))
+    for regex in (parser.MSG_RE, parser.HMSG_RE)
+)
+
 
 class BusError(BusKVError):
     """NATS refused an operation. The message says what to do."""
@@ -100,9 +109,10 @@ class _Client(NatsClient):
     def __init__(self, root: str = "", dropped: Dropped | None = None) -> None:
         super().__init__()
         self._dropped = dropped or Dropped()
-        self._forbidden_reply_prefixes = (b"$", f"{root}.".encode())
+        self._forbidden_reply_prefixes = ("$", f"{root}.".lower())
         """No reply subject may begin with these. Otherwise a client could make this process write to JetStream, or send
-        messages to the cluster in its name."""
+        messages to the cluster in its name. Case is ignored, as in `Rights`: the server's refusal of a reply must not
+        pass for the refusal of this process's own requests."""
         self.listeners: dict[int, OnMessage] = {}
         """Subscription id -> callback, which is called as soon as a message is read."""
         self._writer: Any = None
@@ -165,7 +175,8 @@ class _Client(NatsClient):
             return await self.renew()
         self.stats["in_msgs"] += 1
         self.stats["in_bytes"] += len(data)
-        if reply.startswith(self._forbidden_reply_prefixes):
+        text = reply.decode(errors="replace").lower()
+        if text.startswith(self._forbidden_reply_prefixes) or not text.isprintable():
             return self._drop(f"the reply subject must be an inbox, not {reply[:100]!r}")
         try:
             header = await self._process_headers(headers) if headers else None

@@ -52,7 +52,7 @@ class Rights:
             return []
         self.inbox_refusal = Forbidden(
             f"NATS does not let {self._user} subscribe to {self._inbox}.*, where replies arrive: set --inbox-prefix "
-            "(inbox_prefix) to one that it may use, such as _INBOX_client"
+            "(inbox_prefix) to one that it may use, such as _INBOX_client; see bus-kv permissions"
         )
         sent = OutcomeUnknown(
             f"it may have been applied: {self.inbox_refusal.message}", retriable=False

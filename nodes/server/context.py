@@ -193,13 +193,19 @@ class RequestIds:
     """Generates ids for requests that arrive without one.
 
     A client learns the id if the outcome is unknown, so that it can retry. Ids cannot be guessed from one another.
-    Otherwise a client could use up the ids of other clients' requests.
+    Otherwise a client could use up the ids of other clients' requests. The name alone would let it use up the highest
+    number, so a name that a client has learned is replaced (K5).
     """
 
     def __init__(self, secret: bytes) -> None:
         self._secret = secret
         self._client = blake2b(secret, digest_size=16).hexdigest()
         self._count = 0
+
+    def retire(self, client: str) -> None:
+        """Stop using this name, if it is the current one."""
+        if client == self._client:
+            self._client = blake2b(client.encode(), key=self._secret, digest_size=16).hexdigest()
 
     def next(self) -> tuple[str, int]:
         """Return a new (client, number)."""

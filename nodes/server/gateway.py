@@ -201,6 +201,11 @@ class Gateway(Router):
         ids = [self._node.request_ids.next() for _ in range(count)]
         return ids[0][0], [number for _, number in ids]
 
+    def _on_outcome(self, pending: PendingBatch, failure: BusKVError | None) -> None:
+        if failure is not None and not pending.final_error(failure).definite:
+            # The caller's error will show the request id.
+            self._node.request_ids.retire((pending.request_id or "").rpartition(":")[0])
+
     def _on_unreadable(self, error: Exception) -> None:
         self._node.drop(
             "answer", error if isinstance(error, BusKVError) else BusKVError(repr(error))

@@ -299,7 +299,7 @@ class NodeMachine(Context):
         if isinstance(request, SqlRequest):
             return self.sql.start(request, reply, trace)
         if isinstance(request, DataRequest) and request.piece is not None:
-            whole = self._uploads.take(request, reply, message.scope)
+            whole = self._uploads.take(request, reply, scope.keyspace if scope else "")
             if whole is None:
                 return None
             request = whole

@@ -185,7 +185,7 @@ class Transactions(TimedComponent):
         step = Step(
             HOLD,
             txn.id,
-            attempt=f"{self._node.config.id}/{client}:{number}",
+            attempt=f"{self._node.config.id}/{b.shown_client(client)}:{number}",  # clients can read it
             home=home,
             groups=[(group, map.groups[group].created) for group in (home_shard.group, *held)],
             shards=[*dict.fromkeys([shard.id for shard in (home_shard, *shards)])][:SHARDS_MAX],

@@ -44,14 +44,16 @@ class Uploads(TimedComponent):
         super().__init__(node)
         self._uploads: dict[str, _Upload] = {}
 
-    def take(self, request: DataRequest, respond: Respond, scope: str = "") -> DataRequest | None:
+    def take(
+        self, request: DataRequest, respond: Respond, keyspace: str = ""
+    ) -> DataRequest | None:
         """Store a piece. Return the transaction if it is complete; otherwise reply to the piece and return None.
 
-        Pieces belong together only if their subjects have the same `scope`. No user can add to another's keyspace.
+        `keyspace` is the one in the piece's subject, if any. Pieces with different ones never belong together (K1).
         """
         assert request.piece is not None
         assert request.request_id is not None
-        (number, count), id = request.piece, "{} {}:{}".format(scope, *request.request_id)
+        (number, count), id = request.piece, "{} {}:{}".format(keyspace, *request.request_id)
         upload = self._uploads.get(id)
         if upload is None or upload.count != count or number in upload.pieces:
             # A new upload, or the client has started over.

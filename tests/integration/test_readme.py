@@ -29,7 +29,9 @@ def without_varying(reply: Any) -> Any:
 
 
 async def check_requests(cluster: Cluster, document: str) -> None:
-    shown = re.findall(r"^\$ nats req bkv\.(\w+) '(.*)' --raw\n(\{.*\})$", document, re.MULTILINE)
+    shown = re.findall(
+        r"^\$ nats req bkv\.([\w.]+) '(.*)' --raw\n(\{.*\})$", document, re.MULTILINE
+    )
     assert len(shown) >= 4
     for verb, body, expected in shown:
         reply = await cluster.bus.ask_raw(verb, body.encode())

@@ -154,3 +154,16 @@ def test_operations_of_a_batch_on_a_held_key_are_retried_together() -> None:
     [retry] = [e for e in node.take_ready(node.now_ns).effects if isinstance(e, SendRequest)]
     sent = [b.decode_batch(fields["batch"]) for fields in decode_cbor(retry.body)["requests"]]
     assert [[*batch.indexes] for batch in sent] == [[0, 2]]
+
+
+def test_a_client_name_that_an_error_reveals_is_not_used_again() -> None:
+    """Otherwise the caller could use up the request ids of other users (K5)."""
+    gateway = Gateway()
+    name, _ = gateway.node.request_ids.next()
+    request = DataRequest("put", "default", None, None, Batch(bytes([b.PUT]), [b"k"], [b"v"]))
+    gateway.node.gateway.start(request, gateway.now_ns, gateway.answers.append)
+    gateway.later(0)
+    gateway.later(60 * SECOND_NS)
+    [unknown] = gateway.answers
+    assert unknown.request_id.startswith(f"{name}:")
+    assert gateway.node.request_ids.next()[0] != name
