@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import stat
-import sys
 import threading
 from collections import deque
 from concurrent.futures import Future
@@ -17,17 +17,19 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from bus_kv.cli.command import Call, CommandFailed, file_failure
+from bus_kv.cli.command import Call, CommandFailed, UsageError, file_failure, stop_on_sigterm
 from bus_kv.cli.data import Consistency, Keyspace
+from bus_kv.cli.load_bucket import BucketCopy
+from bus_kv.cli.progress import load_bar
 from bus_kv.knobs import Knobs
+from bus_kv.load.bucket import Bucket
 from bus_kv.load.files import Done, Format, Position, ProgressFile, RowsError, identity, open_rows
-from bus_kv.load.rows import BadRow, Chunk, Shape, chunks
+from bus_kv.load.rows import BAD_ROWS_SHOWN_MAX, BadRow, Chunk, Shape, chunks
+from bus_kv.runtime.connection import ConnectOptions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import BinaryIO
-
-    from rich.progress import Progress
 
     from bus_kv.client.client import Client
 
@@ -36,13 +38,14 @@ T = TypeVar("T")
 CHUNKS_IN_FLIGHT_MAX = 8
 KNOBS = Knobs(client_timeout_s=60.0)
 """A long timeout, so that a load survives a failover or a pause of the cluster."""
-BAD_ROWS_SHOWN_MAX = 5
 _SUFFIXES = {f".{format}": format for format in Format} | {".ndjson": Format.JSONL}
 
 
 async def load(
     call: Call,
-    file: Annotated[str, typer.Argument(help="'-' reads JSONL from stdin", show_default=False)],
+    file: Annotated[
+        str | None, typer.Argument(help="'-' reads JSONL from stdin", show_default=False)
+    ] = None,
     format: Annotated[
         Format | None, typer.Option(help="file format (default: from the file extension)")
     ] = None,
@@ -57,10 +60,20 @@ async def load(
         typer.Option(help="file that records the progress", show_default="FILE.bus_kv-progress"),
     ] = None,
     restart: Annotated[bool, typer.Option("--restart", help="ignore recorded progress")] = False,
+    from_bucket: Annotated[
+        str | None, typer.Option(metavar="NAME", help="copy this JetStream KV bucket, not a file")
+    ] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="apply the bucket's changes until stopped")
+    ] = False,
+    bucket_config: Annotated[
+        Path | None,
+        typer.Option(help="like --config, for a bucket that needs another server or user"),
+    ] = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
 ) -> None:
-    """Load keys from a file: JSON lines, CSV with a header line, or Parquet.
+    """Load keys from a file: JSON lines, CSV with a header line, or Parquet. Or copy a JetStream KV bucket.
 
     Each row has a key, a value and optionally ttl_ms. Use key_b64 and value_b64 for base64. If a key appears more
     than once, the last row wins. The command stops at the first bad row and reports it. Only the complete chunks
@@ -69,17 +82,31 @@ async def load(
     Loading the same file again is safe. Progress is recorded next to the file, so an interrupted load resumes when
     you repeat the command.
 
+    --from-bucket copies the newest value of each key, with the time that it has left to live, and deletes the keys
+    that the bucket marks as deleted. --follow reports when it has caught up, and then applies each change. On Ctrl-C
+    or SIGTERM it applies the remaining changes and exits with 0. Repeating the command copies the bucket again, so do
+    not repeat it once your service writes to the keyspace.
+
     - `bus-kv load fruit.jsonl`
     - `bus-kv load people.csv --key-column id --json-value`
     - `bus-kv load events.parquet --key-column id --value-column body --skip-bad`
     - `zcat fruit.jsonl.gz | bus-kv load -`
+    - `bus-kv load --from-bucket sessions --keyspace sessions --follow`
     """
+    shape = Shape(key_column, value_column, json_value)
+    where = {"keyspace": keyspace, "consistency": consistency and str(consistency)}
+    if from_bucket is not None:
+        if file or format or progress or restart or not shape.is_plain:
+            raise UsageError("--from-bucket cannot be combined with a file or the options of files")
+        return await _load_bucket(call, from_bucket, bucket_config, follow, skip_bad, where)
+    if follow or bucket_config:
+        raise UsageError("--follow and --bucket-config need --from-bucket")
+    if file is None:
+        raise UsageError("name a file, or a bucket with --from-bucket")
     kind = format or (Format.JSONL if file == "-" else _SUFFIXES.get(Path(file).suffix.lower()))
     if kind is None:
         raise typer.BadParameter(f"cannot infer the format of {file}: use --format")
     source = "stdin" if file == "-" else file
-    shape = Shape(key_column, value_column, json_value)
-    where = {"keyspace": keyspace, "consistency": consistency and str(consistency)}
     with _opened(file) as stream:
         saved = _progress_file(
             call, file, stream, progress, {"format": str(kind), **vars(shape), **where}
@@ -105,6 +132,25 @@ async def load(
     call.out.document({**counts, "seconds": round(seconds, 3), "rows_per_s": round(rate, 1)})
     skipped = f", skipped {bad:,} bad rows" if bad else ""
     call.out.line(f"loaded {rows:,} rows in {seconds:,.1f} s, {rate:,.0f} rows/s{skipped}")
+    return None
+
+
+async def _load_bucket(
+    call: Call, name: str, config: Path | None, follow: bool, skip_bad: bool, where: dict[str, Any]
+) -> None:
+    if not re.fullmatch(r"[A-Za-z0-9_-]+", name):
+        raise UsageError(f"{name!r} is not the name of a bucket; see `nats kv ls`")
+    options = ConnectOptions.load(config=config, env={}, flags={}) if config else call.options
+    stop_on_sigterm()
+    async with Bucket(options, name) as bucket:
+        copy = BucketCopy(call, bucket, follow, skip_bad, where)
+        await call.with_client(copy.run, KNOBS)
+    counts = {"rows": copy.rows, "deleted": copy.deleted, "bad": copy.bad}
+    call.out.document({**counts, "seconds": round(copy.seconds, 3)})
+    skipped = f", skipped {copy.bad:,} bad rows" if copy.bad else ""
+    call.out.line(
+        f"loaded {copy.rows:,} rows and {copy.deleted:,} deletes in {copy.seconds:,.1f} s{skipped}"
+    )
 
 
 @contextlib.contextmanager
@@ -165,7 +211,8 @@ class _Loader:
             self.call.out.note(f"ignored columns: {', '.join(unused)}; see --json-value")
         self._resume(file.unit)
         started_s = perf_counter()
-        with _bar(self.call, self.stream) as bar:
+        size = os.fstat(self.stream.fileno()).st_size if _is_regular(self.stream) else None
+        with load_bar(self.call, size) as bar:
 
             def advance() -> None:
                 self.seconds = perf_counter() - started_s
@@ -279,14 +326,3 @@ async def _in_thread(work: Callable[[], T]) -> T:
 
     threading.Thread(target=run, daemon=True).start()
     return await asyncio.wrap_future(outcome)
-
-
-def _bar(call: Call, stream: BinaryIO) -> Progress:
-    """Return a progress bar over the bytes of the file. It is visible only on a terminal."""
-    from rich.console import Console
-    from rich.progress import Progress
-
-    is_hidden = call.out.as_json or not sys.stderr.isatty()
-    bar = Progress(console=Console(stderr=True), transient=True, disable=is_hidden)
-    bar.add_task("", total=os.fstat(stream.fileno()).st_size if _is_regular(stream) else None)
-    return bar

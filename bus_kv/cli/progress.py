@@ -1,4 +1,4 @@
-"""Progress bars for commands that wait for cluster operations."""
+"""Progress bars for loads, and for commands that wait for cluster operations."""
 
 from __future__ import annotations
 
@@ -21,6 +21,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 POLL_S = 0.5
+
+
+def load_bar(call: Call, total: int | None) -> Progress:
+    """Return a progress bar with one task. It is visible only on a terminal."""
+    from rich.console import Console
+    from rich.progress import Progress
+
+    is_hidden = call.out.as_json or not sys.stderr.isatty()
+    bar = Progress(console=Console(stderr=True), transient=True, disable=is_hidden)
+    bar.add_task("", total=total)
+    return bar
 
 
 async def operations_of(db: Client) -> list[dict[str, Any]]:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 CHUNK_ROWS_MAX = 2000
 CHUNK_BYTES_MAX = 1 << 20
+BAD_ROWS_SHOWN_MAX = 5
 
 Row = tuple[bytes, bytes, int | None]
 """Key, value, ttl_ms."""

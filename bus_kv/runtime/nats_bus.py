@@ -109,7 +109,7 @@ class _Client(NatsClient):
     def __init__(self, root: str = "", dropped: Dropped | None = None) -> None:
         super().__init__()
         self._dropped = dropped or Dropped()
-        self._forbidden_reply_prefixes = ("$", f"{root}.".lower())
+        self._forbidden_reply_prefixes = ("$", f"{root}.".lower()) if root else ()
         """No reply subject may begin with these. Otherwise a client could make this process write to JetStream, or send
         messages to the cluster in its name. Case is ignored, as in `Rights`: the server's refusal of a reply must not
         pass for the refusal of this process's own requests."""
@@ -234,9 +234,12 @@ class NatsBus:
     """A NATS connection that reconnects until it is closed."""
 
     def __init__(
-        self, options: ConnectOptions, on_restored: Callable[[], None] | None = None
-    ) -> None:
+        self, options: ConnectOptions, on_restored: Callable[[], None] | None = None, *,
+        sends_replies: bool = True,
+    ) -> None:  # fmt: skip
+        """Only a connection that never replies accepts messages with any reply subject, such as JetStream's."""
         self._options = options
+        self._guarded_root = options.root if sends_replies else ""
         self._on_restored = on_restored or (lambda: None)
         self._inbox = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
         self._rights = Rights(options.user_label, self._inbox)
@@ -249,7 +252,7 @@ class NatsBus:
 
     async def open(self, deadline_s: float = 10.0) -> None:
         """Connect. Raises BusUnreachable after `deadline_s`, or CredentialsRefused immediately."""
-        client, errors = _Client(self._options.root, self._dropped), list[Exception]()
+        client, errors = _Client(self._guarded_root, self._dropped), list[Exception]()
         client.wants_tls = self._options.uses_tls
 
         async def on_first_error(error: Exception) -> None:
@@ -379,15 +382,17 @@ class NatsBus:
             raise self._rights.inbox_refusal
 
     async def ask(
-        self, correlation: int, subject: str, body: bytes, headers: Mapping[str, str] | None = None
-    ) -> None:
-        """Send a request. Its reply, or a permission error, arrives as a Responded event."""
+        self, correlation: int, subject: str, body: bytes, headers: Mapping[str, str] | None = None,
+        reply: str = "",
+    ) -> None:  # fmt: skip
+        """Send a request. A permission error arrives as a Responded event. So does the reply, unless `reply` is set."""
         if self._rights.inbox_refusal is not None:
             refusal = encode_cbor(self._rights.inbox_refusal.to_body())
             self._on_response(Responded(correlation, refusal))
             return
         self._rights.on_request(correlation, subject)
-        await self.publish(subject, body, reply=self.reply_subject(correlation), headers=headers)
+        reply = reply or self.reply_subject(correlation)
+        await self.publish(subject, body, reply=reply, headers=headers)
 
     async def publish(
         self, subject: str, body: bytes, *, reply: str = "",
