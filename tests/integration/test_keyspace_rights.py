@@ -187,6 +187,12 @@ async def test_a_read_only_user_reads_in_every_way_and_never_writes(cluster: Clu
         assert [entry.key async for entry in db.scan(prefix="b/", **ORDERS)] == [b"b/1", b"b/2"]
         assert len([past async for past in db.history("b/1", **ORDERS)]) == 1
         assert (await db.sql("SELECT 1")).rows[0] == [1]
+        watch = await db.watch("w/", **ORDERS)
+        await cluster.bus.ok("put", key="w/other", value="1")
+        await cluster.bus.ok("put.orders", key="w/own", value="1")
+        assert (await anext(aiter(watch))).key == b"w/own"
+        with pytest.raises(Forbidden):
+            await db.watch("w/")
 
 
 async def test_the_command_line_and_the_blocking_client_work(cluster: Cluster) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -11,6 +12,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.requests import VERBS
 from bus_kv.protocol.transactions import ABORTED, SETTLE, Step
+from bus_kv.protocol.watch import Cursor
 from tests.support.cluster import assert_failure, cluster_on, unique
 from tests.support.replicas import NO_DETECTION
 
@@ -108,6 +110,16 @@ async def test_no_cursor_or_bound_leaves_the_keyspace(cluster: Cluster) -> None:
             page = await cluster.bus.ok("scan.orders", limit=1000, **fields)
             values |= {item["value"] for item in page["items"] if item["key"] == "secret"}
     assert values == {"of orders"}
+
+
+async def test_a_forged_cursor_does_not_watch_another_keyspace(cluster: Cluster) -> None:
+    own, other = [
+        Cursor.decode((await cluster.bus.ok(f"changes.{name}", values=True))["from"])
+        for name in ("orders", "default")
+    ]
+    for cursor in (other, replace(other, scope=own.scope)):
+        reply = await cluster.bus.final("changes.orders", cursor=cursor.encode())
+        assert reply.code in ("MALFORMED_REQUEST", "CURSOR_TOO_OLD"), reply.fields
 
 
 async def test_map_and_stats_show_one_keyspace(cluster: Cluster) -> None:
