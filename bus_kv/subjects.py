@@ -5,11 +5,18 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from hashlib import sha256
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 QUEUE = "bkv"
 """Queue group of the verbs that any node serves. It does not depend on the root."""
+READ_ONLY = "read"
+"""The token after a keyspace that makes a node refuse writes: `bkv.batch.orders.read`."""
 
 ID_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
+_KEYSPACE_INBOX = re.compile(r"_keyspace\.([^.]+)\.[^.]+\Z")
 _ROOT_PATTERN = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*\Z")
 _UNSAFE = re.compile(rb"[^!-~]|[%*>]|(?<![^.])\.|\.\Z")
 """A byte that is not visible ASCII, a wildcard, the escape, or a dot that would make an empty token."""
@@ -39,6 +46,18 @@ class Subjects:
     def verb(self, verb: str, node: str = "") -> str:
         """Return the subject of a verb on the given node (default: any node)."""
         return f"{self.root}.node.{node}.verb.{verb}" if node else f"{self.root}.{verb}"
+
+    def verb_patterns(self, node: str, verbs: Iterable[str]) -> list[str]:
+        """Return a node's subscriptions for verbs, with and without a keyspace.
+
+        The verbs are listed, because `bkv.*.*` would also match `bkv.admin.split` and `bkv.event.map`.
+        """
+        own = self.verb("*", node)
+        return [self.any_verb, own, f"{own}.>", *[f"{self.verb(verb)}.>" for verb in verbs]]
+
+    def request_patterns(self, node: str) -> list[str]:
+        """Return a node's subscriptions for batches, with and without a keyspace."""
+        return [self.node_request(node), f"{self.node_request(node)}.>"]
 
     def shard_request(self, shard: str) -> str:
         return f"{self.root}.shard.{shard}.request"
@@ -105,7 +124,7 @@ class Subjects:
             name = f"{name[: KEY_CHARS_MAX - 66]}%%{sha256(key).hexdigest()}"
         return f"{self.root}.change.{keyspace}.{name}"
 
-    def any_change(self, keyspace: str) -> str:
+    def any_change(self, keyspace: str = "*") -> str:
         return f"{self.root}.change.{keyspace}.>"
 
     @property
@@ -124,6 +143,24 @@ class Subjects:
     def failovers_stream(self) -> str:
         """The JetStream stream that keeps the newest failover events."""
         return f"{self.bucket}_failovers"
+
+
+def in_keyspace(subject: str, keyspace: str, is_read_only: bool = False) -> str:
+    """Return the form of a verb's or node's subject on which the node serves only this keyspace."""
+    return f"{subject}.{keyspace}.{READ_ONLY}" if is_read_only else f"{subject}.{keyspace}"
+
+
+def keyspace_inbox(prefix: str, *tokens: str) -> str:
+    """Return the inbox prefix of a user who has the rights of one keyspace. `tokens` are the keyspace and the user.
+
+    These inboxes share their first token, so nodes need no further permission for a new user.
+    """
+    return ".".join([f"{prefix}_keyspace", *tokens])
+
+
+def keyspace_of_inbox(prefix: str) -> str:
+    """Return the keyspace in a prefix from `keyspace_inbox`, or "" for any other prefix."""
+    return match[1] if (match := _KEYSPACE_INBOX.search(prefix)) else ""
 
 
 def last_token(subject: str) -> str:

@@ -112,6 +112,8 @@ class ReceiptRequest:
 @dataclass(slots=True)
 class SqlRequest:
     query: str
+    keyspace: str | None = None
+    """The only keyspace that the query may see. None stands for all."""
     verb: str = field(default="sql", init=False)
 
 
@@ -279,6 +281,8 @@ OPERATIONS = tuple(_OPERATIONS)
 ROUTED = (*OPERATIONS, "batch", "txn", "cancel", "scan", "history", "receipt")
 """Verbs that a gateway forwards to a group."""
 VERBS = (*ROUTED, "changes", "sql", "health", "stats", "map")
+VERBS_THAT_WRITE = (*[verb for verb in OPERATIONS if verb != "get"], "batch", "txn", "cancel")
+"""A read-only user may send every verb that is not listed here."""
 
 _EXPECTED = {
     **dict.fromkeys(["key", "value", "start", "end", "prefix"], "text or bytes"),
@@ -352,7 +356,7 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
         case "changes":
             return _read(fields, _Changes, verb).request(keyspace)
         case "sql":
-            return SqlRequest(_read(fields, _Sql, verb).query)
+            return SqlRequest(_read(fields, _Sql, verb).query, body.get("keyspace"))
         case "map":
             return InfoRequest(verb, _read(fields, _Map, verb).cached)
         case "health" | "stats":
