@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 ROLES = {
     "client": "reads and writes keys",
     "analyst": "runs read-only SQL queries",
-    "operator": "reads and writes keys, runs SQL and administers the cluster",
+    "operator": "reads and writes keys, runs SQL and bus-kv publish, and administers the cluster",
     "node": "used by bus-kv serve node",
     "coordinator": "used by bus-kv serve coordinator",
 }
@@ -91,7 +91,7 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
     publish = {
         "client": use,
         "analyst": [*queries, *[in_keyspace(subject, ">") for subject in queries]],
-        "operator": [*use, subjects.any_admin, subjects.any_change(), "$SRV.>"],
+        "operator": [*use, subjects.any_admin, subjects.any_change(), f"{api}.STREAM.LIST", "$SRV.>"],
         # A node replies to all users, so it may publish to their inboxes. It reads the map and never writes it.
         "node": [
             *inboxes.values(), keyspace_inbox(options.inbox_prefix, ">"), *shards,

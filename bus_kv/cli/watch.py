@@ -144,7 +144,7 @@ async def publish(
     subjects, stop = Subjects(call.options.root), stop_event()
 
     async def run(db: Client) -> None:
-        await db.count(prefix=b"\0", keyspace=keyspace)  # fails if there is no such keyspace
+        await db.watch(keyspace=keyspace)  # fails if there is no such keyspace
         stored = await _StoredCursor.load(db, keyspace)
         cursor = stored.cursor if since is None else None if since == "now" else since
         changes = await db.watch(

@@ -17,6 +17,7 @@ from bus_kv.errors import Forbidden, KeyspaceUnknown
 from bus_kv.protocol.requests import VERBS
 from bus_kv.subjects import Subjects
 from tests.integration.test_permissions import ROOT, flags, user
+from tests.integration.test_publish import publisher
 from tests.support.cluster import Bus, Cluster, flush, until
 from tests.support.command import DEADLINE_S, run_module
 from tests.support.replicas import FAST_DETECTION
@@ -299,3 +300,18 @@ async def test_a_user_follows_a_move_and_a_takeover_without_events(cluster: Clus
 async def test_wrong_options_print_no_rights(options: str) -> None:
     ran = await run_module("bus_kv", "permissions", *options.split())
     assert (ran.code, ran.out) == (2, b"")
+
+
+async def test_a_publisher_needs_the_operator_and_reaches_only_the_users_of_its_keyspace(
+    cluster: Cluster,
+):
+    assert "FORBIDDEN" in (await cluster.command("publish", "orders", *flags("client"))).err
+    async with (
+        publisher(cluster, "orders", *flags("operator")),
+        plain(cluster, tenant("re-ports")) as (client, _),
+    ):
+        changes = await client.subscribe(f"{ROOT}.change.orders.published.>")
+        await flush(client)
+        await cluster.bus.ok("put.orders", key="published.1", value="1")
+        assert (await changes.next_msg(DEADLINE_S)).data == b"1"
+    await assert_refused(cluster, tenant("of_map"), [], [f"{ROOT}.change.orders.>"])

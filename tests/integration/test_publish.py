@@ -28,7 +28,7 @@ KNOBS = Knobs(client_timeout_s=DEADLINE_S)
 async def publisher(cluster: Cluster, *options: str) -> AsyncIterator[Process]:
     """Run the command. Enter once it has begun, and kill it at the end."""
     env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
-    process = await start_module("bus_kv", "publish", "default", "--json", *options, env=env)
+    process = await start_module("bus_kv", "publish", "--json", *options, env=env)
     assert process.stdout is not None
     try:
         async with asyncio.timeout(DEADLINE_S):
