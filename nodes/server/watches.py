@@ -241,8 +241,9 @@ class Watches:
         if "lost" in answer:
             since = {"since": answer["since"]} if "since" in answer else {}
             return self._reply(poll, _too_old(answer["lost"], poll.cursor, **since))
-        is_page = read.values and read.segments[0].point is None
-        if answer["changes"] or answer["lag_ms"] or is_page:
+        if read.values and read.segments[0].point is None and not answer["changes"]:
+            answer = {**answer, "lag_ms": 1}  # an empty page does not mean that nothing has changed
+        if answer["changes"] or answer["lag_ms"]:
             poll.cursor = replace(poll.cursor, turn=self._next_turn(poll))
             return self._reply(poll, answer)
         poll.swept.append((read.group, member, answer["segments"]))

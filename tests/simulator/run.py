@@ -117,15 +117,13 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool) -> 
     world.run_until(world.now_ns + CALM_NS // shape.haste)
     for client in clients:
         client.stopped = True
-    # The balancer may act after another heartbeat or a timeout.
-    if not any(
-        _comes_to_rest(cluster, clients) for _ in range(10 if shape.knobs.auto_balance else 1)
-    ):
-        raise Violation("liveness: epochs change although nothing fails")
+    _rest(cluster, clients)
     if still_open := sum(c.open for c in clients):
         raise Violation(f"liveness: {still_open} calls have no outcome")
     final_ns = world.now_ns
-    watchers.drain(final_ns + LIVENESS_NS)
+    if has_watchers:
+        watchers.drain(final_ns + LIVENESS_NS)
+        _rest(cluster, clients)
     logs = check_groups(cluster)
     watchers.check(logs, history, final_ns)
     checkers.check_calls(logs, history)
@@ -140,6 +138,13 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool) -> 
         cluster.store.has_forgotten, len(cluster.store.recovered),
         sum(len(watcher.told) for watcher in watchers.all),
     )  # fmt: skip
+
+
+def _rest(cluster: Cluster, clients: list[Workload | Transactions]) -> None:
+    # The balancer may act after another heartbeat or a timeout.
+    tries = 10 if cluster.shape.knobs.auto_balance else 1
+    if not any(_comes_to_rest(cluster, clients) for _ in range(tries)):
+        raise Violation("liveness: epochs change although nothing fails")
 
 
 def _comes_to_rest(cluster: Cluster, clients: list[Workload | Transactions]) -> bool:

@@ -89,7 +89,7 @@ class Watchers:
             if isinstance(outcome, dict):
                 self._record(watcher, outcome)
                 is_empty = not (outcome["changes"] or outcome["lag_ms"])
-                watcher.is_drained = is_final and is_empty and outcome["current"]
+                watcher.is_drained = is_final and is_empty
             elif not outcome.retriable:
                 watcher.ended_by = outcome
                 if not self._is_draining:
@@ -119,8 +119,6 @@ class Watchers:
     def drain(self, deadline_ns: int) -> None:
         """Let all watchers catch up with a cluster at rest."""
         self._is_draining = True
-        if not self.all:
-            return
         self._world.poll_until(
             deadline_ns, lambda: all(w.ended_by or w.is_drained for w in self.all)
         )
