@@ -126,6 +126,7 @@ class DistributedKVDB:
     snapshot = blocking(Client.snapshot)
     batch = blocking(Client.batch)
     sql = blocking(Client.sql)
+    sql_arrow = blocking(Client.sql_arrow)
     create_keyspace = blocking(Client.create_keyspace)
     delete_keyspace = blocking(Client.delete_keyspace)
     set_load_balance_strategy = blocking(Client.set_load_balance_strategy)
@@ -146,7 +147,7 @@ class DistributedKVDB:
         return background.iterate(result) if isinstance(result, AsyncIterator) else result
 
     async def _invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        if "keyspace" in (method.__kwdefaults__ or ()):
+        if (method.__kwdefaults__ or {}).get("keyspace"):
             await self._ensure_shard()  # the method accesses keys
         result = method(self._db, *arguments, **options)
         return await result if isawaitable(result) else result

@@ -110,8 +110,10 @@ class Knobs:
     """How long the result of a request_id is stored."""
     sql_timeout_ms: int = 10_000
     """Time limit for a query. A slower query fails with SQL_FAILED."""
-    sql_rows_max: int = 100_000
-    """Rows in one result. The result must also fit into a message."""
+    sql_rows_max: int = 10_000_000
+    """Rows in one result."""
+    sql_result_mb: int = 128
+    """Encoded size of one result. A node keeps up to three times this for results that are being fetched."""
     sql_memory_mb: int = 1024
     """Memory limit of a query process. A node runs up to two."""
 

@@ -121,7 +121,8 @@ class NodeProcess:
         )  # fmt: skip
         self._machine = NodeMachine(config, options.knobs)
         self._restore()
-        store = self._bus.map_store(self._subjects.bucket, options.knobs.store_timeout_ms / 1000)
+        store_timeout_s = options.knobs.store_timeout_ms / 1000
+        store = self._bus.map_store(self._subjects.bucket, store_timeout_s)
         self._driver = Driver(
             self._machine, self._bus, self._clock,
             inbox_messages_max=options.knobs.inbox_messages_max,
@@ -138,6 +139,7 @@ class NodeProcess:
             express=self._machine.express,
             after_turn=Collector().after_turn,
             trace=trace,
+            failovers=partial(self._bus.read_events, self._subjects.failovers_stream, store_timeout_s),
         )  # fmt: skip
         loop = asyncio.get_running_loop()
         for disk in (self._log, self._state):

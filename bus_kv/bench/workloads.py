@@ -37,6 +37,7 @@ class Workload(StrEnum):
     PUT_MANY = "put_many"
     SCAN = "scan"
     MOVE = "move"
+    SQL = "sql"
 
     @property
     def is_many(self) -> bool:

@@ -42,7 +42,6 @@ _SHORT_S_MAX = 1.5
 _HOLD_S_MAX = 3.0
 """Maximum time that a fault continues after writes are accepted again."""
 _PERCENTILES = {"p50": 50, "p99": 99, "max": 100}
-_LOG_PAGE_ROWS = 4000
 _IS_HOT = "starts_with(key_text, 'hot/')"
 """Filter that excludes the keys of transactions, which cycles.py checks."""
 _CHECKSUM_SQL = (
@@ -343,16 +342,12 @@ async def _make_primary(db: Client, node: str) -> None:
 
 
 async def _read_log(db: Client) -> list[Logged]:
-    """Read the operation log without rolled-back writes, in pages that fit into a message."""
-    log: list[Logged] = []
-    while True:
-        after = log[-1].version if log else (0, 0)
-        page = await db.sql(
-            "SELECT epoch, seq, op, key, value, client, request_id FROM oplog "
-            f"WHERE (epoch, seq) > {after} AND outcome <> 'rolled_back' AND {_IS_HOT} "
-            f"ORDER BY epoch, seq LIMIT {_LOG_PAGE_ROWS}"
-        )
-        for epoch, seq, kind, key, value, client, id in page.rows:
-            log.append(Logged((epoch, seq), kind, key, value, client, (id, key) if id else None))
-        if len(page.rows) < _LOG_PAGE_ROWS:
-            return log
+    """Read the operation log without rolled-back writes."""
+    found = await db.sql(
+        "SELECT epoch, seq, op, key, value, client, request_id FROM oplog "
+        f"WHERE outcome <> 'rolled_back' AND {_IS_HOT} ORDER BY epoch, seq"
+    )
+    return [
+        Logged((epoch, seq), kind, key, value, client, (id, key) if id else None)
+        for epoch, seq, kind, key, value, client, id in found.rows
+    ]

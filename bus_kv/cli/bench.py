@@ -16,6 +16,7 @@ from bus_kv.bench.floor import measure_floors, with_ratios
 from bus_kv.bench.jetstream import measure_jetstream
 from bus_kv.bench.measure import Timing
 from bus_kv.bench.move import measure_moves
+from bus_kv.bench.sql import measure_sql
 from bus_kv.bench.workloads import (
     FIXED_LAYOUT,
     Distribution,
@@ -59,6 +60,7 @@ _MODES = {
     "--idle-shards": _Mode("idle", comparisons.measure_idle, [Workload.PUT]),
     "move": _Mode("move", measure_moves, [Workload.MOVE]),
     "--other-nodes": _Mode("move", partial(measure_moves, is_far=True), [Workload.MOVE]),
+    "sql": _Mode("sql", measure_sql, [Workload.SQL]),
     "--doubled": _Mode("doubled", comparisons.measure_doubled, _PUT_GET),
     "--transactions": _Mode("transactions", comparisons.measure_transactions, [Workload.PUT]),
 }
@@ -139,6 +141,8 @@ async def bench(
     - The move workload moves a shard with all keys to another group on the same nodes, once per round. It compares
       write latency during the move with the preceding --seconds. With --other-nodes, the cluster has twice as many
       nodes and the shard moves once.
+    - The sql workload spreads the keys over one group per node and runs filters over all of them, one query after
+      the other. It compares the p99 of a lone writer meanwhile with its p99 without queries.
 
     - `bus-kv bench`
     - `bus-kv bench put --callers 64 --value-bytes 1000`
@@ -152,6 +156,7 @@ async def bench(
     - `bus-kv bench --doubled`
     - `bus-kv bench move`
     - `bus-kv bench move --other-nodes --keys 1000000`
+    - `bus-kv bench sql --keys 3000000`
     """
     given = {
         "--flush": flush,
@@ -162,6 +167,7 @@ async def bench(
         "--idle-shards": idle_shards,
         "move": workload is Workload.MOVE and not other_nodes,
         "--other-nodes": other_nodes,
+        "sql": workload is Workload.SQL,
         "--doubled": doubled,
         "--transactions": transactions,
     }

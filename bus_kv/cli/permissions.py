@@ -59,6 +59,7 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
             subjects.any_heartbeat, subjects.any_suspect, subjects.any_failover,
             f"{api}.STREAM.INFO.KV_{bucket}", f"{api}.STREAM.MSG.GET.KV_{bucket}",
             f"{api}.DIRECT.GET.KV_{bucket}.>",
+            f"{api}.STREAM.MSG.GET.{subjects.failovers_stream}",
         ],
         "coordinator": [
             inboxes["operator"], subjects.node_inbox("*"), subjects.map_event,

@@ -6,14 +6,14 @@ import asyncio
 import os
 import sys
 from datetime import UTC, datetime
-from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.cli.command import Call, CommandFailed
+from bus_kv.cli.command import Call, CommandFailed, UsageError
 from bus_kv.cli.data import Key, Keyspace, duration_ms, up_to
-from bus_kv.cli.output import bytes_text, cell_text, time_text, version_text
+from bus_kv.cli.formats import Format, write_csv, write_parquet, write_table
+from bus_kv.cli.output import bytes_text, time_text, version_text
 from bus_kv.protocol.batch import shown_client
 from bus_kv.runtime.clock import Clock
 from bus_kv.runtime.process import stop_event, unless_stopped
@@ -29,34 +29,50 @@ HISTORY_LIMIT_DEFAULT = 100
 async def sql(
     call: Call,
     query: Annotated[str, typer.Argument(help="'-' reads from stdin", show_default=False)],
+    format: Annotated[Format, typer.Option(help="output format")] = Format.TABLE,
+    keyspace: Annotated[str | None, typer.Option(help="see only this keyspace")] = None,
 ) -> None:
     """Run a SELECT over the data, operations and transactions of the whole cluster.
 
     Views and their columns:
 
-    - kv: keyspace, shard, key, key_text, value, value_text, epoch, seq, expires_at
+    - kv: keyspace, shard, key, key_text, value, value_text, epoch, seq, expires_at, group_id
     - oplog: keyspace, shard, epoch, seq, time, op, key, key_text, value, value_text, client,
-      request_id, txn_id, trace_id, outcome
+      request_id, txn_id, trace_id, outcome, group_id
     - txns (decided transactions): txn_id, keyspace, shard, epoch, seq, time, duration_ms, outcome,
-      participants, key, key_text, trace_id
+      participants, key, key_text, trace_id, group_id
     - locks (keys held by undecided transactions): txn_id, keyspace, shard, time, op, key, key_text,
-      participants
+      participants, group_id
+    - shards: keyspace, shard, start_key, end_key, state, epoch, primary_node, members, keys, bytes, load, group_id
+    - nodes: node, state, zone, weight, version, replicas, primaries, trouble
+    - failovers: time, state, cause, old_primary, new_primary, ended_epoch, epoch, duration_ms, group_id
 
-    The last column of every view is group_id, and seq counts within a group. The _text columns are NULL if the bytes
-    are not UTF-8. Queries are read-only, with limits on run time and result size. Bytes appear as text if they are
-    UTF-8, otherwise as hex.
+    seq counts within a group. The _text columns are NULL if the bytes are not UTF-8. Queries are read-only, with
+    limits on run time and result size. In a table and in CSV, bytes appear as text if they are UTF-8, otherwise as
+    hex. A table shortens long values. Parquet keeps the SQL types.
 
     - `bus-kv sql "SELECT count(*) FROM kv"`
-    - `bus-kv sql "SELECT op, count(*) FROM oplog GROUP BY op" --json`
-    - `bus-kv sql - < report.sql`
+    - `bus-kv sql "SELECT op, count(*) FROM oplog GROUP BY op" --format json`
+    - `bus-kv sql "SELECT key, value FROM kv" --keyspace orders --format parquet > orders.parquet`
+    - `bus-kv sql - --format csv < report.sql`
     """
+    if call.out.as_json and format not in (Format.TABLE, Format.JSON):
+        raise UsageError(f"--json and --format {format} cannot be combined")
+    if format is Format.PARQUET and sys.stdout.isatty():
+        raise UsageError("Parquet is binary: redirect the output, as in > result.parquet")
+    call.out.as_json |= format is Format.JSON
     try:
         text = sys.stdin.buffer.read().decode() if query == "-" else query
     except UnicodeDecodeError:
         raise typer.BadParameter("the query on stdin is not valid UTF-8") from None
-    found = await call.with_client(lambda db: db.sql(text))
-    call.out.document({"columns": found.columns, "rows": found.rows})
-    call.out.table(found.columns, ([*map(cell_text, row)] for row in found.rows))
+    if format is Format.PARQUET:
+        return write_parquet(
+            await call.with_client(lambda db: db.sql_arrow(text, keyspace=keyspace))
+        )
+    found = await call.with_client(lambda db: db.sql(text, keyspace=keyspace))
+    if call.out.as_json:
+        return call.out.document({"columns": found.columns, "rows": found.rows})
+    return write_csv(found) if format is Format.CSV else write_table(found)
 
 
 async def history(
@@ -87,7 +103,6 @@ async def history(
 
 # ---- oplog ----
 
-_LOG_ORDER = itemgetter("time", "group_id", "seq")
 LIMIT_DEFAULT = 50
 POLL_INTERVAL_S = 1.0
 POLL_ROWS_MAX = 500
@@ -223,10 +238,7 @@ class _Oplog:
     ) -> list[dict[str, Any]]:
         whole = self._call.out.as_json
         found = await db.sql(select(filters, newest=newest, limit=limit, whole_values=whole))
-        rows = [dict(zip(COLUMNS, row, strict=True)) for row in found.rows]
-        # ORDER BY and LIMIT may have been applied per node.
-        rows.sort(key=_LOG_ORDER, reverse=newest)
-        return rows[:limit]
+        return [dict(zip(COLUMNS, row, strict=True)) for row in found.rows]
 
     def _show(self, rows: list[dict[str, Any]]) -> None:
         for row in rows:
@@ -298,17 +310,13 @@ async def txns_show(
 
 
 async def newest_txns(db: Client, limit: int) -> list[dict[str, Any]]:
-    """Return the newest transactions. Locks are read first, so a transaction decided in between is not missed."""
-    held = await _rows(db, LOCK_COLUMNS, "locks ORDER BY time")
-    ids = ", ".join(dict.fromkeys(literal(row["txn_id"]) for row in held))
-    first = f"txn_id IN ({ids}) DESC, " if held else ""
-    decided = await _rows(
-        db, TXN_COLUMNS, f"txns ORDER BY {first}time DESC, seq DESC LIMIT {limit + len(held)}"
+    """Return the newest transactions. An undecided one is described by its oldest lock."""
+    undecided = (
+        "SELECT DISTINCT ON (txn_id) *, 'undecided' AS outcome FROM locks "
+        "ANTI JOIN txns USING (txn_id) ORDER BY time"
     )
-    known = {txn["txn_id"] for txn in decided}
-    undecided = {row["txn_id"]: _undecided(row) for row in reversed(held)}
-    found = [*decided, *(txn for id, txn in undecided.items() if id not in known)]
-    return sorted(found, key=lambda txn: txn["time"], reverse=True)[:limit]
+    both = f"(FROM txns UNION ALL BY NAME ({undecided}))"
+    return await _rows(db, TXN_COLUMNS, f"{both} ORDER BY time DESC, seq DESC LIMIT {limit}")
 
 
 async def find_txn(
@@ -317,9 +325,9 @@ async def find_txn(
     """Return the matching transaction or None, its applied operations, and its locks."""
     held = await _rows(db, LOCK_COLUMNS, f"locks WHERE {where} ORDER BY time")
     decided = await _rows(db, TXN_COLUMNS, f"txns WHERE {where}")
-    operations = await _rows(db, COLUMNS, f"oplog WHERE {where} ORDER BY time, seq")
+    operations = await _rows(db, COLUMNS, f"oplog WHERE {where} ORDER BY time, group_id, seq")
     txn = decided[0] if decided else _undecided(held[0]) if held else None
-    return txn, sorted(operations, key=_LOG_ORDER), held
+    return txn, operations, held
 
 
 async def _rows(db: Client, columns: tuple[str, ...], source: str) -> list[dict[str, Any]]:

@@ -31,6 +31,7 @@ from bus_kv.client.arguments import (
 from bus_kv.client.queries import BusStatusClient, count_pages, pages, range_fields
 from bus_kv.client.results import Count, Entry, PastVersion, Receipt, Rows
 from bus_kv.client.session import Session
+from bus_kv.client.sql import arrow_table, result_pages
 from bus_kv.client.telemetry import ClientMetrics, call_tracer
 from bus_kv.client.transactions import KeyLocks, Transaction, read_snapshot, run_in_transaction
 from bus_kv.errors import (
@@ -418,14 +419,17 @@ class Client(Administration):
         replies = pages(self.call, "history", fields, "versions", limit)
         return (PastVersion.from_wire(past) async for page in replies for past in page["versions"])
 
-    async def sql(self, query: str) -> Rows:
-        """Run a SELECT over the cluster's views. nodes/SQL.md lists views and limits. Raises SqlRefused or
-        SqlFailed."""
-        check_kind("query", query, str)
-        if not query:
-            raise MalformedRequest("the query is empty")
-        reply = await self.call("sql", {"query": query})
-        return Rows(reply["columns"], reply["rows"])
+    async def sql(self, query: str, *, keyspace: str | None = None) -> Rows:
+        """Run a SELECT over the whole cluster, or over one keyspace, and return all rows.
+
+        nodes/SQL.md lists views and limits. Raises SqlRefused or SqlFailed.
+        """
+        replies = await result_pages(self.call, query, keyspace)
+        return Rows(replies[0]["columns"], [row for reply in replies for row in reply["rows"]])
+
+    async def sql_arrow(self, query: str, *, keyspace: str | None = None) -> Any:
+        """Like `sql`, but return a `pyarrow.Table`. It keeps the SQL types, and is faster for large results."""
+        return arrow_table(await result_pages(self.call, query, keyspace, format="arrow"))
 
     # ---- batches and transactions ----
 

@@ -86,7 +86,7 @@ class CallTracer:
 
 def query_summary(query: Any) -> str:
     """Return the views that a query reads, without its literals."""
-    views = re.findall(r"\b(kv|oplog|txns|locks)\b", str(query).lower())
+    views = re.findall(r"\b(kv|oplog|txns|locks|shards|nodes|failovers)\b", str(query).lower())
     return " ".join(["SELECT", *dict.fromkeys(views)])
 
 

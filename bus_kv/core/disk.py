@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from bus_kv.protocol.logged import LoggedBatch
+    from bus_kv.protocol.sql import Scan
 
     Record: TypeAlias = tuple[bytes, int, int, int | None]
     """(value, epoch, seq, expires_at)."""
@@ -334,16 +335,60 @@ class HistoryOf:
 
 @dataclass(slots=True)
 class Sql:
-    """Run a user's query over these groups -> [columns, rows]. A failure carries an error code and a message."""
+    """Run a user's query in a separate process -> the pages of its result, as encoded replies.
+
+    The process asks for rows with `RowsWanted`. A failure carries an error code and a message.
+    """
 
     ticket: int
-    groups: list[str]
     query: str
+    codec: str
+    is_arrow: bool
+    cursor: str
+    """The cursor of page n is "<cursor>.<n>"."""
+    page_bytes: int
     rows_max: int
     bytes_max: int
     timeout_ms: int
-    shards: Sequence[ShardBounds] = ()
-    """The shards of these groups, in ascending order. Rows outside them are hidden."""
+    spent_ms: int = 0
+    """The part of the timeout that earlier attempts have used."""
+
+
+@dataclass(slots=True)
+class Feed:
+    """Answer the `RowsWanted` of the query with this ticket. No event follows."""
+
+    ticket: int
+    piece: bytes | None
+    """An Arrow IPC stream, or the columns of a cluster view in CBOR. Empty ends the scan; None stops the query."""
+
+
+@dataclass(slots=True)
+class BeginRead:
+    """Begin a read transaction for the scans of an SQL query -> [{group: bounds of its tokens}]."""
+
+    ticket: int
+    read: str
+    groups: list[str]
+    lifetime_ms: int
+
+
+@dataclass(slots=True)
+class ReadChunk:
+    """Continue a scan -> [chunk or None at the end, whether the chunk ends a piece]. A chunk may be empty."""
+
+    ticket: int
+    read: str
+    scan: int
+    number: int
+    bytes_max: int
+    begins: Scan | None
+
+
+@dataclass(slots=True)
+class EndRead:
+    ticket: int
+    read: str
 
 
 @dataclass(slots=True)
@@ -427,4 +472,5 @@ PointQuery: TypeAlias = (
     Lookup | RangeRead | RangeCount | KeysAfter | Expiring | RequestsOf | HistoryOf | SnapshotRead
     | ClientsOf | MiddleKey | RangeSizes | SaveRecords
 )  # fmt: skip
-Query: TypeAlias = PointQuery | Sql
+ScanStep: TypeAlias = BeginRead | ReadChunk | EndRead
+Query: TypeAlias = PointQuery | Sql | Feed | ScanStep

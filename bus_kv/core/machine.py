@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from bus_kv.protocol.codec import TraceContext
+    from bus_kv.protocol.sql import Condition
 
 CHANGES_MAX = 8
 """The process logs this many changes per turn, and counts the rest."""
@@ -100,9 +101,23 @@ class Checkpointed:
     lasts: dict[str, int]
 
 
+@dataclass(slots=True)
+class RowsWanted:
+    """The process of an SQL query waits for the next piece of a scan. `Feed` is the answer."""
+
+    ticket: int
+    scan: int
+    """Counts the scans of a query from 1."""
+    view: str
+    columns: list[str]
+    conditions: list[Condition]
+    views: list[str]
+    """All views that the query names."""
+
+
 Event: TypeAlias = (
     Received | Responded | AppendCompleted | AppendStalled | Stored | Answered | FlushStalled
-    | Checkpointed
+    | Checkpointed | RowsWanted
 )  # fmt: skip
 
 # ---- effects: something to do; those for the disk are in disk.py ----
@@ -148,6 +163,13 @@ class StoreCas:
     key: str
     revision: int
     document: dict[str, Any]
+
+
+@dataclass(slots=True)
+class ReadFailovers:
+    """Read the failover events that JetStream has kept. `Answered` has their bodies, oldest first."""
+
+    ticket: int
 
 
 @dataclass(slots=True)
@@ -204,7 +226,7 @@ class Span:
 
 Effect: TypeAlias = (
     Publish | SendRequest | Subscribe | StoreGet | StoreCas | Halt | Warn | Note | Span | Trim | Flush
-    | Load | Drop | LogRead | DiscardedRead | Query
+    | Load | Drop | LogRead | DiscardedRead | Query | ReadFailovers
 )  # fmt: skip
 
 

@@ -23,7 +23,6 @@ from bus_kv.protocol.codec import (
     Promise,
     Text,
     TimeMs,
-    TraceContext,
     Weight,
     decode_body,
     decode_cbor,
@@ -40,6 +39,7 @@ from bus_kv.protocol.shard_map import (
     group_from_document,
     shard_from_public,
 )  # fmt: skip
+from bus_kv.protocol.sql import SQL_REQUESTS
 
 EPOCHS_AHEAD_MAX = 1_000_000
 """How far an epoch may exceed the newest one in the local map. No process misses this many takeovers. Coordinators
@@ -195,13 +195,6 @@ _SnapshotCursor: TypeAlias = tuple[
 
 
 _FetchPiece = TypedDict("_FetchPiece", {"type": str, "number": Count, "from": Count})
-
-
-class _Sql(_Message):
-    groups: Annotated[dict[Id, Count], Meta(min_length=1)]
-    """Group -> its `ShardMap.handed`."""
-    query: str
-    trace: NotRequired[TraceContext]
 
 
 class _Items(_Message):
@@ -399,7 +392,7 @@ Shapes: TypeAlias = dict[str, Any]
 NODE_REQUESTS: Shapes = {
     "hello": _Hello, "seal": _Seal, "open": _Open,
     "active": _Configuration, "fetch": _Fetch, "rolled_back": _RolledBack, "snapshot": _Snapshot,
-    "notices": _Items, "remembered": _Message, "sql": _Sql,
+    "notices": _Items, "remembered": _Message, **SQL_REQUESTS,
     "piece": _FetchPiece, "middle": _FindMiddle, "copies": _Message, "ranges": _ChangeRanges,
     "count": _CountKeys, "part": _AwaitPart,
 }  # fmt: skip

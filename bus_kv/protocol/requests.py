@@ -111,6 +111,11 @@ class ReceiptRequest:
 @dataclass(slots=True)
 class SqlRequest:
     query: str
+    keyspace: str | None = None
+    """The only keyspace that the query sees; None for all."""
+    cursor: str = ""
+    """Set if the request continues a result. The query is then ignored."""
+    is_arrow: bool = False
     verb: str = field(default="sql", init=False)
 
 
@@ -244,7 +249,11 @@ class _Receipt(_Fields):
 
 
 class _Sql(_Fields):
-    query: _Text
+    query: _Text = ""
+    cursor: (
+        Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\.[0-9a-f]{32}\.[0-9]{1,9}\Z")] | None
+    ) = None
+    format: Annotated[str, Meta(pattern=r"^(rows|arrow)\Z")] = "rows"
 
 
 class _Map(_Fields):
@@ -271,6 +280,7 @@ _EXPECTED = {
     "limit": f"a whole number from 1 to {knobs.SCAN_LIMIT_MAX}",
     "index": f"the index of an operation in its batch, below {knobs.OPS_MAX}",
     "piece": f"[number, count], with 1 <= number <= count <= {knobs.TXN_PIECES_MAX}",
+    "format": "rows or arrow",
     "by": "a decimal integer",
     "cursor": "the cursor of the previous page",
 }
@@ -328,7 +338,11 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
             # The keyspace's default does not apply: at ONE a single replica would speak for all.
             return ReceiptRequest(keyspace, receipt.shard, receipt.version, consistency or "quorum")
         case "sql":
-            return SqlRequest(_read(fields, _Sql, verb).query)
+            sql = _read(fields, _Sql, verb)
+            if not (sql.query or sql.cursor):
+                raise MalformedRequest("sql needs a query")
+            scope = keyspace if "keyspace" in body else None
+            return SqlRequest(sql.query, scope, sql.cursor or "", sql.format == "arrow")
         case "map":
             return InfoRequest(verb, _read(fields, _Map, verb).cached)
         case "health" | "stats":

@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 from bus_kv.core.disk import DiscardedRead, LogRead, Trim
 from bus_kv.core.machine import (
     REQUESTS,
+    Answered,
     Halt,
     Inbox,
     Note,
     Publish,
+    ReadFailovers,
     Received,
     SendRequest,
     Span,
@@ -32,7 +34,7 @@ from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.runtime.nats_bus import BusError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine
 
     from bus_kv.core.disk import Append, Flush, Query
     from bus_kv.core.machine import Event, Machine
@@ -78,6 +80,7 @@ class Driver:
         express: Callable[[Received], Publish | None] | None = None,
         after_turn: Callable[[], None] = lambda: None,
         trace: Callable[[Span], None] = lambda _: None,
+        failovers: Callable[[], Awaitable[list[bytes]]] | None = None,
     ) -> None:  # fmt: skip
         """Create a driver.
 
@@ -87,6 +90,7 @@ class Driver:
         - `express`: replies to a message that must not wait for a turn, such as a probe.
         - `after_turn`: called when a turn's effects are performed.
         - `trace`: receives finished spans.
+        - `failovers`: performs `ReadFailovers`. It raises BusError.
         """
         self.machine = machine
         self.halt: Halt | None = None
@@ -95,7 +99,7 @@ class Driver:
         self._state = state
         self._subjects = subjects or {}
         self._refuse, self._express, self._after_turn = refuse, express, after_turn
-        self._trace = trace
+        self._trace, self._failovers = trace, failovers
         self._inbox = Inbox(inbox_messages_max, inbox_wait_ms * MILLISECOND_NS)
         self._received = 0
         """The number of requests received."""
@@ -279,6 +283,8 @@ class Driver:
                 assert self._store is not None
                 call = self._store.cas(correlation, key, revision, document)
                 self._spawn(self._await_store(correlation, call))
+            case ReadFailovers(ticket):
+                self._spawn(self._read_failovers(ticket))
             case Subscribe():
                 await self._subscribe(effect)
             case Halt():
@@ -305,6 +311,13 @@ class Driver:
             self.offer(await call)
         except Exception as error:
             self.offer(Stored(correlation, failure=repr(error)))
+
+    async def _read_failovers(self, ticket: int) -> None:
+        assert self._failovers is not None
+        try:
+            self.offer(Answered(ticket, await self._failovers()))
+        except Exception as error:  # the machine waits for a result
+            self.offer(Answered(ticket, failure=str(error)))
 
     async def _subscribe(self, effect: Subscribe) -> None:
         key = (effect.channel, effect.name)

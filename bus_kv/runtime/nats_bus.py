@@ -473,6 +473,22 @@ class NatsBus:
                 raise BusError(f"JetStream stream {stream} cannot be used: {reason}") from None
         return [(message.subject, message.data) for message in messages]
 
+    async def read_events(self, stream: str, timeout_s: float) -> list[bytes]:
+        """Return the bodies in a stream, oldest first. Unlike `kept_events`, this creates nothing. Raises BusError."""
+        jetstream, bodies, seq = self.jetstream(timeout_s), list[bytes](), 0
+        try:
+            async with asyncio.timeout(2 * timeout_s):
+                while True:
+                    message = await jetstream.get_msg(stream, seq + 1, ">", next=True)
+                    bodies.append(message.data or b"")
+                    seq = message.seq or seq + 1
+        except NotFoundError:
+            return bodies
+        except (NatsError, TimeoutError, OSError) as error:
+            raise BusError(
+                f"JetStream stream {stream} cannot be read: {reason_of(error)}"
+            ) from None
+
     async def close(self) -> None:
         self._closing = True
         if self._reopening is not None:

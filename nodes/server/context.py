@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.core.disk import Drop, Flush, Load, LogRead, Mark, Query
-    from bus_kv.core.machine import Effect, Received
+    from bus_kv.core.machine import Effect, ReadFailovers, Received
     from bus_kv.subjects import Subjects
 
     OnRows = Callable[[list[Any], str | None], None]
@@ -120,7 +120,9 @@ class Context:
 
     # ---- the disk ----
 
-    def query_disk(self, query: Query | Flush | Load | Drop | LogRead, on_rows: OnRows) -> None:
+    def query_disk(
+        self, query: Query | Flush | Load | Drop | LogRead | ReadFailovers, on_rows: OnRows
+    ) -> None:
         """Submit an effect to the state or the log. `on_rows` receives the result."""
         query.ticket = self._next_ticket()
         self._disk_queries[query.ticket] = on_rows

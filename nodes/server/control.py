@@ -46,7 +46,7 @@ class Control:
         self, node: Context, transport: Transport, takeover: Takeover, snapshots: Snapshots,
         hand_overs: HandOvers, sql: SqlGateway,
     ) -> None:  # fmt: skip
-        self._node, self._transport, self._sql = node, transport, sql
+        self._node, self._transport = node, transport
         self._handlers: dict[str, Callable[[dict[str, Any], Reply], None]] = {
             "seal": takeover.on_seal,
             "open": takeover.on_open,
@@ -63,7 +63,10 @@ class Control:
             "middle": self._on_middle,
             "remembered": self._on_remembered,
             "copies": self._on_copies,
-            "sql": self._on_sql,
+            "sql_begin": sql.source.on_begin,
+            "sql_fetch": sql.source.on_remote_fetch,
+            "sql_end": sql.source.on_end,
+            "sql_page": sql.results.on_page,
         }
 
     def on_message(self, message: Received) -> None:
@@ -220,12 +223,3 @@ class Control:
             for log in logs if log.last[1] or log.base_seq
         ]  # fmt: skip
         reply({"type": "copies", "copies": copies})
-
-    def _on_sql(self, fields: dict[str, Any], reply: Reply) -> None:
-        """Run a query over this node's groups for another node's gateway."""
-        self._sql.execute(
-            fields["groups"],
-            fields["query"],
-            lambda result: reply(result if isinstance(result, dict) else result.to_body()),
-            fields.get("trace", ""),
-        )

@@ -1,4 +1,4 @@
-"""Reads the map from its store: to refresh this node's copy, for a `map` request, or for a health check."""
+"""Reads the map from its store: to refresh this node's copy, for a `map` request, a health check or an SQL query."""
 
 from __future__ import annotations
 
@@ -25,12 +25,15 @@ class MapReader(TimedComponent):
     def __init__(self, node: Context) -> None:
         super().__init__(node)
         self._in_flight: dict[str, int] = {}
-        """Purpose ("fetch", "read" or "check") -> correlation of the read in flight."""
+        """Purpose ("fetch", "read", "check" or "refresh") -> correlation of the read in flight."""
         self._fetched_ns = 0
         self._waiters: list[Respond] = []
         self._known_version = 0
         """The local map version when the current check began."""
         self._checkers: list[Callable[[str], None]] = []
+        self._refreshing: list[Callable[[bool], None]] = []
+        self._refreshing_next: list[Callable[[bool], None]] = []
+        """The callers of `refresh` that came after its read had begun."""
         self._is_wanted = False
         """Whether a refresh was requested after the last one began."""
 
@@ -63,6 +66,16 @@ class MapReader(TimedComponent):
             self._start_read("check", CHECK_TIMEOUT_NS)
         return None
 
+    def refresh(self, on_done: Callable[[bool], None]) -> None:
+        """Adopt the map from a read that begins after this call. Then call `on_done` with whether that succeeded."""
+        self._refreshing_next.append(on_done)
+        self._start_refresh()
+
+    def _start_refresh(self) -> None:
+        if self._refreshing_next and not self._refreshing:
+            self._refreshing, self._refreshing_next = self._refreshing_next, []
+            self._start_read("refresh", CHECK_TIMEOUT_NS)
+
     def _start_read(self, name: str, timeout_ns: int) -> None:
         self._in_flight[name] = self._node.next_correlation()
         self._node.add_effect(StoreGet(self._in_flight[name], "map"))
@@ -80,6 +93,11 @@ class MapReader(TimedComponent):
             checkers, self._checkers, trouble = self._checkers, [], self._trouble(failure, version)
             for on_done in checkers:
                 on_done(trouble)
+        elif name == "refresh":
+            callers, self._refreshing = self._refreshing, []
+            for on_refreshed in callers:
+                on_refreshed(failure is None and version > 0)
+            self._start_refresh()
         elif name == "read":
             waiters, self._waiters = self._waiters, []
             result: dict[str, Any] | BusKVError = self._node.map.public()

@@ -20,6 +20,7 @@ from bus_kv.core.machine import (
     Ready,
     Received,
     Responded,
+    RowsWanted,
     Stored,
     Subscribe,
     notes_of,
@@ -82,7 +83,7 @@ class NodeMachine(Context):
         self.takeover = Takeover(self, self.membership, self.beat)
         self.requests = Requests(self)
         self.suspicions = Suspicions(self)
-        self.sql = SqlGateway(self)
+        self.sql = SqlGateway(self, self._map_reader)
         self.gateway = Gateway(self, self.requests)
         self._transactions = Transactions(self, self.gateway)
         self.gateway.start_transaction = self._transactions.start
@@ -100,7 +101,7 @@ class NodeMachine(Context):
         self._components: list[Component] = [
             self._presence, self._map_reader, self.gateway, self.sql, self.membership.snapshots,
             self.membership, self.requests, self.replicas, self.suspicions, self._transactions,
-            self._uploads, self._subscriptions, self._hand_overs,
+            self._uploads, self._subscriptions, self._hand_overs, self.sql.source, self.sql.results,
         ]  # fmt: skip
         self._logged_roles: dict[str, tuple[Status, int]] = {}
         """Group -> the status and epoch that were last logged for the operator."""
@@ -133,6 +134,8 @@ class NodeMachine(Context):
                     self.replicas.use(group).store.flusher.checkpointed = lasts[group]
             case Answered(ticket, rows, failure):
                 self._disk_queries.pop(ticket)(rows, failure)
+            case RowsWanted():
+                self.sql.on_rows_wanted(event)
 
     def _on_message(self, message: Received) -> None:
         match message.channel:
@@ -288,7 +291,7 @@ class NodeMachine(Context):
                 return reply(views.stats(self, self.suspicions.shown()))
             return reply(self.map.public()) if request.cached else self._map_reader.read(reply)
         if isinstance(request, SqlRequest):
-            return self.sql.start(request, reply, trace)
+            return self.sql.start(request, reply_to.codec, reply, trace)
         if isinstance(request, DataRequest) and request.piece is not None:
             whole = self._uploads.take(request, reply)
             if whole is None:
@@ -348,6 +351,7 @@ class NodeMachine(Context):
             self._hand_overs.on_map(old, map)
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
+        self.sql.on_map(old, map)
         before, own = old.nodes.get(self.config.id), self.map.nodes.get(self.config.id)
         if own is not None and own.clock_ahead_ms != (before.clock_ahead_ms if before else 0):
             self.warn(f"this node {views.clock_trouble(own) or 'has the correct time again'}")

@@ -303,11 +303,13 @@ class Requests:
         if request.span is not None:
             node.tracer.end(request.span, result.code if isinstance(result, BusKVError) else "")
 
-    def send(self, to: ReplyTo, result: dict[str, Any] | BusKVError) -> None:
+    def send(self, to: ReplyTo, result: dict[str, Any] | bytes | BusKVError) -> None:
         """Encode a reply and queue it for the end of the turn. The gateway's replies pass here too."""
         node, body, failure = self._node, None, None
         if isinstance(result, BusKVError):
             failure = result
+        elif isinstance(result, bytes):  # already encoded
+            body = result
         else:
             room = node.sizes.message - (0 if to.index is None else REPLY_OVERHEAD_BYTES)
             body = encode_fitting(to.codec, result, room)

@@ -11,7 +11,8 @@ import json
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from nodes.storage.state_schema import VIEWS
+from bus_kv.protocol.sql import CLUSTER_VIEWS
+from nodes.storage import state_schema
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
+
+VIEWS = (*state_schema.VIEWS, *CLUSTER_VIEWS)
 
 TEXT_CHARS_MAX = 65_536
 BRACKETS_MAX = 500
@@ -134,13 +137,20 @@ def too_slow(sql: Sql) -> SqlRefused:
     return SqlRefused("SQL_FAILED", message)
 
 
+def too_large(limit: str) -> SqlRefused:
+    return SqlRefused("SQL_FAILED", f"the result is larger than {limit}: add LIMIT or aggregate")
+
+
 def out_of_memory() -> SqlRefused:
     message = "the query needs more memory than the node has for it: read fewer rows"
     return SqlRefused("SQL_FAILED", message)
 
 
-def check(cursor: DuckDBPyConnection, query: str) -> str:
-    """Return the query's single statement without trailing semicolons. Raises SqlRefused if it may not run."""
+def check(cursor: DuckDBPyConnection, query: str) -> tuple[str, list[str]]:
+    """Return the query's single statement without trailing semicolons, and the views that it names.
+
+    Raises SqlRefused if it may not run.
+    """
     if len(query) > TEXT_CHARS_MAX:
         raise refused(f"the query is longer than {TEXT_CHARS_MAX} characters: shorten it")
     if sum(map(query.count, "([{")) > BRACKETS_MAX:
@@ -155,8 +165,9 @@ def check(cursor: DuckDBPyConnection, query: str) -> str:
     statements = _statements(cursor, text)
     if len(statements) > 1:
         raise refused("several statements at once: send them one by one")
-    _Check().visit(statements[0])
-    return f"EXPLAIN {text}" if explained else text
+    tree = _Check()
+    tree.visit(statements[0])
+    return f"EXPLAIN {text}" if explained else text, sorted(tree.views)
 
 
 def _without_semicolon(cursor: DuckDBPyConnection, text: str) -> str:
@@ -208,6 +219,7 @@ class _Check:
     """
 
     def __init__(self) -> None:
+        self.views: set[str] = set()
         self._depth = 0
         self._ctes: dict[str, _Size] = {}
         self._aliases: dict[str, int] = {}
@@ -313,6 +325,8 @@ class _Check:
         known = self._ctes.get(name)
         if known is None and name not in VIEWS:
             raise refused(f"no relation {node['table_name']!r} to read: query {', '.join(VIEWS)}")
+        if name in VIEWS:
+            self.views.add(name)
         size = known or _Size(0, RELATION_COLUMNS)
         return self._children(node, size.weight + RELATION_WEIGHT, size.columns)
 

@@ -1,4 +1,4 @@
-"""The node's side of user SQL: sends queries to worker processes (sql_worker.py) and feeds them rows.
+"""The node's side of user SQL: sends queries to worker processes (sql_worker.py) and relays their rows.
 
 A worker that does not reply was killed by the kernel, at its deadline or for lack of memory. Workers are not
 trusted: they can only request rows and return a result.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import queue
 import signal
 import socket
 import subprocess
@@ -17,17 +18,17 @@ import time
 from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Any
 
+from bus_kv.core.machine import RowsWanted
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.codec import decode_cbor, encode_cbor
-from nodes.storage.sql_check import SqlRefused, out_of_memory, too_slow
-from nodes.storage.state_snapshot import encode_rows
+from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
+from bus_kv.protocol.sql import Wanted
+from nodes.storage.sql_check import SqlRefused, out_of_memory, too_large, too_slow
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable
 
-    from bus_kv.core.disk import Sql
-    from nodes.storage.state_scan import Scans
+    from bus_kv.core.disk import Feed, Sql
 
 COMMAND = (sys.executable, "-P", "-m", "nodes.storage.sql_worker")
 ENVIRONMENT = {
@@ -37,8 +38,8 @@ ENVIRONMENT = {
 """Keeps the process single-threaded for fork. Makes malloc keep freed memory, which halves the time of large scans."""
 GRACE_S = 1.0
 """How long to wait for a worker after its deadline."""
-REPLY_BYTES = 1 << 20
-"""Allowance for a reply in addition to its values, which may double in size when encoded."""
+MESSAGE_BYTES = 1 << 20
+"""Allowance for a worker's message in addition to a page."""
 
 
 class SqlRunner:
@@ -51,34 +52,75 @@ class SqlRunner:
         self._control: socket.socket
         self._idle: list[Connection] = []
         """Processes that wait for their next query."""
+        self._feeds: dict[int, queue.SimpleQueue[bytes | None]] = {}
+        """The pieces for each running query, by ticket."""
         self._is_closed = False
 
-    def run(self, sql: Sql, waited_ns: int, scans: Scans) -> list[Any]:
-        """Run a query and return [columns, rows]. Raises SqlRefused, or duckdb.Error if the state is unreadable."""
-        process = self._take_worker()
-        # The start of the server does not count against the timeout.
-        deadline_ns = time.monotonic_ns() + sql.timeout_ms * MILLISECOND_NS - waited_ns
+    def run(self, sql: Sql, spent_ns: int, ask: Callable[[RowsWanted], object]) -> list[bytes]:
+        """Run a query and return the pages of its result. `feed` must answer each `ask`. Raises SqlRefused."""
+        pages: list[bytes] = []
         with contextlib.ExitStack() as at_end:
-            at_end.callback(process.close)
+            self._feeds[sql.ticket] = queue.SimpleQueue()
+            at_end.callback(self._feeds.pop, sql.ticket)
+            process = self._take_worker()
+            on_failure = at_end.enter_context(contextlib.ExitStack())
+            on_failure.callback(process.close)
+            # The start of the server does not count against the timeout.
+            deadline_ns = time.monotonic_ns() + sql.timeout_ms * MILLISECOND_NS - spent_ns
             try:
-                reply = _serve(process, sql, deadline_ns, scans)
+                reply = self._serve(process, sql, deadline_ns, ask, pages)
             except UnicodeEncodeError:
                 raise SqlRefused("SQL_FAILED", "the query is not valid Unicode") from None
-            except (EOFError, OSError, MalformedRequest):
+            except (EOFError, OSError, MalformedRequest, queue.Empty):
                 is_late = time.monotonic_ns() >= deadline_ns
                 raise too_slow(sql) if is_late else out_of_memory() from None
             if not reply["is_last"]:
-                at_end.pop_all()
+                on_failure.pop_all()
                 self._idle.append(process)
         if "code" in reply:
             raise SqlRefused(reply["code"], reply["message"])
-        return [reply["columns"], reply["rows"]]
+        return pages
+
+    def _serve(
+        self, process: Connection, sql: Sql, deadline_ns: int, ask: Callable[[RowsWanted], object],
+        pages: list[bytes],
+    ) -> dict[str, Any]:  # fmt: skip
+        """Send a query, relay its rows and collect its pages. Return the worker's last message."""
+
+        def left_s() -> float:
+            return max(deadline_ns - time.monotonic_ns(), 0) / SECOND_NS
+
+        fields, room = {name: getattr(sql, name) for name in sql.__slots__}, sql.bytes_max
+        process.send_bytes(encode_cbor({**fields, "deadline_ns": deadline_ns}))
+        while process.poll(left_s() + GRACE_S):
+            message = decode_cbor(process.recv_bytes(sql.page_bytes + MESSAGE_BYTES))
+            if "page" in message:
+                pages.append(shaped(message["page"], bytes))
+                room -= len(pages[-1])
+                if room < 0:
+                    raise too_large(f"{sql.bytes_max} bytes")
+            elif "scan" in message:
+                ask(RowsWanted(sql.ticket, **shaped(message, Wanted)))
+                piece = self._feeds[sql.ticket].get(timeout=left_s())
+                if piece is None:
+                    raise SqlRefused("SHARD_UNAVAILABLE", "the query was stopped; send it again")
+                process.send_bytes(piece)
+            else:
+                return message
+        raise EOFError
+
+    def feed(self, feed: Feed) -> None:
+        """Pass a piece to a query, unless it has ended. This does not block."""
+        if pieces := self._feeds.get(feed.ticket):
+            pieces.put(feed.piece)
 
     def close(self) -> None:
         """Kill all workers."""
         with self._guard:
             self._is_closed = True
             self._kill_server()
+        for pieces in [*self._feeds.values()]:
+            pieces.put(None)
 
     def _take_worker(self) -> Connection:
         """Return an idle or new worker. Raises SqlRefused."""
@@ -131,24 +173,3 @@ class SqlRunner:
             self._server = None
         while self._idle:
             self._idle.pop().close()
-
-
-def _serve(process: Connection, sql: Sql, deadline_ns: int, scans: Scans) -> dict[str, Any]:
-    """Send a query and serve its scans until the worker replies. Raises EOFError, OSError or MalformedRequest."""
-    reads: dict[Any, Iterator[Any]] = {}
-    ahead: dict[Any, Any] = {}
-    """The next piece of each scan, prefetched while the worker processes the previous one."""
-    fields = {name: getattr(sql, name) for name in sql.__slots__ if name != "shards"}
-    process.send_bytes(encode_cbor({**fields, "deadline_ns": deadline_ns}))
-    while process.poll((deadline_ns - time.monotonic_ns()) / SECOND_NS + GRACE_S):
-        message = decode_cbor(process.recv_bytes(2 * sql.bytes_max + REPLY_BYTES))
-        if "scan" not in message:
-            return message
-        scan = message["scan"]
-        if scan not in reads:
-            rows = scans.read(message["view"], message["columns"], message["conditions"])
-            reads[scan] = map(encode_rows, rows)
-            ahead[scan] = next(reads[scan], b"")
-        process.send_bytes(ahead[scan])
-        ahead[scan] = next(reads[scan], b"")
-    raise EOFError

@@ -15,8 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import json
-import math
 import os
 import re
 import resource
@@ -36,7 +34,9 @@ import pyarrow.dataset
 from bus_kv.core.disk import Sql
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from bus_kv.protocol.sql import CLUSTER_VIEWS
 from nodes.storage.sql_check import SqlRefused, check, out_of_memory
+from nodes.storage.sql_pages import pages
 from nodes.storage.state_schema import COUNTED, SANDBOX, VIEWS
 
 if TYPE_CHECKING:
@@ -50,12 +50,14 @@ COUNTED_SHARE = 0.75
 """Share of the memory given to DuckDB's own limit, which does not count all allocations."""
 KEPT_BYTES = 64 << 20
 """A worker that has grown by more than this exits after its query, to release the memory."""
-ROWS_PER_FETCH = 64
-INT64_MIN, UINT64_MAX = -(1 << 63), (1 << 64) - 1
 ARROW_TYPES = {
     "BLOB": pa.binary(), "BOOLEAN": pa.bool_(), "BIGINT": pa.int64(), "VARCHAR": pa.string(),
-    "TIMESTAMP": pa.timestamp("us"),
+    "TIMESTAMP": pa.timestamp("us"), "DOUBLE": pa.float64(), "VARCHAR[]": pa.list_(pa.string()),
 }  # fmt: skip
+COLUMNS = CLUSTER_VIEWS | {
+    view: {name: type for name, (type, _) in columns.items()} for view, columns in VIEWS.items()
+}
+"""View -> column -> type."""
 
 
 def main(memory_mb: int) -> None:
@@ -76,7 +78,7 @@ def main(memory_mb: int) -> None:
                     control.close()
                     os.dup2(1, 2)  # discard out-of-memory messages
                     node.connection = Connection(handles[0])
-                    _serve(db, node.connection, memory_mb << 20)
+                    _serve(db, node, memory_mb << 20)
                 finally:
                     os._exit(0)
             os.close(handles[0])
@@ -94,18 +96,18 @@ def _prepare(node: _Node, memory_mb: int) -> DuckDBPyConnection:
             **SANDBOX,
         },
     )
-    for name, columns in VIEWS.items():
+    for name, columns in COLUMNS.items():
         db.register(f"{name}_rows", _View(node, name))
         db.execute(f"CREATE VIEW {name} AS SELECT {', '.join(columns)} FROM {name}_rows")
     db.execute("SET enable_external_access = false")
     db.execute("SET lock_configuration = true")
     # Warm up, so that workers inherit everything that the first query initializes.
-    reply = _run_query(db, Sql(0, [], "SELECT 1", rows_max=1, bytes_max=8, timeout_ms=0))
-    assert "rows" in reply, reply
+    text, _ = check(db, "SELECT 1")
+    assert [*pages(db, text, Sql(0, text, "json", False, "", 1 << 16, 1, 1 << 16, 0))]
     return db
 
 
-def _serve(db: DuckDBPyConnection, connection: Connection, memory_bytes: int) -> None:
+def _serve(db: DuckDBPyConnection, node: _Node, memory_bytes: int) -> None:
     """Run queries until the node disconnects or the process has grown too much."""
     initial_bytes = _data_bytes()
     limit = initial_bytes + memory_bytes
@@ -113,12 +115,12 @@ def _serve(db: DuckDBPyConnection, connection: Connection, memory_bytes: int) ->
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     has_grown = False
     while not has_grown:
-        fields = decode_cbor(connection.recv_bytes())
+        fields = decode_cbor(node.connection.recv_bytes())
         left_s = (fields.pop("deadline_ns") - time.monotonic_ns()) / SECOND_NS
         signal.setitimer(signal.ITIMER_REAL, max(left_s, 1e-6))
-        reply = _run_query(db, Sql(**fields))
+        reply = _run_query(db, node, Sql(**fields))
         has_grown = _data_bytes() > initial_bytes + KEPT_BYTES
-        connection.send_bytes(encode_cbor({**reply, "is_last": has_grown}))
+        node.connection.send_bytes(encode_cbor({**reply, "is_last": has_grown}))
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
@@ -131,95 +133,24 @@ def _data_bytes() -> int:
 # ---- one query ----
 
 
-def _run_query(db: DuckDBPyConnection, sql: Sql) -> dict[str, Any]:
-    """Check and run a query. Return its `columns` and `rows`, or an error's `code` and `message`.
-
-    Values are None, bool, int (64 bits), float (finite), str, bytes, or lists and dicts of these without bytes.
-    """
+def _run_query(db: DuckDBPyConnection, node: _Node, sql: Sql) -> dict[str, Any]:
+    """Check and run a query, and send its pages. Return an error's `code` and `message`, if any."""
     try:
-        return _rows(db, check(db, sql.query), sql)
+        text, views = check(db, sql.query)
+        node.begin(views)
+        for page in pages(db, text, sql):
+            node.connection.send_bytes(encode_cbor({"page": page}))
+        return {}
     except SqlRefused as error:
         return {"code": error.code, "message": error.message}
     except (duckdb.OutOfMemoryException, MemoryError):
         failure = out_of_memory()
-    except duckdb.Error as error:
+    except (duckdb.Error, pa.ArrowException, OSError) as error:  # Arrow wraps DuckDB's errors
         lines = [line.strip() for line in str(error).splitlines() if line.strip(" ^\t")]
         failure = SqlRefused("SQL_FAILED", lines[0] if lines else type(error).__name__)
-        if "MemoryError" in str(error):
+        if "MemoryError" in str(error) or "Out of Memory" in str(error):
             failure = out_of_memory()
     return {"code": failure.code, "message": failure.message}
-
-
-def _rows(cursor: DuckDBPyConnection, text: str, sql: Sql) -> dict[str, Any]:
-    relation = cursor.sql(text)
-    columns = list(relation.columns)
-    kinds = [str(kind) for kind in relation.types]
-    if text.startswith("EXPLAIN"):
-        cursor.execute(text)
-    else:
-        readable = ", ".join(_readable(position + 1, kind) for position, kind in enumerate(kinds))
-        cursor.execute(relation.project(readable).sql_query())
-    nested = [_is_nested(kind) for kind in kinds]
-    rows: list[Any] = []
-    size_bytes = 0
-    while batch := cursor.fetchmany(ROWS_PER_FETCH):
-        for values in batch:
-            row = [_wire(value, deep) for value, deep in zip(values, nested, strict=True)]
-            size_bytes += sum(map(_size_bytes, values))
-            rows.append(row)
-            if len(rows) > sql.rows_max or size_bytes > sql.bytes_max:
-                limits = f"{sql.rows_max} rows or {sql.bytes_max} bytes"
-                message = f"the result is larger than {limits}: add LIMIT or aggregate"
-                raise SqlRefused("SQL_FAILED", message)
-    return {"columns": columns, "rows": rows}
-
-
-def _readable(position: int, kind: str) -> str:
-    """Return an expression that converts a column for Python: nested types to JSON, exotic types to text."""
-    if _is_nested(kind):
-        return f"to_json(#{position})"
-    if kind == "TIMESTAMP WITH TIME ZONE":
-        return _iso(f"(#{position} AT TIME ZONE 'UTC')")
-    if kind.startswith("TIMESTAMP"):
-        return _iso(f"#{position}")
-    if kind.startswith(("DATE", "TIME", "INTERVAL", "UUID", "DECIMAL", "BIT", "BIGNUM")):
-        return f"CAST(#{position} AS VARCHAR)"
-    return f"#{position}"
-
-
-def _iso(timestamp: str) -> str:
-    """Return an expression for ISO 8601 text. It always has milliseconds, so that the texts sort by time."""
-    text = f"CAST({timestamp} AS VARCHAR)"
-    whole, fraction = f"split_part({text}, '.', 1)", f"split_part({text}, '.', 2)"
-    digits = f"greatest((length({fraction}) + 2) // 3 * 3, 3)::INTEGER"
-    iso = f"replace({whole}, ' ', 'T') || '.' || rpad({fraction}, {digits}, '0') || 'Z'"
-    return f"CASE WHEN isfinite({timestamp}) THEN {iso} ELSE {text} END"
-
-
-def _is_nested(kind: str) -> bool:
-    return kind.endswith("]") or kind.startswith(("STRUCT", "MAP", "UNION", "TUPLE", "VARIANT"))
-
-
-def _wire(value: Any, is_json: bool) -> Any:
-    if is_json and value is not None:
-        return json.loads(value, parse_int=_int, parse_constant=str)
-    if isinstance(value, int) and not isinstance(value, bool):
-        return _int(value)
-    if isinstance(value, float) and not math.isfinite(value):
-        return str(value)
-    return value if isinstance(value, bool | float | str | bytes | None) else str(value)
-
-
-def _int(value: str | int) -> int | str:
-    """Return an integer if it fits into 64 bits, and otherwise its text."""
-    number = int(value)
-    return number if INT64_MIN <= number <= UINT64_MAX else str(number)
-
-
-def _size_bytes(value: Any) -> int:
-    if isinstance(value, bytes):
-        return len(value)
-    return len(value.encode()) if isinstance(value, str) else 8
 
 
 # ---- reading the views from the node ----
@@ -231,17 +162,30 @@ class _Node:
     def __init__(self) -> None:
         self.connection: Connection
         self._scans = 0
+        self._views: list[str] = []
 
-    def read(self, view: str, columns: list[str], conditions: list[Any]) -> Iterator[Any]:
-        """Yield Arrow tables with these columns."""
+    def begin(self, views: list[str]) -> None:
+        """Prepare for a query that names these views."""
+        self._scans, self._views = 0, views
+
+    def read(self, view: str, schema: Any, conditions: list[Any]) -> Iterator[Any]:
+        """Yield Arrow tables with this schema."""
         self._scans += 1
-        scan = {"scan": self._scans, "view": view, "columns": columns, "conditions": conditions}
-        while True:
-            self.connection.send_bytes(encode_cbor(scan))
-            piece = self.connection.recv_bytes()
-            if not piece:
-                return
-            yield pa.ipc.open_stream(piece).read_all()
+        scan = {"scan": self._scans, "view": view, "columns": schema.names, "views": self._views}
+        request = encode_cbor({**scan, "conditions": conditions})
+        self.connection.send_bytes(request)
+        if view in CLUSTER_VIEWS:
+            columns = decode_cbor(self.connection.recv_bytes())
+            columns["row"] = [True] * len(next(iter(columns.values())))
+            yield pa.table({name: columns[name] for name in schema.names}, schema)
+            return
+        while piece := self.connection.recv_bytes():
+            rows = pa.ipc.open_stream(piece).read_all()
+            rows.validate(full=True)  # it may come from the bus, and DuckDB trusts its offsets
+            if rows.schema != schema:
+                raise ValueError("a node has sent other columns: it runs another release")
+            yield rows
+            self.connection.send_bytes(request)
 
 
 class _View(pyarrow.dataset.Dataset):  # type: ignore[misc]
@@ -249,8 +193,8 @@ class _View(pyarrow.dataset.Dataset):  # type: ignore[misc]
 
     def __init__(self, node: _Node, name: str) -> None:
         self._node, self._name = node, name
-        columns = COUNTED | VIEWS[name]
-        self._schema = pa.schema([(name, ARROW_TYPES[type]) for name, (type, _) in columns.items()])
+        types = {name: type for name, (type, _) in COUNTED.items()} | COLUMNS[name]
+        self._schema = pa.schema([(name, ARROW_TYPES[type]) for name, type in types.items()])
 
     @property
     def schema(self) -> Any:
@@ -275,8 +219,8 @@ class _Scanner:
         """Yield the rows that pass the filter. The node may send more than these."""
         text = "" if self._filter is None else str(self._filter)
         wanted = {*self._columns, *re.findall(r"\w+", text)}
-        columns = [name for name in self._schema.names if name in wanted]
-        for rows in self._node.read(self._view, columns, conditions(text, self._schema)):
+        schema = pa.schema([column for column in self._schema if column.name in wanted])
+        for rows in self._node.read(self._view, schema, conditions(text, self._schema)):
             chosen = rows if self._filter is None else rows.filter(self._filter)
             yield from chosen.select(self._columns).to_batches()
 

@@ -1,7 +1,8 @@
 """The state of a node: the data and history of its groups, in DuckDB.
 
-One thread writes flushes, one serves lookups, one serves pages, and SQL_THREADS feed the SQL processes. A commit
-waits for none of them: acknowledged writes are in the log, and stay in memory until their flush is durable.
+One thread writes flushes, one serves lookups, one serves pages, one serves the scans of SQL queries, and
+SQL_THREADS feed the SQL processes. A commit waits for none of them: acknowledged writes are in the log, and stay in
+memory until their flush is durable.
 
 Between flushes the flush thread does maintenance: retention, deletion of dead rows, and checkpoints. If the disk is
 full, a flush is retried until there is space. A damaged file stops the node.
@@ -19,7 +20,19 @@ from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 import duckdb
 
 from bus_kv.core.counters import Durations
-from bus_kv.core.disk import ClientsOf, Drop, Expiring, Flush, Load, Lookup, Mark, RequestsOf, Sql
+from bus_kv.core.disk import (
+    ClientsOf,
+    Drop,
+    Expiring,
+    Feed,
+    Flush,
+    Load,
+    Lookup,
+    Mark,
+    RequestsOf,
+    ScanStep,
+    Sql,
+)
 from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
@@ -27,6 +40,7 @@ from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.clock import Clock
 from nodes.storage.log import STALL_RETRY_S, DiskError, DiskFull
 from nodes.storage.sql_check import SqlRefused
+from nodes.storage.sql_reads import SqlReads
 from nodes.storage.sql_runner import SqlRunner
 from nodes.storage.state_file import (
     Invalidated,
@@ -41,7 +55,7 @@ from nodes.storage.state_file import (
 from nodes.storage.state_flush import FlushWriter
 from nodes.storage.state_queries import NoPart, Reader, clients_of
 from nodes.storage.state_retention import Retention
-from nodes.storage.state_scan import Scans
+from nodes.storage.state_scan import ScanRefused
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,6 +74,8 @@ LOOKUPS = (Lookup, RequestsOf, ClientsOf, Expiring)
 """Queries that single-key operations wait for. They have their own thread, because a page scans all keys."""
 SQL_THREADS = 2
 SQL_QUERIES_MAX = 16
+EXPIRY_INTERVAL_S = 0.5
+"""Interval at which expired read transactions of SQL queries are ended."""
 FLUSHES_MAX = 1 << 16
 """Capacity of the flush queue. It is never reached, because each group has at most one flush in progress."""
 RETENTION_INTERVAL_S = 60.0
@@ -166,7 +182,8 @@ class StateStore:
         self._lookups: _Inbox[PointQuery] = _Inbox(QUERIES_MAX)
         self._pages: _Inbox[PointQuery] = _Inbox(QUERIES_MAX)
         self._sqls: _Inbox[tuple[int, Sql]] = _Inbox(SQL_QUERIES_MAX)
-        self._sql_runner = SqlRunner(sql_memory_mb)
+        self._scan_steps: _Inbox[ScanStep] = _Inbox(QUERIES_MAX)
+        self._sql_runner, self._sql_reads = SqlRunner(sql_memory_mb), SqlReads(self._file)
         self._closing = threading.Event()
         self._on_event: OnEvent
         self._on_failure: OnFailure
@@ -174,6 +191,7 @@ class StateStore:
             ("state_flush_all", self._flush_all),
             ("state_answer_lookups", partial(self._serve, self._lookups, self._lookup_reader)),
             ("state_answer_pages", partial(self._serve, self._pages, self._page_reader)),
+            ("state_scan_for_sql", self._serve_scans),
             *[("state_answer_sqls", self._serve_sql)] * SQL_THREADS,
         ]
         self._threads = [NamedThread(target=work, name=name, daemon=True) for name, work in works]
@@ -207,27 +225,32 @@ class StateStore:
 
     def submit(self, effect: Flush | Load | Drop | Query) -> None:
         """Queue an effect without blocking. The result arrives as an event; for a flush, once it is durable."""
+        if isinstance(effect, Feed):
+            return self._sql_runner.feed(effect)
         if isinstance(effect, Flush | Load | Drop):
             self._note_urgency(effect)
             taken = self._flushes.offer(effect)
         elif isinstance(effect, Sql):
             taken = self._sqls.offer((self._clock.now_ns(), effect))
+        elif isinstance(effect, ScanStep):
+            taken = self._scan_steps.offer(effect)
         else:
             queries = self._lookups if isinstance(effect, LOOKUPS) else self._pages
             taken = queries.offer(effect)
         if not taken and not self._closing.is_set():
             self._on_event(Answered(effect.ticket, failure="the state on disk is overloaded"))
+        return None
 
     def waiting(self) -> dict[str, int]:
         """Return the length of each queue."""
-        queries = len(self._lookups) + len(self._pages)
+        queries = len(self._lookups) + len(self._pages) + len(self._scan_steps)
         return {"flushes": len(self._flushes), "queries": queries, "sql": len(self._sqls)}
 
     def close(self, deadline_s: float = 5.0) -> None:
         """Finish the current flush, checkpoint, and close the file. Queued effects are dropped."""
         deadline_ns = self._clock.now_ns() + int(deadline_s * SECOND_NS)
         self._closing.set()
-        for inbox in (self._flushes, self._lookups, self._pages, self._sqls):
+        for inbox in (self._flushes, self._lookups, self._pages, self._sqls, self._scan_steps):
             inbox.close()
         self._sql_runner.close()
         while any(thread.is_alive() for thread in self._threads):
@@ -251,19 +274,30 @@ class StateStore:
     def _serve_sql(self) -> None:
         while (item := self._sqls.take()) is not None:
             offered_ns, query = item
-            waited_ns = self._clock.now_ns() - offered_ns
-            if waited_ns > query.timeout_ms * MILLISECOND_NS:
+            spent_ns = self._clock.now_ns() - offered_ns + query.spent_ms * MILLISECOND_NS
+            if spent_ns > query.timeout_ms * MILLISECOND_NS:
                 # The client has already timed out.
                 busy = "SQL_FAILED: too many queries at once; send it again later"
                 self._on_event(Answered(query.ticket, failure=busy))
                 continue
-            self._on_event(self._execute(query, partial(self._run_sql, waited_ns)))
+            run = partial(self._sql_runner.run, spent_ns=spent_ns, ask=self._on_event)
+            self._on_event(self._execute(query, run))
+
+    def _serve_scans(self) -> None:
+        reads = self._sql_reads
+        while not self._scan_steps.is_closed:
+            if step := self._scan_steps.take(EXPIRY_INTERVAL_S if len(reads) else None):
+                self._on_event(self._execute(step, reads.execute))
+            reads.expire()
+        reads.expire(everything=True)
 
     def _execute(self, query: Any, read: Callable[[Any], list[Any]]) -> Answered:
         try:
             return Answered(query.ticket, read(query))
         except SqlRefused as refused:
             return Answered(query.ticket, failure=f"{refused.code}: {refused.message}")
+        except ScanRefused as error:
+            return Answered(query.ticket, failure=str(error))
         except NoPart as error:
             reason = str(error)
         except duckdb.Error as error:
@@ -274,12 +308,6 @@ class StateStore:
             log.exception("a query of the state failed")
             reason = repr(error)
         return Answered(query.ticket, failure=f"the state on disk cannot be read: {reason}")
-
-    def _run_sql(self, waited_ns: int, query: Sql) -> list[Any]:
-        # Closing the cursor ends its transaction.
-        with self._file.cursor() as cursor:
-            scans = Scans(cursor, query.groups, query.shards)
-            return self._sql_runner.run(query, waited_ns, scans)
 
     # ---- flushes ----
 

@@ -1,4 +1,4 @@
-"""Reads the rows of the SQL views for a query process (sql_worker.py).
+"""Reads the rows of the SQL views for a query process (sql_worker.py) on this or another node.
 
 The process sends column names and simple conditions. Statements are built here, from known names and with constants
 as parameters. DuckDB pins all values of a step, so rows are read in pieces of about PIECE_BYTES.
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import operator
 from bisect import bisect_left, bisect_right
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import ShardBounds
@@ -36,10 +37,8 @@ if TYPE_CHECKING:
 
     from duckdb import DuckDBPyConnection
 
+    from bus_kv.protocol.sql import Condition, Scan
     from nodes.storage.state_layout import Segment
-
-    Condition = tuple[str, str, Any]
-    """A column, a comparison, a constant."""
 
 PIECE_BYTES = 16 << 20
 PIECE_ROWS = 8 * ROW_GROUP_ROWS
@@ -52,6 +51,7 @@ COMPARISONS = {
     ">=": operator.ge,
 }  # fmt: skip
 """Allowed operators. Their names are valid SQL."""
+_CONSTANTS = {"BLOB": bytes, "BIGINT": int, "VARCHAR": str, "TIMESTAMP": str}
 _NAMES = ("keyspace", "shard", "group_id")
 _ANY_KEY = (
     f"if(get_bit(key[:{PREFIX_BYTES}]::BIT, {8 * PREFIX_BYTES - 1}) = 1, "
@@ -59,41 +59,48 @@ _ANY_KEY = (
 )
 
 
-class Scans:
-    """All reads of one query, in one transaction. Every method raises duckdb.Error."""
+class ScanRefused(Exception):
+    """A scan is invalid, or this node cannot serve it now."""
 
-    def __init__(
-        self, db: DuckDBPyConnection, groups: Sequence[str], shards: Sequence[ShardBounds]
-    ) -> None:
-        self._db, self._shards = db, shards
+
+class Scans:
+    """All reads of one query on this node, in one transaction. Every method raises duckdb.Error."""
+
+    def __init__(self, db: DuckDBPyConnection, groups: Sequence[str]) -> None:
+        self._db = db
         db.execute("BEGIN TRANSACTION READ ONLY")
         # The first read fixes the state that the transaction sees.
         self._marks, self._layout = read_marks(db), read_layout(db)
-        self._groups = [name for name in self._layout.owners if name in groups]
+        self.ranges = {
+            name: mark.ranges
+            for name, mark in self._marks.items()
+            if name in groups and mark.last >= mark.whole_seq
+        }
+        """The tokens of each group whose rows are all here."""
 
-    def read(
-        self, view: str, columns: Sequence[str], conditions: Sequence[Condition]
-    ) -> Iterator[Any]:
-        """Yield Arrow tables with these columns. Rows that fail a condition may be omitted. Raises KeyError."""
-        unknown = [comparison for _, comparison, _ in conditions if comparison not in COMPARISONS]
-        if unknown:
-            raise KeyError(unknown[0])
-        for group in self._groups:
+    def read(self, scan: Scan) -> Iterator[Any]:
+        """Yield the scan's rows as Arrow tables. Raises ScanRefused."""
+        _check(scan)
+        for group, bounds in scan["shards"].items():
+            if group not in self.ranges:
+                raise ScanRefused(f"the read transaction does not have group {group}")
+            own = _clipped([*map(ShardBounds._make, bounds)], self.ranges[group])
             for segment in self._layout.scope(group).segments:
-                yield from self._read_segment(group, segment, view, columns, conditions)
+                yield from self._read_segment(group, own, segment, scan)
 
     def _read_segment(
-        self, group: str, segment: Segment, view: str, columns: Sequence[str],
-        conditions: Sequence[Condition],
-    ) -> Iterator[Any]:  # fmt: skip
+        self, group: str, own: Sequence[ShardBounds], segment: Segment, scan: Scan
+    ) -> Iterator[Any]:
+        view, columns, conditions = scan["view"], scan["columns"], scan["conditions"]
         mark, ranges = self._marks[group], self._layout.owners[group].spaces[segment.space]
-        own = _clipped(self._shards, mark.ranges)
         shards = _wanted(_clipped(own, ranges), group, view, conditions)
         if not shards:
             return
-        names, known = _expressions(group, view, shards, own), COUNTED | VIEWS[view]
+        names = _expressions(group, view, shards, own, scan["visible"])
+        known = COUNTED | VIEWS[view]
         listed = [f"CAST({known[c][1].format(**names)} AS {known[c][0]}) AS {c}" for c in columns]
-        source, parameters = segment.table if view == "kv" else f"state.{view}", []
+        source = segment.table if view == "kv" else f"state.{view}"
+        parameters: list[Any] = []
         chosen = [_in_shards(view, shards, segment, ranges)]
         if view == "locks":
             source, parameters = HELD, held_in(mark.held)
@@ -140,6 +147,22 @@ class Scans:
             yield piece
             start += rows
             rows = min(2 * rows, PIECE_ROWS)
+
+
+def _check(scan: Scan) -> None:
+    """Raise ScanRefused unless the view has the columns, and each constant has the type of its column."""
+    try:
+        known = COUNTED | VIEWS[scan["view"]]
+        if not scan["columns"] or len(known.keys() & scan["columns"]) < len(scan["columns"]):
+            raise ValueError
+        for column, comparison, constant in scan["conditions"]:
+            kind = known[column][0]
+            if comparison not in COMPARISONS or type(constant) is not _CONSTANTS[kind]:
+                raise ValueError
+            if kind == "TIMESTAMP":
+                datetime.fromisoformat(str(constant))
+    except (KeyError, ValueError):
+        raise ScanRefused("the scan does not fit its view") from None
 
 
 def _clipped(shards: Sequence[ShardBounds], ranges: Ranges) -> list[ShardBounds]:
@@ -190,9 +213,10 @@ def _in_shards(view: str, shards: Sequence[ShardBounds], segment: Segment, own: 
 
 
 def _expressions(
-    group: str, view: str, shards: Sequence[ShardBounds], own: Sequence[ShardBounds]
-) -> dict[str, str]:
-    """Return the placeholders of VIEWS for rows of these shards. `own` lists all shards of the group."""
+    group: str, view: str, shards: Sequence[ShardBounds], own: Sequence[ShardBounds],
+    visible: Sequence[str] | None,
+) -> dict[str, str]:  # fmt: skip
+    """Return the placeholders of VIEWS for rows of these shards. `own` lists all shards that the group serves."""
     policies = {keyspace_in(shard.start)[1] for shard in shards}
     names = {
         "group": quoted(group),
@@ -200,7 +224,20 @@ def _expressions(
         "shard": _named([(shard.start, shard.shard) for shard in shards]),
         "key": USER_KEY[policies.pop()] if len(policies) == 1 else _ANY_KEY,
     }
-    return {**names, "key": "refused", "shards": _participants(own)} if view == "txns" else names
+    names["participants"] = "participants"
+    if visible is not None:
+        is_visible = (
+            f"lambda name: contains({quoted(',' + ','.join(visible) + ',')}, ',' || name || ',')"
+        )
+        kept = f"list_filter(string_split(participants, ','), {is_visible})"
+        names["participants"] = f"array_to_string({kept}, ',')"
+    if view == "txns":
+        # The table does not record the keyspace of the refused key.
+        names |= {
+            "key": "refused" if visible is None else "NULL::BLOB",
+            "shards": _participants(own),
+        }
+    return names
 
 
 def _participants(shards: Sequence[ShardBounds]) -> str:

@@ -134,12 +134,12 @@ VIEWS = {
         "txn_id": ("VARCHAR", _REQUEST_ID), **_SHARD, **_VERSION, **_TIME,
         "duration_ms": ("BIGINT", "took_ms"),
         "outcome": ("VARCHAR", "if(is_committed, 'committed', 'aborted')"),
-        "participants": ("VARCHAR", "coalesce(participants, {shards})"), **_KEY,
+        "participants": ("VARCHAR", "coalesce({participants}, {shards})"), **_KEY,
         "trace_id": ("VARCHAR", "trace_id"), **_GROUP,
     },
     "locks": {
         "txn_id": ("VARCHAR", "txn_id"), **_SHARD, **_TIME, "op": ("VARCHAR", OP_NAME), **_KEY,
-        "participants": ("VARCHAR", "participants"), **_GROUP,
+        "participants": ("VARCHAR", "{participants}"), **_GROUP,
     },
 }  # fmt: skip
 """The views. Each column has a type and an expression over one group's rows in `kv_<n>`, `oplog`, `txns` or HELD."""

@@ -43,7 +43,7 @@ async def test_a_full_state_disk_stalls_writes_until_space_is_freed(
         await _assert_there(cluster, acked)
         cluster.restart("n1")
         await _assert_there(cluster, acked)
-        versions = [[*operation.version] for operation in await oplog(cluster, page_rows=200)]
+        versions = [[*operation.version] for operation in await oplog(cluster)]
         assert [v for v in acked.values() if v not in versions] == []
 
 

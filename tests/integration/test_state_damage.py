@@ -170,7 +170,7 @@ async def test_a_state_is_rebuilt_from_the_whole_log(single: Cluster) -> None:
     await single.bus.ok("put", key="key-000", value="1", request_id="me:1", ttl_ms=600_000)
     put = {"key": "key-000", "value": VALUES["key-000"], "request_id": "me:2"}
     first = await single.bus.ok("put", **put)
-    before, data = await oplog(single, page_rows=200), await sql(single, KV)
+    before, data = await oplog(single), await sql(single, KV)
     await single.stop("n1")
     state = single.data("n1") / STATE
     garbage = b"this is no database" * 1000
@@ -179,23 +179,23 @@ async def test_a_state_is_rebuilt_from_the_whole_log(single: Cluster) -> None:
     await single.until_ok("get", key="key-000")
     assert state.with_name(f"{STATE}.1.damaged").read_bytes() == garbage
     await assert_values(single)
-    assert await oplog(single, page_rows=200) == before
+    assert await oplog(single) == before
     assert await sql(single, KV) == data
     assert await single.bus.ok("put", **put) == first
     # A normal start works afterwards.
     single.kill("n1")
     single.start_node("n1")
     await assert_values(single)
-    assert await oplog(single, page_rows=200) == before
+    assert await oplog(single) == before
 
 
 async def test_a_rebuild_without_damage_keeps_everything(single: Cluster) -> None:
-    before = await oplog(single, page_rows=200)
+    before = await oplog(single)
     for number in (1, 2):
         single.kill("n1")
         single.start_node("n1", "--rebuild")
         await assert_values(single)
-        assert await oplog(single, page_rows=200) == before
+        assert await oplog(single) == before
         assert (single.data("n1") / f"{STATE}.{number}.damaged").exists()
 
 

@@ -22,8 +22,10 @@ if TYPE_CHECKING:
 
 async def sql(cluster: Cluster, query: str) -> list[list[Any]]:
     """Return the rows of a query, retrying if necessary."""
-    rows: list[list[Any]] = (await cluster.until_ok("sql", query=query))["rows"]
-    return rows
+    pages = [await cluster.until_ok("sql", query=query)]
+    while "cursor" in pages[-1]:
+        pages.append(await cluster.until_ok("sql", cursor=pages[-1]["cursor"]))
+    return [row for page in pages for row in page["rows"]]
 
 
 @dataclass(frozen=True)
@@ -37,19 +39,14 @@ class Operation:
     request_id: str | None
 
 
-async def oplog(cluster: Cluster, page_rows: int = 2000) -> list[Operation]:
-    """Return all operations of the cluster's only group in order. A page must fit into one message."""
-    found: list[Operation] = []
-    while True:
-        after = found[-1].version[1] if found else 0
-        rows = await sql(
-            cluster,
-            "SELECT epoch, seq, op, key_text, value_text, request_id FROM oplog "
-            f"WHERE seq > {after} AND outcome <> 'rolled_back' ORDER BY seq, op LIMIT {page_rows}",
-        )
-        found += [Operation((epoch, seq), *rest) for epoch, seq, *rest in rows]
-        if len(rows) < page_rows:
-            return found
+async def oplog(cluster: Cluster) -> list[Operation]:
+    """Return all operations of the cluster's only group in order."""
+    rows = await sql(
+        cluster,
+        "SELECT epoch, seq, op, key_text, value_text, request_id FROM oplog "
+        "WHERE outcome <> 'rolled_back' ORDER BY seq, op",
+    )
+    return [Operation((epoch, seq), *rest) for epoch, seq, *rest in rows]
 
 
 def assert_gapless(operations: list[Operation], rolled_back: int) -> None:
@@ -183,7 +180,7 @@ class Recorder:
         """Assert that the oplog has each acknowledged write once, and otherwise only expirations."""
         operations = await oplog(self._cluster)
         counted = "SELECT count(*) FROM oplog WHERE outcome = 'rolled_back'"
-        count = sum(row[0] for row in await sql(self._cluster, counted))
+        ((count,),) = await sql(self._cluster, counted)
         assert_gapless(operations, count)
         requested = [o for o in operations if o.op != "expire"]
         assert len({o.request_id for o in requested}) == len(requested)

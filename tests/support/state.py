@@ -3,22 +3,26 @@
 import logging
 import queue
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from bus_kv.core.disk import Flush, Lookup, Mark, ShardBounds, Sql
-from bus_kv.core.machine import Answered, Checkpointed
+import cbor2
+
+from bus_kv.core.disk import Feed, Flush, Lookup, Mark, ShardBounds, Sql
+from bus_kv.core.machine import Answered, Checkpointed, RowsWanted
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
 from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, is_part
+from bus_kv.protocol.sql import Scan
 from nodes.storage.state import StateStore
 from nodes.storage.state_layout import EMPTY_SCOPE
 from nodes.storage.state_scan import Scans
-from nodes.storage.state_snapshot import rows_of
+from nodes.storage.state_snapshot import encode_rows, rows_of
 from tests.support.maps import PREFIX, WHOLE
 
 ANSWER_WITHIN_S = 120.0
@@ -36,6 +40,21 @@ def open_state(directory: Path, incarnation: str = INCARNATION, **settings: Any)
     return StateStore(directory, incarnation, **{**defaults, **settings})
 
 
+def sql_effect(query: str, **settings: Any) -> Sql:
+    defaults = Sql(-1, query, "cbor", False, "n1.secret", 1 << 20, 1000, 1 << 22, 30_000)
+    return replace(defaults, **settings)
+
+
+def result_of(answer: Answered) -> list[Any]:
+    """Return [columns, rows] of a query's pages."""
+    pages = [*map(cbor2.loads, answer.rows)]
+    return [pages[0]["columns"], [row for page in pages for row in page["rows"]]]
+
+
+def scan_of(view: str, columns: Any, conditions: Any, shards: Any, visible: Any = None) -> Scan:
+    return Scan(view=view, columns=columns, conditions=conditions, shards=shards, visible=visible)
+
+
 class State:
     """The running state store of one node."""
 
@@ -44,6 +63,8 @@ class State:
         self.events: queue.Queue[Any] = queue.Queue()
         self.checkpoints: queue.Queue[dict[str, int]] = queue.Queue()
         self.failures: queue.Queue[Any] = queue.Queue()
+        self._read: tuple[Scans, Any]
+        self._scans: dict[int, Iterator[Any]] = {}
         self.store.start(self._on_event, self.failures.put)
 
     def _on_event(self, event: Any) -> None:
@@ -53,7 +74,9 @@ class State:
             self.events.put(event)
 
     def next_event(self) -> Any:
-        return self.events.get(timeout=ANSWER_WITHIN_S)
+        while isinstance(event := self.events.get(timeout=ANSWER_WITHIN_S), RowsWanted):
+            self._feed(event)
+        return event
 
     def wait_checkpointed(self, group: str, last: int) -> None:
         """Wait until a checkpoint covers the group up to this seq. Raises queue.Empty."""
@@ -92,17 +115,36 @@ class State:
 
     def sql(self, query: str, *groups: str, shards: Sequence[ShardBounds] = (S1,)) -> list[Any]:
         """Run an SQL query and return the rows that a user would get."""
-        limits: dict[str, Any] = {"rows_max": 1000, "bytes_max": 1 << 20, "timeout_ms": 30_000}
-        rows: list[Any] = self.ask(Sql(1, [*groups] or ["g1"], query, shards=shards, **limits))[1]
+        with self.reading(groups or ["g1"], shards):
+            answer = self.do(sql_effect(query))
+        assert answer.failure is None, answer
+        rows: list[Any] = result_of(answer)[1]
         return rows
 
-    def pieces(
-        self, view: str, *columns: str, conditions: Any = (), shards: Sequence[ShardBounds] = (S1,)
-    ) -> list[list[Any]]:
-        """Return the pieces of a view that a query process receives."""
+    @contextmanager
+    def reading(self, groups: Sequence[str], shards: Sequence[ShardBounds]) -> Iterator[None]:
+        """Hold a read transaction for one query. `next_event` feeds the query from it, in place of a node."""
         with self.cursor() as cursor:
-            scans = Scans(cursor, [id for id in self.store.marks() if not is_part(id)], shards)
-            return [rows.to_pylist() for rows in scans.read(view, columns, conditions)]
+            scans = Scans(cursor, groups)
+            self._read, self._scans = (scans, dict.fromkeys(scans.ranges, shards)), {}
+            yield
+
+    def _feed(self, wanted: RowsWanted) -> None:
+        scans, shards = self._read
+        if wanted.scan not in self._scans:
+            scan = scan_of(wanted.view, wanted.columns, wanted.conditions, shards)
+            self._scans[wanted.scan] = map(encode_rows, scans.read(scan))
+        self.store.submit(Feed(wanted.ticket, bytes(next(self._scans[wanted.scan], b""))))
+
+    def pieces(
+        self, view: str, *columns: str, conditions: Any = (),
+        shards: Sequence[ShardBounds] = (S1,), visible: list[str] | None = None,
+    ) -> list[list[Any]]:  # fmt: skip
+        """Return the tables in which a view is read."""
+        with self.cursor() as cursor:
+            scans = Scans(cursor, [id for id in self.store.marks() if not is_part(id)])
+            scan = scan_of(view, columns, conditions, dict.fromkeys(scans.ranges, shards), visible)
+            return [rows.to_pylist() for rows in scans.read(scan)]
 
     def view(self, view: str, *columns: str, **more: Any) -> list[list[Any]]:
         """Return the rows of a view."""

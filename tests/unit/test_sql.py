@@ -1,16 +1,20 @@
 """User SQL: results, refusals, limits and isolation."""
 
-from collections.abc import Iterator
+import base64
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pytest
 
-from bus_kv.core.disk import Sql
+from bus_kv.core.disk import Feed, Sql
 from bus_kv.core.machine import Answered
+from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.ranges import Ranges
 from nodes.storage.sql_check import SqlRefused
-from tests.support.state import S1, State, Writer, puts, tokens
+from nodes.storage.state_snapshot import encode_rows
+from tests.support.state import S1, State, Writer, puts, result_of, sql_effect, tokens
 
 ENDLESS = "SELECT count(*) FROM kv, range(1000000000000) a WHERE a.range * seq = -1"
 UNINTERRUPTIBLE = "SELECT length((string_agg('9', '')::bignum)::varchar) FROM range(3000000)"
@@ -41,17 +45,21 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[State]:
     state.store.close()
 
 
-def query(text: str, **limits: Any) -> Sql:
-    defaults = {"groups": ["g1", "g2"], "shards": SHARDS, "rows_max": 1000, "bytes_max": 1 << 20}
-    return Sql(**{"ticket": -1, "query": text, "timeout_ms": 20_000, **defaults, **limits})
+def answer(
+    state: State, text: str, groups: Sequence[str] = ("g1", "g2"), **limits: Any
+) -> Answered:
+    with state.reading(groups, SHARDS):
+        return state.do(sql_effect(text, **limits))
 
 
 def run(state: State, text: str, **limits: Any) -> list[Any]:
-    return state.ask(query(text, **limits))
+    answered = answer(state, text, **limits)
+    assert answered.failure is None, answered
+    return result_of(answered)
 
 
 def failure(state: State, text: str, **limits: Any) -> SqlRefused:
-    return failure_in(state.do(query(text, **limits)))
+    return failure_in(answer(state, text, **limits))
 
 
 def failure_in(answer: Answered) -> SqlRefused:
@@ -151,6 +159,56 @@ def test_only_the_requested_groups_are_visible(
     for view in ("kv", "oplog"):
         query = f"SELECT key_text FROM {view} WHERE key_text IS NOT NULL ORDER BY 1"
         assert run(state, query, groups=[*groups])[1] == [[key] for key in keys]
+
+
+@pytest.mark.parametrize("is_arrow", [False, True])
+@pytest.mark.parametrize("codec", ["json", "cbor"])
+def test_pages_fit_into_a_message_and_have_every_row_once(
+    state: State, codec: str, is_arrow: bool
+) -> None:
+    text = "SELECT range AS n, chr(1) || range AS escaped FROM range(20000)"
+    limits: dict[str, Any] = {"page_bytes": 30_000, "rows_max": 20_000}
+    bodies = answer(state, text, codec=codec, is_arrow=is_arrow, **limits).rows
+    assert len(bodies) > 5
+    assert max(map(len, bodies)) <= 30_000
+    pages = [decode_body(body)[1] for body in bodies]
+    cursors = [f"n1.secret.{n}" for n in range(1, len(pages))]
+    assert [page.get("cursor") for page in pages] == [*cursors, None]
+    if is_arrow:
+        stream = b"".join(p.get("arrow") or base64.b64decode(p["arrow_b64"]) for p in pages)
+        rows = [[*row.values()] for row in pa.ipc.open_stream(stream).read_all().to_pylist()]
+    else:
+        rows = [row for page in pages for row in page["rows"]]
+    assert rows == [[n, f"\x01{n}"] for n in range(20_000)]
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("SELECT list(range) FROM range(10000)", "use the format arrow"),
+        ("SELECT [[[[[[[[1]]]]]]]]", "cast it to JSON"),
+        (f"SELECT 1 AS {'a' * 10_000}", "shorten them"),
+    ],
+    ids=["row", "nesting", "name"],
+)
+def test_a_row_that_no_page_can_carry_fails(state: State, text: str, advice: str) -> None:
+    assert advice in failure(state, text, page_bytes=10_000).message
+
+
+@pytest.mark.parametrize("is_arrow", [False, True])
+def test_an_error_after_the_first_pages_fails_the_query(state: State, is_arrow: bool) -> None:
+    text = "SELECT if(range < 400000, true, error('late')) FROM range(500000)"
+    assert (
+        "late" in failure(state, text, is_arrow=is_arrow, rows_max=10**6, page_bytes=9999).message
+    )
+
+
+@pytest.mark.parametrize("piece", [b"garbage", encode_rows(pa.table({"other": [1]}))])
+def test_an_invalid_piece_fails_the_query(state: State, piece: Any) -> None:
+    """It must not look like the end of the scan."""
+    state.store.submit(sql_effect("SELECT max(seq) FROM kv"))
+    state.store.submit(Feed(state.events.get(timeout=60).ticket, bytes(piece)))
+    assert failure_in(state.events.get(timeout=60)).code == "SQL_FAILED"
 
 
 # ---- refusals ----
@@ -278,7 +336,8 @@ def test_a_result_beyond_its_limits_fails_and_says_what_to_do(
     assert len(run(state, "FROM range(5)", rows_max=5)[1]) == 5
     for query, limits in [
         ("FROM range(1000000000000)", {"rows_max": 5}),
-        ("SELECT sha256(range::VARCHAR) FROM range(1000000000000)", {"bytes_max": 10_000}),
+        ("FROM range(1000000000000)", {"rows_max": 5, "is_arrow": True}),
+        ("SELECT sha256(range::VARCHAR) FROM range(1000000000000)", {"rows_max": 10**12}),
         ("SELECT list(range) FROM range(10000)", {"bytes_max": 10_000}),
     ]:
         error = failure(state, query, **limits)
@@ -307,14 +366,15 @@ def test_the_next_query_is_answered_at_once(state: State, text: str) -> None:
 
 def answer_while_flushing(state: State, sql: Sql, writer: Writer) -> tuple[Answered, int]:
     """Flush one new key at a time while a query runs. Return its result and the number of flushes."""
-    state.store.submit(sql)
     answer, flushes = None, 0
-    while answer is None:
-        flushes += 1
-        key = b"%d" % writer.on_disk.mark.last
-        state.store.submit(writer.flush(puts([key])))
-        while (event := state.next_event()).ticket == sql.ticket:
-            answer = event
+    with state.reading(["g1"], SHARDS):
+        state.store.submit(sql)
+        while answer is None:
+            flushes += 1
+            key = b"%d" % writer.on_disk.mark.last
+            state.store.submit(writer.flush(puts([key])))
+            while (event := state.next_event()).ticket == sql.ticket:
+                answer = event
     return answer, flushes
 
 
@@ -322,20 +382,7 @@ def test_writes_go_on_while_a_query_runs(tmp_path: Path) -> None:
     state, writer = State(tmp_path), Writer()
     state.do(writer.flush(puts(tokens(b"first"))))
     for text in (ENDLESS, UNINTERRUPTIBLE):
-        answer, flushes = answer_while_flushing(state, query(text, timeout_ms=2000), writer)
+        answer, flushes = answer_while_flushing(state, sql_effect(text, timeout_ms=2000), writer)
         assert "longer than" in failure_in(answer).message
         assert flushes > 1
-    state.store.close()
-
-
-def test_a_query_sees_one_state(tmp_path: Path) -> None:
-    """All reads of one query see the same flushes."""
-    state, writer = State(tmp_path), Writer()
-    text = "SELECT (SELECT count(*) FROM kv) = (SELECT max(seq) FROM oplog) AS same"
-    state.do(writer.flush(puts(tokens(b"first"))))
-    flushes = 0
-    while flushes < 100:
-        answer, more = answer_while_flushing(state, query(text), writer)
-        assert answer.rows[1] == [[True]]
-        flushes += more
     state.store.close()

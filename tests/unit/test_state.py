@@ -19,7 +19,6 @@ from bus_kv.core.disk import (
     RangeCount,
     RangeRead,
     RequestsOf,
-    Sql,
     Unread,
 )
 from bus_kv.protocol import batch as b
@@ -28,7 +27,15 @@ from bus_kv.protocol.ranges import key_in, position_of, prefix_of
 from nodes.storage import state_file, state_flush, state_queries
 from nodes.storage.state import SQL_QUERIES_MAX, SQL_THREADS
 from tests.support.maps import PREFIX
-from tests.support.state import ANSWER_WITHIN_S, S1, RandomWriter, State, Writer, puts, tokens
+from tests.support.state import (
+    ANSWER_WITHIN_S,
+    RandomWriter,
+    State,
+    Writer,
+    puts,
+    sql_effect,
+    tokens,
+)
 
 MANY_BYTES = 1 << 30
 
@@ -503,23 +510,17 @@ def test_the_instance_reaches_no_other_file(state: State, tmp_path: Path) -> Non
         cursor.execute(f"SELECT * FROM read_text('{tmp_path / 'secret'}')")
 
 
-def sql(query: str) -> Sql:
-    return Sql(1, ["g1"], query, rows_max=10, bytes_max=1000, timeout_ms=60_000, shards=[S1])
-
-
 def test_sql_is_answered_or_refused_with_a_code(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(1, 2))))
-    assert state.ask(sql("SELECT key_text FROM kv ORDER BY 1")) == [
-        ["key_text"], [["000001"], ["000002"]],
-    ]  # fmt: skip
-    assert str(state.do(sql("CHECKPOINT")).failure).startswith("SQL_REFUSED: ")
-    assert str(state.do(sql("SELECT nothing FROM kv")).failure).startswith("SQL_FAILED: ")
+    assert state.sql("SELECT key_text FROM kv ORDER BY 1") == [["000001"], ["000002"]]
+    assert str(state.do(sql_effect("CHECKPOINT")).failure).startswith("SQL_REFUSED: ")
+    assert str(state.do(sql_effect("SELECT nothing FROM kv")).failure).startswith("SQL_FAILED: ")
 
 
 def test_a_query_is_refused_when_the_queue_is_full(state: State, writer: Writer) -> None:
     endless = "SELECT count(*) FROM range(1000000000000) WHERE range < 0"
     for _ in range(SQL_THREADS + SQL_QUERIES_MAX + 1):
-        state.store.submit(sql(endless))
+        state.store.submit(sql_effect(endless))
     refused = [state.next_event().failure for _ in range(state.events.qsize())]
     assert refused
     assert all("overloaded" in failure for failure in refused)

@@ -13,7 +13,7 @@ from bus_kv.protocol.ranges import Ranges, position_of, prefix_of, token_range
 from nodes.storage import state_scan
 from nodes.storage.sql_worker import conditions
 from nodes.storage.state_scan import Scans
-from tests.support.state import S1, State, Writer, puts, tokens
+from tests.support.state import S1, State, Writer, puts, scan_of, tokens
 
 SCHEMA = pa.schema(
     {"key": pa.binary(), "seq": pa.int64(), "client": pa.string(), "time": pa.timestamp("us")}
@@ -79,10 +79,10 @@ def test_a_scan_sees_the_state_at_its_start(state: State) -> None:
     writer = Writer()
     state.do(writer.flush(puts(tokens(b"before"))))
     with state.cursor() as cursor:
-        scans = Scans(cursor, ["g1"], [S1])
+        scans = Scans(cursor, ["g1"])
         state.do(writer.flush(puts(tokens(b"after"))))
         for view in ("kv", "oplog"):
-            [rows] = scans.read(view, ["key"], [])
+            [rows] = scans.read(scan_of(view, ["key"], [], {"g1": [S1]}))
             assert rows.to_pylist() == [{"key": b"before"}]
 
 

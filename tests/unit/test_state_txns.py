@@ -80,6 +80,13 @@ def test_decisions_survive_a_restart(tmp_path: Path) -> None:
     state.store.close()
 
 
+def test_decisions_in_one_keyspace_name_no_key_and_no_foreign_shard(state: State) -> None:
+    state.do(decisions(Writer()))
+    confined = [[id, outcome, "s1", took_ms, None] for id, outcome, _, took_ms, _ in TOLD]
+    assert reported(state, visible=["s1"]) == confined
+    assert reported(state, visible=["s1"], conditions=[("key", "==", b"z")]) == []
+
+
 def test_a_snapshot_copies_decisions(state: State, tmp_path: Path) -> None:
     state.do(decisions(Writer()))
     copy = State(tmp_path / "copy")
@@ -135,6 +142,8 @@ def test_held_keys_are_listed(state: State, policy: str) -> None:
     assert state.view("locks", *columns, shards=shards) == [put, get]
     of_y = [("key", "==", b"y")]
     assert state.view("locks", *columns, shards=shards, conditions=of_y) == [get]
+    assert state.view("locks", "participants", shards=shards, visible=["s2"]) == [["s2"]] * 2
+    assert state.view("locks", "key", shards=[S1], visible=["s1"]) == []
 
 
 def test_expired_keys_are_invisible_unless_held(state: State) -> None:

@@ -1,4 +1,4 @@
-"""`bus-kv txns` merges the rows of several nodes."""
+"""`bus-kv txns` combines decided and undecided transactions."""
 
 from __future__ import annotations
 
@@ -16,51 +16,49 @@ if TYPE_CHECKING:
     from bus_kv.client.client import Client
 
 
-class Nodes:
-    """Two nodes, each of which answers a query over its own rows."""
+class Views:
+    """Answers queries from tables."""
 
     def __init__(self) -> None:
-        self.nodes = [duckdb.connect(), duckdb.connect()]
-        for db in self.nodes:
-            db.execute(
-                "CREATE TABLE txns (time VARCHAR, seq INT, txn_id VARCHAR, outcome VARCHAR, "
-                "duration_ms INT, participants VARCHAR, keyspace VARCHAR, key BLOB, trace_id VARCHAR);"
-                "CREATE TABLE locks (time VARCHAR, txn_id VARCHAR, participants VARCHAR, "
-                "keyspace VARCHAR, shard VARCHAR, op VARCHAR, key BLOB);"
-                "CREATE TABLE oplog (time VARCHAR, keyspace VARCHAR, shard VARCHAR, epoch INT, seq INT, "
-                "op VARCHAR, key BLOB, value BLOB, request_id VARCHAR, txn_id VARCHAR, "
-                "trace_id VARCHAR, outcome VARCHAR, group_id VARCHAR)"
-            )
+        self.db = duckdb.connect()
+        self.db.execute(
+            "CREATE TABLE txns (time VARCHAR, seq INT, txn_id VARCHAR, outcome VARCHAR, "
+            "duration_ms INT, participants VARCHAR, keyspace VARCHAR, key BLOB, trace_id VARCHAR);"
+            "CREATE TABLE locks (time VARCHAR, txn_id VARCHAR, participants VARCHAR, "
+            "keyspace VARCHAR, shard VARCHAR, op VARCHAR, key BLOB);"
+            "CREATE TABLE oplog (time VARCHAR, keyspace VARCHAR, shard VARCHAR, epoch INT, seq INT, "
+            "op VARCHAR, key BLOB, value BLOB, request_id VARCHAR, txn_id VARCHAR, "
+            "trace_id VARCHAR, outcome VARCHAR, group_id VARCHAR)"
+        )
 
     async def sql(self, query: str) -> Rows:
-        found = [db.execute(query) for db in self.nodes]
-        columns = [column[0] for column in found[0].description or ()]
-        return Rows(columns, [[*row] for rows in found for row in rows.fetchall()])
+        found = self.db.sql(query)
+        return Rows(found.columns, [[*row] for row in found.fetchall()])
 
-    def decide(self, node: int, time: str, id: str) -> None:
+    def decide(self, time: str, id: str) -> None:
         row = (time, 1, id, "committed", 5, "s1,s2", "default", None, None)
-        self.nodes[node].execute("INSERT INTO txns VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", row)
+        self.db.execute("INSERT INTO txns VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", row)
 
-    def hold(self, node: int, time: str, id: str) -> None:
+    def hold(self, time: str, id: str) -> None:
         row = (time, id, "s1,s2", "default", "s2", "put", b"k")
-        self.nodes[node].execute("INSERT INTO locks VALUES (?, ?, ?, ?, ?, ?, ?)", row)
+        self.db.execute("INSERT INTO locks VALUES (?, ?, ?, ?, ?, ?, ?)", row)
 
 
 @pytest.fixture
-def nodes() -> Iterator[Nodes]:
-    nodes = Nodes()
-    yield nodes
-    for db in nodes.nodes:
-        db.close()
+def views() -> Iterator[Views]:
+    views = Views()
+    yield views
+    views.db.close()
 
 
 @pytest.mark.asyncio
-async def test_the_list_covers_all_nodes_and_undecided_transactions(nodes: Nodes) -> None:
+async def test_the_list_has_each_undecided_transaction_once(views: Views) -> None:
     for i in range(6):
-        nodes.decide(i % 2, f"{i}", f"c:{i}")
-    nodes.hold(0, "1", "c:0")  # decided long ago, and not settled yet
-    nodes.hold(1, "5.5", "c:9")
-    db = cast("Client", nodes)
+        views.decide(f"{i}", f"c:{i}")
+    views.hold("7", "c:0")  # decided long ago, and not settled yet
+    views.hold("5.5", "c:9")
+    views.hold("5.6", "c:9")
+    db = cast("Client", views)
 
     found: list[dict[str, Any]] = await newest_txns(db, 3)
 

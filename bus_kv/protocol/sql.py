@@ -1,0 +1,127 @@
+"""The messages by which nodes run an SQL query together (nodes/DESIGN.md, "SQL"), and the views of the cluster."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import Annotated, Any, Literal, NotRequired, TypeAlias, TypedDict
+
+from msgspec import Meta
+
+from bus_kv.errors import MalformedRequest
+from bus_kv.protocol.codec import Count, Id, Text, TraceContext
+from bus_kv.protocol.ranges import PREFIX_BYTES
+
+CLUSTER_VIEWS = {
+    "shards": {
+        "keyspace": "VARCHAR", "shard": "VARCHAR", "start_key": "BLOB", "end_key": "BLOB",
+        "state": "VARCHAR", "epoch": "BIGINT", "primary_node": "VARCHAR", "members": "VARCHAR[]",
+        "keys": "BIGINT", "bytes": "BIGINT", "load": "DOUBLE", "group_id": "VARCHAR",
+    },
+    "nodes": {
+        "node": "VARCHAR", "state": "VARCHAR", "zone": "VARCHAR", "weight": "BIGINT",
+        "version": "VARCHAR", "replicas": "BIGINT", "primaries": "BIGINT", "trouble": "VARCHAR",
+    },
+    "failovers": {
+        "time": "TIMESTAMP", "state": "VARCHAR", "cause": "VARCHAR", "old_primary": "VARCHAR",
+        "new_primary": "VARCHAR", "ended_epoch": "BIGINT", "epoch": "BIGINT",
+        "duration_ms": "BIGINT", "group_id": "VARCHAR",
+    },
+}  # fmt: skip
+"""The views that describe the cluster, with the type of each column. nodes/storage defines the views of the data."""
+
+SCANS_MAX = 16
+"""Unfinished scans that a query keeps. A query reads one view at a time, but abandons a scan at a LIMIT."""
+
+Condition: TypeAlias = tuple[Text, Literal["==", "!=", "<", "<=", ">", ">="], Any]
+"""A column, a comparison and a constant. The state checks that the constant has the type of the column."""
+_Token: TypeAlias = Annotated[bytes, Meta(min_length=PREFIX_BYTES)]
+
+
+class Wanted(TypedDict):
+    """The request of a query's process for the next piece of a scan: see `RowsWanted`."""
+
+    scan: Count
+    view: Text
+    columns: list[Text]
+    conditions: list[Condition]
+    views: list[Text]
+
+
+class Scan(TypedDict):
+    """One pass over a view on one node."""
+
+    view: Text
+    columns: list[Text]
+    conditions: list[Condition]
+    """Rows that fail a condition may be omitted."""
+    shards: dict[Id, list[tuple[_Token, _Token, Id, Id]]]
+    """Group -> its `ShardBounds` to read, in ascending order."""
+    visible: list[Id] | None
+    """For a query in one keyspace: all shards of that keyspace. Rows name no other shard, and no foreign key."""
+
+
+def check_bounds(scan: Scan) -> None:
+    """Raise MalformedRequest unless the shards of each group are ascending and disjoint."""
+    for shards in scan["shards"].values():
+        is_ordered = all(left[1] <= right[0] for left, right in pairwise(shards))
+        if not is_ordered or any(start >= end for start, end, _, _ in shards):
+            raise MalformedRequest("the shards of a scan must be ascending and disjoint")
+
+
+class _Message(TypedDict):
+    type: str
+
+
+class _AboutRead(_Message):
+    read: Text
+    """The secret id of a read transaction."""
+
+
+class _Begin(_AboutRead):
+    groups: Annotated[list[Id], Meta(min_length=1)]
+    settled: tuple[bytes, bytes]
+    """The transactions that hold these tokens for writing must be settled first."""
+    lifetime_ms: Count
+    trace: NotRequired[TraceContext]
+
+
+class _Begun(_Message):
+    ranges: dict[Id, list[bytes]]
+    """The tokens that each group has in the read transaction."""
+    map_version: Count
+
+
+class _Fetch(_AboutRead):
+    scan: Count
+    number: Count
+    """Counts the requests of a scan from 0."""
+    bytes_max: Annotated[int, Meta(ge=1024)]
+    begins: Scan | None
+    """Present in request 0."""
+
+
+class _Chunk(_Message):
+    chunk: bytes | None
+    """The next bytes of an Arrow IPC stream; None at the end of the scan."""
+    ends_piece: bool
+
+
+class _FetchPage(_Message):
+    cursor: Text
+    keyspace: Id | None
+    codec: Literal["json", "cbor"]
+
+
+class _Page(_Message):
+    body: bytes | None
+
+
+class _Refused(_Message):
+    reason: str
+
+
+SQL_REQUESTS = {
+    "sql_begin": _Begin, "sql_fetch": _Fetch, "sql_end": _AboutRead, "sql_page": _FetchPage,
+}  # fmt: skip
+SQL_REPLIES = {"sql_begin": _Begun, "sql_fetch": _Chunk, "sql_page": _Page, "refused": _Refused}
+"""A reply has the type of its request, unless it is a refusal."""
