@@ -31,6 +31,8 @@ DELETE_PREFIX_KEYS_MAX = 1000
 """Keys that one delete_prefix request deletes. Its reply says whether more remain."""
 TAIL_BYTES_MAX = 64 << 20
 """Bytes per group that are appended but not yet durable. Further writes fail with OVERLOADED."""
+SQL_NICENESS = 5
+"""Scheduling priority of SQL processes and scans. A node's requests come first."""
 REPLICATION_FACTOR_MAX = 7
 TTL_MS_MAX = 100 * 366 * 24 * 3600 * 1000
 """A hundred years. A larger TTL is probably in the wrong unit."""

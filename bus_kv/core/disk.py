@@ -383,6 +383,7 @@ class ReadChunk:
     number: int
     bytes_max: int
     begins: Scan | None
+    is_remote: bool
 
 
 @dataclass(slots=True)

@@ -95,7 +95,6 @@ class _Fetch(_AboutRead):
     scan: Count
     number: Count
     """Counts the requests of a scan from 0."""
-    bytes_max: Annotated[int, Meta(ge=1024)]
     begins: Scan | None
     """Present in request 0."""
 

@@ -64,7 +64,7 @@ class Control:
             "remembered": self._on_remembered,
             "copies": self._on_copies,
             "sql_begin": sql.source.on_begin,
-            "sql_fetch": sql.source.on_remote_fetch,
+            "sql_fetch": sql.source.on_fetch,
             "sql_end": sql.source.on_end,
             "sql_page": sql.results.on_page,
         }

@@ -56,12 +56,9 @@ QUERIES_MAX = 64
 REPLY_WITHIN_NS = (PAGE_TIMEOUT_MS + 500) * MILLISECOND_NS
 PAUSE_NS_MIN, PAUSE_NS_MAX = 20 * MILLISECOND_NS, 400 * MILLISECOND_NS
 """The pause between attempts doubles within these bounds."""
-CHUNK_BYTES = 256 << 10
-"""Size of a chunk on the bus. It is small because replication shares the connection."""
 PIECES_AHEAD = 2
 """A scan stops fetching while this many pieces wait for the process."""
 NO_ANSWER = "it does not answer"
-GONE = "it is not running"
 
 
 @dataclass(slots=True)
@@ -345,11 +342,9 @@ class SqlGateway(TimedComponent):
         for id, stream in [*scan.streams.items()]:
             if stream.is_fetching or len(scan.pieces) >= PIECES_AHEAD or attempt.failure:
                 continue
-            is_local = id == node.config.id
             request: dict[str, Any] = {
                 "type": "sql_fetch", "read": attempt.read, "scan": wanted.scan,
                 "number": stream.number, "begins": None,
-                "bytes_max": 8 * CHUNK_BYTES if is_local else min(CHUNK_BYTES, node.sizes.entry),
             }  # fmt: skip
             if not stream.number:
                 is_confined = attempt.query.request.keyspace
@@ -358,7 +353,7 @@ class SqlGateway(TimedComponent):
                     "shards": attempt.shards[id],
                     "visible": [s.id for s in attempt.shards_in_scope()] if is_confined else None,
                 }  # fmt: skip
-                if not is_local and len(encode_cbor(request)) > node.sizes.message:
+                if len(encode_cbor(request)) > node.sizes.message:
                     request["begins"]["conditions"] = []  # the process applies them anyway
             stream.number, stream.is_fetching = stream.number + 1, True
             self._ask(id, request, partial(self._on_chunk, attempt, scan, id))
@@ -405,9 +400,9 @@ class SqlGateway(TimedComponent):
     def _ask(self, id: str, request: dict[str, Any], on_reply: Reply) -> None:
         """Send a request to a node, which may be this one. Silence becomes a refusal."""
         if id == self._node.config.id:
-            handlers = {
-                "sql_begin": self.source.on_begin, "sql_fetch": self.source.on_fetch,
-                "sql_page": self.results.on_page,
+            handlers: dict[str, Callable[[dict[str, Any], Reply], None]] = {
+                "sql_begin": self.source.on_begin, "sql_page": self.results.on_page,
+                "sql_fetch": partial(self.source.on_fetch, is_remote=False),
             }  # fmt: skip
             return handlers[request["type"]](request, on_reply)
         correlation = self._node.request_node(id, encode_cbor(request))
@@ -419,7 +414,7 @@ class SqlGateway(TimedComponent):
         """Handle another node's reply. Return False if no query is waiting for it."""
         if correlation not in self._calls:
             return False
-        expected, reply = (self._calls[correlation][1], "refused"), refusal(GONE)
+        expected, reply = (self._calls[correlation][1], "refused"), refusal("it is not running")
         try:
             if body is not None:
                 reply = decode(body, {type: SQL_REPLIES[type] for type in expected})

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 BEGINNING_MAX = 256
 POLL_NS = 5 * MILLISECOND_NS
 """Interval at which the primary checks whether the holds that a query waits for are settled."""
+CHUNK_BYTES = 256 << 10
+"""Size of a chunk on the bus. It is small because replication shares the connection."""
+LOCAL_CHUNK_BYTES = 2 << 20
 GRACE_MS = 1000
 """How long a read transaction may outlive the timeout of a query."""
 
@@ -136,7 +139,7 @@ class SqlSource(TimedComponent):
 
     # ---- scans ----
 
-    def on_fetch(self, request: dict[str, Any], reply: Reply) -> None:
+    def on_fetch(self, request: dict[str, Any], reply: Reply, is_remote: bool = True) -> None:
         """Read the next chunk of a scan. Raises MalformedRequest."""
         if request["begins"] is not None:
             check_bounds(request["begins"])
@@ -146,13 +149,10 @@ class SqlSource(TimedComponent):
                 return reply(refusal(failure))
             return reply({"type": "sql_fetch", "chunk": rows[0], "ends_piece": rows[1]})
 
-        names = ("read", "scan", "number", "bytes_max", "begins")
-        self._node.query_disk(ReadChunk(0, *[request[name] for name in names]), on_chunk)
-
-    def on_remote_fetch(self, request: dict[str, Any], reply: Reply) -> None:
-        """Like `on_fetch`, for a reply that must fit into a message."""
-        bytes_max = min(request["bytes_max"], self._node.sizes.entry)
-        self.on_fetch({**request, "bytes_max": bytes_max}, reply)
+        bytes_max = min(CHUNK_BYTES, self._node.sizes.entry) if is_remote else LOCAL_CHUNK_BYTES
+        position = request["read"], request["scan"], request["number"]
+        read = ReadChunk(0, *position, bytes_max, request["begins"], is_remote)
+        self._node.query_disk(read, on_chunk)
 
     def on_end(self, request: dict[str, Any], _reply: Reply) -> None:
         self._forget(request["read"])

@@ -36,11 +36,13 @@ PIECE_BYTES = 1 << 20
 class _Stream:
     """Encodes the tables of a scan as Arrow IPC streams, called pieces, and cuts these into chunks."""
 
-    def __init__(self, tables: Iterator[Any]) -> None:
+    def __init__(self, tables: Iterator[Any], is_remote: bool) -> None:
         self.number = 0
         """The number of the next request."""
         self.buffered_bytes = 0
         self._tables = tables
+        # Compressing here costs less than the bytes would cost two event loops and nats-server.
+        self._compression = "lz4" if is_remote else None
         self._rows: Any = ()
         self._rows_per_piece = 0
         self._piece = memoryview(b"")
@@ -55,7 +57,9 @@ class _Stream:
             self.buffered_bytes = self._rows.get_total_buffer_size()
             self._rows_per_piece = 1 + len(self._rows) * PIECE_BYTES // (1 + self.buffered_bytes)
         if not self._piece and len(self._rows):
-            self._piece = memoryview(encode_rows(self._rows.slice(0, self._rows_per_piece)))
+            self._piece = memoryview(
+                encode_rows(self._rows.slice(0, self._rows_per_piece), self._compression)
+            )
             self._rows = self._rows.slice(self._rows_per_piece)
         chunk, self._piece = self._piece[:bytes_max], self._piece[bytes_max:]
         return [bytes(chunk), not self._piece]
@@ -106,7 +110,7 @@ class SqlReads:
             raise ScanRefused("the query's read transaction has ended")
         stream = read.streams.pop(request.scan, None)
         if stream is None and request.begins is not None:
-            stream = _Stream(read.scans.read(request.begins))
+            stream = _Stream(read.scans.read(request.begins), request.is_remote)
         # After a lost or repeated request the query would miss rows.
         if stream is None or stream.number != request.number:
             raise ScanRefused("the scan is not at that position")

@@ -32,7 +32,7 @@ import pyarrow as pa
 import pyarrow.dataset
 
 from bus_kv.core.disk import Sql
-from bus_kv.knobs import SECOND_NS
+from bus_kv.knobs import SECOND_NS, SQL_NICENESS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.sql import CLUSTER_VIEWS
 from nodes.storage.sql_check import SqlRefused, check, out_of_memory
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
 
     from duckdb import DuckDBPyConnection
 
-NICENESS = 5
-"""The node's requests take priority over SQL."""
 COUNTED_SHARE = 0.75
 """Share of the memory given to DuckDB's own limit, which does not count all allocations."""
 KEPT_BYTES = 64 << 20
@@ -63,7 +61,7 @@ COLUMNS = CLUSTER_VIEWS | {
 def main(memory_mb: int) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a stopping node finishes its queries first
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    os.nice(NICENESS)
+    os.nice(SQL_NICENESS)
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")  # the OOM killer spares the node
     control = socket.socket(fileno=sys.stdin.fileno())
@@ -180,7 +178,9 @@ class _Node:
             yield pa.table({name: columns[name] for name in schema.names}, schema)
             return
         while piece := self.connection.recv_bytes():
-            rows = pa.ipc.open_stream(piece).read_all()
+            rows = pa.ipc.open_stream(
+                piece, options=pa.ipc.IpcReadOptions(use_threads=False)
+            ).read_all()
             rows.validate(full=True)  # it may come from the bus, and DuckDB trusts its offsets
             if rows.schema != schema:
                 raise ValueError("a node has sent other columns: it runs another release")

@@ -11,6 +11,8 @@ full, a flush is retried until there is space. A damaged file stops the node.
 from __future__ import annotations
 
 import logging
+import os
+import sys
 import threading
 import time
 from collections import deque
@@ -34,7 +36,7 @@ from bus_kv.core.disk import (
     Sql,
 )
 from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
-from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
 from bus_kv.runtime.background import NamedThread
 from bus_kv.runtime.clock import Clock
@@ -285,6 +287,8 @@ class StateStore:
 
     def _serve_scans(self) -> None:
         reads = self._sql_reads
+        if sys.platform == "linux":  # elsewhere the priority belongs to the whole process
+            os.nice(SQL_NICENESS)
         while not self._scan_steps.is_closed:
             if step := self._scan_steps.take(EXPIRY_INTERVAL_S if len(reads) else None):
                 self._on_event(self._execute(step, reads.execute))

@@ -167,10 +167,11 @@ def _encode_chunk(rows: Any, bytes_max: int) -> tuple[bytes, int]:
             return chunk.to_pybytes(), count
 
 
-def encode_rows(rows: Any) -> Any:
+def encode_rows(rows: Any, compression: str | None = None) -> Any:
     """Return a buffer with the table as an Arrow IPC stream."""
     sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, rows.schema) as writer:
+    options = pa.ipc.IpcWriteOptions(compression=compression, use_threads=False)
+    with pa.ipc.new_stream(sink, rows.schema, options=options) as writer:
         writer.write_table(rows)
     return sink.getvalue()
 

@@ -194,7 +194,7 @@ CONTROL: list[Any] = [
     {"type": "count", "group": "g1", "ranges": [b"a"]}, {"type": "middle", "group": "g1"},
     {"type": "notices", "items": [{"type": "ack"}]}, {"type": "notices", "items": [{"type": "here", "group": {}}]},
     {"type": "fetch", "group": "g1", "epoch": "1", "token": 1, "incarnation": 1, "after": 5},
-    {"type": "snapshot", "group": ["g1"]}, {"type": "sql", "groups": [1], "query": None},
+    {"type": "snapshot", "group": ["g1"]}, {"type": "sql_begin", "groups": [1], "read": None},
     {"type": "rolled_back", "group": "g1", "epoch": 1, "token": "", "entries": 7}, {"type": "hello"},
     {"type": "hello", "run": 5}, {"type": "open", "record": {"id": "g1"}}, {"type": "active", "record": 1},
 ]  # fmt: skip

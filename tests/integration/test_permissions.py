@@ -84,6 +84,7 @@ async def test_every_role_can_do_its_work(cluster: Cluster) -> None:
         await db.put("k009", "after a takeover")
         assert (await db.get("k008")).text == "after a transfer"
         async with connected(cluster, "analyst") as analyst:
+            await analyst.sql("FROM failovers")  # the node reads them from JetStream
             rows = await analyst.sql("SELECT count(*) FROM kv")
         assert rows.rows == [[300]]
 

@@ -277,7 +277,7 @@ async def tell(cluster: Cluster, type: str, read: str, **fields: Any) -> dict[st
     """Send a message to n1, as another node would."""
     defaults = {
         "groups": ["g1"], "settled": [b"", b""], "lifetime_ms": 10_000, "scan": 1, "number": 0,
-        "bytes_max": 1024, "begins": SCAN,
+        "begins": SCAN,
     }  # fmt: skip
     body = cbor2.dumps({"type": type, "read": read, **defaults, **fields})
     return (await cluster.bus.ask_raw("node.n1.inbox", body, DEADLINE_S)).fields
