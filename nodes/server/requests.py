@@ -308,7 +308,7 @@ class Requests:
         node, body, failure = self._node, None, None
         if isinstance(result, BusKVError):
             failure = result
-        elif isinstance(result, bytes):  # already encoded
+        elif isinstance(result, bytes):
             body = result
         else:
             room = node.sizes.message - (0 if to.index is None else REPLY_OVERHEAD_BYTES)

@@ -402,6 +402,12 @@ LAYOUTS = ["shards", "shards by splits", "keyspaces", "groups"]
         ("--shards 4 --keyspaces 3 --groups 2 --nodes 1", "shards", "of", LAYOUTS * 2),
         ("--transactions --nodes 1", "transactions", "groups", [1, 2] * 4),
         ("--idle-shards 50", "idle", "shards", [50] * 3),
+        (
+            "--watchers 3 --nodes 1",
+            "watchers",
+            "unit",
+            ["keys/s", "primary's us/put"] * 3 + ["p50 ms"],
+        ),
         ("put --doubled --nodes 1", "doubled", "count", [2]),
     ],
 )
@@ -416,6 +422,16 @@ async def test_bench_measures_shards_and_transactions(
     rows = ran.document()[table]
     assert sorted(row[column] for row in rows) == sorted(expected)
     assert rows[-1]["ratio"] > 0 if table == "idle" else all(r["ratio"]["min"] > 0 for r in rows)
+
+
+async def test_bench_measures_sql(nats_binary: Path, tmp_path: Path):
+    ran = await run_module(
+        *("bus_kv", *BENCH, "sql", "--nodes=1", "--rounds=1", "--json", "--data", str(tmp_path)),
+        env={"NATS_SERVER": str(nats_binary)},
+    )
+    assert ran.code == 0, ran.text + ran.err
+    rows = ran.document()["sql"]
+    assert [row["rows/s"]["min"] > 0 and row["ratio"]["min"] > 0 for row in rows] == [True] * 3
 
 
 async def test_bench_measures_a_move(nats_binary: Path, tmp_path: Path):

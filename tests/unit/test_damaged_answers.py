@@ -28,7 +28,7 @@ ASKED: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
     ),
     "history": ("history", {"key": "k"}, {"key": b"k", "versions": [ITEM], "next": [2, 7]}),
     "receipt": ("receipt", {"shard": "s1", "version": [2, 7]}, {"state": "quorum"}),
-    "sql": ("sql", {"query": "SELECT 1"}, {"columns": ["a"], "rows": [[1]]}),
+    "sql": ("sql", {"cursor": f"n1.{'0' * 32}.1"}, {"type": "sql_page", "body": b"{}"}),
     "failure": ("get", {"key": "k"}, {"code": "OVERLOADED", "message": "m", "retry": True}),
 }  # fmt: skip
 
