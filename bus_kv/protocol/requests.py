@@ -362,11 +362,7 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
         case "changes":
             return _read(fields, _Changes, verb).request(keyspace)
         case "sql":
-            sql = _read(fields, _Sql, verb)
-            if not (sql.query or sql.cursor):
-                raise MalformedRequest("sql needs a query")
-            scope = keyspace if "keyspace" in body else None
-            return SqlRequest(sql.query, scope, sql.cursor or "", sql.format == "arrow")
+            return _sql(_read(fields, _Sql, verb), keyspace if "keyspace" in body else None)
         case "map":
             return InfoRequest(verb, _read(fields, _Map, verb).cached)
         case "health" | "stats":
@@ -390,6 +386,12 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
     if len(request.batch) > sizes.operations:
         raise MalformedRequest(f"ops may have at most {sizes.operations} operations")
     return request
+
+
+def _sql(sql: _Sql, keyspace: str | None) -> SqlRequest:
+    if not (sql.query or sql.cursor):
+        raise MalformedRequest("sql needs a query")
+    return SqlRequest(sql.query, keyspace, sql.cursor or "", sql.format == "arrow")
 
 
 def parse_common(body: dict[str, Any], what: str) -> tuple[str, str | None, RequestId | None]:
