@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import re
 import secrets
 import ssl
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -29,6 +30,7 @@ from nats.js.errors import (
     NotFoundError,
     ServiceUnavailableError,
 )  # fmt: skip
+from nats.protocol import parser
 
 from bus_kv.core.counters import Dropped
 from bus_kv.core.machine import Responded, Stored
@@ -68,6 +70,13 @@ KEPT_AGE_S = 30 * 24 * 3600.0
 WRONG_SEQUENCE_CODES = (10071, 10164)
 """JetStream's error codes for a failed compare-and-set."""
 
+# The server allows a vertical tab or form feed in a subject. nats-py takes it for a space and drops the connection, so
+# any client could disconnect a node with its reply subject.
+parser.MSG_RE, parser.HMSG_RE = (
+    re.compile(regex.pattern.replace(rb"[^\s]", rb"[^ \t\r\n]"))
+    for regex in (parser.MSG_RE, parser.HMSG_RE)
+)
+
 
 class BusError(BusKVError):
     """NATS refused an operation. The message says what to do."""
@@ -100,9 +109,10 @@ class _Client(NatsClient):
     def __init__(self, root: str = "", dropped: Dropped | None = None) -> None:
         super().__init__()
         self._dropped = dropped or Dropped()
-        self._forbidden_reply_prefixes = (b"$", f"{root}.".encode())
+        self._forbidden_reply_prefixes = ("$", f"{root}.".lower()) if root else ()
         """No reply subject may begin with these. Otherwise a client could make this process write to JetStream, or send
-        messages to the cluster in its name."""
+        messages to the cluster in its name. Case is ignored, as in `Rights`: the server's refusal of a reply must not
+        pass for the refusal of this process's own requests."""
         self.listeners: dict[int, OnMessage] = {}
         """Subscription id -> callback, which is called as soon as a message is read."""
         self._writer: Any = None
@@ -165,7 +175,8 @@ class _Client(NatsClient):
             return await self.renew()
         self.stats["in_msgs"] += 1
         self.stats["in_bytes"] += len(data)
-        if reply.startswith(self._forbidden_reply_prefixes):
+        text = reply.decode(errors="replace").lower()
+        if text.startswith(self._forbidden_reply_prefixes) or not text.isprintable():
             return self._drop(f"the reply subject must be an inbox, not {reply[:100]!r}")
         try:
             header = await self._process_headers(headers) if headers else None
@@ -223,9 +234,12 @@ class NatsBus:
     """A NATS connection that reconnects until it is closed."""
 
     def __init__(
-        self, options: ConnectOptions, on_restored: Callable[[], None] | None = None
-    ) -> None:
+        self, options: ConnectOptions, on_restored: Callable[[], None] | None = None, *,
+        sends_replies: bool = True,
+    ) -> None:  # fmt: skip
+        """Only a connection that never replies accepts messages with any reply subject, such as JetStream's."""
         self._options = options
+        self._guarded_root = options.root if sends_replies else ""
         self._on_restored = on_restored or (lambda: None)
         self._inbox = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
         self._rights = Rights(options.user_label, self._inbox)
@@ -238,7 +252,7 @@ class NatsBus:
 
     async def open(self, deadline_s: float = 10.0) -> None:
         """Connect. Raises BusUnreachable after `deadline_s`, or CredentialsRefused immediately."""
-        client, errors = _Client(self._options.root, self._dropped), list[Exception]()
+        client, errors = _Client(self._guarded_root, self._dropped), list[Exception]()
         client.wants_tls = self._options.uses_tls
 
         async def on_first_error(error: Exception) -> None:
@@ -368,15 +382,17 @@ class NatsBus:
             raise self._rights.inbox_refusal
 
     async def ask(
-        self, correlation: int, subject: str, body: bytes, headers: Mapping[str, str] | None = None
-    ) -> None:
-        """Send a request. Its reply, or a permission error, arrives as a Responded event."""
+        self, correlation: int, subject: str, body: bytes, headers: Mapping[str, str] | None = None,
+        reply: str = "",
+    ) -> None:  # fmt: skip
+        """Send a request. A permission error arrives as a Responded event. So does the reply, unless `reply` is set."""
         if self._rights.inbox_refusal is not None:
             refusal = encode_cbor(self._rights.inbox_refusal.to_body())
             self._on_response(Responded(correlation, refusal))
             return
         self._rights.on_request(correlation, subject)
-        await self.publish(subject, body, reply=self.reply_subject(correlation), headers=headers)
+        reply = reply or self.reply_subject(correlation)
+        await self.publish(subject, body, reply=reply, headers=headers)
 
     async def publish(
         self, subject: str, body: bytes, *, reply: str = "",
