@@ -5,6 +5,7 @@ import contextlib
 import os
 import signal
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -30,7 +31,7 @@ HANGS_S = 30.0
 async def cluster(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Cluster]:
-    """Three nodes. Any node can receive a query, and the primary runs it."""
+    """Three nodes. Any node can run a query."""
     folder = tmp_path_factory.mktemp("sql")
     async with cluster_on(
         nats_url, folder, nodes=3, sql_timeout_ms=SQL_TIMEOUT_MS, sql_memory_mb=256, **NO_DETECTION
@@ -39,8 +40,9 @@ async def cluster(
         yield cluster
 
 
-async def ask(cluster: Cluster, query: str, codec: str = "json") -> Reply:
-    return await cluster.bus.ask("sql", codec=codec, timeout_s=HANGS_S, query=query)
+async def ask(cluster: Cluster, query: str, codec: str = "json", node: str = "") -> Reply:
+    subject = f"node.{node}.verb.sql" if node else "sql"
+    return await cluster.bus.ask(subject, codec=codec, timeout_s=HANGS_S, query=query)
 
 
 @pytest.mark.parametrize("codec", ["json", "cbor"])
@@ -110,10 +112,13 @@ async def test_an_endless_query_ends_and_writes_continue(cluster: Cluster) -> No
 
 
 async def is_served(cluster: Cluster) -> None:
-    async def is_answered() -> bool:
-        return (await ask(cluster, "SELECT 1")).code is None
+    """Wait until every node runs a query."""
 
-    await until(is_answered)
+    async def is_answered(node: str) -> bool:
+        return (await ask(cluster, "SELECT 1", node=node)).code is None
+
+    for node in ("n1", "n2", "n3"):
+        await until(partial(is_answered, node))
 
 
 async def test_queries_over_the_limit_all_get_a_reply(cluster: Cluster) -> None:
@@ -166,7 +171,7 @@ async def test_queries_continue_when_their_processes_are_killed(cluster: Cluster
 
 
 async def test_the_processes_of_queries_end_with_their_node(cluster: Cluster) -> None:
-    query = asyncio.create_task(ask(cluster, ENDLESS))
+    query = asyncio.create_task(ask(cluster, ENDLESS, node="n1"))
     processes = descendants(cluster.pid("n1"))
     assert processes
     cluster.kill("n1")
