@@ -33,6 +33,8 @@ DELETE_PREFIX_KEYS_MAX = 1000
 """Keys that one delete_prefix request deletes. Its reply says whether more remain."""
 TAIL_BYTES_MAX = 64 << 20
 """Bytes per group that are appended but not yet durable. Further writes fail with OVERLOADED."""
+SQL_NICENESS = 5
+"""Scheduling priority of SQL processes and scans. A node's requests come first."""
 REPLICATION_FACTOR_MAX = 7
 TTL_MS_MAX = 100 * 366 * 24 * 3600 * 1000
 """A hundred years. A larger TTL is probably in the wrong unit."""
@@ -114,8 +116,10 @@ class Knobs:
     """How long the result of a request_id is stored."""
     sql_timeout_ms: int = 10_000
     """Time limit for a query. A slower query fails with SQL_FAILED."""
-    sql_rows_max: int = 100_000
-    """Rows in one result. The result must also fit into a message."""
+    sql_rows_max: int = 10_000_000
+    """Rows in one result."""
+    sql_result_mb: int = 128
+    """Encoded size of one result. A node keeps up to three times this for results that are being fetched."""
     sql_memory_mb: int = 1024
     """Memory limit of a query process. A node runs up to two."""
 

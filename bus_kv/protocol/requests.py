@@ -113,7 +113,10 @@ class ReceiptRequest:
 class SqlRequest:
     query: str
     keyspace: str | None = None
-    """The only keyspace that the query may see. None stands for all."""
+    """The only keyspace that the query sees; None for all."""
+    cursor: str = ""
+    """Set if the request continues a result. The query is then ignored."""
+    is_arrow: bool = False
     verb: str = field(default="sql", init=False)
 
 
@@ -266,7 +269,11 @@ class _Receipt(_Fields):
 
 
 class _Sql(_Fields):
-    query: _Text
+    query: _Text = ""
+    cursor: (
+        Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\.[0-9a-f]{32}\.[0-9]{1,9}\Z")] | None
+    ) = None
+    format: Annotated[str, Meta(pattern=r"^(rows|arrow)\Z")] = "rows"
 
 
 class _Map(_Fields):
@@ -297,6 +304,7 @@ _EXPECTED = {
     "limit": f"a whole number from 1 to {knobs.SCAN_LIMIT_MAX}",
     "index": f"the index of an operation in its batch, below {knobs.OPS_MAX}",
     "piece": f"[number, count], with 1 <= number <= count <= {knobs.TXN_PIECES_MAX}",
+    "format": "rows or arrow",
     "by": "a decimal integer",
     "cursor": "the cursor of the previous page",
 }
@@ -356,7 +364,7 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
         case "changes":
             return _read(fields, _Changes, verb).request(keyspace)
         case "sql":
-            return SqlRequest(_read(fields, _Sql, verb).query, body.get("keyspace"))
+            return _sql(_read(fields, _Sql, verb), body.get("keyspace"))
         case "map":
             return InfoRequest(verb, _read(fields, _Map, verb).cached)
         case "health" | "stats":
@@ -380,6 +388,12 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
     if len(request.batch) > sizes.operations:
         raise MalformedRequest(f"ops may have at most {sizes.operations} operations")
     return request
+
+
+def _sql(sql: _Sql, keyspace: str | None) -> SqlRequest:
+    if not (sql.query or sql.cursor):
+        raise MalformedRequest("sql needs a query")
+    return SqlRequest(sql.query, keyspace, sql.cursor or "", sql.format == "arrow")
 
 
 def parse_common(body: dict[str, Any], what: str) -> tuple[str, str | None, RequestId | None]:

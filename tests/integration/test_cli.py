@@ -424,6 +424,16 @@ async def test_bench_measures_shards_and_transactions(
     assert rows[-1]["ratio"] > 0 if table == "idle" else all(r["ratio"]["min"] > 0 for r in rows)
 
 
+async def test_bench_measures_sql(nats_binary: Path, tmp_path: Path):
+    ran = await run_module(
+        *("bus_kv", *BENCH, "sql", "--nodes=1", "--rounds=1", "--json", "--data", str(tmp_path)),
+        env={"NATS_SERVER": str(nats_binary)},
+    )
+    assert ran.code == 0, ran.text + ran.err
+    rows = ran.document()["sql"]
+    assert [row["rows/s"]["min"] > 0 and row["ratio"]["min"] > 0 for row in rows] == [True] * 3
+
+
 async def test_bench_measures_a_move(nats_binary: Path, tmp_path: Path):
     ran = await run_module(
         *("bus_kv", *BENCH, "move", "--nodes=1", "--rounds=2", "--json", "--data", str(tmp_path)),

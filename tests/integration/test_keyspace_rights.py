@@ -196,6 +196,16 @@ async def test_a_read_only_user_reads_in_every_way_and_never_writes(cluster: Clu
             await db.watch("w/")
 
 
+async def test_sql_shows_one_keyspace_and_continues_on_its_subject(cluster: Cluster) -> None:
+    await cluster.bus.ok("put.orders", key="seen", value="1")
+    async with connected(cluster, "re-ports") as db:
+        for view in ("kv", "oplog", "shards"):
+            assert (await db.sql(f"SELECT DISTINCT keyspace FROM {view}")).rows == [["orders"]]
+        assert len((await db.sql("SELECT md5(range::VARCHAR) FROM range(70000)")).rows) == 70_000
+        with pytest.raises(Forbidden):
+            await db.sql("FROM kv", keyspace="default")
+
+
 async def test_the_command_line_and_the_blocking_client_work(cluster: Cluster) -> None:
     options = [f"--{name.replace('_', '-')}={value}" for name, value in tenant("shop").items()]
     for command in (["put", "cli", "1"], ["get", "cli"], ["scan"], ["history", "cli"]):
