@@ -7,7 +7,7 @@ SHELL := bash
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check up traces sim bench lock clean
+.PHONY: help setup clients demo test check up traces sim bench lock clean
 
 # The interpreter for .venv: 3.11 or later. Default: the first suitable one in PYTHONS, preferably an optimized build.
 PYTHON ?=
@@ -18,6 +18,12 @@ ARGS ?=
 BIN := .venv/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
+JS := bus_kv/clients/js
+GO := bus_kv/clients/go
+# The clients for Node.js and Go are built, checked and tested only where their tools are recent enough.
+HAS_NODE = type npm >/dev/null 2>&1 && node -e 'process.exit(+(parseInt(process.versions.node) < 20))' 2>/dev/null
+HAS_GO = go -C $(GO) list -m >/dev/null 2>&1
+
 help:  ## list the targets
 	@sed -nE 's/^([a-z]+):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | while IFS=$$'\t' read -r name text; do
 		printf '  make %-7s %s\n' "$$name" "$$text"
@@ -26,18 +32,37 @@ help:  ## list the targets
 setup: .venv/installed  ## install bus-kv and its locked dependencies in .venv; find or download nats-server
 	@$(BIN)/python bus_kv/runtime/nats_program.py --get || exit 1
 
+clients:  ## build the clients for Node.js and Go, their examples and their test runners
+	@if $(HAS_NODE); then
+		$(MAKE) --silent $(JS)/dist/index.js
+	else
+		echo 'make clients: skipping the Node.js client, which needs Node.js 20 or later and npm' >&2
+	fi
+	if $(HAS_GO); then
+		go -C $(GO) build -o "$(CURDIR)/.tools/go/" ./examples/...
+		go -C $(GO) build -o "$(CURDIR)/.tools/go/" "$(CURDIR)/tests/clients/runner.go"
+	else
+		echo 'make clients: skipping the Go client, which needs Go 1.26 or later' >&2
+	fi
+
 demo: setup  ## run a self-checking demo on real data
 	@exec $(BIN)/python -m bus_kv.demo $(ARGS)
 
 # Integration tests spend half of their time waiting, so it takes four workers to keep two cores busy.
-test: setup  ## run all tests
+test: setup clients  ## run all tests
 	@exec $(BIN)/python -m pytest --numprocesses=4 $(ARGS)
 
-check: setup  ## check formatting, lint, types and import rules
+check: setup clients  ## check formatting, lint, types and import rules
 	@$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
+	if $(HAS_NODE); then npm --prefix $(JS) run --silent check; fi
+	if $(HAS_GO); then
+		gofmt -d $(GO) tests/clients | { ! grep ''; }
+		go -C $(GO) vet ./...
+		go -C $(GO) vet "$(CURDIR)/tests/clients/runner.go"
+	fi
 
 up: setup  ## run a development cluster in the foreground
 	@exec $(BIN)/bus-kv up $(ARGS)
@@ -57,10 +82,17 @@ lock:  ## regenerate requirements.lock from pyproject.toml (needs uv)
 
 clean:  ## remove generated files, but keep cluster data
 	@rm -rf .venv .tools build dist *.egg-info .hypothesis .import_linter_cache .mypy_cache \
-		.pytest_cache .ruff_cache
+		.pytest_cache .ruff_cache $(JS)/node_modules $(JS)/dist
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # ---- setup steps; a stamp file marks each completed step ----
+
+$(JS)/dist/index.js: $(JS)/index.ts $(JS)/tsconfig.json $(JS)/node_modules/.package-lock.json
+	@npm --prefix $(JS) run --silent prepare
+
+$(JS)/node_modules/.package-lock.json: $(JS)/package-lock.json
+	@npm --prefix $(JS) ci --ignore-scripts --no-audit --no-fund --loglevel=error >&2
+	touch $@
 
 # Without "compat", a folder named bus_kv in the working directory, such as the clone, would shadow the package.
 .venv/installed: .venv/locked pyproject.toml

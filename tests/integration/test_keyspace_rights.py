@@ -16,6 +16,7 @@ from bus_kv.cli.permissions import ROLES
 from bus_kv.errors import Forbidden, KeyspaceUnknown
 from bus_kv.protocol.requests import VERBS
 from bus_kv.subjects import Subjects
+from tests.clients import programs
 from tests.integration.test_permissions import ROOT, flags, user
 from tests.support.cluster import Bus, Cluster, flush, until
 from tests.support.command import DEADLINE_S, run_module
@@ -115,6 +116,28 @@ async def assert_refused(
         await flush(client)
     refused = {error.split('"')[1] for error in errors}
     assert {subject.lower() for subject in publish + subscribe} - refused == set()
+
+
+@pytest.mark.parametrize("language", ["node", "go"])
+async def test_the_clients_for_other_languages_need_no_other_rights(
+    cluster: Cluster, language: str
+) -> None:
+    connect = {"call": "connect", "url": cluster.url, "root": ROOT, "timeout_ms": 60_000, **ORDERS}
+    key = language.encode().hex()
+    put, get = {"call": "put", "key": key, "value": "31"}, {"call": "get", "key": key}
+    async with programs.running(programs.command(language, "runner")) as runner:
+
+        async def errors(*calls: dict[str, Any]) -> set[str | None]:
+            reply = await programs.ask(runner, {"call": "together", "calls": calls})
+            return {result.get("error") for result in reply["results"]}
+
+        assert await errors({**connect, **tenant("shop")}) == {None}
+        assert await errors(*[put, get] * 20) == {None}
+        assert await errors({**connect, **tenant("re-ports")}) == {None}
+        assert await errors(*[get] * 20, {"call": "keys"}, {"call": "txn", "ops": [get]}) == {None}
+        assert await errors(put) == {"FORBIDDEN"}
+        assert await errors({**connect, **tenant("shop"), "keyspace": "default"}) == {"FORBIDDEN"}
+    await cluster.bus.ok("delete.orders", key=language)
 
 
 async def test_the_python_client_works_with_the_rights_of_one_keyspace(

@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster, cluster_on, until
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
-PYTHON, BLOCKING, WORKER = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+PYTHON, BLOCKING, WORKER, JOB_QUEUE = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 URL = '"nats://127.0.0.1:4222"'
 
 
@@ -54,6 +54,10 @@ async def test_examples(nats_url: str, tmp_path: Path) -> None:
         assert await run(example, tmp_path) == ("fruit\nb'apple' b'red fruit'\n", "")
         worker = WORKER.replace(URL, f'"{cluster.url}", root="{cluster.root}"')
         assert await run(worker, tmp_path) == ("put b'eu.order-17' paid\n", "")
+
+
+def test_the_job_queue_is_the_worker_that_test_client_faults_runs() -> None:
+    assert JOB_QUEUE in (ROOT / "bus_kv" / "clients" / "worker.py").read_text()
 
 
 @pytest.mark.usefixtures("nats_binary")

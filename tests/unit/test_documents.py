@@ -5,8 +5,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("bus_kv", "nodes", "coordinator", "observability", "tests")
-SOURCES = {path: path.read_text() for name in PACKAGES for path in (ROOT / name).rglob("*.py")}
-DOCUMENTS = [ROOT / "README.md", *[p for name in PACKAGES for p in (ROOT / name).rglob("*.md")]]
+FILES = [p for name in PACKAGES for p in (ROOT / name).rglob("*") if "node_modules" not in p.parts]
+SOURCES = {path: path.read_text() for path in FILES if path.suffix == ".py"}
+DOCUMENTS = [ROOT / "README.md", *[path for path in FILES if path.suffix == ".md"]]
 
 
 def mentions(pattern: str) -> list[tuple[str, str]]:

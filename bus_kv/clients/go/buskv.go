@@ -1,0 +1,495 @@
+// Package buskv is a client for bus_kv, with the names and habits of NATS KV's client.
+package buskv
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"fmt"
+	"iter"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+	"unicode/utf8"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+// Config holds the settings of a client. The zero value is valid.
+type Config struct {
+	Keyspace, Root string // the defaults are "default" and "bkv"
+	Common         Option // fields of every request, such as Option{"consistency": "all"}
+	NoBatching     bool   // send each call in a message of its own
+}
+
+// KeyValue is a client for one keyspace. It is safe for concurrent use. A call retries until its
+// context ends, or for 10 seconds if the context has no deadline.
+type KeyValue struct {
+	nc        *nats.Conn
+	config    Config
+	name      string
+	abandoned sync.Map   // key -> *[]Option, the cancel requests that precede its next write
+	mu        sync.Mutex // guards the fields below, unsent messages and additions to abandoned
+	number    uint64
+	newest    map[bool]*message // the newest shared message of writes (true) and of gets
+}
+
+// Connect returns a client that uses nc. It fails unless the keyspace can be read.
+func Connect(ctx context.Context, nc *nats.Conn, config Config) (*KeyValue, error) {
+	kv := &KeyValue{nc: nc, config: config, name: rand.Text(), newest: map[bool]*message{}}
+	if r := kv.do(ctx, Op{Verb: "get", Key: "\x00"}); r.Code != "" && r.Code != "NO_SHARD" {
+		return nil, r.err()
+	}
+	return kv, nil
+}
+
+// Error is a failure with a code of REQUESTS.md. A write may have been applied if the code is
+// OUTCOME_UNKNOWN, CONSISTENCY_NOT_MET or INTERNAL. It wraps the error of a context that ended.
+type Error struct {
+	Code, Message string
+	cause         error
+}
+
+func (e *Error) Error() string { return e.Code + ": " + e.Message }
+func (e *Error) Unwrap() error { return e.cause }
+
+// Is makes a failed condition match the errors of NATS KV.
+func (e *Error) Is(target error) bool {
+	return e.Code == "PRECONDITION_FAILED" &&
+		(target == jetstream.ErrKeyExists || target == jetstream.ErrKeyRevisionMismatch)
+}
+
+// Revision identifies one write of a key. It is opaque. The zero value means absent.
+type Revision [2]uint64
+
+// Entry is a value, a change, or the result of an operation in Batch or Txn. Key, Value, Revision
+// and Operation are as in NATS KV. ExpiresAt is in milliseconds since 1970, or 0 without a TTL.
+// Cursor resumes a watch: see ResumeFrom. Err is the failure of an operation.
+type Entry struct{ r *reply }
+
+func (e *Entry) Key() string                     { return e.r.Key + string(e.r.Key_b64) }
+func (e *Entry) Value() []byte                   { return append(e.r.Value_b64, e.r.Value...) }
+func (e *Entry) Revision() Revision              { return e.r.Version }
+func (e *Entry) Operation() jetstream.KeyValueOp { return operations[e.r.Op] }
+func (e *Entry) ExpiresAt() int64                { return e.r.Expires_at }
+func (e *Entry) Cursor() string                  { return e.r.Cursor }
+func (e *Entry) Err() error                      { return e.r.err() }
+
+var operations = map[string]jetstream.KeyValueOp{
+	"delete": jetstream.KeyValueDelete, "expire": jetstream.KeyValuePurge}
+
+// Option holds request fields of REQUESTS.md. A call refuses fields that do not apply to it.
+type Option map[string]any
+
+// KeyTTL makes the key expire. It applies to all writes, but to Incr only if it creates the key.
+func KeyTTL(ttl time.Duration) Option { return Option{"ttl_ms": ttl.Milliseconds()} }
+
+// LastRevision makes a write fail unless the key is at this revision.
+func LastRevision(revision Revision) Option { return versionField("if_version", revision) }
+
+// Prefix, Start, End and Reverse apply to Keys and Scan. A range includes start and excludes end.
+func Prefix(prefix string) Option { return field("prefix", prefix) }
+func Start(start string) Option   { return field("start", start) }
+func End(end string) Option       { return field("end", end) }
+func Reverse() Option             { return Option{"reverse": true} }
+
+// UpdatesOnly, MetaOnly and ResumeFrom apply to Watch. ResumeFrom takes the Cursor of an entry.
+// The resumed watch misses no later change, but may repeat some up to that entry.
+func UpdatesOnly() Option             { return Option{"values": false} }
+func MetaOnly() Option                { return Option{"keys_only": true} }
+func ResumeFrom(cursor string) Option { return Option{"cursor": cursor} }
+
+// Op is an operation for Batch or Txn.
+type Op struct {
+	Verb, Key string // the verb is "get", "put", "delete", "incr" or "touch"
+	Value     []byte // of a put
+	Option    Option // such as KeyTTL(time.Minute), LastRevision(revision) or Option{"by": 2}
+}
+
+// Get reads a key. If the key is absent, the error is jetstream.ErrKeyNotFound.
+func (kv *KeyValue) Get(ctx context.Context, key string) (*Entry, error) {
+	r := kv.do(ctx, Op{Verb: "get", Key: key})
+	if !r.Found {
+		return nil, cmp.Or(r.err(), error(jetstream.ErrKeyNotFound))
+	}
+	return &Entry{r}, nil
+}
+
+// Put writes a key and returns its new revision.
+func (kv *KeyValue) Put(ctx context.Context, key string, value []byte, opts ...Option) (Revision, error) {
+	r := kv.do(ctx, Op{"put", key, value, merge(opts...)})
+	return r.Version, r.err()
+}
+
+// Create writes a key that is absent. Otherwise the error matches jetstream.ErrKeyExists.
+func (kv *KeyValue) Create(ctx context.Context, key string, value []byte, opts ...Option) (Revision, error) {
+	return kv.Update(ctx, key, value, Revision{}, opts...)
+}
+
+// Update writes a key that is at rev. Otherwise the error matches jetstream.ErrKeyRevisionMismatch.
+func (kv *KeyValue) Update(ctx context.Context, key string, value []byte, rev Revision, opts ...Option) (Revision, error) {
+	return kv.Put(ctx, key, value, merge(opts...), LastRevision(rev))
+}
+
+// Delete removes a key. An absent key is not an error.
+func (kv *KeyValue) Delete(ctx context.Context, key string, opts ...Option) error {
+	return kv.do(ctx, Op{"delete", key, nil, merge(opts...)}).err()
+}
+
+// Incr adds to a decimal integer and returns the sum. An absent key counts as 0.
+func (kv *KeyValue) Incr(ctx context.Context, key string, by int64, opts ...Option) (int64, error) {
+	r := kv.do(ctx, Op{"incr", key, nil, merge(merge(opts...), Option{"by": by})})
+	sum, err := json.Number(r.Value).Int64()
+	return sum, cmp.Or(r.err(), err)
+}
+
+// Touch sets the KeyTTL of a key, or removes it if none is given. An absent key has no revision.
+func (kv *KeyValue) Touch(ctx context.Context, key string, opts ...Option) (Revision, error) {
+	r := kv.do(ctx, Op{"touch", key, nil, merge(Option{"ttl_ms": nil}, merge(opts...))})
+	return r.Version, r.err()
+}
+
+// Keys returns the keys in order. Unlike in NATS KV, an empty result is not an error.
+func (kv *KeyValue) Keys(ctx context.Context, opts ...Option) (keys []string, _ error) {
+	for entry, err := range kv.Scan(ctx, merge(opts...), MetaOnly()) {
+		if err != nil {
+			return nil, err
+		}
+		keys = append(keys, entry.Key())
+	}
+	return keys, nil
+}
+
+// Scan iterates over entries in key order, and ends after an error. Each page is a snapshot.
+func (kv *KeyValue) Scan(ctx context.Context, opts ...Option) iter.Seq2[*Entry, error] {
+	return func(yield func(*Entry, error) bool) {
+		for body := merge(Option{"limit": 1000}, merge(opts...)); body["cursor"] != ""; {
+			page := kv.call(ctx, "scan", body)[0]
+			if body["cursor"] = page.Cursor; page.Code != "" {
+				yield(nil, page.err())
+			}
+			for _, item := range page.Items {
+				if !yield(&Entry{item}, nil) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// Batch executes independent operations in one request. Check Err of each result.
+func (kv *KeyValue) Batch(ctx context.Context, ops ...Op) []*Entry {
+	return entries(kv.call(ctx, "batch", nil, ops...))
+}
+
+// Txn applies all operations if every key in reads is still at its revision. Otherwise it applies
+// none and fails with CONFLICT. After a retry, a result that is no longer stored has an Err.
+func (kv *KeyValue) Txn(ctx context.Context, reads map[string]Revision, ops ...Op) ([]*Entry, error) {
+	checks := []Option{}
+	for key, revision := range reads {
+		checks = append(checks, merge(field("key", key), versionField("version", revision)))
+	}
+	r := kv.call(ctx, "txn", Option{"reads": checks}, ops...)[0]
+	return entries(r.Results), r.err()
+}
+
+// KeyWatcher delivers the changes of a Watch. Updates is closed after Stop or a failure, and Err
+// then returns the reason.
+type KeyWatcher struct {
+	ctx     context.Context
+	end     context.CancelCauseFunc
+	updates chan *Entry
+}
+
+func (w *KeyWatcher) Updates() <-chan *Entry { return w.updates }
+func (w *KeyWatcher) Stop() error            { w.end(nil); return nil }
+func (w *KeyWatcher) Err() error             { return context.Cause(w.ctx) }
+
+// Watch follows one key, or a prefix if keys ends in ">". As in NATS KV, it delivers the current
+// values, then nil, then every change. An expiry is a KeyValuePurge. It outlasts any outage.
+func (kv *KeyValue) Watch(ctx context.Context, keys string, opts ...Option) (*KeyWatcher, error) {
+	body := field("key", keys)
+	if slices.Contains(strings.Split(keys, "."), "*") {
+		return nil, fail("MALFORMED_REQUEST", "* is not supported; watch a prefix", false).err()
+	} else if prefix, ok := strings.CutSuffix(keys, ">"); ok {
+		body = Prefix(prefix)
+	}
+	body = merge(body, Option{"values": true, "limit": 1000}, merge(opts...))
+	page := kv.call(ctx, "changes", body)[0]
+	if page.Code != "" {
+		return nil, page.err()
+	}
+	ctx, end := context.WithCancelCause(ctx)
+	w := &KeyWatcher{ctx, end, make(chan *Entry)}
+	go func() {
+		defer close(w.updates)
+		for isInitial := body["values"] == true; ctx.Err() == nil; {
+			changes := entries(page.Changes)
+			if isInitial && page.Current {
+				changes, isInitial = append(changes, nil), false
+			}
+			for i, change := range changes {
+				if i == len(page.Changes)-1 { // only the last change may skip the whole page
+					change.r.Cursor = page.Cursor
+				} else if change != nil {
+					change.r.Cursor = cmp.Or(page.From, fmt.Sprint(body["cursor"]))
+				}
+				select {
+				case w.updates <- change:
+				case <-ctx.Done():
+					return
+				}
+			}
+			if page.Code == "" {
+				body["cursor"], body["wait_ms"] = page.Cursor, 2000
+			}
+			if page = kv.call(ctx, "changes", body)[0]; page.Code != "" && !page.Retry {
+				end(page.err())
+			}
+		}
+	}()
+	return w, nil
+}
+
+// ---- Requests. The rules L1 to L6 are in ../DESIGN.md. ----
+
+var indefinite = []string{"OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL"}
+var invalid = []string{"MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"}
+var final = slices.Concat(invalid, indefinite, []string{"", "PRECONDITION_FAILED", "CONFLICT"})
+
+// reply is a reply or one of its items. The names match the JSON fields.
+type reply struct {
+	Error
+	Op, Key, Value, Cursor, From string
+	Key_b64, Value_b64           []byte
+	Version                      Revision
+	Expires_at                   int64
+	Retry, Found, Current        bool
+	Results, Items, Changes      []*reply
+}
+
+// message is one request. Callers may add operations to a shared message until it is sent.
+type message struct {
+	id, verb        string
+	ops             []Option
+	results         []chan *reply
+	callers         []context.Context // each ends when its call returns
+	bytes           int64
+	isWrite, isSent bool
+	done            chan struct{}
+}
+
+// do executes one operation. It repeats it alone if the mistake may be another caller's (L5).
+func (kv *KeyValue) do(ctx context.Context, op Op) *reply {
+	if r := kv.call(ctx, "", nil, op)[0]; !slices.Contains(invalid, r.Code) {
+		return r
+	}
+	return kv.call(ctx, op.Verb, nil, op)[0]
+}
+
+// call returns the reply to a request, or for a batch the result of each operation.
+// Without a verb, its operation may share a message with those of other callers (L4).
+func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...Op) []*reply {
+	deadline, _ := ctx.Deadline()
+	ctx, stop := context.WithDeadline(ctx, cmp.Or(deadline, time.Now().Add(10*time.Second)))
+	defer stop()
+	own, bytes, written, encoded := []chan *reply{}, int64(0), []string{}, []Option{}
+	for len(own) == 0 || verb == "batch" && len(own) < len(ops) {
+		own = append(own, make(chan *reply, 1))
+	}
+	for _, op := range ops {
+		encoded = append(encoded, merge(field("key", op.Key), op.Option, Option{"op": op.Verb}))
+		if op.Verb == "put" {
+			maps.Copy(encoded[len(encoded)-1], field("value", string(op.Value)))
+		}
+		if op.Verb != "get" {
+			written = append(written, op.Key)
+		}
+		bytes += int64(400 + 6*(len(op.Key)+len(op.Value)))                   // JSON may spend six bytes on one
+		if cancels, ok := kv.abandoned.Load(op.Key); ok && op.Verb != "get" { // L6
+			for _, cancel := range *cancels.(*[]Option) {
+				if r := kv.call(ctx, "cancel", cancel)[0]; r.Retry {
+					return slices.Repeat([]*reply{noReply(false, r.err())}, len(own))
+				}
+			}
+			kv.abandoned.CompareAndDelete(op.Key, cancels)
+		}
+	}
+	if ctx.Err() != nil {
+		return slices.Repeat([]*reply{noReply(false, ctx.Err())}, len(own))
+	}
+
+	kv.mu.Lock()
+	isWrite, newest := len(written) > 0, kv.newest
+	if verb != "" || kv.config.NoBatching {
+		newest = map[bool]*message{}
+	}
+	m := newest[isWrite]
+	if m == nil || m.isSent || m.bytes+bytes > min(kv.nc.MaxPayload(), 1<<20)/2 {
+		kv.number++
+		m = &message{id: fmt.Sprint(kv.name, ":", kv.number), verb: verb, done: make(chan struct{})}
+		go kv.send(m, newest[isWrite], merge(kv.config.Common, Option{"request_id": m.id}, body))
+	}
+	first := len(m.results)
+	newest[isWrite], m.isWrite, m.bytes = m, isWrite, m.bytes+bytes
+	m.ops, m.results = append(m.ops, encoded...), append(m.results, own...)
+	m.callers = append(m.callers, ctx)
+	kv.mu.Unlock()
+
+	results := make([]*reply, len(own))
+	for i := range own {
+		select {
+		case results[i] = <-own[i]:
+		case <-ctx.Done():
+			results[i] = noReply(isWrite, ctx.Err())
+		}
+	}
+	for i, op := range ops { // L6
+		if op.Verb != "get" && results[min(i, len(own)-1)].Code == "OUTCOME_UNKNOWN" {
+			cancels := []Option{merge(field("key", op.Key), Option{"index": first + i})}
+			if verb == "txn" { // its lowest key decides it
+				cancels[0] = field("key", slices.Min(written))
+			}
+			cancels[0]["request_id"] = m.id
+			kv.mu.Lock()
+			earlier, _ := kv.abandoned.LoadOrStore(op.Key, &[]Option{})
+			kv.abandoned.Store(op.Key, new(append(cancels, *earlier.(*[]Option)...)))
+			kv.mu.Unlock()
+		}
+	}
+	return results
+}
+
+// send lets callers join while the previous message is in flight (L4). It then repeats the message
+// while a caller waits for a result that another attempt can bring (L1).
+func (kv *KeyValue) send(m, previous *message, body Option) {
+	defer close(m.done)
+	if previous != nil {
+		select {
+		case <-previous.done:
+		case <-time.After(5 * time.Millisecond):
+		}
+	}
+	kv.mu.Lock()
+	m.isSent = true
+	kv.mu.Unlock()
+	if len(m.ops) == 1 && m.verb != "batch" && m.verb != "txn" {
+		m.verb, body = m.ops[0]["op"].(string), merge(body, m.ops[0])
+		delete(body, "op")
+	} else if len(m.ops) > 0 {
+		m.verb, body["ops"] = cmp.Or(m.verb, "batch"), m.ops
+	}
+	for try, inDoubt := 0, false; m.isAwaited(0); try++ {
+		r := kv.attempt(m, body, time.Duration(min(try+1, 2))*time.Second)
+		results, wasInDoubt := r.Results, inDoubt
+		if m.verb != "batch" || r.Code != "" {
+			results = slices.Repeat([]*reply{r}, len(m.results))
+		}
+		pause := min(25*time.Millisecond<<min(try, 5), 500*time.Millisecond)
+		again := m.isAwaited(pause) && slices.ContainsFunc(results, func(r *reply) bool { return r.Retry })
+		for i, r := range results { // L3
+			isFinal := !r.Retry && slices.Contains(final, r.Code)
+			if slices.Contains(indefinite, r.Code) {
+				inDoubt = m.isWrite
+			} else if wasInDoubt && !isFinal {
+				r = noReply(true, r.err())
+			}
+			if (isFinal || !again) && len(m.results[i]) == 0 {
+				m.results[i] <- r
+			}
+		}
+		if !again {
+			return
+		}
+		time.Sleep(pause)
+	}
+}
+
+// isAwaited returns whether a caller would still wait after this pause.
+func (m *message) isAwaited(pause time.Duration) bool {
+	return slices.ContainsFunc(m.callers, func(ctx context.Context) bool {
+		deadline, _ := ctx.Deadline()
+		return ctx.Err() == nil && time.Until(deadline) > pause
+	})
+}
+
+// attempt sends a message once (L2). It turns the errors of NATS into failures.
+func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *reply {
+	subject := cmp.Or(kv.config.Root, "bkv") + "." + m.verb + "." + cmp.Or(kv.config.Keyspace, "default")
+	if !m.isWrite && (m.verb == "batch" || m.verb == "txn") {
+		subject += ".read" // a read-only user may use only this subject
+	} else if m.verb == "scan" || m.verb == "changes" {
+		timeout += 2 * time.Second
+	}
+	data, err := json.Marshal(body) // the same bytes each time, because it sorts the fields
+	if err != nil {
+		return fail("MALFORMED_REQUEST", err.Error(), false)
+	} else if kv.nc.IsClosed() {
+		return fail("CLIENT_CLOSED", "the NATS connection is closed", false)
+	}
+	before, r := kv.nc.LastError(), &reply{}
+	msg, err := kv.nc.Request(subject, data, timeout)
+	switch after := kv.nc.LastError(); {
+	case err == nil && json.Unmarshal(msg.Data, r) == nil:
+		return r
+	case err == nats.ErrNoResponders:
+		return fail("SHARD_UNAVAILABLE", "no node serves "+subject+"; is bus_kv running?", true)
+	case err == nats.ErrMaxPayload:
+		return fail("VALUE_TOO_LARGE", "the request exceeds the max_payload of NATS", false)
+	case after != before && strings.Contains(fmt.Sprint(after), `Publish to "`+subject+`"`):
+		return fail("FORBIDDEN", "NATS forbids "+subject+"; see `bus-kv permissions`", false)
+	}
+	return noReply(m.isWrite, err)
+}
+
+func fail(code, message string, retry bool) *reply {
+	return &reply{Error: Error{Code: code, Message: message}, Retry: retry}
+}
+
+func noReply(mayBeApplied bool, cause error) *reply {
+	if mayBeApplied {
+		return &reply{Error: Error{"OUTCOME_UNKNOWN", fmt.Sprint("may be applied: ", cause), cause}, Retry: true}
+	}
+	return &reply{Error: Error{"SHARD_UNAVAILABLE", fmt.Sprint("no reply: ", cause), cause}, Retry: true}
+}
+
+func (r *reply) err() error {
+	if r.Code == "" {
+		return nil
+	}
+	return &r.Error
+}
+
+// field encodes bytes as text if they are UTF-8, and in base64 otherwise.
+func field(name, bytes string) Option {
+	if utf8.ValidString(bytes) {
+		return Option{name: bytes}
+	}
+	return Option{name + "_b64": []byte(bytes)}
+}
+
+func versionField(name string, revision Revision) Option {
+	if revision == (Revision{}) {
+		return Option{name: nil}
+	}
+	return Option{name: revision}
+}
+
+func merge(opts ...Option) Option {
+	merged := Option{}
+	for _, opt := range opts {
+		maps.Copy(merged, opt)
+	}
+	return merged
+}
+
+func entries(replies []*reply) (list []*Entry) {
+	for _, r := range replies {
+		list = append(list, &Entry{r})
+	}
+	return list
+}

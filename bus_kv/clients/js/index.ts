@@ -1,0 +1,399 @@
+// A client for bus_kv, with the names and habits of NATS KV's client.
+// The rules L1 to L6 are in ../DESIGN.md.
+import { isUtf8 } from "node:buffer";
+import { randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { NatsConnection, Payload } from "@nats-io/nats-core";
+
+/** Identifies one write of a key. It is opaque: compare it only for equality. */
+export type Revision = string;
+/** `timeout` is the time in ms for which a call retries. A `signal` ends the call sooner. */
+export type CallOptions = { timeout?: number; signal?: AbortSignal };
+/** `ttl` is in ms. With `previousSeq` the key must be at that revision, or absent if it is null. */
+export type WriteOptions = { ttl?: number; previousSeq?: Revision | null };
+/** The defaults: root "bkv", the keyspace's consistency level, 10,000 ms, and batching. */
+export type KvOptions = {
+  root?: string;
+  consistency?: "one" | "quorum" | "all";
+  timeout?: number;
+  batching?: boolean;
+};
+export type Op = WriteOptions & { key: Payload } & (
+    | { op: "get" | "delete" | "touch" }
+    | { op: "put"; value: Payload }
+    | { op: "incr"; by?: number | bigint }
+  );
+/** The result of an operation in a batch or transaction. A write has `found` if the key existed. */
+export type Result = { found: boolean; revision?: Revision; value?: Uint8Array; error?: KvError };
+/** The range includes `start` and excludes `end`. */
+export type ScanOptions = { prefix?: Payload; start?: Payload; end?: Payload; reverse?: boolean };
+/** `key` is one key, or a prefix followed by ">". `resumeFrom` is the `cursor` of an entry. */
+export type WatchOptions = {
+  key?: string;
+  include?: "" | "updates";
+  headers_only?: boolean;
+  ignoreDeletes?: boolean;
+  resumeFrom?: string;
+};
+
+type Fields = Record<string, any>;
+type Waiter = { deadline: number; isDone?: boolean; finish(result: Fields): void };
+type Message = { id: string; isWrite: boolean; ops: Fields[]; waiters: Waiter[]; bytes: number };
+/** `open` still takes operations. `newest` resolves when the next message may be sent. */
+type Lane = { open?: Message; newest?: Promise<unknown> };
+
+const INDEFINITE = ["OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL"];
+const INVALID = ["MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"];
+const FINAL = [...INVALID, ...INDEFINITE, undefined, "PRECONDITION_FAILED", "CONFLICT"];
+const OPERATIONS: Fields = { delete: "DEL", expire: "PURGE" };
+
+/** A failure with a code of REQUESTS.md. `definite` means that nothing was or will be written. */
+export class KvError extends Error {
+  readonly name = "KvError";
+  readonly code: string;
+  readonly definite: boolean;
+  constructor({ code, message }: Fields) {
+    super(`${code}: ${message}`);
+    this.code = code;
+    this.definite = !INDEFINITE.includes(code);
+  }
+}
+
+/** A value or a change. An expiry is a PURGE. `expiresAt` is in ms since 1970. */
+export type KvEntry = ReturnType<typeof entryOf>;
+
+/** Opens keyspaces as NATS KV's `Kvm` opens buckets. */
+export class Kvm {
+  constructor(private nc: NatsConnection) {}
+  open(keyspace: string, options?: KvOptions): Promise<KV> {
+    return connect(this.nc, keyspace, options);
+  }
+}
+
+/** Returns a client that uses `nc`. Rejects unless the keyspace can be read. */
+export async function connect(nc: NatsConnection, keyspace = "default", options?: KvOptions) {
+  const kv = new KV(nc, keyspace, options);
+  await kv.get("\0").catch((error) => error.code === "NO_SHARD" || Promise.reject(error));
+  return kv;
+}
+
+/** A client for one keyspace. Calls reject with KvError, or TypeError for a wrong argument. */
+export class KV {
+  #name = randomUUID();
+  #number = 0;
+  #lanes: { gets: Lane; writes: Lane } = { gets: {}, writes: {} };
+  /** By key, the cancel requests that precede its next write (L6). */
+  #abandoned = new Map<string, Fields[]>();
+
+  constructor(
+    private nc: NatsConnection,
+    private keyspace: string,
+    private options: KvOptions = {},
+  ) {}
+
+  /** Reads a key. Returns null if it is absent. */
+  async get(key: Payload, opts?: CallOptions): Promise<KvEntry | null> {
+    const reply = await this.#do({ op: "get", key }, opts);
+    return reply.found ? entryOf(reply) : null;
+  }
+
+  /** Writes a key and returns its new revision. */
+  async put(key: Payload, value: Payload, opts?: WriteOptions & CallOptions): Promise<Revision> {
+    return revisionOf(await this.#do({ ...opts, op: "put", key, value }, opts))!;
+  }
+
+  /** Writes a key that is absent. Otherwise it fails with PRECONDITION_FAILED. */
+  create(key: Payload, value: Payload, opts?: WriteOptions & CallOptions) {
+    return this.update(key, value, null, opts);
+  }
+
+  /** Writes a key that is at this revision. Otherwise it fails with PRECONDITION_FAILED. */
+  update(key: Payload, value: Payload, at: Revision | null, opts?: WriteOptions & CallOptions) {
+    if (opts && typeof opts !== "object") throw new TypeError("give options as { ttl, timeout }");
+    return this.put(key, value, { ...opts, previousSeq: at ?? null });
+  }
+
+  /** Removes a key. An absent key is not an error. */
+  async delete(key: Payload, opts?: WriteOptions & CallOptions): Promise<void> {
+    await this.#do({ ...opts, op: "delete", key }, opts);
+  }
+
+  /** Adds to a decimal integer and returns the sum. `ttl` applies only to a new counter. */
+  incr(key: Payload, by?: number, opts?: WriteOptions & CallOptions): Promise<number>;
+  incr(key: Payload, by: bigint, opts?: WriteOptions & CallOptions): Promise<bigint>;
+  async incr(key: Payload, by: number | bigint = 1, opts?: WriteOptions & CallOptions) {
+    const { value } = await this.#do({ ...opts, op: "incr", key, by }, opts);
+    return typeof by === "bigint" ? BigInt(value) : Number(value);
+  }
+
+  /** Sets the `ttl` of a key, or removes it if none is given. Returns null for an absent key. */
+  async touch(key: Payload, opts?: WriteOptions & CallOptions): Promise<Revision | null> {
+    return revisionOf(await this.#do({ ...opts, op: "touch", key }, opts)) ?? null;
+  }
+
+  /** Iterates over keys in order. The filter is one key, or a prefix followed by ">". */
+  async keys(filter = ">", opts?: CallOptions): Promise<AsyncIterable<string>> {
+    const { key, prefix } = filterOf(filter);
+    const range = key === undefined ? { prefix } : { start: key, end: `${key}\0` };
+    const entries = this.scan({ ...opts, ...range, keysOnly: true });
+    return (async function* () {
+      for await (const entry of entries) yield entry.key;
+    })();
+  }
+
+  /** Iterates over entries in key order. Each page is a snapshot, and has its own timeout. */
+  async *scan(opts: ScanOptions & CallOptions & { keysOnly?: boolean } = {}) {
+    const body: Fields = { limit: 1000, reverse: opts.reverse, keys_only: opts.keysOnly };
+    for (const name of ["prefix", "start", "end"] as const) {
+      if (opts[name] !== undefined) Object.assign(body, field(name, opts[name]));
+    }
+    while (body.cursor !== null) {
+      const page = checked(await this.#call("scan", body, [], opts));
+      yield* (page.items as Fields[]).map((item) => entryOf(item));
+      body.cursor = page.cursor;
+    }
+  }
+
+  /** Executes independent operations in one request. Check the `error` of each result. */
+  async batch(ops: Op[], opts?: CallOptions): Promise<Result[]> {
+    return ops.length ? (await this.#call("batch", {}, ops, opts)).map(resultOf) : [];
+  }
+
+  /**
+   * Applies all operations if every key in `reads` is still at its revision; null means absent.
+   * Otherwise it applies none and fails with CONFLICT. After a retry, a result that is no longer
+   * stored has an `error`, although the transaction has committed.
+   */
+  async txn(reads: { key: Payload; revision: Revision | null }[], ops: Op[], opts?: CallOptions) {
+    const checks = reads.map((r) => ({ ...field("key", r.key), version: versionOf(r.revision) }));
+    const reply = checked(await this.#call("txn", { reads: checks }, ops, opts));
+    return (reply.results as Fields[]).map(resultOf);
+  }
+
+  /**
+   * Iterates over the current values and then over every change, until `stop` or a failure such
+   * as CURSOR_TOO_OLD. It outlasts any outage. A resumed watch misses no later change, but may
+   * repeat some up to the entry of its cursor.
+   */
+  async watch(opts: WatchOptions = {}) {
+    const values = opts.include !== "updates";
+    const body = {
+      ...filterOf(opts.key ?? ">"),
+      values,
+      keys_only: opts.headers_only,
+      limit: 1000,
+    };
+    const stopped = new AbortController();
+    const poll = (more: Fields, timeout?: number) =>
+      this.#call("changes", { ...body, ...more }, [], { signal: stopped.signal, timeout });
+    let cursor = opts.resumeFrom;
+    let page = checked(await poll({ cursor }));
+    async function* changes() {
+      while (!stopped.signal.aborted) {
+        for (const change of page.changes ?? []) {
+          if (stopped.signal.aborted) return;
+          // Only the last change may skip the whole page.
+          const own: string = change === page.changes.at(-1) ? page.cursor : (page.from ?? cursor);
+          const entry = { ...entryOf(change), isUpdate: "time" in change, cursor: own };
+          if (!opts.ignoreDeletes || entry.operation === "PUT") yield entry;
+        }
+        cursor = page.cursor ?? cursor;
+        [page] = await poll({ cursor, wait_ms: 2000 }, 10_000);
+        if (!page.retry) checked([page]);
+      }
+    }
+    return Object.assign(changes(), { stop: () => stopped.abort() });
+  }
+
+  /** Executes one operation. Repeats it alone if the mistake may be another caller's (L5). */
+  async #do(op: Op, opts?: CallOptions): Promise<Fields> {
+    const results = await this.#call("", {}, [op], opts);
+    const isInvalid = INVALID.includes(results[0].code);
+    return checked(isInvalid ? await this.#call(op.op, {}, [op], opts) : results);
+  }
+
+  /**
+   * Returns the reply to a request, or for a batch the result of each operation. Without a verb,
+   * its operation may share a message with those of other callers (L4).
+   */
+  async #call(verb: string, body: Fields, ops: Op[], opts: CallOptions = {}): Promise<Fields[]> {
+    const { signal, timeout = this.options.timeout ?? 10_000 } = opts;
+    if (!(timeout > 0 && timeout < 2 ** 31)) throw new TypeError("timeout must be 1 to 2^31 ms");
+    const deadline = performance.now() + timeout;
+    const encoded = ops.map(encode);
+    const bytes = 400 + Buffer.byteLength(JSON.stringify(encoded));
+    const written = ops.filter(({ op }) => op !== "get").map(({ key }) => bytesOf(key));
+    const count = verb === "batch" ? ops.length : 1;
+    const notSent = (why: string) => Array(count).fill(noReply(false, why));
+    for (const key of this.#abandoned.size ? written.map((key) => key.toString("latin1")) : []) {
+      const cancels = this.#abandoned.get(key);
+      for (const cancel of cancels ?? []) {
+        const rest = { signal, timeout: Math.max(1, deadline - performance.now()) };
+        const [reply] = await this.#call("cancel", cancel, [], rest);
+        if (reply.retry) return notSent(reply.message);
+      }
+      if (this.#abandoned.get(key) === cancels) this.#abandoned.delete(key);
+    }
+    if (signal?.aborted) return notSent("the call was aborted");
+
+    const isWrite = written.length > 0;
+    const message = this.#messageFor(verb, body, isWrite, bytes);
+    const [first, waiters] = [message.waiters.length, [] as Waiter[]];
+    const pending = Array.from({ length: count }, () => {
+      return new Promise<Fields>((finish) => waiters.push({ deadline, finish }));
+    });
+    message.ops = message.ops.concat(encoded);
+    waiters.forEach((waiter) => message.waiters.push(waiter));
+    const giveUp = () => waiters.forEach((w) => settle(w, noReply(isWrite, "the call has ended")));
+    const timer = setTimeout(giveUp, deadline - performance.now());
+    signal?.addEventListener("abort", giveUp);
+    const results = await Promise.all(pending);
+    clearTimeout(timer);
+    signal?.removeEventListener("abort", giveUp);
+
+    for (const [i, { op, key }] of ops.entries()) {
+      if (op === "get" || results[Math.min(i, count - 1)].code !== "OUTCOME_UNKNOWN") continue;
+      // The lowest key of a transaction decides it.
+      const [home, index] =
+        verb === "txn" ? [written.sort(Buffer.compare)[0], 0] : [key, first + i];
+      const cancel = { ...field("key", home), index, request_id: message.id };
+      const name = bytesOf(key).toString("latin1");
+      this.#abandoned.set(name, [...(this.#abandoned.get(name) ?? []), cancel]);
+    }
+    return results;
+  }
+
+  /** Returns the open message if the call may join it. Otherwise schedules a new one (L4). */
+  #messageFor(verb: string, body: Fields, isWrite: boolean, bytes: number): Message {
+    const isShared = !verb && this.options.batching !== false;
+    const lane = isShared ? this.#lanes[isWrite ? "writes" : "gets"] : {};
+    const room = Math.min(this.nc.info?.max_payload ?? 0, 2 ** 20) / 2;
+    if (lane.open && (lane.open.bytes += bytes) <= room) return lane.open;
+    const id = `${this.#name}:${++this.#number}`;
+    const message = (lane.open = { id, isWrite, ops: [], waiters: [], bytes });
+    const sent = Promise.resolve(lane.newest).then(() => {
+      if (lane.open === message) lane.open = undefined;
+      return this.#send(message, verb, body);
+    });
+    if (isShared) lane.newest = Promise.race([sent, sleep(5)]);
+    return message;
+  }
+
+  /** Repeats a message while a caller waits for a result that another attempt can bring (L1). */
+  async #send({ id, isWrite, ops, waiters }: Message, verb: string, body: Fields) {
+    body = { request_id: id, consistency: this.options.consistency, ...body };
+    if (ops.length === 1 && verb !== "batch" && verb !== "txn") {
+      [verb, body] = [ops[0].op, { ...body, ...ops[0], op: undefined }];
+    } else if (ops.length > 0) [verb, body] = [verb || "batch", { ...body, ops }];
+    const data = JSON.stringify(body);
+    for (let tries = 0, inDoubt = false; waiters.some((w) => !w.isDone); tries++) {
+      const reply = await this.#attempt(verb, data, isWrite, tries ? 2000 : 1000);
+      const results: Fields[] = (verb === "batch" && reply.results) || waiters.map(() => reply);
+      const pause = Math.min(25 * 2 ** tries, 500);
+      const next = performance.now() + pause;
+      const again = waiters.some((w, i) => !w.isDone && results[i]?.retry && w.deadline > next);
+      for (const [i, waiter] of waiters.entries()) {
+        const result = results[i] ?? noReply(isWrite, "the reply is incomplete");
+        const isFinal = !result.retry && FINAL.includes(result.code); // L3
+        if (isFinal || (!again && !inDoubt)) settle(waiter, result);
+        else if (!again) settle(waiter, noReply(true, `${result.code}: ${result.message}`));
+      }
+      inDoubt ||= isWrite && results.some((result) => INDEFINITE.includes(result.code));
+      if (again) await sleep(pause);
+    }
+  }
+
+  /** Sends a message once (L2). Turns the errors of NATS into failures. */
+  async #attempt(verb: string, data: string, isWrite: boolean, timeout: number): Promise<Fields> {
+    let subject = `${this.options.root ?? "bkv"}.${verb}.${this.keyspace}`;
+    // A read-only user may send a batch only to this subject.
+    if (!isWrite && (verb === "batch" || verb === "txn")) subject += ".read";
+    if (verb === "scan" || verb === "changes") timeout += 2000;
+    if (this.nc.isClosed()) return { code: "CLIENT_CLOSED", message: "the connection is closed" };
+    if (Buffer.byteLength(data) > (this.nc.info?.max_payload ?? Infinity)) {
+      return { code: "VALUE_TOO_LARGE", message: "the request exceeds the max_payload of NATS" };
+    }
+    try {
+      return (await this.nc.request(subject, data, { timeout })).json();
+    } catch (error: any) {
+      const cause = error.cause ?? error;
+      if (cause.name === "NoResponders") return noReply(false, `no node serves ${subject}`);
+      if (cause.name !== "PermissionViolationError") return noReply(isWrite, cause.message);
+      // Without permission for the inbox, the request is executed all the same.
+      const code = isWrite && cause.operation !== "publish" ? "OUTCOME_UNKNOWN" : "FORBIDDEN";
+      return { code, message: `${cause.message}; see \`bus-kv permissions\`` };
+    }
+  }
+}
+
+function settle(waiter: Waiter, result: Fields) {
+  waiter.isDone = true;
+  waiter.finish(result);
+}
+
+function noReply(mayBeApplied: boolean, why: string): Fields {
+  if (!mayBeApplied) return { code: "SHARD_UNAVAILABLE", message: `no reply: ${why}`, retry: true };
+  return { code: "OUTCOME_UNKNOWN", message: `the write may be applied: ${why}`, retry: true };
+}
+
+function checked([reply]: Fields[]): Fields {
+  if (reply.code) throw new KvError(reply);
+  return reply;
+}
+
+function bytesOf(data: Payload): Buffer {
+  if (typeof data === "string" || data instanceof Uint8Array) return Buffer.from(data);
+  throw new TypeError("a key or value must be a string or a Uint8Array");
+}
+
+/** Encodes bytes as text if they are UTF-8, and in base64 otherwise. */
+function field(name: string, data: Payload): Fields {
+  const bytes = bytesOf(data);
+  if (isUtf8(bytes)) return { [name]: bytes.toString() };
+  return { [`${name}_b64`]: bytes.toString("base64") };
+}
+
+function bytesIn(fields: Fields, name: string): Buffer {
+  const base64 = fields[`${name}_b64`];
+  return base64 ? Buffer.from(base64, "base64") : Buffer.from(fields[name] ?? "");
+}
+
+function encode(op: Op): Fields {
+  const fields: Fields = { op: op.op, ...field("key", op.key) };
+  if (op.op === "put") Object.assign(fields, field("value", op.value));
+  if (op.op === "incr") fields.by = String(op.by ?? 1);
+  // JSON would turn NaN into null, which removes a TTL.
+  if (op.ttl != null) fields.ttl_ms = Number.isFinite(op.ttl) ? op.ttl : String(op.ttl);
+  if (op.op === "touch") fields.ttl_ms ??= null;
+  if (op.previousSeq !== undefined) fields.if_version = versionOf(op.previousSeq);
+  return fields;
+}
+
+function filterOf(filter: string): { key?: string; prefix?: string } {
+  if (filter.split(".").includes("*")) throw new TypeError("* is not supported; use a prefix");
+  return filter.endsWith(">") ? { prefix: filter.slice(0, -1) } : { key: filter };
+}
+
+const revisionOf = (fields: Fields): Revision | undefined => fields.version?.join(".");
+/** As in NATS KV, the revision 0 also means absent. */
+const versionOf = (at: Revision | null) => (at ? String(at).split(".").map(Number) : null);
+
+function entryOf(fields: Fields) {
+  const [key, value] = [bytesIn(fields, "key"), bytesIn(fields, "value")];
+  return {
+    key: key.toString(),
+    keyBytes: key as Uint8Array,
+    value: value as Uint8Array,
+    revision: revisionOf(fields)!,
+    operation: (OPERATIONS[fields.op] ?? "PUT") as "PUT" | "DEL" | "PURGE",
+    expiresAt: fields.expires_at as number | undefined,
+    string: () => value.toString(),
+    json: <T>(): T => JSON.parse(value.toString()),
+  };
+}
+
+function resultOf(fields: Fields): Result {
+  if (fields.code) return { found: false, error: new KvError(fields) };
+  const value = "value" in fields || "value_b64" in fields ? bytesIn(fields, "value") : undefined;
+  return { found: fields.found, revision: revisionOf(fields), value };
+}

@@ -1,0 +1,226 @@
+// Executes the calls of cases.json with the Go client. runner.py describes the protocol.
+// `make clients` builds it inside the client's module.
+package main
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"log"
+	"os"
+	"sync"
+	"time"
+
+	"buskv"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+type hexBytes string
+
+func (h *hexBytes) UnmarshalText(text []byte) error {
+	bytes, err := hex.DecodeString(string(text))
+	*h = hexBytes(bytes)
+	return err
+}
+
+type call struct {
+	Call, URL, Root, Keyspace, User, Password, Cursor, Inbox_prefix string
+	Key, Value, Prefix, Start, End                                  hexBytes
+	By, TTL_ms, Timeout_ms, Cancel_after_ms                         int64
+	Reverse, Updates_only                                           bool
+	Revision                                                        json.RawMessage
+	Calls, Ops, Reads                                               []call
+}
+
+type fields = map[string]any
+
+var (
+	nc      *nats.Conn
+	kv      *buskv.KeyValue
+	watcher *buskv.KeyWatcher
+	timeout time.Duration
+)
+
+func main() {
+	in, out := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
+	for c := (call{}); in.Decode(&c) == nil; c = (call{}) {
+		out.Encode(answer(c))
+	}
+}
+
+func answer(c call) fields {
+	result, err := execute(c)
+	if failure, ok := errors.AsType[*buskv.Error](err); ok {
+		isCondition := errors.Is(err, jetstream.ErrKeyRevisionMismatch)
+		if isCondition != (failure.Code == "PRECONDITION_FAILED") {
+			log.Fatal("the wrong errors match those of NATS KV: ", err)
+		}
+		return fields{"error": failure.Code}
+	} else if err != nil {
+		log.Fatal(err)
+	}
+	return result
+}
+
+func execute(c call) (result fields, err error) {
+	if c.Call == "connect" {
+		timeout = time.Duration(c.Timeout_ms) * time.Millisecond
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+	if c.Cancel_after_ms > 0 {
+		time.AfterFunc(time.Duration(c.Cancel_after_ms)*time.Millisecond, cancel)
+	}
+	key, value := string(c.Key), []byte(c.Value)
+	var revision buskv.Revision
+	switch c.Call {
+	case "connect":
+		nc.Close()
+		inbox := nats.CustomInboxPrefix(cmp.Or(c.Inbox_prefix, "_INBOX"))
+		if nc, err = nats.Connect(c.URL, nats.UserInfo(c.User, c.Password), inbox); err == nil {
+			kv, err = buskv.Connect(ctx, nc, buskv.Config{Keyspace: c.Keyspace, Root: c.Root})
+		}
+	case "close":
+		nc.Close()
+	case "get":
+		entry, err := kv.Get(ctx, key)
+		if err == nil {
+			return shown(entry), nil
+		} else if !errors.Is(err, jetstream.ErrKeyNotFound) {
+			return nil, err
+		}
+	case "put":
+		revision, err = kv.Put(ctx, key, value, c.option())
+	case "create":
+		revision, err = kv.Create(ctx, key, value, c.option())
+	case "update":
+		expected := c.revision()
+		c.Revision = nil
+		revision, err = kv.Update(ctx, key, value, expected, c.option())
+	case "delete":
+		err = kv.Delete(ctx, key, c.option())
+	case "touch":
+		revision, err = kv.Touch(ctx, key, c.option())
+	case "incr":
+		sum, err := kv.Incr(ctx, key, c.By, c.option())
+		return fields{"sum": sum}, err
+	case "together":
+		results := make([]fields, len(c.Calls))
+		var running sync.WaitGroup
+		for i, one := range c.Calls {
+			running.Go(func() { results[i] = answer(one) })
+		}
+		running.Wait()
+		return fields{"results": results}, nil
+	case "keys":
+		keys, err := kv.Keys(ctx, buskv.Prefix(string(c.Prefix)))
+		entries := []fields{}
+		for _, key := range keys {
+			entries = append(entries, fields{"key": hex.EncodeToString([]byte(key))})
+		}
+		return fields{"entries": entries}, err
+	case "scan":
+		opts := []buskv.Option{buskv.Prefix(string(c.Prefix)), buskv.Start(string(c.Start))}
+		if c.End != "" {
+			opts = append(opts, buskv.End(string(c.End)))
+		}
+		if c.Reverse {
+			opts = append(opts, buskv.Reverse())
+		}
+		var entries []*buskv.Entry
+		for entry, err := range kv.Scan(ctx, opts...) {
+			if err != nil {
+				return nil, err
+			}
+			entries = append(entries, entry)
+		}
+		return fields{"entries": allShown(entries)}, nil
+	case "batch":
+		return fields{"results": allShown(kv.Batch(ctx, c.ops()...))}, nil
+	case "txn":
+		reads := map[string]buskv.Revision{}
+		for _, read := range c.Reads {
+			reads[string(read.Key)] = read.revision()
+		}
+		results, err := kv.Txn(ctx, reads, c.ops()...)
+		return fields{"results": allShown(results)}, err
+	case "watch":
+		if watcher != nil {
+			watcher.Stop()
+		}
+		var opts []buskv.Option
+		if c.Updates_only {
+			opts = append(opts, buskv.UpdatesOnly())
+		}
+		if c.Cursor != "" {
+			opts = append(opts, buskv.ResumeFrom(c.Cursor))
+		}
+		watcher, err = kv.Watch(context.Background(), cmp.Or(key, string(c.Prefix)+">"), opts...)
+	case "next":
+		for entry := range watcher.Updates() {
+			if entry != nil {
+				return shown(entry), nil
+			}
+		}
+		err = watcher.Err()
+	}
+	return fields{"revision": shownRevision(revision)}, err
+}
+
+func (c call) revision() (revision buskv.Revision) {
+	json.Unmarshal(c.Revision, &revision)
+	return revision
+}
+
+func (c call) option() buskv.Option {
+	option := buskv.Option{}
+	if c.Revision != nil {
+		option = buskv.LastRevision(c.revision())
+	} else if c.TTL_ms != 0 {
+		option = buskv.KeyTTL(time.Duration(c.TTL_ms) * time.Millisecond)
+	}
+	if c.By != 0 {
+		option["by"] = c.By
+	}
+	return option
+}
+
+func (c call) ops() (ops []buskv.Op) {
+	for _, op := range c.Ops {
+		key, value := string(op.Key), []byte(op.Value)
+		ops = append(ops, buskv.Op{Verb: op.Call, Key: key, Value: value, Option: op.option()})
+	}
+	return ops
+}
+
+func shownRevision(revision buskv.Revision) any {
+	if revision == (buskv.Revision{}) {
+		return nil
+	}
+	return revision
+}
+
+func shown(e *buskv.Entry) fields {
+	if failure, ok := errors.AsType[*buskv.Error](e.Err()); ok {
+		return fields{"error": failure.Code}
+	}
+	names := map[jetstream.KeyValueOp]string{jetstream.KeyValuePut: "put",
+		jetstream.KeyValueDelete: "delete", jetstream.KeyValuePurge: "expire"}
+	return fields{
+		"key": hex.EncodeToString([]byte(e.Key())), "value": hex.EncodeToString(e.Value()),
+		"revision": shownRevision(e.Revision()), "expires": e.ExpiresAt() != 0,
+		"op": names[e.Operation()], "cursor": e.Cursor(),
+	}
+}
+
+func allShown(entries []*buskv.Entry) []fields {
+	list := []fields{}
+	for _, entry := range entries {
+		list = append(list, shown(entry))
+	}
+	return list
+}

@@ -1,0 +1,107 @@
+"""Executes the calls of cases.json with the Python client. runner.mjs and runner.go do the same for theirs.
+
+A runner reads one call per line and prints one result per line, both in JSON. Keys and values are in hex. A revision
+is whatever the runner has printed before, and null means absent. A failure is {"error": code}.
+"""
+
+import asyncio
+import json
+import sys
+from typing import Any
+
+import bus_kv
+from bus_kv.knobs import Knobs
+
+Fields = dict[str, Any]
+BYTE_FIELDS = ("key", "value", "prefix", "start", "end")
+
+
+def arguments(call: Fields) -> Fields:
+    """Return the arguments of a call under the names of the Python client."""
+    fields: Fields = {name: bytes.fromhex(call[name]) for name in BYTE_FIELDS if name in call}
+    fields |= {name: call[name] for name in ("ttl_ms", "by", "reverse") if name in call}
+    if "revision" in call:
+        fields["if_version"] = call["revision"] and tuple(call["revision"])
+    return fields
+
+
+def shown(item: Any) -> Fields:
+    """Convert an entry, a change or the result of an operation."""
+    get = item.get if isinstance(item, dict) else lambda name: getattr(item, name, None)
+    if get("code"):
+        return {"error": get("code")}
+    return {
+        "key": (get("key") or b"").hex(), "value": (get("value") or b"").hex(), "op": get("op"),
+        "revision": get("version"), "expires": bool(get("expires_at")), "cursor": get("cursor"),
+    }  # fmt: skip
+
+
+class Runner:
+    db: bus_kv.Client | None = None
+    keyspace: str
+    watch: Any
+
+    async def answer(self, call: Fields) -> Fields:
+        try:
+            async with asyncio.timeout(call.get("cancel_after_ms", 10**9) / 1000):
+                return await (self.connect if call["call"] == "connect" else self.execute)(call)
+        except bus_kv.BusKVError as error:
+            return {"error": error.code}
+        except TimeoutError:  # a cancelled task gets no error from the client
+            return {"error": "OUTCOME_UNKNOWN"}
+
+    async def connect(self, call: Fields) -> Fields:
+        if self.db is not None:
+            await self.db.close()
+        # An attempt then lasts a second, as in the other clients.
+        knobs = Knobs(client_timeout_s=call["timeout_ms"] / 1000, suspect_after_ms=500)
+        self.db = await bus_kv.connect(call["url"], root=call["root"], knobs=knobs)
+        self.keyspace = call["keyspace"]
+        await self.db.get("any", keyspace=self.keyspace)  # the other clients do this themselves
+        return {}
+
+    async def execute(self, call: Fields) -> Fields:
+        db, given = self.db, {**arguments(call), "keyspace": self.keyspace}
+        assert db is not None
+        operations = [{"op": op["call"], **arguments(op)} for op in call.get("ops", ())]
+        match call["call"]:
+            case "close":
+                await db.close()
+            case "together":
+                return {"results": await asyncio.gather(*map(self.answer, call["calls"]))}
+            case "get" | "put" | "delete":
+                return shown(await getattr(db, call["call"])(**given))
+            case "create" | "update":
+                return shown(await db.put(**{"if_version": None, **given}))
+            case "touch":
+                return shown(await db.touch(**{"ttl_ms": None, **given}))
+            case "incr":
+                return {"sum": (await db.incr(**given)).value}
+            case "keys" | "scan":
+                entries = db.scan(**given, keys_only=call["call"] == "keys")
+                return {"entries": [shown(entry) async for entry in entries]}
+            case "batch":
+                return {"results": [*map(shown, await db.batch(operations, **given))]}
+            case "txn":
+                reads = [
+                    {"key": bytes.fromhex(read["key"]), "version": read["revision"]}
+                    for read in call.get("reads", ())
+                ]
+                reply = await db.call("txn", {"reads": reads, "ops": operations, **given})
+                return {"results": [*map(shown, reply["results"])]}
+            case "watch":
+                values = not call.get("updates_only")
+                self.watch = await db.watch(**given, values=values, since=call.get("cursor"))
+            case "next":
+                return shown(await anext(self.watch))
+        return {}
+
+
+async def main() -> None:
+    runner = Runner()
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        print(json.dumps(await runner.answer(json.loads(line))), flush=True)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())
