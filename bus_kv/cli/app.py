@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from typing import TYPE_CHECKING, Any
@@ -132,6 +133,10 @@ def main() -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return FAILED
     except Exception as error:
+        if isinstance(error, OSError) and error.errno == errno.ENOSPC:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+            print(f"bus-kv: FILE: the output cannot be written: {error.strerror}", file=sys.stderr)
+            return FAILED
         if os.environ.get("BUS_KV_LOG", "").lower() == "debug":
             raise
         reason = " ".join(f"{type(error).__name__}: {error}".split())

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 ROLES = {
     "client": "reads and writes keys",
-    "analyst": "runs read-only SQL queries",
+    "analyst": "runs SQL queries and watches",
     "operator": "reads and writes keys, runs SQL and bus-kv publish, and administers the cluster",
     "node": "used by bus-kv serve node",
     "coordinator": "used by bus-kv serve coordinator",
@@ -87,7 +87,11 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
         *subjects.verb_patterns("*", VERBS), in_keyspace(subjects.node_request("*"), ">"), *shards,
         subjects.any_suspect,
     ]  # fmt: skip
-    queries = [subjects.verb(verb, node) for verb in ("sql", "map", "health") for node in ("", "*")]
+    queries = [
+        subjects.verb(verb, node)
+        for verb in ("sql", "changes", "map", "health")
+        for node in ("", "*")
+    ]
     publish = {
         "client": use,
         "analyst": [*queries, *[in_keyspace(subject, ">") for subject in queries]],

@@ -262,9 +262,8 @@ async def _follow(
 def _as_row(keyspace: str, change: Change) -> dict[str, Any]:
     """Return a change as a row of the view `oplog`."""
     details, (epoch, seq) = change.details or {}, change.version
-    time = datetime.fromtimestamp((change.time_ms or 0) / 1000, UTC).replace(tzinfo=None)
     known = {
-        "time": time.isoformat(), "keyspace": keyspace, "epoch": epoch, "seq": seq, "key": change.key,
+        "time": time_text(change.time_ms or 0), "keyspace": keyspace, "epoch": epoch, "seq": seq, "key": change.key,
         "value": change.value, "group_id": details["group"],
     }  # fmt: skip
     return {name: (details | known)[name] for name in COLUMNS}

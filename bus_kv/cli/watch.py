@@ -13,7 +13,7 @@ import typer
 from bus_kv.cli.command import Call, CommandFailed, UsageError
 from bus_kv.cli.data import Keyspace
 from bus_kv.cli.output import show, version_text
-from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown, PreconditionFailed
+from bus_kv.errors import BusKVError, CursorTooOld, Forbidden, KeyspaceUnknown, PreconditionFailed
 from bus_kv.runtime.process import stop_event, unless_stopped
 from bus_kv.runtime.publisher import Message, Publisher
 from bus_kv.subjects import Subjects
@@ -52,10 +52,12 @@ async def watch(
         raise UsageError("give either a prefix or --key")
 
     async def follow(db: Client) -> None:
-        changes = await db.watch(
-            os.fsencode(prefix) or None, key=None if key is None else os.fsencode(key), since=since,
+        changes = db.watch(
+            os.fsencode(prefix) or None, key=None if key is None else os.fsencode(key),
+            since=None if since == "now" else since,
             values=values, keys_only=keys_only, keyspace=keyspace, timeout_s=PATIENCE_S,
         )  # fmt: skip
+        await _begin(changes)
         call.out.note("watching; Ctrl-C ends it")
         left, cursor = limit, changes.cursor
         try:
@@ -73,6 +75,13 @@ async def watch(
     await call.with_client(lambda db: unless_stopped(follow(db), stop))
 
 
+async def _begin(changes: Watch) -> None:
+    try:
+        await changes
+    except CursorTooOld as error:
+        raise _with_options(error) from None
+
+
 async def next_changes(call: Call, changes: Watch) -> list[Change]:
     """Fetch changes. Outlast an outage, and report its start and end."""
     is_interrupted = False
@@ -80,8 +89,7 @@ async def next_changes(call: Call, changes: Watch) -> list[Change]:
         try:
             received = await changes.fetch()
         except CursorTooOld as error:
-            error.message += f": --since {error.cursor}"
-            raise
+            raise _with_options(error) from None
         except BusKVError as error:
             if not error.retriable:
                 raise
@@ -92,6 +100,13 @@ async def next_changes(call: Call, changes: Watch) -> list[Change]:
             if is_interrupted:
                 call.out.warning("the watch continues")
             return received
+
+
+def _with_options(error: CursorTooOld) -> CursorTooOld:
+    """Return the error with its remedies as options of the command."""
+    advice = f"begin again with --since now --values, or skip the gap with --since {error.cursor}"
+    error.message = f"{error.message.rpartition(': ')[0]}: {advice}"
+    return error
 
 
 def _print(call: Call, change: Change) -> None:
@@ -134,7 +149,8 @@ async def publish(
     acknowledgements, and the header Nats-Msg-Id lets it drop repeats.
 
     The cursor is stored in the keyspace _publish, so the next run continues where this one ends. The first run begins
-    now. A second publisher of a keyspace replaces the first, which then ends.
+    now. A second publisher of a keyspace replaces the first, which then ends. With the users of bus-kv permissions,
+    run it as operator.
 
     - `bus-kv publish orders`, then `nats sub 'bkv.change.orders.eu.>'`
     - `bus-kv publish orders --since now --values` begins again with all values
@@ -147,9 +163,8 @@ async def publish(
         await db.watch(keyspace=keyspace)  # fails if there is no such keyspace
         stored = await _StoredCursor.load(db, keyspace)
         cursor = stored.cursor if since is None else None if since == "now" else since
-        changes = await db.watch(
-            since=cursor, values=values, keyspace=keyspace, timeout_s=PATIENCE_S
-        )
+        changes = db.watch(since=cursor, values=values, keyspace=keyspace, timeout_s=PATIENCE_S)
+        await _begin(changes)
         pattern = subjects.any_change(keyspace)
         async with Publisher(call.options, pattern, call.out.warning) as publisher:
             # This write makes an older publisher end.
@@ -169,7 +184,11 @@ async def publish(
                 await stored.save(cursor)
                 raise
 
-    await call.with_client(lambda db: unless_stopped(run(db), stop))
+    try:
+        await call.with_client(lambda db: unless_stopped(run(db), stop))
+    except Forbidden as error:
+        reason = error.message.partition(": ")[0]
+        raise Forbidden(f"{reason}: run it as the operator of `bus-kv permissions`") from None
 
 
 def _message(subjects: Subjects, keyspace: str, change: Change) -> Message:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 WRITING_VERBS = (*[verb for verb in OPERATIONS if verb != "get"], "batch", "txn")
 ADMIN_READING_VERBS = ("check", "failovers")
+LONG_VERBS = ("changes", "sql")
 QUICK_VERBS = ("health", "map", "stats")
 QUICK_NS = 250 * MILLISECOND_NS
 """First timeout of a quick verb. It is short, because a delay means that NATS has chosen a paused node."""
@@ -78,7 +79,7 @@ def timeouts_ns(verb: str, knobs: Knobs) -> tuple[int, int]:
     timeout_ns = int(knobs.client_timeout_s * SECOND_NS)
     if verb == "sql":
         query_ns = (knobs.sql_timeout_ms + 3000) * MILLISECOND_NS
-        return query_ns, query_ns
+        return query_ns, query_ns + SECOND_NS  # so a silent node is followed by another one
     if verb in ("history", "scan", "changes"):
         page_ns = (PAGE_TIMEOUT_MS + 500) * MILLISECOND_NS
         return page_ns, max(timeout_ns, 2 * page_ns)

@@ -12,6 +12,7 @@ import os
 import secrets
 from collections import deque
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Self
@@ -458,12 +459,14 @@ class Client(Administration):
 
         nodes/SQL.md lists views and limits. Raises SqlRefused or SqlFailed.
         """
-        replies = await result_pages(self.call, query, keyspace)
+        replies = await result_pages(self._call_live_node, query, keyspace)
         return Rows(replies[0]["columns"], [row for reply in replies for row in reply["rows"]])
 
     async def sql_arrow(self, query: str, *, keyspace: str | None = None) -> Any:
         """Like `sql`, but return a `pyarrow.Table`. It keeps the SQL types, and is faster for large results."""
-        return arrow_table(await result_pages(self.call, query, keyspace, format="arrow"))
+        return arrow_table(
+            await result_pages(self._call_live_node, query, keyspace, format="arrow")
+        )
 
     # ---- batches and transactions ----
 
@@ -600,9 +603,19 @@ class Client(Administration):
         return self._session.peers.select(nodes, b"", count, self._clock.now_ns())
 
     async def _known_map(self) -> ShardMap:
-        if self._session.map is None and not self._closed:
-            self._session.fetch_map(self._clock.now_ns())  # so that the next call finds it
-        return self._session.map or from_public(await self.map())
+        if self._session.map is not None:
+            return self._session.map
+        map = from_public(await self.map())
+        if self._session.map is None:
+            self._session.on_map(map, self._clock.now_ns())
+            self._driver.wake()
+        return map
+
+    async def _call_live_node(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Like `call`, but read the map first, so that the session can avoid the nodes that are down."""
+        with suppress(Forbidden):
+            await self._known_map()
+        return await self.call(verb, fields)
 
     # ---- opening, closing and recovery ----
 

@@ -10,7 +10,14 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.client import unfinished
-from bus_kv.client.calls import ADMIN_READING_VERBS, WRITING_VERBS, Call, NoCoordinator, timeouts_ns
+from bus_kv.client.calls import (
+    ADMIN_READING_VERBS,
+    LONG_VERBS,
+    WRITING_VERBS,
+    Call,
+    NoCoordinator,
+    timeouts_ns,
+)
 from bus_kv.client.results import Count, Entry, ReadState, Receipt, StatusClient
 from bus_kv.client.unfinished import KeyRef, Unfinished, Write
 from bus_kv.core.machine import Effect, Event, Publish, Ready, Received, Responded, SendRequest
@@ -263,10 +270,10 @@ class Session(Router):
             self.on_map(new, now_ns)
 
     def on_map(self, map: ShardMap, now_ns: int) -> None:
-        """Also end the long polls that wait at a node that is now down, so that their watches go elsewhere."""
+        """Also end the long calls that wait at a node that is now down, so that they go elsewhere."""
         super().on_map(map, now_ns)
         for correlation, call in self._calls.items():
-            node = map.nodes.get(call.node) if call.verb == "changes" else None
+            node = map.nodes.get(call.node) if call.verb in LONG_VERBS else None
             if node is not None and node.state is NodeState.DOWN:
                 self._call_timeouts.start(correlation, now_ns)
 
@@ -358,7 +365,8 @@ class Session(Router):
             if self.map is None and self.peers.strategy_name is not None:
                 self._refresh_map(now_ns)
             call.node = call.only_node or next(iter(self.peers.assign(nodes, [call.body], now_ns)))
-            if call.attempts and not call.node:  # NATS might choose the same paused node again
+            # NATS might choose a paused node, again or for a call that would wait long for it.
+            if (call.attempts or call.verb in LONG_VERBS) and not call.node:
                 call.node = next(iter(self.peers.select(nodes, call.body, 1, now_ns)), "")
             subject = self._verb_subject(call.verb, call.node, call.body)
         self.peers[call.node].on_chosen(now_ns)

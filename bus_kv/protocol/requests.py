@@ -245,8 +245,8 @@ class _ShardHistory(_Keyed):
 
 
 class _Changes(_Fields):
-    prefix: Annotated[bytes, Meta(max_length=knobs.KEY_BYTES_MAX)] = b""
-    key: _Key = b""
+    prefix: bytes = b""
+    key: bytes | UnsetType = UNSET
     cursor: _Text | None = None
     values: bool = False
     wait_ms: Annotated[int, Meta(ge=0, le=knobs.WAIT_MS_MAX)] = 0
@@ -255,6 +255,8 @@ class _Changes(_Fields):
     details: bool = False
 
     def request(self, keyspace: str) -> ChangesRequest:
+        if self.prefix or self.key is not UNSET:
+            b.check_keys([self.prefix if self.key is UNSET else self.key])
         if self.key and self.prefix:
             raise MalformedRequest("changes has both key and prefix; keep one")
         keys = (self.key, self.key + b"\0") if self.key else (self.prefix, prefix_end(self.prefix))

@@ -200,6 +200,8 @@ class Keyspace:
     """Determines the prefix of the keyspace's tokens. `default` has number 1."""
     is_deleted: bool = False
     """Whether the keyspace is removed from the map together with its last shard."""
+    identity: Count = 0
+    """Distinguishes it from a deleted keyspace, or one of another cluster, with the same name and number."""
 
     @property
     def prefix(self) -> bytes:

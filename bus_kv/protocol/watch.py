@@ -87,13 +87,15 @@ class Wait:
 
 
 _Starts = Annotated[list[tuple[bytes, Point | None]], Meta(min_length=1, max_length=SEGMENTS_MAX)]
-_decode = msgpack.Decoder(tuple[Count, Count, _Prefix, _Starts]).decode
+_decode = msgpack.Decoder(tuple[Count, Count, Count, _Prefix, _Starts]).decode
 
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
     scope: int
     """A checksum of the keyspace's name and the watched keys."""
+    identity: int
+    """`Keyspace.identity`."""
     segments: Sequence[Segment]
     """Ascending. Together they cover the keyspace."""
     turn: int = 0
@@ -105,21 +107,21 @@ class Cursor:
 
     def encode(self) -> str:
         starts = [(start[PREFIX_BYTES:], point) for start, _, point in joined(self.segments)]
-        packed = msgpack.encode((self.scope, self.turn, self.prefix, starts))
+        packed = msgpack.encode((self.scope, self.identity, self.turn, self.prefix, starts))
         return base64.urlsafe_b64encode(packed).decode().rstrip("=")
 
     @classmethod
     def decode(cls, text: str) -> Cursor:
         """Raises MalformedRequest."""
         try:
-            scope, turn, prefix, starts = _decode(base64.urlsafe_b64decode(text + "=="))
+            scope, identity, turn, prefix, starts = _decode(base64.urlsafe_b64decode(text + "=="))
             bounds = [prefix + start for start, _ in starts] + [token_range(prefix)[1]]
             if bounds[0] != prefix or any(low >= high for low, high in pairwise(bounds)):
                 raise ValueError("the segments are not in order")
         except (DecodeError, ValueError, OverflowError):
             raise MalformedRequest("cursor must be the cursor of an earlier reply") from None
         pairs = zip(pairwise(bounds), starts, strict=True)
-        return cls(scope, [Segment(*ends, point) for ends, (_, point) in pairs], turn)
+        return cls(scope, identity, [Segment(*ends, point) for ends, (_, point) in pairs], turn)
 
     def replaced(self, segments: Sequence[Segment]) -> Cursor:
         """Return the cursor with these ascending segments in place of what it has for their tokens."""

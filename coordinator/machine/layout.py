@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count, islice, pairwise
 from typing import TYPE_CHECKING, Any
+from zlib import crc32
 
 from bus_kv.errors import PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.shard_map import (
@@ -95,7 +96,9 @@ def with_keyspace(
     # Reuse the former number, so that a repeated request has the same tokens (H8).
     former = {known.number for known in same} - {k.number for k in old.keyspaces.values()}
     number = max(former, default=1 if name == "default" else max(old.last_epoch, 1) + 1)
-    keyspace = replace(new.settings, number=number)
+    # The writer of a map and the incarnations of disks are random.
+    identity = crc32(" ".join([old.writer, *[n.incarnation for n in old.nodes.values()]]).encode())
+    keyspace = replace(new.settings, number=number, identity=identity)
     map = replace(
         old, keyspaces={**old.keyspaces, name: keyspace},
         last_epoch=max(old.last_epoch, number if name != "default" else 0),

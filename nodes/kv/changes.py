@@ -37,7 +37,7 @@ DETAILS_BYTES = 300
 
 RECREATED = "a shard of the watched keys was deleted"
 RECOVERED = "a forced recovery lost changes that the watch had passed"
-FOREIGN = "the cursor is ahead of the data, so it comes from another cluster"
+FOREIGN = "the cursor is ahead of the data, so the cluster has lost changes or is an older copy"
 
 
 class Changes:

@@ -397,8 +397,10 @@ class Watches:
             if len(body) <= self._node.sizes.message:
                 return body
             if len(changes) <= 1:
+                name = repr(changes[0]["key"][:60])[1:] if changes else "a change"
+                advice = "watch only the keys (keys_only), ask in CBOR, or skip it with this error's cursor"
                 return ValueTooLarge(
-                    "a change is too big for one message; ask in CBOR or keys_only"
+                    f"{name} is too big for one message: {advice}", cursor=reply["cursor"]
                 )
             changes, lag_ms = changes[: len(changes) // 2], max(lag_ms, 1)
             cursor = poll.given.up_to(poll.cursor, changes[-1]["key"], changes[-1]["version"])
@@ -413,7 +415,7 @@ def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
     scope = crc32(repr((request.keyspace, request.keys)).encode())
     if request.cursor is None or request.cursor == FROM_BEGINNING:
         point = None if request.cursor is None else BEGINNING
-        return Cursor(scope, [Segment(*token_range(keyspace.prefix), point)])
+        return Cursor(scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), point)])
     cursor = Cursor.decode(request.cursor)
     if cursor.scope != scope:
         raise MalformedRequest(
@@ -425,11 +427,15 @@ def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
 def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Cursor, list[_Leg]]:
     """Divide the cursor among the groups. Ranges without a shard move to BEGINNING. Raises BusKVError."""
     keyspace = map.keyspaces.get(request.keyspace)
-    if keyspace is None:
+    if keyspace is None or keyspace.is_deleted:
         raise no_keyspace(request.keyspace)
-    if keyspace.prefix != cursor.prefix:
-        anew = replace(cursor, segments=[Segment(*token_range(keyspace.prefix), BEGINNING)])
-        raise _too_old("the keyspace was deleted and created again", anew)
+    if (keyspace.prefix, keyspace.identity) != (cursor.prefix, cursor.identity):
+        anew = Cursor(
+            cursor.scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), BEGINNING)]
+        )
+        raise _too_old(
+            "the cursor is from a deleted keyspace of this name, or from another cluster", anew
+        )
     low, high = watched_tokens(keyspace.prefix, request.keys)
     stretches = [
         token_range(keyspace.prefix, s.start, s.end) for s in map.stretches(request.keyspace)

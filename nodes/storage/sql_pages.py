@@ -122,7 +122,7 @@ def _row_lists(
                 row[at] = _wire(row[at], is_nested)
             encoded = encode(to_json(row) if is_json and has_bytes else row)
             if len(encoded) >= room:
-                advice = "select fewer columns or a part of the value, or use the format arrow"
+                advice = "select fewer columns or a part of the value, or use the format arrow (db.sql_arrow)"
                 raise SqlRefused("SQL_FAILED", f"a row is larger than a message: {advice}")
             if size + len(encoded) >= room:
                 yield listed(rows)

@@ -104,7 +104,7 @@ async def test_a_forbidden_call_raises_and_has_no_effect(cluster: Cluster) -> No
     """A missing permission must not look like an outage, and a client without an inbox must not write."""
     async with connected(cluster, "client") as db, connected(cluster, "analyst") as analyst:
         forbidden: dict[str, Awaitable[Any]] = {
-            f"user client publish to {ROOT}.sql": db.sql("SELECT 1"),
+            ".verb.sql": db.sql("SELECT 1"),
             f"user client publish to {ROOT}.admin.create_keyspace": db.create_keyspace("other"),
             f"user analyst publish to {ROOT}.node": analyst.put("k", "v"),
             f"user analyst publish to {ROOT}.put": analyst.put("k", "v", request_id="a:1"),

@@ -288,7 +288,15 @@ async def test_oplog_follows_until_it_is_interrupted(env: dict[str, str], db: Cl
             assert json.loads(await process.stdout.readline())["value"] == "before"
             for text in ("1", "2", "3"):
                 await db.put("follow", text)
-                assert json.loads(await process.stdout.readline())["value"] == text
+                assert (row := json.loads(await process.stdout.readline()))["value"] == text
+            listed = await run_module("bus_kv", "oplog", "--key", "follow", "--json", env=env)
+            assert [*row.values()] == listed.document()["rows"][-1]
+            await db.create_keyspace("followed")
+            await db.put("follow", "4", keyspace="followed")
+            assert json.loads(await process.stdout.readline())["keyspace"] == "followed"
+            await db.delete_keyspace("followed", force=True)
+            assert process.stderr is not None
+            assert b"followed was deleted" in await process.stderr.readline()
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.send_signal(signal.SIGINT)

@@ -423,3 +423,23 @@ async def test_a_result_that_is_lost_with_its_node_is_computed_again(
         monkeypatch.setattr(db, "call", restarting)
         assert len({*await db.sql(query)}) == 100_000
         assert not restarts
+
+
+async def test_no_query_waits_for_a_paused_node_that_is_known_to_be_down(
+    nats_url: str, tmp_path: Path
+) -> None:
+    async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
+        cluster.pause("n3")
+        await cluster.until_members("n1", "n2")
+        sent = await cluster.bus.client.subscribe(f"{cluster.root}.>")
+        await flush(cluster.bus.client)
+        for _ in range(4):
+            async with bus_kv.connect(cluster.url, root=cluster.root) as db:
+                assert (await db.sql("SELECT count(*) FROM kv")).rows == [[0]]
+        await flush(cluster.bus.client)
+        subjects = {(await sent.next_msg()).subject for _ in range(sent.pending_msgs)}
+        asked = {
+            subject.removeprefix(cluster.root) for subject in subjects if subject.endswith("sql")
+        }
+        assert asked
+        assert asked <= {".node.n1.verb.sql", ".node.n2.verb.sql"}

@@ -42,9 +42,9 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 async def test_a_surplus_replica_is_deleted_and_its_node_can_rejoin(
     nats_url: str, tmp_path: Path
 ) -> None:
-    async with cluster_on(
-        nats_url, tmp_path, nodes=3, groups=1, remove_after_s=0.2, **FAST_DETECTION
-    ) as cluster:
+    # After a flush the node would rejoin by a snapshot, and its log would begin later than the others.
+    knobs = {"groups": 1, "remove_after_s": 0.2, "flush_interval_ms": 10**9, **FAST_DETECTION}
+    async with cluster_on(nats_url, tmp_path, nodes=3, **knobs) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)
         await recorder.until_more(200)
         await cluster.admin("config", replication_factor=2)

@@ -172,7 +172,9 @@ async def test_a_reply_is_shortened_to_fit_and_a_huge_value_names_the_remedy(
         keys += [change["key"] for change in reply.fields["changes"]]
         fields["cursor"] = reply.fields["cursor"]
     assert keys == [f"{prefix}/{i}" for i in range(5)]
-    assert_failure(reply, "VALUE_TOO_LARGE", 413, says="ask in CBOR")
+    assert_failure(reply, "VALUE_TOO_LARGE", 413, says=f"'{prefix}/huge' is too big")
+    skipped = await shared.bus.ok("changes", prefix=prefix, cursor=reply.fields["cursor"])
+    assert skipped["changes"] == []
     [huge] = await take(kv.watch(prefix, since=fields["cursor"]), 1)
     assert huge.value == b"\xff" * kv.sizes.value
 
@@ -308,6 +310,17 @@ async def test_a_large_value_from_disk_is_the_whole_start_of_a_watch(nats_url: s
         assert len(await watch.fetch()) == 1
         assert watch.is_current
         assert await watch.fetch(0) == []
+
+
+async def test_a_cursor_of_another_cluster_is_refused(nats_url: str, tmp_path: Path):
+    async with cluster_on(nats_url, tmp_path / "old") as old, connect(old) as db:
+        cursor = (await db.watch()).cursor
+    async with cluster_on(nats_url, tmp_path / "new") as new, connect(new) as db:
+        await db.put_many({"a": "1", "b": "2"})
+        ran = await new.command("watch", "--since", str(cursor))
+        assert (ran.code, "from another cluster" in ran.err) == (1, True)
+        ran = await new.command("watch", "--since", ran.err.split()[-1], "--limit", "2")
+        assert [line.split()[2] for line in ran.text.splitlines()] == ["a", "b"]
 
 
 async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes(

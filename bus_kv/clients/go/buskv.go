@@ -438,6 +438,8 @@ func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *rep
 		return r
 	case err == nats.ErrNoResponders:
 		return fail("SHARD_UNAVAILABLE", "no node serves "+subject+"; is bus_kv running?", true)
+	case err == nats.ErrBadSubject:
+		return fail("KEYSPACE_UNKNOWN", subject+" is not a subject; check Keyspace and Root", false)
 	case err == nats.ErrMaxPayload:
 		return fail("VALUE_TOO_LARGE", "the request exceeds the max_payload of NATS", false)
 	case after != before && strings.Contains(fmt.Sprint(after), `Publish to "`+subject+`"`):

@@ -72,6 +72,7 @@ export class Kvm {
 
 /** Returns a client that uses `nc`. Rejects unless the keyspace can be read. */
 export async function connect(nc: NatsConnection, keyspace = "default", options?: KvOptions) {
+  if (!/^[\w-]{1,64}$/.test(keyspace)) throw new TypeError(`"${keyspace}" cannot be a keyspace`);
   const kv = new KV(nc, keyspace, options);
   await kv.get("\0").catch((error) => error.code === "NO_SHARD" || Promise.reject(error));
   return kv;
@@ -177,12 +178,9 @@ export class KV {
    */
   async watch(opts: WatchOptions = {}) {
     const values = opts.include !== "updates";
-    const body = {
-      ...filterOf(opts.key ?? ">"),
-      values,
-      keys_only: opts.headers_only,
-      limit: 1000,
-    };
+    if ("resumeFromRevision" in opts) throw new TypeError("give an entry's cursor as resumeFrom");
+    const filter = filterOf(opts.key ?? ">");
+    const body = { ...filter, values, keys_only: opts.headers_only, limit: 1000 };
     const stopped = new AbortController();
     const poll = (more: Fields, timeout?: number) =>
       this.#call("changes", { ...body, ...more }, [], { signal: stopped.signal, timeout });
@@ -370,6 +368,7 @@ function encode(op: Op): Fields {
 }
 
 function filterOf(filter: string): { key?: string; prefix?: string } {
+  if (typeof filter !== "string") throw new TypeError("the filter must be one key or prefix");
   if (filter.split(".").includes("*")) throw new TypeError("* is not supported; use a prefix");
   return filter.endsWith(">") ? { prefix: filter.slice(0, -1) } : { key: filter };
 }
