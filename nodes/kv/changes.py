@@ -13,6 +13,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
 from bus_kv.protocol.watch import BEGINNING, Segment, cut, joined, point_at, watched_tokens
 from nodes.kv.ownership import outside
+from nodes.kv.recent import Keys
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -115,7 +116,7 @@ def points_of(segments: Iterable[Segment]) -> list[Point]:
 
 def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[Any], Version]:
     """Return the buffered writes of the watched keys after a version, and the position up to which they are read."""
-    mark, prefix = store.flusher.end, read.segments[0].start[:PREFIX_BYTES]
+    mark, keys = store.flusher.end, Keys.of(read.segments[0].start[:PREFIX_BYTES], read.keys)
     chunks, reached, writes = store.recent.chunks_after(after), (mark.epoch, mark.last), 0
     for at, chunk in enumerate(chunks):
         writes += len(chunk.tokens)
@@ -123,9 +124,7 @@ def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[Any],
             chunks, reached = chunks[: at + 1], chunk.last
             break
     rows = (
-        chunk.row(number, read.details)
-        for chunk in chunks
-        for number in chunk.find(prefix, read.keys, after)
+        chunk.row(number, read.details) for chunk in chunks for number in chunk.find(keys, after)
     )
     return rows, reached
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol import batch as b
@@ -30,6 +30,18 @@ CHUNK_WRITES_MIN = 64
 """A sorted chunk with fewer writes takes more of them, and is sorted again."""
 WRITE_BYTES, BATCH_BYTES = 150, 600
 """Approximate memory of the objects, without keys and values."""
+
+
+class Keys(NamedTuple):
+    """A range of keys in one keyspace. The bounds are tokens without their hashes."""
+
+    policy: str
+    start: bytes
+    end: bytes
+
+    @classmethod
+    def of(cls, prefix: bytes, keys: tuple[bytes, bytes | None]) -> Keys:
+        return cls(keyspace_in(prefix)[1], *token_range(prefix, *keys))
 
 
 class Chunk:
@@ -63,9 +75,9 @@ class Chunk:
             self.tokens += keys
             self._sorted.clear()
 
-    def find(self, prefix: bytes, keys: tuple[bytes, bytes | None], after: Version) -> list[int]:
-        """Return the numbers of the writes after a version whose keys are in a range of one keyspace, ascending."""
-        policy = keyspace_in(prefix)[1]
+    def find(self, keys: Keys, after: Version) -> list[int]:
+        """Return the numbers of the writes of these keys after a version, ascending."""
+        policy, start, end = keys
         if policy not in self._sorted:
             names = self.tokens
             if policy == "hash":
@@ -73,8 +85,10 @@ class Chunk:
             numbers = sorted(range(len(names)), key=names.__getitem__)
             self._sorted[policy] = [*map(names.__getitem__, numbers)], numbers
         names, numbers = self._sorted[policy]
-        start, end = token_range(prefix, *keys)
-        found = sorted(numbers[bisect_left(names, start) : bisect_left(names, end)])
+        first = bisect_left(names, start)
+        if first == len(names) or names[first] >= end:  # the usual case for a waiter
+            return []
+        found = sorted(numbers[first : bisect_left(names, end)])
         return found[bisect_right(found, after, key=self._version) :]
 
     def _version(self, number: int) -> Version:

@@ -44,8 +44,9 @@ if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import Group
     from nodes.replication.local_log import Environment, Position, Reply, StateMachine
 
-ANNOUNCE_NS = 2 * MILLISECOND_NS
-"""Delay before a commit is announced to replicas that serve watches. Under load, the next entry carries it first."""
+ANNOUNCE_NS, ANNOUNCE_WRITE_NS, ANNOUNCE_NS_MAX = 1_500_000, 500_000, 50_000_000
+"""Delay before a commit is announced to replicas that serve watches. It grows with each write in the commit, so under
+load the next entry carries it first. A message for every commit would cost a fifth of the throughput."""
 
 
 class ReplicatedLog(LocalLog):
@@ -475,8 +476,9 @@ class Progress:
 
     def announce(self, commit_seq: int, now_ns: int) -> bool:
         """Schedule a message that tells the replicas of a new commit. Return whether the next message moved forward."""
-        due_ns = now_ns + ANNOUNCE_NS
-        is_earlier = commit_seq > self._announced and due_ns < self._keepalive_ns
+        writes = commit_seq - self._announced
+        due_ns = now_ns + min(ANNOUNCE_NS + ANNOUNCE_WRITE_NS * writes, ANNOUNCE_NS_MAX)
+        is_earlier = writes > 0 and due_ns < self._keepalive_ns
         if is_earlier:
             self._keepalive_ns = due_ns
         return is_earlier

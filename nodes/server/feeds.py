@@ -14,6 +14,7 @@ from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.watch import Segment, cut, watched_tokens
 from nodes.kv.changes import FOREIGN, RECREATED, checked_points, lost_changes, points_of, tokens_of
 from nodes.kv.ownership import outside
+from nodes.kv.recent import Keys
 from nodes.kv.request import Request
 from nodes.replication.local_log import refusal
 
@@ -31,7 +32,7 @@ STALE_KEEPALIVES = 4
 
 @dataclass(slots=True)
 class _Waiter:
-    wait: Wait
+    keys: Keys
     quiet: Version
     """The position up to which its keys have not changed."""
     deadline_ns: int
@@ -139,7 +140,9 @@ class Feeds:
         self._watch(replica)
         waiting = self._waiting.setdefault(wait.group, _Waiters(replica, wait.after))
         deadline_ns = node.now_ns + min(wait.duration_ns, self.stale_ns)
-        waiting.waiters.append(_Waiter(wait, wait.after, deadline_ns, reply))
+        waiting.waiters.append(
+            _Waiter(Keys.of(wait.prefix, wait.keys), wait.after, deadline_ns, reply)
+        )
         waiting.seen = min(waiting.seen, wait.after)
         waiting.deadline_ns = min(waiting.deadline_ns, deadline_ns)
         self.waiting_count += 1
@@ -162,15 +165,13 @@ class Feeds:
             chunks = recent.chunks_after(waiting.seen)
             waiters, waiting.waiters = waiting.waiters, []
             for waiter in waiters:
-                wait, quiet = waiter.wait, waiter.quiet
-                if quiet < recent.after or any(
-                    chunk.last > quiet and chunk.find(wait.prefix, wait.keys, quiet)
-                    for chunk in chunks
-                ):
-                    woken.append(waiter)
-                    continue
-                waiter.quiet = max(quiet, applied)
-                (woken if waiter.deadline_ns <= now_ns else waiting.waiters).append(waiter)
+                is_woken = waiter.quiet < recent.after
+                for chunk in chunks:
+                    is_woken = is_woken or bool(chunk.find(waiter.keys, waiter.quiet))
+                if not is_woken:
+                    waiter.quiet = max(waiter.quiet, applied)
+                is_due = is_woken or waiter.deadline_ns <= now_ns
+                (woken if is_due else waiting.waiters).append(waiter)
             waiting.seen = applied
             waiting.deadline_ns = min([w.deadline_ns for w in waiting.waiters], default=NEVER_NS)
             if not waiting.waiters:

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from nodes.server.transport import Transport
 
 REPLY_NS = 1_000_000
-WAITER_NS = 200_000
+WAITER_NS = 500_000
 SEGMENT_NS = 20_000
 TICK_NS_MAX = 500 * MILLISECOND_NS
 """Each reply, waiter and swept segment delays the next tick by this much, up to the maximum."""
