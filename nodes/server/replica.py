@@ -386,9 +386,12 @@ def delete_prefix_result(
     if reply.failures:
         return from_body(next(iter(reply.failures.values())))
     versions = [version for version in reply.versions() if version is not None]
-    has_more = len(reply.outcomes) > 1 and reply.outcomes[-1] == b.MISSING
+    # A batch with keys ends the request, even if they were all deleted meanwhile. Otherwise two groups would have
+    # such a batch, and after a hand-over a repeat could not tell which of them had ended it.
+    has_keys, deleted = len(reply.outcomes) > 1, reply.outcomes.count(b.DELETED)
+    has_more = has_keys and (reply.outcomes[-1] == b.MISSING or not deleted)
     return {
-        "deleted": reply.outcomes.count(b.DELETED),
+        "deleted": deleted,
         "version": [*versions[-1]] if versions else None,
         "next": query.start if has_more else None,
         **({"skipped": True} if may_be_gained and len(reply.outcomes) == 1 else {}),

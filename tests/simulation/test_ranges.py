@@ -9,6 +9,7 @@ import pytest
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.ranges import NO_HAND_OVER
+from nodes.server import replica
 from tests.simulation.test_transaction_kills import Stage
 from tests.simulator.run import check_groups
 from tests.simulator.shape import Layout
@@ -95,6 +96,21 @@ def test_a_late_duplicate_of_delete_prefix_does_not_go_on_to_the_next_group() ->
     stage.request("put", keyspace="k", key="pz", value="new")
     assert stage.request("batch", **DELETE_PREFIX)["results"] == first["results"]
     assert value(stage) == b"new"
+
+
+def test_a_delete_prefix_ends_in_the_group_whose_keys_were_deleted_meanwhile(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """If it went on to the next group, a repeat after a move could visit a third one and delete newer keys."""
+    stage, honest = stage_with("g2"), replica.delete_prefix_batch
+    stage.request("put", **OLD)
+    gone = {"key": stage.cluster.token_of(b"pa", "k")}
+    monkeypatch.setattr(
+        replica, "delete_prefix_batch",
+        lambda query, page: honest(query, {**page, "items": page["items"] or [gone]}),
+    )  # fmt: skip
+    (result,) = stage.request("batch", **DELETE_PREFIX)["results"]
+    assert (result["deleted"], result["more"], value(stage)) == (0, True, b"old")
 
 
 def test_shards_of_two_groups_are_merged_with_their_keys() -> None:
