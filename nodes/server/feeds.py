@@ -88,18 +88,21 @@ class Feeds:
         if len(points) == len(read.segments):
             self._watch(replica)
         if len(points) == len(read.segments) and max(points)[:2] <= replica.log.tail.base:
-            return replica.changes.read(read, partial(self._on_changes, replica, respond))
+            return replica.changes.read(read, partial(self._on_changes, replica, read, respond))
         return self._read_primary(replica, read, respond)
 
     def _on_changes(
-        self, replica: Replica, respond: Respond, result: dict[str, Any] | BusKVError
+        self, replica: Replica, read: Read, respond: Respond, result: dict[str, Any] | BusKVError
     ) -> None:
         if self._node.replicas.get(replica.id) is not replica:  # its rows may have been deleted
-            result = NotPrimary(f"this node has left group {replica.id}")
-        respond(result)
+            return respond(NotPrimary(f"this node has left group {replica.id}"))
+        if isinstance(result, dict) and "lost" in result and "since" not in result:
+            # A replica that lags behind a loss does not know the positions of later owners.
+            return self._read_primary(replica, read, respond)
+        return respond(result)
 
     def _read_primary(self, replica: Replica, read: Read, respond: Respond) -> None:
-        """Answer a read that needs the newest position: the start of a watch, or a point beyond this replica."""
+        """Answer a read that needs the newest position: the start of a watch, or a point that may be lost."""
         log, ranges = replica.log, tokens_of(read)
         if not log.is_active:
             return respond(NotPrimary(f"this node is not the primary of group {read.group}"))
@@ -112,11 +115,13 @@ class Feeds:
             return _read_values(replica, read, ranges.pairs[0], deadline_ns, respond)
         now: Point = (*log.tail.base, replica.store.ranges.committed_version)
         segments = [Segment(start, end, now) for start, end, _ in read.segments]
-        result = {"changes": [], "segments": segments, "lag_ms": 0}
-        if points_of(read.segments):
+        result: dict[str, Any] | BusKVError = {"changes": [], "segments": segments, "lag_ms": 0}
+        if points := points_of(read.segments):
             # A range that was created again may be in a group with a lower epoch.
             checked, reason = checked_points(read, replica.store.flusher.end)
-            result = lost_changes(read, checked, reason if reason == RECREATED else FOREIGN)
+            if max(points)[:2] > now[:2] and reason != RECREATED:
+                reason = FOREIGN
+            result = lost_changes(read, checked, reason) if reason else outside(read.group)
         return log.reply_when_confirmed("quorum", deadline_ns, respond, result, log.applied_seq)
 
     # ---- waiting ----

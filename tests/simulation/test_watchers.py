@@ -22,6 +22,12 @@ def test_watchers_are_told_exactly_the_history(first: int) -> None:
     assert sum(run(seed, has_watchers=True).told for seed in range(first, first + 10)) > 0
 
 
+@pytest.mark.parametrize("seed", [267, 2476])
+def test_seeds_that_have_found_a_bug(seed: int) -> None:
+    """An empty page claimed to have caught up. A former owner that lagged reported a cursor as lost."""
+    run(seed, has_watchers=True)
+
+
 def test_watchers_notice_what_a_forced_recovery_has_lost() -> None:
     runs = [run(seed, has_disaster=True, has_watchers=True) for seed in range(21, 26)]
     assert sum(result.recovered for result in runs) > 0
