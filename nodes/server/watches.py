@@ -99,8 +99,9 @@ class _Poll:
     """The member that has yet to answer the read."""
     failures: Counter[str] = field(default_factory=Counter)
     """Failed reads in a row, by leg."""
-    has_next: bool = False
     is_looping: bool = False
+    """Whether `Watches._read_next` is running. An answer then sets `has_next` instead of recursing."""
+    has_next: bool = False
     give_up_ns: int = 0
     """The end of the time for this sweep. 0 while the poll waits."""
 
@@ -156,26 +157,23 @@ class Watches:
         node, request = self._node, poll.request
         poll.give_up_ns = poll.give_up_ns or node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         poll.swept = []
-        if (
-            max([point[2] for point in points_of(poll.cursor.segments)], default=0)
-            > node.map.map_version
-        ):
+        if any(version > node.map.map_version for *_, version in points_of(poll.cursor.segments)):
             node.fetch_map()
         try:
             poll.cursor, legs = _plan(request, poll.cursor, node.map)
         except BusKVError as error:
             return self._fail(poll, error.message) if error.retriable else self._reply(poll, error)
         self._delay_tick(SEGMENT_NS * len(poll.cursor.segments))
-        told = [leg for leg in legs if leg.segments[0].point is not None]
-        untold = [leg for leg in legs if leg.segments[0].point is None]
+        begun = [leg for leg in legs if leg.segments[0].point is not None]
+        unread = [leg for leg in legs if leg.segments[0].point is None]
         if request.cursor is None and not request.values:
-            poll.legs = untold
+            poll.legs = unread
         else:
-            first = poll.cursor.turn % max(len(told), 1)
-            poll.legs = told[first:] + told[:first]
-            if untold and len({*points_of(poll.cursor.segments)}) < len(told) + PAGES_MAX:
+            first = poll.cursor.turn % max(len(begun), 1)
+            poll.legs = begun[first:] + begun[:first]
+            if unread and len({*points_of(poll.cursor.segments)}) < len(begun) + PAGES_MAX:
                 poll.legs = []
-            poll.legs += untold[:1]
+            poll.legs += unread[:1]
         return self._read_next(poll)
 
     def _read_next(self, poll: _Poll) -> None:
@@ -285,10 +283,8 @@ class Watches:
                 known.polls.append((poll, segments))
                 continue
             self._waits[name] = shared = _Wait(after, member, until_ns, [(poll, segments)])
-            wait, on_woken = (
-                Wait(*name, after, until_ns - node.now_ns),
-                partial(self._on_woken, name, shared),
-            )
+            wait = Wait(*name, after, until_ns - node.now_ns)
+            on_woken = partial(self._on_woken, name, shared)
             if member == node.config.id:
                 self.feeds.wait(wait, on_woken)
             else:
