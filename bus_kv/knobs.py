@@ -54,6 +54,8 @@ class Knobs:
     """Whether the coordinator moves shards, replicas and primaries automatically."""
     starts_empty: bool = False
     """Whether the cluster starts without a shard."""
+    starts_in_oldest_format: bool = False
+    """Whether the cluster starts in the format of the previous release, until `bus-kv upgrade finish`."""
     heartbeat_interval_s: float = 5.0
     heartbeat_misses_max: int = 3
     """A node is declared down after this many intervals without a heartbeat."""

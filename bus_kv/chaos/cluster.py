@@ -17,6 +17,7 @@ from bus_kv.chaos.link import Link
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import COORDINATOR, ClusterError, LocalCluster
 from bus_kv.local.map_events import MapEvents
+from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.shard_map import (
     Group,
     GroupState,
@@ -291,4 +292,4 @@ def _first_map(count: int, group_count: int, node: str) -> ShardMap:
         )
         for i, (start, end) in enumerate(pairwise(bounds), 1)
     }  # fmt: skip
-    return ShardMap(1, count, "layout", {"default": Keyspace()}, groups, shards)
+    return ShardMap(1, count, "layout", {"default": Keyspace()}, groups, shards, format=FORMAT)

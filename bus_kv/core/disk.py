@@ -67,7 +67,7 @@ class ReplicaRow:
 
     group: str
     promised_epoch: int
-    promised_token: str
+    promised_nonce: str
     opened_epoch: int
     record: dict[str, Any]
     """The newest group record that the replica knows."""

@@ -238,11 +238,11 @@ TimeMs: TypeAlias = Annotated[int, Meta(ge=0, le=TIME_MS_MAX)]
 Id: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\Z")]
 """The name of a shard, group, node or keyspace. It is safe to use in a subject."""
 Text: TypeAlias = Annotated[str, Meta(max_length=256)]
-"""A short string, such as an epoch token or an incarnation."""
+"""A short string, such as a nonce or an incarnation."""
 Position: TypeAlias = tuple[Count, Count]
 """(epoch, seq)."""
 Promise: TypeAlias = tuple[Count, Text]
-"""(epoch, epoch token)."""
+"""(epoch, nonce)."""
 
 TraceContext: TypeAlias = Annotated[str, Meta(pattern=r"^00-[0-9a-f]{32}-[0-9a-f]{16}-01\Z")]
 """A W3C trace context, "00-<trace>-<span>-01", from the header `traceparent` or from a batch. Only the contexts of

@@ -63,8 +63,8 @@ class ReplicaReport:
 
     id: Id
     epoch: Count
-    """The promised epoch; `token` is its epoch token."""
-    token: Text
+    """The promised epoch. With `nonce` it names the promised attempt."""
+    nonce: Text
     status: Text
     last: Position
     commit_seq: Count
@@ -149,7 +149,7 @@ class _AboutGroup(_Message):
 
 class _Replica(_AboutGroup):
     epoch: Count
-    token: Text
+    nonce: Text
 
 
 class _Hello(_Message):
@@ -207,7 +207,7 @@ class _Items(_Message):
 _Head = TypedDict(
     "_Head",
     {
-        "type": str, "group": Id, "epoch": Count, "token": Text, "from": Id, "to": dict[str, str],
+        "type": str, "group": Id, "epoch": Count, "nonce": Text, "from": Id, "to": dict[str, str],
         "round": Count, "at": Count, "fully_replicated": Count, "begun": Count,
     },
 )  # fmt: skip
@@ -513,6 +513,7 @@ class Suspicion(TypedDict):
 
 class _Change(TypedDict):
     map_version: Count
+    format: Count
     previous: Count
     writers: tuple[str, str]
     last_epoch: Count

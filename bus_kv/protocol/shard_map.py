@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import base64
 from bisect import bisect_right
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, TypeVar
@@ -23,6 +23,7 @@ from msgspec import Meta, to_builtins
 
 from bus_kv.knobs import REPLICATION_FACTOR_MAX, Knobs
 from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped
+from bus_kv.protocol.format import FORMAT_OLDEST, stamp
 from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, prefix_of, token_range
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class Configuration:
     """A configuration that was ACTIVE. Its successor must seal it."""
 
     epoch: Count
-    token: Text
+    nonce: Text
     members: tuple[Member, ...]
     primary: Text = ""
     """The primary, whose disk has every committed entry (R3)."""
@@ -92,8 +93,8 @@ class Configuration:
 class Group:
     id: Id
     epoch: Annotated[int, Meta(gt=0)]
-    token: Text
-    """The random epoch token. It distinguishes attempts whose outcome the coordinator never learned."""
+    nonce: Text
+    """Random text. It distinguishes attempts whose outcome the coordinator never learned."""
     members: Annotated[tuple[Member, ...], Meta(min_length=1)]
     primary: Id
     state: GroupState
@@ -302,6 +303,8 @@ class ShardMap:
     merged: dict[Id, Id] = field(default_factory=dict)
     """Merged shard -> the shard that now owns its keys. Receipts may still name the former."""
     was: tuple[DeletedRange, ...] = ()
+    format: Count = FORMAT_OLDEST
+    """The format that all processes write (format.py). It never falls (V2)."""
 
     def __post_init__(self) -> None:
         if type(self.shards) is not _Shards:
@@ -411,6 +414,7 @@ class ShardMap:
         shards = [shard for _, own in self._index.ordered.values() for shard in own]
         return {
             "map_version": self.map_version,
+            "format": self.format,
             "keyspaces": {name: k.public() for name, k in sorted(self.keyspaces.items())},
             "groups": [public_group(self.groups[id]) for id in sorted(self.groups)],
             "shards": self.public_shards(shards),
@@ -452,12 +456,13 @@ def from_public(fields: dict[str, Any]) -> ShardMap:
         for g in fields["groups"]
     }  # fmt: skip
     shards = {s["id"]: shard_from_public(s) for s in fields["shards"]}
-    keyspaces = {name: Keyspace(**keyspace) for name, keyspace in fields["keyspaces"].items()}
+    keyspaces = shaped(fields["keyspaces"], dict[str, Keyspace])
     nodes = {
         n["id"]: Node(n["id"], n["incarnation"], NodeState(n["state"]), n["zone"], n["weight"])
         for n in fields["nodes"]
     }
-    return _checked(ShardMap(fields["map_version"], 0, "", keyspaces, groups, shards, nodes))
+    version, format = fields["map_version"], fields["format"]
+    return _checked(ShardMap(version, 0, "", keyspaces, groups, shards, nodes, format=format))
 
 
 def shard_from_public(fields: dict[str, Any]) -> Shard:
@@ -536,6 +541,7 @@ def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
         shard |= _rare(new.shards[shard["id"]])
     return {
         "map_version": new.map_version,
+        "format": new.format,
         "previous": old.map_version,
         "writers": [old.writer, new.writer],
         "last_epoch": new.last_epoch,
@@ -574,7 +580,7 @@ def apply_delta(old: ShardMap, change: dict[str, Any]) -> ShardMap | None:
         _updated(old.nodes, {n.id: n for n in change["nodes"]}, change["removed_nodes"]),
         change["settings"], change["lost_epochs"],
         old.merged if change["merged"] is None else change["merged"],
-        old.was if change["was"] is None else tuple(change["was"]),
+        old.was if change["was"] is None else tuple(change["was"]), change["format"],
     )  # fmt: skip
     try:
         return _checked(new)
@@ -603,6 +609,7 @@ def document_change(old: ShardMap, new: ShardMap) -> dict[str, Any]:
     gone = dict.fromkeys(_removed(old.shards, new.shards))
     return {
         "map_version": new.map_version,
+        **stamp(new.format),
         "last_epoch": new.last_epoch,
         "writer": new.writer,
         "keyspaces": to_builtins(new.keyspaces),
@@ -666,10 +673,23 @@ def _with_bounds(document: dict[str, Any]) -> dict[str, Any]:
     return {**document, "start": _bytes(document["start"]), "end": _bytes(document["end"])}
 
 
+_REQUIRED: dict[type, tuple[str, ...]] = {
+    ShardMap: (
+        "map_version", "last_epoch", "writer", "keyspaces", "groups", "shards", "nodes", "settings",
+        "lost_epochs", "merged", "was", "format",
+    ),
+    Group: (
+        "last_active", "attempts", "learners", "move", "created", "factor", "reconcile",
+        "recovered", "carries",
+    ),
+}  # fmt: skip
+"""Fields with a default that every document has. Do not add a new field: older releases do not write it."""
+
+
 def _read(document: dict[str, Any], shape: type[T]) -> T:
-    """Convert a document. Raises KeyError if any field is missing, even one with a default."""
-    for known in fields(shape):  # type: ignore[arg-type]
-        document[known.name]
+    """Convert a document. Raises KeyError if a required field is missing, because its default would hide damage."""
+    for name in _REQUIRED[shape]:
+        document[name]
     return shaped(document, shape)
 
 

@@ -197,9 +197,9 @@ class Admin:
         """Have `next_map` apply `change` until `check` returns a reply or `change` raises a refusal."""
         refusals: list[BusKVError] = []
 
-        def checked(old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+        def checked(old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
             try:
-                new = change(old, view, token)
+                new = change(old, view, nonce)
                 if len(new.shards) > len(old.shards):
                     self._check_room(new)
             except BusKVError as refusal:
@@ -424,7 +424,7 @@ class Admin:
 
     def _delete(self, verb: str, about: str, deletion: Deletion, done: dict[str, Any]) -> Check:
         return self._change(
-            verb, about, lambda old, _view, token: deletion.change(old, token),
+            verb, about, lambda old, _view, nonce: deletion.change(old, nonce),
             lambda new: {**done, "keys": deletion.keys} if deletion.is_done(new) else None,
         )  # fmt: skip
 
@@ -541,7 +541,7 @@ class Admin:
 
 def _plain(change: Callable[..., ShardMap], *arguments: Any) -> Change:
     """Adapt a function that takes the map as its last argument to a `Change`."""
-    return lambda map, _view, _token: change(*arguments, map)
+    return lambda map, _view, _nonce: change(*arguments, map)
 
 
 def _split_at(whole: Shard, at: bytes, map: ShardMap) -> dict[str, Any] | None:

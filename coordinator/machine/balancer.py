@@ -114,29 +114,29 @@ def is_at_rest(map: ShardMap, view: ClusterView) -> bool:
     return not (is_changing or map.changing or map.routes) and is_healthy(map, view)
 
 
-def with_balance(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+def with_balance(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Record the next steps in the map."""
     if view.lost_from_map:
         return map
     for step in next_steps(map, view, duties_only=view.balanced_version == map.map_version):
-        map = with_step(step, map, view, token)
+        map = with_step(step, map, view, nonce)
     return map
 
 
-def with_step(step: Step, map: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+def with_step(step: Step, map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     match step:
         case MoveReplica(id, source, target):
             return with_record(replace(map.groups[id], move=(source, target)), map)
         case Lead(id, node):
             old = map.groups[id]
             roles = Roles(old.members, node, old.learners)
-            return with_record(reconfigured(old, roles, next_epoch(map, view), token()), map)
+            return with_record(reconfigured(old, roles, next_epoch(map, view), nonce()), map)
         case MoveShards(ids, giver, taker, primary):
             old, shards = map.groups[giver], [map.shards[id] for id in ids]
             if taker not in map.groups:
                 roles = Roles(old.members, primary or old.primary)
                 factor = map.keyspaces[shards[0].keyspace].replication_factor
-                map = with_group(taker, roles, factor, map, view, token)
+                map = with_group(taker, roles, factor, map, view, nonce)
             return with_shards(shards, map, to=taker)
     return map
 

@@ -34,8 +34,8 @@ QUERY_TIMEOUT_NS = 3 * SECOND_NS
 class CoordinatorConfig:
     id: str
     subjects: Subjects
-    token: Callable[[], str]
-    """Source of random strings: epoch tokens, the map's `writer`, and the nonce of the lease."""
+    nonce: Callable[[], str]
+    """Source of random strings: the nonces of epochs and of the lease, and the map's `writer`."""
     clock: Callable[[], int] | None = None
     """The system clock in milliseconds (default: the machine's time)."""
     max_payload_bytes: int = 1 << 20

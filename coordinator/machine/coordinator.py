@@ -78,7 +78,7 @@ class CoordinatorMachine:
         self.knobs = knobs
         self._context = context = Context(config, knobs, lambda node: self._monitor.poll(node))
         self._view = view = context.view
-        nonce = config.token()
+        nonce = config.nonce()
         self.dropped = context.dropped
         self.endpoint = Endpoint()
         self.lease = Lease(context, nonce)
@@ -225,7 +225,7 @@ class CoordinatorMachine:
         system_ms = self.config.clock() if self.config.clock else now_ms
         view.clocks.compare(system_ms - now_ms, len(self.map.nodes))
         view.now_ms = now_ms + view.clocks.ahead_ms
-        wanted = next_map(self.map, view, self.knobs, self.config.token)
+        wanted = next_map(self.map, view, self.knobs, self.config.nonce)
         if wanted is not self.map:
             self._wanted = wanted
             self._wanted_document = document = to_document(wanted)
@@ -384,23 +384,23 @@ class CoordinatorMachine:
 # ---- the next map: pure functions ----
 
 
-def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, token: Callable[[], str]) -> ShardMap:
+def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[], str]) -> ShardMap:
     """Return the map with all changes that are due, or `old` itself if there are none."""
     if newest := map_to_restore(view, old):
-        return restored_map(old, newest, view, token)
+        return restored_map(old, newest, view, nonce)
     if any(beat.map_version > old.map_version for beat in view.beats.values()):
         return old  # the map is stale, or the store has lost data (R10)
-    map = _with_roles(old, view, token)
+    map = _with_roles(old, view, nonce)
     if not old.keyspaces and map is old:
-        map = first_layout(old, view, knobs, token)
+        map = first_layout(old, view, knobs, nonce)
     for change in [*view.changes.values()] if old.keyspaces else ():
-        map = change(map, view, token)
+        map = change(map, view, nonce)
         if _identities(old) - _identities(map):
             break  # a stopped group was deleted: reply to that before its ranges are reused
     map = with_factors(map)
     if map.groups == old.groups:
-        map = with_balance(map, view, token)
-    map = with_shard_moves(map, view, token)
+        map = with_balance(map, view, nonce)
+    map = with_shard_moves(map, view, nonce)
     map = with_log_ranges(map, view)
     # Completions come last, so that an operator's change cannot undo one within the same version.
     map = with_confirmed_ranges(map, view)
@@ -410,23 +410,23 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, token: Callable[[],
         return old
     for id, group in map.groups.items():
         before = old.groups.get(id)
-        if before and (before.epoch, before.token) == (group.epoch, group.token):
+        if before and (before.epoch, before.nonce) == (group.epoch, group.nonce):
             assert before.primary == group.primary, "R7: an epoch has one primary"
             assert before.members == group.members, "members change only with the epoch"
         else:
             assert max(old.last_epoch, view.epoch_floor) < group.epoch <= map.last_epoch, "I1"
             assert group.state is GroupState.RECOVERING, "I3: an epoch opens before it serves"
-    return map.changed(writer=token())
+    return map.changed(writer=nonce())
 
 
 def _identities(map: ShardMap) -> set[tuple[str, int]]:
     return {(id, group.created) for id, group in map.groups.items()}
 
 
-def _with_roles(old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+def _with_roles(old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Update the node states and reconfigure groups. If no group needs that, start or end replica moves."""
     map = replace(old, nodes=_next_nodes(old, view))
-    groups = next_groups(map, view, token)
+    groups = next_groups(map, view, nonce)
     if groups == old.groups:
         requested = {
             id: replace(groups[id], move=move)

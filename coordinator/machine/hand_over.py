@@ -50,7 +50,7 @@ def destination(shard: Shard) -> str:
 
 
 def with_target(
-    id: str, target: str, map: ShardMap, view: ClusterView, token: Callable[[], str]
+    id: str, target: str, map: ShardMap, view: ClusterView, nonce: Callable[[], str]
 ) -> ShardMap:
     """Set a shard's target group, creating it if needed. Raises a BusKVError if the shard cannot move there."""
     shard = map.shards.get(id)
@@ -60,7 +60,7 @@ def with_target(
         return map
     factor = map.keyspaces[shard.keyspace].replication_factor
     if target not in map.groups:
-        map = with_group(target, _roles_beside(shard, target, map, view), factor, map, view, token)
+        map = with_group(target, _roles_beside(shard, target, map, view), factor, map, view, nonce)
     if map.groups[target].factor != factor:
         raise PreconditionFailed(
             f"group {target} has the replication factor {map.groups[target].factor}, and keyspace "
@@ -105,7 +105,7 @@ class Merge:
     def __init__(self, left: str, right: str) -> None:
         self._left, self._right, self._is_moving = left, right, False
 
-    def change(self, map: ShardMap, view: ClusterView, _token: Callable[[], str]) -> ShardMap:
+    def change(self, map: ShardMap, view: ClusterView, _nonce: Callable[[], str]) -> ShardMap:
         """Apply the next step. Raises PreconditionFailed, ShardUnavailable."""
         map = with_merge(self._left, self._right, map)
         left, right = map.shards.get(self._left), map.shards.get(self._right)
@@ -126,7 +126,7 @@ class Merge:
 # ---- record the hand-over (H1) ----
 
 
-def with_shard_moves(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+def with_shard_moves(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Advance every route by one step, and cancel the routes that cannot finish."""
     if awaits_logs(map) or view.lost_from_map:
         return map
@@ -142,7 +142,7 @@ def with_shard_moves(map: ShardMap, view: ClusterView, token: Callable[[], str])
         carriers = (group for group in map.groups.values() if group.carries == (giver, target))
         taker = next(carriers, map.groups.get(target))
         if taker is not None and not kept & {giver, taker.id}:
-            map = _advance_route(map.groups[giver], taker, target, map, view, token)
+            map = _advance_route(map.groups[giver], taker, target, map, view, nonce)
             if map.groups[taker.id].state is not GroupState.ACTIVE:
                 kept |= {giver, taker.id}
     return map
@@ -192,7 +192,7 @@ def _has_to_carry(carrier: Group, route: tuple[str, str], map: ShardMap) -> bool
 
 def _advance_route(
     giver: Group, taker: Group, target: str, map: ShardMap, view: ClusterView,
-    token: Callable[[], str],
+    nonce: Callable[[], str],
 ) -> ShardMap:  # fmt: skip
     if not all(is_free(group, map) and _is_steady(group, map, view) for group in (giver, taker)):
         return map
@@ -200,7 +200,7 @@ def _advance_route(
         if is_epoch_above(taker, giver.epoch):
             return _begin_hand_over(map.routes[giver.id, target], taker, map)
         roles = Roles(taker.members, taker.primary)
-        return with_record(reconfigured(taker, roles, next_epoch(map, view), token()), map)
+        return with_record(reconfigured(taker, roles, next_epoch(map, view), nonce()), map)
     if taker.carries:
         return map  # the carrier has left with other shards; wait for the next one
     if giver.carries and giver.carries[1] == target:
@@ -209,7 +209,7 @@ def _advance_route(
     id = next(id for id in ids if id not in map.groups and id not in map.shards)
     # Prefer a primary that is also in the target, to save a change of primary.
     leaders = [m.node for m in giver.members if m in taker.members] or [giver.primary]
-    map = with_group(id, Roles(giver.members, leaders[0]), giver.factor, map, view, token)
+    map = with_group(id, Roles(giver.members, leaders[0]), giver.factor, map, view, nonce)
     return with_record(replace(map.groups[id], carries=(giver.id, target)), map)
 
 

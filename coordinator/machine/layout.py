@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from bus_kv.errors import PreconditionFailed, ShardUnavailable
+from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
 from bus_kv.protocol.shard_map import (
     GROUPS_MAX,
     Keyspace,
@@ -67,24 +68,25 @@ class NewShard:
 
 
 def first_layout(
-    old: ShardMap, view: ClusterView, knobs: Knobs, token: Callable[[], str]
+    old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[], str]
 ) -> ShardMap:
     """Create the default keyspace of a new cluster, with one shard unless `starts_empty` is set."""
     if any(beat.groups for beat in view.beats.values()):
         # The store has lost groups that nodes still have. A new empty group would hide their data (R10).
         return old
     settings = Keyspace(replication_factor=knobs.replication_factor)
-    map = replace(old, settings=settings_of(old, knobs))
+    format = FORMAT_OLDEST if knobs.starts_in_oldest_format else FORMAT
+    map = replace(old, settings=settings_of(old, knobs), format=max(old.format, format))
     if knobs.starts_empty:
         return replace(map, keyspaces={"default": settings})
     up = [node for node in old.nodes.values() if node.state is NodeState.UP]
     if not up or (len(up) < knobs.replication_factor and not view.layout_due):
         return old
-    return with_keyspace("default", NewKeyspace(settings, ()), map, view, token)
+    return with_keyspace("default", NewKeyspace(settings, ()), map, view, nonce)
 
 
 def with_keyspace(
-    name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, token: Callable[[], str]
+    name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, nonce: Callable[[], str]
 ) -> ShardMap:
     """Add a keyspace and spread its NEW shards over the groups. Raises PreconditionFailed, ShardUnavailable."""
     deleted = [s for s in old.changing if (s.keyspace, s.state) == (name, ShardState.DELETED)]
@@ -114,11 +116,11 @@ def with_keyspace(
         shard = NewShard(id, name, start or b"", end, new.group)
         group = _required_group(shard, keyspace, was) or groups[i * len(groups) // len(ranges)]
         shards.append((shard, group))
-    return _added(shards, keyspace, map, view, token)
+    return _added(shards, keyspace, map, view, nonce)
 
 
 def with_shard(
-    new: NewShard, old: ShardMap, view: ClusterView, token: Callable[[], str]
+    new: NewShard, old: ShardMap, view: ClusterView, nonce: Callable[[], str]
 ) -> ShardMap:
     """Add a NEW shard, preferably to the group of a neighbour. Raises PreconditionFailed, ShardUnavailable."""
     known, keyspace = old.shards.get(new.id), old.keyspaces.get(new.keyspace)
@@ -148,7 +150,7 @@ def with_shard(
     was = [former for former in old.was if former.keyspace == new.keyspace]
     best = near[0].group if near else _best_groups(factor, old, view)[0]
     group = _required_group(new, keyspace, was) or best
-    return _added([(new, group)], keyspace, old, view, token)
+    return _added([(new, group)], keyspace, old, view, nonce)
 
 
 def _has_to_wait(deleted: list[Shard], map: ShardMap, view: ClusterView) -> bool:
@@ -220,7 +222,7 @@ def _best_groups(factor: int, map: ShardMap, view: ClusterView) -> list[str]:
 
 def _added(
     new: list[tuple[NewShard, str]], keyspace: Keyspace, map: ShardMap, view: ClusterView,
-    token: Callable[[], str],
+    nonce: Callable[[], str],
 ) -> ShardMap:  # fmt: skip
     """Add the shards and their missing groups. The member that leads the fewest groups becomes primary."""
     assert not awaits_logs(map), "R10: no shard is created until every log has reported its ranges"
@@ -237,7 +239,7 @@ def _added(
                 "the nodes have too many groups: name one of `bus-kv groups list`"
             )
         roles = Roles(members, primary.node)
-        map = with_group(id, roles, keyspace.replication_factor, map, view, token)
+        map = with_group(id, roles, keyspace.replication_factor, map, view, nonce)
     shards = {
         s.id: Shard(s.id, s.keyspace, s.start, s.end, group, ShardState.NEW, map.map_version + 1)
         for s, group in new
@@ -351,14 +353,14 @@ def same_shard(shard: Shard, map: ShardMap) -> list[Shard]:
     return [now] if now else []
 
 
-def _without_group(id: str, map: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+def _without_group(id: str, map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Remove a stopped group. If it is a taker, replace it with an empty group that gains the part instead."""
     map = without_records(map.shards_of(id), map, view)
     map = with_shards([shard for shard in map.shards.values() if shard.to == id], map, to="")
     if id not in map.moving:
         return replace(map, groups={name: g for name, g in map.groups.items() if name != id})
     giver = map.groups[map.moving[id][0].group]
-    return with_group(id, Roles(giver.members, giver.primary), giver.factor, map, view, token)
+    return with_group(id, Roles(giver.members, giver.primary), giver.factor, map, view, nonce)
 
 
 class Deletion:
@@ -393,7 +395,7 @@ class Deletion:
         counts = [count["keys"] for count in self._counts.values() if count is not None]
         return sum(counts) if len(counts) == len(self._groups) else None
 
-    def change(self, map: ShardMap, token: Callable[[], str]) -> ShardMap:
+    def change(self, map: ShardMap, nonce: Callable[[], str]) -> ShardMap:
         """Mark the shards DELETED once they are counted. Raises PreconditionFailed, ShardUnavailable."""
         shards = [shard for shard in self._find(map) if shard.state is not ShardState.DELETED]
         if shards and self._locations(map) != self._counted:
@@ -413,7 +415,7 @@ class Deletion:
             )
         for id in self._given_up(map):
             if all(shard.state is ShardState.DELETED for shard in map.shards_of(id)):
-                map = _without_group(id, map, self._view, token)
+                map = _without_group(id, map, self._view, nonce)
         return map
 
     def _has_to_wait(self, shards: list[Shard], map: ShardMap) -> bool:

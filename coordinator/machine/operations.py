@@ -355,7 +355,7 @@ class Reporter:
             timeline = known["timeline"] | {"epoch": group.epoch, "new_primary": group.primary}
             times = timeline["times_ms"] = timeline["times_ms"] | {"completed": now_ms}
             attempt = attempts.get(group.id)
-            if attempt is not None and attempt.id == (group.epoch, group.token):
+            if attempt is not None and attempt.id == (group.epoch, group.nonce):
                 times["sealed"] = attempt.sealed_ns // MILLISECOND_NS
                 times["opened"] = attempt.opened_ns // MILLISECOND_NS
                 timeline |= _sealed_logs(attempt, timeline["old_primary"])

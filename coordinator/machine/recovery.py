@@ -86,7 +86,7 @@ def map_to_restore(view: ClusterView, old: ShardMap) -> ShardMap | None:
 
 
 def restored_map(
-    old: ShardMap, newest: ShardMap, view: ClusterView, token: Callable[[], str]
+    old: ShardMap, newest: ShardMap, view: ClusterView, nonce: Callable[[], str]
 ) -> ShardMap:
     """Return the remembered map with a version and a `last_epoch` above all known ones.
 
@@ -105,12 +105,12 @@ def restored_map(
         must_seal = not group.served_epoch and _may_have_served(group, view)
         if must_seal:
             group = replace(group, state=GroupState.ACTIVE, attempts=())
-        served, known = group.served_epoch, {(group.epoch, group.token), *group.attempts}
-        promises = {(r.epoch, r.token) for r in reports if r.id == id and r.epoch > served} - known
+        served, known = group.served_epoch, {(group.epoch, group.nonce), *group.attempts}
+        promises = {(r.epoch, r.nonce) for r in reports if r.id == id and r.epoch > served} - known
         if promises or must_seal:
             last_epoch += 1
             roles = Roles(group.members, group.primary, group.learners)
-            again = reconfigured(group, roles, last_epoch, token())
+            again = reconfigured(group, roles, last_epoch, nonce())
             groups[id] = replace(again, attempts=(*again.attempts, *sorted(promises)))
     # Do not resume deletions: the range may have been created again. The logs will report what exists.
     deleted = [shard for shard in newest.changing if shard.state is ShardState.DELETED]
@@ -121,8 +121,9 @@ def restored_map(
         map_version=max(versions) + VERSIONS_SKIPPED,
         last_epoch=last_epoch,
         groups={id: replace(group, reconcile="log") for id, group in groups.items()},
-        writer=token(),
+        writer=nonce(),
         lost_epochs=lost_epochs,
+        format=max(old.format, newest.format),
     )
 
 
@@ -163,7 +164,7 @@ def _is_confirmed_latest(newest: ShardMap, view: ClusterView) -> bool:
         return False
     for group in groups.values():
         reports = [view.report(group.id, m) for m in group.members if view.is_up(m)]
-        present = [r for r in reports if r and (r.epoch, r.token) == (group.epoch, group.token)]
+        present = [r for r in reports if r and (r.epoch, r.nonce) == (group.epoch, group.nonce)]
         if group.state is not GroupState.ACTIVE or len(present) < group.quorum:
             return False
     return True
@@ -383,10 +384,10 @@ class Recovery:
                 f"directories and give up its keys (bus-kv shards delete {group} --force)"
             )
 
-    def change(self, old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+    def change(self, old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
         """Give each group of the accepted plan a new epoch on its best replica."""
         groups = {
-            id: _recovered(old.groups[id], copy, beat.incarnation, epoch, token())
+            id: _recovered(old.groups[id], copy, beat.incarnation, epoch, nonce())
             for epoch, (id, (planned, copy)) in enumerate(self._accepted.items(), next_epoch(old, view))
             if id in old.groups and old.groups[id].epoch == planned
             and (beat := view.beats.get(copy["node"]))
@@ -411,7 +412,7 @@ class Recovery:
 
 
 def _recovered(
-    group: Group, copy: dict[str, Any], incarnation: str, epoch: int, token: str
+    group: Group, copy: dict[str, Any], incarnation: str, epoch: int, nonce: str
 ) -> Group:
     """Return a record that seals and opens one replica as if it had been the only member.
 
@@ -419,7 +420,7 @@ def _recovered(
     histories never mix. The log may lack range changes and is reconciled with the map.
     """
     only = (Member(copy["node"], incarnation),)
-    new = reconfigured(group, Roles(only, copy["node"]), epoch, token)
+    new = reconfigured(group, Roles(only, copy["node"]), epoch, nonce)
     last = new.last_active
     return replace(
         new, last_active=last and replace(last, members=only, primary=copy["node"]), recovered=epoch,

@@ -37,12 +37,12 @@ def next_epoch(map: ShardMap, view: ClusterView) -> int:
     return max(map.last_epoch, view.epoch_floor) + 1
 
 
-def reconfigured(group: Group, roles: Roles, epoch: int, token: str) -> Group:
+def reconfigured(group: Group, roles: Roles, epoch: int, nonce: str) -> Group:
     """Return the RECOVERING record of a new epoch, with the last active configuration and the attempts since."""
     is_active = group.state is GroupState.ACTIVE
-    attempts = () if is_active else (*group.attempts, (group.epoch, group.token))
+    attempts = () if is_active else (*group.attempts, (group.epoch, group.nonce))
     return replace(
-        group, epoch=epoch, token=token, members=roles.members, primary=roles.primary,
+        group, epoch=epoch, nonce=nonce, members=roles.members, primary=roles.primary,
         learners=roles.learners, state=GroupState.RECOVERING, last_active=last_active(group),
         attempts=attempts,
     )  # fmt: skip
@@ -58,7 +58,7 @@ def last_active(group: Group) -> Configuration | None:
     """Return the newest configuration that was ACTIVE. The next epoch must seal it."""
     if group.state is not GroupState.ACTIVE:
         return group.last_active
-    return Configuration(group.epoch, group.token, group.members, group.primary)
+    return Configuration(group.epoch, group.nonce, group.members, group.primary)
 
 
 def can_take_over(last: Configuration, present: list[Member]) -> bool:
@@ -75,12 +75,12 @@ def is_stopped(group: Group, view: ClusterView) -> bool:
 
 
 def with_group(
-    id: str, roles: Roles, factor: int, map: ShardMap, view: ClusterView, token: Callable[[], str]
+    id: str, roles: Roles, factor: int, map: ShardMap, view: ClusterView, nonce: Callable[[], str]
 ) -> ShardMap:
     """Add an empty group. It is kept only if a shard refers to it in the same change (H9)."""
     epoch = next_epoch(map, view)
     group = Group(
-        id, epoch, token(), roles.members, roles.primary, GroupState.RECOVERING, created=epoch,
+        id, epoch, nonce(), roles.members, roles.primary, GroupState.RECOVERING, created=epoch,
         factor=factor,
     )  # fmt: skip
     return with_record(group, map)
@@ -217,7 +217,7 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
 
 def _has_caught_up(group: Group, learner: Member, view: ClusterView) -> bool:
     own, primary = view.report(group.id, learner), view.primary_report(group)
-    if own is None or primary is None or (own.epoch, own.token) != (group.epoch, group.token):
+    if own is None or primary is None or (own.epoch, own.nonce) != (group.epoch, group.nonce):
         return False
     # An entry of the current epoch proves that the log joins the primary's without a gap.
     joined = own.status == "following" and own.last[0] == group.epoch

@@ -60,12 +60,12 @@ REFUSED_PAUSE_MAX_NS = 300 * SECOND_NS
 # ---- new epoch: choose the roles ----
 
 
-def next_groups(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> dict[str, Group]:
+def next_groups(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> dict[str, Group]:
     """Start a new epoch for each group that needs new roles, and activate the opened ones."""
     groups = dict(map.groups)
     last_epoch = max(map.last_epoch, view.epoch_floor)
     for id, group in sorted(map.groups.items()):
-        if view.opened.get(id) == (group.epoch, group.token):
+        if view.opened.get(id) == (group.epoch, group.nonce):
             groups[id] = _activated(group)
             continue
         wanted = next_roles(group, map, view)
@@ -74,7 +74,7 @@ def next_groups(map: ShardMap, view: ClusterView, token: Callable[[], str]) -> d
                 replicas = {*last.members, *group.learners}
                 assert {*wanted.members} <= replicas, "R8: a new replica starts as a learner"
             last_epoch += 1
-            groups[id] = reconfigured(group, wanted, last_epoch, token())
+            groups[id] = reconfigured(group, wanted, last_epoch, nonce())
     return groups
 
 
@@ -115,7 +115,7 @@ def _primary_is_lost(group: Group, view: ClusterView) -> bool:
     report = view.report(group.id, member)
     if report is None:
         return False
-    same = (report.epoch, report.token) == (group.epoch, group.token)
+    same = (report.epoch, report.nonce) == (group.epoch, group.nonce)
     return report.epoch > group.epoch or (same and report.status in ("restarted", "promised"))
 
 
@@ -180,7 +180,7 @@ class Attempt:
 
     @property
     def id(self) -> tuple[int, str]:
-        return self.group.epoch, self.group.token
+        return self.group.epoch, self.group.nonce
 
     def messages(self) -> list[tuple[Member, dict[str, Any]]]:
         """Return the messages that still need a reply, with their receivers."""
@@ -197,7 +197,7 @@ class Attempt:
         return [(primary, self._open_message(primary))]
 
     def on_reply(self, member: Member, reply: dict[str, Any]) -> None:
-        if (reply.get("epoch"), reply.get("token")) != self.id:
+        if (reply.get("epoch"), reply.get("nonce")) != self.id:
             return
         if reply["type"] == "sealed":
             self.sealed[member] = reply["last"]
@@ -297,7 +297,7 @@ class Takeovers:
             view.log_gaps.discard(group.id)
             # The last heartbeat predates the opening. Update it, or it would trigger another takeover.
             if report := view.primary_report(group):
-                report.epoch, report.token, report.status = group.epoch, group.token, "opened"
+                report.epoch, report.nonce, report.status = group.epoch, group.nonce, "opened"
         if reply["type"] == "refused":
             self._on_refused(attempt, reply)
 
@@ -344,7 +344,7 @@ class Takeovers:
     def drop_finished(self, map: ShardMap) -> None:
         """Drop the attempts that the map has activated or replaced."""
         groups = [g for g in map.groups.values() if g.state is GroupState.RECOVERING]
-        current = {group.id: (group.epoch, group.token) for group in groups}
+        current = {group.id: (group.epoch, group.nonce) for group in groups}
         self.attempts = {id: a for id, a in self.attempts.items() if current.get(id) == a.id}
 
     def repeat_activation(self, node: str, map: ShardMap) -> None:
@@ -353,7 +353,7 @@ class Takeovers:
             report = self._view.primary_report(group)
             if group.primary != node or group.state is not GroupState.ACTIVE or report is None:
                 continue
-            if (report.epoch, report.token, report.status) == (group.epoch, group.token, "opened"):
+            if (report.epoch, report.nonce, report.status) == (group.epoch, group.nonce, "opened"):
                 body = encode_cbor({"type": "active", "record": group_to_document(group)})
                 self._context.emit(Publish(self._context.config.subjects.node_inbox(node), body))
 
@@ -383,7 +383,7 @@ def _retry(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         m for m in group.members
         if view.is_up(m) and (m == primary or not needs_snapshot(group, m, view))
     ]  # fmt: skip
-    driven = view.not_to_replace.get(group.id) == (group.epoch, group.token)
+    driven = view.not_to_replace.get(group.id) == (group.epoch, group.nonce)
     if driven and primary in present and len(present) >= group.quorum:
         return None
     if last_active(group) is not None:

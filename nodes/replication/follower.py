@@ -103,7 +103,7 @@ class Follower:
     def _follow(self, fields: dict[str, Any]) -> bool:
         """Accept the sender as the primary, promising its epoch if that is new (R1). Return False to ignore it."""
         log = self._log
-        attempt, primary = (fields["epoch"], fields["token"]), fields["from"]
+        attempt, primary = (fields["epoch"], fields["nonce"]), fields["from"]
         if fields["to"].get(log.node) != log.incarnation or primary == log.node:
             return False
         if log.promised[0] < fields["begun"]:
@@ -167,9 +167,9 @@ class Follower:
         self._first_ack_ns = self._first_ack_ns or log.now_ns
         if match >= self._primary_commit:
             self.fresh_ns = max(self.fresh_ns, self._primary_commit_ns)
-        epoch, token = log.promised
+        epoch, nonce = log.promised
         acknowledgement = {
-            "type": "ack", "group": log.group.id, "epoch": epoch, "token": token,
+            "type": "ack", "group": log.group.id, "epoch": epoch, "nonce": nonce,
             "node": log.node, "incarnation": log.incarnation, "match": match,
             "round": self._round, "heard": self._primary_clock_ns,
             "at": (self._first_ack_ns, log.now_ns),

@@ -151,7 +151,7 @@ class LocalLog:
 
         self.status = Status.NO_ROLE
         self.promised = self.durable_promise = (0, "")
-        """(epoch, epoch token)."""
+        """(epoch, nonce)."""
         self.opened_epoch = 0
         """The last epoch in which this replica was the primary."""
 
@@ -204,7 +204,7 @@ class LocalLog:
     @property
     def is_learner(self) -> bool:
         """Whether the promised epoch is ACTIVE with this replica as a learner, so no quorum relies on it."""
-        current = (self.group.epoch, self.group.token) == self.promised
+        current = (self.group.epoch, self.group.nonce) == self.promised
         return current and self.group.state is GroupState.ACTIVE and self.own in self.group.learners
 
     @property
@@ -212,14 +212,14 @@ class LocalLog:
         """Whether the data is complete. After a snapshot it is not, until the log has filled the holes."""
         return self.applied_seq >= self.whole_seq
 
-    def may_promise(self, epoch: int, token: str) -> bool:
+    def may_promise(self, epoch: int, nonce: str) -> bool:
         """Return whether an attempt is the promised one or has a higher epoch (R1)."""
-        return (epoch, token) == self.promised or epoch > self.promised[0]
+        return (epoch, nonce) == self.promised or epoch > self.promised[0]
 
     def message(self, type: str, **fields: Any) -> dict[str, Any]:
         """Return a message that names the group and the promised attempt."""
-        epoch, token = self.promised
-        return {"type": type, "group": self.group.id, "epoch": epoch, "token": token, **fields}
+        epoch, nonce = self.promised
+        return {"type": type, "group": self.group.id, "epoch": epoch, "nonce": nonce, **fields}
 
     # ---- startup ----
 
@@ -227,7 +227,7 @@ class LocalLog:
         """Load the persistent state. Call this before `replay`."""
         assert self.status is Status.NO_ROLE
         assert not self.tail.entries
-        self.promised = self.durable_promise = (row.promised_epoch, row.promised_token)
+        self.promised = self.durable_promise = (row.promised_epoch, row.promised_nonce)
         self.opened_epoch, self.base_seq = row.opened_epoch, row.base_seq
         if row.base_seq:
             self.whole_seq = UNKNOWN_SEQ  # see `Follower._track_freshness`

@@ -71,11 +71,11 @@ class ReplicatedLog(LocalLog):
 
     # ---- a takeover: promise, open, activate ----
 
-    def promise(self, epoch: int, token: str) -> None:
+    def promise(self, epoch: int, nonce: str) -> None:
         """Refuse all earlier attempts from now on. The caller must not reply until this is durable (R1)."""
-        assert self.may_promise(epoch, token), "R1: promises only grow"
-        if (epoch, token) != self.promised:
-            self.promised = (epoch, token)
+        assert self.may_promise(epoch, nonce), "R1: promises only grow"
+        if (epoch, nonce) != self.promised:
+            self.promised = (epoch, nonce)
             self.follower.begin_epoch()
             self.needs_snapshot = False
             self.catch_up.stop()
@@ -105,7 +105,7 @@ class ReplicatedLog(LocalLog):
         assert group.id == self.group.id
         assert group.epoch > self.opened_epoch, "R7: an epoch is opened once"
         assert self.own in group.members, "R3: the primary is a member"
-        self.promise(group.epoch, group.token)
+        self.promise(group.epoch, group.nonce)
         self.group, self.opened_epoch, self.status = group, group.epoch, Status.OPENING
         self._clock_offset_ms = time_ms - self.now_ns // MILLISECOND_NS
         if is_time_agreed and self.time_ms - time_ms > self.knobs.clock_skew_max_ms:
@@ -128,7 +128,7 @@ class ReplicatedLog(LocalLog):
         assert self.opening_has_quorum, (
             "R3: serve only after the opening entry is durable on W members"
         )
-        assert (group.epoch, group.token) == self.promised, "R7: only the promised attempt serves"
+        assert (group.epoch, group.nonce) == self.promised, "R7: only the promised attempt serves"
         assert self.opened_epoch == group.epoch, "R7: only the replica that opened an epoch serves"
         self.group = self.progress.group = group
         self.status = Status.ACTIVE
@@ -230,7 +230,7 @@ class ReplicatedLog(LocalLog):
     def on_acknowledgement(self, fields: dict[str, Any]) -> bool:
         """Handle the result of `Follower.acknowledge`. Return whether the end of the turn has work to do."""
         progress = self.progress
-        if progress is None or (fields["epoch"], fields["token"]) != self.promised:
+        if progress is None or (fields["epoch"], fields["nonce"]) != self.promised:
             return False
         if progress.incarnations.get(fields["node"]) != fields["incarnation"]:  # R8
             return False
@@ -537,9 +537,9 @@ class Progress:
 
     def _header(self, type: str, now_ns: int) -> dict[str, Any]:
         log, group = self._log, self.group
-        assert (group.epoch, group.token) == log.promised, "R1: a sealed primary sends nothing"
+        assert (group.epoch, group.nonce) == log.promised, "R1: a sealed primary sends nothing"
         return {
-            "type": type, "group": group.id, "epoch": group.epoch, "token": group.token,
+            "type": type, "group": group.id, "epoch": group.epoch, "nonce": group.nonce,
             "from": log.node, "to": self.incarnations, "round": self.round, "at": now_ns,
             "fully_replicated": log.fully_replicated_seq, "begun": group.begun,
         }  # fmt: skip

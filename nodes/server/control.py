@@ -156,7 +156,7 @@ class Control:
     def _on_fetch(self, fields: dict[str, Any], reply: Reply) -> None:
         """Read log entries for a replica that is catching up."""
         replica = self._node.replicas.try_use(fields["group"])
-        attempt, after = (fields["epoch"], fields["token"]), fields["after"]
+        attempt, after = (fields["epoch"], fields["nonce"]), fields["after"]
         is_same_disk = fields["incarnation"] == self._node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:
             return reply(refusal("this replica is not in that epoch"))
@@ -169,7 +169,7 @@ class Control:
     def _on_rolled_back(self, fields: dict[str, Any], reply: Reply) -> None:
         """Log the entries that a replica of the same epoch has discarded."""
         replica = self._node.replicas.use_primary(fields["group"])
-        if replica is None or replica.log.promised != (fields["epoch"], fields["token"]):
+        if replica is None or replica.log.promised != (fields["epoch"], fields["nonce"]):
             return reply(refusal(NOT_PRIMARY))
         return replica.log.log_rollback(fields["entries"], reply)
 

@@ -66,7 +66,7 @@ class Membership(TimedComponent):
         assert group.id not in self._node.replicas
         if self._node.own in (*group.members, *group.learners) and group.id not in self._deleting:
             log = self.new_replica(group).log
-            log.promise(group.epoch, group.token)
+            log.promise(group.epoch, group.nonce)
             log.discarded.schedule_report()  # an earlier replica may have been set aside
             self._send_heartbeat()
 
@@ -137,7 +137,7 @@ class Membership(TimedComponent):
         return (
             log.own not in (*group.members, *group.learners)
             and len(group.members) >= group.factor
-            and log.may_promise(group.epoch, group.token)
+            and log.may_promise(group.epoch, group.nonce)
             and bool(log.last[1] or replica.store.flusher.mark.last)
         )
 
@@ -148,7 +148,7 @@ class Membership(TimedComponent):
             replica = node.replicas.use(id)
             if self._is_removable(replica):
                 group = replica.log.group = node.map.groups[id]
-                replica.log.promise(group.epoch, group.token)
+                replica.log.promise(group.epoch, group.nonce)
                 # The log is emptied first. It restarts at the mark, so after a crash it still matches the state.
                 self.replace(replica, Mark(), (), replica.store.flusher.mark.last)
                 clear_state = Load(0, id, "", b"")

@@ -43,7 +43,7 @@ class _Transfer:
     replica: Replica
     source: Member
     attempt: tuple[int, str]
-    """The promised epoch and its token. A new epoch restarts the transfer."""
+    """The promised epoch and its nonce. A new epoch restarts the transfer."""
     whole_seq: int = 0
     """Highest seq that the source had applied when it read a chunk. Up to here the snapshot may have holes."""
     mark: Mark | None = None
@@ -111,7 +111,7 @@ class Snapshots(TimedComponent):
     # ---- the primary reads it ----
 
     def on_request(self, fields: dict[str, Any], reply: Reply) -> None:
-        node, part, attempt = self._node, fields["part"], (fields["epoch"], fields["token"])
+        node, part, attempt = self._node, fields["part"], (fields["epoch"], fields["nonce"])
         replica = node.replicas.use_primary(fields["group"])
         is_same_disk = fields["incarnation"] == node.config.incarnation
         if replica is None or not is_same_disk or replica.log.promised != attempt:

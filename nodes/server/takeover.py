@@ -2,8 +2,8 @@
 
 Every change of a group's primary or members begins a new epoch. A coordinator drives it in four steps:
 
-- New epoch. It writes the group's new configuration to the map. The pair (epoch, random token) names this *attempt*.
-  The token tells two attempts apart if the map store loses data and assigns an epoch twice.
+- New epoch. It writes the group's new configuration to the map. The pair (epoch, random nonce) names this *attempt*.
+  The nonce tells two attempts apart if the map store loses data and assigns an epoch twice.
 - Seal. The old members promise the attempt and report where their logs end. After enough promises the old primary
   cannot commit, so the newest sealed log, by (epoch, seq), contains every committed entry.
 - Open. The new primary catches up with that log and appends an opening entry. It replies when that entry is durable on
@@ -63,7 +63,7 @@ class Takeover:
     def on_seal(self, fields: dict[str, Any], reply: Reply) -> None:
         """Promise the attempt, and report the end of the log once the promise is durable (R1)."""
         group: Group = fields["record"]
-        log, attempt = self._use_log(group), (group.epoch, group.token)
+        log, attempt = self._use_log(group), (group.epoch, group.nonce)
         if log is None or fields["incarnation"] != log.incarnation:
             return reply(refusal(NO_REPLICA))
         if attempt == log.promised and group.epoch == log.opened_epoch:
@@ -95,8 +95,8 @@ class Takeover:
         last = group.last_active
         if last is None:
             return False
-        tokens = {last.token, group.token, *(token for _, token in group.attempts)}
-        if log.epoch >= last.epoch and log.promised[1] not in tokens:
+        nonces = {last.nonce, group.nonce, *(nonce for _, nonce in group.attempts)}
+        if log.epoch >= last.epoch and log.promised[1] not in nonces:
             return True
         known = (log.group, self._node.map.groups.get(group.id, log.group))
         return any(g.state is GroupState.ACTIVE and g.epoch > last.epoch for g in known)
@@ -108,7 +108,7 @@ class Takeover:
         group: Group = fields["record"]
         if self._node.own not in group.members:
             return reply(refusal(NO_REPLICA))
-        log, attempt = self._use_log(group), (group.epoch, group.token)
+        log, attempt = self._use_log(group), (group.epoch, group.nonce)
         if log is None:  # only the first epoch of a group may start without a log (R8)
             if group.last_active is not None:
                 return reply(refusal("this node does not have the log of the group"))
@@ -143,7 +143,7 @@ class Takeover:
     def _on_caught_up(self, opening: _Opening) -> None:
         """Append the opening entry, which replicates like a write."""
         log, group = opening.log, opening.group
-        if log.promised != (group.epoch, group.token) or log.status in LEADING:
+        if log.promised != (group.epoch, group.nonce) or log.status in LEADING:
             return  # superseded, or opened by a duplicate request
         time_ms = self._log_time_ms(opening)
         log.open(group, time_ms, partial(self._on_opened, opening), opening.is_time_agreed)
@@ -191,7 +191,7 @@ class Takeover:
         log.members_for_all = min(group.factor, len(node.map.nodes) or group.factor)
         if group.state is not GroupState.ACTIVE:
             return None
-        is_primary, attempt = group.primary == log.node, (group.epoch, group.token)
+        is_primary, attempt = group.primary == log.node, (group.epoch, group.nonce)
         if (
             is_primary
             and attempt == log.promised

@@ -27,13 +27,13 @@ from bus_kv.core.counters import Durations
 from bus_kv.core.disk import Append, DiscardedRead, EntryRow, LogRead, ReplicaRow, Trim, Truncation
 from bus_kv.core.machine import Answered, AppendCompleted, AppendStalled
 from bus_kv.protocol.batch import ENTRY_BYTES
+from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
 from bus_kv.runtime.background import NamedThread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
-FORMAT_VERSION = 7
 LOG_NAME = "log.sqlite"
 LOCK_NAME = "LOCK"
 STALL_RETRY_S = 0.2
@@ -57,7 +57,7 @@ _WAL_FRAME = struct.Struct(">II8s8s")
 _SCHEMA = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 CREATE TABLE replicas (
-    group_id TEXT PRIMARY KEY, promised_epoch INTEGER NOT NULL, promised_token TEXT NOT NULL,
+    group_id TEXT PRIMARY KEY, promised_epoch INTEGER NOT NULL, promised_nonce TEXT NOT NULL,
     opened_epoch INTEGER NOT NULL, record TEXT NOT NULL, base_seq INTEGER NOT NULL,
     checksum INTEGER NOT NULL
 ) WITHOUT ROWID;
@@ -225,6 +225,10 @@ class NodeLog:
         self._db.executemany("DELETE FROM map_shards WHERE shard = ?", gone)
         self._db.executemany("INSERT OR REPLACE INTO map_shards VALUES (?, ?)", records)
         self._db.execute("INSERT OR REPLACE INTO meta VALUES ('map', ?)", (json.dumps(head),))
+        (format,) = self._db.execute("SELECT value FROM meta WHERE name = 'format'").fetchone()
+        if change["format"] > int(format):  # V2
+            names = stamp(change["format"]).items()
+            self._db.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", names)
 
     # ---- trims and reads ----
 
@@ -336,27 +340,35 @@ class NodeLog:
         """Initialize a new log, or check the format and owner of an existing one. Return its incarnation."""
         tables = self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
         if not tables:
-            meta = {
-                "format_version": str(FORMAT_VERSION), "node": node,
-                "incarnation": secrets.token_hex(8),
-            }  # fmt: skip
+            # The first map raises the format. Until then the previous release may use the directory.
+            incarnation = secrets.token_hex(8)
+            meta = {**stamp(FORMAT_OLDEST), "node": node, "incarnation": incarnation}
             values = ",".join(f"('{name}','{value}')" for name, value in meta.items())
             self._db.executescript(f"BEGIN;{_SCHEMA}INSERT INTO meta VALUES {values};COMMIT;")
             sync_directory(self.path.parent)
             sync_directory(self.path.parent.absolute().parent)
-            return meta["incarnation"]
+            return incarnation
         meta = dict(self._db.execute("SELECT name, value FROM meta").fetchall())
-        if not meta.keys() >= {"format_version", "node", "incarnation"}:
+        self._check_format(meta)
+        if not meta.keys() >= {"node", "incarnation"}:
             raise _damaged(self.path, "it names no node")
-        if not meta["format_version"].isdigit():
-            raise _damaged(self.path, "it has no format version")
-        check_format(self.path, int(meta["format_version"]), FORMAT_VERSION)
         if meta["node"] != node:
             raise DiskError(
                 f"{self.path.parent} belongs to node {meta['node']}, not {node}; "
                 "use that --id or another --data"
             )
-        return meta["incarnation"]
+        return str(meta["incarnation"])
+
+    def _check_format(self, meta: dict[str, str]) -> None:
+        """Check the format of the whole directory. The state has no number of its own."""
+        found = "0" if "format_version" in meta else meta.get("format", "")  # release 0.1.0
+        if not found.isdecimal():
+            raise _damaged(self.path, "it has no format")
+        try:
+            what = f"the data directory {self.path.parent}"
+            check_format(what, int(found), meta.get("format_release"))
+        except UnusableFormat as error:
+            raise DiskError(str(error)) from None
 
     def next_run(self, now_ms: int) -> int:
         """Return the number of this run of the process: the current time, but greater than any earlier number."""
@@ -383,8 +395,8 @@ class NodeLog:
             if _checksum(*columns) != checksum:
                 raise _damaged(self.path, f"the row of replica {columns[0]} has a wrong checksum")
         return [
-            ReplicaRow(group, epoch, token, opened, json.loads(record), base)
-            for group, epoch, token, opened, record, base, _ in rows
+            ReplicaRow(group, epoch, nonce, opened, json.loads(record), base)
+            for group, epoch, nonce, opened, record, base, _ in rows
         ]
 
     def has_discarded(self, group: str) -> bool:
@@ -418,7 +430,7 @@ def _entry_columns(row: EntryRow) -> tuple[str, int, int, int, bytes]:
 
 
 def _replica_columns(row: ReplicaRow) -> tuple[str | int, ...]:
-    promise = (row.promised_epoch, row.promised_token)
+    promise = (row.promised_epoch, row.promised_nonce)
     columns = (row.group, *promise, row.opened_epoch, json.dumps(row.record), row.base_seq)
     return (*columns, _checksum(*columns))
 
@@ -473,15 +485,6 @@ def _lock(directory: Path) -> int:
             f"data directory {directory} is in use by another process; stop it or use another --data"
         ) from None
     return handle
-
-
-def check_format(path: Path, found: int, expected: int, advice: str = "") -> None:
-    if found != expected:
-        age = "newer" if found > expected else "older"
-        raise DiskError(
-            f"{path} has format {found}, {age} than the {expected} this release reads; "
-            f"start the release that wrote it{advice}"
-        )
 
 
 def sync_directory(directory: Path) -> None:

@@ -147,7 +147,7 @@ class _Inbox(Generic[Item]):
 class StateStore:
     """Executes the machine's effects on the state file. Not thread-safe.
 
-    Opening raises DiskError if the file is damaged, has another format, or belongs to another log.
+    Opening raises DiskError if the file is damaged or belongs to another log.
     """
 
     def __init__(

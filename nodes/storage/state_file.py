@@ -25,7 +25,7 @@ import pyarrow as pa
 
 from bus_kv.core.disk import Mark, mark_of
 from bus_kv.protocol.ranges import Ranges, is_part
-from nodes.storage.log import DiskError, DiskFull, check_format, sync_directory
+from nodes.storage.log import DiskError, DiskFull, sync_directory
 from nodes.storage.state_layout import Layout, Scope, decode_layout
 from nodes.storage.state_schema import (
     HISTORY,
@@ -47,7 +47,8 @@ if TYPE_CHECKING:
 
     CanReplay: TypeAlias = Callable[[dict[str, Mark]], bool]
 
-FORMAT_VERSION = 12
+STORAGE_VERSION = "v2.0.0"
+"""DuckDB's file format. Its default follows the installed DuckDB, whose files the previous release may not read."""
 STATE_NAME = "state.duckdb"
 TEMPORARY_NAME = "state.tmp"
 TEMPORARY_SIZE_MAX = "4GB"
@@ -148,6 +149,7 @@ class StateFile:
                 "max_temp_directory_size": TEMPORARY_SIZE_MAX,
                 "checkpoint_threshold": "1TB",
                 "preserve_insertion_order": False,
+                "storage_compatibility_version": STORAGE_VERSION,
                 **SANDBOX,
             },
         )
@@ -170,10 +172,6 @@ class StateFile:
 
     def _check(self, incarnation: str) -> None:
         meta = dict(self._instance.execute("SELECT name, value FROM state.meta").fetchall())
-        version = meta.get("format_version", "")
-        if not version.isdigit():
-            raise damaged(self.path, "it has no format version")
-        check_format(self.path, int(version), FORMAT_VERSION, ", or start with --rebuild")
         if meta.get("incarnation") != incarnation:
             raise DiskError(f"{self.path} belongs to another log; start with --rebuild")
         sample = scalar(self._instance, f"SELECT {SAMPLE_HASH}")
@@ -428,9 +426,6 @@ def _last_checkpoint_suffices(directory: Path, can_replay: CanReplay) -> bool:
     try:
         with duckdb.connect(":memory:") as db:
             db.execute(f"ATTACH {quoted(str(peek))} AS state (READ_ONLY)")
-            version = "SELECT value FROM state.meta WHERE name = 'format_version'"
-            if db.execute(version).fetchall() != [(str(FORMAT_VERSION),)]:
-                return False
             marks = read_marks(db)
     except duckdb.Error:
         return False  # the real open reports the error
@@ -454,14 +449,14 @@ def _create(directory: Path, incarnation: str) -> None:
             raise damaged(path, f"its {suffix[1:]} file is there, but not the file itself")
     _beside(path, UNDO_SUFFIX).unlink(missing_ok=True)
     new = directory / f"{STATE_NAME}.new"
-    with duckdb.connect(":memory:") as db:
+    with duckdb.connect(config={"storage_compatibility_version": STORAGE_VERSION}) as db:
         db.execute(f"ATTACH {quoted(str(new))} AS state")
         db.execute(SCHEMA)
         db.execute("INSERT INTO state.layout VALUES (?)", [Layout().encode()])
         db.execute(
-            "INSERT INTO state.meta VALUES ('format_version', ?), ('incarnation', ?), "
-            f"('key_hash', {SAMPLE_HASH})", [str(FORMAT_VERSION), incarnation],
-        )  # fmt: skip
+            f"INSERT INTO state.meta VALUES ('incarnation', ?), ('key_hash', {SAMPLE_HASH})",
+            [incarnation],
+        )
         db.execute("CHECKPOINT state")
         db.execute("DETACH state")
     new.rename(path)

@@ -119,7 +119,7 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
     "an entry missing": lambda log: _change(log, "DELETE FROM entries WHERE last = 100"),
     "text for an entry": lambda log: _change(log, "UPDATE entries SET body = 'x' WHERE last = 100"),
     "no identity": lambda log: _change(log, "DELETE FROM meta"),
-    "no format": lambda log: _change(log, "DELETE FROM meta WHERE name = 'format_version'"),
+    "no format": lambda log: _change(log, "DELETE FROM meta WHERE name = 'format'"),
     "odd format": lambda log: _change(log, "UPDATE meta SET value = 'x' WHERE name LIKE 'f%'"),
     "odd record": lambda log: _change(log, "UPDATE replicas SET record = '{'"),
     "empty record": lambda log: _change(log, "UPDATE replicas SET record = '{}'"),
@@ -149,14 +149,19 @@ async def test_a_damaged_write_ahead_log_is_refused(
     assert "is damaged" in line
 
 
-async def test_a_newer_format_is_refused(
-    cluster: Cluster, templates: dict[str, Path], tmp_path: Path
+@pytest.mark.parametrize(
+    ("rows", "says"),
+    [
+        ("('format', '99'), ('format_release', '7.0.0')", "install release 7.0.0 or later"),
+        ("('format_version', '7')", "is from release 0.1.0, which cannot be upgraded"),
+    ],
+)
+async def test_another_format_is_refused(
+    cluster: Cluster, templates: dict[str, Path], tmp_path: Path, rows: str, says: str
 ) -> None:
     data = shutil.copytree(templates["stopped"], tmp_path / "copy")
-    _change(data / LOG, "UPDATE meta SET value = '99' WHERE name = 'format_version'")
-    line = await refusal(cluster, data)
-    assert "format 99, newer than" in line
-    assert "start the release that wrote it" in line
+    _change(data / LOG, f"INSERT OR REPLACE INTO meta VALUES {rows}")
+    assert says in await refusal(cluster, data)
 
 
 # ---- a full disk ----

@@ -135,7 +135,7 @@ async def test_an_implausible_epoch_is_refused(
     shard, epoch = await cluster.shard(), 2**62 - 1
     beats = {node: await heartbeat_of(cluster, node) for node in shard["members"]}
     members = tuple(Member(node, beat["incarnation"]) for node, beat in beats.items())
-    head = {"group": "g1", "epoch": epoch, "token": "t", "from": "n9", "round": 1}
+    head = {"group": "g1", "epoch": epoch, "nonce": "t", "from": "n9", "round": 1}
     append = {
         "type": "append", **head, "to": {n: b["incarnation"] for n, b in beats.items()},
         "previous": [0, 0], "entries": [], "commit": 0, "fully_replicated": 0, "at": 1, "seen": {},
@@ -145,7 +145,7 @@ async def test_an_implausible_epoch_is_refused(
     last = a_configuration(shard["epoch"], "t", members)
     group = a_group(
         epoch=epoch,
-        token="t",
+        nonce="t",
         members=members,
         primary="n1",
         state=GroupState.RECOVERING,
@@ -168,7 +168,7 @@ async def test_an_implausible_epoch_is_refused(
     assert (await cluster.shard())["epoch"] == shard["epoch"], "no new epoch was needed"
 
 
-async def test_a_record_with_another_epoch_token_is_ignored(
+async def test_a_record_with_another_nonce_is_ignored(
     cluster: Cluster, nats: NatsClient, subjects: Subjects
 ) -> None:
     """The forged record names another primary."""
@@ -177,7 +177,7 @@ async def test_a_record_with_another_epoch_token_is_ignored(
     other = next(node for node in beats if node != shard["primary"])
     members = tuple(Member(node, beat["incarnation"]) for node, beat in beats.items())
     record = group_to_document(
-        a_group(epoch=shard["epoch"], token="t", members=members, primary=other)
+        a_group(epoch=shard["epoch"], nonce="t", members=members, primary=other)
     )
     for node in beats:
         message = cbor2.dumps({"type": "active", "record": record})
@@ -193,9 +193,9 @@ CONTROL: list[Any] = [
     {"type": "part"}, {"type": "part", "number": -1},
     {"type": "count", "group": "g1", "ranges": [b"a"]}, {"type": "middle", "group": "g1"},
     {"type": "notices", "items": [{"type": "ack"}]}, {"type": "notices", "items": [{"type": "here", "group": {}}]},
-    {"type": "fetch", "group": "g1", "epoch": "1", "token": 1, "incarnation": 1, "after": 5},
+    {"type": "fetch", "group": "g1", "epoch": "1", "nonce": 1, "incarnation": 1, "after": 5},
     {"type": "snapshot", "group": ["g1"]}, {"type": "sql_begin", "groups": [1], "read": None},
-    {"type": "rolled_back", "group": "g1", "epoch": 1, "token": "", "entries": 7}, {"type": "hello"},
+    {"type": "rolled_back", "group": "g1", "epoch": 1, "nonce": "", "entries": 7}, {"type": "hello"},
     {"type": "hello", "run": 5}, {"type": "open", "record": {"id": "g1"}}, {"type": "active", "record": 1},
 ]  # fmt: skip
 

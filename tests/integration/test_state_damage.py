@@ -99,12 +99,6 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
     "another database": (
         lambda state: _change(state.with_suffix(".new"), "CREATE TABLE t (a INTEGER)")
         or state.with_suffix(".new").replace(state), "is damaged"),
-    "no format": (
-        lambda state: _change(state, "DELETE FROM meta WHERE name = 'format_version'"),
-        "has no format version"),
-    "newer format": (
-        lambda state: _change(state, "UPDATE meta SET value = '99' WHERE name = 'format_version'"),
-        "format 99, newer than"),
     "of another node": (
         lambda state: _change(state, "UPDATE meta SET value = 'x' WHERE name = 'incarnation'"),
         "belongs to another log"),

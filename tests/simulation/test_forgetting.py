@@ -78,7 +78,7 @@ def test_an_activation_that_only_one_replica_knows_is_restored() -> None:
         beats={"n1": Heartbeat("n1", "i1", (1, "r"), map_version=5)}, lost_from_map={"g1"},
         restoring=True, newest=map, records={"g1": active},
     )  # fmt: skip
-    restored = next_map(map, view, Knobs(), lambda: "token")
+    restored = next_map(map, view, Knobs(), lambda: "nonce")
     assert restored.groups["g1"] == replace(active, reconcile="log")
     assert restored.map_version > map.map_version
 
@@ -96,9 +96,9 @@ def restoring_view(map: ShardMap, *promises: tuple[str, int, str], **fields: Any
     beats = {
         node: Heartbeat(
             node, f"i{node[1:]}", (1, "r"), map_version=map.map_version,
-            groups=[ReplicaReport("g1", epoch, token, "promised", (5, 9), 0, 0, 0, 0, 0)],
+            groups=[ReplicaReport("g1", epoch, nonce, "promised", (5, 9), 0, 0, 0, 0, 0)],
         )
-        for node, epoch, token in promises
+        for node, epoch, nonce in promises
     }  # fmt: skip
     return ClusterView(beats, lost_from_map={"g1"}, restoring=True, newest=map, **fields)
 
@@ -107,10 +107,10 @@ def test_a_forgotten_attempt_is_restored_although_a_later_one_was_begun_without_
     """Otherwise the replica that promised it would refuse every seal."""
     map, _ = rolled_back_map()
     view = restoring_view(map, ("n2", 7, "t7"), ("n3", 8, "t8"))
-    restored = next_map(map, view, Knobs(), lambda: "token").groups["g1"]
+    restored = next_map(map, view, Knobs(), lambda: "nonce").groups["g1"]
     assert restored.last_active == map.groups["g1"].last_active
-    assert {*restored.attempts, (restored.epoch, restored.token)} == {
-        (7, "t7"), (8, "t8"), (recovery.EPOCHS_SKIPPED + 9, "token"),
+    assert {*restored.attempts, (restored.epoch, restored.nonce)} == {
+        (7, "t7"), (8, "t8"), (recovery.EPOCHS_SKIPPED + 9, "nonce"),
     }  # fmt: skip
 
 
@@ -119,7 +119,7 @@ def test_a_forgotten_active_configuration_is_the_one_to_seal() -> None:
     map, members = rolled_back_map()
     served = a_group(epoch=7, members=members[:2], primary="n2")
     view = restoring_view(map, ("n2", 7, "t7"), ("n3", 8, "t8"), records={"g1": served})
-    restored = next_map(map, view, Knobs(), lambda: "token").groups["g1"]
+    restored = next_map(map, view, Knobs(), lambda: "nonce").groups["g1"]
     assert restored.last_active == a_configuration(7, "t7", members[:2], "n2")
     assert restored.attempts == ((8, "t8"),)
     assert restored.epoch == recovery.EPOCHS_SKIPPED + 9
@@ -454,7 +454,7 @@ def test_a_lost_map_is_restored_without_an_operator_if_no_later_epoch_can_have_s
     promises = [(f"n{i}", epoch, f"t{epoch}") for i, epoch in enumerate(epochs, 1)]
     view = replace(restoring_view(remembered, *promises), restoring=False, lost_from_map=set())
     lost = EMPTY_MAP
-    new = next_map(lost, view, Knobs(), lambda: "token")
+    new = next_map(lost, view, Knobs(), lambda: "nonce")
     assert (new is not lost) == is_restored
     if is_restored:
         assert new.map_version > remembered.map_version
@@ -466,7 +466,7 @@ def test_a_map_from_before_the_first_group_does_not_replace_a_lost_one() -> None
     view = replace(restoring_view(early, ("n1", 5, "t5")), restoring=False, lost_from_map=set())
     for beats in (view.beats, {"n1": Heartbeat("n1", "i1", (1, "r"), map_version=2)}):
         lost = EMPTY_MAP
-        assert next_map(lost, replace(view, beats=beats), Knobs(), lambda: "token") is lost
+        assert next_map(lost, replace(view, beats=beats), Knobs(), lambda: "nonce") is lost
 
 
 def test_a_first_epoch_that_may_have_served_is_sealed_after_a_restore() -> None:
@@ -474,6 +474,6 @@ def test_a_first_epoch_that_may_have_served_is_sealed_after_a_restore() -> None:
     members = (Member("n1", "i1"), Member("n2", "i2"))
     map = a_map(a_group(epoch=5, members=members, state=GroupState.RECOVERING), version=5)
     view = restoring_view(map, ("n2", 5, "t5"))
-    restored = next_map(map, view, Knobs(), lambda: "token").groups["g1"]
+    restored = next_map(map, view, Knobs(), lambda: "nonce").groups["g1"]
     assert restored.state is GroupState.RECOVERING
     assert restored.last_active == a_configuration(5, "t5", members, "n1")

@@ -93,11 +93,11 @@ def too_few_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
 def seals_the_pending_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     """The pending attempt is sealed instead of the last active configuration."""
 
-    def wrong(group: Group, roles: Roles, epoch: int, token: str) -> Group:
-        new = reconfigured(group, roles, epoch, token)
+    def wrong(group: Group, roles: Roles, epoch: int, nonce: str) -> Group:
+        new = reconfigured(group, roles, epoch, nonce)
         if group.state is GroupState.ACTIVE or group.last_active is None:
             return new
-        return replace(new, last_active=a_configuration(group.epoch, group.token, group.members))
+        return replace(new, last_active=a_configuration(group.epoch, group.nonce, group.members))
 
     for module in (roles, takeover, recovery):
         monkeypatch.setattr(module, "reconfigured", wrong)
@@ -123,11 +123,11 @@ def active_cas_checks_only_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """The attempt in the map becomes ACTIVE when any attempt has opened."""
     next_map = coordinator.next_map
 
-    def wrong(old: Any, heard: Any, knobs: Any, token: Any) -> Any:
+    def wrong(old: Any, heard: Any, knobs: Any, nonce: Any) -> Any:
         for id in [*heard.opened]:
             if id in old.groups:
-                heard.opened[id] = (old.groups[id].epoch, old.groups[id].token)
-        return next_map(old, heard, knobs, token)
+                heard.opened[id] = (old.groups[id].epoch, old.groups[id].nonce)
+        return next_map(old, heard, knobs, nonce)
 
     def keep(self: CoordinatorMachine, map: Any) -> None:
         opened = {id: attempt for id, attempt in self._takeovers.attempts.items() if attempt.opened}

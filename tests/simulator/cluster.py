@@ -79,7 +79,7 @@ class Cluster:
         """Messages and log transactions that served several groups at once."""
         self.wrong_ns: dict[str, int] = {}
         """Process -> clock offset for its next start."""
-        self._tokens, self._clocks = world.random("tokens"), world.random("clocks")
+        self._nonces, self._clocks = world.random("tokens"), world.random("clocks")
 
     def _process(self, name: str, has_disk: bool) -> Process:
         disk = Disk(self.world, name) if has_disk else None
@@ -106,7 +106,7 @@ class Cluster:
         for i, id in enumerate(sorted({id for layout in layouts for id in layout.groups}), 1):
             members = tuple(random.sample(owners, min(factor, len(owners))))
             groups[id] = a_group(
-                id, epoch=i, token=f"first{i}", members=members, state=GroupState.RECOVERING,
+                id, epoch=i, nonce=f"first{i}", members=members, state=GroupState.RECOVERING,
                 created=i, factor=factor,
             )  # fmt: skip
         keyspaces: dict[str, Keyspace] = {}
@@ -126,7 +126,7 @@ class Cluster:
 
     def start_coordinator(self, process: Process) -> None:
         config = CoordinatorConfig(
-            process.name, self.subjects, lambda: f"{self._tokens.getrandbits(64):016x}"
+            process.name, self.subjects, lambda: f"{self._nonces.getrandbits(64):016x}"
         )
         machine = CoordinatorMachine(config, self.shape.knobs)
         process.set_clock(self.wrong_ns.get(process.name, 0))
@@ -266,8 +266,8 @@ class Cluster:
     def _check_promise(self, process: Process, fields: dict[str, Any]) -> None:
         assert process.disk is not None
         row = process.disk.replicas.get(fields["group"])
-        sent = (fields["epoch"], fields["token"])
-        on_disk = (row.promised_epoch, row.promised_token) if row else (0, "")
+        sent = (fields["epoch"], fields["nonce"])
+        on_disk = (row.promised_epoch, row.promised_nonce) if row else (0, "")
         is_deleted = self.map().has_deleted(fields["group"], sent[0])
         if on_disk != sent and on_disk[0] <= sent[0] and not is_deleted:
             raise Violation(f"R1: {process.name} sent {fields['type']} {sent}, on disk is {row}")

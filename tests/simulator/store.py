@@ -42,7 +42,7 @@ class Store:
         self.recovered: set[int] = set()
         """The epochs in which groups were recovered by force."""
         self.active: set[tuple[str, int, str]] = set()
-        """Every (group, epoch, token) that the map ever held as ACTIVE."""
+        """Every (group, epoch, nonce) that the map ever held as ACTIVE."""
 
     def submit(self, effect: StoreGet | StoreCas, on_reply: Callable[[Stored], None]) -> None:
         arrive_ns = self._random.randint(*DELAY_NS)
@@ -129,6 +129,6 @@ class Store:
             if group.get("recovered"):
                 self.recovered.add(group["recovered"])
             if group["state"] == "active":
-                self.active.add((group["id"], group["epoch"], group["token"]))
+                self.active.add((group["id"], group["epoch"], group["nonce"]))
         self._world.note("store", f"{effect.key} = revision {self._revision}", text.encode())
         return Stored(effect.correlation, self._revision, json.loads(text))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.ranges import Ranges, token_range
 from bus_kv.protocol.shard_map import (
     Configuration,
@@ -50,18 +51,18 @@ def nodes_of(members: Iterable[Member]) -> dict[str, Node]:
 
 
 def a_configuration(
-    epoch: int, token: str, members: tuple[Member, ...], primary: str = ""
+    epoch: int, nonce: str, members: tuple[Member, ...], primary: str = ""
 ) -> Configuration:
-    return Configuration(epoch, token, members, primary)
+    return Configuration(epoch, nonce, members, primary)
 
 
 def a_group(
     id: str = "g1", *, epoch: int = 1, members: tuple[Member, ...] = members_of("n1 n2 n3"),
-    primary: str = "", token: str = "", state: GroupState = GroupState.ACTIVE, **more: Any,
+    primary: str = "", nonce: str = "", state: GroupState = GroupState.ACTIVE, **more: Any,
 ) -> Group:  # fmt: skip
     """Return a group. By default its first member is the primary."""
     return Group(
-        id, epoch, token or f"t{epoch}", members, primary or members[0].node, state, **more
+        id, epoch, nonce or f"t{epoch}", members, primary or members[0].node, state, **more
     )
 
 
@@ -99,6 +100,7 @@ def a_map(
     ]  # fmt: skip
     known = {
         "last_epoch": max((group.epoch for group in groups.values()), default=0), "writer": "w",
-        "keyspaces": {"default": keyspace}, "shards": {shard.id: shard for shard in shards}, **more,
+        "keyspaces": {"default": keyspace}, "shards": {shard.id: shard for shard in shards},
+        "format": FORMAT, **more,
     }  # fmt: skip
     return ShardMap(version, groups=groups, nodes={node.id: node for node in nodes}, **known)

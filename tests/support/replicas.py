@@ -113,7 +113,7 @@ async def until_flushed(cluster: Cluster, *nodes: str) -> None:
     async def is_flushed() -> bool:
         beats = await heartbeats(cluster, *nodes)
         reports = [beat["groups"][0] for beat in beats.values() if beat["groups"]]
-        ends = {(r["token"], *r["last"]) for r in reports}
+        ends = {(r["nonce"], *r["last"]) for r in reports}
         return len(reports) == len(nodes) and len(ends) == 1 and all(map(_is_flushed, reports))
 
     await until(is_flushed)

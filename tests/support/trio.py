@@ -89,10 +89,10 @@ class Trio:
     def record(self, primary: str, *members: str, epoch: int, base: Group | None = None) -> Group:
         """Return the record of a new attempt that follows the last ACTIVE configuration."""
         base = base or self.group
-        last = a_configuration(base.epoch, base.token, base.members)
+        last = a_configuration(base.epoch, base.nonce, base.members)
         chosen = tuple(Member(name, "i") for name in members)
         return replace(
-            base, epoch=epoch, token=f"t{epoch}", primary=primary, members=chosen,
+            base, epoch=epoch, nonce=f"t{epoch}", primary=primary, members=chosen,
             state=GroupState.RECOVERING, last_active=last,
         )  # fmt: skip
 

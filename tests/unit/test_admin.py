@@ -26,7 +26,7 @@ MEMBERS = (Member("n1", "i1"), Member("n2", "i2"))
 
 
 def shard_map(version: int = 7, primary: str = "n1", epoch: int = 3, **keyspace: Any) -> ShardMap:
-    group = a_group(epoch=epoch, token="t", members=MEMBERS, primary=primary)
+    group = a_group(epoch=epoch, nonce="t", members=MEMBERS, primary=primary)
     return a_map(group, version=version, keyspace=Keyspace(**keyspace))
 
 

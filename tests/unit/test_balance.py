@@ -182,7 +182,7 @@ def weighed(map: ShardMap, *sizes: tuple[int, int]) -> ClusterView:
         for node in map.nodes:
             led = [
                 ReplicaReport(
-                    group.id, group.epoch, group.token, "active", (1, 1), 1, 1, 1,
+                    group.id, group.epoch, group.nonce, "active", (1, 1), 1, 1, 1,
                     bytes=megabytes << 20, operations=at_s * 1000 * load,
                     shards={map.shards_of(group.id)[0].id: (1, megabytes << 20, at_s * 1000 * load)},
                 )

@@ -54,12 +54,12 @@ def test_a_gateway_still_replies_exactly_once(asked: str) -> None:
 
 def test_a_coordinator_survives_malformed_replies() -> None:
     """Every seal, open and probe gets a fuzzed reply."""
-    attempt = {"group": "g1", "epoch": 6, "token": "token1"}
+    attempt = {"group": "g1", "epoch": 6, "nonce": "nonce1"}
     coordinator, fuzzer = Coordinator(), Fuzzer(7)
     for answer in (
         {"type": "sealed", **attempt, "last": [5, 10]}, {"type": "opened", **attempt, "last": [6, 11]},
         {"type": "refused", "reason": "r", "promised": [6, "t"]},
-        {"type": "refused", "reason": "r", "log_gap": [6, "token1"]},
+        {"type": "refused", "reason": "r", "log_gap": [6, "nonce1"]},
         {"type": "ranges", "version": 1, "ranges": [b"a", b"b"], "handed": [0, "", "", [], 0]},
         {"type": "count", "keys": 1},
         {"type": "remembered", "map": to_document(coordinator.map), "records": [group_to_document(GROUP)]},

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 OWN = Member("n1", "i")
-KEPT = a_group("kept", token="t", members=(OWN,), created=1)
-OLD = a_group("g", epoch=2, token="t", members=(OWN,), created=2)
+KEPT = a_group("kept", nonce="t", members=(OWN,), created=1)
+OLD = a_group("g", epoch=2, nonce="t", members=(OWN,), created=2)
 NEW = replace(OLD, epoch=3, created=3, state=GroupState.RECOVERING)
 NODES = {"n1": a_node("n1")}
 
@@ -63,7 +63,7 @@ class Holder:
         self.node = NodeMachine(config, Knobs())
         self.node.map, self.node.is_running = BEFORE, True
         for group in (KEPT, OLD):
-            self.node.membership.new_replica(group).log.promise(group.epoch, group.token)
+            self.node.membership.new_replica(group).log.promise(group.epoch, group.nonce)
         self.turn()
 
     def turn(self) -> Any:
@@ -152,12 +152,12 @@ def test_a_lost_map_comes_back_without_the_groups_that_were_deleted() -> None:
     """A node that was down during the deletion still has a replica."""
     zeros: Any = dict.fromkeys(("commit_seq", "flushed", "keys", "bytes", "operations"), 0)
     reports = [
-        ReplicaReport(group.id, group.epoch, group.token, "restarted", (group.epoch, 9), **zeros)
+        ReplicaReport(group.id, group.epoch, group.nonce, "restarted", (group.epoch, 9), **zeros)
         for group in (KEPT, OLD)
     ]
     beat = Heartbeat("n1", "i", (1, "r"), map_version=WITHOUT.map_version, groups=reports)
     view = ClusterView({"n1": beat}, newest=WITHOUT, records={"g": OLD})
-    restored = next_map(EMPTY_MAP, view, Knobs(), lambda: "token")
+    restored = next_map(EMPTY_MAP, view, Knobs(), lambda: "nonce")
     assert [*restored.groups] == ["kept"]
     assert restored.has_deleted("g", OLD.epoch)
     assert not restored.has_deleted("g", restored.last_epoch), "the lost map may have had more"

@@ -19,7 +19,7 @@ from coordinator.machine.operations import (
 )
 from tests.support.maps import a_group, a_map
 
-GROUP = a_group(epoch=9, token="t", members=(Member("n1", "i"),))
+GROUP = a_group(epoch=9, nonce="t", members=(Member("n1", "i"),))
 
 
 def timeline(ended: int, state: str) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from tests.support.balancing import KNOBS, World
 from tests.support.maps import a_group, a_map, a_node, a_shard
 
 MB = 1 << 20
-GROUP = a_group(epoch=3, token="t", members=(Member("n1", "i"), Member("n2", "i")))
+GROUP = a_group(epoch=3, nonce="t", members=(Member("n1", "i"), Member("n2", "i")))
 MAP = a_map(GROUP, nodes=[a_node(id) for id in ("n1", "n2")])
 
 

@@ -58,7 +58,7 @@ class Cluster:
     def plan(self) -> None:
         """Apply at most one compare-and-set."""
         self.admin.check(self.map, 0)
-        self.view.opened = {id: (g.epoch, g.token) for id, g in self.map.groups.items()}
+        self.view.opened = {id: (g.epoch, g.nonce) for id, g in self.map.groups.items()}
         document = json.dumps(
             to_document(next_map(self.map, self.view, Knobs(), str)), separators=(",", ":")
         )

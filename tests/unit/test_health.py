@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 MEMBERS = tuple(Member(f"n{i}", f"i{i}") for i in (1, 2, 3))
-GROUP = a_group(token="t", members=MEMBERS)
+GROUP = a_group(nonce="t", members=MEMBERS)
 MAP = a_map(GROUP, nodes=nodes_of(MEMBERS).values())
 REPORT = ReplicaReport("g1", 1, "t", "active", (1, 9), 9, 9, 1, 1, 1)
 

@@ -15,10 +15,10 @@ from tests.support.maps import a_map, a_node
 
 def created(nodes: list[Node], factor: int, shards: int) -> ShardMap:
     bounds = tuple(b"%03d" % i for i in range(1, shards))
-    tokens = count()
+    nonces = count()
     new = NewKeyspace(Keyspace(replication_factor=factor), bounds)
     map = a_map(version=0, keyspaces={}, nodes=nodes, settings=Settings(5, 3, 3, groups=shards))
-    return with_keyspace("k", new, map, ClusterView(), lambda: f"t{next(tokens)}")
+    return with_keyspace("k", new, map, ClusterView(), lambda: f"t{next(nonces)}")
 
 
 NODES = [a_node(f"n{i}") for i in range(1, 7)]

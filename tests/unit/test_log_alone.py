@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 ADD = 9
 MEMBERS = members_of("n1 n2 n3")
 FIRST = a_group(members=MEMBERS, state=GroupState.RECOVERING)
-SECOND = replace(FIRST, epoch=2, token="t2", primary="n2")
+SECOND = replace(FIRST, epoch=2, nonce="t2", primary="n2")
 
 
 class Counter:

@@ -54,7 +54,7 @@ class Moving(Cluster):
 
     def _beat(self) -> None:
         reports = [
-            ReplicaReport(id, g.epoch, g.token, "following", (g.epoch, 1), 1, 1, 0, 0, 0)
+            ReplicaReport(id, g.epoch, g.nonce, "following", (g.epoch, 1), 1, 1, 0, 0, 0)
             for id, g in self.map.groups.items()
         ]
         self.view.beats = {
@@ -86,7 +86,7 @@ class Moving(Cluster):
         self.now_ns += ROUND_NS
         groups = self.map.groups.values()
         self.view.opened = {
-            g.id: (g.epoch, g.token) for g in groups if g.state is not GroupState.ACTIVE
+            g.id: (g.epoch, g.nonce) for g in groups if g.state is not GroupState.ACTIVE
         }
         self.map = next_map(self.map, self.view, Knobs(), str)
         self.events += self.operations.on_map(self.map, self.view, self.now_ns)

@@ -58,7 +58,7 @@ def test_the_map_shows_operations_with_their_progress() -> None:
 # ---- from map to map, as a coordinator sees it ----
 
 N1, N2, N3 = (Member(f"n{i}", "i") for i in (1, 2, 3))
-G1 = a_group("g1", epoch=3, token="t", members=(N1, N2))
+G1 = a_group("g1", epoch=3, nonce="t", members=(N1, N2))
 G2 = replace(G1, id="g2", epoch=4)
 RECOVERING = GroupState.RECOVERING
 
@@ -132,7 +132,7 @@ def test_the_last_event_has_the_outcome() -> None:
     recorder.take(move)
     assert recorder.take(G1) == [("move-g1", "given_up")]
     recorder.take(move)
-    recorder.view.changes["cancel", "g1"] = lambda old, _view, _token: old
+    recorder.view.changes["cancel", "g1"] = lambda old, _view, _nonce: old
     assert recorder.take(G1) == [("move-g1", "cancelled")]
     recorder.take(move)
     other = replace(G1, move=("n2", "n3"))

@@ -68,7 +68,7 @@ def map_of(group: Group, nodes: int = 5) -> ShardMap:
 def beat(
     node: int, group: Group, status: str = "following", seq: int = 10, **fields: Any
 ) -> Heartbeat:
-    values = {"epoch": group.epoch, "token": group.token, "last": (group.epoch, seq), **fields}
+    values = {"epoch": group.epoch, "nonce": group.nonce, "last": (group.epoch, seq), **fields}
     report = ReplicaReport(
         "g1", status=status, commit_seq=seq, flushed=0, keys=0, bytes=0, operations=0, **values
     )
@@ -105,7 +105,7 @@ def test_the_seal_quorum_intersects_every_majority(members: int, enough: int) ->
     attempt = Attempt(group, 0, 0)
     for i, member in enumerate(group.members):
         assert attempt.is_sealed is (i >= enough)
-        attempt.on_reply(member, {"type": "sealed", "epoch": 6, "token": "t6", "last": [5, i]})
+        attempt.on_reply(member, {"type": "sealed", "epoch": 6, "nonce": "t6", "last": [5, i]})
 
 
 @pytest.mark.parametrize(("survivor", "is_enough"), [(0, True), (1, False)])
@@ -116,7 +116,7 @@ def test_without_a_majority_sealing_the_old_primary_is_enough(
     member = MEMBERS[survivor]
     group = role_changes.reconfigured(group_of(), Roles((member,), member.node), 6, "t6")
     attempt = Attempt(group, 0, 0)
-    attempt.on_reply(member, {"type": "sealed", "epoch": 6, "token": "t6", "last": (5, 3)})
+    attempt.on_reply(member, {"type": "sealed", "epoch": 6, "nonce": "t6", "last": (5, 3)})
     assert attempt.is_sealed is is_enough
 
 
@@ -125,7 +125,7 @@ def test_the_new_primary_is_sent_to_the_newest_sealed_log() -> None:
         role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0
     )
     for member, last in ((MEMBERS[1], (4, 99)), (MEMBERS[2], (5, 3))):
-        fields = {"type": "sealed", "epoch": 6, "token": "t6", "last": last}
+        fields = {"type": "sealed", "epoch": 6, "nonce": "t6", "last": last}
         attempt.on_reply(member, fields)
     ((to, message),) = attempt.messages()
     assert to == MEMBERS[1]
@@ -136,8 +136,8 @@ def test_replies_for_another_attempt_are_ignored() -> None:
     attempt = Attempt(
         role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0
     )
-    attempt.on_reply(MEMBERS[1], {"type": "sealed", "epoch": 6, "token": "other", "last": [5, 3]})
-    attempt.on_reply(MEMBERS[1], {"type": "opened", "epoch": 5, "token": "t5"})
+    attempt.on_reply(MEMBERS[1], {"type": "sealed", "epoch": 6, "nonce": "other", "last": [5, 3]})
+    attempt.on_reply(MEMBERS[1], {"type": "opened", "epoch": 5, "nonce": "t5"})
     assert not attempt.sealed
     assert not attempt.opened
 
@@ -226,7 +226,7 @@ def test_a_spare_node_becomes_a_learner_and_then_a_member() -> None:
     view.beats["n4"] = replace(beat(4, group), groups=[])
     roles = next_roles(group, map_of(group), view)
     assert roles == Roles(MEMBERS[:2], "n1", (MEMBERS[3],))
-    learning = replace(group, epoch=6, token="t6", learners=roles.learners)
+    learning = replace(group, epoch=6, nonce="t6", learners=roles.learners)
     assert next_roles(learning, map_of(learning), view) is None, "not heard of as a learner yet"
     caught_up = all_well(learning)
     roles = next_roles(learning, map_of(learning), caught_up)
@@ -365,15 +365,15 @@ def test_without_automatic_failover_a_restarted_primary_keeps_its_role() -> None
 
 def test_all_groups_of_a_dead_node_fail_over_in_one_map_change() -> None:
     base = group_of()
-    groups = {f"g{i}": replace(base, id=f"g{i}", token=f"t{i}") for i in range(200)}
+    groups = {f"g{i}": replace(base, id=f"g{i}", nonce=f"t{i}") for i in range(200)}
     map = a_map(*groups.values(), nodes=map_of(base, nodes=3).nodes.values())
     reports = [replace(beat(1, base).groups[0], id=id) for id in groups]
     beats = [replace(beat(n, base), groups=reports) for n in (1, 2, 3)]
     view = view_of(base, *beats)
     view.down.add("n1")
     map = replace(map, nodes={**map.nodes, "n1": replace(map.nodes["n1"], state=NodeState.DOWN)})
-    tokens = count()
-    changed = next_map(map, view, Knobs(), lambda: f"new{next(tokens)}")
+    nonces = count()
+    changed = next_map(map, view, Knobs(), lambda: f"new{next(nonces)}")
     assert changed.map_version == map.map_version + 1
     assert {group.primary for group in changed.groups.values()} == {"n2"}
     assert {group.state for group in changed.groups.values()} == {GroupState.RECOVERING}
@@ -390,8 +390,8 @@ class Coordinator:
         self, knobs: Knobs | None = None, map: ShardMap | None = None, primary: str = "restarted"
     ) -> None:
         self.statuses = {1: primary, 2: "following", 3: "following"}
-        tokens = count()
-        config = CoordinatorConfig("c1", Subjects("x"), lambda: f"token{next(tokens)}")
+        nonces = count()
+        config = CoordinatorConfig("c1", Subjects("x"), lambda: f"nonce{next(nonces)}")
         self.machine = CoordinatorMachine(config, knobs or Knobs())
         self.now_ns = SECOND_NS
         self.map = map or map_of(group_of(), nodes=3)
@@ -491,13 +491,13 @@ def test_the_holder_of_the_newest_log_leads_if_it_cannot_be_fetched() -> None:
     coordinator = Coordinator()
     cas = coordinator.take(StoreCas)
     record = cas.document["groups"]["g1"]
-    epoch, token, primary = record["epoch"], record["token"], record["primary"]
+    epoch, nonce, primary = record["epoch"], record["nonce"], record["primary"]
     assert primary == "n1"
     coordinator.answer(cas, 3, cas.document)
-    sealed = {"type": "sealed", "group": "g1", "epoch": epoch, "token": token}
+    sealed = {"type": "sealed", "group": "g1", "epoch": epoch, "nonce": nonce}
     ends = {"n1": {**sealed, "last": [5, 10]}, "n3": {**sealed, "last": [5, 3000]}}
     answer_requests(coordinator, coordinator.effects(), ends)
-    refusal = {"type": "refused", "reason": "trimmed", "log_gap": [epoch, token]}
+    refusal = {"type": "refused", "reason": "trimmed", "log_gap": [epoch, nonce]}
     answer_requests(coordinator, coordinator.effects(), {"n1": refusal})
     again = coordinator.take(StoreCas).document["groups"]["g1"]
     assert (again["epoch"], again["primary"]) == (epoch + 1, "n3")
@@ -530,7 +530,7 @@ def test_a_transfer_survives_a_concurrent_new_epoch() -> None:
     coordinator.answer(cas, 3, cas.document)
     begun = from_document(cas.document).groups["g1"]
     assert begun.primary == "n1"
-    attempt = {"group": "g1", "epoch": begun.epoch, "token": begun.token}
+    attempt = {"group": "g1", "epoch": begun.epoch, "nonce": begun.nonce}
     sealed = {"type": "sealed", **attempt, "last": [5, 10]}
     answer_requests(coordinator, coordinator.effects(), {"n1": sealed, "n2": sealed})
     opened = {"type": "opened", **attempt}
@@ -609,7 +609,7 @@ def test_a_primary_that_was_never_active_hears_of_the_next_attempt() -> None:
     """A new group has nothing to seal, so only the next primary can notify the old one."""
     node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     node.is_running = True
-    first = group_of(token="t5", state=GroupState.RECOVERING, primary="n2")
+    first = group_of(nonce="t5", state=GroupState.RECOVERING, primary="n2")
     log = node.membership.new_replica(first).log
     subscribed: set[str] = set()
     log.open(first, 0)
@@ -631,7 +631,7 @@ def test_a_seal_report_includes_entries_that_are_not_durable_yet() -> None:
     """Such an entry will be acknowledged, so the report includes it and waits for the disk."""
     config = NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret")
     node = NodeMachine(config, Knobs())
-    group = group_of(token="t5")
+    group = group_of(nonce="t5")
     replica = node.membership.new_replica(group)
     replica.log.promise(5, "t5")
     for _ in range(2):
@@ -645,7 +645,7 @@ def test_a_seal_report_includes_entries_that_are_not_durable_yet() -> None:
     opening.open(replace(group, state=GroupState.RECOVERING), 0)
     rows, _ = opening.take_rows()
     message = {
-        "type": "append", "group": "g1", "epoch": 5, "token": "t5", "from": "n1",
+        "type": "append", "group": "g1", "epoch": 5, "nonce": "t5", "from": "n1",
         "to": {"n1": "i1", "n2": "i2", "n3": "i3"}, "previous": (0, 0),
         "entries": [row.body for row in rows if hasattr(row, "body")], "commit": 0,
         "round": 0, "fully_replicated": 0, "begun": 0, "at": 0, "seen": {},

@@ -25,7 +25,7 @@ from tests.support.maps import a_group, a_map, a_node
 
 A, B, C = Member("a", "i"), Member("b", "i"), Member("c", "i")
 WITH = a_group(epoch=3, members=(A, B, C), primary="a")
-WITHOUT = replace(WITH, epoch=4, token="t4", members=(A, B))
+WITHOUT = replace(WITH, epoch=4, nonce="t4", members=(A, B))
 AFTER_S = 10
 
 
@@ -71,14 +71,14 @@ def test_removal_empties_the_log_and_then_the_state_after_a_delay() -> None:
     append = former.pass_s(1)
     assert append.entries == [Truncation("g1", 0, keep=False)]
     (row,) = append.replicas
-    assert (row.promised_epoch, row.promised_token, row.base_seq) == (4, "t4", 9), (
+    assert (row.promised_epoch, row.promised_nonce, row.base_seq) == (4, "t4", 9), (
         "the promise stays"
     )
     assert loads(former) == [], "not before the log is gone for certain"
     former.node.step(AppendCompleted(append.ticket), former.now_ns)
     assert [(load.group, load.table, load.mark) for load in loads(former)] == [("g1", "", None)]
     assert not former.has_data
-    former.read_map(replace(WITHOUT, epoch=5, token="t5"))
+    former.read_map(replace(WITHOUT, epoch=5, nonce="t5"))
     assert former.pass_s(2 * AFTER_S) is None, "it is empty already"
 
 
@@ -116,9 +116,9 @@ def test_a_node_that_returns_in_time_keeps_its_replica() -> None:
     former = Former()
     former.read_map(WITHOUT)
     former.pass_s(AFTER_S - 1)
-    former.read_map(replace(WITHOUT, epoch=5, token="t5", learners=(C,)))
+    former.read_map(replace(WITHOUT, epoch=5, nonce="t5", learners=(C,)))
     former.pass_s(AFTER_S)
-    former.read_map(replace(WITHOUT, epoch=6, token="t6"))
+    former.read_map(replace(WITHOUT, epoch=6, nonce="t6"))
     former.pass_s(1)
     assert former.has_data
     assert former.node.replicas.use("g1").log.status is not Status.ACTIVE

@@ -60,7 +60,7 @@ ALL_BYTES = 1 << 20
 TTL_MS = 200_000
 """Long enough that only `expire_all` makes records expire."""
 LATE_NS = 2**62
-GROUP = a_group(epoch=0, token="t", members=(Member("n1", "i"),))
+GROUP = a_group(epoch=0, nonce="t", members=(Member("n1", "i"),))
 
 
 class ReplicaMachine(RuleBasedStateMachine):
@@ -115,7 +115,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             if row.last > self.disk.mark.last:
                 self.replica.log.replay(row)
         epoch = self.replica.log.last[0] + 1
-        group = replace(GROUP, epoch=epoch, token=f"t{epoch}")
+        group = replace(GROUP, epoch=epoch, nonce=f"t{epoch}")
         self.replica.log.open(group, self.now_ns // 1_000_000)
         self.turn()
         self.replica.log.activate(group)

@@ -234,11 +234,11 @@ def test_a_former_primary_answers_no_read(trio: Trio) -> None:
 # ---- R1, R2: promises, matching, truncation ----
 
 
-def test_lower_epochs_and_other_tokens_are_refused_for_ever(trio: Trio) -> None:
+def test_lower_epochs_and_other_nonces_are_refused_for_ever(trio: Trio) -> None:
     trio["n2"].promise(2, "t2")
     trio.put("n1", b"k", b"1")
     messages = trio.messages("n1")
-    other = [{**m, "epoch": 2, "token": "another"} for m in messages]
+    other = [{**m, "epoch": 2, "nonce": "another"} for m in messages]
     end = trio["n2"].last
     trio.deliver(messages + other, "n2")
     assert trio["n2"].last == end
@@ -325,7 +325,7 @@ def test_a_log_that_lacks_committed_entries_is_not_followed(trio: Trio) -> None:
     wrong.nodes["n2"].replica.log.step_down("a test")
     rows = wrong.nodes["n2"].log
     message = {
-        "type": "append", "group": "g1", "epoch": 2, "token": "t2", "from": "n2",
+        "type": "append", "group": "g1", "epoch": 2, "nonce": "t2", "from": "n2",
         "to": {"n2": "i", "n3": "i"}, "previous": (0, 0), "entries": [row.body for row in rows],
         "commit": 0, "begun": 0, "fully_replicated": 0, "round": 0, "at": 0, "seen": {},
     }  # fmt: skip
@@ -581,5 +581,5 @@ def test_a_round_of_a_new_epoch_causes_work_on_a_backup(trio: Trio) -> None:
     trio.messages("n1")
     request = next(f for _, f in trio.nodes["n1"].tells if f["type"] == "read_index")
     assert not trio["n2"].follower.on_read_index(request)
-    assert trio["n2"].follower.on_read_index({**request, "epoch": 2, "token": "t2"})
+    assert trio["n2"].follower.on_read_index({**request, "epoch": 2, "nonce": "t2"})
     assert trio["n2"].promised == (2, "t2")

@@ -15,7 +15,7 @@ from coordinator.machine.takeover import next_roles, nodes_to_poll
 from tests.support.maps import a_configuration, a_group, a_map, nodes_of
 
 N1, N2 = Member("n1", "i1"), Member("n2", "i2")
-EPOCH, TOKEN = 5, "t"
+EPOCH, NONCE = 5, "t"
 
 
 def view(**last: tuple[int, int]) -> ClusterView:
@@ -23,7 +23,7 @@ def view(**last: tuple[int, int]) -> ClusterView:
     beats = {}
     for node, end in last.items():
         status = "active" if node == "n1" else "following"
-        report = ReplicaReport("g1", EPOCH, TOKEN, status, end, end[1], 0, 0, 0, 0)
+        report = ReplicaReport("g1", EPOCH, NONCE, status, end, end[1], 0, 0, 0, 0)
         beats[node] = Heartbeat(node, f"i{node[1:]}", (1, "r"), groups=[report])
     return ClusterView(beats)
 
@@ -36,7 +36,7 @@ def test_a_learner_becomes_a_member_once_its_log_has_joined_the_primarys(
     last: tuple[int, int], joins: bool
 ) -> None:
     """Even a small gap matters, because the missing entries may no longer exist anywhere."""
-    group = a_group(epoch=EPOCH, token=TOKEN, members=(N1,), learners=(N2,))
+    group = a_group(epoch=EPOCH, nonce=NONCE, members=(N1,), learners=(N2,))
     nodes = nodes_of((N1, N2))
     map = a_map(group, nodes=nodes.values())
     roles = next_roles(group, map, view(n1=(5, 900), n2=last))
@@ -46,7 +46,7 @@ def test_a_learner_becomes_a_member_once_its_log_has_joined_the_primarys(
 def test_a_member_that_is_down_leaves_once_all_others_were_heard_since() -> None:
     """The members may have died together. The group would then be sealed without a way to open a new epoch."""
     n3 = Member("n3", "i3")
-    group = a_group(epoch=EPOCH, token=TOKEN, members=(N1, N2, n3))
+    group = a_group(epoch=EPOCH, nonce=NONCE, members=(N1, N2, n3))
     nodes = nodes_of(group.members)
     map = a_map(group, nodes=nodes.values())
     known = view(n1=(5, 9), n2=(5, 9), n3=(5, 9))
@@ -62,7 +62,7 @@ def test_a_member_that_is_down_leaves_once_all_others_were_heard_since() -> None
 def test_a_new_coordinator_presumes_no_node_dead(order: tuple[str, ...]) -> None:
     """Heartbeats arrive in any order. A primary must not be replaced because its heartbeat is not the first."""
     n3 = Member("n3", "i3")
-    group = a_group(epoch=EPOCH, token=TOKEN, members=(N1, N2, n3))
+    group = a_group(epoch=EPOCH, nonce=NONCE, members=(N1, N2, n3))
     nodes = nodes_of(group.members)
     map = a_map(group, nodes=nodes.values())
     for count in range(len(order)):
@@ -81,10 +81,10 @@ def test_all_former_members_of_an_orphaned_attempt_are_polled() -> None:
     members = (N1, N2, n3)
     group = a_group(
         epoch=EPOCH + 1,
-        token="new",
+        nonce="new",
         members=(N1, N2),
         state=GroupState.RECOVERING,
-        last_active=a_configuration(EPOCH, TOKEN, members),
+        last_active=a_configuration(EPOCH, NONCE, members),
     )
     nodes = nodes_of(members)
     map = a_map(group, nodes=nodes.values())

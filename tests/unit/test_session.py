@@ -43,7 +43,7 @@ MEMBERS = members_of("n1 n2 n3")
 
 
 def shard_map(version: int, level: str = "quorum", epoch: int = 3) -> ShardMap:
-    group = a_group(epoch=epoch, token="t", members=MEMBERS)
+    group = a_group(epoch=epoch, nonce="t", members=MEMBERS)
     return a_map(group, version=version, keyspace=Keyspace(consistency=level))
 
 

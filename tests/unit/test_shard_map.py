@@ -159,6 +159,7 @@ def test_the_public_map_matches_the_contract() -> None:
     map = a_map(make_group("g1", 3), a_shard(end=b"\xff"), version=7, nodes=nodes)
     assert json.loads(encode_json(map.public())) == {
         "map_version": 7,
+        "format": map.format,
         "keyspaces": {
             "default": {"policy": "range", "replication_factor": 3, "consistency": "quorum"}
         },

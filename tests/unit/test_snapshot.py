@@ -53,7 +53,7 @@ class Learner:
     def enter_epoch(self, epoch: int, primary: Member) -> None:
         """Promise a new epoch and learn that it is ACTIVE."""
         self.node.replicas.use("g1").log.promise(epoch, f"t{epoch}")
-        later = replace(GROUP, epoch=epoch, token=f"t{epoch}", primary=primary.node)
+        later = replace(GROUP, epoch=epoch, nonce=f"t{epoch}", primary=primary.node)
         self.node.takeover.take_role(later)
 
 
@@ -167,10 +167,10 @@ def test_the_log_is_not_trimmed_while_a_replica_fetches(type: str) -> None:
             node.step(Answered(flush.ticket, [flush.mark]), node.now_ns)
         return [effect for effect in effects if isinstance(effect, Trim)]
 
-    epoch, token = replica.log.promised
+    epoch, nonce = replica.log.promised
     request = encode_cbor(
         {
-            "type": type, "group": "g1", "epoch": epoch, "token": token, "incarnation": "i",
+            "type": type, "group": "g1", "epoch": epoch, "nonce": nonce, "incarnation": "i",
             "after": (0, 0), "last": None, "place": None, "part": "",
         }
     )  # fmt: skip

@@ -520,14 +520,6 @@ def test_lack_of_memory_is_not_reported_as_damage(tmp_path: Path, error: duckdb.
     assert "not enough memory" in str(problem)
 
 
-@pytest.mark.parametrize(("version", "says"), [("99", "newer"), ("1", "older")])
-def test_another_format_is_refused(stopped: Path, version: str, says: str) -> None:
-    change_meta(stopped, "format_version", version)
-    message = refusal(stopped)
-    assert f"format {version}, {says} than" in message
-    assert "--rebuild" in message
-
-
 def test_the_state_of_another_log_is_refused(stopped: Path) -> None:
     message = refusal(stopped, incarnation="another")
     assert "belongs to another log" in message

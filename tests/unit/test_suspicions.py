@@ -22,7 +22,7 @@ TIMEOUT_NS = 3 * Knobs().keepalive_idle_ms * MILLISECOND_NS
 def node_with(*groups: str) -> NodeMachine:
     """Return n2 as a backup of these groups, just after a keepalive from n1."""
     node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects(), 1 << 20, b"secret"), Knobs())
-    records = {id: a_group(id, token="t", members=MEMBERS) for id in groups}
+    records = {id: a_group(id, nonce="t", members=MEMBERS) for id in groups}
     node.map = a_map(*records.values())
     node.now_ns = SECOND_NS
     for record in records.values():
