@@ -210,11 +210,12 @@ CODES: dict[str, type[BusKVError]] = {cls.code: cls for cls in _leaves(BusKVErro
 
 
 def from_body(body: dict[str, Any]) -> BusKVError:
-    """Return the exception for a wire body. An unknown code becomes Internal, with the code in its message."""
+    """Return the exception for a wire body. An unknown code becomes Internal, and keeps its `retry`."""
     known = ("code", "message", "retry", "retriable")
     detail = {name: value for name, value in body.items() if name not in known}
     message = str(body.get("message", ""))
     cls = CODES.get(str(body.get("code")))
     if cls is None:
-        return Internal(f"{body.get('code')}: {message}", **detail)
+        text = f"{body.get('code')}: {message}"
+        return Internal(text, retriable=body.get("retry") is True, **detail)
     return cls(message, retriable=bool(body.get("retry", cls.retriable)), **detail)

@@ -81,6 +81,9 @@ class Subjects:
     def heartbeat(self, node: str) -> str:
         return f"{self.root}.event.heartbeat.{node}"
 
+    def coordinator_heartbeat(self, coordinator: str) -> str:
+        return f"{self.root}.event.coordinator.{coordinator}"
+
     @property
     def map_event(self) -> str:
         return f"{self.root}.event.map"

@@ -16,7 +16,7 @@ from bus_kv.runtime.clock import Clock, system_ms
 from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.runtime.otlp import Source
-from bus_kv.runtime.process import unless_stopped
+from bus_kv.runtime.process import ProcessError, check_cluster_format, unless_stopped
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import Subjects, last_token
 from coordinator.machine.context import CoordinatorConfig
@@ -51,7 +51,7 @@ class CoordinatorOptions:
 
 
 async def serve_coordinator(options: CoordinatorOptions, stop: asyncio.Event) -> int:
-    """Run a coordinator until `stop`. Raises BusUnreachable, CredentialsRefused, BusError without JetStream."""
+    """Run a coordinator until `stop`. Raises ProcessError, BusUnreachable, CredentialsRefused and BusError."""
     log.info("bus_kv %s: coordinator %s", bus_kv.__version__, options.id)
     on_reconnect: list[Callable[[], None]] = []
 
@@ -77,9 +77,11 @@ async def _serve(
     store = bus.map_store(subjects.bucket, store_timeout_s)
     if not await unless_stopped(store.prepare(), stop):
         return 0
+    await check_cluster_format(store)
     config = CoordinatorConfig(
-        options.id, subjects, lambda: secrets.token_hex(8), system_ms, bus.max_payload_bytes
-    )
+        options.id, subjects, lambda: secrets.token_hex(8), system_ms, bus.max_payload_bytes,
+        bus_kv.__version__,
+    )  # fmt: skip
     machine = CoordinatorMachine(config, options.knobs)
     source = Source("bus_kv-coordinator", options.id, bus_kv.__version__)
     driver = Driver(
@@ -90,6 +92,7 @@ async def _serve(
     await stack.enter_async_context(exported(source, read, options.metrics_port))
     await bus.receive_replies(driver.offer)
     await driver.listen("heartbeat", subjects.any_heartbeat)
+    await driver.listen("coordinator", subjects.coordinator_heartbeat("*"))
     await driver.listen("admin", subjects.any_admin)
     await driver.listen("suspect", subjects.any_suspect)
     await driver.listen("failover", subjects.any_failover)
@@ -115,10 +118,14 @@ async def _serve(
     stopping.cancel()
     for task in replays:
         task.cancel()
-    if turns.done():
-        return turns.result().exit_code
+    halt = turns.result() if turns.done() else None
+    if halt:
+        driver.halt = None  # a coordinator that halts still hands over its lease
+        turns = asyncio.create_task(driver.run())
     await _leave(machine, driver, bus)
     turns.cancel()
+    if halt:
+        raise ProcessError(halt.message)
     return 0
 
 
@@ -141,9 +148,8 @@ async def _replay_takeovers(
 
 
 async def _leave(machine: CoordinatorMachine, driver: Driver, bus: NatsBus) -> None:
-    """Release the lease, so that a standby need not wait for it to expire."""
     log.info("stopping")
-    machine.lease.release()
+    machine.leave()
     driver.wake()
     with contextlib.suppress(TimeoutError, BusError):
         async with asyncio.timeout(2.0):

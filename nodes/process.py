@@ -22,7 +22,7 @@ from bus_kv.runtime.clock import Clock, system_ms
 from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.runtime.otlp import Source
-from bus_kv.runtime.process import Collector, ProcessError, unless_stopped
+from bus_kv.runtime.process import Collector, ProcessError, check_cluster_format, unless_stopped
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import QUEUE, Subjects
 from nodes.kv.store import Recovered
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from bus_kv.core.machine import Span
     from bus_kv.knobs import Knobs
     from bus_kv.runtime.connection import ConnectOptions
+    from bus_kv.runtime.nats_bus import MapStore
 
 log = logging.getLogger("bus_kv.node")
 
@@ -96,8 +97,11 @@ class NodeProcess:
                 if not await unless_stopped(bus.open(), stop):
                     return 0
             log.info("connected to NATS at %s", self._options.connection.addresses)
+            timeout_s = self._options.knobs.store_timeout_ms / 1000
+            store = self._bus.map_store(self._subjects.bucket, timeout_s)
+            await check_cluster_format(store, self._log.map_version())
             source = Source("bus_kv-node", self._options.id, bus_kv.__version__)
-            self._build(span_exporter(source))
+            self._build(store, span_exporter(source))
             read = partial(readings, self._machine, self._driver, self._log, self._state)
             async with exported(source, read, self._options.metrics_port):
                 await self._listen()
@@ -106,7 +110,7 @@ class NodeProcess:
             await self._requests.close()
             await self._bus.close()
 
-    def _build(self, trace: Callable[[Span], None]) -> None:
+    def _build(self, store: MapStore, trace: Callable[[Span], None]) -> None:
         options = self._options
         if self._bus.max_payload_bytes < MAX_PAYLOAD_BYTES_MIN:
             raise ProcessError(
@@ -122,7 +126,6 @@ class NodeProcess:
         self._machine = NodeMachine(config, options.knobs)
         self._restore()
         store_timeout_s = options.knobs.store_timeout_ms / 1000
-        store = self._bus.map_store(self._subjects.bucket, store_timeout_s)
         self._driver = Driver(
             self._machine, self._bus, self._clock,
             inbox_messages_max=options.knobs.inbox_messages_max,

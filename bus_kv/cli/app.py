@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from typer.core import TyperGroup
@@ -23,6 +23,7 @@ from bus_kv.cli import (
     permissions,
     query,
     up,
+    upgrade,
     watch,
 )
 from bus_kv.cli.command import Call, add_command
@@ -50,6 +51,22 @@ async def version(call: Call) -> None:
     """Print the version of bus_kv."""
     call.out.document({"version": bus_kv.__version__})
     call.out.line(f"bus-kv {bus_kv.__version__}")
+
+
+def _print_version(is_asked: bool) -> None:
+    if is_asked:
+        print(f"bus-kv {bus_kv.__version__}")
+        raise typer.Exit
+
+
+@app.callback()
+def _options(
+    _: Annotated[
+        bool,
+        typer.Option("--version", callback=_print_version, is_eager=True, help="print the version"),
+    ] = False,
+) -> None:
+    pass
 
 
 class _ListByDefault(TyperGroup):
@@ -121,6 +138,12 @@ _add_group(
 )
 _add_group("failover", "Replace the primary of a group.", admin.failover_run)
 _add_group("config", "Show or change settings.", admin.config_get, admin.config_set)
+_add_group(
+    "upgrade",
+    "Follow and finish an upgrade to another release.",
+    upgrade.upgrade_status,
+    upgrade.upgrade_finish,
+)
 _add_group("explain", "Explain a past event step by step.", operations.explain_failover)
 
 

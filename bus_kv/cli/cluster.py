@@ -154,13 +154,13 @@ def _cells(listed: dict[str, Any]) -> list[Any]:
 
 
 async def nodes_list(call: Call) -> None:
-    """List the nodes with their replica and operation counts."""
+    """List the nodes with their releases and their replica and operation counts."""
     map, stats = await call.with_client(_map_and_stats)
     reports = {report["id"]: report for report in stats["nodes"]}
     reported = ("replicas", "operations", "version")
     nodes = [node | _pick(reports.get(node["id"], {}), *reported) for node in map["nodes"]]
     call.out.document({"nodes": nodes})
-    columns = ["id", "state", "zone", "weight", "replicas", "operations", "version", "incarnation"]
+    columns = ["id", "state", "zone", "weight", "replicas", "operations", "release", "incarnation"]
     call.out.table(columns, [[node[name] for name in columns] for node in nodes])
 
 

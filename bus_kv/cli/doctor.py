@@ -10,8 +10,9 @@ import typer
 
 from bus_kv.cli.command import Call, CommandFailed, UsageError, is_confirmed
 from bus_kv.cli.output import ids_text, time_text
+from bus_kv.cli.upgrade import summary_of
 from bus_kv.client.calls import NoCoordinator
-from bus_kv.errors import BusKVError, OutcomeUnknown
+from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
 from bus_kv.runtime.process import FAILED, OK
 
 if TYPE_CHECKING:
@@ -94,6 +95,7 @@ async def _coordinator(db: Client) -> list[Finding]:
     try:
         async with asyncio.timeout(COORDINATOR_WAIT_S):
             reply = await db.admin("check", {})
+            releases = await _releases(db) if not reply["is_behind"] else []
     except (NoCoordinator, OutcomeUnknown, TimeoutError):
         advice = "run bus-kv serve coordinator; if one is running, check JetStream"
         found = "none is active: reads and writes continue, but failover does not work"
@@ -104,9 +106,17 @@ async def _coordinator(db: Client) -> list[Finding]:
     active = Finding("coordinator", True, "one is active")
     version = f"version {reply['map_version']}"
     if not reply["is_behind"]:
-        return [active, Finding("map", True, version), *_recovered(reply["recovered"])]
+        return [active, Finding("map", True, version), *releases, *_recovered(reply["recovered"])]
     found = f"the store has {version}, but nodes have a newer one"
     return [active, Finding("map", False, found, "bus-kv doctor --restore-map")]
+
+
+async def _releases(db: Client) -> list[Finding]:
+    try:
+        is_mixed, found, advice = summary_of(await db.admin("upgrade", {}))
+    except ShardUnavailable:
+        return []  # there is no map yet
+    return [Finding("releases", not is_mixed, found, advice)]
 
 
 def _recovered(groups: dict[str, int]) -> list[Finding]:

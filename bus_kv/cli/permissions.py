@@ -108,7 +108,7 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
         "coordinator": [
             inboxes["operator"], subjects.node_inbox("*"), subjects.map_event,
             subjects.any_failover, subjects.any_node_event, subjects.any_operation, f"$KV.{bucket}.>", f"{api}.>",
-            "$JS.ACK.>",
+            "$JS.ACK.>", subjects.coordinator_heartbeat("*"),
         ],
     }  # fmt: skip
     events = f"{options.root}.event.>"

@@ -210,7 +210,7 @@ class Mark:
 
 
 def mark_of(fields: Mapping[str, Any]) -> Mark:
-    """Build a mark from decoded fields, in which tuples have become lists."""
+    """Build a mark from decoded fields, in which tuples have become lists. A newer release's fields are dropped."""
     number, giver, taker, bounds, epoch = fields["handed"]
     typed = {
         "lineage": tuple(map(tuple, fields["lineage"])),
@@ -222,7 +222,8 @@ def mark_of(fields: Mapping[str, Any]) -> Mark:
             [Origin(s, e, n, tuple(a), tuple(z)) for s, e, n, a, z in fields["origins"]]
         ),
     }
-    return Mark(**{**fields, **typed})
+    known = {name: fields[name] for name in fields if name in Mark.__dataclass_fields__}
+    return Mark(**{**known, **typed})
 
 
 class ShardBounds(NamedTuple):

@@ -337,6 +337,7 @@ def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
         _require(fits, "outcomes do not match kinds")
     kinds = batch.kinds
     if batch.has_commands:
+        _require(KIND_NAMES.keys() >= {*kinds}, "unknown kind of operation")
         # The result of a command is logged like the value of a put.
         kinds = bytes([w or kind for w, kind in zip(wrote, kinds, strict=True)])
     _check_values(batch, kinds, 2**63)  # the primary has applied its own size limit

@@ -6,14 +6,19 @@ A release reads and writes its own format and the one before. The map says which
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeAlias
 
 from bus_kv.errors import PreconditionFailed
+from bus_kv.protocol.codec import Count
 
 FORMAT = 1
 """The newest format that this release reads and writes."""
 FORMAT_OLDEST = max(FORMAT - 1, 1)
 """The oldest format that this release reads and writes (V3)."""
+
+Formats: TypeAlias = tuple[Count, Count]
+"""The oldest and the newest format that a process can use."""
+FORMATS: Formats = (FORMAT_OLDEST, FORMAT)
 
 FIRST_RELEASES = {
     1: "0.2.0",
@@ -38,14 +43,32 @@ def require_format(current: int, needed: int, what: str) -> None:
         )
 
 
+def can_use(formats: Formats, format: int) -> bool:
+    return formats[0] <= format <= formats[1]
+
+
 def stamp(format: int) -> dict[str, Any]:
     """Return the fields that name a format in the map's document and on disk. Every release must understand them."""
     return {"format": format, "format_release": FIRST_RELEASES.get(format, "")}
 
 
+def check_document(document: Any, known_version: int = 0) -> None:
+    """Raise UnusableFormat if this is the document of a map that this release cannot use.
+
+    Call this before parsing, or such a map would look damaged and be restored over (V4). An outdated copy, whose
+    version is at most `known_version`, may have a format that is too old.
+    """
+    match document:
+        case {"format": int(found)} if found > FORMAT:
+            check_format("the cluster", found, document.get("format_release"))
+        case {"map_version": int(version), "groups": _} if version > known_version:
+            if type(older := document.get("format", 0)) is int and older >= 0:
+                check_format("the cluster", older)
+
+
 def check_format(what: str, found: int, release: object = "") -> None:
     """Raise UnusableFormat unless this release can use the format. `release` is the stored `format_release`."""
-    if FORMAT_OLDEST <= found <= FORMAT:
+    if can_use(FORMATS, found):
         return
     if not found:
         raise UnusableFormat(

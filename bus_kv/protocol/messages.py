@@ -29,6 +29,7 @@ from bus_kv.protocol.codec import (
     encode_cbor,
     shaped,
 )
+from bus_kv.protocol.format import FORMATS, Formats
 from bus_kv.protocol.ranges import NO_HAND_OVER, HandOver, Ranges
 from bus_kv.protocol.shard_map import (
     DeletedRange,
@@ -93,6 +94,7 @@ class Heartbeat:
     zone: Text | None = None
     weight: Weight = 1
     version: Text = ""
+    """The release."""
     value_bytes_max: Count = 0
     map_version: Count = 0
     clock_ms: TimeMs = 0
@@ -104,6 +106,7 @@ class Heartbeat:
     """Fraction of a core that the serving thread used recently."""
     idle_cores: Annotated[float, Meta(ge=0, le=10**6)] = 0.0
     """Idle cores of the node's machine in the same period; 0 if unknown."""
+    formats: Formats = FORMATS
     _by_id: dict[str, ReplicaReport] | None = field(
         default=None, init=False, compare=False, repr=False
     )
@@ -127,9 +130,30 @@ def decode_heartbeat(body: bytes) -> Heartbeat:
     A heartbeat may list thousands of shards, so this bypasses the slower `decode_body`.
     """
     try:
-        return _decoder.decode(body)
+        beat = _decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise MalformedRequest(str(error).replace("$.", "")) from None
+    if b'"formats"' not in body:  # release 0.1.0
+        beat.formats = (0, 0)
+    return beat
+
+
+@dataclass(frozen=True, slots=True)
+class CoordinatorBeat:
+    """The heartbeat of a coordinator. It tells the active one which releases the standbys run."""
+
+    coordinator: Id
+    release: Text
+    formats: Formats = FORMATS
+    leaving: bool = False
+
+    def encode(self) -> bytes:
+        return msgspec.json.encode(self)
+
+
+def decode_coordinator_beat(body: bytes) -> CoordinatorBeat:
+    """Raises MalformedRequest."""
+    return shaped(decode_body(body)[1], CoordinatorBeat)
 
 
 # ---- requests to a node, and messages between replicas ----

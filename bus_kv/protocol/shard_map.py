@@ -23,7 +23,7 @@ from msgspec import Meta, to_builtins
 
 from bus_kv.knobs import REPLICATION_FACTOR_MAX, Knobs
 from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped
-from bus_kv.protocol.format import FORMAT_OLDEST, stamp
+from bus_kv.protocol.format import FORMAT_OLDEST, FORMATS, Formats, check_document, stamp
 from bus_kv.protocol.ranges import KEYSPACE_NUMBER_MAX, Ranges, position_of, prefix_of, token_range
 
 if TYPE_CHECKING:
@@ -190,6 +190,9 @@ class Node:
     weight: Weight = 1
     clock_ahead_ms: Difference = 0
     """Offset from the majority's clocks, recorded when it exceeds the limit. Negative for a slow clock."""
+    release: Text = ""
+    formats: Formats = FORMATS
+    """Release and formats of the node's last process. The map keeps them because the node may be down (V1)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -457,10 +460,7 @@ def from_public(fields: dict[str, Any]) -> ShardMap:
     }  # fmt: skip
     shards = {s["id"]: shard_from_public(s) for s in fields["shards"]}
     keyspaces = shaped(fields["keyspaces"], dict[str, Keyspace])
-    nodes = {
-        n["id"]: Node(n["id"], n["incarnation"], NodeState(n["state"]), n["zone"], n["weight"])
-        for n in fields["nodes"]
-    }
+    nodes = {node.id: node for node in shaped(fields["nodes"], list[Node])}
     version, format = fields["map_version"], fields["format"]
     return _checked(ShardMap(version, 0, "", keyspaces, groups, shards, nodes, format=format))
 
@@ -494,7 +494,8 @@ def public_node(node: Node) -> dict[str, Any]:
     clock = {"clock_ahead_ms": node.clock_ahead_ms} if node.clock_ahead_ms else {}
     return {
         "id": node.id, "incarnation": node.incarnation, "state": str(node.state),
-        "zone": node.zone, "weight": node.weight, **clock,
+        "zone": node.zone, "weight": node.weight, "release": node.release,
+        "formats": [*node.formats], **clock,
     }  # fmt: skip
 
 
@@ -635,8 +636,9 @@ def from_document(document: dict[str, Any]) -> ShardMap:
 def stored_map(document: dict[str, Any] | None, known: ShardMap | None = None) -> ShardMap:
     """Return the stored map, or an empty map if the document is missing or invalid (R10).
 
-    There may be thousands of shards, so those of `known` are reused if they are unchanged.
+    There may be thousands of shards, so those of `known` are reused if they are unchanged. Raises UnusableFormat.
     """
+    check_document(document, known.map_version if known else 0)
     try:
         if known and document and document["shards"] == known._index.document:
             head = from_document({**document, "shards": {}})

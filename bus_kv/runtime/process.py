@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import logging
 import signal
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import Forbidden
 from bus_kv.knobs import MILLISECOND_NS, Knobs
+from bus_kv.protocol.format import UnusableFormat, check_document
 from bus_kv.runtime.connection import OPTIONS, ConnectionConfigError, ConnectOptions, server_option
 from bus_kv.runtime.nats_bus import BusError, BusUnreachable
 
@@ -21,9 +23,12 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Coroutine, Mapping
 
+    from bus_kv.runtime.nats_bus import MapStore
+
 log = logging.getLogger("bus_kv.process")
 
 STOP_TRIES, STOP_TRY_S = 10, 0.2
+FORMAT_CHECK_S = 1.0
 OK, FAILED, USAGE, UNREACHABLE = 0, 1, 2, 3
 """Exit codes of every command."""
 
@@ -49,7 +54,7 @@ def run_process(main: Callable[[asyncio.Event], Coroutine[None, None, int]]) -> 
         return uvloop.run(with_signals())
     except BusUnreachable as error:
         return _fail(error, UNREACHABLE)
-    except (BusError, Forbidden, ProcessError, ConnectionConfigError) as error:
+    except (BusError, Forbidden, ProcessError, ConnectionConfigError, UnusableFormat) as error:
         return _fail(error, FAILED)
     except KeyboardInterrupt:
         return OK
@@ -89,6 +94,16 @@ async def unless_stopped(task: Coroutine[None, None, None], stop: asyncio.Event)
         if (await asyncio.wait([work], timeout=STOP_TRY_S))[0]:
             break
     return False
+
+
+async def check_cluster_format(store: MapStore, known_version: int = 0) -> None:
+    """Raise UnusableFormat before this process joins a cluster whose format it cannot use.
+
+    A node must also start while the store is down, so this may check nothing. The machines check every map they read.
+    """
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(FORMAT_CHECK_S):
+            check_document((await store.get(0, "map")).document, known_version)
 
 
 def _fail(error: Exception | str, code: int) -> int:

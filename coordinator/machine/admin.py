@@ -70,6 +70,7 @@ from coordinator.machine.layout import (
 from coordinator.machine.recovery import Recovery
 from coordinator.machine.roles import is_stopped
 from coordinator.machine.shard_balance import expedite_spare_groups, pinned_shards
+from coordinator.machine.upgrade import has_heard_all, upgrade_status, with_newest_format
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -100,6 +101,7 @@ _FIELDS = {
     "create_shard": {"shard", "keyspace", "start", "end", "group"}, "delete_shard": {"shard", "force"},
     "split": {"shard", "at", "by_load"}, "merge": {"left", "right"}, "cancel": {"shard"},
     "recover": {"plan", "lost"}, "restore": set(), "check": set(), "failovers": {"shard"}, "operations": {"id"},
+    "upgrade": {"finish"},
 }  # fmt: skip
 
 
@@ -159,6 +161,7 @@ class Admin:
             "delete_shard": self._delete_shard, "split": self._split, "merge": self._merge,
             "cancel": self._cancel, "recover": self._recover, "restore": self._restore,
             "check": self._check, "failovers": self._list_failovers, "operations": self._list_operations,
+            "upgrade": self._upgrade,
         }  # fmt: skip
         check = begin[verb](fields, map)
         self._view.delays.block("move", pinned_shards(verb, fields, map), self._knobs.tidy_after_s)
@@ -529,6 +532,17 @@ class Admin:
         return lambda new: (
             {"map_version": new.map_version} if not self._view.is_behind(new) else None
         )
+
+    def _upgrade(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        if not flag_field(fields, "finish"):
+            return partial(upgrade_status, view=self._view)
+
+        def check(new: ShardMap) -> dict[str, Any] | None:
+            status = upgrade_status(new, self._view)
+            is_done = has_heard_all(new, self._view) and new.format >= status["newest"]
+            return {**status, "former": map.format} if is_done else None
+
+        return self._change("upgrade", "", _plain(with_newest_format, self._view), check)
 
     def _check(self, fields: dict[str, Any], map: ShardMap) -> Check:
         del fields, map

@@ -15,7 +15,7 @@ from bus_kv.protocol.shard_map import GroupState
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from bus_kv.protocol.messages import Heartbeat, ReplicaReport, Run
+    from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat, ReplicaReport, Run
     from bus_kv.protocol.ranges import HandOver, Ranges
     from bus_kv.protocol.shard_map import Group, Member, Shard, ShardMap
 
@@ -190,6 +190,10 @@ class ClusterView:
     """Newest heartbeat of every node."""
     former: dict[str, Heartbeat] = field(default_factory=dict)
     """Node -> the last heartbeat from its previous disk."""
+    coordinators: dict[str, CoordinatorBeat] = field(default_factory=dict)
+    """The heartbeats of the running coordinators. This coordinator comes first."""
+    knows_coordinators: bool = False
+    """Whether this coordinator has listened long enough to know all others."""
     down: set[str] = field(default_factory=set)
     """Nodes that the detector has declared down."""
     on_probation: set[str] = field(default_factory=set)

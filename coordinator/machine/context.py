@@ -39,6 +39,7 @@ class CoordinatorConfig:
     clock: Callable[[], int] | None = None
     """The system clock in milliseconds (default: the machine's time)."""
     max_payload_bytes: int = 1 << 20
+    release: str = ""
 
 
 class Context:

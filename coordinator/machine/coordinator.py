@@ -13,13 +13,24 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.counters import Endpoint
-from bus_kv.core.machine import Publish, Ready, Received, Responded, StoreCas, Stored, StoreGet
+from bus_kv.core.machine import (
+    Halt,
+    Publish,
+    Ready,
+    Received,
+    Responded,
+    StoreCas,
+    Stored,
+    StoreGet,
+)
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, decode_body, encode_body, encode_json
+from bus_kv.protocol.format import UnusableFormat
 from bus_kv.protocol.messages import (
+    decode_coordinator_beat,
     decode_heartbeat,
     decode_operation,
     decode_suspicion,
@@ -55,6 +66,7 @@ from coordinator.machine.recovery import (
 from coordinator.machine.roles import new_epochs
 from coordinator.machine.shard_balance import with_factors
 from coordinator.machine.takeover import Takeovers, next_groups, nodes_to_poll
+from coordinator.machine.upgrade import Coordinators
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -91,6 +103,7 @@ class CoordinatorMachine:
             view, context.ask, lambda: context.now_ns, context.retry_ns
         )
         self._balancer = AutoBalancer(view, knobs, config.max_payload_bytes)
+        self._coordinators = Coordinators(context)
         self._admin = Admin(view, self.operations, knobs, config.max_payload_bytes)
         self._reporter = Reporter(context, self.operations, nonce.encode())
         self._is_dirty = True
@@ -120,7 +133,13 @@ class CoordinatorMachine:
     def start(self, now_ns: int) -> None:
         self._context.now_ns = now_ns
         self.lease.refresh()
+        self._coordinators.start()
         self._context.timers.start("maintenance", now_ns + SECOND_NS, self._maintain)
+
+    def leave(self) -> None:
+        """Release the lease, so that a standby need not wait for it to expire, and announce the shutdown."""
+        self.lease.release()
+        self._coordinators.beat(leaving=True)
 
     def reconnected(self, now_ns: int) -> None:
         self._detector.on_resume(now_ns)
@@ -129,6 +148,13 @@ class CoordinatorMachine:
 
     def step(self, event: Event, now_ns: int) -> None:
         self._context.now_ns = now_ns
+        try:
+            self._on_event(event)
+        except UnusableFormat as error:
+            self.lease.release()  # this coordinator writes no map any more (V4)
+            self._context.emit(Halt(1, str(error)))
+
+    def _on_event(self, event: Event) -> None:
         match event:
             case Received():
                 self._is_dirty |= event.channel in ("heartbeat", "admin")
@@ -156,6 +182,8 @@ class CoordinatorMachine:
                 self._detector.on_suspicion(message.name, report["by"], report["reason"], now_ns)
             case "heartbeat":
                 self._monitor.on_heartbeat(decode_heartbeat(message.body))
+            case "coordinator":
+                self._coordinators.on_heartbeat(decode_coordinator_beat(message.body))
             case "admin":
                 self._on_admin(message)
             case "failover" | "operation":
@@ -340,6 +368,7 @@ class CoordinatorMachine:
             self._reporter.publish(self.operations.on_tick(self.map, self._view))
         collect_maps(context, self._monitor.poll)
         self._balancer.on_tick(self.map, now_ns)
+        self._coordinators.on_tick()
 
     def _poll_nodes(self) -> None:
         context = self._context
@@ -408,6 +437,7 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[],
     map = without_unused(map, view)
     if map is old:
         return old
+    assert map.format >= old.format, "V2: the format never falls"
     for id, group in map.groups.items():
         before = old.groups.get(id)
         if before and (before.epoch, before.nonce) == (group.epoch, group.nonce):
@@ -454,7 +484,9 @@ def _next_nodes(old: ShardMap, view: ClusterView) -> dict[str, Node]:
         ahead_ms = view.clocks.off.get(id, 0)
         if known is not None and known.clock_ahead_ms and ahead_ms:
             ahead_ms = known.clock_ahead_ms  # measurements jitter; avoid rewriting the map
-        nodes[id] = Node(id, beat.incarnation, state, beat.zone, beat.weight, ahead_ms)
+        nodes[id] = Node(
+            id, beat.incarnation, state, beat.zone, beat.weight, ahead_ms, beat.version, beat.formats
+        )  # fmt: skip
     for id, node in old.nodes.items():
         if id in view.down and id not in view.beats and node.state is NodeState.UP:
             nodes[id] = replace(node, state=NodeState.DOWN)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.format import can_use
 from bus_kv.protocol.messages import EPOCHS_AHEAD_MAX, HEARTBEAT_REQUEST, PROBE, decode_heartbeat
 from coordinator.machine.roles import new_epochs
 
@@ -328,7 +329,7 @@ class Monitor:
 
     def _accept(self, beat: Heartbeat, is_periodic: bool) -> None:
         context, view, map = self._context, self._view, self._context.map
-        if self._is_outdated(beat):
+        if self._is_outdated(beat) or self._is_refused(beat):
             return
         known = view.beats.get(beat.node)
         if known is not None and known.incarnation != beat.incarnation:
@@ -346,6 +347,17 @@ class Monitor:
         if not beat.leaving:
             self.first_heartbeat_ns = min(self.first_heartbeat_ns, context.now_ns)
         self._on_accepted(beat)
+
+    def _is_refused(self, beat: Heartbeat) -> bool:
+        """Return whether the node cannot use the map's format. It then counts as down, or never joins (V5)."""
+        context, map = self._context, self._context.map
+        if map is None or can_use(beat.formats, map.format):
+            return False
+        if beat.formats[0] > map.format and beat.map_version > map.map_version:
+            return False  # the store has lost the newer map, which this node helps to restore
+        text = f"node {beat.node} runs release {beat.version}, which cannot use format {map.format}"
+        context.emit(*context.dropped.note("heartbeat", MalformedRequest(text)))
+        return True
 
     def _is_outdated(self, beat: Heartbeat) -> bool:
         """Return whether the sender was replaced or removed. Start times are comparable only on the same disk."""
@@ -373,6 +385,8 @@ class Monitor:
                 if beat := view.beats.pop(node, None):
                     self._replaced[node] = (beat.incarnation, beat.run)
                 self._detector.forget(node)
+        for node in [id for id, beat in sorted(view.beats.items()) if self._is_refused(beat)]:
+            del view.beats[node]  # it was accepted as a standby, or before the format was raised
         for node in new.nodes:
             self._detector.expect(node, now_ns)
         for group in new_epochs(old, new):

@@ -75,7 +75,8 @@ def first_layout(
         # The store has lost groups that nodes still have. A new empty group would hide their data (R10).
         return old
     settings = Keyspace(replication_factor=knobs.replication_factor)
-    format = FORMAT_OLDEST if knobs.starts_in_oldest_format else FORMAT
+    newest = min([FORMAT, *[node.formats[1] for node in old.nodes.values()]])  # V1
+    format = FORMAT_OLDEST if knobs.starts_in_oldest_format else newest
     map = replace(old, settings=settings_of(old, knobs), format=max(old.format, format))
     if knobs.starts_empty:
         return replace(map, keyspaces={"default": settings})

@@ -17,6 +17,7 @@ from bus_kv.core.machine import Warn
 from bus_kv.errors import MalformedRequest, PreconditionFailed, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.format import check_document
 from bus_kv.protocol.messages import checked_group
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_range
 from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, Shard, ShardState, from_document
@@ -61,6 +62,8 @@ def collect_maps(context: Context, poll: Callable[[str], None]) -> None:
 
 
 def _on_remembered(view: ClusterView, reply: dict[str, Any]) -> None:
+    newest_version = max([beat.map_version for beat in view.beats.values()], default=0)
+    check_document(reply["map"], newest_version - 1)
     try:
         map = from_document(reply["map"])
     except (KeyError, TypeError, ValueError, AttributeError) as error:

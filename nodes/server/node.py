@@ -17,6 +17,7 @@ from bus_kv.core.machine import (
     AppendStalled,
     Checkpointed,
     FlushStalled,
+    Halt,
     Ready,
     Received,
     Responded,
@@ -27,6 +28,7 @@ from bus_kv.core.machine import (
 )
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
 from bus_kv.protocol.codec import codec_of, context_in, decode_body
+from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages import decode_change, decode_heartbeat
 from bus_kv.protocol.requests import (
     ROUTED,
@@ -344,7 +346,11 @@ class NodeMachine(Context):
     # ---- the shard map ----
 
     def _on_stored(self, stored: Stored) -> None:
-        map = stored_map(stored.document, self.map)
+        try:
+            map = stored_map(stored.document, self.map)
+        except UnusableFormat as error:
+            self.add_effect(Halt(1, str(error)))
+            return
         self._adopt(map)
         self._presence.on_stored(map)
         self.membership.on_stored(map)
@@ -356,8 +362,8 @@ class NodeMachine(Context):
             map = apply_delta(self.map, decode_change(message.body))
         except MalformedRequest as error:
             return self.drop("map", error)
-        if map is None:
-            self.fetch_map()
+        if map is None or not can_use(FORMATS, map.format):
+            self.fetch_map()  # any client can publish a change, so only the store can halt the node
         else:
             self._adopt(map)
         return None

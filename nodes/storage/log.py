@@ -387,6 +387,13 @@ class NodeLog:
             return None
         return {**json.loads(row[0]), "shards": {id: json.loads(record) for id, record in shards}}
 
+    def map_version(self) -> int:
+        """Return the version of that map, or 0."""
+        query = "SELECT json_extract(value, '$.map_version') FROM meta WHERE name = 'map'"
+        with _disk_errors(self.path):
+            row = self._db.execute(query).fetchone()
+        return row[0] if row and type(row[0]) is int else 0
+
     def replicas(self) -> list[ReplicaRow]:
         """Return the promises of all replicas."""
         with _disk_errors(self.path):

@@ -13,6 +13,7 @@ from bus_kv.core.disk import Truncation
 from bus_kv.core.machine import Publish
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.entry import decode_entry
+from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
 from bus_kv.protocol.ranges import Ranges, position_of, token_range
 from bus_kv.protocol.shard_map import (
     Group,
@@ -122,6 +123,7 @@ class Cluster:
         return a_map(
             *groups.values(), *shards.values(), nodes=nodes_of(owners).values(),
             keyspaces=keyspaces, last_epoch=len(shards), writer="",
+            format=FORMAT_OLDEST if self.shape.knobs.starts_in_oldest_format else FORMAT,
         )  # fmt: skip
 
     def start_coordinator(self, process: Process) -> None:

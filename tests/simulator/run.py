@@ -10,7 +10,7 @@ from unittest.mock import patch
 from bus_kv.chaos.checker import check_exactly_once
 from bus_kv.chaos.cycles import check_transactions
 from bus_kv.chaos.history import Outcome
-from coordinator.machine import admin, cluster_view
+from coordinator.machine import admin, cluster_view, upgrade
 from nodes.replication import follower
 from nodes.replication.local_log import Status
 from nodes.server import hand_overs
@@ -24,6 +24,7 @@ from tests.simulator.logs import Logs
 from tests.simulator.shape import KEYS, Shape, draw_shape
 from tests.simulator.spare import Spare
 from tests.simulator.transactions import Transactions
+from tests.simulator.upgrade import Upgrade
 from tests.simulator.watchers import WATCHERS, Watchers, for_watchers
 from tests.simulator.workload import Call, Workload
 from tests.simulator.world import SECOND_NS, START_NS, Violation, World
@@ -37,7 +38,7 @@ STABLE_NS = 2 * SECOND_NS
 LIVENESS_NS = 120 * SECOND_NS
 WAITS = (
     (admin, "WAIT_NS"), (cluster_view, "ALL_MEMBERS_NS"), (cluster_view, "OVERDUE_NS"), (hand_overs, "PART_WAIT_NS"),
-    (follower, "BLOCKED_NS_MAX"),
+    (follower, "BLOCKED_NS_MAX"), (upgrade, "LISTEN_NS"),
 )  # fmt: skip
 """Constants that shrink with the `haste` of a run, like the knobs."""
 
@@ -104,6 +105,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool) -> 
     spare.begin()
     deletions.begin()
     faults.begin()
+    upgrading = Upgrade(cluster)
     watchers = Watchers(cluster, WATCHERS if has_watchers else 0)
     world.run_until(world.now_ns + shape.safety_ns)
     disaster = Disaster(cluster, faults)
@@ -117,6 +119,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool) -> 
     world.run_until(world.now_ns + CALM_NS // shape.haste)
     for client in clients:
         client.stopped = True
+    upgrading.complete(world.now_ns + LIVENESS_NS)
     _rest(cluster, clients)
     if still_open := sum(c.open for c in clients):
         raise Violation(f"liveness: {still_open} calls have no outcome")

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.knobs import Knobs
+from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ OWN_LAYOUT_RUNS = 0.1
 GROUPS = (1, 2, 2, 2, 3, 3)
 """Choices for the number of groups in the initial map."""
 
+UPGRADING_RUNS = 0.5
 DELETING_RUNS = 0.5
 """Fraction of runs in which an operator deletes ranges that clients use."""
 
@@ -127,6 +129,8 @@ def draw_shape(world: World) -> Shape:
         safety_ns=SAFETY_NS[haste] if is_long else SAFETY_NS[haste] // 4,
         knobs=replace(_knobs(random, haste), **_balance(world.random("balance"), haste)),
     )
+    if FORMAT_OLDEST < FORMAT and world.random("format").random() < UPGRADING_RUNS:
+        shape = replace(shape, knobs=replace(shape.knobs, starts_in_oldest_format=True))
     if not shape.layouts or random.random() >= DELETING_RUNS:
         return shape
     return replace(shape, doomed=random.choice(shape.keyspaces))

@@ -59,6 +59,8 @@ def test_an_unknown_code_is_indefinite() -> None:
     error = from_body({"code": "NEW", "message": "text", "retry": True})
     assert type(error) is Internal
     assert "NEW: text" in error.message
+    assert error.retriable
+    assert not from_body({"code": "NEW", "retry": False}).retriable
 
 
 @pytest.mark.parametrize("message", ["plain", "größer ☃", "two\r\nlines", "a\x00b", "\x7f\x1b[0m"])

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.format import FORMATS
 from bus_kv.protocol.messages import decode_change
 from bus_kv.protocol.ranges import position_of
 from bus_kv.protocol.shard_map import (
@@ -172,7 +173,8 @@ def test_the_public_map_matches_the_contract() -> None:
             "learners": ["n3"], "replication_factor": 3,
         }],
         "nodes": [
-            {"id": "n1", "incarnation": "i", "state": "down", "zone": None, "weight": 1}
+            {"id": "n1", "incarnation": "i", "state": "down", "zone": None, "weight": 1,
+             "release": "", "formats": [*FORMATS]}
         ],
     }  # fmt: skip
 
