@@ -21,20 +21,21 @@ FORK_SERVER.set_forkserver_preload([__name__, "tests.support.preload"])
 
 
 def fork_module(
-    argv: Sequence[str], env: Mapping[str, str], cwd: Path, out: Path, err: Path, *, fresh: bool
-) -> BaseProcess:
-    """Start the equivalent of `python -m *argv >>out 2>>err`. With `fresh`, execute a new interpreter."""
+    argv: Sequence[str], env: Mapping[str, str], cwd: Path, out: Path, err: Path, *, fresh: bool,
+    python: str = sys.executable,
+) -> BaseProcess:  # fmt: skip
+    """Start the equivalent of `python -m *argv >>out 2>>err`. With `fresh`, execute the interpreter `python`."""
     out.touch()
     err.touch()
     process = FORK_SERVER.Process(
-        target=_run, args=(argv, {**env}, cwd, out, err, fresh), daemon=True
+        target=_run, args=(argv, {**env}, cwd, out, err, python if fresh else None), daemon=True
     )
     process.start()
     return process
 
 
 def _run(
-    argv: Sequence[str], env: Mapping[str, str], cwd: Path, out: Path, err: Path, fresh: bool
+    argv: Sequence[str], env: Mapping[str, str], cwd: Path, out: Path, err: Path, python: str | None
 ) -> None:
     os.setsid()
     os.chdir(cwd)
@@ -44,7 +45,7 @@ def _run(
         opened = os.open(path, os.O_RDWR | os.O_APPEND)
         os.dup2(opened, descriptor)
         os.close(opened)
-    if fresh:
-        os.execv(sys.executable, [sys.executable, "-m", *argv])
+    if python:
+        os.execv(python, [python, "-m", *argv])
     sys.argv = [*argv]
     runpy.run_module(argv[0], run_name="__main__", alter_sys=True)

@@ -1,0 +1,73 @@
+"""Finds the last release in the git history, and installs it beside the present tree."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.command import REPOSITORY, environment
+
+CACHE = REPOSITORY / ".tools" / "releases"
+_DESCRIBE = (
+    "import bus_kv, bus_kv.protocol.format as f; print(bus_kv.__version__, f.FORMAT, f.__file__)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    python: str
+    """An interpreter that imports this release. It must run with `isolated_environment`, outside the repository."""
+    version: str
+    format: int
+
+
+def isolated_environment() -> dict[str, str]:
+    return {name: text for name, text in environment().items() if name != "PYTHONPATH"}
+
+
+def last_release(repository: Path = REPOSITORY) -> str | None:
+    """Return $BUS_KV_PREVIOUS, or the newest tag, or the newest release commit: a clone may lack the tags."""
+    if ref := os.environ.get("BUS_KV_PREVIOUS"):
+        return ref
+    if not (repository / ".git").exists():
+        return None
+    if _run("git", "tag", "--merged", "HEAD", "--list", "v*", cwd=repository):
+        return _run("git", "describe", "--tags", "--abbrev=0", "--match", "v*", cwd=repository)
+    commits = _run("git", "log", "--format=%H %s", cwd=repository)
+    found = re.search(r"^(\w+) Release \d+\.\d+\.\d+$", commits, re.MULTILINE)
+    return found[1] if found else None
+
+
+def install(ref: str) -> Release:
+    """Build the release into a virtual environment of its own, unless an earlier run has."""
+    commit = _run("git", "rev-parse", "--verify", f"{ref}^{{commit}}", cwd=REPOSITORY)
+    venv, libraries = CACHE / commit, sysconfig.get_path("purelib")
+    python, stamp = str(venv / "bin" / "python"), venv / "installed"
+    if not stamp.exists() or stamp.read_text() != libraries:
+        shutil.rmtree(venv, ignore_errors=True)
+        _run(sys.executable, "-m", "venv", "--without-pip", str(venv), cwd=REPOSITORY)
+        # This shares the dependencies. Python ignores the .pth files among them, and so the present tree.
+        own = _run(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))", cwd=venv)
+        Path(own, "dependencies.pth").write_text(libraries)
+        with tempfile.TemporaryDirectory() as source:
+            _run("git", "archive", f"--output={source}/tree.tar", commit, cwd=REPOSITORY)
+            _run("tar", "xf", "tree.tar", cwd=Path(source))
+            offline = ["--no-index", "--no-deps", "--no-build-isolation", "--ignore-installed"]
+            _run(python, "-m", "pip", "install", *offline, source, cwd=venv)
+        stamp.write_text(libraries)
+    version, format, path = _run(python, "-c", _DESCRIBE, cwd=venv).split(maxsplit=2)
+    assert Path(path).is_relative_to(venv), f"release {ref} imports {path}"
+    return Release(python, version, int(format))
+
+
+def _run(*argv: str, cwd: Path) -> str:
+    done = subprocess.run(argv, cwd=cwd, env=isolated_environment(), capture_output=True, text=True)
+    assert not done.returncode, f"{' '.join(argv)}: {done.stdout}{done.stderr}"
+    return done.stdout.strip()
