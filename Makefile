@@ -46,7 +46,7 @@ clients:  ## build the clients for Node.js and Go, their examples and their test
 	fi
 
 demo: setup  ## run a self-checking demo on real data
-	@exec $(BIN)/python -m bus_kv.demo $(ARGS)
+	@exec $(BIN)/bus-kv demo $(ARGS)
 
 # Integration tests spend half of their time waiting, so it takes four workers to keep two cores busy.
 test: setup clients  ## run all tests
@@ -78,7 +78,7 @@ bench: setup  ## run the benchmarks
 
 lock:  ## regenerate requirements.lock from pyproject.toml (needs uv)
 	@uv pip compile --quiet --universal --generate-hashes --python-version 3.11 --no-emit-index-url \
-		--no-header --no-annotate --group dev pyproject.toml --output-file requirements.lock
+		--no-header --no-annotate --all-extras --group dev pyproject.toml --output-file requirements.lock
 
 clean:  ## remove generated files, but keep cluster data
 	@rm -rf .venv .tools build dist *.egg-info .hypothesis .import_linter_cache .mypy_cache \

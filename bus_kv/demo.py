@@ -1,4 +1,4 @@
-"""`python -m bus_kv.demo`: a self-checking tour of bus_kv on real data, in a private cluster.
+"""`bus-kv demo`: a self-checking tour of bus_kv on real data, in a private cluster.
 
 The demo loads the Unicode character database, reads it back, scans a range, and overwrites and deletes keys. It kills
 the primary during a stream of writes and verifies that no acknowledged write is lost. It runs two SQL queries and
@@ -87,7 +87,7 @@ def say(text: str = "") -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bus_kv.demo", description=__doc__)
+    parser = argparse.ArgumentParser(prog="bus-kv demo", description=__doc__)
     parser.add_argument("--characters", type=int, help="characters to load (default: all)")
     parser.add_argument("--nodes", type=int, default=3, help="number of nodes")
     arguments = parser.parse_args()

@@ -76,8 +76,9 @@ _COMMANDS: list[Command] = [
 for _body in _COMMANDS:
     add_command(app, _body.__name__, _body)
 
-# The servers parse their own options, including --help.
+# The demo and the servers parse their own options, including --help.
 _PASS_THROUGH = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
+app.command("demo", context_settings=_PASS_THROUGH)(up.demo)
 _serve = _add_group("serve", "Run one server process in the foreground.")
 _serve.command("node", context_settings=_PASS_THROUGH)(up.serve_node)
 _serve.command("coordinator", context_settings=_PASS_THROUGH)(up.serve_coordinator)

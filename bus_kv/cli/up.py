@@ -158,7 +158,12 @@ def _path_of_programs() -> str:
     return ":".join(dict.fromkeys(missing))
 
 
-# ---- serve ----
+# ---- programs that replace this process ----
+
+
+def demo(context: typer.Context) -> None:
+    """Run a self-checking tour: start a private cluster, load real data, kill the primary, add a node."""
+    _exec("bus_kv.demo", context.args)
 
 
 def serve_node(context: typer.Context) -> None:

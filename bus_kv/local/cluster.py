@@ -21,6 +21,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.local.processes import Child, Guard, module_argv, module_env
 from bus_kv.runtime.background import Background, Blocking, blocking
 from bus_kv.runtime.connection import ConnectOptions
+from bus_kv.runtime.extra import missing_extra
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.runtime.nats_program import NatsServerError
 from bus_kv.runtime.nats_server import NatsServer
@@ -129,6 +130,8 @@ class LocalCluster:
 
         Raises ClusterError. Raises BusUnreachable or CredentialsRefused if the given NATS server cannot be used.
         """
+        if problem := missing_extra("a local cluster"):
+            raise ClusterError(problem)
         self._lock = _lock(self.folder)
         try:
             await self._guard.start()

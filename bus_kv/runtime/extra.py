@@ -1,0 +1,50 @@
+"""Detects an installation without the extra `node`, and finds the command that adds it."""
+
+import json
+import shlex
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+_MODULES = (
+    "duckdb", "opentelemetry.exporter.otlp.proto.http", "opentelemetry.sdk", "prometheus_client", "pyarrow", "rich",
+    "sortedcontainers", "typer", "uvloop",
+)  # fmt: skip
+
+
+def missing_extra(user: str) -> str:
+    """Return "" if the extra is installed. Otherwise return a message that says how `user` gets it."""
+    if all(map(_is_installed, _MODULES)):
+        return ""
+    return f"only the client is installed, and {user} needs bus_kv[node]; run: {_install_command()}"
+
+
+def _is_installed(module: str) -> bool:
+    try:
+        return find_spec(module) is not None
+    except ModuleNotFoundError:  # its parent package is missing
+        return False
+
+
+def _install_command() -> str:
+    """Return the command for the tool that made this environment."""
+    from importlib import metadata  # imported late, because it would slow down every command
+
+    installer, origin = "", None
+    for installed in metadata.distributions(name="bus_kv"):
+        installer = (installed.read_text("INSTALLER") or "").strip()
+        origin = json.loads(installed.read_text("direct_url.json") or "{}").get("url")
+    # pipx and uv's tools make a new environment, so they need the file that this one came from.
+    requirement = f"bus_kv[node] @ {origin}" if origin else "bus_kv[node]"
+    prefix = Path(sys.prefix)
+    if (prefix / "pipx_metadata.json").exists():
+        words = ["pipx", "install", "--force", requirement]
+    elif (prefix / "uv-receipt.toml").exists():
+        words = ["uv", "tool", "install", requirement]
+    elif installer == "uv" and prefix.resolve().parent.name.startswith("archive-v"):  # uv's cache
+        words = ["uvx", "--from", requirement, "bus-kv", *sys.argv[1:2]]
+    elif installer == "uv":
+        words = ["uv", "pip", "install", "--python", sys.executable, "bus_kv[node]"]
+    else:
+        words = [sys.executable, "-m", "pip", "install", "bus_kv[node]"]
+    return shlex.join(words)
