@@ -322,8 +322,12 @@ class Client(Administration):
     async def put_many(
         self, items: Mapping[Any, Text] | Iterable[tuple[Text, Text]], *,
         consistency: str | None = None, ttl_ms: int | None = None, keyspace: str = "default",
+        expires_at: Mapping[Any, int] | None = None,
     ) -> list[Receipt]:  # fmt: skip
         """Write any number of keys, not atomically. Return the receipts in order.
+
+        `expires_at` maps keys to their exact expiry time, in milliseconds since 1970. A key whose time has passed
+        expires at once. The other keys get `ttl_ms`.
 
         If some writes fail, the others still complete, and then the first failure is raised.
         """
@@ -333,7 +337,14 @@ class Client(Administration):
         keys = [as_bytes(key) for key, _ in pairs]
         values = [as_bytes(value, "a value") for _, value in pairs]
         b.check_values(values, self._value_bytes_max)
-        return await self._submit_many(b.PUT, keys, values, keyspace, consistency, ttl_ms)
+        ttls_ms = {} if ttl_ms is None else dict.fromkeys(keys, ttl_ms)
+        if expires_at is not None:
+            if not isinstance(expires_at, Mapping):
+                raise TypeError("expires_at must map keys to times")
+            for key, time_ms in expires_at.items():
+                check_whole("expires_at", time_ms, 1, b.EXPIRES_AT_MAX)
+                ttls_ms[as_bytes(key)] = -time_ms
+        return await self._submit_many(b.PUT, keys, values, keyspace, consistency, ttls_ms)
 
     async def get_many(
         self, keys: Iterable[Text], *, consistency: str | None = None, keyspace: str = "default"
@@ -351,7 +362,7 @@ class Client(Administration):
 
     async def _submit_many(
         self, kind: int, keys: list[bytes], values: Sequence[bytes | None], keyspace: str,
-        consistency: str | None, ttl_ms: int | None = None,
+        consistency: str | None, ttls_ms: Mapping[bytes, int] | None = None,
     ) -> list[Any]:  # fmt: skip
         check_scope(keyspace, consistency)
         if keys:
@@ -368,7 +379,7 @@ class Client(Administration):
                     )
                 self._session.submit_many(
                     kind, chunk.keys, values[start:end], chunk.handles, self._request_turn(),
-                    keyspace, consistency, ttl_ms, trace,
+                    keyspace, consistency, ttls_ms, trace,
                 )  # fmt: skip
                 in_flight.append(chunk)
                 await asyncio.sleep(0)  # send this slice before preparing the next

@@ -175,14 +175,15 @@ class Session(Router):
 
     def submit_many(
         self, kind: int, keys: list[bytes], values: Sequence[bytes | None], handles: list[Any],
-        now_ns: int, keyspace: str, level: str | None, ttl_ms: int | None, trace: str = "",
+        now_ns: int, keyspace: str, level: str | None, ttls_ms: Mapping[bytes, int] | None,
+        trace: str = "",
     ) -> None:  # fmt: skip
         """Queue many gets or unconditional writes. Keys within one stretch are appended in bulk."""
         lane_kind = READS if kind == b.GET else WRITES
         lane = self._lane_for_key(lane_kind, min(keys), keyspace, level)
         _, end, last = self._last_stretch.get((lane_kind, keyspace, level), (b"", None, None))
         is_one_lane = self.map is None or (last is lane and (end is None or max(keys) < end))
-        if is_one_lane and ttl_ms is None and self.outstanding + len(keys) <= self._outstanding_max:
+        if is_one_lane and not ttls_ms and self.outstanding + len(keys) <= self._outstanding_max:
             self.outstanding += len(keys)
             self.dirty[lane] = None
             deadline_ns = now_ns + self.timeout_ns
@@ -191,6 +192,7 @@ class Session(Router):
             if kind == b.GET:
                 self.get(key, handle, now_ns, keyspace, level, trace)
             else:
+                ttl_ms = ttls_ms.get(key) if ttls_ms else None
                 self.write(
                     kind, key, value, handle, now_ns, keyspace, level, b.LEFT_OUT, ttl_ms, trace
                 )

@@ -99,6 +99,7 @@ class Batch:
     conditions: dict[int, Version | None] = field(default_factory=dict)
     """Operation -> version its key must have now; None: the key must be absent."""
     ttls_ms: dict[int, int] = field(default_factory=dict)
+    """Operation -> TTL. A negative number is an absolute time: see `expiry_ms`."""
     consistency: str = "quorum"
     atomic: bool = False
     traces: Traces = field(default_factory=list)
@@ -423,7 +424,8 @@ def _check_sparse(batch: Batch, count: int) -> None:
     for i, ttl_ms in batch.ttls_ms.items():
         is_put = type(i) is int and 0 <= i < count and _WRITES[batch.kinds[i]] == PUT
         _require(is_put, "a TTL must belong to a put")
-        check_ttl(ttl_ms)
+        if not (type(ttl_ms) is int and -EXPIRES_AT_MAX <= ttl_ms < 0):
+            check_ttl(ttl_ms)
     end = 0
     for first, next_end, _ in batch.traces:
         _require(end <= first < next_end <= count, "traces are not ascending")
@@ -435,6 +437,20 @@ def check_ttl(ttl_ms: Any) -> None:
         type(ttl_ms) is int and 0 < ttl_ms <= knobs.TTL_MS_MAX,
         f"ttl_ms must be a whole number of milliseconds from 1 to {knobs.TTL_MS_MAX}",
     )
+
+
+EXPIRES_AT_MAX = 2**53
+
+
+def expiry_ms(ttl_ms: int, time_ms: int) -> int:
+    """Return `expires_at` of a put that is logged at `time_ms`.
+
+    A negative `ttl_ms` is a negated `expires_at`, which no delay or retry can shift. It is kept within the limits of
+    a TTL, so a time in the past ends the record one millisecond after the put.
+    """
+    if ttl_ms < 0:
+        ttl_ms = min(max(-ttl_ms - time_ms, 1), knobs.TTL_MS_MAX)
+    return time_ms + ttl_ms
 
 
 def as_version(value: Any) -> Version:

@@ -105,7 +105,7 @@ class Chunk:
         return (
             logged.epoch, logged.first + offset, batch.keys[i],
             batch.values[i] if batch.values else None, batch.kinds[i], logged.outcomes[i],
-            logged.time_ms, None if ttl_ms is None else logged.time_ms + ttl_ms,
+            logged.time_ms, None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms),
             *(_details(batch, i) if details else ()),
         )  # fmt: skip
 

@@ -497,7 +497,7 @@ def _plain_writes(batch: Batch, epoch: int, first: int) -> Writes:
 def _put_record(batch: Batch, i: int, epoch: int, seq: int, time_ms: int) -> Record:
     value, ttl_ms = batch.values[i], batch.ttls_ms.get(i)
     assert value is not None
-    return (value, epoch, seq, None if ttl_ms is None else time_ms + ttl_ms)
+    return (value, epoch, seq, None if ttl_ms is None else b.expiry_ms(ttl_ms, time_ms))
 
 
 def data_bytes_added(writes: Writes, before: Mapping[bytes, Known | None]) -> int:

@@ -350,7 +350,7 @@ class _Piece:
         self._kinds += batch.kinds
         self._outcomes += applied
         for i, ttl_ms in batch.ttls_ms.items():
-            self._expires_at[begin + i] = logged.time_ms + ttl_ms
+            self._expires_at[begin + i] = b.expiry_ms(ttl_ms, logged.time_ms)
         self._add_runs(logged, batch.numbers, begin, count)
 
     def _add_runs(

@@ -321,7 +321,7 @@ WRONG_COLUMNS: dict[str, list[Any]] = {
     "indexes": [[0], [-1, 0], ["a", "b"], 5, "ab", {"a": 1}, [0, 2**32], [0, True]],
     "conditions": [[[2, None]], [[-1, None]], [["0", None]], [[0, [1]]], [[0, "x"]], [0], 5, "ab",
                    {"0": None}, [[0, None, 1]], [[[], None]]],
-    "ttls_ms": [[[2, 5]], [[0, 0]], [[0, -1]], [[0, "5"]], [[0, True]], [[0, None]], 5, [5], "ab"],
+    "ttls_ms": [[[2, 5]], [[0, 0]], [[0, -2**60]], [[0, "5"]], [[0, True]], [[0, None]], 5, [5], "ab"],
     "consistency": ["most", "", None, 5, []],
     "atomic": [1, "true", None, []],
     "unknown": [1, None],

@@ -81,7 +81,7 @@ async def until_handled(cluster: Cluster) -> None:
     "columns",
     [
         {"kinds": "a", "keys": [b"x"]}, {"keys": [b"x"]}, {"kinds": 1, "keys": [b"x"]},
-        {**COLUMNS, "values": 1}, {**COLUMNS, "conditions": [[[], 1]]}, {**COLUMNS, "ttls_ms": [[0, -1]]},
+        {**COLUMNS, "values": 1}, {**COLUMNS, "conditions": [[[], 1]]}, {**COLUMNS, "ttls_ms": [[0, 0]]},
         {**COLUMNS, "consistency": ["one"]}, {**COLUMNS, "numbers": 2**64 - 1, "client": 1},
     ],
 )  # fmt: skip
