@@ -18,6 +18,7 @@ from bus_kv.cli import (
     cluster,
     data,
     doctor,
+    dump,
     load,
     operations,
     permissions,
@@ -69,7 +70,7 @@ def _add_group(name: str, help: str, *commands: Command, **settings: Any) -> typ
 
 _COMMANDS: list[Command] = [
     up.up, data.get, data.put, data.delete, data.incr, data.touch, data.scan, data.batch, load.load,
-    watch.watch, watch.publish,
+    dump.dump, watch.watch, watch.publish,
     query.sql, query.history, query.oplog, cluster.status, doctor.doctor, doctor.recover,
     permissions.permissions, bench.bench, chaos.chaos, version,
 ]  # fmt: skip

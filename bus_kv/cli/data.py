@@ -200,7 +200,7 @@ async def scan(
 ) -> None:
     """List keys in order: all keys, a range, or the keys with a prefix.
 
-    A hash keyspace returns its keys in hash order.
+    A hash keyspace returns its keys in hash order. `bus-kv load` reads the output of --json.
 
     - `bus-kv scan --prefix user/ --limit 20`
     - `bus-kv scan --start a --end m --reverse --keys-only`

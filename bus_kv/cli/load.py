@@ -7,22 +7,28 @@ import contextlib
 import os
 import re
 import stat
-import threading
 from collections import deque
-from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, time
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from bus_kv.cli.command import Call, CommandFailed, UsageError, file_failure, stop_on_sigterm
-from bus_kv.cli.data import Consistency, Keyspace
+from bus_kv.cli.command import (
+    Call,
+    CommandFailed,
+    UsageError,
+    file_failure,
+    in_thread,
+    stop_on_sigterm,
+)
+from bus_kv.cli.data import Consistency
+from bus_kv.cli.dump import KNOBS, create_keyspaces
 from bus_kv.cli.load_bucket import BucketCopy
 from bus_kv.cli.progress import load_bar
-from bus_kv.knobs import Knobs
 from bus_kv.load.bucket import Bucket
+from bus_kv.load.dump import DumpReader
 from bus_kv.load.files import Done, Format, Position, ProgressFile, RowsError, identity, open_rows
 from bus_kv.load.rows import BAD_ROWS_SHOWN_MAX, BadRow, Chunk, Shape, chunks
 from bus_kv.runtime.connection import ConnectOptions
@@ -32,13 +38,14 @@ if TYPE_CHECKING:
     from typing import BinaryIO
 
     from bus_kv.client.client import Client
+    from bus_kv.load.files import RowFile
 
 T = TypeVar("T")
 
 CHUNKS_IN_FLIGHT_MAX = 8
-KNOBS = Knobs(client_timeout_s=60.0)
-"""A long timeout, so that a load survives a failover or a pause of the cluster."""
-_SUFFIXES = {f".{format}": format for format in Format} | {".ndjson": Format.JSONL}
+_SUFFIXES = {f".{format}": format for format in Format} | dict.fromkeys(
+    (".ndjson", ".json"), Format.JSONL
+)
 
 
 async def load(
@@ -70,7 +77,10 @@ async def load(
         Path | None,
         typer.Option(help="like --config, for a bucket that needs another server or user"),
     ] = None,
-    keyspace: Keyspace = "default",
+    keyspace: Annotated[
+        str | None,
+        typer.Option(help="keyspace to write to", show_default="as in the dump, or default"),
+    ] = None,
     consistency: Consistency = None,
 ) -> None:
     """Load keys from a file: JSON lines, CSV with a header line, or Parquet. Or copy a JetStream KV bucket.
@@ -78,6 +88,9 @@ async def load(
     Each row has a key, a value and optionally ttl_ms. Use key_b64 and value_b64 for base64. If a key appears more
     than once, the last row wins. The command stops at the first bad row and reports it. Only the complete chunks
     before that row are written.
+
+    It also reads the output of `bus-kv dump` and `bus-kv scan --json`. Keys keep their expires_at, and keys that have
+    expired meanwhile are skipped. Missing keyspaces of a dump are created. A dump that was cut off is an error.
 
     Loading the same file again is safe. Progress is recorded next to the file, so an interrupted load resumes when
     you repeat the command.
@@ -91,6 +104,7 @@ async def load(
     - `bus-kv load people.csv --key-column id --json-value`
     - `bus-kv load events.parquet --key-column id --value-column body --skip-bad`
     - `zcat fruit.jsonl.gz | bus-kv load -`
+    - `bus-kv dump --keyspace orders | bus-kv load - --keyspace orders-copy`
     - `bus-kv load --from-bucket sessions --keyspace sessions --follow`
     """
     shape = Shape(key_column, value_column, json_value)
@@ -98,6 +112,7 @@ async def load(
     if from_bucket is not None:
         if file or format or progress or restart or not shape.is_plain:
             raise UsageError("--from-bucket cannot be combined with a file or the options of files")
+        where["keyspace"] = keyspace or "default"
         return await _load_bucket(call, from_bucket, bucket_config, follow, skip_bad, where)
     if follow or bucket_config:
         raise UsageError("--follow and --bucket-config need --from-bucket")
@@ -128,9 +143,11 @@ async def load(
                     "(it starts over if the file has changed)"
                 )
     rows, bad, seconds, rate = loader.rows, loader.done.bad, loader.seconds, loader.rows_per_s
-    counts = {"rows": rows, "rows_before": loader.rows_before, "bad": bad}
+    expired = loader.done.expired
+    counts = {"rows": rows, "rows_before": loader.rows_before, "bad": bad, "expired": expired}
     call.out.document({**counts, "seconds": round(seconds, 3), "rows_per_s": round(rate, 1)})
     skipped = f", skipped {bad:,} bad rows" if bad else ""
+    skipped += f", skipped {expired:,} expired rows" if expired else ""
     call.out.line(f"loaded {rows:,} rows in {seconds:,.1f} s, {rate:,.0f} rows/s{skipped}")
     return None
 
@@ -205,19 +222,30 @@ class _Loader:
     async def run(self, db: Client) -> None:
         """Load the file. Raises RowsError, BusKVError, or CommandFailed if the progress cannot be saved."""
         shape = replace(self.shape, value_bytes_max=(await db.health())["value_bytes_max"])
-        wanted = None if shape.json_value else shape.wanted()
-        file = await self._read(lambda: open_rows(self.stream, self.kind, wanted))
+        file: RowFile
+        dump = None
+        if self.kind is Format.JSONL and shape.is_plain:
+            file = dump = await self._read(lambda: DumpReader(self.stream))
+            if dump.contents is not None:
+                keyspaces = dump.contents.keyspaces
+                await create_keyspaces(self.call, db, keyspaces, self.where["keyspace"])
+        else:
+            wanted = None if shape.json_value else shape.wanted()
+            file = await self._read(lambda: open_rows(self.stream, self.kind, wanted))
         if file.columns is not None and (unused := shape.unused(file.columns)):
             self.call.out.note(f"ignored columns: {', '.join(unused)}; see --json-value")
         self._resume(file.unit)
         started_s = perf_counter()
         size = os.fstat(self.stream.fileno()).st_size if _is_regular(self.stream) else None
-        with load_bar(self.call, size) as bar:
+        # A pipe has no size, but a dump says roughly how many lines follow.
+        lines = dump.contents.rows_estimate if dump and dump.contents else None
+        with load_bar(self.call, size or lines) as bar:
 
             def advance() -> None:
                 self.seconds = perf_counter() - started_s
                 speed = f"{self.rows:,} rows, {self.rows_per_s:,.0f} rows/s"
-                bar.update(bar.task_ids[0], completed=self.done.position.offset, description=speed)
+                offset, line = self.done.position
+                bar.update(bar.task_ids[0], completed=offset if size else line, description=speed)
 
             advance()
             reader = chunks(file, shape, self.done.position, skip_bad=self.skip_bad)
@@ -229,6 +257,10 @@ class _Loader:
                     self.is_finished or self.done.position == Position()
                 ):
                     self.saved.remove()
+        if dump and dump.is_partial_scan:
+            self.call.out.warning(
+                "the scan stopped at its --limit, so keys may be missing: use bus-kv dump for all keys"
+            )
 
     @property
     def rows(self) -> int:
@@ -274,7 +306,7 @@ class _Loader:
     async def _read(self, work: Callable[[], T]) -> T:
         """Run a read. A pipe can block indefinitely, so it is read in a thread; a file is faster to read inline."""
         if not _is_regular(self.stream):
-            return await _in_thread(work)
+            return await in_thread(work)
         await asyncio.sleep(0)
         return work()
 
@@ -286,8 +318,11 @@ class _Loader:
         )
 
     async def _put(self, db: Client, chunk: Chunk) -> None:
+        where = self.where | {"keyspace": self.where["keyspace"] or chunk.keyspace or "default"}
+        chunk.drop_expired(int(time() * 1000))
         for ttl_ms, pairs in chunk.by_ttl().items():
-            await db.put_many(pairs, ttl_ms=ttl_ms, **self.where)
+            expires_at = chunk.expires_at if ttl_ms is None else None
+            await db.put_many(pairs, ttl_ms=ttl_ms, expires_at=expires_at, **where)
 
     async def _finish_oldest(self, advance: Callable[[], None]) -> None:
         """Wait for the oldest chunk and record the progress up to its end."""
@@ -296,7 +331,8 @@ class _Loader:
         self._in_flight.popleft()
         for problem in chunk.bad[: max(BAD_ROWS_SHOWN_MAX - self.done.bad, 0)]:
             self.call.out.note(f"skipped {problem}")
-        self.done = Done(chunk.end, self.done.rows + chunk.count, self.done.bad + len(chunk.bad))
+        rows, bad = self.done.rows + chunk.count, self.done.bad + len(chunk.bad)
+        self.done = Done(chunk.end, rows, bad, self.done.expired + chunk.expired)
         if self.saved is not None:
             try:
                 self.saved.write(self.done)
@@ -311,18 +347,3 @@ def _next(reader: Iterator[Chunk]) -> Chunk | RowsError | None:
         return next(reader, None)
     except RowsError as error:
         return error
-
-
-async def _in_thread(work: Callable[[], T]) -> T:
-    """Run blocking work in a daemon thread, which does not keep the process from exiting."""
-    outcome: Future[T] = Future()
-    outcome.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            outcome.set_result(work())
-        except Exception as error:
-            outcome.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return await asyncio.wrap_future(outcome)

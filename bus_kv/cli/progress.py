@@ -1,4 +1,4 @@
-"""Progress bars for loads, and for commands that wait for cluster operations."""
+"""Progress bars for loads and dumps, and for commands that wait for cluster operations."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ T = TypeVar("T")
 POLL_S = 0.5
 
 
-def load_bar(call: Call, total: int | None) -> Progress:
-    """Return a progress bar with one task. It is visible only on a terminal."""
+def load_bar(call: Call, total: int | None, *, is_hidden: bool = False) -> Progress:
+    """Return a progress bar with one task and the time left. It is visible only on a terminal."""
     from rich.console import Console
     from rich.progress import Progress
 
-    is_hidden = call.out.as_json or not sys.stderr.isatty()
+    is_hidden = is_hidden or call.out.as_json or not sys.stderr.isatty()
     bar = Progress(console=Console(stderr=True), transient=True, disable=is_hidden)
     bar.add_task("", total=total)
     return bar

@@ -26,6 +26,8 @@ _BATCH_ROWS = 2000
 """Number of Parquet rows decoded at a time."""
 LINE_BYTES_MAX = 16 << 20
 """Maximum length of a line or CSV field. Without a limit, a missing quote could exhaust memory."""
+SCAN_START = b'{"items":'
+"""The start of the one line that `bus-kv scan --json` prints."""
 _BOM = b"\xef\xbb\xbf"
 
 
@@ -83,14 +85,14 @@ def open_rows(stream: BinaryIO, format: Format, wanted: Sequence[str] | None) ->
 # ---- lines ----
 
 
-class _Lines:
+class Lines:
     """Iterates over lines and tracks the position. Unlike a generator, it can continue after an exception."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
         self.position = Position()
 
-    def __iter__(self) -> _Lines:
+    def __iter__(self) -> Lines:
         return self
 
     def __next__(self) -> bytes:
@@ -98,7 +100,9 @@ class _Lines:
         if not line:
             raise StopIteration
         offset, number = self.position
-        if len(line) == LINE_BYTES_MAX:
+        if line.startswith(SCAN_START) and not line.endswith(b"\n"):
+            line += self._stream.readline()  # as long as it is, `scan` has held it in memory too
+        elif len(line) == LINE_BYTES_MAX:
             raise RowsError(f"line {number + 1} is longer than {LINE_BYTES_MAX} bytes")
         self.position = Position(offset + len(line), number + 1)
         return line if offset else line.removeprefix(_BOM)
@@ -114,7 +118,7 @@ class _JsonLines:
     columns = None
 
     def __init__(self, stream: BinaryIO) -> None:
-        self._lines = _Lines(stream)
+        self._lines = Lines(stream)
 
     def records(self, position: Position) -> Iterator[Record]:
         lines = self._lines
@@ -122,10 +126,10 @@ class _JsonLines:
         for line in lines:
             text = line.strip()
             if text:
-                yield Record(lines.position.line, lines.position, *_json_cells(text))
+                yield Record(lines.position.line, lines.position, *json_cells(text))
 
 
-def _json_cells(text: bytes) -> tuple[dict[str, Any], str]:
+def json_cells(text: bytes) -> tuple[dict[str, Any], str]:
     """Parse a line. Return the object and an error message, one of which is empty."""
     try:
         cells = JSON_DECODER.decode(text.decode())
@@ -141,7 +145,7 @@ class _Csv:
 
     def __init__(self, stream: BinaryIO) -> None:
         csv.field_size_limit(LINE_BYTES_MAX)
-        self._lines = _Lines(stream)
+        self._lines = Lines(stream)
         self._rows = csv.reader(map(bytes.decode, self._lines), strict=True)
         try:
             self.columns = next(self._rows, [])
@@ -229,6 +233,7 @@ class Done(msgspec.Struct):
     position: Position = msgspec.field(default_factory=Position, name="place")
     rows: int = 0
     bad: int = 0
+    expired: int = 0
 
 
 @dataclass

@@ -6,13 +6,15 @@ import base64
 import binascii
 import json
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.load.files import Position, RowsError
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import to_json
+from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -23,8 +25,13 @@ CHUNK_ROWS_MAX = 2000
 CHUNK_BYTES_MAX = 1 << 20
 BAD_ROWS_SHOWN_MAX = 5
 
-Row = tuple[bytes, bytes, int | None]
-"""Key, value, ttl_ms."""
+
+class Row(NamedTuple):
+    key: bytes
+    value: bytes
+    ttl_ms: int | None
+    expires_at: int | None
+    keyspace: str | None
 
 
 class BadRow(RowsError):
@@ -63,7 +70,11 @@ class Shape:
         return (self.key_column, self.value_column, self.json_value) == ("key", "value", False)
 
     def row(self, cells: dict[str, Any], *, strict: bool) -> Row:
-        """Extract key, value and TTL. Raises BadRow; with `strict`, unknown fields are errors too."""
+        """Extract a row. Raises BadRow.
+
+        With `strict`, the row may have the fields of a dump, and no unknown ones. In other files, a column named
+        `keyspace` or `expires_at` belongs to the user's data.
+        """
         if strict and not cells.keys() <= _PLAIN_FIELDS:
             unknown = min(cells.keys() - _PLAIN_FIELDS)
             raise BadRow(f"unknown field {unknown!r}; see --value-column, --json-value")
@@ -79,10 +90,21 @@ class Shape:
             raise BadRow("the text contains a lone surrogate") from None
         except BusKVError as error:
             raise BadRow(error.message) from None
-        return key, value, ttl_ms
+        if not strict:
+            return Row(key, value, ttl_ms, None, None)
+        expires_at, keyspace = cells.get("expires_at"), cells.get("keyspace")
+        if expires_at is not None:
+            if type(expires_at) is not int or not 0 < expires_at <= b.EXPIRES_AT_MAX:
+                raise BadRow("expires_at must be a whole number of milliseconds since 1970")
+            if ttl_ms is not None:
+                raise BadRow("a row has either ttl_ms or expires_at")
+        if keyspace is not None and not (type(keyspace) is str and _is_id(keyspace)):
+            raise BadRow("keyspace must be the name of a keyspace")
+        return Row(key, value, ttl_ms, expires_at, keyspace)
 
 
-_PLAIN_FIELDS = frozenset(Shape().wanted())
+_PLAIN_FIELDS = frozenset([*Shape().wanted(), "keyspace", "version", "expires_at"])
+_is_id = lru_cache(maxsize=64)(is_id)
 
 
 def _bytes_of(cells: dict[str, Any], name: str) -> bytes:
@@ -135,7 +157,7 @@ def _json_cell(cell: Any) -> str:
 
 @dataclass
 class Chunk:
-    """Rows that are written and acknowledged together."""
+    """Rows of one keyspace that are written and acknowledged together."""
 
     end: Position
     rows: dict[bytes, tuple[bytes, int | None]] = field(default_factory=dict)
@@ -144,12 +166,27 @@ class Chunk:
     bad: list[str] = field(default_factory=list)
     """Error messages of the skipped rows."""
     size_bytes: int = 0
+    keyspace: str | None = None
+    """The keyspace that the rows name, if any."""
+    expires_at: dict[bytes, int] = field(default_factory=dict)
+    expired: int = 0
+    """Number of rows that `drop_expired` has removed."""
 
     def add(self, row: Row) -> None:
-        key, value, ttl_ms = row
+        key, value, ttl_ms, expires_at, self.keyspace = row
         self.rows[key] = (value, ttl_ms)
+        if expires_at is not None:
+            self.expires_at[key] = expires_at
+        elif self.expires_at:
+            self.expires_at.pop(key, None)
         self.count += 1
         self.size_bytes += len(key) + len(value)
+
+    def drop_expired(self, now_ms: int) -> None:
+        for key in [key for key, time_ms in self.expires_at.items() if time_ms <= now_ms]:
+            del self.rows[key], self.expires_at[key]
+            self.count -= 1
+            self.expired += 1
 
     @property
     def is_full(self) -> bool:
@@ -175,12 +212,17 @@ def chunks(file: RowFile, shape: Shape, position: Position, *, skip_bad: bool) -
         try:
             if record.problem:
                 raise BadRow(record.problem)
-            chunk.add(shape.row(record.cells, strict=strict))
+            row = shape.row(record.cells, strict=strict)
         except BadRow as error:
             problem = f"{file.unit} {record.line}: {error}"
             if not skip_bad:
                 raise BadRow(problem) from None
             chunk.bad.append(problem)
+        else:
+            if chunk.rows and row.keyspace != chunk.keyspace:
+                yield chunk
+                chunk = Chunk(chunk.end)
+            chunk.add(row)
         chunk.end = record.end
         if chunk.is_full:
             yield chunk

@@ -1,0 +1,147 @@
+"""`bus-kv load` reads back what `bus-kv dump` and `bus-kv scan --json` write."""
+
+import asyncio
+import signal
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import bus_kv
+from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.command import DEADLINE_S, run_module, start_module
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with cluster_on(nats_url, tmp_path / "source") as cluster:
+        yield cluster
+
+
+async def contents(db: bus_kv.Client, keyspace: str) -> dict[bytes, Any]:
+    entries = db.scan(keyspace=keyspace, consistency="quorum")
+    return {entry.key: (entry.value, entry.expires_at) async for entry in entries}
+
+
+async def test_a_dump_is_loaded_whole_into_another_cluster(
+    cluster: Cluster, db: bus_kv.Client, nats_url: str, tmp_path: Path
+):
+    await db.admin("config", {"consistency": "all", "replication_factor": 1})
+    await db.create_keyspace("users", policy="hash", shards=3, consistency="one")
+    await db.create_keyspace("empty", replication_factor=2, consistency="one")
+    await db.put_many({
+        b"\xff\x00": b"\xfe\n", b"empty": b"", "é\n\u2028".encode(): b"\r\n",
+        b"k" * 4096: bytes(db.sizes.value), b"binary": b"\xff" * db.sizes.value,
+    })  # fmt: skip
+    await db.put("session", "x", ttl_ms=HOUR_MS)
+    users = [db.put(f"u{i}", "v", ttl_ms=HOUR_MS + i, keyspace="users") for i in range(3000)]
+    await asyncio.gather(*users)
+    file = tmp_path / "all.jsonl"
+    assert (await cluster.command("dump", "-o", str(file), "--json")).document()["rows"] == 3006
+
+    async with (
+        cluster_on(nats_url, tmp_path / "target") as target,
+        bus_kv.connect(target.url, root=target.root) as copy,
+    ):
+        loaded = await target.command("load", str(file), "--json")
+        assert (loaded.code, loaded.err, loaded.document()["rows"]) == (0, "", 3006)
+        map = await copy.map()
+        assert map["keyspaces"] == (await db.map())["keyspaces"]
+        assert [shard["keyspace"] for shard in map["shards"]].count("users") == 3
+        for keyspace in map["keyspaces"]:
+            assert await contents(copy, keyspace) == await contents(db, keyspace)
+        # SQL reads the flushed state, and a watch the recent changes.
+        query = "SELECT key_text, expires_at FROM kv WHERE expires_at IS NOT NULL ORDER BY ALL"
+        assert (await copy.sql(query)).rows == (await db.sql(query)).rows
+        change = await anext(copy.watch(key="session", since="beginning"))
+        assert change.expires_at == (await db.get("session")).expires_at
+
+        await copy.admin("config", {"consistency": "one"})
+        assert "keeps its consistency one" in (await target.command("load", str(file))).err
+        assert (await target.command("load", str(file), "--keyspace", "mixed")).code == 2
+
+
+async def test_pipes(cluster: Cluster, db: bus_kv.Client):
+    await db.put_many({b"\xff": b"\xfe", b"b": b""})
+    await db.put("c", "3", ttl_ms=HOUR_MS)
+    await db.create_keyspace("scanned")
+    dump, scan, page = await asyncio.gather(
+        cluster.command("dump", "--keyspace", "default"),
+        cluster.command("scan", "--json"),
+        cluster.command("scan", "--json", "--limit", "1"),
+    )
+    expired = b'{"key":"old","value":"","expires_at":5}\n'
+    renamed, scanned, part, cut, old = await asyncio.gather(
+        cluster.command("load", "-", "--keyspace", "renamed", stdin=dump.out),
+        cluster.command("load", "-", "--keyspace", "scanned", stdin=scan.out),
+        cluster.command("load", "-", stdin=page.out),
+        cluster.command("load", "-", stdin=dump.out[: dump.out.rindex(b'{"bus_kv_dump_end')]),
+        cluster.command("load", "-", stdin=expired),
+    )
+    assert (renamed.code, scanned.code, scanned.err) == (0, 0, "")
+    expected = await contents(db, "default")
+    assert len(expected) == 3
+    assert await contents(db, "renamed") == await contents(db, "scanned") == expected
+    assert "keys may be missing" in part.err
+    assert (cut.code, "cut off" in cut.err) == (1, True)
+    assert old.text.startswith("loaded 0 rows")
+    assert "skipped 1 expired rows" in old.text
+
+
+async def test_a_dump_that_fails_leaves_nothing_that_loads(cluster: Cluster, tmp_path: Path):
+    (folder := tmp_path / "dumps").mkdir()
+    file = str(folder / "all.jsonl")
+    unknown, unwritable, unreachable = await asyncio.gather(
+        cluster.command("dump", "-o", file, "--keyspace", "nope"),
+        cluster.command("dump", "-o", str(folder / "no" / "file")),
+        run_module("bus_kv", "dump", "--nats", "nats://127.0.0.1:1"),
+    )
+    assert unknown.err.startswith("bus-kv: KEYSPACE_UNKNOWN: ")
+    assert unwritable.err.startswith("bus-kv: FILE: cannot write ")
+    assert "cut off" in (await cluster.command("load", "-", stdin=unreachable.out)).err
+    assert [*folder.iterdir()] == []
+
+    async def has_begun() -> bool:
+        return any(path.stat().st_size for path in folder.iterdir())
+
+    cluster.pause("n1")
+    where = ("--nats", cluster.url, "--root", cluster.root)
+    process = await start_module("bus_kv", "dump", "-o", file, *where)
+    await until(has_begun)
+    process.kill()
+    await process.communicate()
+    cluster.resume("n1")
+    (left,) = folder.iterdir()
+    assert left.match(".all.jsonl.*.partial")
+    assert "cut off" in (await cluster.command("load", str(left), "--format", "jsonl")).err
+
+
+async def test_a_dump_stops_while_nobody_reads_its_pipe(cluster: Cluster, db: bus_kv.Client):
+    await db.put_many({str(i): b"x" * 500_000 for i in range(4)})
+    process = await start_module("bus_kv", "dump", "--nats", cluster.url, "--root", cluster.root)
+    assert process.stdout is not None
+    assert process.stderr is not None
+    async with asyncio.timeout(DEADLINE_S):
+        await process.stdout.readuntil(b"xxx")
+        process.send_signal(signal.SIGTERM)
+        assert (await process.stderr.read()).startswith(b"bus-kv: INTERRUPTED: ")
+        await process.communicate()
+
+
+async def test_put_many_keeps_absolute_expiry_times(db: bus_kv.Client):
+    at = int(time.time() * 1000) + HOUR_MS
+    await db.put_many({"exact": "", "past": "", "plain": ""}, expires_at={"exact": at, "past": 1})
+
+    async def has_expired() -> bool:
+        return not (await db.get("past")).found
+
+    await until(has_expired)
+    assert await contents(db, "default") == {b"exact": (b"", at), b"plain": (b"", None)}
+    wrong: Any
+    for wrong in ([at], {"a": 0}, {"a": 1.5}, {"a": None}):
+        with pytest.raises((TypeError, ValueError)):
+            await db.put_many({"a": ""}, expires_at=wrong)
