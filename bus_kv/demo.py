@@ -23,12 +23,13 @@ from typing import TYPE_CHECKING, Any
 
 import bus_kv
 from bus_kv.bench.workloads import in_chunks
-from bus_kv.cli.command import CommandFailed, run, stop_on_sigterm
+from bus_kv.cli.command import CommandFailed, in_thread, run, stop_on_sigterm
 from bus_kv.cli.output import Output, print_table
 from bus_kv.client.admin import POLL_S
 from bus_kv.core.operations import operations_in
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import LocalCluster
+from bus_kv.runtime.nats_program import get_nats_server
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
@@ -98,6 +99,7 @@ def main() -> int:
 
 async def _demo(characters: int | None, nodes: int) -> None:
     stop_on_sigterm()
+    await in_thread(lambda: get_nats_server(say))
     code_points = [c for c in range(sys.maxunicode + 1) if unicodedata.name(chr(c), "")]
     if characters is not None:
         first = max(bisect_left(code_points, EMOTICONS.start) - characters // 2, 0)

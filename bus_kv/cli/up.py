@@ -12,11 +12,11 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from bus_kv.cli.command import Call
+from bus_kv.cli.command import Call, in_thread
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.local.jaeger import ENDPOINT, running_jaeger
 from bus_kv.local.processes import module_argv, module_env
-from bus_kv.runtime.nats_program import find_nats_cli
+from bus_kv.runtime.nats_program import find_nats_cli, get_nats_server
 from bus_kv.runtime.nats_server import next_free_port
 from bus_kv.runtime.process import stop_event, unless_stopped
 
@@ -39,8 +39,8 @@ async def up(
     """Run a development cluster in the foreground: nats-server, a coordinator and nodes.
 
     Press Ctrl-C to stop it. Without --nats, the command starts a nats-server on port 4222 or the next free port.
-    The data in --data is kept for the next start. With --json, the command prints one document once the cluster is
-    healthy.
+    If nats-server is not installed, it is fetched with Go or apt-get. The data in --data is kept for the next start.
+    With --json, the command prints one document once the cluster is healthy.
 
     - `bus-kv up`
     - `bus-kv up --nodes 1 --data /tmp/try`
@@ -51,6 +51,7 @@ async def up(
     if call.names_nats:
         cluster = LocalCluster(data, nodes=nodes, connection=options, metrics_port=metrics_port)
     else:
+        await in_thread(lambda: get_nats_server(call.out.note))
         cluster = LocalCluster(
             data, nodes=nodes, root=options.root, port=next_free_port(), metrics_port=metrics_port
         )

@@ -39,6 +39,9 @@ async def result_pages(
 
 
 def arrow_table(pages: list[dict[str, Any]]) -> Any:
-    import pyarrow as pa  # imported late, because it takes longer than the rest of the client
+    try:
+        import pyarrow as pa  # imported late, because the client works without it
+    except ModuleNotFoundError:
+        raise ModuleNotFoundError("sql_arrow needs pyarrow: pip install pyarrow") from None
 
     return pa.ipc.open_stream(b"".join([page["arrow"] for page in pages])).read_all()

@@ -5,7 +5,9 @@ Setup runs `python bus_kv/runtime/nats_program.py --get`, so this file imports o
 
 import argparse
 import os
+import platform
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -15,14 +17,24 @@ from pathlib import Path
 
 Version = tuple[int, int, int]
 
-TOOLS = Path(__file__).resolve().parents[2] / ".tools" / "bin"
-"""Folder for the programs that setup fetches."""
+_ROOT = Path(__file__).resolve().parents[2]
+_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "bus_kv")
+TOOLS = (_ROOT / ".tools" if (_ROOT / "requirements.lock").exists() else _CACHE) / "bin"
+"""Folder for fetched programs: in the checkout, or in the user's cache if bus_kv is installed from a wheel."""
 _SBIN = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 """Debian's folders for servers, which are not on a user's PATH."""
 
 _SERVER_MODULE = "github.com/nats-io/nats-server/v2@v2.12.15"
 _CLI_MODULE = "github.com/nats-io/natscli/nats@v0.4.0"
 _GO_VERSION_MIN = (1, 25)
+_INSTALL = {
+    "alpine": "apk add nats-server",
+    "arch": "pacman -S nats-server",
+    "debian": "apt-get install nats-server",
+    "fedora": "dnf install nats-server",
+}
+"""The commands of the systems that package nats-server, by the ID in /etc/os-release."""
+_MAKERS_SCRIPT = _SERVER_MODULE.replace("github.com", "https://binaries.nats.dev")
 
 _QUERY_TIMEOUT_S = 20.0
 _FETCH_TIMEOUT_S = 300.0
@@ -37,13 +49,22 @@ class NatsServerMissing(NatsServerError):
     """nats-server is not installed and could not be fetched."""
 
     def __init__(self) -> None:
-        go_version = ".".join(map(str, _GO_VERSION_MIN))
         super().__init__(
-            "nats-server is missing: put it on PATH or name it in NATS_SERVER, or install Go "
-            f"{go_version} or later and run make setup again, or run apt-get install nats-server, "
-            "or use a running server (bus-kv: --nats URL, tests: NATS_URL), for instance Docker's: "
-            "docker run -p 4222:4222 nats:2.12-alpine -js"
+            "nats-server is missing. It may be on PATH or named in NATS_SERVER, or you can use a "
+            f"running server (--nats URL). To install it, run: {_install_command()}"
         )
+
+
+def _install_command() -> str:
+    """Return the command that installs nats-server on this system."""
+    if platform.system() == "Darwin" and shutil.which("brew"):
+        return "brew install nats-server"
+    try:
+        command = _INSTALL[platform.freedesktop_os_release()["ID"]]
+    except (OSError, KeyError):
+        folder = shlex.quote(str(TOOLS))
+        return f"(mkdir -p {folder} && cd {folder} && curl -fsSL {_MAKERS_SCRIPT} | sh)"
+    return command if os.geteuid() == 0 else f"sudo {command}"
 
 
 def find_nats_server() -> Path | None:
@@ -152,16 +173,16 @@ def _apt_download(log: Callable[[str], None]) -> Path | None:
     """Unpack Debian's package. Unlike installing it, this needs no privileges and starts no service."""
     if shutil.which("apt-get") is None or shutil.which("dpkg-deb") is None:
         return None
-    log("fetching Debian's nats-server with apt-get")
+    log(f"fetching this system's nats-server package with apt-get into {TOOLS}")
     program = TOOLS / "nats-server"
     try:
-        with tempfile.TemporaryDirectory() as name:
+        TOOLS.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=TOOLS) as name:
             folder = Path(name)
             _download_package("nats-server", folder)
             (package,) = folder.glob("*.deb")
             _run(["dpkg-deb", "-x", package, folder], timeout_s=_FETCH_TIMEOUT_S)
-            TOOLS.mkdir(parents=True, exist_ok=True)
-            shutil.move(folder / "usr" / "sbin" / "nats-server", program)
+            (folder / "usr" / "sbin" / "nats-server").replace(program)
     except (_CommandFailed, OSError) as failed:
         log(f"apt-get could not fetch nats-server: {failed}")
         return None
@@ -169,14 +190,16 @@ def _apt_download(log: Callable[[str], None]) -> Path | None:
 
 
 def _download_package(package: str, folder: Path) -> None:
-    download = ["apt-get", "--quiet", "download", package]
+    """Download a package. apt-get checks its hash against the distribution's signed lists."""
+    apt = ["apt-get", "--quiet"]
     try:
-        _run(download, timeout_s=_FETCH_TIMEOUT_S, folder=folder)
+        _run([*apt, "download", package], timeout_s=_FETCH_TIMEOUT_S, folder=folder)
     except _CommandFailed:
-        # A fresh machine has no package lists yet; only root may fetch them.
-        as_root = [] if os.geteuid() == 0 else ["sudo", "--non-interactive"]
-        _run([*as_root, "apt-get", "--quiet", "update"], timeout_s=_FETCH_TIMEOUT_S)
-        _run(download, timeout_s=_FETCH_TIMEOUT_S, folder=folder)
+        # The system's package lists are missing or outdated. Private ones need no privileges.
+        (folder / "lists" / "partial").mkdir(parents=True)
+        apt += ["-o", f"Dir::State::Lists={folder / 'lists'}", "-o", f"Dir::Cache={folder}"]
+        _run([*apt, "update"], timeout_s=_FETCH_TIMEOUT_S)
+        _run([*apt, "download", package], timeout_s=_FETCH_TIMEOUT_S, folder=folder)
 
 
 def main() -> int:

@@ -88,16 +88,30 @@ def test_a_failed_build_is_reported_with_alternatives(tmp_path: Path) -> None:
     assert said[-1] == "Go could not build nats-server: no network"
     message = str(caught.value)
     assert "\n" not in message
-    for way in (
-        "PATH",
-        "NATS_SERVER",
-        "Go 1.25",
-        "apt-get install",
-        "--nats",
-        "NATS_URL",
-        "docker",
-    ):
+    for way in ("PATH", "NATS_SERVER", "--nats", "run: "):
         assert way in message
+
+
+@pytest.mark.parametrize(
+    ("system", "id", "command"),
+    [
+        ("Darwin", "", "run: brew install nats-server"),
+        ("Linux", "debian", "apt-get install nats-server"),
+        ("Linux", "alpine", "apk add nats-server"),
+        (
+            "Linux",
+            "other",
+            "tools && curl -fsSL https://binaries.nats.dev/nats-io/nats-server/v2@v",
+        ),
+    ],
+)
+def test_the_message_names_the_command_of_this_system(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, system: str, id: str, command: str
+) -> None:
+    program(tmp_path / "bin" / "brew", "")
+    monkeypatch.setattr("platform.system", lambda: system)
+    monkeypatch.setattr("platform.freedesktop_os_release", lambda: {"ID": id})
+    assert command in str(NatsServerMissing())
 
 
 @pytest.mark.parametrize(
