@@ -7,7 +7,7 @@ SHELL := bash
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help setup clients demo test check up traces sim bench lock clean
+.PHONY: help setup clients demo test check up traces sim bench lock dist release clean
 
 # The interpreter for .venv: 3.11 or later. Default: the first suitable one in PYTHONS, preferably an optimized build.
 PYTHON ?=
@@ -79,6 +79,12 @@ bench: setup  ## run the benchmarks
 lock:  ## regenerate requirements.lock from pyproject.toml (needs uv)
 	@uv pip compile --quiet --universal --generate-hashes --python-version 3.11 --no-emit-index-url \
 		--no-header --no-annotate --all-extras --group dev pyproject.toml --output-file requirements.lock
+
+dist: .venv/locked  ## build the wheel and the sdist of the last commit in dist/
+	@exec $(BIN)/python .ci/release.py dist
+
+release: .venv/locked  ## make release VERSION=1.2.3: set the version, date the changelog, commit, tag and build
+	@exec $(BIN)/python .ci/release.py release '$(VERSION)'
 
 clean:  ## remove generated files, but keep cluster data
 	@rm -rf .venv .tools build dist *.egg-info .hypothesis .import_linter_cache .mypy_cache \
