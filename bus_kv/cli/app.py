@@ -18,6 +18,7 @@ from bus_kv.cli import (
     cluster,
     data,
     doctor,
+    dump,
     load,
     operations,
     permissions,
@@ -86,15 +87,16 @@ def _add_group(name: str, help: str, *commands: Command, **settings: Any) -> typ
 
 _COMMANDS: list[Command] = [
     up.up, data.get, data.put, data.delete, data.incr, data.touch, data.scan, data.batch, load.load,
-    watch.watch, watch.publish,
+    dump.dump, watch.watch, watch.publish,
     query.sql, query.history, query.oplog, cluster.status, doctor.doctor, doctor.recover,
     permissions.permissions, bench.bench, chaos.chaos, version,
 ]  # fmt: skip
 for _body in _COMMANDS:
     add_command(app, _body.__name__, _body)
 
-# The servers parse their own options, including --help.
+# The demo and the servers parse their own options, including --help.
 _PASS_THROUGH = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
+app.command("demo", context_settings=_PASS_THROUGH)(up.demo)
 _serve = _add_group("serve", "Run one server process in the foreground.")
 _serve.command("node", context_settings=_PASS_THROUGH)(up.serve_node)
 _serve.command("coordinator", context_settings=_PASS_THROUGH)(up.serve_coordinator)
