@@ -68,6 +68,8 @@ class Knobs:
     """A client or gateway reports a node as suspect after this long without a reply."""
     lease_s: float = 3.0
     """A standby coordinator takes over when the lease has not changed for this long."""
+    restart_wait_s: float = 300.0
+    """After an orderly shutdown, how long a node's groups wait for it before they copy their data to a spare node."""
     clock_skew_max_ms: int = 10_000
     """A node whose clock is further than this from the majority's becomes primary only as a last resort."""
     split_load_s: float = 30.0

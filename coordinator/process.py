@@ -89,7 +89,11 @@ async def _serve(
         trace=span_exporter(source),
     )  # fmt: skip
     read = partial(_readings, machine, driver)
-    await stack.enter_async_context(exported(source, read, options.metrics_port))
+
+    async def why_not_ready() -> list[str]:
+        return ["it is stopping"] if stop.is_set() else machine.lease.why_not_ready(clock.now_ns())
+
+    await stack.enter_async_context(exported(source, read, options.metrics_port, why_not_ready))
     await bus.receive_replies(driver.offer)
     await driver.listen("heartbeat", subjects.any_heartbeat)
     await driver.listen("coordinator", subjects.coordinator_heartbeat("*"))

@@ -8,7 +8,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from bus_kv.runtime.connection import ConnectionConfigError
+from bus_kv.runtime.connection import ConnectionConfigError, server_option
 from bus_kv.runtime.process import (
     FAILED,
     USAGE,
@@ -31,7 +31,8 @@ def main() -> int:
         "--data", required=True, type=Path, help="directory for the log and the state"
     )
     parser.add_argument(
-        "--zone", help="failure zone; the replicas of a group are spread over zones"
+        "--zone",
+        help="failure zone; the replicas of a group are spread over zones (also BUS_KV_ZONE, or --config)",
     )
     parser.add_argument("--weight", type=int, default=1, help="relative share of the load")
     parser.add_argument("--cache-mb", type=int, help="size of the value cache in MiB (default 256)")
@@ -57,9 +58,10 @@ def main() -> int:
         knobs = knobs_of(arguments)
         if arguments.cache_mb is not None:
             knobs = replace(knobs, cache_bytes=arguments.cache_mb << 20)
+        zone = server_option("zone", config=arguments.config, env=os.environ, flag=arguments.zone)
         options = NodeOptions(
-            arguments.id, arguments.data, connection, knobs, arguments.zone, arguments.weight,
-            arguments.rebuild, metrics_port_of(arguments, os.environ),
+            arguments.id, arguments.data, connection, knobs, str(zone) if zone else None,
+            arguments.weight, arguments.rebuild, metrics_port_of(arguments, os.environ),
         )  # fmt: skip
     except (ConnectionConfigError, ValueError) as error:
         print(f"bus-kv: {error}", file=sys.stderr)

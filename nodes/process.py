@@ -8,12 +8,12 @@ import logging
 import secrets
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import bus_kv
 from bus_kv.core.disk import Mark
 from bus_kv.core.machine import AppendCompleted, Halt
-from bus_kv.errors import MalformedRequest
+from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
@@ -103,7 +103,8 @@ class NodeProcess:
             source = Source("bus_kv-node", self._options.id, bus_kv.__version__)
             self._build(store, span_exporter(source))
             read = partial(readings, self._machine, self._driver, self._log, self._state)
-            async with exported(source, read, self._options.metrics_port):
+            probe = partial(self._why_not_ready, stop)
+            async with exported(source, read, self._options.metrics_port, probe):
                 await self._listen()
                 return await self._serve(stop)
         finally:
@@ -224,6 +225,15 @@ class NodeProcess:
             async with asyncio.timeout(DRAIN_S):
                 await self._driver.until(lambda: self._driver.is_idle)
             await self._bus.flush()
+
+    async def _why_not_ready(self, stop: asyncio.Event) -> list[str]:
+        if stop.is_set() or not self._machine.is_running:
+            return ["it is stopping" if stop.is_set() else "it is starting"]
+        replies: asyncio.Queue[dict[str, Any] | BusKVError] = asyncio.Queue()
+        self._machine.check_health(self._clock.now_ns(), replies.put_nowait)
+        self._driver.wake()
+        health = await replies.get()
+        return [health.message] if isinstance(health, BusKVError) else health["not_ready"]
 
     def _service(self) -> Service:
         options, subjects = self._options, self._subjects

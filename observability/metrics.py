@@ -20,14 +20,17 @@ from bus_kv.runtime.otlp import is_otlp_enabled, resource_of
 from bus_kv.runtime.process import ProcessError
 from observability import catalogue as c
 from observability.catalogue import COUNTER, HISTOGRAM, PROCESS, SERVER_METRICS, prometheus_label
+from observability.endpoint import serve_http
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+    from wsgiref.types import WSGIApplication
 
     from bus_kv.core.counters import Dropped, Endpoint
     from bus_kv.runtime.driver import Driver
     from bus_kv.runtime.otlp import Source
     from observability.catalogue import Metric, Reading
+    from observability.endpoint import Probe
 
 log = logging.getLogger("bus_kv.metrics")
 
@@ -40,9 +43,9 @@ INTERVAL_MS = "60000"
 
 @asynccontextmanager
 async def exported(
-    source: Source, read: Callable[[], Iterable[Reading]], port: int | None
+    source: Source, read: Callable[[], Iterable[Reading]], port: int | None, why_not_ready: Probe
 ) -> AsyncIterator[None]:
-    """Export metrics while the block runs. Raises ProcessError if the port cannot be used."""
+    """Export metrics and answer probes while the block runs. Raises ProcessError if the port cannot be used."""
     loop = asyncio.get_running_loop()
 
     async def read_all() -> list[Reading]:
@@ -60,7 +63,8 @@ async def exported(
 
     async with AsyncExitStack() as stack:
         if port is not None:
-            stop = _serve_prometheus(source, port, readings)
+            stop = serve_http(port, _prometheus_app(source, readings), why_not_ready)
+            log.info("serving Prometheus metrics on port %d", port)
             stack.push_async_callback(asyncio.to_thread, stop)
         if is_otlp_enabled(os.environ):
             pusher = _Pusher(source, readings)
@@ -75,11 +79,10 @@ def _labels(source: Source, reading: Reading) -> list[str]:
 # ---- Prometheus ----
 
 
-def _serve_prometheus(
-    source: Source, port: int, readings: Callable[[], dict[Metric, list[Reading]]]
-) -> Callable[[], None]:
-    """Serve `GET /metrics` on a port. Return a function that stops the server."""
-    from prometheus_client import CollectorRegistry, start_http_server
+def _prometheus_app(
+    source: Source, readings: Callable[[], dict[Metric, list[Reading]]]
+) -> WSGIApplication:
+    from prometheus_client import CollectorRegistry, make_wsgi_app
     from prometheus_client.registry import Collector
 
     class Catalogue(Collector):
@@ -89,18 +92,7 @@ def _serve_prometheus(
 
     registry = CollectorRegistry(auto_describe=False)
     registry.register(Catalogue())
-    try:
-        server, thread = start_http_server(port, registry=registry)
-    except OSError as error:
-        raise ProcessError(f"--metrics-port {port} cannot be used: {error.strerror}") from None
-    log.info("serving Prometheus metrics on port %d", port)
-
-    def stop() -> None:
-        server.shutdown()
-        server.server_close()
-        thread.join(STOP_S)
-
-    return stop
+    return make_wsgi_app(registry)
 
 
 def _family(source: Source, metric: Metric, readings: list[Reading]) -> Any:

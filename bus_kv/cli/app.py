@@ -23,6 +23,7 @@ from bus_kv.cli import (
     operations,
     permissions,
     query,
+    restart,
     up,
     upgrade,
     watch,
@@ -117,11 +118,12 @@ _add_group(
 _add_group("groups", "Inspect the replicated logs that hold the shards.", cluster.groups_list)
 _add_group(
     "nodes",
-    "List, drain and remove nodes.",
+    "List, drain, remove and wait for nodes.",
     cluster.nodes_list,
     admin.nodes_drain,
     admin.nodes_undrain,
     admin.nodes_remove,
+    restart.nodes_wait,
 )
 _add_group(
     "keyspaces",

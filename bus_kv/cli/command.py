@@ -15,6 +15,7 @@ import signal
 import sys
 import threading
 from concurrent.futures import Future
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -35,7 +36,7 @@ from bus_kv.runtime.otlp import trace_calls
 from bus_kv.runtime.process import FAILED, OK, UNREACHABLE, USAGE
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 
     Command = Callable[..., Coroutine[Any, Any, int | None]]
 
@@ -95,10 +96,16 @@ class Call:
 
         Raises BusUnreachable without a NATS server, CommandFailed if no node replies, and BusKVError for error replies.
         """
+        async with self.client(knobs) as db:
+            return await _run_if_reachable(self.options, db, work)
+
+    @asynccontextmanager
+    async def client(self, knobs: Knobs | None = None) -> AsyncIterator[Client]:
+        """Connect to NATS, even if no node is running. Raises BusUnreachable without a NATS server."""
         db = Client(self.options, knobs or Knobs(), secrets.token_hex(8))
         await db.open(NATS_DEADLINE_S)
         try:
-            return await _run_if_reachable(self.options, db, work)
+            yield db
         finally:
             await db.close()
 

@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
-from bus_kv.cli.command import Call, CommandFailed
+from bus_kv.cli.command import Call
 from bus_kv.cli.output import ids_text
-from bus_kv.errors import BusKVError
-
-if TYPE_CHECKING:
-    from bus_kv.client.client import Client
-
-POLL_INTERVAL_S = 0.2
+from bus_kv.cli.restart import until_ready
 
 
 class Summary(NamedTuple):
@@ -51,14 +45,13 @@ async def upgrade_status(
 ) -> None:
     """Show the release of every node and coordinator, and the next step of an upgrade.
 
-    A node that is down is shown with the release that it ran last. --wait returns once all nodes are up, every
-    replica follows its primary, and a coordinator is active.
+    A node that is down is shown with the release that it ran last. --wait first waits as bus-kv nodes wait does.
 
     - `bus-kv upgrade status`
     - `bus-kv upgrade status --wait 300`
     """
     if wait:
-        await call.with_client(lambda db: _until_settled(db, wait))
+        await until_ready(call, wait)
     status = await call.admin("upgrade", {})
     call.out.document(status)
     rows = [
@@ -70,38 +63,6 @@ async def upgrade_status(
     call.out.line(summary.found)
     if summary.advice:
         call.out.line(summary.advice)
-
-
-async def _until_settled(db: Client, timeout_s: float) -> None:
-    reason = "no reply"
-    try:
-        async with asyncio.timeout(timeout_s):
-            while reason:
-                try:
-                    reason = await _unsettled(db)
-                except BusKVError as error:
-                    if error.definite and not error.retriable:
-                        raise
-                    reason = error.message
-                await asyncio.sleep(POLL_INTERVAL_S if reason else 0)
-    except TimeoutError:
-        text = (
-            f"after {timeout_s:g} s: {reason}; do not stop another process, and run bus-kv doctor"
-        )
-        raise CommandFailed("NOT_READY", text) from None
-
-
-async def _unsettled(db: Client) -> str:
-    """Return why the loss of one more process could interrupt the service, or "" if it would not."""
-    await db.admin("check", {})
-    health, stats = await db.health(), await db.stats()
-    behind = [
-        f"{replica['node']} is catching up in group {group['id']}"
-        for group in stats["groups"]
-        for replica in group["replicas"]
-        if replica["role"] == "member" and replica["status"] != "following"
-    ]
-    return "; ".join([*health["reasons"], *behind][:5])
 
 
 async def upgrade_finish(call: Call) -> None:

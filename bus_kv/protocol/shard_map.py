@@ -88,6 +88,11 @@ class Configuration:
         """Return whether `replicas` include n−W+1 members. Without these, the others cannot commit."""
         return sum(member in replicas for member in self.members) > len(self.members) - self.quorum
 
+    def can_be_sealed_by(self, replicas: Collection[Member]) -> bool:
+        """Return whether these members are enough for a takeover."""
+        has_primary = self.primary in {member.node for member in replicas}
+        return has_primary or self.intersects_every_majority(replicas)
+
 
 @dataclass(frozen=True, slots=True)
 class Group:

@@ -124,7 +124,7 @@ def add_connection(parser: argparse.ArgumentParser) -> None:
 def add_server_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--metrics-port",
-        help="port on which Prometheus reads metrics (default none; also BUS_KV_METRICS_PORT, or --config)",
+        help="HTTP port for /metrics, /livez and /readyz (default none; also BUS_KV_METRICS_PORT, or --config)",
     )
     parser.add_argument(
         "--knob", action="append", default=[], metavar="NAME=VALUE",

@@ -220,6 +220,7 @@ class ClusterView:
     loads: Loads = field(default_factory=lambda: Loads(Knobs().load_window_s))
     balance_bytes_min: int = Knobs().balance_bytes_min
     balance_load_min: int = Knobs().balance_load_min
+    restart_wait_ns: int = int(Knobs().restart_wait_s * SECOND_NS)
     auto_failover: bool = True
     auto_balance: bool = True
     is_balancing: bool = False

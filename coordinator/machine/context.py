@@ -58,6 +58,7 @@ class Context:
             ask=self._ask_with_timeout, clocks=Clocks(knobs.clock_skew_max_ms),
             loads=Loads(knobs.load_window_s), dedup_window_ms=knobs.dedup_window_ms,
             balance_bytes_min=knobs.balance_bytes_min, balance_load_min=knobs.balance_load_min,
+            restart_wait_ns=int(knobs.restart_wait_s * SECOND_NS),
         )  # fmt: skip
         self.effects: list[Effect] = []
         self.timers: Timers[Callable[[], None]] = Timers()

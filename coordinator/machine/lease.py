@@ -31,6 +31,7 @@ class Lease:
         self._last = Stored(0)
         """The last successful reply of the store."""
         self._changed_ns = 0
+        self._answered_ns: int | None = None
 
     def refresh(self) -> None:
         """Renew the lease if this coordinator holds it and its last request got a reply. Otherwise read it."""
@@ -45,7 +46,7 @@ class Lease:
             return
         if self._last.document != stored.document:
             self._changed_ns = now_ns
-        self._last = stored
+        self._last, self._answered_ns = stored, now_ns
         record = stored.document or {}  # any client may have written it
         holder = str(record.get("holder") or "")
         self.active = record.get("nonce") == self._record["nonce"]
@@ -55,6 +56,12 @@ class Lease:
             self._holder = holder
             name = "this one" if self.active else holder[:64] or "none"
             self._context.emit(Note(f"the active coordinator is {name}"))
+
+    def why_not_ready(self, now_ns: int) -> list[str]:
+        """Return why this coordinator could not be the active one. A standby is ready too."""
+        if self._answered_ns is not None and now_ns - self._answered_ns < self._lease_ns:
+            return []
+        return ["the store of the shard map does not answer"]
 
     def release(self) -> None:
         """Let a standby take over at once."""

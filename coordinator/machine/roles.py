@@ -61,17 +61,12 @@ def last_active(group: Group) -> Configuration | None:
     return Configuration(group.epoch, group.nonce, group.members, group.primary)
 
 
-def can_take_over(last: Configuration, present: list[Member]) -> bool:
-    """Return whether these members are enough to seal a configuration."""
-    return last.intersects_every_majority(present) or last.primary in {m.node for m in present}
-
-
 def is_stopped(group: Group, view: ClusterView) -> bool:
     """Return whether the group has lost too many members to continue without an operator."""
     last = last_active(group)
     if last is None:
         return False
-    return not can_take_over(last, [m for m in last.members if not view.is_missing(m)])
+    return not last.can_be_sealed_by([m for m in last.members if not view.is_missing(m)])
 
 
 def with_group(
@@ -134,6 +129,22 @@ def awaits_shards(group: Group, map: ShardMap) -> bool:
     """Return whether an empty group waits for shards on its nodes. If it grew now, they would need a carrier."""
     givers = [map.groups[giver] for giver, to in map.routes if to == group.id]
     return not map.shards_of(group.id) and any({*g.members} == {*group.members} for g in givers)
+
+
+def awaits_restart(group: Group, map: ShardMap, view: ClusterView) -> bool:
+    """Return whether the group keeps a place for a node that has shut down and will probably return with its data.
+
+    A spare node would copy the whole group at each restart. A group that is down to one member, or lacks two, does not
+    wait. An operator ends the wait by draining or removing the node.
+    """
+    if len(group.members) < max(group.factor - 1, 2):
+        return False
+    return any(
+        beat.leaving and log_end(beat.report(group.id))[1] > 0
+        and id in map.nodes and map.nodes[id].state is NodeState.DOWN
+        and view.downtime_ns(id) < view.restart_wait_ns
+        for id, beat in view.beats.items()
+    )  # fmt: skip
 
 
 def log_end(report: ReplicaReport | None) -> tuple[int, int]:
@@ -201,6 +212,9 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
         if m.node not in view.quarantined | view.full and view.is_fresh(group.id, m)
     ]
     spares = [m for m in spares if m in only or not only]
+    with_data = [m for m in spares if log_end(view.report(group.id, m))[1] > 0]
+    if awaits_restart(group, map, view):
+        spares = with_data
     if not spares:
         return None
     if group.carries and (target := map.groups.get(group.carries[1])):
@@ -208,8 +222,7 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
     load, zones = replica_counts(map.groups.values()), zones_of(used, map.nodes)
 
     def rank(member: Member) -> tuple[bool, bool, float, str]:
-        has_data = log_end(view.report(group.id, member))[1] > 0
-        return preference(map.nodes[member.node], zones, load, has_data=has_data)
+        return preference(map.nodes[member.node], zones, load, has_data=member in with_data)
 
     best = min(spares, key=rank)
     return Roles(group.members, group.primary, (*group.learners, best))

@@ -91,6 +91,8 @@ class Context:
         self.tracer = Tracer(config.secret, lambda: self.now_ns, self.add_effect)
         self.now_ns = 0
         self.is_running = False
+        self.is_leaving = False
+        """Whether the node has announced its shutdown. Later heartbeats repeat that, or it would seem to be back."""
         self.map = ShardMap()
         self.peers: dict[str, Heartbeat] = {}
         """Newest heartbeat of each node."""

@@ -322,14 +322,15 @@ class NodeMachine(Context):
             reply(scope.filter_map(map) if scope and isinstance(map, dict) else map)
 
         if request.verb == "health":
-            return self._check_health(reply)
+            return self.check_health(self.now_ns, reply)
         if request.verb == "stats":
             stats = views.stats(self, self.suspicions.shown())
             return reply(scope.filter_stats(stats, self.map) if scope else stats)
         return on_map(self.map.public()) if request.cached else self._map_reader.read(on_map)
 
-    def _check_health(self, reply: Reply) -> None:
+    def check_health(self, now_ns: int, reply: Reply) -> None:
         """Reply to `health` when both the map's store and the other nodes have been checked."""
+        self.now_ns = now_ns
         if self._presence.is_full:
             return reply(Overloaded("too many health requests in progress; send it again"))
         found: dict[str, Any] = {}
@@ -440,7 +441,7 @@ class NodeMachine(Context):
             self.replicas.use(group).log.step_down("the node is shutting down")
         self._watches.leave()
         if self.is_running:
-            self._presence.publish(leaving=True)
+            self._presence.leave()
 
     def reconnected(self, now_ns: int) -> None:
         """Read the map and send a heartbeat, after the connection to NATS was lost."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.machine import Halt, Publish
@@ -156,7 +155,7 @@ class Presence(TimedComponent):
         if self._has_joined and id not in map.nodes and map.map_version >= node.map.map_version:
             self._has_joined = False
             node.warn(f"node {id} is removed from the cluster; restart it to join again")
-            self.publish(leaving=True)
+            self.leave()
             node.add_effect(Halt(0, "removed"))
 
     # ---- heartbeats ----
@@ -171,11 +170,15 @@ class Presence(TimedComponent):
     def interval_ns(self) -> int:
         return int(settings_of(self._node.map, self._node.knobs).heartbeat_interval_s * SECOND_NS)
 
-    def publish(self, leaving: bool = False) -> None:
+    def leave(self) -> None:
+        self._node.is_leaving = True
+        self.publish()
+
+    def publish(self) -> None:
         node = self._node
         self._sent_ns = node.now_ns
         self._timers.start_once("count", node.now_ns + COUNT_INTERVAL_NS)
-        beat = replace(heartbeat_of(node, node.replicas.values()), leaving=leaving)
+        beat = heartbeat_of(node, node.replicas.values())
         node.add_effect(Publish(node.config.subjects.heartbeat(node.config.id), beat.encode()))
 
     def _count_shards(self) -> None:
@@ -193,6 +196,7 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         version=config.version, value_bytes_max=node.sizes.value,
         map_version=node.map.map_version, clock_ms=config.clock(), trouble=node.trouble,
         groups=[_report(replica, node.map) for replica in replicas], cpu=cpu, idle_cores=idle_cores,
+        leaving=node.is_leaving,
     )  # fmt: skip
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, settings_of
 from nodes.server.presence import heartbeat_of
+from nodes.server.readiness import why_not_ready
 
 if TYPE_CHECKING:
     from bus_kv.core.loads import Load
@@ -49,6 +50,7 @@ def health(
         "reasons": reasons,
         "serving": not not_served,
         "node": node.config.id,
+        "not_ready": why_not_ready(node.config.id, node.map, beats, store_trouble),
         "map_version": node.map.map_version,
         "shards": len(node.map.shards),
         "groups": len(node.map.groups),

@@ -2,11 +2,9 @@
 
 import asyncio
 import gzip
-import socket
 import threading
 import urllib.request
 from collections.abc import Iterator
-from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -33,6 +31,7 @@ from observability.catalogue import (
     prometheus_label,
 )
 from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.probes import free_ports
 
 KINDS = {"sum": COUNTER, "gauge": GAUGE, "histogram": HISTOGRAM}
 
@@ -83,12 +82,6 @@ def collector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Collector]:
     collector.server.shutdown()
     thread.join()
     collector.server.server_close()
-
-
-def free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        probes = [stack.enter_context(socket.create_server(("", 0))) for _ in range(count)]
-        return [probe.getsockname()[1] for probe in probes]
 
 
 async def scrape(port: int) -> dict[tuple[str, str], set[frozenset[str]]]:

@@ -15,7 +15,7 @@ from bus_kv.chaos.history import Outcome
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.ranges import Ranges, prefix_of, token_range
 from coordinator.machine import recovery
-from coordinator.machine.roles import can_take_over, last_active
+from coordinator.machine.roles import last_active
 from tests.simulator import spare
 from tests.simulator.disk import LogEnd
 from tests.simulator.logs import read_log
@@ -125,7 +125,7 @@ class Disaster:
     def _needs_recovery(self, group: str) -> bool:
         last = last_active(self._cluster.map().groups[group])
         left = [m for m in last.members if m.incarnation not in self._lost] if last else []
-        return last is not None and not can_take_over(last, left)
+        return last is not None and not last.can_be_sealed_by(left)
 
     def _on_answer(self, message: Publish) -> None:
         plan = json.loads(message.body) if message.subject == self._inbox else {}

@@ -10,7 +10,7 @@ import pytest
 from bus_kv.core.machine import Publish, Received, Responded, SendRequest, Stored, StoreGet
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import decode_body
-from bus_kv.protocol.messages import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport
+from bus_kv.protocol.messages import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
 from bus_kv.protocol.shard_map import (
     Member,
     ShardMap,
@@ -100,3 +100,13 @@ def test_a_second_failure_is_reported_as_an_outage() -> None:
 def test_a_shard_that_is_being_created_is_not_served() -> None:
     health = examined(beats(), map=replace(MAP, shards={"s1": a_shard(state=ShardState.NEW)}))
     assert (health["status"], health["serving"]) == ("degraded", False)
+
+
+def test_a_node_that_has_announced_its_shutdown_does_not_seem_to_be_back() -> None:
+    node = NodeMachine(NodeConfig("n3", "i3", (1, "r"), Subjects(), 1 << 20, b"secret"), Knobs())
+    node.start(0)
+    node.on_deadline(SECOND_NS)
+    node.leave(SECOND_NS)
+    reply = node.express(Received("node", "", HEARTBEAT_REQUEST, "_INBOX.x"))
+    assert reply is not None
+    assert decode_heartbeat(reply.body).leaving

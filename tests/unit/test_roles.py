@@ -1,13 +1,16 @@
 """The choice of roles in a group, from the map and the heartbeats."""
 
+from dataclasses import replace
 from itertools import permutations
 
 import pytest
 
+from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import (
     GroupState,
     Member,
+    NodeState,
 )
 from coordinator.machine.cluster_view import ClusterView
 from coordinator.machine.roles import Roles
@@ -89,3 +92,27 @@ def test_all_former_members_of_an_orphaned_attempt_are_polled() -> None:
     nodes = nodes_of(members)
     map = a_map(group, nodes=nodes.values())
     assert nodes_to_poll(map, view(n1=(5, 9))) == {"n2", "n3"}
+
+
+@pytest.mark.parametrize(
+    ("is_orderly", "state", "down_s", "members", "waits"),
+    [
+        (True, NodeState.DOWN, 10, (N1, N2), True),
+        (False, NodeState.DOWN, 10, (N1, N2), False),
+        (True, NodeState.DOWN, Knobs().restart_wait_s, (N1, N2), False),
+        (True, NodeState.DRAINED, 10, (N1, N2), False),
+        (True, NodeState.DOWN, 10, (N1,), False),
+    ],
+)
+def test_a_spare_node_copies_a_group_unless_a_member_is_restarting(
+    is_orderly: bool, state: NodeState, down_s: float, members: tuple[Member, ...], waits: bool
+) -> None:
+    stopped, spare = Member("n3", "i3"), Member("n4", "i4")
+    nodes = nodes_of((*members, stopped, spare))
+    nodes["n3"] = replace(nodes["n3"], state=state)
+    group = a_group(epoch=EPOCH, nonce=NONCE, members=members)
+    known = view(n1=(5, 9), n2=(5, 9), n3=(4, 8), n4=(0, 0))
+    known.beats["n3"] = replace(known.beats["n3"], leaving=is_orderly)
+    known.down, known.downtime_ns = {"n3"}, lambda _: int(down_s * SECOND_NS)
+    roles = next_roles(group, a_map(group, nodes=nodes.values()), known)
+    assert roles == (None if waits else Roles(members, "n1", (spare,)))
