@@ -131,14 +131,11 @@ class Control:
     def _on_notices(self, fields: dict[str, Any], _reply: Reply) -> None:
         """Handle the one-way messages that another node's replicas sent in one turn."""
         replicas = self._node.replicas
-        for unchecked in fields["items"]:
-            try:
-                item = self._check(unchecked, NOTICES)
-            except (
-                MalformedRequest
-            ) as error:  # a notice of a newer release must not drop the others
-                self._node.drop("notices", error)
-                continue
+        # A newer release may send other types. They must not make this node drop the acknowledgements beside them.
+        known = [
+            i for i in fields["items"] if type(i.get("type")) is not str or i["type"] in NOTICES
+        ]
+        for item in [self._check(item, NOTICES) for item in known]:
             replicas.run_deferred_of(item["group"])
             replica = replicas.get(item["group"])
             if replica is None:

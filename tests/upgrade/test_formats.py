@@ -203,6 +203,7 @@ def test_a_map_of_the_first_release_is_refused() -> None:
 def node_effects(event: Any) -> tuple[NodeMachine, list[Any]]:
     node = NodeMachine(NodeConfig("n1", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     node.restore_map(to_document(MAP))
+    node.membership.new_replica(MAP.groups["g1"])
     node.step(event, SECOND_NS)
     node.on_deadline(SECOND_NS)
     return node, node.take_ready(SECOND_NS).effects
@@ -227,9 +228,11 @@ def test_a_node_refuses_an_unknown_message_at_once() -> None:
 
 
 def test_an_unknown_notice_does_not_drop_the_others() -> None:
-    items = [{"type": "future"}, {"type": "future"}, {"type": "here", "group": "g1"}]
-    node, _ = node_effects(Received("node", "", encode_cbor({"type": "notices", "items": items})))
-    assert node.dropped.counts == {"notices": 2}
+    items = [{"type": "future"}, {"type": "refused", "group": "g1", "promised": [9, "t9"]}]
+    _, effects = node_effects(
+        Received("node", "", encode_cbor({"type": "notices", "items": items}))
+    )
+    assert StoreGet in map(type, effects), "the refusal makes the node read the map"
 
 
 def test_an_unknown_operation_is_not_applied_as_a_put() -> None:
