@@ -244,7 +244,7 @@ async def test_a_healthy_cluster_has_no_findings(bus_kv: Command):
     assert "PROBLEM" not in ran.text
     checks = (await bus_kv("doctor", "--json")).document()["checks"]
     assert [check["check"] for check in checks] == [
-        "nodes", "coordinator", "map", "service", "members", "zones",
+        "nodes", "coordinator", "map", "releases", "service", "members", "zones",
     ]  # fmt: skip
     assert all(check["ok"] for check in checks)
     nothing = await bus_kv("doctor", "--restore-map", "--yes")

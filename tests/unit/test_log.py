@@ -12,7 +12,8 @@ from bus_kv.core.disk import Append, EntryRow, LogRead, Trim
 from bus_kv.core.machine import AppendCompleted
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import encode_cbor
-from nodes.storage.log import LOG_NAME, NodeLog
+from bus_kv.protocol.format import FORMAT
+from nodes.storage.log import LOG_NAME, DiskError, NodeLog
 from tests.support.command import DEADLINE_S
 
 
@@ -84,7 +85,8 @@ def test_deleted_pages_are_not_overwritten(log: Log, tmp_path: Path) -> None:
 
 
 def shard_map(version: int, **epochs: int) -> dict[str, Any]:
-    return {"map_version": version, "shards": {id: {"epoch": e} for id, e in epochs.items()}}
+    shards = {id: {"epoch": epoch} for id, epoch in epochs.items()}
+    return {"map_version": version, "format": FORMAT, "shards": shards}
 
 
 def map_after(directory: Path, *changes: dict[str, Any]) -> Any:
@@ -101,8 +103,13 @@ def map_after(directory: Path, *changes: dict[str, Any]) -> Any:
 
 
 def test_the_map_is_remembered_change_by_change(tmp_path: Path) -> None:
-    gone = {"map_version": 2, "shards": {"s2": None, "s3": {"epoch": 2}}}
+    gone = {**shard_map(2), "shards": {"s2": None, "s3": {"epoch": 2}}}
     assert map_after(tmp_path, shard_map(1, s1=1, s2=1), gone) == shard_map(2, s1=1, s3=2)
+
+
+def test_a_map_raises_the_format_of_the_directory_and_never_lowers_it(tmp_path: Path) -> None:
+    with pytest.raises(DiskError, match=f"has format {FORMAT + 1}"):
+        map_after(tmp_path, {**shard_map(1), "format": FORMAT + 1}, shard_map(2))
 
 
 def test_a_read_of_many_small_entries_fits_into_one_message(log: Log) -> None:
