@@ -29,6 +29,7 @@ from bus_kv.protocol.codec import (
     encode_cbor,
     shaped,
 )
+from bus_kv.protocol.format import FORMATS, Formats
 from bus_kv.protocol.ranges import NO_HAND_OVER, HandOver, Ranges
 from bus_kv.protocol.shard_map import (
     DeletedRange,
@@ -63,8 +64,8 @@ class ReplicaReport:
 
     id: Id
     epoch: Count
-    """The promised epoch; `token` is its epoch token."""
-    token: Text
+    """The promised epoch. With `nonce` it names the promised attempt."""
+    nonce: Text
     status: Text
     last: Position
     commit_seq: Count
@@ -93,6 +94,7 @@ class Heartbeat:
     zone: Text | None = None
     weight: Weight = 1
     version: Text = ""
+    """The release."""
     value_bytes_max: Count = 0
     map_version: Count = 0
     clock_ms: TimeMs = 0
@@ -104,6 +106,7 @@ class Heartbeat:
     """Fraction of a core that the serving thread used recently."""
     idle_cores: Annotated[float, Meta(ge=0, le=10**6)] = 0.0
     """Idle cores of the node's machine in the same period; 0 if unknown."""
+    formats: Formats = FORMATS
     _by_id: dict[str, ReplicaReport] | None = field(
         default=None, init=False, compare=False, repr=False
     )
@@ -127,9 +130,30 @@ def decode_heartbeat(body: bytes) -> Heartbeat:
     A heartbeat may list thousands of shards, so this bypasses the slower `decode_body`.
     """
     try:
-        return _decoder.decode(body)
+        beat = _decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise MalformedRequest(str(error).replace("$.", "")) from None
+    if b'"formats"' not in body:  # release 0.1.0
+        beat.formats = (0, 0)
+    return beat
+
+
+@dataclass(frozen=True, slots=True)
+class CoordinatorBeat:
+    """The heartbeat of a coordinator. It tells the active one which releases the standbys run."""
+
+    coordinator: Id
+    release: Text
+    formats: Formats = FORMATS
+    leaving: bool = False
+
+    def encode(self) -> bytes:
+        return msgspec.json.encode(self)
+
+
+def decode_coordinator_beat(body: bytes) -> CoordinatorBeat:
+    """Raises MalformedRequest."""
+    return shaped(decode_body(body)[1], CoordinatorBeat)
 
 
 # ---- requests to a node, and messages between replicas ----
@@ -149,7 +173,7 @@ class _AboutGroup(_Message):
 
 class _Replica(_AboutGroup):
     epoch: Count
-    token: Text
+    nonce: Text
 
 
 class _Hello(_Message):
@@ -207,7 +231,7 @@ class _Items(_Message):
 _Head = TypedDict(
     "_Head",
     {
-        "type": str, "group": Id, "epoch": Count, "token": Text, "from": Id, "to": dict[str, str],
+        "type": str, "group": Id, "epoch": Count, "nonce": Text, "from": Id, "to": dict[str, str],
         "round": Count, "at": Count, "fully_replicated": Count, "begun": Count,
     },
 )  # fmt: skip
@@ -513,6 +537,7 @@ class Suspicion(TypedDict):
 
 class _Change(TypedDict):
     map_version: Count
+    format: Count
     previous: Count
     writers: tuple[str, str]
     last_epoch: Count

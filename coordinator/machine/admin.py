@@ -70,6 +70,7 @@ from coordinator.machine.layout import (
 from coordinator.machine.recovery import Recovery
 from coordinator.machine.roles import is_stopped
 from coordinator.machine.shard_balance import expedite_spare_groups, pinned_shards
+from coordinator.machine.upgrade import has_heard_all, upgrade_status, with_newest_format
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -100,6 +101,7 @@ _FIELDS = {
     "create_shard": {"shard", "keyspace", "start", "end", "group"}, "delete_shard": {"shard", "force"},
     "split": {"shard", "at", "by_load"}, "merge": {"left", "right"}, "cancel": {"shard"},
     "recover": {"plan", "lost"}, "restore": set(), "check": set(), "failovers": {"shard"}, "operations": {"id"},
+    "upgrade": {"finish"},
 }  # fmt: skip
 
 
@@ -159,6 +161,7 @@ class Admin:
             "delete_shard": self._delete_shard, "split": self._split, "merge": self._merge,
             "cancel": self._cancel, "recover": self._recover, "restore": self._restore,
             "check": self._check, "failovers": self._list_failovers, "operations": self._list_operations,
+            "upgrade": self._upgrade,
         }  # fmt: skip
         check = begin[verb](fields, map)
         self._view.delays.block("move", pinned_shards(verb, fields, map), self._knobs.tidy_after_s)
@@ -197,9 +200,9 @@ class Admin:
         """Have `next_map` apply `change` until `check` returns a reply or `change` raises a refusal."""
         refusals: list[BusKVError] = []
 
-        def checked(old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+        def checked(old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
             try:
-                new = change(old, view, token)
+                new = change(old, view, nonce)
                 if len(new.shards) > len(old.shards):
                     self._check_room(new)
             except BusKVError as refusal:
@@ -424,7 +427,7 @@ class Admin:
 
     def _delete(self, verb: str, about: str, deletion: Deletion, done: dict[str, Any]) -> Check:
         return self._change(
-            verb, about, lambda old, _view, token: deletion.change(old, token),
+            verb, about, lambda old, _view, nonce: deletion.change(old, nonce),
             lambda new: {**done, "keys": deletion.keys} if deletion.is_done(new) else None,
         )  # fmt: skip
 
@@ -530,6 +533,17 @@ class Admin:
             {"map_version": new.map_version} if not self._view.is_behind(new) else None
         )
 
+    def _upgrade(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        if not flag_field(fields, "finish"):
+            return partial(upgrade_status, view=self._view)
+
+        def check(new: ShardMap) -> dict[str, Any] | None:
+            status = upgrade_status(new, self._view)
+            is_done = has_heard_all(new, self._view) and new.format >= status["newest"]
+            return {**status, "former": map.format} if is_done else None
+
+        return self._change("upgrade", "", _plain(with_newest_format, self._view), check)
+
     def _check(self, fields: dict[str, Any], map: ShardMap) -> Check:
         del fields, map
         return lambda map: {
@@ -541,7 +555,7 @@ class Admin:
 
 def _plain(change: Callable[..., ShardMap], *arguments: Any) -> Change:
     """Adapt a function that takes the map as its last argument to a `Change`."""
-    return lambda map, _view, _token: change(*arguments, map)
+    return lambda map, _view, _nonce: change(*arguments, map)
 
 
 def _split_at(whole: Shard, at: bytes, map: ShardMap) -> dict[str, Any] | None:

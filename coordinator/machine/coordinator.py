@@ -13,13 +13,24 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.counters import Endpoint
-from bus_kv.core.machine import Publish, Ready, Received, Responded, StoreCas, Stored, StoreGet
+from bus_kv.core.machine import (
+    Halt,
+    Publish,
+    Ready,
+    Received,
+    Responded,
+    StoreCas,
+    Stored,
+    StoreGet,
+)
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, decode_body, encode_body, encode_json
+from bus_kv.protocol.format import UnusableFormat
 from bus_kv.protocol.messages import (
+    decode_coordinator_beat,
     decode_heartbeat,
     decode_operation,
     decode_suspicion,
@@ -55,6 +66,7 @@ from coordinator.machine.recovery import (
 from coordinator.machine.roles import new_epochs
 from coordinator.machine.shard_balance import with_factors
 from coordinator.machine.takeover import Takeovers, next_groups, nodes_to_poll
+from coordinator.machine.upgrade import Coordinators
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -78,7 +90,7 @@ class CoordinatorMachine:
         self.knobs = knobs
         self._context = context = Context(config, knobs, lambda node: self._monitor.poll(node))
         self._view = view = context.view
-        nonce = config.token()
+        nonce = config.nonce()
         self.dropped = context.dropped
         self.endpoint = Endpoint()
         self.lease = Lease(context, nonce)
@@ -91,6 +103,7 @@ class CoordinatorMachine:
             view, context.ask, lambda: context.now_ns, context.retry_ns
         )
         self._balancer = AutoBalancer(view, knobs, config.max_payload_bytes)
+        self._coordinators = Coordinators(context)
         self._admin = Admin(view, self.operations, knobs, config.max_payload_bytes)
         self._reporter = Reporter(context, self.operations, nonce.encode())
         self._is_dirty = True
@@ -120,7 +133,13 @@ class CoordinatorMachine:
     def start(self, now_ns: int) -> None:
         self._context.now_ns = now_ns
         self.lease.refresh()
+        self._coordinators.start()
         self._context.timers.start("maintenance", now_ns + SECOND_NS, self._maintain)
+
+    def leave(self) -> None:
+        """Release the lease, so that a standby need not wait for it to expire, and announce the shutdown."""
+        self.lease.release()
+        self._coordinators.beat(leaving=True)
 
     def reconnected(self, now_ns: int) -> None:
         self._detector.on_resume(now_ns)
@@ -129,6 +148,13 @@ class CoordinatorMachine:
 
     def step(self, event: Event, now_ns: int) -> None:
         self._context.now_ns = now_ns
+        try:
+            self._on_event(event)
+        except UnusableFormat as error:
+            self.lease.release()  # this coordinator writes no map any more (V4)
+            self._context.emit(Halt(1, str(error)))
+
+    def _on_event(self, event: Event) -> None:
         match event:
             case Received():
                 self._is_dirty |= event.channel in ("heartbeat", "admin")
@@ -156,6 +182,8 @@ class CoordinatorMachine:
                 self._detector.on_suspicion(message.name, report["by"], report["reason"], now_ns)
             case "heartbeat":
                 self._monitor.on_heartbeat(decode_heartbeat(message.body))
+            case "coordinator":
+                self._coordinators.on_heartbeat(decode_coordinator_beat(message.body))
             case "admin":
                 self._on_admin(message)
             case "failover" | "operation":
@@ -225,7 +253,7 @@ class CoordinatorMachine:
         system_ms = self.config.clock() if self.config.clock else now_ms
         view.clocks.compare(system_ms - now_ms, len(self.map.nodes))
         view.now_ms = now_ms + view.clocks.ahead_ms
-        wanted = next_map(self.map, view, self.knobs, self.config.token)
+        wanted = next_map(self.map, view, self.knobs, self.config.nonce)
         if wanted is not self.map:
             self._wanted = wanted
             self._wanted_document = document = to_document(wanted)
@@ -340,6 +368,7 @@ class CoordinatorMachine:
             self._reporter.publish(self.operations.on_tick(self.map, self._view))
         collect_maps(context, self._monitor.poll)
         self._balancer.on_tick(self.map, now_ns)
+        self._coordinators.on_tick()
 
     def _poll_nodes(self) -> None:
         context = self._context
@@ -384,23 +413,23 @@ class CoordinatorMachine:
 # ---- the next map: pure functions ----
 
 
-def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, token: Callable[[], str]) -> ShardMap:
+def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[], str]) -> ShardMap:
     """Return the map with all changes that are due, or `old` itself if there are none."""
     if newest := map_to_restore(view, old):
-        return restored_map(old, newest, view, token)
+        return restored_map(old, newest, view, nonce)
     if any(beat.map_version > old.map_version for beat in view.beats.values()):
         return old  # the map is stale, or the store has lost data (R10)
-    map = _with_roles(old, view, token)
+    map = _with_roles(old, view, nonce)
     if not old.keyspaces and map is old:
-        map = first_layout(old, view, knobs, token)
+        map = first_layout(old, view, knobs, nonce)
     for change in [*view.changes.values()] if old.keyspaces else ():
-        map = change(map, view, token)
+        map = change(map, view, nonce)
         if _identities(old) - _identities(map):
             break  # a stopped group was deleted: reply to that before its ranges are reused
     map = with_factors(map)
     if map.groups == old.groups:
-        map = with_balance(map, view, token)
-    map = with_shard_moves(map, view, token)
+        map = with_balance(map, view, nonce)
+    map = with_shard_moves(map, view, nonce)
     map = with_log_ranges(map, view)
     # Completions come last, so that an operator's change cannot undo one within the same version.
     map = with_confirmed_ranges(map, view)
@@ -408,25 +437,26 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, token: Callable[[],
     map = without_unused(map, view)
     if map is old:
         return old
+    assert map.format >= old.format, "V2: the format never falls"
     for id, group in map.groups.items():
         before = old.groups.get(id)
-        if before and (before.epoch, before.token) == (group.epoch, group.token):
+        if before and (before.epoch, before.nonce) == (group.epoch, group.nonce):
             assert before.primary == group.primary, "R7: an epoch has one primary"
             assert before.members == group.members, "members change only with the epoch"
         else:
             assert max(old.last_epoch, view.epoch_floor) < group.epoch <= map.last_epoch, "I1"
             assert group.state is GroupState.RECOVERING, "I3: an epoch opens before it serves"
-    return map.changed(writer=token())
+    return map.changed(writer=nonce())
 
 
 def _identities(map: ShardMap) -> set[tuple[str, int]]:
     return {(id, group.created) for id, group in map.groups.items()}
 
 
-def _with_roles(old: ShardMap, view: ClusterView, token: Callable[[], str]) -> ShardMap:
+def _with_roles(old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Update the node states and reconfigure groups. If no group needs that, start or end replica moves."""
     map = replace(old, nodes=_next_nodes(old, view))
-    groups = next_groups(map, view, token)
+    groups = next_groups(map, view, nonce)
     if groups == old.groups:
         requested = {
             id: replace(groups[id], move=move)
@@ -454,7 +484,9 @@ def _next_nodes(old: ShardMap, view: ClusterView) -> dict[str, Node]:
         ahead_ms = view.clocks.off.get(id, 0)
         if known is not None and known.clock_ahead_ms and ahead_ms:
             ahead_ms = known.clock_ahead_ms  # measurements jitter; avoid rewriting the map
-        nodes[id] = Node(id, beat.incarnation, state, beat.zone, beat.weight, ahead_ms)
+        nodes[id] = Node(
+            id, beat.incarnation, state, beat.zone, beat.weight, ahead_ms, beat.version, beat.formats
+        )  # fmt: skip
     for id, node in old.nodes.items():
         if id in view.down and id not in view.beats and node.state is NodeState.UP:
             nodes[id] = replace(node, state=NodeState.DOWN)
