@@ -93,6 +93,7 @@ def _entries() -> dict[str, Sample]:
             ttls_ms={1: 1000}, indexes=[0, 1], consistency="all", traces=[(0, 2, TRACE)],
         ),
         "commands": _write([(INCR, b"42", new), (TOUCH, b"v", b.REPLACED)], ttls_ms={1: 5}),
+        "absolute expiry": _write([(b.PUT, b"v", new)], ttls_ms={0: -1_800_000_000_000}),
         "expiry": _write([(b.EXPIRE, None, gone)], client="", numbers=()),
         "delete_prefix": _write(
             [(b.DELETE_PREFIX, None, done), (b.DELETE, None, gone), (b.DELETE_PREFIX, None, done)]
