@@ -93,7 +93,7 @@ async def load(
     expired meanwhile are skipped. Missing keyspaces of a dump are created. A dump that was cut off is an error.
 
     Loading the same file again is safe. Progress is recorded next to the file, so an interrupted load resumes when
-    you repeat the command.
+    you repeat the command. It starts over if a keyspace that it had written to is empty again.
 
     --from-bucket copies the newest value of each key, with the time that it has left to live, and deletes the keys
     that the bucket marks as deleted. --follow reports when it has caught up, and then applies each change. On Ctrl-C
@@ -218,6 +218,8 @@ class _Loader:
     seconds: float = 0.0
     is_finished: bool = False
     _in_flight: deque[tuple[asyncio.Task[None], Chunk]] = field(default_factory=deque)
+    _at_quorum: set[str] = field(default_factory=set)
+    """The keyspaces of level ONE, if the file is a dump. At that level a failover could lose loaded rows (D5)."""
 
     async def run(self, db: Client) -> None:
         """Load the file. Raises RowsError, BusKVError, or CommandFailed if the progress cannot be saved."""
@@ -229,12 +231,14 @@ class _Loader:
             if dump.contents is not None:
                 keyspaces = dump.contents.keyspaces
                 await create_keyspaces(self.call, db, keyspaces, self.where["keyspace"])
+                known = (await db.map())["keyspaces"]
+                self._at_quorum = {name for name in known if known[name]["consistency"] == "one"}
         else:
             wanted = None if shape.json_value else shape.wanted()
             file = await self._read(lambda: open_rows(self.stream, self.kind, wanted))
         if file.columns is not None and (unused := shape.unused(file.columns)):
             self.call.out.note(f"ignored columns: {', '.join(unused)}; see --json-value")
-        self._resume(file.unit)
+        await self._resume(db, file.unit)
         started_s = perf_counter()
         size = os.fstat(self.stream.fileno()).st_size if _is_regular(self.stream) else None
         # A pipe has no size, but a dump says roughly how many lines follow.
@@ -271,11 +275,17 @@ class _Loader:
     def rows_per_s(self) -> float:
         return self.rows / max(self.seconds, 1e-9)
 
-    def _resume(self, unit: str) -> None:
+    async def _resume(self, db: Client, unit: str) -> None:
         if self.saved is None:
             return
         try:
             self.done = self.saved.read() or self.done
+            for name in sorted(self.done.keyspaces):
+                # The keyspace or the whole cluster may have been replaced since the last run.
+                if not [e async for e in db.scan(keyspace=name, consistency="quorum", limit=1)]:
+                    self.call.out.note(f"starting over, because keyspace {name} is empty again")
+                    self.done = Done()
+                    break
             # Fail before loading anything if the progress file is not writable.
             self.saved.write(self.done)
         except OSError as error:
@@ -318,11 +328,17 @@ class _Loader:
         )
 
     async def _put(self, db: Client, chunk: Chunk) -> None:
-        where = self.where | {"keyspace": self.where["keyspace"] or chunk.keyspace or "default"}
+        keyspace = self._keyspace_of(chunk)
+        level = self.where["consistency"] or ("quorum" if keyspace in self._at_quorum else None)
         chunk.drop_expired(int(time() * 1000))
         for ttl_ms, pairs in chunk.by_ttl().items():
             expires_at = chunk.expires_at if ttl_ms is None else None
-            await db.put_many(pairs, ttl_ms=ttl_ms, expires_at=expires_at, **where)
+            await db.put_many(
+                pairs, ttl_ms=ttl_ms, expires_at=expires_at, keyspace=keyspace, consistency=level
+            )
+
+    def _keyspace_of(self, chunk: Chunk) -> str:
+        return self.where["keyspace"] or chunk.keyspace or "default"
 
     async def _finish_oldest(self, advance: Callable[[], None]) -> None:
         """Wait for the oldest chunk and record the progress up to its end."""
@@ -332,7 +348,8 @@ class _Loader:
         for problem in chunk.bad[: max(BAD_ROWS_SHOWN_MAX - self.done.bad, 0)]:
             self.call.out.note(f"skipped {problem}")
         rows, bad = self.done.rows + chunk.count, self.done.bad + len(chunk.bad)
-        self.done = Done(chunk.end, rows, bad, self.done.expired + chunk.expired)
+        keyspaces = self.done.keyspaces | ({self._keyspace_of(chunk)} if chunk.rows else set())
+        self.done = Done(chunk.end, rows, bad, self.done.expired + chunk.expired, keyspaces)
         if self.saved is not None:
             try:
                 self.saved.write(self.done)

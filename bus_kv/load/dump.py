@@ -23,6 +23,8 @@ _FORMAT = 1
 _FIRST_LINE = msgspec.json.encode({_FIRST: _FORMAT}) + b"\n"
 _HEAD_LINES = 2
 _TAIL_BYTES = 256
+_LINE_BYTES_MAX = 6 * (64 << 20)
+"""NATS allows messages of 64 MB, and JSON writes a control character as six bytes."""
 _CUT_OFF = "the dump was cut off before its last line: run bus-kv dump again"
 
 
@@ -143,7 +145,7 @@ class DumpReader:
         self._unread = [first]
         cells, _ = json_cells(first) if _FIRST.encode() in first[:_TAIL_BYTES] else ({}, "")
         if cells.keys() == {_FIRST}:
-            self._unread = []
+            self._unread, self._lines.bytes_max = [], _LINE_BYTES_MAX
             self.contents = self._read_contents(cells[_FIRST])
             if stream.seekable() and not _has_last_line(stream):
                 raise RowsError(_CUT_OFF)

@@ -91,19 +91,20 @@ class Lines:
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
         self.position = Position()
+        self.bytes_max = LINE_BYTES_MAX
 
     def __iter__(self) -> Lines:
         return self
 
     def __next__(self) -> bytes:
-        line = self._stream.readline(LINE_BYTES_MAX)
+        line = self._stream.readline(self.bytes_max)
         if not line:
             raise StopIteration
         offset, number = self.position
         if line.startswith(SCAN_START) and not line.endswith(b"\n"):
             line += self._stream.readline()  # as long as it is, `scan` has held it in memory too
-        elif len(line) == LINE_BYTES_MAX:
-            raise RowsError(f"line {number + 1} is longer than {LINE_BYTES_MAX} bytes")
+        elif len(line) == self.bytes_max:
+            raise RowsError(f"line {number + 1} is longer than {self.bytes_max} bytes")
         self.position = Position(offset + len(line), number + 1)
         return line if offset else line.removeprefix(_BOM)
 
@@ -234,6 +235,8 @@ class Done(msgspec.Struct):
     rows: int = 0
     bad: int = 0
     expired: int = 0
+    keyspaces: frozenset[str] = frozenset()
+    """The keyspaces that have received rows."""
 
 
 @dataclass

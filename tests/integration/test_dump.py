@@ -10,7 +10,12 @@ from typing import Any
 import pytest
 
 import bus_kv
-from tests.support.cluster import Cluster, cluster_on, until
+from bus_kv.knobs import TTL_MS_MAX
+from bus_kv.protocol.batch import EXPIRES_AT_MAX, PUT, Batch, decode_batch
+from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from bus_kv.protocol.commands import INCR, TOUCH
+from bus_kv.subjects import Subjects
+from tests.support.cluster import Cluster, cluster_on, flush, until
 from tests.support.command import DEADLINE_S, run_module, start_module
 
 HOUR_MS = 3_600_000
@@ -63,6 +68,33 @@ async def test_a_dump_is_loaded_whole_into_another_cluster(
         await copy.admin("config", {"consistency": "one"})
         assert "keeps its consistency one" in (await target.command("load", str(file))).err
         assert (await target.command("load", str(file), "--keyspace", "mixed")).code == 2
+
+
+async def test_a_load_starts_over_if_the_rows_of_its_last_run_are_gone(
+    cluster: Cluster, db: bus_kv.Client, tmp_path: Path
+):
+    await db.create_keyspace("orders")
+    await db.put_many({f"{i:04}": "v" for i in range(5000)}, keyspace="orders")
+    file = tmp_path / "orders.jsonl"
+    lines = (await cluster.command("dump")).out.splitlines(keepends=True)
+    file.write_bytes(b"".join([*lines[:-2], b"nonsense\n", lines[-1]]))
+    assert "BAD_ROW" in (await cluster.command("load", str(file))).err
+    await db.admin("delete_keyspace", {"keyspace": "orders", "force": True})
+    again = await cluster.command("load", str(file), "--skip-bad")
+    assert (again.code, len(await contents(db, "orders"))) == (0, 4999)
+    assert "starting over" in again.err
+
+
+async def test_a_dump_is_loaded_at_quorum_into_a_keyspace_of_level_one(cluster: Cluster):
+    """At the keyspace's own level, a failover could lose rows that the load has counted."""
+    await cluster.admin("config", consistency="one")
+    await cluster.bus.ok("put", key="k", value="v")
+    dump = (await cluster.command("dump")).out
+    requests = await cluster.bus.client.subscribe(Subjects(cluster.root).node_request("*"))
+    await flush(cluster.bus.client)
+    assert (await cluster.command("load", "-", stdin=dump)).code == 0
+    (sent,) = decode_cbor((await requests.next_msg(DEADLINE_S)).data)["requests"]
+    assert decode_batch(sent["batch"]).consistency == "quorum"
 
 
 async def test_pipes(cluster: Cluster, db: bus_kv.Client):
@@ -145,3 +177,23 @@ async def test_put_many_keeps_absolute_expiry_times(db: bus_kv.Client):
     for wrong in ([at], {"a": 0}, {"a": 1.5}, {"a": None}):
         with pytest.raises((TypeError, ValueError)):
             await db.put_many({"a": ""}, expires_at=wrong)
+
+
+async def test_extreme_expiry_times_of_any_write_stay_within_the_limits_of_a_ttl(
+    cluster: Cluster, db: bus_kv.Client
+):
+    await db.put("touched", "v")
+    keys, kinds = [b"put", b"touched", b"counted"], bytes([PUT, TOUCH, INCR])
+    epoch, subject = (await cluster.shard())["epoch"], Subjects(cluster.root).shard_request("s1")
+    for time_ms, is_valid in ((EXPIRES_AT_MAX + 1, False), (EXPIRES_AT_MAX, True)):
+        ttls_ms = dict.fromkeys(range(3), -time_ms)
+        batch = Batch(kinds, keys, [b"v", None, b"1"], "c", [1, 2, 3], ttls_ms=ttls_ms)
+        body = encode_cbor({"epoch": epoch, "batch": batch.encode()})
+        reply = await cluster.bus.client.request(subject, body, timeout=DEADLINE_S)
+        assert ("code" not in decode_cbor(reply.data)) == is_valid
+    await cluster.stop("n1")
+    cluster.restart("n1")
+    await cluster.wait_healthy()
+    (expires_at,) = {time_ms for _, time_ms in (await contents(db, "default")).values()}
+    assert abs(expires_at - TTL_MS_MAX - time.time() * 1000) < HOUR_MS
+    assert len((await db.sql("SELECT DISTINCT expires_at FROM kv")).rows) == 1

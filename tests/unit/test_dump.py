@@ -103,6 +103,14 @@ def test_a_scan_may_be_longer_than_other_lines(monkeypatch: pytest.MonkeyPatch):
     assert chunk.count == 50
 
 
+def test_a_large_value_is_read_back_although_json_makes_it_six_times_as_long():
+    value = bytes(3 << 20)
+    stream = io.BytesIO(dump_of([DumpRow("a", b"k", value, (1, 1), None)]))
+    shape = Shape(value_bytes_max=8 << 20)
+    chunk, *_ = chunks(DumpReader(stream), shape, START, skip_bad=False)
+    assert chunk.rows == {b"k": (value, None)}
+
+
 def test_a_file_is_replaced_whole_or_not_at_all(tmp_path: Path):
     path = tmp_path / "dump"
     path.write_text("old")
