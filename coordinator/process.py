@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
     from bus_kv.knobs import Knobs
     from bus_kv.runtime.connection import ConnectOptions
+    from bus_kv.runtime.nats_bus import MapStore
     from observability.catalogue import Reading
 
 log = logging.getLogger("bus_kv.coordinator")
@@ -39,6 +40,7 @@ REPLAY_ATTEMPTS = 5
 """Attempts to read past takeover events. JetStream may still be starting."""
 REPLAYED_MAX = 4000
 """Limit of the past events that are put into the inbox at once."""
+REPLICAS_CHECK_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,11 +118,12 @@ async def _serve(
         replays.append(asyncio.create_task(replay()))
 
     on_reconnect.append(reconnected)
+    repair = asyncio.create_task(_keep_store_replicated(store, machine))
     turns = asyncio.create_task(driver.run())
     stopping = asyncio.create_task(stop.wait())
     await asyncio.wait([turns, stopping], return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
-    for task in replays:
+    for task in (*replays, repair):
         task.cancel()
     halt = turns.result() if turns.done() else None
     if halt:
@@ -149,6 +152,21 @@ async def _replay_takeovers(
             driver.offer(Received("failover", last_token(subject), body))
         return
     log.warning("cannot read the history of takeovers: %s", reason)
+
+
+async def _keep_store_replicated(store: MapStore, machine: CoordinatorMachine) -> None:
+    """Repair a bucket that was created while a NATS server was missing. Otherwise one server's death stops failover."""
+    warned = ""
+    while True:
+        await asyncio.sleep(REPLICAS_CHECK_S)
+        try:
+            # Two coordinators at once could make JetStream choose two different sets of servers.
+            if machine.lease.active and await store.add_replicas():
+                log.info("the store of the shard map now has three replicas")
+        except BusError as error:
+            if error.message != warned:
+                warned = error.message
+                log.warning("the store of the shard map cannot get three replicas: %s", warned)
 
 
 async def _leave(machine: CoordinatorMachine, driver: Driver, bus: NatsBus) -> None:

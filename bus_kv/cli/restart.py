@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from bus_kv.cli.command import Call, CommandFailed
+from bus_kv.cli.output import ids_text
 from bus_kv.errors import BusKVError, Forbidden, MalformedRequest
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from bus_kv.client.client import Client
 
 POLL_S = 0.5
@@ -34,7 +37,8 @@ async def nodes_wait(
     """Wait until it is safe to stop the next node. Exits with 1 and the reasons after --timeout.
 
     That is the case when a coordinator is active, and every node that is not drained is running and is a full member
-    of its groups. Run the command before and after each restart of a rolling restart.
+    of its groups. Run the command before and after each restart of a rolling restart. It warns of what no waiting can
+    protect: groups with a single member, and writes at the level `all`.
 
     With NODE, the command waits only for that node, as its /readyz does. Use this while another node is down.
 
@@ -56,14 +60,26 @@ async def until_ready(call: Call, timeout_s: float, node: str | None = None) -> 
                 found = await _reasons(db, node)
                 good_rounds, reasons = 0 if found else good_rounds + 1, found or reasons
                 if good_rounds == ROUNDS_MIN:
-                    return
+                    break
                 if found and found != shown and not call.out.as_json:
                     print(f"waiting: {'; '.join(shown := found)}", file=sys.stderr, flush=True)
                 await asyncio.sleep(POLL_S)
+            for text in _exceptions(await db.map()) if node is None else ():
+                call.out.warning(text)
+            return
     found_text = f"after {timeout_s:g} s: {'; '.join(reasons)}"
     raise CommandFailed(
         "NOT_READY", f"{found_text}; do not stop another node, and run bus-kv doctor"
     )
+
+
+def _exceptions(map: dict[str, Any]) -> Iterator[str]:
+    """Yield what stopping a node interrupts although all nodes are ready."""
+    if lone := [f"{g['id']} on {g['primary']}" for g in map["groups"] if len(g["members"]) == 1]:
+        yield f"while its only member is stopped, a group does not serve: {ids_text(lone)}"
+    if strict := [name for name, k in map["keyspaces"].items() if k["consistency"] == "all"]:
+        names = ids_text(strict)
+        yield f"while a node is stopped, writes to these keyspaces get CONSISTENCY_NOT_MET: {names}"
 
 
 async def _reasons(db: Client, only: str | None) -> list[str]:

@@ -1,11 +1,13 @@
 """Real servers with our configurations: nats.conf, and the development one for each version."""
 
+import contextlib
 import re
 import shutil
 import socket
 from pathlib import Path
 
 import pytest
+from nats.js.errors import APIError
 
 from bus_kv.runtime.nats_program import (
     NatsServerError,
@@ -15,7 +17,8 @@ from bus_kv.runtime.nats_program import (
 )
 from bus_kv.runtime.nats_server import NatsCluster, NatsServer, next_free_port
 from bus_kv.subjects import Subjects
-from tests.support.cluster import Cluster, decode, until
+from tests.support.cluster import Cluster, cluster_on, decode, until
+from tests.support.command import run_module
 from tests.support.nats import container_nats, greeting
 
 NATS_CONF = Path(__file__).parents[2] / "nats.conf"
@@ -159,6 +162,39 @@ async def test_a_coordinator_waits_for_the_other_servers_of_its_nats(
             await cluster.close()
     finally:
         await servers.stop()
+
+
+async def test_a_coordinator_repairs_a_bucket_with_one_replica(tmp_path: Path) -> None:
+    """Afterwards the cluster survives the server that had the only replica."""
+    async with (
+        NatsCluster(tmp_path) as servers,
+        cluster_on(servers.urls[0], tmp_path, nodes=0) as cluster,
+    ):
+        jetstream, bucket = cluster.bus.client.jetstream(timeout=1), Subjects(cluster.root).bucket
+
+        async def is_created() -> bool:
+            with contextlib.suppress(APIError):
+                return bool(await jetstream.create_key_value(bucket=bucket, replicas=1))
+            return False
+
+        async def is_replicated() -> bool:
+            with contextlib.suppress(APIError):
+                peers = (await jetstream.stream_info(f"KV_{bucket}")).cluster
+                return bool(peers and [p.current for p in peers.replicas or ()] == [True, True])
+            return False
+
+        await until(is_created)
+        before = await jetstream.stream_info(f"KV_{bucket}")
+        cluster.start_coordinator()
+        cluster.start_node("n1")
+        await cluster.wait_healthy()
+        await until(is_replicated)
+        after = await jetstream.stream_info(f"KV_{bucket}")
+        assert after.config == before.config.evolve(num_replicas=3)
+        assert before.cluster is not None
+        await next(s for s in servers.servers if s.name == before.cluster.leader).kill()
+        where = ("--nats", ",".join(servers.urls), "--root", cluster.root)
+        assert (await run_module("bus_kv", "nodes", "wait", *where)).code == 0
 
 
 async def _replicas_of_map(cluster: Cluster) -> int:

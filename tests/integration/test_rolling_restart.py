@@ -33,6 +33,17 @@ async def test_a_rolling_restart_loses_nothing_and_leaves_a_spare_node_empty(
         assert "follows" not in cluster.log("n4")
 
 
+async def test_nodes_wait_names_what_a_restart_will_interrupt(cluster: Cluster) -> None:
+    assert "bus-kv:" not in (await cluster.command("nodes", "wait")).err
+    await cluster.admin("create_keyspace", keyspace="strict", consistency="all")
+    await cluster.admin("create_keyspace", keyspace="single", replication_factor=1)
+    ready = await cluster.command("nodes", "wait", "--json")
+    assert ready.document() == {"ready": True}
+    (lone,) = [g for g in (await cluster.bus.ok("map"))["groups"] if len(g["members"]) == 1]
+    assert f"{lone['id']} on {lone['primary']}" in ready.err
+    assert "CONSISTENCY_NOT_MET: strict" in ready.err
+
+
 async def test_a_node_is_ready_once_it_is_a_member_again(cluster: Cluster) -> None:
     (port,) = free_ports(1)
     await cluster.stop("n3")
