@@ -18,6 +18,7 @@ from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
 from bus_kv.protocol.requests import VERBS
+from bus_kv.protocol.shard_map import stored_map
 from bus_kv.runtime.clock import Clock, system_ms
 from bus_kv.runtime.driver import Driver
 from bus_kv.runtime.nats_bus import BusError, NatsBus
@@ -99,9 +100,11 @@ class NodeProcess:
             log.info("connected to NATS at %s", self._options.connection.addresses)
             timeout_s = self._options.knobs.store_timeout_ms / 1000
             store = self._bus.map_store(self._subjects.bucket, timeout_s)
-            await check_cluster_format(store, self._log.map_version())
+            document = await check_cluster_format(store, self._log.map_version())
             source = Source("bus_kv-node", self._options.id, bus_kv.__version__)
             self._build(store, span_exporter(source))
+            if refusal := self._machine.why_foreign(stored_map(document, self._machine.map)):
+                raise ProcessError(refusal)
             read = partial(readings, self._machine, self._driver, self._log, self._state)
             probe = partial(self._why_not_ready, stop)
             async with exported(source, read, self._options.metrics_port, probe):

@@ -65,10 +65,22 @@ class Endpoint:
         return sum([durations.total_ns for durations in self.outcomes.values()])
 
 
+FOREIGN_NODES_MAX = 1000
+"""Any client can publish heartbeats, so the names that are remembered need a limit."""
+
+
 class Dropped:
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
         """Invalid messages that were dropped, by kind."""
+        self._foreign: set[str] = set()
+
+    def note_foreign(self, node: str) -> list[Warn]:
+        """Return a warning for the first message from a node of another cluster."""
+        if node in self._foreign or len(self._foreign) >= FOREIGN_NODES_MAX:
+            return []
+        self._foreign.add(node)
+        return [Warn(f"node {node} belongs to another cluster and is ignored")]
 
     def note(self, kind: str, error: BusKVError) -> list[Warn]:
         """Count a dropped message. Return a warning for the 1st, 10th, 100th … of its kind."""

@@ -107,6 +107,8 @@ class Heartbeat:
     idle_cores: Annotated[float, Meta(ge=0, le=10**6)] = 0.0
     """Idle cores of the node's machine in the same period; 0 if unknown."""
     formats: Formats = FORMATS
+    cluster: Text = ""
+    """The cluster id in the node's map."""
     _by_id: dict[str, ReplicaReport] | None = field(
         default=None, init=False, compare=False, repr=False
     )
@@ -538,6 +540,7 @@ class Suspicion(TypedDict):
 class _Change(TypedDict):
     map_version: Count
     format: Count
+    cluster: Text
     previous: Count
     writers: tuple[str, str]
     last_epoch: Count

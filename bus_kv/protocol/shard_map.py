@@ -313,6 +313,8 @@ class ShardMap:
     was: tuple[DeletedRange, ...] = ()
     format: Count = FORMAT_OLDEST
     """The format that all processes write (format.py). It never falls (V2)."""
+    cluster: Text = ""
+    """The cluster's random id, from its first group on. It never changes (I7). The public map lacks it."""
 
     def __post_init__(self) -> None:
         if type(self.shards) is not _Shards:
@@ -487,6 +489,11 @@ def _checked(map: ShardMap) -> ShardMap:
     return map
 
 
+def are_different_clusters(one: str, other: str) -> bool:
+    """Compare two cluster ids. A new node and a store without a map have none, and fit every cluster."""
+    return bool(one and other) and one != other
+
+
 def settings_of(map: ShardMap, knobs: Knobs) -> Settings:
     """Return the map's settings, or the initial settings of a new cluster."""
     return map.settings or Settings(
@@ -548,6 +555,7 @@ def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
     return {
         "map_version": new.map_version,
         "format": new.format,
+        "cluster": new.cluster,
         "previous": old.map_version,
         "writers": [old.writer, new.writer],
         "last_epoch": new.last_epoch,
@@ -587,6 +595,7 @@ def apply_delta(old: ShardMap, change: dict[str, Any]) -> ShardMap | None:
         change["settings"], change["lost_epochs"],
         old.merged if change["merged"] is None else change["merged"],
         old.was if change["was"] is None else tuple(change["was"]), change["format"],
+        change["cluster"],
     )  # fmt: skip
     try:
         return _checked(new)
@@ -616,6 +625,7 @@ def document_change(old: ShardMap, new: ShardMap) -> dict[str, Any]:
     return {
         "map_version": new.map_version,
         **stamp(new.format),
+        "cluster": new.cluster,
         "last_epoch": new.last_epoch,
         "writer": new.writer,
         "keyspaces": to_builtins(new.keyspaces),
@@ -683,7 +693,7 @@ def _with_bounds(document: dict[str, Any]) -> dict[str, Any]:
 _REQUIRED: dict[type, tuple[str, ...]] = {
     ShardMap: (
         "map_version", "last_epoch", "writer", "keyspaces", "groups", "shards", "nodes", "settings",
-        "lost_epochs", "merged", "was", "format",
+        "lost_epochs", "merged", "was", "format", "cluster",
     ),
     Group: (
         "last_active", "attempts", "learners", "move", "created", "factor", "reconcile",

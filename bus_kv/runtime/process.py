@@ -96,14 +96,17 @@ async def unless_stopped(task: Coroutine[None, None, None], stop: asyncio.Event)
     return False
 
 
-async def check_cluster_format(store: MapStore, known_version: int = 0) -> None:
-    """Raise UnusableFormat before this process joins a cluster whose format it cannot use.
+async def check_cluster_format(store: MapStore, known_version: int = 0) -> dict[str, Any] | None:
+    """Return the stored map's document. Raise UnusableFormat if this process cannot use the cluster's format.
 
     A node must also start while the store is down, so this may check nothing. The machines check every map they read.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(FORMAT_CHECK_S):
-            check_document((await store.get(0, "map")).document, known_version)
+            document = (await store.get(0, "map")).document
+            check_document(document, known_version)
+            return document
+    return None
 
 
 def _fail(error: Exception | str, code: int) -> int:

@@ -527,6 +527,13 @@ class Admin:
         del fields
         if not self._view.is_behind(map):
             raise MalformedRequest("there is nothing to restore: no node has seen a newer map")
+        if self._view.has_several_clusters:
+            beats = sorted(self._view.beats.items())
+            ids = ", ".join([f"{node}: {beat.cluster}" for node, beat in beats if beat.cluster])
+            raise PreconditionFailed(
+                "the nodes belong to different clusters: stop those of the wrong one, then restart "
+                f"all coordinators ({ids})"
+            )
         self._view.restoring = True
         self._cleanups.append(partial(setattr, self._view, "restoring", False))
         return lambda new: (

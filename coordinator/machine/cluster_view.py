@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from bus_kv.core.loads import Loads
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.shard_map import GroupState
+from bus_kv.protocol.shard_map import GroupState, are_different_clusters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -256,6 +256,8 @@ class ClusterView:
     """Group -> (from, to) of a replica move that an operator has requested."""
     drains: dict[str, bool] = field(default_factory=dict)
     """Node -> True for a pending `drain`, False for a pending `undrain`."""
+    cluster: str = ""
+    """The id in the last stored map that had one. It outlasts a loss of the map."""
     restoring: bool = False
     """Whether an operator has requested `restore`."""
     newest: ShardMap | None = None
@@ -280,6 +282,24 @@ class ClusterView:
         """Keep this map for a restore if it is the newest so far (R10)."""
         if self.newest is None or map.map_version > self.newest.map_version:
             self.newest = map
+
+    def is_foreign(self, cluster: str) -> bool:
+        """Return whether this is the id of another cluster (I7)."""
+        return are_different_clusters(self.cluster, cluster)
+
+    def set_cluster(self, map: ShardMap) -> None:
+        """Take the id of a stored map, and drop what was collected to restore another cluster's map."""
+        self.cluster = map.cluster or self.cluster
+        if self.newest and self.is_foreign(self.newest.cluster):
+            self.newest = None
+            self.lost_from_map.clear()
+            self.records.clear()
+
+    @property
+    def has_several_clusters(self) -> bool:
+        """Whether nodes of different clusters were heard while no stored map said which one is right."""
+        ids = {beat.cluster for beat in self.beats.values()}
+        return len({*ids, self.newest.cluster if self.newest else ""} - {""}) > 1
 
     def is_up(self, member: Member) -> bool:
         """Return whether the member's node is up with the same disk."""

@@ -292,6 +292,7 @@ class CoordinatorMachine:
         old, context.map, self._wanted = context.map, map, None
         if old is not None and old.map_version > map.map_version:
             view.remember(old)  # the store has lost data (R10)
+        view.set_cluster(map)
         settings = self._detector.settings = settings_of(map, self.knobs)
         view.auto_failover, view.auto_balance = settings.auto_failover, settings.auto_balance
         if old is None or old.map_version != map.map_version:
@@ -446,7 +447,9 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[],
         else:
             assert max(old.last_epoch, view.epoch_floor) < group.epoch <= map.last_epoch, "I1"
             assert group.state is GroupState.RECOVERING, "I3: an epoch opens before it serves"
-    return map.changed(writer=nonce())
+    # The id comes with the first group. An earlier map has no data, and must not displace a lost one (R10).
+    writer = nonce()
+    return map.changed(writer=writer, cluster=old.cluster or (writer if map.groups else ""))
 
 
 def _identities(map: ShardMap) -> set[tuple[str, int]]:

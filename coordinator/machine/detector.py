@@ -306,6 +306,8 @@ class Monitor:
         self._detector.on_no_responders(node, context.now_ns)
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
+        if self._is_foreign(beat):
+            return
         if self._is_known_process(beat):
             self._accept(beat, is_periodic=True)
         else:
@@ -329,7 +331,7 @@ class Monitor:
 
     def _accept(self, beat: Heartbeat, is_periodic: bool) -> None:
         context, view, map = self._context, self._view, self._context.map
-        if self._is_outdated(beat) or self._is_refused(beat):
+        if self._is_foreign(beat) or self._is_outdated(beat) or self._is_refused(beat):
             return
         known = view.beats.get(beat.node)
         if known is not None and known.incarnation != beat.incarnation:
@@ -347,6 +349,12 @@ class Monitor:
         if not beat.leaving:
             self.first_heartbeat_ns = min(self.first_heartbeat_ns, context.now_ns)
         self._on_accepted(beat)
+
+    def _is_foreign(self, beat: Heartbeat) -> bool:
+        """Return whether the node belongs to another cluster (I7)."""
+        if is_foreign := self._view.is_foreign(beat.cluster):
+            self._context.emit(*self._context.dropped.note_foreign(beat.node))
+        return is_foreign
 
     def _is_refused(self, beat: Heartbeat) -> bool:
         """Return whether the node cannot use the map's format. It then counts as down, or never joins (V5)."""
@@ -387,6 +395,9 @@ class Monitor:
                 self._detector.forget(node)
         for node in [id for id, beat in sorted(view.beats.items()) if self._is_refused(beat)]:
             del view.beats[node]  # it was accepted as a standby, or before the format was raised
+        for node in [id for id, beat in sorted(view.beats.items()) if self._is_foreign(beat)]:
+            del view.beats[node]  # it was accepted before the cluster's id was known
+            self._replaced.pop(node, None)  # it has not replaced this cluster's node of that name
         for node in new.nodes:
             self._detector.expect(node, now_ns)
         for group in new_epochs(old, new):

@@ -57,17 +57,21 @@ def collect_maps(context: Context, poll: Callable[[str], None]) -> None:
     view, map = context.view, context.map
     if view.restoring or (map and not map.map_version and view.is_behind(map)):
         for node in sorted(view.beats):
-            context.ask(node, {"type": "remembered"}, partial(_on_remembered, view))
+            context.ask(node, {"type": "remembered"}, partial(_on_remembered, context, node))
             poll(node)
 
 
-def _on_remembered(view: ClusterView, reply: dict[str, Any]) -> None:
+def _on_remembered(context: Context, node: str, reply: dict[str, Any]) -> None:
+    view = context.view
     newest_version = max([beat.map_version for beat in view.beats.values()], default=0)
     check_document(reply["map"], newest_version - 1)
     try:
         map = from_document(reply["map"])
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise MalformedRequest(f"map is not a shard map: {error!r}") from None
+    if view.is_foreign(map.cluster):
+        context.emit(*context.dropped.note_foreign(node))
+        return
     for record in [checked_group(record) for record in reply["records"]]:
         known = view.records.get(record.id)
         if record.state is GroupState.ACTIVE and (not known or record.epoch > known.epoch):
@@ -82,7 +86,7 @@ def map_to_restore(view: ClusterView, old: ShardMap) -> ShardMap | None:
     """
     newest = view.newest
     versions = [b.map_version for id, b in view.beats.items() if id not in view.down]
-    if newest is None or newest.map_version < max(versions, default=0):
+    if newest is None or newest.map_version < max(versions, default=0) or view.has_several_clusters:
         return None
     is_lost = not old.map_version and (view.layout_due or newest.nodes.keys() <= view.beats.keys())
     return newest if view.restoring or (is_lost and _is_confirmed_latest(newest, view)) else None
@@ -127,6 +131,7 @@ def restored_map(
         writer=nonce(),
         lost_epochs=lost_epochs,
         format=max(old.format, newest.format),
+        cluster=old.cluster or newest.cluster,
     )
 
 

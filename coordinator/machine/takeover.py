@@ -10,7 +10,7 @@ result to the map store by compare-and-set. So only one of two competing coordin
 - Activate: `next_groups` sets the state to ACTIVE.
 
 Every other change of a group's members takes the same steps. nodes/server/takeover.py is the nodes' side. The
-invariants R1–R11 are in nodes/DESIGN.md, and I1–I6 in coordinator/DESIGN.md.
+invariants R1–R12 are in nodes/DESIGN.md, and I1–I7 in coordinator/DESIGN.md.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.messages import EPOCHS_AHEAD_MAX, Heartbeat, Run
-from bus_kv.protocol.shard_map import Member, ShardMap
+from bus_kv.protocol.shard_map import Member, ShardMap, are_different_clusters
 from nodes.server.replica import Replicas
 
 if TYPE_CHECKING:
@@ -164,6 +164,14 @@ class Context:
     def drop(self, kind: str, error: BusKVError) -> None:
         """Count an invalid message."""
         self._effects += self.dropped.note(kind, error)
+
+    def ignores(self, beat: Heartbeat) -> bool:
+        """Return whether a heartbeat is from another cluster. If so, the store decides which node exits (R12)."""
+        if not are_different_clusters(beat.cluster, self.map.cluster):
+            return False
+        self._effects += self.dropped.note_foreign(beat.node)
+        self.fetch_map()
+        return True
 
     def next_correlation(self) -> int:
         self._correlation += 1

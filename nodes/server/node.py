@@ -41,6 +41,7 @@ from bus_kv.protocol.requests import (
 from bus_kv.protocol.shard_map import (
     ShardMap,
     apply_delta,
+    are_different_clusters,
     changed_records,
     document_change,
     from_document,
@@ -346,11 +347,26 @@ class NodeMachine(Context):
 
     # ---- the shard map ----
 
+    def why_foreign(self, stored: ShardMap) -> str:
+        """Return the message with which the node exits if the stored map is that of another cluster (R12), or ""."""
+        if not are_different_clusters(self.map.cluster, stored.cluster):
+            return ""
+        return (
+            f"the data directory belongs to another cluster (its id is {self.map.cluster}, the stored "
+            f"map has {stored.cluster}): check --root, or move the directory away and start the node "
+            "with an empty one. If the stored map is the wrong one, stop all coordinators and the new "
+            f"nodes, delete the JetStream bucket {self.config.subjects.bucket}, and start the old "
+            "nodes before the coordinators (nodes/TROUBLE.md)"
+        )
+
     def _on_stored(self, stored: Stored) -> None:
         try:
             map = stored_map(stored.document, self.map)
         except UnusableFormat as error:
             self.add_effect(Halt(1, str(error)))
+            return
+        if refusal := self.why_foreign(map):
+            self.add_effect(Halt(1, refusal))
             return
         self._adopt(map)
         self._presence.on_stored(map)
@@ -360,9 +376,11 @@ class NodeMachine(Context):
 
     def _on_delta(self, message: Received) -> None:
         try:
-            map = apply_delta(self.map, decode_change(message.body))
+            change = decode_change(message.body)
         except MalformedRequest as error:
             return self.drop("map", error)
+        is_foreign = are_different_clusters(self.map.cluster, change["cluster"])
+        map = None if is_foreign else apply_delta(self.map, change)
         if map is None or not can_use(FORMATS, map.format):
             self.fetch_map()  # any client can publish a change, so only the store can halt the node
         else:
@@ -370,7 +388,7 @@ class NodeMachine(Context):
         return None
 
     def _adopt(self, map: ShardMap) -> None:
-        if map.map_version <= self.map.map_version:
+        if map.map_version <= self.map.map_version or self.map.cluster not in ("", map.cluster):
             return
         interval_ns = self._presence.interval_ns
         old, self.map = self.map, map
@@ -398,6 +416,8 @@ class NodeMachine(Context):
             beat = decode_heartbeat(message.body)
         except MalformedRequest as error:
             return self.drop("heartbeat", error)
+        if self.ignores(beat):
+            return None
         self.loads.on_heartbeat(beat, self.map, self.now_ns)
         if beat.node != self.config.id:
             self.peers.pop(beat.node, None)

@@ -86,7 +86,8 @@ class Presence(TimedComponent):
             return False
         try:
             if body is not None and peer is not None:
-                self._roll_beats[peer] = decode_heartbeat(body)
+                if not self._node.ignores(beat := decode_heartbeat(body)):
+                    self._roll_beats[peer] = beat
             elif body is not None:
                 self._on_duplicate_process(decode(body, REPLIES))
         except MalformedRequest as error:
@@ -196,7 +197,7 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         version=config.version, value_bytes_max=node.sizes.value,
         map_version=node.map.map_version, clock_ms=config.clock(), trouble=node.trouble,
         groups=[_report(replica, node.map) for replica in replicas], cpu=cpu, idle_cores=idle_cores,
-        leaving=node.is_leaving,
+        leaving=node.is_leaving, cluster=node.map.cluster,
     )  # fmt: skip
 
 

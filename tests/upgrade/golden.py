@@ -101,7 +101,12 @@ async def _record_messages(url: str, work: Path) -> dict[str, str]:
             if kind in CHANNELS[own] and body.count(b"entries\x80") == 0:
                 found[f"{own} {kind}"] = min(found.get(f"{own} {kind}", body), body, key=len)
 
-    knobs = {"log_keep_bytes": 1, "flush_interval_ms": 100, "checkpoint_interval_s": 0.2}
+    knobs = {
+        "log_keep_bytes": 1,
+        "flush_interval_ms": 100,
+        "checkpoint_interval_s": 0.2,
+        "restart_wait_s": 0.1,
+    }
     async with cluster_on(url, work, nodes=3, groups_at=["m", "x"], **knobs) as cluster:  # type: ignore[arg-type]
         await cluster.bus.client.subscribe(">", cb=note)
         await cluster.admin("create_keyspace", keyspace="users", policy="hash", shards=2)

@@ -197,7 +197,7 @@ def a_full_map(format: int) -> ShardMap:
         {"g1": GROUP, "g2": Group("g2", 3, "nonce3", (N1,), "n1", GroupState.ACTIVE)},
         {shard.id: shard for shard in shards}, {"n1": node},
         Settings(5.0, 3, 2, False, False, 100, 200, 2), (1, 2), {"s3": "s1"},
-        (DeletedRange("gone", 3, "range", b"a", None, "g1", TIME_MS),), format,
+        (DeletedRange("gone", 3, "range", b"a", None, "g1", TIME_MS),), format, "cluster",
     )  # fmt: skip
 
 
@@ -225,7 +225,7 @@ def _heartbeats() -> dict[str, Sample]:
     )
     node = Heartbeat(
         "n1", "disk1", (TIME_MS, "run"), True, "zone", 2, "0.2.0", 1000, 9, TIME_MS, "full", [report],
-        0.25, 1.5, (1, 1),
+        0.25, 1.5, (1, 1), "cluster",
     )  # fmt: skip
     other = CoordinatorBeat("c1", "0.2.0", (1, 1), True)
     return {
