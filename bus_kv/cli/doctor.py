@@ -69,14 +69,15 @@ async def doctor(
 
 
 async def _examine(db: Client) -> list[Finding]:
-    health, stats = await db.health(), await db.stats()
+    health, stats, map = await db.health(), await db.stats(), await db.map()
     return [
         _nodes(stats),
         *await _coordinator(db),
         await _serving(db, health),
+        *_keyspaces(map),
         _members(stats),
         _zones(stats),
-        *_moves(await db.map()),
+        *_moves(map),
     ]
 
 
@@ -144,6 +145,28 @@ async def _serving(db: Client, health: dict[str, Any]) -> Finding:
     return Finding("service", False, found, advice)
 
 
+def _keyspaces(map: dict[str, Any]) -> list[Finding]:
+    """Report the keys that have no owner. An operator may leave a gap on purpose, so that is only a note."""
+    shards: dict[str, list[dict[str, Any]]] = {name: [] for name in map["keyspaces"]}
+    for shard in map["shards"]:
+        shards[shard["keyspace"]].append(shard)
+    findings = []
+    if empty := [name for name, own in shards.items() if not own]:
+        found = f"without a shard, so every request gets NO_SHARD: {ids_text(empty)}"
+        advice = f"bus-kv shards create ID --keyspace {empty[0]}"
+        findings.append(Finding("keyspaces", False, found, advice))
+    if partial := [name for name, own in shards.items() if own and _has_gap(own)]:
+        found = f"with key ranges that no shard owns: {ids_text(partial)}"
+        advice = "these keys get NO_SHARD: see bus-kv shards list and bus-kv shards create"
+        findings.append(Finding("keyspaces", True, found, advice))
+    return findings
+
+
+def _has_gap(shards: list[dict[str, Any]]) -> bool:
+    """`shards` are those of one keyspace, in key order."""
+    return [b"", *[s["end"] for s in shards]] != [*[s["start"] for s in shards], None]
+
+
 def _members(stats: dict[str, Any]) -> Finding:
     short = [group for group in stats["groups"] if group["under_replicated"]]
     if not short:
@@ -198,7 +221,7 @@ async def recover(
     A group stops when it loses too many members. If you can start those nodes with their existing data, do that
     instead: it loses nothing. This command abandons their disks. It shows the best replica of each group and the
     writes that may be missing, and asks for confirmation. If a lost disk returns later, bus-kv oplog --outcome
-    rolled_back lists the writes that only this disk had.
+    rolled_back lists the writes that only this disk had. A group without a usable replica can only be deleted.
 
     - `bus-kv recover`
     - `bus-kv recover --plan 7f3a01bc --lost n2,n3`
@@ -215,6 +238,12 @@ async def recover(
             return
         plan, names = found["plan"], found["lost"]
         _print_plan(call, found)
+        if not any(group["copies"] for group in found["groups"]):
+            raise CommandFailed(
+                "PRECONDITION_FAILED", "no group can be recovered; nothing was changed"
+            )
+        call.out.line("To recover the groups that have a replica in a script, use:")
+        call.out.line(f"bus-kv recover --plan {plan} --lost {','.join(names)}")
         if not is_confirmed(
             f"Discard the writes stored only on {', '.join(names)}, and continue from these replicas?"
         ):
@@ -246,8 +275,12 @@ def _print_plan(call: Call, found: dict[str, Any]) -> None:
     columns = ["group", "shards", "best replica", "log end", "written", "missing", "lost disks"]
     call.out.table(columns, rows)
     call.out.line()
-    call.out.line("If one of these disks still exists, start its node instead. In a script, use:")
-    call.out.line(f"bus-kv recover --plan {found['plan']} --lost {','.join(found['lost'])}")
+    call.out.line("If one of these disks still exists, start its node instead.")
+    for id in [s["group"] for s in found["groups"] if s["lost"] and not s["copies"]]:
+        call.out.line(
+            f"Group {id} has no usable replica. To give up all its keys, save the data directories and run:"
+        )
+        call.out.line(f"bus-kv shards delete {id} --force")
 
 
 def _best(copies: Sequence[dict[str, Any]]) -> list[str]:

@@ -50,14 +50,16 @@ async def nodes_wait(
     call.out.line(f"node {node} is ready" if node else "all nodes are ready")
 
 
-async def until_ready(call: Call, timeout_s: float, node: str | None = None) -> None:
-    """Wait for one node or for all. Raises CommandFailed after `timeout_s`."""
+async def until_ready(
+    call: Call, timeout_s: float, node: str | None = None, coordinators: int = 1
+) -> None:
+    """Wait for one node, or for all and for this many coordinators. Raises CommandFailed after `timeout_s`."""
     reasons = ["no node has replied"]
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s), call.client() as db:
             shown, good_rounds = list[str](), 0
             while True:
-                found = await _reasons(db, node)
+                found = await _reasons(db, node, coordinators)
                 good_rounds, reasons = 0 if found else good_rounds + 1, found or reasons
                 if good_rounds == ROUNDS_MIN:
                     break
@@ -69,8 +71,13 @@ async def until_ready(call: Call, timeout_s: float, node: str | None = None) -> 
             return
     found_text = f"after {timeout_s:g} s: {'; '.join(reasons)}"
     raise CommandFailed(
-        "NOT_READY", f"{found_text}; do not stop another node, and run bus-kv doctor"
+        "NOT_READY", f"{found_text}; do not stop another process, and run bus-kv doctor"
     )
+
+
+def coordinators_in(status: dict[str, Any]) -> list[str]:
+    """Return the ids of the coordinators in a reply to the admin verb `upgrade`."""
+    return [p["id"] for p in status["processes"] if p["role"] == "coordinator"]
 
 
 def _exceptions(map: dict[str, Any]) -> Iterator[str]:
@@ -82,7 +89,7 @@ def _exceptions(map: dict[str, Any]) -> Iterator[str]:
         yield f"while a node is stopped, writes to these keyspaces get CONSISTENCY_NOT_MET: {names}"
 
 
-async def _reasons(db: Client, only: str | None) -> list[str]:
+async def _reasons(db: Client, only: str | None, coordinators: int) -> list[str]:
     """Return what there is to wait for. Raises Forbidden."""
     if only is not None:
         return await _reasons_of(db, only)
@@ -90,6 +97,13 @@ async def _reasons(db: Client, only: str | None) -> list[str]:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             await db.admin("check", {})
             map = await db.map()
+            if coordinators > 1 and map["nodes"]:
+                running = coordinators_in(await db.admin("upgrade", {}))
+                if len(running) < coordinators:
+                    count = f"{len(running)} of {coordinators}"
+                    return [
+                        f"{count} coordinators are running (see --coordinators): {ids_text(running)}"
+                    ]
     except Forbidden:
         raise
     except (BusKVError, TimeoutError):

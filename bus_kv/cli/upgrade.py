@@ -8,7 +8,7 @@ import typer
 
 from bus_kv.cli.command import Call
 from bus_kv.cli.output import ids_text
-from bus_kv.cli.restart import until_ready
+from bus_kv.cli.restart import coordinators_in, until_ready
 
 
 class Summary(NamedTuple):
@@ -42,16 +42,21 @@ async def upgrade_status(
             min=0, metavar="SECONDS", help="wait until another process may be replaced, or fail"
         ),
     ] = 0,
+    coordinators: Annotated[
+        int, typer.Option(min=1, metavar="N", help="how many coordinators the cluster has")
+    ] = 2,
 ) -> None:
     """Show the release of every node and coordinator, and the next step of an upgrade.
 
-    A node that is down is shown with the release that it ran last. --wait first waits as bus-kv nodes wait does.
+    A node that is down is shown with the release that it ran last. A coordinator that is down is not shown, so give
+    their number with --coordinators unless it is two. --wait first waits for them, and as bus-kv nodes wait does.
 
     - `bus-kv upgrade status`
     - `bus-kv upgrade status --wait 300`
+    - `bus-kv upgrade status --wait 300 --coordinators 3`
     """
     if wait:
-        await until_ready(call, wait)
+        await until_ready(call, wait, coordinators=coordinators)
     status = await call.admin("upgrade", {})
     call.out.document(status)
     rows = [
@@ -61,7 +66,12 @@ async def upgrade_status(
     call.out.table(["role", "id", "state", "release", "formats"], rows)
     summary = summary_of(status)
     call.out.line(summary.found)
-    if summary.advice:
+    if (running := len(coordinators_in(status))) < coordinators:
+        call.out.line(
+            f"only {running} of {coordinators} coordinators are listed: start the others before you "
+            f"continue, or pass --coordinators {running} if there are no others"
+        )
+    elif summary.advice:
         call.out.line(summary.advice)
 
 

@@ -16,6 +16,7 @@ import logging
 import re
 import secrets
 import ssl
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from nats.aio.client import Client as NatsClient
@@ -98,12 +99,19 @@ class CredentialsRefused(BusError):
     definite = True
 
 
+async def _connect_tls(transport: Any, *arguments: Any, **options: Any) -> None:
+    """Start TLS, and tell the stream's protocol. nats-py does not, so asyncio would log a warning at each close."""
+    await type(transport).connect_tls(transport, *arguments, **options)
+    transport._io_writer.transport.get_protocol()._over_ssl = True
+
+
 class _Client(NatsClient):
-    """The nats-py client with three changes.
+    """The nats-py client with four changes.
 
     - It bypasses nats-py's queues and tasks, which would double the cost of a message.
     - It refuses a plaintext connection if TLS was requested. nats-py would send the credentials unprotected.
     - It drops buffered messages after the process was paused.
+    - It closes a TLS connection without a warning from asyncio.
     """
 
     wants_tls = False
@@ -129,6 +137,8 @@ class _Client(NatsClient):
         if initial_connection:
             self.last_pong_ns = uptime_ns()
             self._ps.reset()  # the parser may hold bytes from the previous connection
+            transport: Any = self._transport
+            transport.connect_tls = partial(_connect_tls, transport)
         await super()._process_info(info, initial_connection)
 
     # ---- reconnecting and receiving ----
@@ -244,7 +254,7 @@ class NatsBus:
         self._guarded_root = options.root if sends_replies else ""
         self._on_restored = on_restored or (lambda: None)
         self._inbox = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
-        self._rights = Rights(options.user_label, self._inbox)
+        self._rights = Rights(options.user_label, self._inbox, options.root)
         self._on_response: Callable[[Responded], object] = lambda _: None
         self._dropped = Dropped()
         self._client = _Client()
@@ -259,6 +269,11 @@ class NatsBus:
 
         async def on_first_error(error: Exception) -> None:
             errors.append(error)
+            if isinstance(error, ssl.SSLCertVerificationError):
+                raise CredentialsRefused(
+                    f"NATS at {self._options.addresses} is not trusted: {error}; set --tls-ca (tls_ca) to "
+                    "the authority of its certificate, and use a host name that the certificate lists"
+                )
             if _is_refusal(error):
                 raise CredentialsRefused(
                     f"NATS at {self._options.addresses} refused the connection: {error}"

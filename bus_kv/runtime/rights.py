@@ -12,6 +12,7 @@ from collections import OrderedDict
 from bus_kv.core.machine import Responded
 from bus_kv.errors import BusKVError, Forbidden, OutcomeUnknown
 from bus_kv.protocol.codec import encode_cbor
+from bus_kv.subjects import Subjects
 
 REQUESTS_MAX = 4096
 """Pending requests to track. The server reports a refusal immediately, so the newest are enough."""
@@ -20,9 +21,10 @@ _VIOLATION = re.compile(r'permissions violation for (publish|subscription) to "(
 
 
 class Rights:
-    def __init__(self, user: str, inbox: str) -> None:
+    def __init__(self, user: str, inbox: str, root: str) -> None:
         """Track one connection. `user` appears in error messages; `inbox` is the prefix of the reply subjects."""
         self._user, self._inbox = user, inbox
+        self._admin_prefix = Subjects(root).admin("")
         self._pending: OrderedDict[int, str] = OrderedDict()
         """Correlation -> subject of each pending request."""
         self._allowed: set[str] = set()
@@ -73,6 +75,9 @@ class Rights:
             failure = OutcomeUnknown(
                 f"it may have been applied: {failure.message} any more", retriable=False
             )
+        elif subject.startswith(self._admin_prefix):
+            advice = "connect as the user operator; see bus-kv permissions"
+            failure = Forbidden(f"{failure.message}: {advice}")
         return [self._fail(number, failure) for number in pending]
 
     def _fail(self, correlation: int, failure: BusKVError) -> Responded:

@@ -45,9 +45,10 @@ class Service:
 
     async def _reply(self, verb: str, message: Any) -> None:
         info = self._info
+        version = info.version.replace(".dev", "-dev")  # NATS tools accept only SemVer
         reply: dict[str, Any] = {
             "type": f"io.nats.micro.v1.{verb.lower()}_response", "name": info.name, "id": info.id,
-            "version": info.version, "metadata": info.metadata,
+            "version": version, "metadata": info.metadata,
         }  # fmt: skip
         endpoints = [
             {"name": name, "subject": subject, "queue_group": QUEUE}

@@ -106,7 +106,7 @@ async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(tmp_path
                 await until_probe(port, "/readyz")
             for command in (["nodes", "wait"], ["put", "apple", "fruit"], ["nodes", "list"]):
                 ran = await run_module("bus_kv", *command, env=operator)
-                assert ran.code == 0, ran.err
+                assert (ran.code, "eof_received" in ran.err) == (0, False), ran.err
             assert "rack-1" in ran.text
 
 

@@ -105,10 +105,11 @@ async def test_a_forbidden_call_raises_and_has_no_effect(cluster: Cluster) -> No
     async with connected(cluster, "client") as db, connected(cluster, "analyst") as analyst:
         forbidden: dict[str, Awaitable[Any]] = {
             ".verb.sql": db.sql("SELECT 1"),
-            f"user client publish to {ROOT}.admin.create_keyspace": db.create_keyspace("other"),
+            f"user client publish to {ROOT}.admin.create_keyspace: connect as the user operator":
+                db.create_keyspace("other"),
             f"user analyst publish to {ROOT}.node": analyst.put("k", "v"),
             f"user analyst publish to {ROOT}.put": analyst.put("k", "v", request_id="a:1"),
-        }
+        }  # fmt: skip
         for what, call in forbidden.items():
             with pytest.raises(Forbidden, match=re.escape(what)):
                 await call

@@ -150,3 +150,29 @@ async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) 
     assert ran.code == 0, ran.err
     assert "recovered group g1 from node n3" in ran.text
     assert [(await cluster.bus.ok("get", key=key)).get("value") for key in "az"] == ["a", "z"]
+
+
+async def test_the_advice_for_a_group_without_a_replica_leads_to_a_working_cluster(
+    cluster: Cluster,
+) -> None:
+    await cluster.bus.ok("put", key="k", value="lost", consistency="all")
+    before = await disks(cluster)
+    for node in NODES:
+        cluster.kill(node)
+    await come_back_empty(cluster, before, *NODES)
+
+    async def is_advised() -> bool:
+        ran = await cluster.command("recover")
+        assert "--plan" not in ran.text
+        return ran.code == 1 and "bus-kv shards delete g1 --force" in ran.text
+
+    await until(is_advised)
+    assert (await cluster.command("shards", "delete", "g1", "--force")).code == 0
+    doctor = await cluster.command("doctor", "--json")
+    (found,) = [c for c in doctor.document()["checks"] if c["check"] == "keyspaces"]
+    assert (doctor.code, found["ok"]) == (1, False)
+    created = await cluster.command(*found["advice"].replace("ID", "s9").split()[1:])
+    assert created.code == 0, created.err
+    await cluster.bus.ok("put", key="k", value="new")
+    await cluster.admin("create_keyspace", keyspace="hashed", policy="hash", shards=3)
+    assert "NO_SHARD" not in (await cluster.command("doctor", "--json")).text

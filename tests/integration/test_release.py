@@ -167,7 +167,7 @@ async def test_the_client_works_without_the_packages_of_the_servers(
         done = run(tmp_path, python, "-c", CLIENT, cluster.url, cluster.root)
     *results, refusal = done.stdout.splitlines() or [""]
     assert results == ["[]", f"{VERSION} fruit [b'apple']", "b'apple' 1"], done.stderr
-    remedy = f"run: {python} -m pip install 'bus_kv[node]'"
+    remedy = f"run: {python} -m pip install 'bus_kv[node] @ {(released / WHEEL).as_uri()}'"
     assert remedy in refusal
     done = run(tmp_path, python.with_name("bus-kv"), "up")
     assert (done.returncode, done.stderr.count("\n")) == (1, 1)

@@ -20,6 +20,7 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 
 from bus_kv.runtime.connection import ConnectOptions
+from bus_kv.runtime.nats_bus import CredentialsRefused, NatsBus
 from tests.support import secure_nats
 from tests.support.cluster import flush
 from tests.support.command import DEADLINE_S
@@ -187,6 +188,21 @@ class TestRefused:
     async def test_an_untrusted_private_authority(self, tls: SecureNats) -> None:
         plain = ConnectOptions(servers=(tls.server.url,))
         assert isinstance(await refusal(plain), ssl.SSLCertVerificationError)
+
+
+async def test_a_certificate_failure_names_the_option(tls: SecureNats) -> None:
+    with pytest.raises(CredentialsRefused, match="--tls-ca"):
+        await NatsBus(ConnectOptions(servers=tls.node.servers)).open()
+
+
+async def test_closing_a_tls_connection_logs_nothing(
+    tls: SecureNats, caplog: pytest.LogCaptureFixture
+) -> None:
+    bus = NatsBus(tls.node)
+    await bus.open()
+    await tls.server.stop()  # the warning needs the server's end of the stream
+    await bus.close()
+    assert "eof_received" not in caplog.text
 
 
 class TestRights:

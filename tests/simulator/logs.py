@@ -223,7 +223,7 @@ def _applied(logged: LoggedBatch) -> Iterator[Logged]:
     for seq, i in enumerate(indexes, logged.first):
         identity = identity_of(batch.client, *batch.identity(i)) if batch.client else None
         value, ttl_ms = batch.values[i] if batch.values else None, batch.ttls_ms.get(i)
-        expires_at = None if ttl_ms is None else logged.time_ms + ttl_ms
+        expires_at = None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms)
         kind = "expire" if batch.kinds[i] == b.EXPIRE else "delete" if value is None else "put"
         yield Logged(
             (logged.epoch, seq), kind, batch.keys[i], value, identity=identity, expires_at=expires_at,

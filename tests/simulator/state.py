@@ -158,7 +158,8 @@ class Group:
                     value = batch.values[i] if batch.values else None
                     identity = (batch.client, *batch.identity(i)) if batch.client else ("", 0, 0)
                     row = (logged.epoch, seq, batch.kinds[i], batch.keys[i], value, *identity)
-                    ends_ms = logged.time_ms + batch.ttls_ms[i] if i in batch.ttls_ms else None
+                    ttl_ms = batch.ttls_ms.get(i)
+                    ends_ms = None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms)
                     self.oplog.append((*row, logged.time_ms, outcome, ends_ms))
                     seq += 1
             if batch.client:

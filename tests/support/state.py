@@ -205,6 +205,7 @@ class Writer:
         for item in batches:
             batch, outcomes = item if isinstance(item, tuple) else (item, _outcomes(item, kv))
             if expires_at is not None:
+                assert expires_at > time_ms, "a negative TTL would mean an absolute time"
                 lives = dict.fromkeys(range(len(batch)), expires_at - time_ms)
                 batch = replace(batch, ttls_ms=lives)
             logged.append(
@@ -214,7 +215,7 @@ class Writer:
                 if outcome in b.APPLIED:
                     seq += 1
                     put, ttl_ms = batch.kinds[i] == b.PUT, batch.ttls_ms.get(i)
-                    ends_ms = None if ttl_ms is None else time_ms + ttl_ms
+                    ends_ms = None if ttl_ms is None else b.expiry_ms(ttl_ms, time_ms)
                     written[batch.keys[i]] = kv[batch.keys[i]] = (
                         (batch.values[i], self.epoch, seq, ends_ms) if put else None
                     )

@@ -16,6 +16,7 @@ from bus_kv.subjects import Subjects
 from nodes.kv.locks import held_by_another
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
+from nodes.server.presence import heartbeat_of
 from nodes.server.views import health
 from tests.support.maps import a_group, a_map
 
@@ -100,12 +101,12 @@ def test_health_stops_reporting_a_silent_group_once_it_is_deleted() -> None:
     gateway.put("quorum")
     gateway.node.step(Responded(gateway.asked[0], None), gateway.now_ns)
     missed = "group g1 does not answer: no responders"
-    assert (
-        missed in health(gateway.node, gateway.node.gateway.peers.silent_groups, "", {})["reasons"]
-    )
+    node = gateway.node
+    beats = {"n4": heartbeat_of(node, [])}  # a roll call always includes the node itself
+    assert missed in health(node, node.gateway.peers.silent_groups, "", beats)["reasons"]
     map = a_map(version=2, last_epoch=2)
     gateway.node.step(Stored(0, 1, to_document(map)), gateway.now_ns)
-    assert health(gateway.node, gateway.node.gateway.peers.silent_groups, "", {})["serving"]
+    assert health(node, node.gateway.peers.silent_groups, "", beats)["serving"]
 
 
 def test_a_late_reply_cancels_the_retry_that_is_about_to_be_sent() -> None:

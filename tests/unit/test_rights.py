@@ -19,7 +19,7 @@ def codes(answers: list[Responded]) -> list[tuple[int, str, bool]]:
 
 
 def test_a_refusal_fails_the_requests_to_that_subject() -> None:
-    rights = Rights("user u", "_INBOX.x")
+    rights = Rights("user u", "_INBOX.x", "bkv")
     for correlation, subject in ((1, SQL), (2, PUT), (3, SQL)):
         rights.on_request(correlation, subject)
     forbidden = [(1, "FORBIDDEN", False), (3, "FORBIDDEN", False)]
@@ -30,7 +30,7 @@ def test_a_refusal_fails_the_requests_to_that_subject() -> None:
 
 
 def test_a_request_sent_before_a_permission_change_has_an_unknown_outcome() -> None:
-    rights = Rights("user u", "_INBOX.x")
+    rights = Rights("user u", "_INBOX.x", "bkv")
     for correlation in (1, 2, 3):
         rights.on_request(correlation, PUT)
     rights.on_reply(1)
@@ -41,7 +41,7 @@ def test_a_request_sent_before_a_permission_change_has_an_unknown_outcome() -> N
 
 
 def test_a_forbidden_inbox_makes_pending_outcomes_unknown() -> None:
-    rights = Rights("user u", "_INBOX.x")
+    rights = Rights("user u", "_INBOX.x", "bkv")
     rights.on_request(1, PUT)
     assert (
         rights.on_error(Error('nats: permissions violation for subscription to "$srv.ping"')) == []
@@ -53,7 +53,7 @@ def test_a_forbidden_inbox_makes_pending_outcomes_unknown() -> None:
 
 
 def test_the_number_of_tracked_requests_is_bounded() -> None:
-    rights = Rights("user u", "_INBOX.x")
+    rights = Rights("user u", "_INBOX.x", "bkv")
     for correlation in range(2 * REQUESTS_MAX):
         rights.on_request(correlation, PUT)
     assert len(rights.on_error(refused(PUT))) == REQUESTS_MAX

@@ -367,7 +367,7 @@ def test_a_row_that_exceeds_memory_is_an_error() -> None:
 
 def test_expiring_returns_the_earliest_first(state: State, writer: Writer) -> None:
     for number, expires_at in ((1, 300), (2, 100), (3, None), (4, 200), (5, 400)):
-        state.do(writer.flush(puts(keys(number)), expires_at=expires_at))
+        state.do(writer.flush(puts(keys(number)), time_ms=50, expires_at=expires_at))
     first = state.ask(Expiring(1, "g1", (0, b""), 2))
     assert [(row[0], row[1]) for row in first] == [(100, *keys(2)), (200, *keys(4))]
     rest = state.ask(Expiring(1, "g1", first[-1][:2], 9))

@@ -248,6 +248,19 @@ def test_an_unknown_field_of_a_mark_is_ignored() -> None:
 # ---- real processes ----
 
 
+async def test_status_waits_for_a_coordinator_that_is_missing(
+    nats_url: str, tmp_path: Path
+) -> None:
+    async with cluster_on(nats_url, tmp_path) as cluster:
+        wait = ("upgrade", "status", "--wait")
+        assert (await cluster.command(*wait, "30", "--coordinators", "1")).code == 0
+        assert (await cluster.command(*wait, "2")).code == 1
+        assert "only 1 of 2 coordinators" in (await cluster.command("upgrade", "status")).text
+        cluster.start_coordinator("c2")
+        ready = await cluster.command(*wait, "30")
+        assert (ready.code, "standby" in ready.text) == (0, True), ready.err
+
+
 async def test_processes_end_before_they_join_a_cluster_of_a_newer_format(
     nats_url: str, tmp_path: Path
 ) -> None:
