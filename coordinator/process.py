@@ -40,7 +40,7 @@ REPLAY_ATTEMPTS = 5
 """Attempts to read past takeover events. JetStream may still be starting."""
 REPLAYED_MAX = 4000
 """Limit of the past events that are put into the inbox at once."""
-REPLICAS_CHECK_S = 5.0
+REPLICAS_CHECK_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,12 +118,12 @@ async def _serve(
         replays.append(asyncio.create_task(replay()))
 
     on_reconnect.append(reconnected)
-    repair = asyncio.create_task(_keep_store_replicated(store, machine))
+    check = asyncio.create_task(_warn_of_one_replica(store))
     turns = asyncio.create_task(driver.run())
     stopping = asyncio.create_task(stop.wait())
     await asyncio.wait([turns, stopping], return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
-    for task in (*replays, repair):
+    for task in (*replays, check):
         task.cancel()
     halt = turns.result() if turns.done() else None
     if halt:
@@ -154,19 +154,15 @@ async def _replay_takeovers(
     log.warning("cannot read the history of takeovers: %s", reason)
 
 
-async def _keep_store_replicated(store: MapStore, machine: CoordinatorMachine) -> None:
-    """Repair a bucket that was created while a NATS server was missing. Otherwise one server's death stops failover."""
-    warned = ""
+async def _warn_of_one_replica(store: MapStore) -> None:
+    """Only warn: replicas that nats-server 2.12 adds to a bucket in use sometimes never catch up."""
     while True:
+        if await store.has_one_replica():
+            log.warning(
+                "the store of the shard map has one replica, so the loss of one NATS server can "
+                "stop failover: see nodes/TROUBLE.md"
+            )
         await asyncio.sleep(REPLICAS_CHECK_S)
-        try:
-            # Two coordinators at once could make JetStream choose two different sets of servers.
-            if machine.lease.active and await store.add_replicas():
-                log.info("the store of the shard map now has three replicas")
-        except BusError as error:
-            if error.message != warned:
-                warned = error.message
-                log.warning("the store of the shard map cannot get three replicas: %s", warned)
 
 
 async def _leave(machine: CoordinatorMachine, driver: Driver, bus: NatsBus) -> None:

@@ -63,8 +63,6 @@ SUBSCRIPTION_MESSAGES_MAX = 65_536
 TOO_FEW_SERVERS, NO_LEADER = 10005, 10008
 TRANSIENT_CODES = (TOO_FEW_SERVERS, NO_LEADER)
 """JetStream's error codes while servers are starting."""
-NOT_CLUSTERED = 10074
-"""JetStream's error code for a stream with several replicas on a single server."""
 OTHER_CONFIG = 10058
 """JetStream's error code for an existing stream with a different configuration."""
 KEPT_PER_SUBJECT = 30
@@ -586,7 +584,7 @@ class MapStore:
         """Create the bucket if it does not exist. Raises BusError if JetStream is disabled or elects no leader.
 
         In a NATS cluster the bucket gets three replicas, or one if too many servers stay down for a third of
-        `timeout_s`. `add_replicas` adds the others later.
+        `timeout_s`.
         """
         loop = asyncio.get_running_loop()
         began_s, few_since_s = loop.time(), loop.time()
@@ -601,26 +599,14 @@ class MapStore:
                 few_since_s = loop.time()
             await asyncio.sleep(0.5)
 
-    async def add_replicas(self) -> bool:
-        """Give the bucket three replicas if it has fewer in a JetStream cluster. Return whether that changed it.
-
-        Raises BusError if JetStream refuses. A bucket that cannot be read is left alone: the lease reports that.
-        """
-        jetstream = self._bus.jetstream(self._timeout_s)
+    async def has_one_replica(self) -> bool:
+        """Return whether a JetStream cluster keeps the bucket on one server. False if the bucket cannot be read."""
         try:
-            info = await jetstream.stream_info(f"KV_{self._bucket}")
+            info = await self._bus.jetstream(self._timeout_s).stream_info(f"KV_{self._bucket}")
         except (NatsError, TimeoutError, OSError):
             return False
         # Behind a leaf node, JetStream may be a cluster although the connected server is not.
-        if (info.config.num_replicas or 1) >= 3 or not (info.cluster and info.cluster.name):
-            return False
-        try:
-            await jetstream.update_stream(info.config, num_replicas=3)
-        except (NatsError, TimeoutError, OSError) as error:
-            if isinstance(error, APIError) and error.err_code == NOT_CLUSTERED:
-                return False
-            raise BusError(reason_of(error)) from None
-        return True
+        return (info.config.num_replicas or 1) == 1 and bool(info.cluster and info.cluster.name)
 
     async def _try_to_open(self, replicas: int) -> tuple[str, int | None]:
         """Open or create the bucket. Return the error text ("" on success) and JetStream's error code."""

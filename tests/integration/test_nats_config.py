@@ -18,7 +18,6 @@ from bus_kv.runtime.nats_program import (
 from bus_kv.runtime.nats_server import NatsCluster, NatsServer, next_free_port
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, decode, until
-from tests.support.command import run_module
 from tests.support.nats import container_nats, greeting
 
 NATS_CONF = Path(__file__).parents[2] / "nats.conf"
@@ -164,8 +163,8 @@ async def test_a_coordinator_waits_for_the_other_servers_of_its_nats(
         await servers.stop()
 
 
-async def test_a_coordinator_repairs_a_bucket_with_one_replica(tmp_path: Path) -> None:
-    """Afterwards the cluster survives the server that had the only replica."""
+async def test_a_bucket_with_one_replica_is_reported_and_can_be_replaced(tmp_path: Path) -> None:
+    """The remedy is that of nodes/TROUBLE.md."""
     async with (
         NatsCluster(tmp_path) as servers,
         cluster_on(servers.urls[0], tmp_path, nodes=0) as cluster,
@@ -177,24 +176,25 @@ async def test_a_coordinator_repairs_a_bucket_with_one_replica(tmp_path: Path) -
                 return bool(await jetstream.create_key_value(bucket=bucket, replicas=1))
             return False
 
-        async def is_replicated() -> bool:
+        async def is_deleted() -> bool:
             with contextlib.suppress(APIError):
-                peers = (await jetstream.stream_info(f"KV_{bucket}")).cluster
-                return bool(peers and [p.current for p in peers.replicas or ()] == [True, True])
-            return False
+                await jetstream.delete_key_value(bucket)
+            return f"KV_{bucket}" not in [s.config.name for s in await jetstream.streams_info()]
+
+        async def is_stored() -> bool:
+            return (await cluster.command("doctor")).code == 0
 
         await until(is_created)
-        before = await jetstream.stream_info(f"KV_{bucket}")
         cluster.start_coordinator()
         cluster.start_node("n1")
-        await cluster.wait_healthy()
-        await until(is_replicated)
-        after = await jetstream.stream_info(f"KV_{bucket}")
-        assert after.config == before.config.evolve(num_replicas=3)
-        assert before.cluster is not None
-        await next(s for s in servers.servers if s.name == before.cluster.leader).kill()
-        where = ("--nats", ",".join(servers.urls), "--root", cluster.root)
-        assert (await run_module("bus_kv", "nodes", "wait", *where)).code == 0
+        await cluster.until_ok("put", key="a", value="kept")
+        await cluster.until_logged("c1", "the store of the shard map has one replica")
+        await cluster.stop("c1")
+        await until(is_deleted)
+        cluster.restart("c1")
+        assert await _replicas_of_map(cluster) == 3
+        await until(is_stored)
+        assert (await cluster.until_ok("get", key="a"))["value"] == "kept"
 
 
 async def _replicas_of_map(cluster: Cluster) -> int:
