@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.batch import Version
     from bus_kv.runtime.connection import ConnectOptions
 
-__version__ = "0.2.0"
+__version__ = "0.3.0.dev0"
 
 __all__ = [
     "BlockingCluster", "BlockingTransaction", "BlockingWatch", "BusKVError", "Change", "Client", "ClusterStats",
