@@ -38,6 +38,7 @@ class Workload(StrEnum):
     SCAN = "scan"
     MOVE = "move"
     SQL = "sql"
+    BACKUP = "backup"
 
     @property
     def is_many(self) -> bool:

@@ -435,11 +435,17 @@ async def keyspaces_list(call: Call) -> None:
         {"keyspace": name, **settings, "shards": [s["id"] for s in map["shards"] if s["keyspace"] == name]}
         for name, settings in map["keyspaces"].items()
     ]  # fmt: skip
+    staged = map.get("staged", {})
+    for keyspace in keyspaces:
+        if keyspace["keyspace"] in staged:
+            keyspace["staged"] = staged[keyspace["keyspace"]]
     call.out.document({"keyspaces": keyspaces})
     columns = ["keyspace", "policy", "replication_factor", "consistency"]
     rows = [
         [*(keyspace[name] for name in columns), len(keyspace["shards"])] for keyspace in keyspaces
     ]
+    for row in rows:
+        row[0] += f" (staged for {staged[row[0]]['target']})" if row[0] in staged else ""
     call.out.table([*columns, "shards"], rows)
 
 

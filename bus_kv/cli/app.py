@@ -13,6 +13,7 @@ from typer.core import TyperGroup
 import bus_kv
 from bus_kv.cli import (
     admin,
+    backup,
     bench,
     chaos,
     cluster,
@@ -77,6 +78,12 @@ class _ListByDefault(TyperGroup):
         return super().parse_args(ctx, ["list", *args] if is_bare else args)
 
 
+class _CreateByDefault(TyperGroup):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        is_named = not args or args[0] in (*self.commands, *ctx.help_option_names)
+        return super().parse_args(ctx, args if is_named else ["create", *args])
+
+
 def _add_group(name: str, help: str, *commands: Command, **settings: Any) -> typer.Typer:
     """Add a command with subcommands. The function `shards_list` becomes `bus-kv shards list`."""
     group = typer.Typer(help=help, no_args_is_help=True, **settings)
@@ -88,7 +95,7 @@ def _add_group(name: str, help: str, *commands: Command, **settings: Any) -> typ
 
 _COMMANDS: list[Command] = [
     up.up, data.get, data.put, data.delete, data.incr, data.touch, data.scan, data.batch, load.load,
-    dump.dump, watch.watch, watch.publish,
+    dump.dump, backup.restore, watch.watch, watch.publish,
     query.sql, query.history, query.oplog, cluster.status, doctor.doctor, doctor.recover,
     permissions.permissions, bench.bench, chaos.chaos, version,
 ]  # fmt: skip
@@ -102,6 +109,14 @@ _serve = _add_group("serve", "Run one server process in the foreground.")
 _serve.command("node", context_settings=_PASS_THROUGH)(up.serve_node)
 _serve.command("coordinator", context_settings=_PASS_THROUGH)(up.serve_coordinator)
 
+_add_group(
+    "backup",
+    "Back up the cluster with `bus-kv backup FOLDER` (see `backup create`); list or verify backups.",
+    backup.backup_create,
+    backup.backup_list,
+    backup.backup_verify,
+    cls=_CreateByDefault,
+)
 _add_group("txns", "Inspect transactions.", query.txns_list, query.txns_show)
 _add_group(
     "shards",

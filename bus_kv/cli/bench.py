@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from bus_kv.bench import comparisons, cpu
+from bus_kv.bench.backup import measure_backup
 from bus_kv.bench.floor import measure_floors, with_ratios
 from bus_kv.bench.jetstream import measure_jetstream
 from bus_kv.bench.measure import Timing
@@ -62,6 +63,7 @@ _MODES = {
     "move": _Mode("move", measure_moves, [Workload.MOVE]),
     "--other-nodes": _Mode("move", partial(measure_moves, is_far=True), [Workload.MOVE]),
     "sql": _Mode("sql", measure_sql, [Workload.SQL]),
+    "backup": _Mode("backup", measure_backup, [Workload.BACKUP]),
     "--watchers": _Mode("watchers", measure_watchers, [Workload.PUT]),
     "--doubled": _Mode("doubled", comparisons.measure_doubled, _PUT_GET),
     "--transactions": _Mode("transactions", comparisons.measure_transactions, [Workload.PUT]),
@@ -146,6 +148,7 @@ async def bench(
     - The move workload moves a shard with all keys to another group on the same nodes, once per round. It compares
       write latency during the move with the preceding --seconds. With --other-nodes, the cluster has twice as many
       nodes and the shard moves once.
+    - The backup workload backs up and restores all keys, and compares write latency with and without cuts.
     - The sql workload spreads the keys over one group per node and runs filters over all of them, one query after
       the other. It compares the p99 of a lone writer meanwhile with its p99 without queries.
 
@@ -174,6 +177,7 @@ async def bench(
         "move": workload is Workload.MOVE and not other_nodes,
         "--other-nodes": other_nodes,
         "sql": workload is Workload.SQL,
+        "backup": workload is Workload.BACKUP,
         "--doubled": doubled,
         "--watchers": watchers,
         "--transactions": transactions,

@@ -226,6 +226,9 @@ async def _run_if_reachable(
                 UNREACHABLE,
             )
         return await task
+    except asyncio.CancelledError:
+        task.cancel()
+        return await task  # its cleanup needs the client, and may have something to report
     finally:
         task.cancel()
 

@@ -11,6 +11,7 @@ import typer
 from bus_kv.cli.command import Call, CommandFailed, UsageError, is_confirmed
 from bus_kv.cli.output import ids_text, time_text
 from bus_kv.cli.upgrade import summary_of
+from bus_kv.client.admin import staged_in
 from bus_kv.client.calls import NoCoordinator
 from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
 from bus_kv.runtime.process import FAILED, OK
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from bus_kv.client.client import Client
+    from bus_kv.client.results import StagedKeyspace
 
 COORDINATOR_WAIT_S = 3.0
 """Timeout for coordinator requests. A standby coordinator never replies."""
@@ -78,6 +80,7 @@ async def _examine(db: Client) -> list[Finding]:
         _members(stats),
         _zones(stats),
         *_moves(map),
+        *[_staged(keyspace) for keyspace in staged_in(map)],
     ]
 
 
@@ -182,6 +185,17 @@ def _moves(map: dict[str, Any]) -> list[Finding]:
     found = f"moving to another group: {ids_text(moving)}"
     advice = "a move needs a coordinator and both groups: see bus-kv operations list"
     return [Finding("moves", True, found, advice)] if moving else []
+
+
+def _staged(keyspace: StagedKeyspace) -> Finding:
+    """Report a staged keyspace. Only the operator knows whether its restore is still running."""
+    if keyspace.is_revealing:
+        found = f"{keyspace.name} is becoming {keyspace.target}, whose requests wait"
+        advice = "this needs a coordinator and the groups of both keyspaces: check again shortly"
+        return Finding("restore", False, found, advice)
+    found = f"{keyspace.name} was staged for {keyspace.target} {keyspace.age_s // 60:,.0f} min ago"
+    advice = f"if no restore is running: bus-kv keyspaces delete {keyspace.name} --force"
+    return Finding("restore", True, found, advice)
 
 
 def _zones(stats: dict[str, Any]) -> Finding:

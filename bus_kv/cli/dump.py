@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bus_kv.cli import backup
 from bus_kv.cli.command import Call, UsageError, file_failure, in_thread, stop_on_sigterm
-from bus_kv.cli.progress import load_bar
+from bus_kv.cli.progress import counting_bar
+from bus_kv.client.admin import visible_keyspaces
 from bus_kv.client.queries import pages
 from bus_kv.errors import Forbidden, KeyspaceUnknown
 from bus_kv.knobs import SCAN_LIMIT_MAX, Knobs
@@ -39,11 +41,16 @@ async def dump(
     keyspace: Annotated[
         list[str] | None, typer.Option(help="only this keyspace; repeatable", show_default="all")
     ] = None,
+    source: Annotated[
+        str | None, typer.Option("--from", metavar="FOLDER", help="read a backup, not the cluster")
+    ] = None,
+    at: backup.At = None,
 ) -> None:
     """Write all keys as JSON lines, with their values, expiry times and keyspaces. `bus-kv load` reads them back.
 
     A dump reads by scans, so it is not one moment. A key that is not written meanwhile appears exactly once. A write
-    during the dump may or may not appear, and a transaction may appear in part. History is not included.
+    during the dump may or may not appear, and a transaction may appear in part. History is not included. A dump of
+    a backup (--from) is one moment, and needs no cluster.
 
     --output replaces the file only when the dump is complete. `bus-kv load` recognizes a dump that was cut off.
 
@@ -51,6 +58,8 @@ async def dump(
     - `bus-kv dump --keyspace orders | gzip > orders.jsonl.gz`
     - `bus-kv dump --nats nats://old:4222 | bus-kv load - --nats nats://new:4222`
     """
+    if at is not None and source is None:
+        raise UsageError("--at chooses a backup, so it needs --from")
     stop_on_sigterm()
     started_s = perf_counter()
     with _opened(output) as writer:
@@ -59,7 +68,10 @@ async def dump(
             contents = await _contents(db, keyspace)
             await write_dump(call, writer, contents, _scanned(db, [*contents.keyspaces]))
 
-        await call.with_client(from_cluster, KNOBS)
+        if source is None:
+            await call.with_client(from_cluster, KNOBS)
+        else:
+            await _from_backup(call, writer, source, at, keyspace or [])
     rows, seconds = writer.rows, perf_counter() - started_s
     if output is not None:
         call.out.document({"file": str(output), "rows": rows, "seconds": round(seconds, 3)})
@@ -82,10 +94,9 @@ async def write_dump(
     call: Call, writer: DumpWriter, contents: Contents, rows: AsyncIterable[DumpRow]
 ) -> None:
     """Write a whole dump from any source, with a progress bar. The rows of a keyspace should be adjacent."""
-    started_s, estimate = perf_counter(), contents.rows_estimate
     # A pipe can block indefinitely, so all writes run in a thread.
     await in_thread(partial(writer.begin, contents))
-    with load_bar(call, estimate, is_hidden=os.isatty(writer.descriptor)) as bar:
+    with counting_bar(call, "rows", is_hidden=os.isatty(writer.descriptor)) as show:
         chunk: list[DumpRow] = []
         size_bytes = 0
         async for row in rows:
@@ -93,19 +104,43 @@ async def write_dump(
             size_bytes += len(row.value)
             if len(chunk) >= CHUNK_ROWS_MAX or size_bytes >= CHUNK_BYTES_MAX:
                 await in_thread(partial(writer.write, chunk))
-                chunk, size_bytes, done = [], 0, writer.rows
-                speed = f"{done:,} rows, {done / (perf_counter() - started_s):,.0f} rows/s"
-                total = estimate and max(estimate, done)
-                bar.update(bar.task_ids[0], completed=done, total=total, description=speed)
+                chunk, size_bytes = [], 0
+                show(writer.rows, contents.rows_estimate)
         await in_thread(partial(writer.write, chunk))
     await in_thread(writer.end)
+
+
+async def _from_backup(
+    call: Call, writer: DumpWriter, location: str, at: str | None, names: list[str]
+) -> None:
+    from bus_kv.backup.state import chains, state
+
+    async def rows() -> AsyncIterator[DumpRow]:
+        for name, chain in files.items():
+            reader = state(folder, chain)
+            for _ in chain:
+                for row in await in_thread(reader.__next__):
+                    version = row.epoch, row.seq
+                    yield DumpRow(name, row.key, row.value or b"", version, row.expires_at)
+
+    with backup.opened(location) as folder:
+        manifest = await in_thread(lambda: folder.find(backup.moment(at)))
+        files = await in_thread(lambda: chains(folder, manifest, names))
+        keyspaces = {
+            name: Settings(
+                s.policy, s.replication_factor, s.consistency, s.shards if s.policy == "hash" else None
+            )
+            for name, s in manifest.keyspaces.items() if name in files
+        }  # fmt: skip
+        estimate = sum(file.rows for chain in files.values() for file in chain)
+        await write_dump(call, writer, Contents(keyspaces, estimate), rows())
 
 
 async def _contents(db: Client, names: list[str] | None) -> Contents:
     map = await db.map()
     shards = Counter(shard["keyspace"] for shard in map["shards"])
     keyspaces = {}
-    for name in names or map["keyspaces"]:
+    for name in names or visible_keyspaces(map):
         if name not in map["keyspaces"]:
             raise KeyspaceUnknown(f"there is no keyspace {name!r}; see `bus-kv keyspaces list`")
         known = map["keyspaces"][name]

@@ -1,17 +1,18 @@
-"""Progress bars for loads and dumps, and for commands that wait for cluster operations."""
+"""Progress bars for commands that copy data, and for commands that wait for cluster operations."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import sys
+from time import perf_counter
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from bus_kv.core.operations import operations_in
 from bus_kv.errors import BusKVError, ShardUnavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Callable, Coroutine, Iterator
 
     from rich.progress import Progress
 
@@ -32,6 +33,22 @@ def load_bar(call: Call, total: int | None, *, is_hidden: bool = False) -> Progr
     bar = Progress(console=Console(stderr=True), transient=True, disable=is_hidden)
     bar.add_task("", total=total)
     return bar
+
+
+@contextlib.contextmanager
+def counting_bar(
+    call: Call, unit: str, *, is_hidden: bool = False
+) -> Iterator[Callable[[float, int | None], None]]:
+    """Show a bar with a count and its rate. Yield a function that takes the count, and the total if it is known."""
+    started_s = perf_counter()
+    with load_bar(call, None, is_hidden=is_hidden) as bar:
+
+        def show(done: float, total: int | None) -> None:
+            text = f"{done:,.0f} {unit}, {done / (perf_counter() - started_s):,.0f} {unit}/s"
+            whole = max(total, done) if total else None  # the total may be an estimate
+            bar.update(bar.task_ids[0], completed=done, total=whole, description=text)
+
+        yield show
 
 
 async def operations_of(db: Client) -> list[dict[str, Any]]:

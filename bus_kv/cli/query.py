@@ -17,6 +17,7 @@ from bus_kv.cli.data import Key, Keyspace, duration_ms, up_to
 from bus_kv.cli.formats import Format, write_csv, write_parquet, write_table
 from bus_kv.cli.output import bytes_text, time_text, version_text
 from bus_kv.cli.watch import PATIENCE_S, next_changes
+from bus_kv.client.admin import visible_keyspaces
 from bus_kv.errors import BusyError, CursorTooOld, KeyspaceUnknown
 from bus_kv.protocol.batch import shown_client
 from bus_kv.protocol.watch import FROM_BEGINNING
@@ -217,7 +218,7 @@ async def _follow(
     """Show the newest operations, then watch every keyspace until cancelled. `wanted` filters by columns."""
     watch = partial(db.watch, key=key and os.fsencode(key), details=True, timeout_s=PATIENCE_S)
     # The watches begin before the query, so nothing falls between them. Both may have an operation.
-    watches = {name: await watch(keyspace=name) for name in (await db.map())["keyspaces"]}
+    watches = {name: await watch(keyspace=name) for name in visible_keyspaces(await db.map())}
     rows = await _newest(db, query)
     seen = {(row["epoch"], row["seq"]) for row in rows}
 
@@ -253,7 +254,7 @@ async def _follow(
             for name in [name for name, task in tasks.items() if task.done()]:
                 tasks.pop(name).result()
             with suppress(BusyError):  # the watches report an outage
-                names = [*(await db.call("map", {"cached": True}))["keyspaces"]]
+                names = visible_keyspaces(await db.call("map", {"cached": True}))
     finally:
         for task in tasks.values():
             task.cancel()

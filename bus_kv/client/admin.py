@@ -7,12 +7,15 @@ timeout. If the caller stops waiting, the coordinator continues.
 from __future__ import annotations
 
 import asyncio
+import secrets
+import time
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.client.arguments import as_bytes, as_key, as_many, check_scope
-from bus_kv.client.results import ClusterStats
+from bus_kv.client.results import ClusterStats, StagedKeyspace
 from bus_kv.errors import OutcomeUnknown, PreconditionFailed, ShardUnavailable
+from bus_kv.protocol.shard_map import STAGED_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -20,6 +23,8 @@ if TYPE_CHECKING:
     from bus_kv.client.arguments import Text
 
 POLL_S = 0.1
+REPEAT_S = 60.0
+"""How long a request that is safe to repeat waits for a coordinator and for its effect."""
 
 
 class Administration:
@@ -82,6 +87,44 @@ class Administration:
         """
         return await self.admin("delete_keyspace", {"keyspace": keyspace, "force": force})
 
+    async def stage_keyspace(
+        self, keyspace: str, *, above_epoch: int = 0, split_at: Iterable[Text] = (),
+        replication_factor: int | None = None, consistency: str | None = None,
+        policy: str | None = None, shards: int | None = None, group: str | None = None,
+    ) -> str:  # fmt: skip
+        """Create a hidden keyspace that `reveal_keyspaces` will name `keyspace`. Return its temporary name.
+
+        All writes to it get an epoch above `above_epoch`, which is at most 2,000,000,000. The other arguments are
+        those of `create_keyspace`. To abandon it, call `delete_keyspace` with the temporary name.
+        """
+        check_scope(keyspace, consistency)
+        name = STAGED_PREFIX + secrets.token_hex(6)
+        fields = {
+            "keyspace": keyspace, "name": name, "above_epoch": above_epoch,
+            "split_at": [*map(as_key, as_many(split_at, "split_at"))], "policy": policy,
+            "replication_factor": replication_factor, "consistency": consistency, "shards": shards,
+            "group": group,
+        }  # fmt: skip
+        await _repeated(self, "stage_keyspace", {k: v for k, v in fields.items() if v is not None})
+        return name
+
+    async def reveal_keyspaces(
+        self, staged: Iterable[str], *, replace: bool | Iterable[str] = False
+    ) -> list[str]:
+        """Give staged keyspaces their final names, all in one step. Return these names.
+
+        Raises PreconditionFailed, and changes nothing, if a name is in use, unless `replace` is True or lists it. A
+        replaced keyspace is deleted with all its keys. After OutcomeUnknown the reveal may still take effect, and the
+        call can be repeated. Once the reveal has begun, the staged keyspaces can no longer be deleted.
+        """
+        replaces = replace if isinstance(replace, bool) else [*as_many(replace, "replace")]
+        fields = {"keyspaces": [*as_many(staged, "staged")], "replace": replaces}
+        return [*(await _repeated(self, "reveal_keyspaces", fields))["keyspaces"]]
+
+    async def staged_keyspaces(self) -> list[StagedKeyspace]:
+        """Return the keyspaces of the restores that are running or have died."""
+        return staged_in(await self.map())
+
     async def create_shard(
         self, shard: str, *, start: Text = b"", end: Text | None = None, keyspace: str = "default",
         group: str | None = None,
@@ -124,6 +167,36 @@ class Administration:
                 "superseded; see `bus-kv shards list`, and move it again"
             )
         return current
+
+
+def staged_in(map: dict[str, Any]) -> list[StagedKeyspace]:
+    """Return the staged keyspaces in a reply to `map`."""
+    return [
+        StagedKeyspace(name, s["target"], max(time.time() - s["since_ms"] / 1000, 0), s["revealing"])
+        for name, s in map.get("staged", {}).items()
+    ]  # fmt: skip
+
+
+def visible_keyspaces(map: dict[str, Any]) -> list[str]:
+    """Return the keyspaces in a reply to `map`, without the staged ones."""
+    return [name for name in map["keyspaces"] if name not in map.get("staged", ())]
+
+
+async def _repeated(db: Administration, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
+    """Send an idempotent request until its outcome is known, so that it survives a change of coordinator."""
+    deadline_s = time.monotonic() + REPEAT_S
+    doubt: OutcomeUnknown | None = None
+    while True:
+        try:
+            return await db.admin(verb, fields)
+        except OutcomeUnknown as error:
+            doubt = error
+        except ShardUnavailable:
+            if doubt is None:
+                raise
+        if time.monotonic() >= deadline_s:
+            raise doubt
+        await asyncio.sleep(POLL_S)
 
 
 async def rebalance(db: Administration) -> dict[str, Any]:

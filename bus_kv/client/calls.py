@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from bus_kv.routing.atomic import Collector
 
 WRITING_VERBS = (*[verb for verb in OPERATIONS if verb != "get"], "batch", "txn")
-ADMIN_READING_VERBS = ("check", "failovers")
+ADMIN_READING_VERBS = ("check", "cut", "failovers")
 LONG_VERBS = ("changes", "sql")
 QUICK_VERBS = ("health", "map", "stats")
 QUICK_NS = 250 * MILLISECOND_NS

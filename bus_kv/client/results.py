@@ -197,3 +197,15 @@ class ClusterStats(NamedTuple):
             stats["keys"], stats["bytes"], stats["average_latency_ms"], stats["map_version"],
             [suspect["node"] for suspect in stats["suspects"]],
         )  # fmt: skip
+
+
+class StagedKeyspace(NamedTuple):
+    """A hidden keyspace that a restore is filling, or has left behind."""
+
+    name: str
+    """The temporary name."""
+    target: str
+    """The name that it gets when it is revealed."""
+    age_s: float
+    is_revealing: bool
+    """Whether its reveal has begun. The coordinator finishes that without the client."""

@@ -82,7 +82,9 @@ class Watch:
         timeout_s: float | None,
     ) -> None:  # fmt: skip
         self._call, self._known_map, self._timeout_s = call, known_map, timeout_s
-        self._fields = {**fields, "limit": CHANGES_MAX}
+        self._fields = fields
+        self.page_size = CHANGES_MAX
+        """The number of changes that one poll asks for, up to 10,000."""
         self._since, self._cursor = since, ""
         self._received: deque[Change] = deque()
         self._delivered: Change | None = None
@@ -132,7 +134,8 @@ class Watch:
         return changes
 
     async def _poll(self, wait_ms: int) -> None:
-        fields = {**self._fields, "wait_ms": wait_ms, "cursor": self._cursor or self._since}
+        cursor = self._cursor or self._since
+        fields = {**self._fields, "wait_ms": wait_ms, "cursor": cursor, "limit": self.page_size}
         answer = await self._send(fields)
         before = self._cursor or answer.get("from") or self._since or answer["cursor"]
         reply = _Reply(before, answer["cursor"])

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 from bus_kv.errors import PreconditionFailed
 from bus_kv.protocol.codec import Count
 
-FORMAT = 1
+FORMAT = 2
 """The newest format that this release reads and writes."""
 FORMAT_OLDEST = max(FORMAT - 1, 1)
 """The oldest format that this release reads and writes (V3)."""
@@ -22,6 +22,7 @@ FORMATS: Formats = (FORMAT_OLDEST, FORMAT)
 
 FIRST_RELEASES = {
     1: "0.2.0",
+    2: "0.3.0",
 }
 """Format -> the first release that has it. Map and disk store it, so an older release can say what to install."""
 

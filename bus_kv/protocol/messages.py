@@ -266,6 +266,21 @@ class _AwaitChange(_Message):
     wait: Wait
 
 
+class _ContinuePause(_AboutGroup):
+    pause: tuple[Count, Count]
+
+
+class _Drained(_Message):
+    pause: tuple[Count, Count]
+    """The name of the pause, which the later steps of the cut repeat."""
+
+
+class _Resumed(_Message):
+    point: tuple[Count, Count, Count]
+    ranges: list[bytes]
+    map_version: Count
+
+
 class _Woken(_Message):
     quiet: Position
 
@@ -457,6 +472,7 @@ NODE_REQUESTS: Shapes = {
     "notices": _Items, "remembered": _Message, **SQL_REQUESTS,
     "piece": _FetchPiece, "middle": _FindMiddle, "copies": _Message, "ranges": _ChangeRanges,
     "count": _CountKeys, "part": _AwaitPart, "changes": _ReadChanges, "wait": _AwaitChange,
+    "drain": _AboutGroup, "stop": _ContinuePause, "resume": _ContinuePause,
 }  # fmt: skip
 """Messages to a node's inbox."""
 APPEND: Shapes = {"append": _Append}
@@ -469,6 +485,7 @@ REPLIES: Shapes = {
     "count": _Count, "part": _PartStored, "changes": _Changes, "woken": _Woken,
     "remembered": _Remembered, "copies": _Copies, "entries": _Entries, "elsewhere": _Elsewhere, "trimmed": _Message,
     "noted": _Noted, "middle": _Middle, "chunk": _Chunk, "large": _Large, "piece": _Piece,
+    "drain": _Drained, "stop": _Message, "resume": _Resumed,
 }  # fmt: skip
 
 

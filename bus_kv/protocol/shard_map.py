@@ -37,6 +37,10 @@ KeyspaceNumber = Annotated[int, Meta(gt=0, le=KEYSPACE_NUMBER_MAX)]
 Factor = Annotated[int, Meta(gt=0, le=REPLICATION_FACTOR_MAX)]
 
 GROUPS_MAX = 64
+STAGING_FORMAT = 2
+"""The first format with staged keyspaces."""
+STAGED_PREFIX = "_staged-"
+"""Reserved for the temporary names of staged keyspaces."""
 
 
 class GroupState(StrEnum):
@@ -201,16 +205,34 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
+class Staging:
+    """Marks a keyspace that a restore fills under a temporary name (coordinator/DESIGN.md, "Staged keyspaces")."""
+
+    target: Id
+    """The name that the keyspace gets when it is revealed."""
+    since_ms: TimeMs
+    above_epoch: Count = 0
+    """The groups of its shards need a higher epoch than this."""
+    reveal: Count = 0
+    """Number of its reveal, once that is decided. Keyspaces that become visible together share it."""
+    is_fenced: bool = False
+    """Whether the logs have lost the replaced keyspaces, and `above_epoch` covers all writes to them."""
+
+
+@dataclass(frozen=True, slots=True)
 class Keyspace:
     policy: Policy = "range"
     replication_factor: Factor = 3
     consistency: Annotated[str, Meta(pattern=r"^(one|quorum|all)\Z")] = "quorum"
     number: KeyspaceNumber = 1
-    """Determines the prefix of the keyspace's tokens. `default` has number 1."""
+    """Determines the prefix of the keyspace's tokens. The first `default` has number 1."""
     is_deleted: bool = False
     """Whether the keyspace is removed from the map together with its last shard."""
     identity: Count = 0
     """Distinguishes it from a deleted keyspace, or one of another cluster, with the same name and number."""
+    staging: Staging | None = None
+    is_restored: bool | None = None
+    """True if a restore has revealed it."""
 
     @property
     def prefix(self) -> bytes:
@@ -413,6 +435,27 @@ class ShardMap:
         """Return the nodes of the group's members."""
         return [self.nodes[m.node] for m in group.members if m.node in self.nodes]
 
+    # ---- staged keyspaces ----
+
+    @cached_property
+    def staged(self) -> dict[str, Staging]:
+        """The staged keyspaces, by temporary name."""
+        return {name: k.staging for name, k in self.keyspaces.items() if k.staging}
+
+    @cached_property
+    def reveal_targets(self) -> frozenset[str]:
+        """The names that staged keyspaces are about to get. A keyspace with such a name is being replaced."""
+        return frozenset(staging.target for staging in self.staged.values() if staging.reveal)
+
+    @cached_property
+    def epoch_floors(self) -> dict[str, int]:
+        """Group -> the epoch that it must exceed, if it has or takes a shard of a staged keyspace."""
+        floors: dict[str, int] = {}
+        for name, staging in self.staged.items():
+            for id in {id for s in self.ordered(name) for id in (s.group, s.taker) if id}:
+                floors[id] = max(floors.get(id, 0), staging.above_epoch)
+        return floors
+
     # ---- the whole map ----
 
     def changed(self, **changes: Any) -> ShardMap:
@@ -422,6 +465,10 @@ class ShardMap:
     def public(self) -> dict[str, Any]:
         """Return the map as clients see it."""
         shards = [shard for _, own in self._index.ordered.values() for shard in own]
+        staged = {
+            name: {"target": s.target, "since_ms": s.since_ms, "revealing": bool(s.reveal)}
+            for name, s in sorted(self.staged.items())
+        }
         return {
             "map_version": self.map_version,
             "format": self.format,
@@ -430,6 +477,7 @@ class ShardMap:
             "shards": self.public_shards(shards),
             "nodes": [public_node(self.nodes[id]) for id in sorted(self.nodes)],
             **({"settings": asdict(self.settings)} if self.settings else {}),
+            **({"staged": staged} if staged else {}),
         }
 
     def public_shards(self, shards: Iterable[Shard]) -> list[dict[str, Any]]:
@@ -559,7 +607,7 @@ def delta(old: ShardMap, new: ShardMap) -> dict[str, Any]:
         "previous": old.map_version,
         "writers": [old.writer, new.writer],
         "last_epoch": new.last_epoch,
-        "keyspaces": to_builtins(changed_records(old.keyspaces, new.keyspaces)),
+        "keyspaces": _keyspaces_to_document(changed_records(old.keyspaces, new.keyspaces)),
         "removed_keyspaces": _removed(old.keyspaces, new.keyspaces),
         "groups": [*map(_delta_group, changed_records(old.groups, new.groups).values())],
         "removed_groups": _removed(old.groups, new.groups),
@@ -628,7 +676,7 @@ def document_change(old: ShardMap, new: ShardMap) -> dict[str, Any]:
         "cluster": new.cluster,
         "last_epoch": new.last_epoch,
         "writer": new.writer,
-        "keyspaces": to_builtins(new.keyspaces),
+        "keyspaces": _keyspaces_to_document(new.keyspaces),
         "groups": to_builtins(new.groups),
         "shards": {id: _shard_to_document(shard) for id, shard in changed.items()} | gone,
         "nodes": to_builtins(new.nodes),
@@ -670,6 +718,14 @@ def group_to_document(group: Group) -> dict[str, Any]:
 def group_from_document(document: dict[str, Any]) -> Group:
     """Raises KeyError or ValueError when a field is missing or invalid."""
     return _read(document, Group)
+
+
+def _keyspaces_to_document(keyspaces: dict[str, Keyspace]) -> dict[str, Any]:
+    """Omit `staging` and `is_restored` unless they are set: format 1 does not have them."""
+    return {
+        name: {key: value for key, value in record.items() if value is not None}
+        for name, record in to_builtins(keyspaces).items()
+    }
 
 
 def _rare(shard: Shard) -> dict[str, Any]:

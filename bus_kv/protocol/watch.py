@@ -11,6 +11,7 @@ from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Annotated, ClassVar, NamedTuple, TypeAlias
+from zlib import crc32
 
 from msgspec import DecodeError, Meta, msgpack
 
@@ -148,6 +149,11 @@ class Cursor:
             point = (version[0], version[1], reached[2])
             own = [s._replace(point=point) for s in own if s.point and s.point < point]
         return self.replaced(own)
+
+
+def scope_of(keyspace: str, keys: tuple[bytes, bytes | None]) -> int:
+    """Return `Cursor.scope` for a watch of the keys [start, end)."""
+    return crc32(repr((keyspace, keys)).encode())
 
 
 def point_at(segments: Sequence[Segment], token: bytes) -> Point | None:

@@ -636,6 +636,10 @@ def no_keyspace(keyspace: str) -> BusKVError:
     return KeyspaceUnknown(f"there is no keyspace {keyspace!r}; see `bus-kv keyspaces list`")
 
 
+def being_replaced(keyspace: str) -> BusKVError:
+    return ShardUnavailable(f"a restore is replacing keyspace {keyspace}; send it again")
+
+
 def _no_shard() -> BusKVError:
     return NoShard("the key lies outside every shard; see `bus-kv shards list`")
 

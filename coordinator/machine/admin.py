@@ -50,10 +50,12 @@ from coordinator.machine.admin_fields import (
     named_member,
     named_node,
     named_shard,
+    new_keyspace_name,
     policy_of,
     range_of,
 )
 from coordinator.machine.balancer import rebalance_plan
+from coordinator.machine.cut import Cuts
 from coordinator.machine.hand_over import Merge, destination, with_target, without_targets
 from coordinator.machine.layout import (
     Deletion,
@@ -70,21 +72,26 @@ from coordinator.machine.layout import (
 from coordinator.machine.recovery import Recovery
 from coordinator.machine.roles import is_stopped
 from coordinator.machine.shard_balance import expedite_spare_groups, pinned_shards
+from coordinator.machine.staging import (
+    reveal_fields,
+    revealed_as,
+    staging_of,
+    with_reveal,
+    with_staged,
+)
 from coordinator.machine.upgrade import has_heard_all, upgrade_status, with_newest_format
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.knobs import Knobs
-    from bus_kv.protocol.shard_map import Group, Shard, ShardMap
+    from bus_kv.protocol.shard_map import Group, Shard, ShardMap, Staging
     from coordinator.machine.cluster_view import Change, ClusterView
     from coordinator.machine.operations import Operations
 
     Result: TypeAlias = dict[str, Any] | BusKVError
     Check: TypeAlias = Callable[[ShardMap], Result | None]
 
-KEYSPACE_CHARS_MAX = 56
-"""Leaves room for the number in a shard id, `<keyspace>-<number>`."""
 WAIT_NS = 10 * SECOND_NS
 PENDING_MAX = 256
 ROLES_BYTES = 65
@@ -92,15 +99,18 @@ ROLES_BYTES = 65
 its entry in `was`, so a deletion never fails for lack of room."""
 STORE_VERBS = ("check", "recover", "restore")
 """Verbs that need a fresh read of the store, and that work without a map."""
+_NEW_KEYSPACE = {"keyspace", "consistency", "replication_factor", "split_at", "policy", "shards", "group"}  # fmt: skip
 _FIELDS = {
     "failover": {"shard"}, "transfer": {"shard", "to"},
     "config": {"keyspace", "consistency", "replication_factor", *CLUSTER_SETTINGS},
-    "create_keyspace": {"keyspace", "consistency", "replication_factor", "split_at", "policy", "shards", "group"},
+    "create_keyspace": _NEW_KEYSPACE, "stage_keyspace": {*_NEW_KEYSPACE, "name", "above_epoch"},
+    "reveal_keyspaces": {"keyspaces", "replace"},
     "move": {"shard", "from", "to", "group"}, "drain": {"node"}, "undrain": {"node"},
     "rebalance": {"dry_run"}, "remove_node": {"node"}, "delete_keyspace": {"keyspace", "force"},
     "create_shard": {"shard", "keyspace", "start", "end", "group"}, "delete_shard": {"shard", "force"},
     "split": {"shard", "at", "by_load"}, "merge": {"left", "right"}, "cancel": {"shard"},
     "recover": {"plan", "lost"}, "restore": set(), "check": set(), "failovers": {"shard"}, "operations": {"id"},
+    "cut": set(),
     "upgrade": {"finish"},
 }  # fmt: skip
 
@@ -122,6 +132,7 @@ class Admin:
         self._view = view
         self._map_bytes_max = max_payload_bytes * 9 // 10
         self._operations, self._knobs = operations, knobs
+        self._cuts = Cuts(view)
         self._pending: list[_Pending] = []
         self._cleanups: list[Callable[[], object]] = []
         """The cleanups of the request that is being started."""
@@ -157,10 +168,12 @@ class Admin:
             "failover": self._failover, "transfer": self._transfer, "config": self._config,
             "move": self._move, "drain": self._drain, "undrain": self._undrain,
             "rebalance": self._rebalance, "remove_node": self._remove_node, "create_keyspace": self._create_keyspace,
+            "stage_keyspace": self._stage_keyspace, "reveal_keyspaces": self._reveal_keyspaces,
             "delete_keyspace": self._delete_keyspace, "create_shard": self._create_shard,
             "delete_shard": self._delete_shard, "split": self._split, "merge": self._merge,
             "cancel": self._cancel, "recover": self._recover, "restore": self._restore,
             "check": self._check, "failovers": self._list_failovers, "operations": self._list_operations,
+            "cut": lambda _fields, _map: self._cuts.request(),
             "upgrade": self._upgrade,
         }  # fmt: skip
         check = begin[verb](fields, map)
@@ -169,6 +182,7 @@ class Admin:
 
     def check(self, map: ShardMap | None, now_ns: int) -> None:
         """Reply to the requests that have taken effect or timed out. `map` is None after losing the lease."""
+        self._cuts.drive(map, now_ns)
         pending, self._pending = self._pending, []
         for item in pending:
             try:
@@ -189,7 +203,7 @@ class Admin:
             item.respond(done)
 
     def next_ns(self) -> int:
-        return self._pending[0].deadline_ns if self._pending else NEVER_NS
+        return min(self._pending[0].deadline_ns if self._pending else NEVER_NS, self._cuts.next_ns)
 
     def _want(self, targets: dict[Any, Any], key: Any, target: Any) -> None:
         """Set `targets[key]` until the current request ends."""
@@ -453,13 +467,17 @@ class Admin:
         return self._change("config", named_keyspace(fields, map), _plain(change), check)
 
     def _create_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        name, policy = fields.get("keyspace"), policy_of(fields)
+        return self._add_keyspace(new_keyspace_name(fields), None, fields, map)
+
+    def _stage_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        return self._add_keyspace(*staging_of(fields, map, self._view.now_ms), fields, map)
+
+    def _add_keyspace(
+        self, name: str, staging: Staging | None, fields: dict[str, Any], map: ShardMap
+    ) -> Check:
+        policy = policy_of(fields)
         bounds = bounds_between(fields, policy)
-        if type(name) is not str or not is_id(name) or len(name) > KEYSPACE_CHARS_MAX:
-            raise MalformedRequest(
-                f"keyspace must be 1 to {KEYSPACE_CHARS_MAX} letters, digits, '-' and '_'"
-            )
-        default = Keyspace(policy, map.keyspaces["default"].replication_factor)
+        default = Keyspace(policy, map.keyspaces["default"].replication_factor, staging=staging)
         new = NewKeyspace(keyspace_settings(fields, default), bounds, group_id_field(fields))
 
         def check(map: ShardMap) -> dict[str, Any] | None:
@@ -477,7 +495,18 @@ class Admin:
             return name in map.keyspaces and not map.keyspaces[name].is_deleted
 
         created = _created(f"keyspace {name}", exists, check)
-        return self._change("create_keyspace", name, partial(with_keyspace, name, new), created)
+        change = partial(with_staged if staging else with_keyspace, name, new)
+        return self._change("create_keyspace", name, change, created)
+
+    def _reveal_keyspaces(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        del map
+        names, replaces = reveal_fields(fields)
+
+        def check(map: ShardMap) -> dict[str, Any] | None:
+            revealed = [revealed_as(name, map) for name in names]
+            return {"keyspaces": revealed} if all(revealed) else None
+
+        return self._change("reveal_keyspaces", "", partial(with_reveal, names, replaces), check)
 
     def _check_room(self, map: ShardMap) -> None:
         """Refuse a map that may not fit into one message. A tenth stays free, because takeovers enlarge records."""
@@ -608,7 +637,10 @@ def _is_like(map: ShardMap, name: str, new: NewKeyspace) -> bool:
     starts, asked = {shard.start for shard in map.ordered(name)}, {b"", *new.bounds}
     former = {was.start for was in map.was if was.keyspace == name}
     is_placed = all(new.group in (None, stretch.group) for stretch in map.stretches(name))
-    is_set = map.keyspaces[name].public() == new.settings.public()
+    known, wanted = map.keyspaces[name], new.settings
+    is_set = known.public() == wanted.public()
+    if known.staging and wanted.staging:
+        is_set &= known.staging.target == wanted.staging.target
     return is_placed and is_set and asked <= starts <= asked | former
 
 

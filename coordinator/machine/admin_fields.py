@@ -9,7 +9,7 @@ from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, ShardU
 from bus_kv.knobs import REPLICATION_FACTOR_MAX
 from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.ranges import HASH_BYTES
-from bus_kv.protocol.shard_map import GROUPS_MAX
+from bus_kv.protocol.shard_map import GROUPS_MAX, STAGED_PREFIX
 from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
@@ -24,6 +24,8 @@ CLUSTER_SETTINGS: dict[str, tuple[type, float, float]] = {
 }  # fmt: skip
 """Setting -> (type, minimum, maximum)."""
 _KEYSPACE_SETTINGS = ("consistency", "replication_factor")
+KEYSPACE_CHARS_MAX = 56
+"""Leaves room for the number in a shard id, `<keyspace>-<number>`."""
 SHARDS_MAX = 10_000
 """Upper bound of the initial shards of a hash keyspace."""
 
@@ -46,6 +48,19 @@ def named_keyspace(fields: dict[str, Any], map: ShardMap) -> str:
     name = fields.get("keyspace", "default")
     if type(name) is not str or name not in map.keyspaces:
         raise KeyspaceUnknown(f"there is no keyspace {name!r}; see `bus-kv keyspaces list`")
+    return name
+
+
+def new_keyspace_name(fields: dict[str, Any]) -> str:
+    name = fields.get("keyspace")
+    if type(name) is not str or not is_id(name) or len(name) > KEYSPACE_CHARS_MAX:
+        raise MalformedRequest(
+            f"keyspace must be 1 to {KEYSPACE_CHARS_MAX} letters, digits, '-' and '_'"
+        )
+    if name.startswith(STAGED_PREFIX):
+        raise MalformedRequest(
+            f"names that begin with {STAGED_PREFIX} are reserved for restores: choose another name"
+        )
     return name
 
 

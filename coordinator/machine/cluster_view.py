@@ -211,6 +211,10 @@ class ClusterView:
         lambda *_: None
     )
     """Sends a query to a node. The callback gets the reply, or None after a refusal or a timeout."""
+    request: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = (
+        lambda *_: None
+    )
+    """Like `ask`, but the callback gets a refusal too."""
     now_ms: int = 0
     """The median time of all clocks."""
     dedup_window_ms: int = Knobs().dedup_window_ms

@@ -55,7 +55,8 @@ class Context:
         self.map_is_stale = False
         """Whether the map must be read again before it is changed."""
         self.view = ClusterView(
-            ask=self._ask_with_timeout, clocks=Clocks(knobs.clock_skew_max_ms),
+            ask=self._ask_with_timeout, request=partial(self._ask_with_timeout, with_refusal=True),
+            clocks=Clocks(knobs.clock_skew_max_ms),
             loads=Loads(knobs.load_window_s), dedup_window_ms=knobs.dedup_window_ms,
             balance_bytes_min=knobs.balance_bytes_min, balance_load_min=knobs.balance_load_min,
             restart_wait_ns=int(knobs.restart_wait_s * SECOND_NS),
@@ -101,11 +102,12 @@ class Context:
         return self.request(node, encode_cbor(query), on_body)
 
     def _ask_with_timeout(
-        self, node: str, query: dict[str, Any], on_done: Callable[[dict[str, Any] | None], None]
-    ) -> None:
+        self, node: str, query: dict[str, Any], on_done: Callable[[dict[str, Any] | None], None],
+        with_refusal: bool = False,
+    ) -> None:  # fmt: skip
         def on_reply(reply: dict[str, Any]) -> None:
             if self.timers.stop(timer):
-                on_done(reply if reply["type"] == query["type"] else None)
+                on_done(reply if with_refusal or reply["type"] == query["type"] else None)
 
         timer = f"timeout {self.ask(node, query, on_reply)}"
         timeout_ns = 0 if node in self.view.down else QUERY_TIMEOUT_NS

@@ -65,6 +65,7 @@ from coordinator.machine.recovery import (
 )
 from coordinator.machine.roles import new_epochs
 from coordinator.machine.shard_balance import with_factors
+from coordinator.machine.staging import with_reveal_steps
 from coordinator.machine.takeover import Takeovers, next_groups, nodes_to_poll
 from coordinator.machine.upgrade import Coordinators
 
@@ -427,7 +428,7 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[],
         map = change(map, view, nonce)
         if _identities(old) - _identities(map):
             break  # a stopped group was deleted: reply to that before its ranges are reused
-    map = with_factors(map)
+    map = with_factors(with_reveal_steps(map, view))
     if map.groups == old.groups:
         map = with_balance(map, view, nonce)
     map = with_shard_moves(map, view, nonce)

@@ -338,7 +338,9 @@ class Monitor:
             self._replaced[beat.node] = (known.incarnation, known.run)
             view.former[beat.node] = known
         promised = max([report.epoch for report in beat.groups], default=0)
-        if map is not None and map.map_version and promised > map.last_epoch + EPOCHS_AHEAD_MAX:
+        # A restore skips epochs, so only a map that is as new as the node's can tell.
+        is_current = map is not None and map.map_version >= max(beat.map_version, 1)
+        if map is not None and is_current and promised > map.last_epoch + EPOCHS_AHEAD_MAX:
             error = MalformedRequest(f"no map can have assigned epoch {promised}")
             context.emit(*context.dropped.note("heartbeat", error))
             return

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import DeletedRange, Group, Node, ShardMap
     from coordinator.machine.cluster_view import ClusterView
 
-FIRST_SHARD = "s1"
+SHARD_CHARS_MAX = 64
 MERGED_MAX = 1000
 """How many merged shards the map remembers, because receipts name shards."""
 
@@ -94,6 +94,8 @@ def with_keyspace(
     exists = name in old.keyspaces and not old.keyspaces[name].is_deleted
     if exists or _has_to_wait(deleted, old, view) or name in old.keyspaces:
         return old
+    if name in old.reveal_targets:
+        return old
     was = [known for known in old.was if known.keyspace == name]
     same = [known for known in was if known.policy == new.settings.policy]
     # Reuse the former number, so that a repeated request has the same tokens (H8).
@@ -110,11 +112,10 @@ def with_keyspace(
     cuts = [right.start for left, right in pairwise(in_order) if left.group != right.group]
     ranges = [*pairwise((b"", *sorted({*new.bounds, *cuts} - {b""}), None))]
     groups = _best_groups(keyspace.replication_factor, map, view)[: len(ranges)]
-    ids = (id for number in count(1) if (id := f"{name}-{number}") not in old.shards)
+    ids = (id for number in count(1) if (id := _shard_id(name, number, map)) not in old.shards)
     shards = []
     for i, (start, end) in enumerate(ranges):
-        id = FIRST_SHARD if name == "default" else next(ids)
-        shard = NewShard(id, name, start or b"", end, new.group)
+        shard = NewShard(next(ids), name, start or b"", end, new.group)
         group = _required_group(shard, keyspace, was) or groups[i * len(groups) // len(ranges)]
         shards.append((shard, group))
     return _added(shards, keyspace, map, view, nonce)
@@ -157,11 +158,11 @@ def with_shard(
 def _has_to_wait(deleted: list[Shard], map: ShardMap, view: ClusterView) -> bool:
     """Return whether a log may still own the range (H6, R10). Raises ShardUnavailable if its group has stopped."""
     unsure = [id for id, group in map.groups.items() if group.reconcile == "log"]
-    _check_running([*unsure, *[shard.group for shard in deleted]], map, view)
+    check_running([*unsure, *[shard.group for shard in deleted]], map, view)
     return bool(deleted or unsure)
 
 
-def _check_running(groups: Iterable[str], map: ShardMap, view: ClusterView) -> None:
+def check_running(groups: Iterable[str], map: ShardMap, view: ClusterView) -> None:
     for id in dict.fromkeys(groups):
         if id in map.groups and is_stopped(map.groups[id], view):
             raise ShardUnavailable(
@@ -227,7 +228,7 @@ def _added(
 ) -> ShardMap:  # fmt: skip
     """Add the shards and their missing groups. The member that leads the fewest groups becomes primary."""
     assert not awaits_logs(map), "R10: no shard is created until every log has reported its ranges"
-    _check_running([group for _, group in new], map, view)
+    check_running([group for _, group in new], map, view)
     _check_choice(new[0][0].group, keyspace.replication_factor, map)
     for id in dict.fromkeys([group for _, group in new if group not in map.groups]):
         members = _place(keyspace.replication_factor, map.nodes, map.groups)
@@ -297,11 +298,17 @@ def is_inside(shard: Shard, at: bytes) -> bool:
 
 def next_name(keyspace: str, map: ShardMap) -> tuple[str, int]:
     """Return an unused shard id and its number, which must become the map's `last_epoch`."""
-    prefix = "s" if keyspace == "default" else f"{keyspace}-"
-    names = ((f"{prefix}{number}", number) for number in count(map.last_epoch + 1))
+    names = ((_shard_id(keyspace, number, map), number) for number in count(map.last_epoch + 1))
     return next(
         named for named in names if named[0] not in map.shards and named[0] not in map.merged
     )
+
+
+def _shard_id(keyspace: str, number: int, map: ShardMap) -> str:
+    """Name a shard after its keyspace. The shards of a staged keyspace keep their ids, so they use its final name."""
+    name = map.staged[keyspace].target if keyspace in map.staged else keyspace
+    suffix = f"-{number}"
+    return f"s{number}" if name == "default" else name[: SHARD_CHARS_MAX - len(suffix)] + suffix
 
 
 # ---- deletion ----
@@ -399,6 +406,13 @@ class Deletion:
     def change(self, map: ShardMap, nonce: Callable[[], str]) -> ShardMap:
         """Mark the shards DELETED once they are counted. Raises PreconditionFailed, ShardUnavailable."""
         shards = [shard for shard in self._find(map) if shard.state is not ShardState.DELETED]
+        revealed = {name for name, staging in map.staged.items() if staging.reveal}
+        own = {self._keyspace, *[shard.keyspace for shard in shards]}
+        if not self._group and own & (revealed | map.reveal_targets):
+            raise PreconditionFailed(
+                f"{self._what} is part of a restore that is becoming visible, which cannot be undone: "
+                "wait for it; see `bus-kv doctor`"
+            )
         if shards and self._locations(map) != self._counted:
             self._count(map)  # neither group counts the keys of a hand-over in progress
         if len(self._counts) < len(self._groups) or self._has_to_wait(shards, map):

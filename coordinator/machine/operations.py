@@ -419,13 +419,15 @@ def trace_operation(operation: Operation, tracer: Tracer) -> None:
 
 
 def _changes(old: ShardMap, new: ShardMap) -> list[str]:
-    """Describe changed nodes, removed shards, and changed memberships."""
+    """Describe changed nodes, removed shards, restored keyspaces, and changed memberships."""
     known = {id: node.state for id, node in old.nodes.items()}
     changes = [f"node {id} is {n.state}" for id, n in new.nodes.items() if known.get(id) != n.state]
     changes += [f"node {id} is removed" for id in known if id not in new.nodes]
     for id in () if old.shards is new.shards else sorted(old.shards.keys() - new.shards.keys()):
         heir = new.merged.get(id)
         changes.append(f"shard {id} is {f'merged into {heir}' if heir else 'deleted'}")
+    for name in sorted(old.reveal_targets - new.reveal_targets):
+        changes.append(f"keyspace {name} is restored")
     for id, group in new.groups.items():
         if id not in old.groups or old.groups[id].members != group.members:
             names = ", ".join([member.node for member in group.members])

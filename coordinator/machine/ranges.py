@@ -124,7 +124,9 @@ def _ordered(group: Group, map: ShardMap, version: int) -> tuple[list[Shard], li
     """Return the DELETED and the NEW shards that an order of this version covers."""
     shards = [s for s in map.changing if s.group == group.id and s.since <= version]
     deleted = [shard for shard in shards if shard.state is ShardState.DELETED]
-    return deleted, [shard for shard in shards if shard.state is ShardState.NEW]
+    new = [shard for shard in shards if shard.state is ShardState.NEW]
+    is_above = group.epoch > map.epoch_floors.get(group.id, 0)  # S2
+    return deleted, [shard for shard in new if is_above or shard.keyspace not in map.staged]
 
 
 def generation_of(group: Group, map: ShardMap) -> tuple[Any, ...]:
@@ -162,6 +164,8 @@ def with_confirmed_ranges(map: ShardMap, view: ClusterView) -> ShardMap:
         if gain - reply.ranges or lose & reply.ranges:
             continue  # it confirms another order: a store that loses data reuses versions (R10)
         deleted, new = _ordered(group, map, reply.version)
+        # The shards of a replaced keyspace stay until the rename, so that requests wait (S4).
+        deleted = [shard for shard in deleted if shard.keyspace not in map.reveal_targets]
         map = without_records(deleted, with_shards(new, map, **AT_REST), view)
         map = with_record(replace(group, reconcile=""), map) if group.reconcile else map
     return map

@@ -121,6 +121,7 @@ def restored_map(
             groups[id] = replace(again, attempts=(*again.attempts, *sorted(promises)))
     # Do not resume deletions: the range may have been created again. The logs will report what exists.
     deleted = [shard for shard in newest.changing if shard.state is ShardState.DELETED]
+    deleted = [shard for shard in deleted if shard.keyspace not in newest.reveal_targets]
     return replace(
         newest,
         shards=newest.shards | {s.id: replace(s, state=ShardState.OK, since=0) for s in deleted},
@@ -262,7 +263,8 @@ def _assigned(shard: Shard, owners: list[Ownership], map: ShardMap) -> Shard | N
             is_deleted = shard.state is ShardState.DELETED and shard.group == fields["group"]
             return shard if is_deleted and not fields["taker"] else replace(shard, **fields)
     is_free = not any(ranges & Ranges(tokens) for ranges, _ in owners)
-    return shard if shard.state is ShardState.NEW and is_free else None
+    is_replaced = shard.state is ShardState.DELETED and shard.keyspace in map.reveal_targets
+    return shard if (shard.state is ShardState.NEW or is_replaced) and is_free else None
 
 
 def _with_unnamed(unnamed: Ranges, fields: dict[str, Any], map: ShardMap) -> ShardMap:

@@ -95,6 +95,8 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         return None
     if view.keeps_wrong_time(group):  # same roles: only a new epoch can reset log time
         return Roles(group.members, group.primary, group.learners)
+    if group.epoch <= map.epoch_floors.get(group.id, 0):  # same roles, higher versions (S2, S5)
+        return Roles(group.members, group.primary, group.learners)
     if group.id in map.moving:
         return during_hand_over(group, map, view)
     if group.move and (roles := move_replica(group, map, view)):

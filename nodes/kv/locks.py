@@ -200,7 +200,7 @@ class Locks:
         return self._conflict(batch, blocked, t.step_of(batch, 1).attempt if has_holds else "")
 
     def _enters_closed(self, batch: Batch) -> bool:
-        if batch.kinds[:2] == _COMMIT_HEAD:
+        if is_commit(batch):
             return self.end.decision_of(batch) is None and self.closed.has(batch.keys[0])
         is_hold = batch.kinds[0] == b.TXN_STEP and t.step_of(batch, 0).kind == t.HOLD
         return is_hold and any(map(self.closed.has, batch.keys))
@@ -274,6 +274,11 @@ class Locks:
 
 def held_by_another() -> BusKVError:
     return Conflict("a transaction holds the key; send it again", retriable=True)
+
+
+def is_commit(batch: Batch) -> bool:
+    """Return whether the batch asks the home group to commit a transaction."""
+    return batch.kinds[:2] == _COMMIT_HEAD
 
 
 def head_count(kinds: bytes) -> int:

@@ -120,7 +120,7 @@ class _Uncommitted:
 
 @dataclass(slots=True, eq=False)
 class _Parked:
-    """A request that waits for the disk."""
+    """A request that waits for the disk, or for the end of a pause."""
 
     request: Request
     on_reply: OnReply
@@ -182,6 +182,8 @@ class Store:
         """Records from disk for the request that is being resumed."""
         self._resumed: Request | None = None
         """The request that `_loaded` belongs to."""
+        self._must_wait: Callable[[Batch], bool] | None = None
+        self._held_back: list[_Parked] = []
 
     # ---- step 1: execute a batch ----
 
@@ -198,6 +200,9 @@ class Store:
         batch = request.batch
         if self._resumed is not None and self._resumed is not request:
             self._loaded = {}  # a reply's callback sent this request, which may need unread values
+        if self._must_wait is not None and self._must_wait(batch):
+            parked = _Parked(request, on_reply, batch, len(request.raw))
+            return self._held_back.append(parked) if self._try_park(parked) else None
         if self.locks:  # rare: transactions over several groups hold keys here
             if refusal := self.locks.refusal(batch):
                 return request.respond(refusal)
@@ -469,16 +474,31 @@ class Store:
         """Load the UNKNOWN `records` or, if none are given, the client's earlier requests. Then resume the request."""
         cold = {key for key, r in zip(parked.batch.keys, records, strict=False) if r is UNKNOWN}
         self.cache_misses += len(cold)
-        if self._parked and self._parked_bytes + parked.size > self.knobs.parked_bytes_max:
-            full = Overloaded(f"too many bytes are waiting for the disk of group {self.group}")
-            return parked.request.respond(full)
-        self._parked[parked] = None
-        self._parked_bytes += parked.size
+        if not self._try_park(parked):
+            return None
         resume, is_open = partial(self._resume, parked), lambda: parked in self._parked
         if not cold:
             return self.loader.load_requests(parked.batch, resume, is_open)
         # Records of the previous lookup may be evicted before this one ends, so they are loaded again.
         return self.loader.load_records(parked.batch, cold | self._loaded.keys(), resume, is_open)
+
+    def _try_park(self, parked: _Parked) -> bool:
+        """Let the request wait, or refuse it if too many bytes are waiting."""
+        if self._parked and self._parked_bytes + parked.size > self.knobs.parked_bytes_max:
+            full = Overloaded(f"too many bytes are waiting for the disk of group {self.group}")
+            parked.request.respond(full)
+            return False
+        self._parked[parked] = None
+        self._parked_bytes += parked.size
+        return True
+
+    def hold_back(self, must_wait: Callable[[Batch], bool] | None) -> None:
+        """Park the batches that `must_wait` selects, for a cut. None executes them, in the order of their arrival."""
+        self._must_wait = must_wait
+        if must_wait is None:
+            held_back, self._held_back = self._held_back, []
+            for parked in filter(self._unpark, held_back):
+                self.execute(parked.request, parked.on_reply)
 
     def _resume(self, parked: _Parked, result: Loaded | DiskRuns | str) -> None:
         if not self._unpark(parked):

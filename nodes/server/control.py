@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from nodes.server.context import Context
     from nodes.server.feeds import Feeds
     from nodes.server.hand_overs import HandOvers
+    from nodes.server.pauses import Pauses
     from nodes.server.snapshot import Snapshots
     from nodes.server.sql import SqlGateway
     from nodes.server.takeover import Takeover
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
 class Control:
     def __init__(
         self, node: Context, transport: Transport, takeover: Takeover, snapshots: Snapshots,
-        hand_overs: HandOvers, sql: SqlGateway, feeds: Feeds,
+        hand_overs: HandOvers, sql: SqlGateway, feeds: Feeds, pauses: Pauses,
     ) -> None:  # fmt: skip
         self._node, self._transport = node, transport
         self._handlers: dict[str, Callable[[dict[str, Any], Reply], None]] = {
@@ -57,6 +58,9 @@ class Control:
             "snapshot": snapshots.on_request,
             "changes": feeds.on_read,
             "wait": feeds.on_wait,
+            "drain": pauses.on_drain,
+            "stop": pauses.on_stop,
+            "resume": pauses.on_resume,
             "piece": transport.on_piece_wanted,
             "notices": self._on_notices,
             "fetch": self._on_fetch,

@@ -21,6 +21,7 @@ from bus_kv.errors import (
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, split_batch
 from bus_kv.protocol.requests import DataRequest, ScanRequest, locate
+from bus_kv.protocol.shard_map import STAGING_FORMAT
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import PendingBatch
 from bus_kv.routing.router import Router, no_keyspace
@@ -86,11 +87,13 @@ class Gateway(Router):
             return respond(no_keyspace(request.keyspace) if self._node.map.keyspaces else not_ready)
         request.consistency = request.consistency or keyspace.consistency
         if not isinstance(request, DataRequest):
+            identity = None
             if isinstance(request, ScanRequest):
                 locate(request, keyspace.policy)
+                identity = keyspace.identity if self._node.map.format >= STAGING_FORMAT else None
                 if request.erase == ("", 0):  # a delete_prefix without a request_id
                     request.erase = self._node.request_ids.next()
-            return self._start_page(Page(request, trace), Call(respond, now_ns), now_ns)
+            return self._start_page(Page(request, trace, identity), Call(respond, now_ns), now_ns)
         batch = request.batch
         if request.verb == "cancel":
             respond = partial(_respond_to_cancel, respond)

@@ -17,7 +17,7 @@ from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.batch import ABORT, Batch
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.messages import RangesChange, checked_change
-from bus_kv.protocol.ranges import NO_TOKENS
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS
 from bus_kv.protocol.shard_map import GroupState
 from nodes.kv.ownership import outside, part_gained_by
 from nodes.replication.local_log import NOT_PRIMARY, refusal
@@ -68,6 +68,7 @@ class _PendingLoss:
 
     replica: Replica
     handed: HandOver
+    """Has only `ranges` if they belong to a keyspace that is being replaced."""
     orders: list[_Order]
     close_ns: int = NEVER_NS
     """Time at which the range closes to new transactions; NEVER_NS until the flush has ended."""
@@ -111,8 +112,13 @@ class HandOvers(TimedComponent):
         replica = self._admit(order)
         if replica is None:
             return
+        map = self._node.map
+        replaced = map.ranges_of([s for name in map.reveal_targets for s in map.ordered(name)])
         if change.hand_over.number and change.lose:
-            self._prepare_loss(replica, order)
+            self._prepare_loss(replica, order, change.hand_over)
+        elif lost := change.lose & replaced & replica.store.ranges.end:
+            # Otherwise a transaction could end with some writes in the old keyspace and some in the new one (S4).
+            self._prepare_loss(replica, order, NO_HAND_OVER._replace(ranges=lost))
         else:
             replica.change_ranges(change, partial(order.finish, replica))
 
@@ -150,11 +156,12 @@ class HandOvers(TimedComponent):
 
     # ---- the giver: flush, close the range, wait for transactions, log the loss ----
 
-    def _prepare_loss(self, replica: Replica, order: _Order) -> None:
-        loss, handed = self._losses.get(replica.id), order.change.hand_over
+    def _prepare_loss(self, replica: Replica, order: _Order, handed: HandOver) -> None:
+        loss = self._losses.get(replica.id)
         if loss is None or loss.replica is not replica:
             loss = self._losses[replica.id] = _PendingLoss(replica, handed, [order])
-            replica.store.flusher.hurry(partial(self._on_flushed, loss, self._node.now_ns))
+            on_flushed = partial(self._on_flushed, loss, self._node.now_ns)
+            replica.store.flusher.hurry(on_flushed) if handed.number else on_flushed()
         elif loss.handed == handed and len(loss.orders) < WAITING_MAX:
             loss.orders.append(order)
 
@@ -186,7 +193,7 @@ class HandOvers(TimedComponent):
                 order.reply(refusal("transactions in the range are not settled"))
             elif replica := self._admit(order):  # role and log may have changed during the wait
                 handed = loss.handed._replace(epoch=replica.log.epoch)
-                change = order.change._replace(hand_over=handed)
+                change = order.change._replace(hand_over=handed) if handed.number else order.change
                 replica.change_ranges(change, partial(order.finish, replica))
         return None
 

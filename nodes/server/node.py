@@ -57,6 +57,7 @@ from nodes.server.gateway import Gateway
 from nodes.server.hand_overs import HandOvers
 from nodes.server.map_reader import MapReader
 from nodes.server.membership import Membership
+from nodes.server.pauses import Pauses
 from nodes.server.presence import Presence, Suspicions
 from nodes.server.requests import Requests
 from nodes.server.scope import Scope
@@ -103,6 +104,7 @@ class NodeMachine(Context):
         self._uploads = Uploads(self)
         self._hand_overs = HandOvers(self)
         self._watches = Watches(self, self.requests, self.transport)
+        pauses = Pauses(self)
         self._control = Control(
             self,
             self.transport,
@@ -111,13 +113,14 @@ class NodeMachine(Context):
             self._hand_overs,
             self.sql,
             self._watches.feeds,
+            pauses,
         )
         self.express = self._control.express
         self._components: list[Component] = [
             self._presence, self._map_reader, self.gateway, self.sql, self.membership.snapshots,
             self.membership, self.requests, self.replicas, self.suspicions, self._transactions,
             self._uploads, self._subscriptions, self._hand_overs, self._watches,
-            self.sql.source, self.sql.results,
+            self.sql.source, self.sql.results, pauses,
         ]  # fmt: skip
         self._logged_roles: dict[str, tuple[Status, int]] = {}
         """Group -> the status and epoch that were last logged for the operator."""

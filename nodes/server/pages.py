@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 from bus_kv.errors import MalformedRequest, NoShard, ShardUnknown
 from bus_kv.protocol.codec import Count, Position, shaped
 from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest, make_cursor
+from bus_kv.routing.router import being_replaced
 
 if TYPE_CHECKING:
     from bus_kv.errors import BusKVError
@@ -41,8 +42,10 @@ class Page:
     only once. A receipt visits groups until one of them knows its epoch.
     """
 
-    def __init__(self, request: ShardRequest, trace: str = "") -> None:
-        self.request, self.trace = request, trace
+    def __init__(self, request: ShardRequest, trace: str = "", identity: int | None = None) -> None:
+        """With `identity`, the page is only valid in the keyspace that has this `Keyspace.identity` (S7)."""
+        self.request, self.trace, self._identity = request, trace, identity
+        self._is_replaced = False
         self.group_request = request
         """The request for the current group. A scan is clipped to one stretch."""
         self._resume_at: bytes | None = None
@@ -71,6 +74,10 @@ class Page:
         if isinstance(request, HistoryRequest):
             shard = map.shard_of(request.keyspace, request.key)
             return shard.group if shard else None
+        known = map.keyspaces.get(request.keyspace)
+        if known and self._identity not in (None, known.identity):
+            self._is_replaced = True
+            return None
         found = [s for s in map.stretches(request.keyspace) if _overlap(s, request)]
         if request.erase is not None:
             # The group of a deleted shard may have evaluated this request already (H8).
@@ -113,6 +120,7 @@ class Page:
             "consistency": request.consistency,
         }
         fields |= {} if self.handed is None else {"handed": self.handed}
+        fields |= {} if self._identity is None else {"identity": self._identity}
         return fields | {"trace": self.trace} if self.trace else fields
 
     def read(self, fields: dict[str, Any]) -> dict[str, Any]:
@@ -137,6 +145,8 @@ class Page:
                 position = reply.pop("next")
                 reply["cursor"] = None if position is None else f"{position[0]}.{position[1]}"
             return reply
+        if isinstance(reply, NoShard) and self._is_replaced:
+            return being_replaced(request.keyspace)
         if isinstance(reply, NoShard):  # no shard overlaps the rest of the range
             self._resume_at, self._groups = None, []
             empty: dict[str, Any] = {"count": 0} if request.count_only else {"items": []}

@@ -99,7 +99,7 @@ _ENDPOINTS = (*VERBS, "shard")
 _FORMS = ("ops", "batch", "scan", "history", "receipt")
 _FIELDS = {
     *_FORMS, "shard", "group", "keyspace", "epoch", "consistency", "request_id", "atomic", "trace",
-    "handed",
+    "handed", "identity",
 }  # fmt: skip
 
 
@@ -203,6 +203,9 @@ class Requests:
             query = parse_shard_scan(fields["scan"])
             if shard is not None:
                 query, _ = within(query, shard.start, shard.end)
+        if known and fields.get("identity", known.identity) != known.identity:
+            node.fetch_map()
+            raise WrongShard(f"keyspace {keyspace} was replaced; read the map")
         query.consistency = level
         request = Request.for_query(query, fields["epoch"], deadline_ns, self.reply, trace)
         request.reply_to = reply_to
@@ -227,6 +230,9 @@ class Requests:
             replica = node.replicas.try_use(group)
             if replica is None or (request.epoch is None and not replica.serves_at_one):
                 raise NotPrimary(f"group {group} is not served here; read the map")
+            if keyspace in node.map.reveal_targets and _deletes(request):
+                # A delete_prefix skips the ranges that its group has lost (S7).
+                raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
             add_prefixes(request, keyspace, node.map.keyspaces)
             if len(request.raw) > node.sizes.batch:
                 raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")

@@ -83,7 +83,8 @@ class Scope(NamedTuple):
         """Remove the other keyspaces from the reply to `map`. Their shard bounds are keys."""
         keyspaces = {n: k for n, k in public["keyspaces"].items() if n == self.keyspace}
         shards = [shard for shard in public["shards"] if shard["keyspace"] == self.keyspace]
-        return {**public, "keyspaces": keyspaces, "shards": shards}
+        others = {name: value for name, value in public.items() if name != "staged"}
+        return {**others, "keyspaces": keyspaces, "shards": shards}
 
     def filter_stats(self, stats: dict[str, Any], map: ShardMap) -> dict[str, Any]:
         """Remove the other keyspaces from the reply to `stats`. A group's figures include them."""

@@ -31,6 +31,7 @@ from bus_kv.protocol.messages import checked_ranges, decode
 from bus_kv.protocol.ranges import ALL_TOKENS, token_range
 from bus_kv.protocol.shard_map import NodeState, ShardState
 from bus_kv.protocol.sql import CLUSTER_VIEWS, SCANS_MAX, SQL_REPLIES
+from bus_kv.routing.router import being_replaced
 from nodes.replication.local_log import refusal
 from nodes.server import sql_views
 from nodes.server.context import TimedComponent
@@ -112,8 +113,9 @@ class _Attempt:
     last_scan: int = 0
 
     def shards_in_scope(self) -> list[Shard]:
-        keyspace = self.query.request.keyspace
-        return self.map.ordered(keyspace) if keyspace else [*self.map.shards.values()]
+        if keyspace := self.query.request.keyspace:
+            return self.map.ordered(keyspace)
+        return [s for s in self.map.shards.values() if s.keyspace not in self.map.staged]
 
 
 class SqlGateway(TimedComponent):
@@ -300,6 +302,8 @@ class SqlGateway(TimedComponent):
             if group is not None:
                 own = shards.setdefault(map.groups[group].primary, {}).setdefault(group, [])
                 own.append(ShardBounds(*tokens, shard.keyspace, shard.id))
+            elif shard.keyspace in map.reveal_targets:
+                return self._abort(attempt, being_replaced(shard.keyspace))
             elif shard.state not in (ShardState.NEW, ShardState.DELETED):
                 moving = f"shard {shard.id} is moving to another group; send it again"
                 return self._abort(attempt, ShardUnavailable(moving))

@@ -11,7 +11,6 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
-from zlib import crc32
 
 from msgspec import to_builtins
 
@@ -27,7 +26,7 @@ from bus_kv.errors import (
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import encode_body
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
-from bus_kv.protocol.shard_map import NodeState, ShardState
+from bus_kv.protocol.shard_map import NodeState, ShardState, changed_records
 from bus_kv.protocol.watch import (
     BEGINNING,
     FROM_BEGINNING,
@@ -37,9 +36,10 @@ from bus_kv.protocol.watch import (
     Wait,
     cut,
     joined,
+    scope_of,
     watched_tokens,
 )
-from bus_kv.routing.router import no_keyspace
+from bus_kv.routing.router import being_replaced, no_keyspace
 from nodes.kv.changes import RECREATED, points_of
 from nodes.server.feeds import Feeds, as_message
 
@@ -160,6 +160,8 @@ class Watches:
         if any(version > node.map.map_version for *_, version in points_of(poll.cursor.segments)):
             node.fetch_map()
         try:
+            if request.cursor is None and poll.cursor is poll.given:  # the keyspace may be new
+                poll.cursor = poll.given = _cursor_of(request, node.map)
             poll.cursor, legs = _plan(request, poll.cursor, node.map)
         except BusKVError as error:
             return self._fail(poll, error.message) if error.retriable else self._reply(poll, error)
@@ -318,6 +320,7 @@ class Watches:
 
         self._waits = {k: w for k, w in self._waits.items() if not is_gone(k[0], w.member)}
         changed = {k for k in old.keyspaces if old.stretches(k) != map.stretches(k)}
+        changed |= changed_records(old.keyspaces, map.keyspaces).keys()
         for poll in [poll for poll in self._timers.items() if not poll.give_up_ns]:
             if poll.request.keyspace in changed or any(is_gone(*leg[:2]) for leg in poll.swept):
                 self._due[poll] = None
@@ -408,7 +411,7 @@ def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
     if keyspace is None:
         not_ready = ShardUnavailable("no shards exist yet; send it again in a moment")
         raise no_keyspace(request.keyspace) if map.keyspaces else not_ready
-    scope = crc32(repr((request.keyspace, request.keys)).encode())
+    scope = scope_of(request.keyspace, request.keys)
     if request.cursor is None or request.cursor == FROM_BEGINNING:
         point = None if request.cursor is None else BEGINNING
         return Cursor(scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), point)])
@@ -425,12 +428,15 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     keyspace = map.keyspaces.get(request.keyspace)
     if keyspace is None or keyspace.is_deleted:
         raise no_keyspace(request.keyspace)
+    if request.keyspace in map.reveal_targets:
+        raise being_replaced(request.keyspace)
     if (keyspace.prefix, keyspace.identity) != (cursor.prefix, cursor.identity):
         anew = Cursor(
             cursor.scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), BEGINNING)]
         )
         raise _too_old(
-            "the cursor is from a deleted keyspace of this name, or from another cluster", anew
+            "the cursor is from a deleted or replaced keyspace of this name, or from another cluster",
+            anew,
         )
     low, high = watched_tokens(keyspace.prefix, request.keys)
     stretches = [

@@ -78,7 +78,8 @@ def test_the_blocking_client_has_all_methods_of_the_asyncio_client() -> None:
         "open",
         "has_met_a_node",
         "leave_transaction",
-    }  # internal to `initialize`, commands and transactions
+        *("stage_keyspace", "reveal_keyspaces", "staged_keyspaces"),
+    }  # internal to `initialize`, commands, transactions and restores
     lacks = {name for name in dir(Client) if name[0] != "_" and not hasattr(DistributedKVDB, name)}
     assert lacks == own
     assert str(signature(DistributedKVDB.history)) == str(signature(Client.history)).replace(

@@ -303,7 +303,7 @@ FIRST = {
         (condition_ignored, "against its condition"),
         (unfinished_writes_forgotten, "out of order"),
         (request_ids_on_disk_ignored, "exactly once|definite|R6"),
-        (refusals_forgotten, "definite|R6"),
+        (refusals_forgotten, "definite|R6|out of order"),
         (freshness_taken_from_the_arrival, "age"),
         (log_cut_before_the_flush, "the log is trimmed"),
         (mark_behind_the_flush, "flush|liveness"),

@@ -17,9 +17,9 @@ from tests.simulator.run import Result, run
 from tests.simulator.world import Violation
 
 
-def attempt(seed: int, has_disaster: bool, has_watchers: bool) -> Result | str:
+def attempt(seed: int, modes: dict[str, bool]) -> Result | str:
     try:
-        return run(seed, has_disaster=has_disaster, has_watchers=has_watchers)
+        return run(seed, **modes)
     except Violation as violation:
         return str(violation)
 
@@ -31,22 +31,25 @@ def main() -> int:
     parser.add_argument("--seed", type=int, help="run one seed and print its trace")
     parser.add_argument("--disaster", action="store_true", help="lose most nodes, and recover")
     parser.add_argument("--watch", action="store_true", help="add clients that watch keys")
+    parser.add_argument("--cuts", action="store_true", help="take the cuts of backups")
     arguments = parser.parse_args()
+    modes = {
+        "has_disaster": arguments.disaster, "has_watchers": arguments.watch,
+        "has_cuts": arguments.cuts,
+    }  # fmt: skip
     if arguments.seed is not None:
-        print(run(arguments.seed, True, arguments.disaster, arguments.watch))
+        print(run(arguments.seed, True, **modes))
         return 0
     seeds = range(arguments.first, arguments.first + arguments.seeds)
-    return run_many(seeds, arguments.disaster, arguments.watch)
+    return run_many(seeds, **modes)
 
 
-def run_many(seeds: range, has_disaster: bool = False, has_watchers: bool = False) -> int:
+def run_many(seeds: range, **modes: bool) -> int:
     started = time.monotonic()
     failures: list[str] = []
     done: list[Result] = []
     with ProcessPoolExecutor(os.cpu_count()) as pool:
-        for result in pool.map(
-            attempt, seeds, repeat(has_disaster), repeat(has_watchers), chunksize=8
-        ):
+        for result in pool.map(attempt, seeds, repeat(modes), chunksize=8):
             if isinstance(result, str):
                 failures.append(result)
                 print(f"FAILED {result}", flush=True)
@@ -61,7 +64,7 @@ def run_many(seeds: range, has_disaster: bool = False, has_watchers: bool = Fals
         f"{sum(r.shared for r in done)} times several groups "
         f"in one message or fsync, {sum(r.forgot for r in done)} stores that forgot, "
         f"{sum(r.recovered for r in done)} forced recoveries, "
-        f"{sum(r.told for r in done)} watched changes, "
+        f"{sum(r.told for r in done)} watched changes, {sum(r.cuts for r in done)} cuts, "
         f"{time.monotonic() - started:.1f} s: {len(failures)} failed"
     )
     return 1 if failures else 0

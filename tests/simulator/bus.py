@@ -13,6 +13,8 @@ from bus_kv.core.machine import Received, Responded
 from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from tests.simulator.process import Process
     from tests.simulator.world import World
 
@@ -42,6 +44,8 @@ class Bus:
         """Chance that a delivery is lost."""
         self.slowness = 0.0
         """Chance that a delivery takes far longer than usual."""
+        self.extra_delay_ns: Callable[[bytes], int] = lambda _body: 0
+        """Delays chosen messages."""
 
     def subscribe(self, process: Process, channel: str, pattern: str, queue: str = "") -> None:
         subscription = Subscription(process, process.life, channel, pattern, queue)
@@ -97,7 +101,7 @@ class Bus:
     ) -> None:
         if self._random.random() < self.loss:
             return
-        delay_ns = self._random.randint(*DELAY_NS)
+        delay_ns = self._random.randint(*DELAY_NS) + self.extra_delay_ns(event.body or b"")
         if self._random.random() < self.slowness:
             delay_ns += self._random.randint(0, self._slow_delay_ns)
         pair = (sender, process.name)

@@ -16,6 +16,7 @@ from nodes.replication.local_log import Status
 from nodes.server import hand_overs
 from tests.simulator import checkers
 from tests.simulator.cluster import Cluster
+from tests.simulator.cuts import Cuts, without_rest
 from tests.simulator.deletions import Deletions, without_giving_up
 from tests.simulator.describe import describe_map
 from tests.simulator.disaster import Disaster, for_disaster, without_waiting
@@ -65,30 +66,36 @@ class Result:
     """Groups that an operator had to recover."""
     told: int
     """Changes that watchers received."""
+    cuts: int
 
 
 def run(
-    seed: int, trace: bool = False, has_disaster: bool = False, has_watchers: bool = False
-) -> Result:
+    seed: int, trace: bool = False, has_disaster: bool = False, has_watchers: bool = False,
+    has_cuts: bool = False,
+) -> Result:  # fmt: skip
     """Run one seed. Raises Violation with the seed in its message."""
     world = World(seed, trace)
     shape = for_disaster(draw_shape(world)) if has_disaster else draw_shape(world)
     shape = for_watchers(shape, world) if has_watchers else shape
     try:
-        with without_waiting, without_giving_up, ExitStack() as hasty:
+        with without_waiting, without_giving_up, without_rest, ExitStack() as hasty:
             for module, name in WAITS:
                 hasty.enter_context(
                     patch.object(module, name, getattr(module, name) // shape.haste)
                 )
-            return _run(world, shape, has_disaster, has_watchers)
+            return _run(world, shape, has_disaster, has_watchers, has_cuts)
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)
-        flags = " ".join(["--disaster"] * has_disaster + ["--watch"] * has_watchers)
+        flags = " ".join(
+            ["--disaster"] * has_disaster + ["--watch"] * has_watchers + ["--cuts"] * has_cuts
+        )
         replay = f"make sim SEED={seed}" + (f" ARGS='{flags}'" if flags else "")
         raise Violation(f"seed {seed}: {reason}\n  replay: {replay}") from error
 
 
-def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool) -> Result:
+def _run(
+    world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has_cuts: bool
+) -> Result:
     cluster = Cluster(world, shape)
     faults = Faults(cluster)
     history: list[Call] = []
@@ -107,6 +114,7 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool) -> 
     faults.begin()
     upgrading = Upgrade(cluster)
     watchers = Watchers(cluster, WATCHERS if has_watchers else 0)
+    cuts = Cuts(cluster, has_cuts)
     world.run_until(world.now_ns + shape.safety_ns)
     disaster = Disaster(cluster, faults)
     if has_disaster:
@@ -116,7 +124,8 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool) -> 
         world.run_until(world.now_ns + 2 * shape.safety_ns)
     faults.heal()
     spare.has_ended = deletions.has_ended = True
-    world.run_until(world.now_ns + CALM_NS // shape.haste)
+    world.run_until(world.now_ns + (SECOND_NS if has_cuts else CALM_NS // shape.haste))
+    cuts.stopped = True
     for client in clients:
         client.stopped = True
     upgrading.complete(world.now_ns + LIVENESS_NS)
@@ -133,13 +142,14 @@ def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool) -> 
     if has_disaster:
         disaster.check(logs.log)
     else:
+        cuts.check(logs, history, transactions)
         _check_transactions(cluster, transactions, logs.log)
     acknowledged = sum(c.is_write and (c.outcome is Outcome.DONE or c.is_remote) for c in history)
     return Result(
         world.seed, world.digest, world.events, len(history), acknowledged, len(cluster.active),
         cluster.shared, logs.deletions, logs.hand_overs, len(cluster.map().merged),
         cluster.store.has_forgotten, len(cluster.store.recovered),
-        sum(len(watcher.told) for watcher in watchers.all),
+        sum(len(watcher.told) for watcher in watchers.all), len(cuts.taken),
     )  # fmt: skip
 
 

@@ -6,6 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.machine import StoreCas, Stored, StoreGet
+from bus_kv.protocol.codec import shaped
 from bus_kv.protocol.shard_map import Keyspace
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS, Violation
 
@@ -120,7 +121,7 @@ class Store:
         self._values[effect.key] = (self._revision, text)
         self._history.append((effect.key, text))
         for name, keyspace in effect.document.get("keyspaces", {}).items():
-            self.keyspaces[name] = Keyspace(**keyspace)
+            self.keyspaces[name] = shaped(keyspace, Keyspace)
             self.factor_min = min(self.factor_min, keyspace["replication_factor"])
         for shard in effect.document.get("shards", {}).values():
             if {shard["group"], shard.get("taker", shard["group"])} - {*effect.document["groups"]}:

@@ -46,7 +46,8 @@ class Transactions:
         lasting = [name for name in cluster.shape.keyspaces if name != cluster.shape.doomed]
         self.keyspaces = {key: random.choice(lasting or ["default"]) for key in self.ledger.keys}
         self.stopped = random.random() >= SHARE or not lasting
-        if not self.stopped:
+        self.is_used = not self.stopped
+        if self.is_used:
             self._process = cluster.start_client(NAME, self._done)
             for _ in range(WORKERS):
                 self._think()

@@ -22,6 +22,7 @@ from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat, RangesChange, R
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, token_range
 from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.shard_map import (
+    STAGING_FORMAT,
     Configuration,
     DeletedRange,
     Group,
@@ -34,6 +35,7 @@ from bus_kv.protocol.shard_map import (
     Shard,
     ShardMap,
     ShardState,
+    Staging,
     apply_delta,
     delta,
     from_document,
@@ -186,14 +188,17 @@ def _positional() -> dict[str, Sample]:
 
 
 def a_full_map(format: int) -> ShardMap:
-    """Return a map in which every field of format 1 has a value."""
+    """Return a map in which every field of this format has a value."""
     shards = [
         Shard("s1", "default", b"", b"\xff", "g1", ShardState.MOVING, 8, "g2", 6, "g2", True),
         Shard("s2", "users", b"", None, "g2"),
     ]
     node = Node("n1", "disk1", NodeState.DRAINING, "zone", 2, -20_000, "0.2.0", (1, 1))
+    keyspaces = {"default": RANGE, "users": HASH}
+    if format >= STAGING_FORMAT:
+        keyspaces["_staged-1"] = Keyspace(number=4, staging=Staging("users", TIME_MS, 11, 10, True))
     return ShardMap(
-        9, 12, "writer", {"default": RANGE, "users": HASH},
+        9, 12, "writer", keyspaces,
         {"g1": GROUP, "g2": Group("g2", 3, "nonce3", (N1,), "n1", GroupState.ACTIVE)},
         {shard.id: shard for shard in shards}, {"n1": node},
         Settings(5.0, 3, 2, False, False, 100, 200, 2), (1, 2), {"s3": "s1"},

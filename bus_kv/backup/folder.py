@@ -1,0 +1,319 @@
+"""A folder of backups, on a disk or in S3: its manifests and its Parquet files (DESIGN.md, "Files").
+
+All methods block. They raise BackupError, with a message that names the file.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from hashlib import sha256
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
+
+import msgspec
+import pyarrow as pa
+import pyarrow.fs
+import pyarrow.parquet
+
+from bus_kv.protocol.codec import Count, Id, TimeMs  # noqa: TC001 (msgspec resolves them)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+LAYOUT = 1
+"""The version of the files. It is independent of the cluster's format: every later release reads these backups."""
+_ID = re.compile(r"(\d{8}T\d{6}\.\d{3}Z)-([0-9a-f]{16})\Z")
+CACHED_MAX = 1000
+_TIME = pa.timestamp("ms", "UTC")
+_SCHEMA = pa.schema([
+    ("keyspace", pa.string()), ("key", pa.binary()), ("value", pa.binary()), ("op", pa.string()),
+    ("epoch", pa.int64()), ("seq", pa.int64()), ("expires_at", _TIME), ("time", _TIME),
+])  # fmt: skip
+
+
+class BackupError(Exception):
+    """A backup cannot be written or read. The message says what to do."""
+
+
+class Damaged(BackupError):
+    """A file is missing, or is not what its manifest describes."""
+
+
+class Row(NamedTuple):
+    """A change of a key. A value from the scan of a full backup has no `time`."""
+
+    key: bytes
+    value: bytes | None
+    op: str
+    epoch: int
+    seq: int
+    expires_at: int | None
+    time: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class DataFile:
+    path: Annotated[str, msgspec.Meta(pattern=r"^data/[0-9a-f]{16}/[A-Za-z0-9_-]+\.parquet\Z")]
+    bytes: Count
+    rows: Count
+    sha256: str
+
+
+@dataclass(frozen=True, slots=True)
+class Chain:
+    """The totals of a full backup of a keyspace and of the incremental ones after it."""
+
+    backups: Count
+    full_bytes: Count
+    change_bytes: Count
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """What one backup has of one keyspace."""
+
+    policy: Literal["range", "hash"]
+    replication_factor: int
+    consistency: Literal["one", "quorum", "all"]
+    shards: Count
+    split_at: list[bytes]
+    """The bounds that an operator has set in a range keyspace."""
+    cursor: str
+    """The cut, as the cursor of a watch. The next backup continues there."""
+    files: list[DataFile]
+    previous: str | None
+    """The backup whose state these files change. None if they are a full backup."""
+    base: str
+    """The full backup at the start of the chain."""
+    chain: Chain
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    id: str
+    time_ms: TimeMs
+    release: str
+    keyspaces: dict[Id, Saved]
+    layout: int = LAYOUT
+
+    @property
+    def files(self) -> list[DataFile]:
+        return [file for saved in self.keyspaces.values() for file in saved.files]
+
+
+def backup_id(time_ms: int, run: str) -> str:
+    """Return the id of a backup: the time of its cut, and the name of the run that wrote its files."""
+    second = datetime.fromtimestamp(time_ms // 1000, UTC)
+    return f"{second:%Y%m%dT%H%M%S}.{time_ms % 1000:03}Z-{run}"
+
+
+def time_of(id: str) -> int:
+    """Return the time of a backup in milliseconds since the Unix epoch."""
+    return round(datetime.fromisoformat(id.partition("-")[0]).timestamp() * 1000)
+
+
+def run_of(id: str) -> str:
+    return id.partition("-")[2]
+
+
+class Folder:
+    def __init__(self, location: str) -> None:
+        """`location` is a path, or a URL that pyarrow knows, such as s3://bucket/prefix."""
+        self.name = re.sub(r"(?<=://).*@|\?.*", "", location) if "://" in location else location
+        """The location without credentials and options."""
+        with self._failing("open"):
+            if "://" in location:
+                self._fs, root = pyarrow.fs.FileSystem.from_uri(location)
+            else:
+                self._fs, root = pyarrow.fs.LocalFileSystem(), os.path.abspath(location)
+        self._root, self._is_local = root.rstrip("/"), self._fs.type_name == "local"
+        self._manifests: dict[str, Manifest] = {}
+        """The manifests that were read last. Each incremental backup needs those of its whole chain."""
+
+    # ---- manifests ----
+
+    def ids(self) -> list[str]:
+        """Return the ids of all backups, oldest first."""
+        names = [info.base_name for info in self._list("backups")]
+        ids = sorted(n[:-5] for n in names if n.endswith(".json") and _ID.match(n[:-5]))
+        self._manifests = {id: m for id in ids[-CACHED_MAX:] if (m := self._manifests.get(id))}
+        return ids
+
+    def require_ids(self) -> list[str]:
+        """Return `ids`. Raises BackupError if there are none."""
+        if not (ids := self.ids()):
+            raise BackupError(
+                f"{self.name} has no backup: name the folder that contains backups/ and data/; "
+                "for the file of a dump, use `bus-kv load`"
+            )
+        return ids
+
+    def find(self, at: str | int | None = None) -> Manifest:
+        """Return the backup with this id, the newest one at or before this time in ms, or the newest of all."""
+        ids = self.require_ids()
+        matching = [id for id in ids if at in (None, id) or (type(at) is int and time_of(id) <= at)]
+        if not matching:
+            raise BackupError(
+                f"{self.name} has no such backup; they reach from {ids[0]} to {ids[-1]}: see "
+                "`bus-kv backup list`"
+            )
+        return self.manifest(matching[-1])
+
+    def newest_readable(self) -> Manifest | None:
+        for id in reversed(self.ids()):
+            with suppress(Damaged):
+                return self.manifest(id)
+        return None
+
+    def manifest(self, id: str) -> Manifest:
+        if id not in self._manifests:
+            self._manifests[id] = self._read_manifest(id)
+        return self._manifests[id]
+
+    def _read_manifest(self, id: str) -> Manifest:
+        path = f"backups/{id}.json"
+        try:
+            fields = json.loads(self._read(path))
+            if fields.pop("sha256") != _checksum(fields) or fields["id"] != id:
+                raise ValueError("its checksum is wrong")
+            if fields["layout"] > LAYOUT:
+                raise BackupError(f"{path} needs bus_kv {fields['release']} or later: install it")
+            return msgspec.convert(fields, Manifest)
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise Damaged(f"{self.name}/{path} is damaged: {error}") from None
+
+    def commit(self, manifest: Manifest) -> None:
+        """Write the manifest, which makes the files a backup (B5)."""
+        with self._failing("check the files"):
+            paths = [f"{self._root}/{file.path}" for file in manifest.files]
+            sizes = [info.size for info in self._fs.get_file_info(paths)]
+        if sizes != [file.bytes for file in manifest.files]:
+            raise BackupError(f"another program has deleted new files in {self.name}: run it again")
+        fields = msgspec.to_builtins(manifest)
+        text = json.dumps({**fields, "sha256": _checksum(fields)}, indent=1)
+        self._write(f"backups/{manifest.id}.json", text.encode())
+
+    # ---- data files ----
+
+    def write_rows(self, path: str, keyspace: str, rows: Sequence[Row]) -> DataFile:
+        columns = [[keyspace] * len(rows), *zip(*rows, strict=True)]
+        sink = pa.BufferOutputStream()
+        pyarrow.parquet.write_table(
+            pa.table(columns, schema=_SCHEMA), sink, compression="zstd",
+            use_dictionary=["keyspace", "op", "epoch"],
+        )  # fmt: skip
+        data = sink.getvalue()
+        self._write(path, data)
+        return DataFile(path, data.size, len(rows), sha256(data).hexdigest())
+
+    def sizes(self) -> dict[str, int]:
+        """Return the size of every data file, by its path in a manifest."""
+        files = [info for info in self._list("data", recursive=True) if info.is_file]
+        return {"/".join(info.path.split("/")[-3:]): info.size for info in files}
+
+    def read_checked(self, file: DataFile) -> bytes:
+        data = self._read(file.path)
+        if len(data) != file.bytes:
+            problem = f"it has {len(data):,} bytes instead of {file.bytes:,}"
+        elif sha256(data).hexdigest() != file.sha256:
+            problem = "its checksum is wrong"
+        else:
+            return data
+        raise Damaged(f"{self.name}/{file.path} is damaged: {problem}")
+
+    def read_rows(self, file: DataFile) -> list[Row]:
+        data = self.read_checked(file)
+        with self._failing(f"decode {file.path}"):
+            table = pyarrow.parquet.ParquetFile(pa.BufferReader(data)).read(use_threads=False)
+            columns = [table[name] for name in Row._fields]
+        columns = [c.cast(pa.int64()) if c.type == _TIME else c for c in columns]
+        return [*map(Row, *[column.to_pylist() for column in columns])]
+
+    # ---- deletion ----
+
+    def runs(self) -> list[str]:
+        """Return the names of all runs that have files, whether they have finished or not."""
+        names = [info.base_name for info in self._list("data")]
+        return [name for name in names if re.fullmatch("[0-9a-f]{16}", name)]
+
+    def written_s(self, run: str) -> float:
+        """Return the time of a run's last write, in seconds since the Unix epoch. 0 if it has no file."""
+        return max([(info.mtime_ns or 0) / 1e9 for info in self._list(f"data/{run}")], default=0)
+
+    def delete_run(self, run: str) -> None:
+        with self._failing(f"delete data/{run}"), suppress(FileNotFoundError):
+            self._fs.delete_dir(f"{self._root}/data/{run}")
+
+    def delete(self, id: str) -> None:
+        """Delete a backup. Its manifest goes first, so a crash leaves no backup without its files."""
+        self.delete_file(f"backups/{id}.json")
+        self.delete_run(run_of(id))
+
+    def delete_file(self, path: str) -> None:
+        with self._failing(f"delete {path}"), suppress(FileNotFoundError):
+            self._fs.delete_file(f"{self._root}/{path}")
+
+    # ---- the file system ----
+
+    def _list(self, path: str, recursive: bool = False) -> list[Any]:
+        with self._failing(f"list {path}"):
+            selector = pyarrow.fs.FileSelector(
+                f"{self._root}/{path}", allow_not_found=True, recursive=recursive
+            )
+            return [*self._fs.get_file_info(selector)]
+
+    def _read(self, path: str) -> bytes:
+        with self._failing(f"read {path}"):
+            try:
+                with self._fs.open_input_file(f"{self._root}/{path}") as stream:
+                    return bytes(stream.read())
+            except FileNotFoundError:
+                raise Damaged(f"{self.name}/{path} is missing") from None
+
+    def _write(self, path: str, data: Any) -> None:
+        """Write a file durably. It appears whole or not at all."""
+        with self._failing(f"write {path}"):
+            if not self._is_local:  # an object store shows an object when its upload is complete
+                with self._fs.open_output_stream(f"{self._root}/{path}", None) as stream:
+                    stream.write(data)
+                return
+            # pyarrow has no fsync.
+            target = Path(self._root, path)
+            created = [parent for parent in target.parents if not parent.exists()]
+            target.parent.mkdir(parents=True, exist_ok=True)
+            partial = target.with_suffix(".partial")
+            try:
+                with partial.open("wb") as file:
+                    file.write(data)
+                    file.flush()
+                    os.fsync(file.fileno())
+                partial.replace(target)
+            finally:
+                partial.unlink(missing_ok=True)
+            for entry in (target, *created):
+                descriptor = os.open(entry.parent, os.O_RDONLY)
+                try:
+                    os.fsync(descriptor)
+                finally:
+                    os.close(descriptor)
+
+    @contextmanager
+    def _failing(self, action: str) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, KeyError, pa.ArrowException) as error:
+            reason = getattr(error, "strerror", None) or str(error)
+            advice = "check the path, its permissions and the free space"
+            if "://" in self.name:
+                reason = re.sub(r"://\S*@", "://", reason)
+                advice = "check the bucket, and AWS_ACCESS_KEY_ID, AWS_REGION and AWS_ENDPOINT_URL"
+            raise BackupError(f"{self.name}: cannot {action}: {reason}: {advice}") from None
+
+
+def _checksum(fields: dict[str, Any]) -> str:
+    return sha256(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()).hexdigest()

@@ -1,0 +1,76 @@
+"""Every cut is one moment under the faults of the simulator, and the check catches planted bugs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from nodes.kv.store import Store
+from nodes.server import pauses
+from nodes.server.pauses import Pauses
+from tests.simulator.run import run
+from tests.simulator.world import Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+def test_cuts_are_consistent_under_faults() -> None:
+    assert sum(run(seed, has_cuts=True).cuts for seed in range(1, 11)) > 0
+
+
+def writes_do_not_stop(patch: pytest.MonkeyPatch) -> None:
+    """Each primary takes its position, but only commits of transactions wait."""
+    honest = Store.hold_back
+    patch.setattr(
+        Store, "hold_back", lambda self, waits: honest(self, waits and pauses.is_commit)  # type: ignore[attr-defined]
+    )  # fmt: skip
+
+
+def commits_are_not_drained(patch: pytest.MonkeyPatch) -> None:
+    """A primary replies to `drain` while its commits are unsettled."""
+
+    def check(self: Pauses, group: str) -> None:
+        pause = self._pauses[group]
+        if (reply := pause.on_drained) is not None:
+            pause.on_drained = None
+            reply({"type": "drain", "pause": pause.name})
+        honest(self, group)
+
+    honest = Pauses._check
+    patch.setattr(Pauses, "_check", check)
+
+
+def commits_go_on(patch: pytest.MonkeyPatch) -> None:
+    """Transactions may commit between `drain` and `stop`."""
+    patch.setattr(pauses, "is_commit", lambda _batch: False)
+
+
+def resumes_before_all_have_stopped(patch: pytest.MonkeyPatch) -> None:
+    """A primary lets its writes continue as soon as it has taken its position."""
+
+    def on_stop(self: Pauses, fields: dict[str, Any], reply: Any) -> None:
+        honest(self, fields, reply)
+        if (pause := self._unbroken(fields)) and pause.point:
+            pause.replica.store.hold_back(None)
+
+    honest = Pauses.on_stop
+    patch.setattr(Pauses, "on_stop", on_stop)
+
+
+BUGS: dict[Callable[[pytest.MonkeyPatch], None], int] = {
+    writes_do_not_stop: 23, commits_are_not_drained: 8, commits_go_on: 12,
+    resumes_before_all_have_stopped: 12,
+}  # fmt: skip
+"""Planted bug -> the first seed that catches it."""
+
+
+@pytest.mark.parametrize("plant", BUGS, ids=lambda plant: plant.__name__)
+def test_the_check_catches_a_planted_bug(
+    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(monkeypatch)
+    with pytest.raises(Violation, match=r"B1|transactions"):  # noqa: PT012
+        for seed in range(BUGS[plant], BUGS[plant] + 200):
+            run(seed, has_cuts=True)
