@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from bus_kv.backup.state import chains, state
-from bus_kv.errors import OutcomeUnknown, PreconditionFailed, ShardUnavailable
+from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.watch import Cursor
 
 if TYPE_CHECKING:
@@ -70,8 +70,9 @@ async def restore(
         replaced = await _replaceable(db, names.values(), replace)
         is_revealing = True
         await db.reveal_keyspaces([own.result() for own in staged.values()], replace=replaced)
-    except BaseException:
-        if not await _abandon(db, staged.values()) and is_revealing:
+    except BaseException as error:
+        is_refused = isinstance(error, BusKVError) and error.definite
+        if not await _abandon(db, staged.values()) and is_revealing and not is_refused:
             raise OutcomeUnknown(
                 "the restore had begun its last step, which the coordinator completes: when "
                 "`bus-kv doctor` shows no line `restore`, the restored keyspaces are in effect"

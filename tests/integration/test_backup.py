@@ -347,6 +347,44 @@ async def test_an_interrupted_restore_leaves_nothing_or_says_that_it_may_have_ta
     assert await kv.staged_keyspaces() == []
 
 
+async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Path):
+    """The steps of nodes/RUNNING.md, with an operator who has forgotten to stop the backups."""
+    path = tmp_path / "backups"
+    async with cluster_on(nats_url, tmp_path / "a", **FAST_DETECTION) as cluster:
+        async with connect(cluster) as db:
+            await db.create_keyspace("users", policy="hash", shards=2)
+            await db.put("a", "1")
+            await db.put("b", "2", keyspace="users")
+        await ok(cluster, "backup", path)
+        await cluster.lose("n1")
+        cluster.start_node("n2")
+
+        async def is_given_up() -> bool:  # this is refused until the node is declared down
+            return (await cluster.command("shards", "delete", "g1", "--force")).code == 0
+
+        await until(is_given_up)
+
+        refused = await cluster.command("backup", str(path), "--keep", "1ms")
+        assert (refused.code, "has lost a shard" in refused.err) == (1, True), refused.err
+        await ok(cluster, "restore", path, "--replace", "--yes")
+        async with connect(cluster) as db:
+            assert await contents(db, "default") == {b"a": (b"1", None)}
+            assert await contents(db, "users") == {b"b": (b"2", None)}
+        assert (await ok(cluster, "backup", path))["rows"] == 2
+
+
+async def test_a_backup_works_before_an_upgrade_is_finished_and_a_restore_after(
+    nats_url: str, tmp_path: Path
+):
+    async with cluster_on(nats_url, tmp_path / "a", starts_in_oldest_format=1) as cluster:
+        await cluster.bus.ok("put", key="a", value="1")
+        assert (await ok(cluster, "backup", tmp_path / "b"))["rows"] == 1
+        refused = await cluster.command("restore", str(tmp_path / "b"), "--as", "copy")
+        assert (refused.code, "upgrade finish" in refused.err) == (1, True)
+        await ok(cluster, "upgrade", "finish")
+        await ok(cluster, "restore", tmp_path / "b", "--as", "copy")
+
+
 # ---- damage ----
 
 
@@ -473,13 +511,6 @@ async def test_long_chains_end_and_keep_deletes_only_what_nothing_needs(
     assert history.prune(folder, 0) == 3
     assert (folder.ids(), len(folder.runs())) == ([m.id for m in taken[3:]], 2)
     assert len(newest(tmp_path, space)) == 5
-
-
-async def test_the_benchmark_reports_its_rates(tmp_path: Path):
-    quick = ["--keys", "300", "--rounds", "1", "--seconds", "0.1", "--warmup", "0", "--json"]
-    ran = await run_module("bus_kv", "bench", "backup", *quick, cwd=tmp_path)
-    assert ran.code == 0, ran.err
-    assert "restore, keys/s" in ran.text
 
 
 # ---- other programs ----

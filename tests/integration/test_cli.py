@@ -434,6 +434,16 @@ async def test_bench_measures_sql(nats_binary: Path, tmp_path: Path):
     assert [row["rows/s"]["min"] > 0 and row["ratio"]["min"] > 0 for row in rows] == [True] * 3
 
 
+async def test_bench_measures_backup_and_restore(nats_binary: Path, tmp_path: Path):
+    ran = await run_module(
+        *("bus_kv", *BENCH, "backup", "--nodes=1", "--rounds=1", "--json", "--data", str(tmp_path)),
+        env={"NATS_SERVER": str(nats_binary)},
+    )
+    assert ran.code == 0, ran.text + ran.err
+    rates = [row["value"]["min"] for row in ran.document()["backup"] if "/s" in row["figure"]]
+    assert [rate > 0 for rate in rates] == [True] * 3
+
+
 async def test_bench_measures_a_move(nats_binary: Path, tmp_path: Path):
     ran = await run_module(
         *("bus_kv", *BENCH, "move", "--nodes=1", "--rounds=2", "--json", "--data", str(tmp_path)),
