@@ -100,7 +100,9 @@ class CredentialsRefused(BusError):
 async def _connect_tls(transport: Any, *arguments: Any, **options: Any) -> None:
     """Start TLS, and tell the stream's protocol. nats-py does not, so asyncio would log a warning at each close."""
     await type(transport).connect_tls(transport, *arguments, **options)
-    transport._io_writer.transport.get_protocol()._over_ssl = True
+    # The protocol is gone if the server has already closed the connection, as it does for a refused certificate.
+    with contextlib.suppress(AttributeError):
+        transport._io_writer.transport.get_protocol()._over_ssl = True
 
 
 class _Client(NatsClient):
