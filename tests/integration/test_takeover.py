@@ -361,8 +361,16 @@ async def test_a_member_that_was_replaced_while_it_was_paused_answers_no_reads(
         cluster.resume(paused)
         await cluster.wait_healthy()
         ops = [{"op": "get", "key": "a"}]
-        replies = [await cluster.bus.ok("shard.s1.read", ops=ops) for _ in range(60)]
-        assert {reply["results"][0]["node"] for reply in replies} == members
+
+        async def exactly_the_members_answer() -> bool:
+            """A new member subscribes a moment after it appears in the map, and a busy one may be replaced too."""
+            replies = [await cluster.bus.ok("shard.s1.read", ops=ops) for _ in range(60)]
+            answered = {reply["results"][0]["node"] for reply in replies}
+            current = set((await cluster.shard())["members"])
+            assert paused not in answered - current
+            return answered == current
+
+        await until(exactly_the_members_answer)
 
 
 # ---- the bus ----
