@@ -6,7 +6,7 @@ import asyncio
 import re
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any
@@ -104,23 +104,24 @@ async def backup_create(
 
     if every == 0:
         raise UsageError("--every must be more than 0")
-    stop_on_sigterm()
+    task = stop_on_sigterm()
     with opened(location) as folder:
         if every is None:
             return await _back_up(call, folder, keyspace or [], full, keep)
-        while True:
-            started_s, pause_s = time.monotonic(), every / 1000
-            try:
-                await _back_up(call, folder, keyspace or [], full, keep)
-                full = False
-            except (BusKVError, BackupError, CommandFailed) as error:
-                reason = str(getattr(error, "message", error)).removesuffix("; send it again")
-                call.out.warning(f"this backup has failed, and is tried again: {reason}")
-                pause_s = min(pause_s, RETRY_S)
-            try:
+        with suppress(asyncio.CancelledError):  # a signal is the normal end
+            while True:
+                started_s, pause_s = time.monotonic(), every / 1000
+                try:
+                    await _back_up(call, folder, keyspace or [], full, keep)
+                    full = False
+                except (BusKVError, BackupError, CommandFailed) as error:
+                    reason = str(getattr(error, "message", error)).removesuffix("; send it again")
+                    call.out.warning(f"this backup has failed, and is tried again: {reason}")
+                    pause_s = min(pause_s, RETRY_S)
+                if task.cancelling():  # the signal arrived just as the backup ended
+                    break
                 await asyncio.sleep(started_s + pause_s - time.monotonic())
-            except asyncio.CancelledError:
-                return None
+        return None
 
 
 async def _back_up(

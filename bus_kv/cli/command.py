@@ -188,11 +188,12 @@ def is_confirmed(question: str) -> bool:
     return answer.strip().lower() in ("y", "yes")
 
 
-def stop_on_sigterm() -> None:
-    """Make SIGTERM cancel the current task as Ctrl-C does, so that its cleanup runs."""
+def stop_on_sigterm() -> asyncio.Task[Any]:
+    """Make SIGTERM cancel the current task as Ctrl-C does, so that its cleanup runs. Returns the task."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    return task
 
 
 async def in_thread(work: Callable[[], T]) -> T:

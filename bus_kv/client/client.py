@@ -659,7 +659,7 @@ class Client(Administration):
         )
         try:
             await self._bus.receive_replies(self._driver.offer)
-        except Forbidden:
+        except (Forbidden, asyncio.CancelledError):
             await self._bus.close()
             raise
         if not keyspace:  # the events show the shard bounds of all keyspaces

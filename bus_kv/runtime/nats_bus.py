@@ -42,7 +42,7 @@ from bus_kv.runtime.clock import uptime_ns
 from bus_kv.runtime.rights import Rights
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
     from nats.aio.subscription import Subscription as NatsSubscription
     from nats.js import JetStreamContext
@@ -95,6 +95,28 @@ class CredentialsRefused(BusError):
     """A server refuses the credentials."""
 
     definite = True
+
+
+@contextlib.asynccontextmanager
+async def _within(timeout_s: float) -> AsyncIterator[Callable[[], None]]:
+    """Limit the time of calls into nats-py, and raise a cancellation that they have swallowed.
+
+    nats-py catches CancelledError in places, and `asyncio.wait_for` of Python 3.11 drops one that arrives together with
+    the result. The yielded function raises such a cancellation before the block ends.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+    before = task.cancelling()
+
+    def raise_if_cancelled() -> None:
+        if task.cancelling() > before:
+            raise asyncio.CancelledError
+
+    async with asyncio.timeout(timeout_s):
+        try:
+            yield raise_if_cancelled
+        finally:
+            raise_if_cancelled()
 
 
 async def _connect_tls(transport: Any, *arguments: Any, **options: Any) -> None:
@@ -268,6 +290,7 @@ class NatsBus:
         client.wants_tls = self._options.uses_tls
 
         async def on_first_error(error: Exception) -> None:
+            raise_if_cancelled()  # otherwise nats-py would go on connecting for ever
             errors.append(error)
             if isinstance(error, ssl.SSLCertVerificationError):
                 raise CredentialsRefused(
@@ -280,7 +303,7 @@ class NatsBus:
                 )
 
         try:
-            async with asyncio.timeout(deadline_s):
+            async with _within(deadline_s) as raise_if_cancelled:
                 await client.connect(
                     **self._options.nats_kwargs(),
                     max_reconnect_attempts=-1,
@@ -309,7 +332,7 @@ class NatsBus:
         client._closed_cb = client._disconnected_cb = None  # closing must not trigger a reopen
         client._error_cb = self._on_error
         with contextlib.suppress(TimeoutError, NatsError, OSError):
-            async with asyncio.timeout(1.0):
+            async with _within(1.0):
                 await client.close()
 
     async def _on_error(self, error: Exception) -> None:
@@ -467,7 +490,7 @@ class NatsBus:
         This takes two round trips, because nats-py's PING overtakes its queued commands.
         """
         try:
-            async with asyncio.timeout(deadline_s):
+            async with _within(deadline_s):
                 await self._client.flush()
                 await self._client.flush()
         except (NatsError, TimeoutError, OSError, RuntimeError) as error:
@@ -491,7 +514,7 @@ class NatsBus:
         )  # fmt: skip
         messages: list[Any] = []
         try:
-            async with asyncio.timeout(2 * timeout_s):
+            async with _within(2 * timeout_s):
                 if not await _ensure_stream(jetstream, config):
                     return []
                 reader = await jetstream.subscribe(subject, stream=stream, ordered_consumer=True)
@@ -510,7 +533,7 @@ class NatsBus:
         """Return the bodies in a stream, oldest first. Unlike `kept_events`, this creates nothing. Raises BusError."""
         jetstream, bodies, seq = self.jetstream(timeout_s), list[bytes](), 0
         try:
-            async with asyncio.timeout(2 * timeout_s):
+            async with _within(2 * timeout_s):
                 while True:
                     message = await jetstream.get_msg(stream, seq + 1, ">", next=True)
                     bodies.append(message.data or b"")
@@ -530,7 +553,7 @@ class NatsBus:
             return
         # uvloop raises RuntimeError for a closing transport while the server is down.
         with contextlib.suppress(TimeoutError, NatsError, OSError, RuntimeError):
-            async with asyncio.timeout(2.0):
+            async with _within(2.0):
                 await self._client.close()
 
 

@@ -159,9 +159,10 @@ async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(
             await more_backups()
         finally:
             process.terminate()
-            await process.communicate()
             for task in tasks:
                 task.cancel()
+            await asyncio.wait_for(process.communicate(), DEADLINE_S)
+        assert process.returncode == 0
         versions = [e.version or (0, 0) async for e in db.scan()]
 
     totals, balances, counts = set(), set(), set()

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import pytest
 import uvloop
 
+import bus_kv
 from bus_kv.chaos.link import Link
 from bus_kv.core.machine import Responded
 from bus_kv.runtime import nats_bus
@@ -188,3 +191,27 @@ def test_after_a_long_pause_a_process_drops_its_backlog_and_reconnects(
         await client.close()
 
     run(scenario)
+
+
+@pytest.mark.parametrize("is_listening", [True, False])
+async def test_no_cancellation_is_lost_while_a_client_connects_or_closes(
+    nats_url: str, is_listening: bool
+) -> None:
+    """A lost cancellation kept `bus-kv backup --every` running after SIGTERM."""
+    url, has_continued = nats_url if is_listening else "nats://127.0.0.1:1", asyncio.Event()
+
+    async def connect_and_close() -> None:
+        with suppress(bus_kv.BusKVError):
+            async with bus_kv.connect(url):
+                pass
+        has_continued.set()
+
+    for turns in range(150):
+        task = asyncio.create_task(connect_and_close())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+            time.sleep(0.0002)  # noqa: ASYNC251  # lets the server reply within a few turns
+        if task.cancel():
+            await asyncio.wait([task])
+            assert not has_continued.is_set(), f"cancelled after {turns} turns"
+        has_continued.clear()
