@@ -21,6 +21,7 @@ import pyarrow.fs
 import pyarrow.parquet
 
 from bus_kv.protocol.codec import Count, Id, TimeMs  # noqa: TC001 (msgspec resolves them)
+from bus_kv.runtime.files import sync_directory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -296,11 +297,7 @@ class Folder:
             finally:
                 partial.unlink(missing_ok=True)
             for entry in (target, *created):
-                descriptor = os.open(entry.parent, os.O_RDONLY)
-                try:
-                    os.fsync(descriptor)
-                finally:
-                    os.close(descriptor)
+                sync_directory(entry.parent)
 
     @contextmanager
     def _failing(self, action: str) -> Iterator[None]:

@@ -13,6 +13,7 @@ import msgspec
 
 from bus_kv.load.files import Lines, Position, Record, RowsError, json_cells
 from bus_kv.protocol.codec import to_json
+from bus_kv.runtime.files import sync_directory
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -119,11 +120,7 @@ def whole_file(path: Path) -> Iterator[int]:
     finally:
         os.close(descriptor)
         Path(name).unlink(missing_ok=True)
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    sync_directory(path.parent)
 
 
 # ---- reading ----

@@ -29,6 +29,7 @@ from bus_kv.core.machine import Answered, AppendCompleted, AppendStalled
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.format import FORMAT_OLDEST, UnusableFormat, check_format, stamp
 from bus_kv.runtime.background import NamedThread
+from bus_kv.runtime.files import sync_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -492,14 +493,6 @@ def _lock(directory: Path) -> int:
             f"data directory {directory} is in use by another process; stop it or use another --data"
         ) from None
     return handle
-
-
-def sync_directory(directory: Path) -> None:
-    handle = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
 
 
 def _damaged(path: Path, reason: str) -> DiskError:

@@ -25,7 +25,8 @@ import pyarrow as pa
 
 from bus_kv.core.disk import Mark, mark_of
 from bus_kv.protocol.ranges import Ranges, is_part
-from nodes.storage.log import DiskError, DiskFull, sync_directory
+from bus_kv.runtime.files import sync_directory
+from nodes.storage.log import DiskError, DiskFull
 from nodes.storage.state_layout import Layout, Scope, decode_layout
 from nodes.storage.state_schema import (
     HISTORY,
