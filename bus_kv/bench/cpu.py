@@ -41,6 +41,9 @@ def cpu_by_thread_s(pid: int) -> dict[str, float]:
         # A thread may exit between being listed and being read.
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             name, seconds = _read(task / "stat")
+            # `stat` counts in ticks of 10 ms, so a short round would have none. Most kernels also count nanoseconds.
+            if (precise := task / "schedstat").exists():
+                seconds = max(seconds, int(precise.read_text().split()[0]) / 1e9)
             kind = LOOP if task.name == str(pid) else _kind(name)
             used_s[kind] = used_s.get(kind, 0.0) + seconds
     return {kind: used_s[kind] for kind in (LOOP, LOG, STATE, OTHER) if kind in used_s}

@@ -81,8 +81,7 @@ async def _compare(
 
     rounds = await in_turn(with_watchers, lambda _: put(*alone), plan.rounds)
     used, unused = cpu_us.values()
-    # The kernel counts CPU time in ticks, so a very short round can have none.
-    ratios = [a / b for a, b in zip(used, unused, strict=True) if a and b] or [1.0]
+    ratios = [a / b for a, b in zip(used, unused, strict=True) if b] or [1.0]
     primary = {"watched": Spread.of(used), "alone": Spread.of(unused), "ratio": Spread.of(ratios)}
     return [
         {"watchers": name, "unit": RATE, **compare(rounds, "watched", "alone")},
