@@ -66,7 +66,7 @@ async def until_ready(
                 if found and found != shown and not call.out.as_json:
                     print(f"waiting: {'; '.join(shown := found)}", file=sys.stderr, flush=True)
                 await asyncio.sleep(POLL_S)
-            for text in _exceptions(await db.map()) if node is None else ():
+            for text in _warnings(await db.map()) if node is None else ():
                 call.out.warning(text)
             return
     found_text = f"after {timeout_s:g} s: {'; '.join(reasons)}"
@@ -80,7 +80,7 @@ def coordinators_in(status: dict[str, Any]) -> list[str]:
     return [p["id"] for p in status["processes"] if p["role"] == "coordinator"]
 
 
-def _exceptions(map: dict[str, Any]) -> Iterator[str]:
+def _warnings(map: dict[str, Any]) -> Iterator[str]:
     """Yield what stopping a node interrupts although all nodes are ready."""
     if lone := [f"{g['id']} on {g['primary']}" for g in map["groups"] if len(g["members"]) == 1]:
         yield f"while its only member is stopped, a group does not serve: {ids_text(lone)}"

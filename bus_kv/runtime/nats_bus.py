@@ -98,7 +98,7 @@ class CredentialsRefused(BusError):
 
 
 @contextlib.asynccontextmanager
-async def _within(timeout_s: float) -> AsyncIterator[Callable[[], None]]:
+async def _timeout(timeout_s: float) -> AsyncIterator[Callable[[], None]]:
     """Limit the time of calls into nats-py, and raise a cancellation that they have swallowed.
 
     nats-py catches CancelledError in places, and `asyncio.wait_for` of Python 3.11 drops one that arrives together with
@@ -303,7 +303,7 @@ class NatsBus:
                 )
 
         try:
-            async with _within(deadline_s) as raise_if_cancelled:
+            async with _timeout(deadline_s) as raise_if_cancelled:
                 await client.connect(
                     **self._options.nats_kwargs(),
                     max_reconnect_attempts=-1,
@@ -332,7 +332,7 @@ class NatsBus:
         client._closed_cb = client._disconnected_cb = None  # closing must not trigger a reopen
         client._error_cb = self._on_error
         with contextlib.suppress(TimeoutError, NatsError, OSError):
-            async with _within(1.0):
+            async with _timeout(1.0):
                 await client.close()
 
     async def _on_error(self, error: Exception) -> None:
@@ -490,7 +490,7 @@ class NatsBus:
         This takes two round trips, because nats-py's PING overtakes its queued commands.
         """
         try:
-            async with _within(deadline_s):
+            async with _timeout(deadline_s):
                 await self._client.flush()
                 await self._client.flush()
         except (NatsError, TimeoutError, OSError, RuntimeError) as error:
@@ -514,7 +514,7 @@ class NatsBus:
         )  # fmt: skip
         messages: list[Any] = []
         try:
-            async with _within(2 * timeout_s):
+            async with _timeout(2 * timeout_s):
                 if not await _ensure_stream(jetstream, config):
                     return []
                 reader = await jetstream.subscribe(subject, stream=stream, ordered_consumer=True)
@@ -533,7 +533,7 @@ class NatsBus:
         """Return the bodies in a stream, oldest first. Unlike `kept_events`, this creates nothing. Raises BusError."""
         jetstream, bodies, seq = self.jetstream(timeout_s), list[bytes](), 0
         try:
-            async with _within(2 * timeout_s):
+            async with _timeout(2 * timeout_s):
                 while True:
                     message = await jetstream.get_msg(stream, seq + 1, ">", next=True)
                     bodies.append(message.data or b"")
@@ -553,7 +553,7 @@ class NatsBus:
             return
         # uvloop raises RuntimeError for a closing transport while the server is down.
         with contextlib.suppress(TimeoutError, NatsError, OSError, RuntimeError):
-            async with _within(2.0):
+            async with _timeout(2.0):
                 await self._client.close()
 
 

@@ -89,7 +89,7 @@ async def unless_stopped(task: Coroutine[None, None, None], stop: asyncio.Event)
         work.result()
         return True
     for _ in range(STOP_TRIES):
-        # nats-py connects with wait_for, which swallows a cancellation that coincides with completion.
+        # nats-py's requests use wait_for, which swallows a cancellation that coincides with completion.
         work.cancel()
         if (await asyncio.wait([work], timeout=STOP_TRY_S))[0]:
             break

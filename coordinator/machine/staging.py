@@ -88,7 +88,8 @@ def with_reveal(
     """Record a reveal, or wait for an earlier one with the same targets. Raises a BusKVError to refuse it."""
     staged = {name: map.staged[name] for name in names if name in map.staged}
     for name in names:
-        if map.keyspaces[name].is_deleted if name in staged else not revealed_as(name, map):
+        is_staged = name in staged and not map.keyspaces[name].is_deleted
+        if not is_staged and not revealed_as(name, map):
             raise KeyspaceUnknown(
                 f"there is no staged keyspace {name[:66]!r}; see `bus-kv keyspaces list`"
             )

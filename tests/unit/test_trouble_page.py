@@ -13,7 +13,7 @@ ENTRIES = dict(re.findall(r"^#+ (.+)\n((?:(?!#).*\n)*)", PAGE, re.MULTILINE))
 ALERTS = (ROOT / "observability/alerts.yml").read_text().split("- alert: ")[1:]
 REASONS = {
     "bus_kv/cli/upgrade.py": ["summary_of"],
-    "bus_kv/cli/restart.py": ["_exceptions", "_reasons", "_reasons_of"],
+    "bus_kv/cli/restart.py": ["_warnings", "_reasons", "_reasons_of"],
     "nodes/server/context.py": ["trouble"],
     "nodes/server/map_reader.py": ["_trouble"],
     "nodes/server/readiness.py": ["why_not_ready", "_waits_for"],
