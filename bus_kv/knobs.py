@@ -48,6 +48,8 @@ class Knobs:
 
     replication_factor: int = 3
     """Replication factor of the keyspace `default`."""
+    min_copies: int = 0
+    """Disks that QUORUM needs in the keyspace `default` (default: a majority of the replication factor)."""
     groups: int = 0
     """Groups per replication factor (default: as many as the nodes need)."""
     auto_balance: bool = True
@@ -70,6 +72,8 @@ class Knobs:
     """A standby coordinator takes over when the lease has not changed for this long."""
     restart_wait_s: float = 300.0
     """After an orderly shutdown, how long a node's groups wait for it before they copy their data to a spare node."""
+    refill_wait_s: float = 10.0
+    """How long a group without a majority waits for its members before it shrinks to take in other nodes."""
     clock_skew_max_ms: int = 10_000
     """A node whose clock is further than this from the majority's becomes primary only as a last resort."""
     split_load_s: float = 30.0

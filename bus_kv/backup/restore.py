@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from bus_kv.backup.state import chains, state
+from bus_kv.client.admin import min_copies_for
 from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardUnavailable
 from bus_kv.protocol.watch import Cursor
 
@@ -43,6 +44,7 @@ async def restore(
     await _until_serving(db)
     await _replaceable(db, names.values(), replace)
     above_epoch = await _epoch_floor(db, folder, manifest, replace)
+    map = await db.map()
     done, total = 0, sum(file.rows for chain in files.values() for file in chain)
     staged: dict[str, asyncio.Future[str]] = {}
     results: dict[str, Restored] = {}
@@ -55,6 +57,7 @@ async def restore(
                 target, above_epoch=above_epoch, policy=saved.policy, consistency=saved.consistency,
                 replication_factor=saved.replication_factor, split_at=saved.split_at,
                 shards=max(saved.shards, 1) if saved.policy == "hash" else None,
+                min_copies=min_copies_for(saved.replication_factor, map),
             )  # fmt: skip
             staged[name] = asyncio.ensure_future(staging)
             await asyncio.shield(staged[name])  # after Ctrl-C the cleanup needs its name

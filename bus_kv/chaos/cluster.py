@@ -12,6 +12,7 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import urlsplit
 
+from bus_kv.chaos.disks import Disks
 from bus_kv.chaos.history import group_of, hot_key
 from bus_kv.chaos.link import Link
 from bus_kv.errors import BusKVError
@@ -96,6 +97,7 @@ class ChaosCluster(LocalCluster):
         self._bus = NatsBus(self.connection)
         self.links: dict[str, Link] = {}
         self.events = MapEvents()
+        self.disks = Disks(self.folder, self._knobs)
 
     # ---- start and stop ----
 
@@ -164,6 +166,7 @@ class ChaosCluster(LocalCluster):
     async def wipe(self, id: str) -> None:
         """Delete the data directory of a stopped node."""
         assert not self.children[id].is_running
+        self.disks.before_wipe(id)
         await asyncio.to_thread(shutil.rmtree, self.folder / id)
 
     async def kill_server(self, name: str) -> None:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 SLOW_FSYNC_MS = 100
 _ATTACH_DEADLINE_S = 5.0
-_ALONE_S = 0.5
+_ALONE_S = 1.0
 _SPLITTING_S, _MERGING_S, _MOVING_S = 0.02, 0.005, 0.2
 """Delays between an admin request and the kill: about half of the operation's duration."""
 SHARDS_MIN = 8
@@ -143,18 +143,15 @@ async def _killed(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None
 
 @asynccontextmanager
 async def _killed_in_turn(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[None]:
-    """Kill the backups, and later the primary. In between, the primary must not acknowledge any write.
-
-    The coordinators are paused so that they cannot shrink the group to the primary alone.
-    """
+    """Kill the backups, and later the primary with its disk. In between, it must not acknowledge any write."""
     primary, *backups = names
-    for coordinator in COORDINATORS:
-        cluster.pause(coordinator)
     await asyncio.gather(*map(cluster.kill, backups))
+    async with bus_kv.connect(options=cluster.connection) as db, in_time("no backup went down"):
+        while sum(node["state"] == "down" for node in (await db.map())["nodes"]) < len(backups):  # noqa: ASYNC110
+            await asyncio.sleep(_PAUSE_S)
     await asyncio.sleep(_ALONE_S)
     await cluster.kill(primary)
-    for coordinator in COORDINATORS:
-        cluster.resume(coordinator)
+    await cluster.wipe(primary)
     await asyncio.gather(*map(cluster.restart, backups))
     yield
     await cluster.restart(primary)

@@ -56,6 +56,7 @@ class Load:
         extra: Sequence[ExtraLoad] = (), groups: int = 1,
     ) -> None:  # fmt: skip
         self.calls: list[Call] = []
+        self.on_reply: Callable[[Call], None] = lambda _: None
         self.is_slow = False
         """Whether workers pause between calls, which keeps the history small during long waits."""
         self.keys = [*map(hot_key, range(keys))]
@@ -179,6 +180,7 @@ class Load:
 
     def _note(self, calls: list[Call]) -> None:
         for call in calls:
+            self.on_reply(call)
             served_ns = self._served_ns.get(call.client, 0)
             self._served_ns[call.client] = max(served_ns, 0 if call.code else call.invoked_ns)
             if call.version is not None:

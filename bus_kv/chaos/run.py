@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from bus_kv.chaos.cluster import Server
     from bus_kv.chaos.cycles import Transaction
+    from bus_kv.chaos.disks import Disks
     from bus_kv.chaos.faults import Fault
     from bus_kv.client.client import Client
     from bus_kv.local.map_events import SeenHandOver
@@ -94,6 +95,7 @@ class Report:
     """The result of the checks; None if the run was interrupted."""
     transactions: list[Transaction] = field(default_factory=list)
     hand_overs: dict[int, SeenHandOver] = field(default_factory=dict)
+    disks: Disks | None = None
 
     def count(self, *outcomes: Outcome) -> int:
         return sum(call.outcome in outcomes for call in self.calls)
@@ -150,6 +152,7 @@ class Report:
                 (i.standstill_s for i in self.injections if i.standstill_s is not None),
                 default=None,
             ),
+            "disks_counted": self.disks.counted if self.disks else 0,
             "hand_overs": self.hand_over_waits(),
             "judged": self.verdict is not None,
             "lost": self.verdict.lost if self.verdict else None,
@@ -201,6 +204,7 @@ class Trial:
             verdict = check_history(self.report.calls, found.log)
             verdict.violations += check_evidence(found, self.report.calls)
             verdict.violations += check_transactions(self.report.transactions)
+        verdict.violations += self.report.disks.violations if self.report.disks else []
         self.report.verdict = verdict
         if not verdict.is_good:
             self._save_history()
@@ -213,6 +217,7 @@ class Trial:
             shards=self._plan.shards, groups=self._plan.groups, knobs=self._plan.knobs,
         )  # fmt: skip
         self.report.hand_overs = cluster.events.hand_overs
+        self.report.disks, self._load.on_reply = cluster.disks, cluster.disks.check
         async with cluster, bus_kv.connect(options=cluster.connection) as db:
             try:
                 await cluster.wait_whole(db)

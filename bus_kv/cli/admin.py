@@ -14,6 +14,7 @@ from bus_kv.cli.output import bound_text, ids_text
 from bus_kv.cli.progress import watched
 from bus_kv.client.admin import drained, merge, move, rebalance, with_group
 from bus_kv.errors import KeyspaceUnknown
+from bus_kv.protocol.shard_map import majority
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
@@ -29,6 +30,7 @@ Keyspace = Annotated[str, typer.Option(metavar="NAME", help="keyspace name")]
 class Setting(StrEnum):
     CONSISTENCY = "consistency"
     REPLICATION_FACTOR = "replication_factor"
+    MIN_COPIES = "min_copies"
     HEARTBEAT_INTERVAL_S = "heartbeat_interval_s"
     HEARTBEAT_MISSES_MAX = "heartbeat_misses_max"
     HEARTBEAT_GOOD_MIN = "heartbeat_good_min"
@@ -39,7 +41,7 @@ class Setting(StrEnum):
     GROUPS = "groups"
 
 
-_KEYSPACE_SETTINGS = (Setting.CONSISTENCY, Setting.REPLICATION_FACTOR)
+_KEYSPACE_SETTINGS = (Setting.CONSISTENCY, Setting.REPLICATION_FACTOR, Setting.MIN_COPIES)
 """Settings of one keyspace. All other settings apply to the whole cluster."""
 
 
@@ -103,7 +105,7 @@ async def config_get(call: Call, keyspace: Keyspace = "default") -> None:
     settings = await call.with_client(lambda db: _settings(db, keyspace))
     call.out.document(settings)
     names = ("policy", *map(str, Setting))
-    call.out.table(["name", "value"], [[name, _setting_text(settings.get(name))] for name in names])
+    call.out.table(["name", "value"], [[name, _setting_text(name, settings)] for name in names])
 
 
 async def _settings(db: Client, keyspace: str) -> dict[str, Any]:
@@ -116,7 +118,10 @@ async def _settings(db: Client, keyspace: str) -> dict[str, Any]:
     return {"keyspace": keyspace, **keyspaces[keyspace], **map.get("settings", {})}
 
 
-def _setting_text(value: Any) -> str | None:
+def _setting_text(name: str, settings: dict[str, Any]) -> str | None:
+    value = settings.get(name)
+    if name == Setting.MIN_COPIES and value is None:
+        return f"{majority(settings['replication_factor'])} (a majority)"
     if isinstance(value, bool):
         return "on" if value else "off"
     return None if value is None else str(value)
@@ -136,7 +141,10 @@ async def config_set(
 
     - consistency (one, quorum, all): the default level of requests. Running clients pick up the change.
     - replication_factor (1 to 7): members are added or removed one at a time; see bus-kv groups list. A keyspace
-      that shares its group moves to a group with the new factor.
+      that shares its group moves to a group with the new factor. Requests at quorum wait until a majority of the
+      new factor has the data; to avoid that, set min_copies until the copy is complete.
+    - min_copies: the disks that a request at quorum needs. The default, 0, means a majority of the replication
+      factor. With fewer, a keyspace serves through more failures, but the loss of a minority can lose its writes.
 
     Cluster settings:
 
@@ -163,7 +171,7 @@ async def config_set(
     settings = await call.admin("config", fields)
     call.out.document(settings)
     owner = f"keyspace {keyspace}" if name in _KEYSPACE_SETTINGS else "the cluster"
-    call.out.line(f"{name} of {owner} is {_setting_text(settings[name])}")
+    call.out.line(f"{name} of {owner} is {_setting_text(name, settings)}")
 
 
 def _parse_setting(name: Setting, text: str) -> str | float | bool:
@@ -463,6 +471,9 @@ async def keyspaces_create(
         int | None, typer.Option(help="initial number of shards of a hash keyspace")
     ] = None,
     replication_factor: Annotated[int | None, typer.Option(help="replicas per key")] = None,
+    min_copies: Annotated[
+        int | None, typer.Option(help="disks that quorum needs, if fewer than a majority")
+    ] = None,
     consistency: Annotated[Level | None, typer.Option(help="default level of requests")] = None,
     group: InGroup = None,
 ) -> None:
@@ -479,7 +490,7 @@ async def keyspaces_create(
     created = await call.with_client(lambda db: db.create_keyspace(
             name, split_at=sorted(split_at or []), replication_factor=replication_factor,
             consistency=consistency and str(consistency), policy=str(policy), shards=shards,
-            group=group,
+            group=group, min_copies=min_copies,
         ),
     )  # fmt: skip
     call.out.document(created)

@@ -87,7 +87,7 @@ async def chaos(
     Faults:
 
     - kill -9: kill-primary, kill-backup, kill-coordinator, kill-primary-and-coordinator, kill-all, kill-in-turn
-      (both backups and then the primary, which stays down longest)
+      (both backups and then the primary, whose disk is lost)
     - SIGSTOP: pause-primary, pause-backup
     - A link to NATS stalls in both directions or in one: cut-primary, cut-backup, mute-primary, deaf-primary
     - NATS: restart-nats, lose-jetstream-leader (one of three servers)

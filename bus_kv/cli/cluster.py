@@ -25,6 +25,8 @@ async def status(call: Call) -> None:
     call.out.document({"health": health, "stats": stats})
     reasons = "; ".join(health["reasons"]) or "every shard is served"
     call.out.line(f"{health['status']}: {reasons}")
+    for warning in health.get("warnings", ()):
+        call.out.line(f"warning: {warning}")
     fields = {
         "nodes": "total_nodes",
         "healthy": "healthy_nodes",

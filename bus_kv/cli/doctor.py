@@ -24,6 +24,11 @@ if TYPE_CHECKING:
 
 COORDINATOR_WAIT_S = 3.0
 """Timeout for coordinator requests. A standby coordinator never replies."""
+_RESTORE_FLOOR = "to require a majority again: bus-kv config set min_copies 0 --keyspace NAME"
+_REACH_FLOOR = (
+    "start the missing nodes, or add one; to accept fewer copies: "
+    "bus-kv config set min_copies 1 --keyspace NAME"
+)
 _QUESTION = (
     "Restore the newest shard map stored on the nodes? Do this only if JetStream has lost the "
     "map, and start as many nodes as possible first."
@@ -76,6 +81,7 @@ async def _examine(db: Client) -> list[Finding]:
         _nodes(stats),
         *await _coordinator(db),
         await _serving(db, health),
+        *[Finding("copies", True, text, _RESTORE_FLOOR) for text in health.get("warnings", ())],
         *_keyspaces(map),
         _members(stats),
         _zones(stats),
@@ -141,6 +147,8 @@ async def _serving(db: Client, health: dict[str, Any]) -> Finding:
             plan = await db.admin("recover", {})
     except (BusKVError, TimeoutError):
         return Finding("service", False, found, "check again shortly")
+    if not plan["lost"] and health.get("below_floor"):
+        return Finding("service", False, found, _REACH_FLOOR)
     if not plan["lost"]:
         return Finding("service", False, found, "the cluster is recovering: check again shortly")
     names = ", ".join(plan["lost"])
@@ -271,6 +279,7 @@ async def recover(
         call.out.line(
             f"recovered group {group['group']} from node {group['node']} at ({epoch}, {seq})"
         )
+    call.out.line("requests at quorum wait until a majority has a copy again: see bus-kv status")
     if reply["left"]:
         call.out.line(f"not recovered: {', '.join(reply['left'])}; run bus-kv recover again")
 
@@ -290,6 +299,10 @@ def _print_plan(call: Call, found: dict[str, Any]) -> None:
     call.out.table(columns, rows)
     call.out.line()
     call.out.line("If one of these disks still exists, start its node instead.")
+    if unasked := found.get("unasked"):
+        call.out.line(
+            f"Nodes that are down may have a better replica: start {', '.join(unasked)} first."
+        )
     for id in [s["group"] for s in found["groups"] if s["lost"] and not s["copies"]]:
         call.out.line(
             f"Group {id} has no usable replica. To give up all its keys, save the data directories and run:"

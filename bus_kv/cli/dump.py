@@ -17,9 +17,9 @@ import typer
 from bus_kv.cli import backup
 from bus_kv.cli.command import Call, UsageError, file_failure, in_thread, stop_on_sigterm
 from bus_kv.cli.progress import counting_bar
-from bus_kv.client.admin import visible_keyspaces
+from bus_kv.client.admin import min_copies_for, visible_keyspaces
 from bus_kv.client.queries import pages
-from bus_kv.errors import Forbidden, KeyspaceUnknown
+from bus_kv.errors import Forbidden, KeyspaceUnknown, PreconditionFailed
 from bus_kv.knobs import SCAN_LIMIT_MAX, Knobs
 from bus_kv.load.dump import Contents, DumpRow, DumpWriter, Settings, whole_file
 from bus_kv.load.rows import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX
@@ -175,20 +175,21 @@ async def create_keyspaces(
                 "option out, or make a dump of one keyspace with bus-kv dump --keyspace"
             )
         keyspaces = dict(zip([rename], keyspaces.values(), strict=False))
-    existing = (await db.map())["keyspaces"]
+    map = await db.map()
+    existing = map["keyspaces"]
     for name, settings in keyspaces.items():
         factor, level = settings.replication_factor, settings.consistency
         if name not in existing:
             await db.create_keyspace(
                 name, policy=settings.policy, replication_factor=factor, consistency=level,
-                shards=settings.shards,
+                shards=settings.shards, min_copies=min_copies_for(factor, map),
             )  # fmt: skip
             call.out.note(f"created keyspace {name}")
             continue
         now, changes = existing[name], {"replication_factor": factor, "consistency": level}
-        is_initial = name == "default" and now == Keyspace().public()
+        is_initial = name == "default" and now.items() >= Keyspace().public().items()
         if is_initial and now | changes != now and not [e async for e in db.scan(limit=1)]:
-            with contextlib.suppress(Forbidden):
+            with contextlib.suppress(Forbidden, PreconditionFailed):
                 await db.admin("config", changes)
                 now |= changes
                 call.out.note(f"keyspace default: replication_factor {factor}, consistency {level}")

@@ -12,6 +12,7 @@ import typer
 from bus_kv.cli.command import Call, CommandFailed
 from bus_kv.cli.output import ids_text
 from bus_kv.errors import BusKVError, Forbidden, MalformedRequest
+from bus_kv.protocol.shard_map import majority
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -84,6 +85,12 @@ def _warnings(map: dict[str, Any]) -> Iterator[str]:
     """Yield what stopping a node interrupts although all nodes are ready."""
     if lone := [f"{g['id']} on {g['primary']}" for g in map["groups"] if len(g["members"]) == 1]:
         yield f"while its only member is stopped, a group does not serve: {ids_text(lone)}"
+    groups = [
+        g for g in map["groups"] if 1 < len(g["members"]) <= majority(g["replication_factor"])
+    ]
+    if groups:
+        names = ids_text([group["id"] for group in groups])
+        yield f"while a member is stopped, these groups have no majority for QUORUM: {names}"
     if strict := [name for name, k in map["keyspaces"].items() if k["consistency"] == "all"]:
         names = ids_text(strict)
         yield f"while a node is stopped, writes to these keyspaces get CONSISTENCY_NOT_MET: {names}"

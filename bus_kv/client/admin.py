@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.client.arguments import as_bytes, as_key, as_many, check_scope
 from bus_kv.client.results import ClusterStats, StagedKeyspace
 from bus_kv.errors import OutcomeUnknown, PreconditionFailed, ShardUnavailable
-from bus_kv.protocol.shard_map import STAGED_PREFIX
+from bus_kv.protocol.shard_map import STAGED_PREFIX, majority
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -62,19 +62,20 @@ class Administration:
     async def create_keyspace(
         self, keyspace: str, *, split_at: Iterable[Text] = (), replication_factor: int | None = None,
         consistency: str | None = None, policy: str | None = None, shards: int | None = None,
-        group: str | None = None,
+        group: str | None = None, min_copies: int | None = None,
     ) -> dict[str, Any]:  # fmt: skip
         """Create a keyspace. Return its settings and shards once they are served.
 
         It has one shard, plus one for each of the ascending keys in `split_at`. With `policy` "hash", keys are
         spread evenly over `shards` shards and scans are not in key order. The shards are spread over the groups
-        unless `group` is given. An unused group id creates a group.
+        unless `group` is given. An unused group id creates a group. `min_copies` lets QUORUM do with fewer disks than
+        a majority of the replication factor.
         """
         check_scope(keyspace, consistency)
         fields = {"keyspace": keyspace, "split_at": [*map(as_key, as_many(split_at, "split_at"))]}
         given = {
             "replication_factor": replication_factor, "consistency": consistency, "policy": policy,
-            "shards": shards, "group": group,
+            "shards": shards, "group": group, "min_copies": min_copies,
         }  # fmt: skip
         return await self.admin(
             "create_keyspace", fields | {k: v for k, v in given.items() if v is not None}
@@ -91,6 +92,7 @@ class Administration:
         self, keyspace: str, *, above_epoch: int = 0, split_at: Iterable[Text] = (),
         replication_factor: int | None = None, consistency: str | None = None,
         policy: str | None = None, shards: int | None = None, group: str | None = None,
+        min_copies: int | None = None,
     ) -> str:  # fmt: skip
         """Create a hidden keyspace that `reveal_keyspaces` will name `keyspace`. Return its temporary name.
 
@@ -103,7 +105,7 @@ class Administration:
             "keyspace": keyspace, "name": name, "above_epoch": above_epoch,
             "split_at": [*map(as_key, as_many(split_at, "split_at"))], "policy": policy,
             "replication_factor": replication_factor, "consistency": consistency, "shards": shards,
-            "group": group,
+            "group": group, "min_copies": min_copies,
         }  # fmt: skip
         await _repeated(self, "stage_keyspace", {k: v for k, v in fields.items() if v is not None})
         return name
@@ -266,6 +268,12 @@ async def set_replication_factor(db: Administration, count: int) -> None:
     """Set the replication factor of the default keyspace, and wait for it to take effect."""
     await db.admin("config", {"replication_factor": count})
     await replicated(db)
+
+
+def min_copies_for(replication_factor: int, map: dict[str, Any]) -> int | None:
+    """Return the `min_copies` that lets a keyspace from a larger cluster serve in this one; None if it needs none."""
+    nodes = max(len(map["nodes"]), 1)
+    return nodes if nodes < majority(replication_factor) else None
 
 
 async def replicated(db: Administration) -> None:

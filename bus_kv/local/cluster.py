@@ -15,12 +15,13 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from bus_kv.client.admin import announced
+from bus_kv.client.admin import announced, replicated
 from bus_kv.client.arguments import check_kind
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import Knobs
 from bus_kv.local.processes import Child, Guard, module_argv, module_env
+from bus_kv.protocol.shard_map import majority
 from bus_kv.runtime.background import Background, Blocking, blocking
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.extra import missing_extra
@@ -61,7 +62,8 @@ class LocalCluster:
 
     - `folder` holds data and logs. It is locked while the cluster runs, and a later cluster can reuse the data. The
       default is a temporary folder that is removed afterwards.
-    - `nodes` is the number of nodes, or their ids.
+    - `nodes` is the number of nodes, or their ids. With fewer than a majority of the replication factor, QUORUM needs
+      only these nodes (`min_copies`), until `add_node` completes the majority.
     - `connection` selects existing NATS servers. Otherwise one is started on `port` (default: any free port).
     - `knobs` overrides settings of bus_kv/knobs.py in every process.
     - `metrics_port` is the Prometheus port of c1. The nodes use the following ports.
@@ -84,6 +86,10 @@ class LocalCluster:
         self.children: dict[str, Child] = {}
         few = _FEW_NODES if len(self.node_ids) < Knobs().replication_factor else {}
         self._root, self._knobs = root, {**few, **(knobs or {})}
+        factor = self._knobs.get("replication_factor", Knobs().replication_factor)
+        self._majority = majority(int(factor))
+        if len(self.node_ids) < self._majority:
+            self._knobs.setdefault("min_copies", len(self.node_ids))
         self.metrics_ports: dict[str, int] = {}
         """The Prometheus port of each process."""
         if metrics_port is not None:
@@ -222,6 +228,10 @@ class LocalCluster:
             up = [node["id"] for node in (await db.map())["nodes"] if node["state"] == "up"]
             if id not in up:
                 return f"node {id} has not joined"
+            if "min_copies" in self._knobs and len(up) == self._majority:
+                await replicated(db)
+                for keyspace in (await db.map())["keyspaces"]:
+                    await db.admin("config", {"keyspace": keyspace, "min_copies": 0})
             await announced(db)
             return ""
 

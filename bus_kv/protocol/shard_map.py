@@ -19,7 +19,7 @@ from enum import StrEnum
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, TypeVar
 
-from msgspec import Meta, to_builtins
+from msgspec import UNSET, Meta, UnsetType, to_builtins
 
 from bus_kv.knobs import REPLICATION_FACTOR_MAX, Knobs
 from bus_kv.protocol.codec import Count, Difference, Id, Promise, Text, TimeMs, Weight, shaped
@@ -41,6 +41,10 @@ STAGING_FORMAT = 2
 """The first format with staged keyspaces."""
 STAGED_PREFIX = "_staged-"
 """Reserved for the temporary names of staged keyspaces."""
+
+
+def majority(count: int) -> int:
+    return count // 2 + 1
 
 
 class GroupState(StrEnum):
@@ -82,11 +86,13 @@ class Configuration:
     members: tuple[Member, ...]
     primary: Text = ""
     """The primary, whose disk has every committed entry (R3)."""
+    copies: Count | UnsetType = UNSET
+    """See `Group.copies`."""
 
     @property
     def quorum(self) -> int:
-        """W, the size of a majority."""
-        return len(self.members) // 2 + 1
+        """W, the number of members that have every committed entry."""
+        return _quorum(len(self.members), self.copies or 0)
 
     def intersects_every_majority(self, replicas: Collection[Member]) -> bool:
         """Return whether `replicas` include n−W+1 members. Without these, the others cannot commit."""
@@ -124,6 +130,8 @@ class Group:
     """Epoch of the last forced recovery; 0 if there was none."""
     carries: tuple[Id, Id] | None = None
     """(from group, to group) if this group exists only to carry shards between groups with different members."""
+    copies: Count | UnsetType = UNSET
+    """W of this epoch, if it exceeds a majority of the members (floor.py). Format 1 does not have it."""
 
     def member(self, node: str) -> Member | None:
         return next((m for m in self.members if m.node == node), None)
@@ -143,8 +151,19 @@ class Group:
 
     @property
     def quorum(self) -> int:
-        """W, the size of a majority."""
-        return len(self.members) // 2 + 1
+        """W, the number of members that must have an entry before it commits."""
+        return _quorum(len(self.members), self.copies or 0)
+
+    @property
+    def served(self) -> Configuration | None:
+        """The newest configuration that was ACTIVE. The next epoch must seal it."""
+        if self.state is not GroupState.ACTIVE:
+            return self.last_active
+        return Configuration(self.epoch, self.nonce, self.members, self.primary, self.copies)
+
+
+def _quorum(members: int, copies: int) -> int:
+    return max(majority(members), min(members, copies))
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,6 +252,13 @@ class Keyspace:
     staging: Staging | None = None
     is_restored: bool | None = None
     """True if a restore has revealed it."""
+    min_copies: Factor | None = None
+    """An operator's lower floor. An older release drops it, which restores the majority."""
+
+    @property
+    def floor(self) -> int:
+        """The number of disks that QUORUM needs (floor.py)."""
+        return min(majority(self.replication_factor), self.min_copies or REPLICATION_FACTOR_MAX)
 
     @property
     def prefix(self) -> bytes:
@@ -245,6 +271,7 @@ class Keyspace:
         return {
             "policy": self.policy, "replication_factor": self.replication_factor,
             "consistency": self.consistency,
+            **({"min_copies": self.min_copies} if self.min_copies else {}),
         }  # fmt: skip
 
 
@@ -721,7 +748,7 @@ def group_from_document(document: dict[str, Any]) -> Group:
 
 
 def _keyspaces_to_document(keyspaces: dict[str, Keyspace]) -> dict[str, Any]:
-    """Omit `staging` and `is_restored` unless they are set: format 1 does not have them."""
+    """Omit the optional fields unless they are set: format 1 does not have them."""
     return {
         name: {key: value for key, value in record.items() if value is not None}
         for name, record in to_builtins(keyspaces).items()

@@ -32,7 +32,8 @@ from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, Batch, BatchReply
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
-from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap
+from bus_kv.protocol.floor import below_floor, floors_in
+from bus_kv.protocol.shard_map import Group, GroupState, NodeState, Shard, ShardMap
 from bus_kv.routing.peers import ANY, Peers
 from bus_kv.routing.pending import READS, TRANSACTIONS, WRITES, Lane, PendingBatch, Route
 
@@ -426,7 +427,7 @@ class Router:
         if pending.to_any_replica and pending.node != ANY:  # choose another replica
             self.peers[pending.node].avoid(now_ns)
             return self._dispatch(pending, now_ns)
-        self._on_failure(pending, ShardUnavailable(f"{reason}; send it again"), now_ns)
+        self._on_failure(pending, self._unavailable(pending.group, reason), now_ns)
 
     def _on_failure(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:
         if pending.to_any_replica and failure.refreshes_map:  # fall back to the primary (C7)
@@ -456,12 +457,26 @@ class Router:
         pending.id = self._next_id()
         self._timers.start(pending.id, retry_ns, pending)
 
+    def _unavailable(self, id: str, reason: str = "") -> BusKVError:
+        """Return the error for operations that got no reply from this group, or could not be sent to it."""
+        map, group = self.map, self._group(id)
+        if map is None or group is None:
+            return ShardUnavailable(reason or "the cluster does not answer; is it running?")
+        if down := sum([node.state is NodeState.DOWN for node in map.nodes_of(group)]):
+            floor = floors_in(group, map)[0]
+            if len(group.members) - down < floor:  # there will be no takeover (R13)
+                return ShardUnavailable(below_floor(group, map, floor))
+        if group.state is not GroupState.ACTIVE:
+            reason = reason or f"group {id} is {group.state}"
+        reason = reason or f"{group.primary}, the primary of group {id}, does not answer"
+        return ShardUnavailable(f"{reason}; send it again")
+
     def _dispatch(self, batch: PendingBatch, now_ns: int) -> None:
         """Use the current map to route a batch that is not in a lane. Split it if its keys are in several groups."""
         if (pending := self._before_send(batch, now_ns)) is None:
             return
         if self.map is None:
-            return self._retry_later(pending, _unavailable(None), now_ns)
+            return self._retry_later(pending, self._unavailable(""), now_ns)
         for id, piece in pending.split_by_group(self.map):
             piece.to_any_replica = pending.to_any_replica
             group = self._group(id or "")
@@ -475,7 +490,7 @@ class Router:
             ):
                 self._enqueue(piece, group, now_ns)
             else:
-                self._retry_later(piece, _unavailable(group), now_ns)
+                self._retry_later(piece, self._unavailable(group.id), now_ns)
 
     def _on_no_group(self, pending: PendingBatch, shards: ShardMap, now_ns: int) -> None:
         """Fail a batch that no single group can execute. A client first makes sure that its map is current."""
@@ -498,7 +513,7 @@ class Router:
         for item in self._timers.pop_due(now_ns):
             if isinstance(item, Lane):
                 if expired := bisect_right(item.waiting.deadlines_ns, now_ns):
-                    self._finish(item.take(expired), _unavailable(self._group(item.route.group)))
+                    self._finish(item.take(expired), self._unavailable(item.route.group))
                 self.dirty[item] = None
             elif not item.is_sent:  # its retry is due
                 item.id = 0
@@ -642,14 +657,3 @@ def being_replaced(keyspace: str) -> BusKVError:
 
 def _no_shard() -> BusKVError:
     return NoShard("the key lies outside every shard; see `bus-kv shards list`")
-
-
-def _unavailable(group: Group | None) -> BusKVError:
-    """Return the error for operations that could not be sent to this group."""
-    if group is None:
-        return ShardUnavailable("the cluster does not answer; is it running?")
-    if group.state is not GroupState.ACTIVE:
-        return ShardUnavailable(f"group {group.id} is {group.state}; send it again")
-    return ShardUnavailable(
-        f"{group.primary}, the primary of group {group.id}, does not answer; send it again"
-    )

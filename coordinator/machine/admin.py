@@ -32,6 +32,7 @@ from bus_kv.protocol.shard_map import (
     Keyspace,
     NodeState,
     ShardState,
+    majority,
     public_group,
     settings_of,
     to_document,
@@ -39,6 +40,7 @@ from bus_kv.protocol.shard_map import (
 from bus_kv.subjects import is_id
 from coordinator.machine.admin_fields import (
     CLUSTER_SETTINGS,
+    KEYSPACE_SETTINGS,
     bounds_between,
     cluster_settings,
     flag_field,
@@ -99,10 +101,10 @@ ROLES_BYTES = 65
 its entry in `was`, so a deletion never fails for lack of room."""
 STORE_VERBS = ("check", "recover", "restore")
 """Verbs that need a fresh read of the store, and that work without a map."""
-_NEW_KEYSPACE = {"keyspace", "consistency", "replication_factor", "split_at", "policy", "shards", "group"}  # fmt: skip
+_NEW_KEYSPACE = {"keyspace", *KEYSPACE_SETTINGS, "split_at", "policy", "shards", "group"}
 _FIELDS = {
     "failover": {"shard"}, "transfer": {"shard", "to"},
-    "config": {"keyspace", "consistency", "replication_factor", *CLUSTER_SETTINGS},
+    "config": {"keyspace", *KEYSPACE_SETTINGS, *CLUSTER_SETTINGS},
     "create_keyspace": _NEW_KEYSPACE, "stage_keyspace": {*_NEW_KEYSPACE, "name", "above_epoch"},
     "reveal_keyspaces": {"keyspaces", "replace"},
     "move": {"shard", "from", "to", "group"}, "drain": {"node"}, "undrain": {"node"},
@@ -449,7 +451,7 @@ class Admin:
         def change(old: ShardMap) -> ShardMap:
             name = named_keyspace(fields, old)
             cluster = cluster_settings(fields, settings_of(old, self._knobs))
-            wanted = keyspace_settings(fields, old.keyspaces[name])
+            wanted = keyspace_settings(fields, old.keyspaces[name], len(old.nodes))
             if (cluster, wanted) == (settings_of(old, self._knobs), old.keyspaces[name]):
                 return old
             return replace(old, settings=cluster, keyspaces={**old.keyspaces, name: wanted})
@@ -477,8 +479,13 @@ class Admin:
     ) -> Check:
         policy = policy_of(fields)
         bounds = bounds_between(fields, policy)
-        default = Keyspace(policy, map.keyspaces["default"].replication_factor, staging=staging)
-        new = NewKeyspace(keyspace_settings(fields, default), bounds, group_id_field(fields))
+        default, nodes = map.keyspaces["default"], len(map.nodes)
+        factor = default.replication_factor
+        # A lowered floor is inherited only where the keyspace could not serve without it.
+        copies = default.min_copies if nodes < majority(factor) else None
+        inherited = Keyspace(policy, factor, staging=staging, min_copies=copies)
+        settings = keyspace_settings(fields, inherited, nodes)
+        new = NewKeyspace(settings, bounds, group_id_field(fields))
 
         def check(map: ShardMap) -> dict[str, Any] | None:
             keyspace, shards = map.keyspaces[name], map.ordered(name)

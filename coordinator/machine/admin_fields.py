@@ -5,11 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, ShardUnknown
+from bus_kv.errors import (
+    KeyspaceUnknown,
+    MalformedRequest,
+    NodeUnknown,
+    PreconditionFailed,
+    ShardUnknown,
+)
 from bus_kv.knobs import REPLICATION_FACTOR_MAX
 from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.ranges import HASH_BYTES
-from bus_kv.protocol.shard_map import GROUPS_MAX, STAGED_PREFIX
+from bus_kv.protocol.shard_map import GROUPS_MAX, STAGED_PREFIX, majority
 from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
@@ -23,7 +29,7 @@ CLUSTER_SETTINGS: dict[str, tuple[type, float, float]] = {
     "split_load": (int, 0, 10**9), "groups": (int, 0, GROUPS_MAX),
 }  # fmt: skip
 """Setting -> (type, minimum, maximum)."""
-_KEYSPACE_SETTINGS = ("consistency", "replication_factor")
+KEYSPACE_SETTINGS = ("consistency", "replication_factor", "min_copies")
 KEYSPACE_CHARS_MAX = 56
 """Leaves room for the number in a shard id, `<keyspace>-<number>`."""
 SHARDS_MAX = 10_000
@@ -104,16 +110,30 @@ def key_field(fields: dict[str, Any], name: str) -> bytes:
     return bytes(key)
 
 
-def keyspace_settings(fields: dict[str, Any], now: Keyspace) -> Keyspace:
-    changes = {key: fields[key] for key in _KEYSPACE_SETTINGS if key in fields}
+def keyspace_settings(fields: dict[str, Any], now: Keyspace, nodes: int) -> Keyspace:
+    """Apply the settings in a request. A new factor is refused if a cluster of this many nodes could not serve it."""
+    changes = {key: fields[key] for key in KEYSPACE_SETTINGS if key in fields}
     if changes.get("consistency", "one") not in LEVELS:
         raise MalformedRequest(f"consistency must be one of {', '.join(LEVELS)}")
-    factor = changes.get("replication_factor", 1)
+    factor = changes.get("replication_factor", now.replication_factor)
     if type(factor) is not int or not 1 <= factor <= REPLICATION_FACTOR_MAX:
         raise MalformedRequest(
             f"replication_factor must be a whole number from 1 to {REPLICATION_FACTOR_MAX}"
         )
-    return replace(now, **changes)
+    if "min_copies" in changes:
+        if type(copies := changes["min_copies"]) is not int or not 0 <= copies <= majority(factor):
+            raise MalformedRequest(
+                f"min_copies must be a whole number up to {majority(factor)}, a majority of the replication "
+                "factor; 0 restores that majority"
+            )
+        changes["min_copies"] = copies or None
+    wanted = replace(now, **changes)
+    if factor > now.replication_factor and wanted.floor > max(now.floor, nodes):
+        raise PreconditionFailed(
+            f"with replication_factor {factor}, QUORUM needs {wanted.floor} nodes, and the cluster has "
+            f"{nodes}: add nodes first, or set min_copies to {nodes}"
+        )
+    return wanted
 
 
 def cluster_settings(fields: dict[str, Any], now: Settings) -> Settings:

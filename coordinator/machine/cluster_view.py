@@ -22,7 +22,9 @@ if TYPE_CHECKING:
     Change: TypeAlias = Callable[[ShardMap, "ClusterView", Callable[[], str]], ShardMap]
     """Applies a requested change. Returns the same map if the change is in effect or has to wait."""
 
-Condition: TypeAlias = Literal["hot shard", "small shards", "busy group", "spare group"]
+Condition: TypeAlias = Literal[
+    "hot shard", "small shards", "busy group", "spare group", "below floor"
+]
 Action: TypeAlias = Literal["move", "split", "split by load", "merge", "merge again"]
 ALL_MEMBERS_NS = SECOND_NS
 """How long a gain waits for all members of the taker before a majority is enough (H4)."""

@@ -63,10 +63,10 @@ from coordinator.machine.recovery import (
     restored_map,
     with_log_ranges,
 )
-from coordinator.machine.roles import new_epochs
+from coordinator.machine.roles import new_epochs, with_write_quorums
 from coordinator.machine.shard_balance import with_factors
 from coordinator.machine.staging import with_reveal_steps
-from coordinator.machine.takeover import Takeovers, next_groups, nodes_to_poll
+from coordinator.machine.takeover import Takeovers, groups_below_floor, next_groups, nodes_to_poll
 from coordinator.machine.upgrade import Coordinators
 
 if TYPE_CHECKING:
@@ -370,6 +370,8 @@ class CoordinatorMachine:
             self._reporter.publish(self.operations.on_tick(self.map, self._view))
         collect_maps(context, self._monitor.poll)
         self._balancer.on_tick(self.map, now_ns)
+        below = groups_below_floor(self.map, self._view) if self.map else []
+        self._view.delays.observe("below floor", below, self.knobs.refill_wait_s)
         self._coordinators.on_tick()
 
     def _poll_nodes(self) -> None:
@@ -439,6 +441,7 @@ def next_map(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[],
     map = without_unused(map, view)
     if map is old:
         return old
+    map = with_write_quorums(old, map)
     assert map.format >= old.format, "V2: the format never falls"
     for id, group in map.groups.items():
         before = old.groups.get(id)

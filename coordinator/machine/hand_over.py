@@ -25,7 +25,9 @@ from coordinator.machine.roles import (
     Roles,
     awaits_shards,
     can_take,
+    copies_to_keep,
     fittest,
+    has_kept_copies,
     is_stopped,
     next_epoch,
     reconfigured,
@@ -197,6 +199,8 @@ def _advance_route(
     if not all(is_free(group, map) and _is_steady(group, map, view) for group in (giver, taker)):
         return map
     if can_hand_over(giver, taker):
+        if len(taker.members) < copies_to_keep(map.routes[giver.id, target], taker, map):
+            return map
         if is_epoch_above(taker, giver.epoch):
             return _begin_hand_over(map.routes[giver.id, target], taker, map)
         roles = Roles(taker.members, taker.primary)
@@ -342,7 +346,8 @@ def with_finished_hand_overs(map: ShardMap, view: ClusterView) -> ShardMap:
     for shards in hand_overs(map):
         progress = view.hand_over(shards[0].group, map)
         if progress and has_arrived(progress):
-            map = _with_taker(shards, map, AT_REST)
+            if has_kept_copies(map.groups[shards[0].taker], map):
+                map = _with_taker(shards, map, AT_REST)
         elif progress and _is_part_lost(progress, map, view):
             empty = {"state": ShardState.NEW, "since": map.map_version + 1}
             map = _with_taker(shards, map, AT_REST | empty)

@@ -74,7 +74,9 @@ def first_layout(
     if any(beat.groups for beat in view.beats.values()):
         # The store has lost groups that nodes still have. A new empty group would hide their data (R10).
         return old
-    settings = Keyspace(replication_factor=knobs.replication_factor)
+    settings = Keyspace(
+        replication_factor=knobs.replication_factor, min_copies=knobs.min_copies or None
+    )
     newest = min([FORMAT, *[node.formats[1] for node in old.nodes.values()]])  # V1
     format = FORMAT_OLDEST if knobs.starts_in_oldest_format else newest
     map = replace(old, settings=settings_of(old, knobs), format=max(old.format, format))
@@ -342,8 +344,8 @@ def why_needed(node: str, map: ShardMap) -> str:
         )
     if state is NodeState.DOWN and groups:
         return (
-            f"node {node} is down and is still a member of groups {names}: it leaves them once enough of "
-            "their other members are up; see `bus-kv status`"
+            f"node {node} is down and is still a member of groups {names}: it leaves them once a majority "
+            "of each is up or another node can take its place; see `bus-kv status`"
         )
     if state in (NodeState.DRAINED, NodeState.DOWN) and not groups:
         return ""

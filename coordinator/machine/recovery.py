@@ -26,7 +26,6 @@ from coordinator.machine.ranges import AT_REST, confirmation_of, without_records
 from coordinator.machine.roles import (
     Roles,
     is_stopped,
-    last_active,
     next_epoch,
     reconfigured,
     with_record,
@@ -331,7 +330,9 @@ class Recovery:
         lost = sorted({node for group in groups for node in group["lost"]})
         named = [(s["group"], s["epoch"], s["lost"], s["copies"][:1]) for s in groups]
         id = blake2b(encode_json({"plan": named}), digest_size=4).hexdigest()
-        return {"plan": id if groups else None, "lost": lost, "groups": groups}
+        # A former member may have writes that the live nodes lack.
+        unasked = sorted(map.nodes.keys() - self._copies.keys() - {*lost})
+        return {"plan": id if groups else None, "lost": lost, "unasked": unasked, "groups": groups}
 
     def _copies_of(self, group: Group) -> list[dict[str, Any]]:
         """Return the remaining replicas of a group, best first."""
@@ -439,5 +440,5 @@ def _recovered(
 
 
 def _last_members(group: Group) -> tuple[Member, ...]:
-    last = last_active(group)
+    last = group.served
     return last.members if last else ()

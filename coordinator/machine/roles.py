@@ -10,13 +10,16 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import TYPE_CHECKING
 
-from bus_kv.protocol.shard_map import Configuration, Group, GroupState, Member, NodeState
+from msgspec import UNSET
+
+from bus_kv.protocol.floor import floor_of, floors_in, highest_floor, write_quorum
+from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, majority
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from bus_kv.protocol.messages import ReplicaReport
-    from bus_kv.protocol.shard_map import Node, ShardMap
+    from bus_kv.protocol.shard_map import Node, Shard, ShardMap
     from coordinator.machine.cluster_view import ClusterView, HandOverProgress
 
 Members = tuple[Member, ...]
@@ -43,7 +46,7 @@ def reconfigured(group: Group, roles: Roles, epoch: int, nonce: str) -> Group:
     attempts = () if is_active else (*group.attempts, (group.epoch, group.nonce))
     return replace(
         group, epoch=epoch, nonce=nonce, members=roles.members, primary=roles.primary,
-        learners=roles.learners, state=GroupState.RECOVERING, last_active=last_active(group),
+        learners=roles.learners, state=GroupState.RECOVERING, last_active=group.served,
         attempts=attempts,
     )  # fmt: skip
 
@@ -54,16 +57,18 @@ def new_epochs(old: ShardMap, new: ShardMap) -> list[Group]:
     return [group for id, group in new.groups.items() if epochs.get(id) != group.epoch]
 
 
-def last_active(group: Group) -> Configuration | None:
-    """Return the newest configuration that was ACTIVE. The next epoch must seal it."""
-    if group.state is not GroupState.ACTIVE:
-        return group.last_active
-    return Configuration(group.epoch, group.nonce, group.members, group.primary)
+def with_write_quorums(old: ShardMap, new: ShardMap) -> ShardMap:
+    """Record W in the groups whose epoch begins with `new`. It stays for the epoch, because its seal relies on it."""
+    for group in new_epochs(old, new):
+        copies = write_quorum(len(group.members), group, new)
+        is_implied = copies == majority(len(group.members))
+        new = with_record(replace(group, copies=UNSET if is_implied else copies), new)
+    return new
 
 
 def is_stopped(group: Group, view: ClusterView) -> bool:
     """Return whether the group has lost too many members to continue without an operator."""
-    last = last_active(group)
+    last = group.served
     if last is None:
         return False
     return not last.can_be_sealed_by([m for m in last.members if not view.is_missing(m)])
@@ -100,25 +105,41 @@ def during_hand_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | 
     giver, progress = map.groups[map.moving[group.id][0].group], view.hand_over(group.id, map)
     if group.id == giver.id:
         return grow(group, map, view) or transfer(group, view)
-    if progress is None or progress.is_gained:
+    if progress is None:
         return None
+    if progress.is_gained:
+        return None if has_kept_copies(group, map) else grow(group, map, view)
     if progress.needs_epoch(giver, group):
         return Roles(group.members, group.primary, group.learners)
     if progress.loss is None:
         return grow(group, map, view, giver.members) or transfer(group, view)
     have_replied = all(member in progress.parts for member in group.members)
     is_stuck = progress.is_overdue and have_replied and not progress.may_gain(group)
-    return _around_part_holders(group, progress, view) if is_stuck else None
+    return _around_part_holders(group, progress, map, view) if is_stuck else None
+
+
+def copies_to_keep(shards: list[Shard], taker: Group, map: ShardMap) -> int:
+    """Return the number of the taker's disks that must have these shards before the giver's rows are dropped (R13)."""
+    floor = max([floor_of(name, taker, map) for name in {shard.keyspace for shard in shards}])
+    return min(floor, highest_floor(map.groups[shards[0].group], map))
+
+
+def has_kept_copies(taker: Group, map: ShardMap) -> bool:
+    """Return whether a gain that the taker has committed is on enough disks to end the hand-over (H6)."""
+    served = taker.served
+    return served is not None and served.quorum >= copies_to_keep(map.moving[taker.id], taker, map)
 
 
 def _around_part_holders(
-    taker: Group, progress: HandOverProgress, view: ClusterView
+    taker: Group, progress: HandOverProgress, map: ShardMap, view: ClusterView
 ) -> Roles | None:
-    """Make the holders of the part a majority that includes the primary (H4). If there are none, add one."""
+    """Make the holders of the part W members that include the primary (H4). If there are none, add one."""
     if holders := progress.holders(taker):
         primary = taker.primary if progress.part_for(taker) else fittest(holders, view)[0].node
         others = [member for member in taker.members if member not in holders]
-        return Roles((*holders, *others[: len(holders) - 1]), primary, taker.learners)
+        while write_quorum(len(holders) + len(others), taker, map) > len(holders):
+            others.pop()
+        return Roles((*holders, *others), primary, taker.learners)
     able = [m for m, part in progress.parts.items() if part and view.is_up(m)]
     if not able or any(member in taker.learners for member in able):
         return _promote(taker, view, able)
@@ -171,7 +192,8 @@ def move_replica(group: Group, map: ShardMap, view: ClusterView) -> Roles | None
     left = tuple(m for m in group.members if m.node != source)
     learners = tuple(m for m in group.learners if m.node != source)
     is_done = (left, learners) == (group.members, group.learners)
-    return None if is_done else Roles(left, group.primary, learners)
+    is_needed = len(left) < min(floors_in(group, map)[0], len(group.members))  # R13
+    return None if is_done or is_needed else Roles(left, group.primary, learners)
 
 
 def drop_surplus_learners(group: Group) -> Roles | None:
@@ -188,7 +210,7 @@ def drop_surplus_learners(group: Group) -> Roles | None:
 def _promote(group: Group, view: ClusterView, among: Sequence[Member]) -> Roles | None:
     """Make a learner that has caught up a member."""
     for learner in group.learners:
-        if learner in among and _has_caught_up(group, learner, view):
+        if learner in among and has_caught_up(group, learner, view):
             learners = tuple(m for m in group.learners if m != learner)
             return Roles((*group.members, learner), group.primary, learners)
     return None
@@ -198,19 +220,13 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
     """Promote a learner, or add one if replicas are missing. A non-empty `only` restricts the candidates."""
     if promoted := _promote(group, view, only or group.learners):
         return promoted
-    if len(group.members) + len(group.learners) >= group.factor or awaits_shards(group, map):
+    if len(group.members) + len(group.learners) >= group.factor:
         return None
-    spares = [
-        member_of(map, id) for id, node in sorted(map.nodes.items()) if node.state is NodeState.UP
-    ]
+    if awaits_shards(group, map) and group.id not in map.moving:
+        return None
     used = {m.node for m in (*group.members, *group.learners)}
-    spares = [m for m in spares if m.node not in used and view.is_up(m)]
     # Adding a learner costs an epoch, so skip nodes that may have died when this epoch began.
-    spares = [
-        m
-        for m in spares
-        if m.node not in view.quarantined | view.full and view.is_fresh(group.id, m)
-    ]
+    spares = [m for m in spares_beside(used, map, view) if view.is_fresh(group.id, m)]
     spares = [m for m in spares if m in only or not only]
     with_data = [m for m in spares if log_end(view.report(group.id, m))[1] > 0]
     if awaits_restart(group, map, view):
@@ -228,7 +244,14 @@ def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> 
     return Roles(group.members, group.primary, (*group.learners, best))
 
 
-def _has_caught_up(group: Group, learner: Member, view: ClusterView) -> bool:
+def spares_beside(used: set[str], map: ShardMap, view: ClusterView) -> list[Member]:
+    """Return the nodes outside `used` that could become learners."""
+    unfit = used | view.quarantined | view.full
+    up = [id for id, node in sorted(map.nodes.items()) if node.state is NodeState.UP]
+    return [m for m in [member_of(map, id) for id in up if id not in unfit] if view.is_up(m)]
+
+
+def has_caught_up(group: Group, learner: Member, view: ClusterView) -> bool:
     own, primary = view.report(group.id, learner), view.primary_report(group)
     if own is None or primary is None or (own.epoch, own.nonce) != (group.epoch, group.nonce):
         return False

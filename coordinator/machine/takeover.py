@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.core.machine import Publish
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.floor import floors_in, highest_floor, write_quorum
 from bus_kv.protocol.messages import checked_group
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, group_to_document
 from coordinator.machine.roles import (
@@ -31,12 +32,13 @@ from coordinator.machine.roles import (
     during_hand_over,
     fittest,
     grow,
-    last_active,
+    has_caught_up,
     log_end,
     member_of,
     move_replica,
     reconfigured,
     shrink,
+    spares_beside,
     transfer,
 )
 
@@ -70,7 +72,7 @@ def next_groups(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> d
             continue
         wanted = next_roles(group, map, view)
         if wanted is not None:
-            if last := last_active(group):
+            if last := group.served:
                 replicas = {*last.members, *group.learners}
                 assert {*wanted.members} <= replicas, "R8: a new replica starts as a learner"
             last_epoch += 1
@@ -96,6 +98,8 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     if view.keeps_wrong_time(group):  # same roles: only a new epoch can reset log time
         return Roles(group.members, group.primary, group.learners)
     if group.epoch <= map.epoch_floors.get(group.id, 0):  # same roles, higher versions (S2, S5)
+        return Roles(group.members, group.primary, group.learners)
+    if group.quorum != write_quorum(len(group.members), group, map):  # same roles, another factor
         return Roles(group.members, group.primary, group.learners)
     if group.id in map.moving:
         return during_hand_over(group, map, view)
@@ -127,15 +131,16 @@ def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     The reports may be stale. That is safe, because the new primary fetches the newest sealed log before it opens.
     """
     is_requested = group.id in view.requested_failovers
-    last = last_active(group)
+    last = group.served
     assert last is not None, "a takeover follows an active configuration"
     assert group.id not in view.lost_from_map, "R10: the map is restored first"
-    present = tuple(
-        m for m in last.members if view.is_up(m) and not (is_requested and m.node == group.primary)
-    )
+    present = tuple(m for m in last.members if view.is_up(m))
+    others = tuple(m for m in present if not (is_requested and m.node == group.primary))
+    if len(others) >= floors_in(group, map)[0]:
+        present = others  # the replaced primary leaves, unless the floor needs it
     if not _can_be_sealed(group, present, map, view):
         return None
-    candidates = present if group.id in view.log_gaps else fittest(present, view)
+    candidates = others if group.id in view.log_gaps else fittest(others, view)
     if not (view.auto_failover or is_requested):
         candidates = [m for m in present if m.node == group.primary]
     if not candidates:
@@ -145,10 +150,49 @@ def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     )
     # A member that needs a snapshot is sealed with the others, but could never hold the opening entry.
     members = tuple(m for m in present if m == best or not needs_snapshot(group, m, view))
-    members = _able_to_commit(members, view)
+    members = _able_to_commit(members, group, map, view)
     if best not in members:
         members = (*members, best)
-    return Roles(members, best.node, _remaining(group.learners, view))
+    return _keeping_floor(group, members, best.node, map, view)
+
+
+def _keeping_floor(
+    group: Group, members: Members, primary: str, map: ShardMap, view: ClusterView
+) -> Roles | None:
+    """Return the roles with these remaining members, or None if the group has to wait for the lost ones (R13).
+
+    A group that keeps its members serves again as soon as a majority of them returns. One that has shrunk to a single
+    disk depends on that disk. So it shrinks below the floor only after a wait, and only if other nodes can refill it.
+    """
+    learners = tuple(m for m in group.learners if not view.is_missing(m))
+    needed = _members_to_keep(group, map)
+    if len(members) >= needed:
+        return Roles(members, primary, learners)
+    ready = tuple(m for m in learners if has_caught_up(group, m, view) and m.node not in view.full)
+    if len(members) + len(ready) >= needed:
+        return Roles((*members, *ready), primary, tuple(m for m in learners if m not in ready))
+    spares = spares_beside({m.node for m in members} | _unheard(map, view), map, view)
+    can_refill = len(members) + len(spares) >= needed
+    has_waited = group.id in view.delays.sustained("below floor")
+    return Roles(members, primary, learners) if can_refill and has_waited else None
+
+
+def _members_to_keep(group: Group, map: ShardMap) -> int:
+    """Return the lowest floor of the group's keyspaces, or the number of members if it already has fewer."""
+    return min(floors_in(group, map)[0], len(group.served.members)) if group.served else 0
+
+
+def groups_below_floor(map: ShardMap, view: ClusterView) -> list[str]:
+    """Return the groups that have too few members that can acknowledge a write."""
+    below = []
+    for id, group in sorted(map.groups.items()):
+        able = sum([
+            view.is_up(m) and m.node not in view.full and not needs_snapshot(group, m, view)
+            for m in (group.served or group).members
+        ])  # fmt: skip
+        if able < highest_floor(group, map) and able < _members_to_keep(group, map):
+            below.append(id)
+    return below
 
 
 def _can_be_sealed(group: Group, present: Members, map: ShardMap, view: ClusterView) -> bool:
@@ -158,7 +202,7 @@ def _can_be_sealed(group: Group, present: Members, map: ShardMap, view: ClusterV
     alone is enough too, because nothing commits without its disk (R3). But if the map store has lost recent changes,
     that primary may have been replaced without knowing it (R10). So every live node must report its map version first.
     """
-    last = last_active(group)
+    last = group.served
     if last is None or last.intersects_every_majority(present):
         return True
     return last.primary in {m.node for m in present} and not _unheard(map, view)
@@ -388,7 +432,7 @@ def _retry(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     driven = view.not_to_replace.get(group.id) == (group.epoch, group.nonce)
     if driven and primary in present and len(present) >= group.quorum:
         return None
-    if last_active(group) is not None:
+    if group.served is not None:
         return _take_over(group, map, view)
     roles = _initial_roles(group, map, view)
     # Another epoch with the same nodes would not help.
@@ -418,7 +462,7 @@ def _without_lost_members(group: Group, map: ShardMap, view: ClusterView) -> Rol
     members = tuple(
         m for m in present if m.node == group.primary or not needs_snapshot(group, m, view)
     )
-    return Roles(members, group.primary, _remaining(group.learners, view))
+    return _keeping_floor(group, members, group.primary, map, view)
 
 
 def _should_step_down(group: Group, map: ShardMap, view: ClusterView) -> bool:
@@ -434,18 +478,14 @@ def _should_step_down(group: Group, map: ShardMap, view: ClusterView) -> bool:
     is_unfit = group.primary in view.full or group.primary in view.clocks.off
     proven = [m for m in writing if not {m.node} & (view.on_probation | view.clocks.off.keys())]
     return bool(proven) and (
-        is_unfit or len(_able_to_commit(group.members, view)) < len(group.members)
+        is_unfit or len(_able_to_commit(group.members, group, map, view)) < len(group.members)
     )
 
 
-def _able_to_commit(members: Members, view: ClusterView) -> Members:
-    """Drop the members with full disks if the others would not be a majority."""
+def _able_to_commit(members: Members, group: Group, map: ShardMap, view: ClusterView) -> Members:
+    """Drop the members with full disks if the others would be fewer than W."""
     writing = tuple(m for m in members if m.node not in view.full)
-    return members if 2 * len(writing) > len(members) else writing or members
-
-
-def _remaining(learners: Members, view: ClusterView) -> Members:
-    return tuple(m for m in learners if not view.is_missing(m))
+    return members if len(writing) >= write_quorum(len(members), group, map) else writing or members
 
 
 def needs_snapshot(group: Group, member: Member, view: ClusterView) -> bool:
@@ -461,8 +501,10 @@ def nodes_to_poll(map: ShardMap, view: ClusterView) -> set[str]:
     """Return the nodes whose heartbeat a step waits for: learners, their primaries, and silent nodes."""
     nodes: set[str] = set()
     unheard = _unheard(map, view)
+    if groups_below_floor(map, view):
+        nodes |= unheard  # a spare node may have died together with the members
     for group in map.groups.values():
-        last = last_active(group)
+        last = group.served
         past = last.members if last else ()
         if last and not last.intersects_every_majority([m for m in past if view.is_up(m)]):
             nodes |= unheard

@@ -71,6 +71,8 @@ if TYPE_CHECKING:
 
 FORGET_PAUSE_NS = 3_000_000
 """Pause between two steps that remove lost keys from memory."""
+TURNS_MAX = 32
+"""Every write searches the uncommitted turns. While nothing commits, further writes join the last of this many."""
 
 
 class GroupLog(Protocol):
@@ -111,7 +113,7 @@ class Recovered:
 
 @dataclass(slots=True)
 class _Uncommitted:
-    """The writes of one turn, which occupy the seqs from `first` to `last`."""
+    """The writes of one turn, or of several (`TURNS_MAX`), which occupy the seqs from `first` to `last`."""
 
     first: int
     last: int = 0
@@ -329,12 +331,15 @@ class Store:
         self._remember(logged)
         if batch.ttls_ms:
             self.expiries.add(evaluation.writes)
-        if not self._has_written:
+        if not self._has_written and len(self._uncommitted) < TURNS_MAX:
             self._uncommitted.append(_Uncommitted(first))
             self._has_written = True
         turn = self._uncommitted[-1]
         turn.last = self._remembered
-        turn.writes = turn.writes | evaluation.writes if turn.writes else evaluation.writes
+        if turn.writes:
+            turn.writes |= evaluation.writes
+        else:
+            turn.writes = evaluation.writes
 
     def _remember(self, logged: LoggedBatch) -> None:
         """Add a batch to the dedup window and to the locks at the end of the log."""

@@ -8,7 +8,7 @@ On the primary a write passes these methods, which appear below in the same orde
 1. `append` adds the record to an entry in memory, and `reply_when_durable` queues the reply.
 2. At the end of the turn `take_rows` passes the entry to the disk, and `take_messages` to the backups (follower.py).
 3. `on_durable` and `on_acknowledgement` record how far each replica's disk has the log.
-4. `_commit_and_reply` commits the entries that W members, a majority, have. Then it sends the queued replies.
+4. `_commit_and_reply` commits the entries that W members, at least a majority, have. Then it sends the queued replies.
 
 After the replies have left, `apply_committed` updates the store. R1–R12 are the invariants in nodes/DESIGN.md.
 """
@@ -47,6 +47,8 @@ if TYPE_CHECKING:
 ANNOUNCE_NS, ANNOUNCE_WRITE_NS, ANNOUNCE_NS_MAX = 1_500_000, 500_000, 50_000_000
 """Delay before a commit is announced to replicas that serve watches. It grows with each write in the commit, so under
 load the next entry carries it first. A message for every commit would cost a fifth of the throughput."""
+KEEPALIVE_MISSES_MAX = 3
+"""A replica that has missed this many keepalives of an idle group counts as silent."""
 
 
 class ReplicatedLog(LocalLog):
@@ -331,7 +333,8 @@ class ReplicatedLog(LocalLog):
                     unmet = "confirms; read with quorum" if waiting.is_read else "has it"
                     waiting.respond(ConsistencyNotMet(f"not every member {unmet}", met="quorum"))
                 else:
-                    waiting.fail(self.group.id, "too few members replied in time")
+                    late = self.progress.behind(waiting.seq, waiting.round) if self.progress else ()
+                    waiting.fail(self.group.id, f"{', '.join(late)} did not acknowledge in time")
         self.catch_up.on_deadline(now_ns)
 
     def fail_waiting(self, reason: str) -> None:
@@ -468,6 +471,8 @@ class Progress:
         self._announced = 0
         """The commit seq in the latest message."""
         self._keepalive_ns = 0
+        self._trusted_ns = 0
+        """Until this time, W members are not silent."""
         self._pause_ms = log.knobs.keepalive_ms
         """Keepalive interval while acknowledgements are missing. It doubles, to avoid flooding a slow node."""
 
@@ -585,6 +590,23 @@ class Progress:
     def confirmed_ns(self, now_ns: int) -> int:
         """Return the latest time at which W members are known to have followed this primary."""
         return self.quorum({**self._heard_ns, self._log.node: now_ns})
+
+    def behind(self, seq: int, round: int) -> list[str]:
+        """Return the members that have not acknowledged this seq and round."""
+        return [n for n in self._members if self.match[n] < seq or self.rounds[n] < round]
+
+    def silent_members(self, now_ns: int) -> list[str]:
+        """Return the silent members, but only if they keep the group from committing."""
+        if now_ns < self._trusted_ns:
+            return []
+        knobs = self._log.knobs
+        silence_ms = max(KEEPALIVE_MISSES_MAX * knobs.keepalive_idle_ms, knobs.answer_within_ms)
+        since_ns = now_ns - silence_ms * MILLISECOND_NS
+        self._trusted_ns = self.confirmed_ns(now_ns) + silence_ms * MILLISECOND_NS
+        if now_ns < self._trusted_ns:
+            return []
+        self.schedule_round(of_all=True)  # a member with a full disk acknowledges only rounds
+        return [node for node in self._backups if self._heard_ns[node] <= since_ns]
 
     def backups_heard_ns(self) -> dict[str, int]:
         """Return the send time of the latest acknowledged message, for each backup that has acknowledged any."""

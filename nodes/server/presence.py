@@ -19,6 +19,7 @@ from bus_kv.protocol.messages import (
 )
 from bus_kv.protocol.shard_map import settings_of
 from nodes.replication.local_log import Status
+from nodes.replication.log import KEEPALIVE_MISSES_MAX
 from nodes.server.context import TimedComponent
 
 if TYPE_CHECKING:
@@ -39,7 +40,6 @@ HEARTBEAT_PAUSE_NS_MIN = 20 * MILLISECOND_NS
 """Changes of several groups within this time share one heartbeat."""
 COUNT_INTERVAL_NS = SECOND_NS
 """Interval at which a primary checks whether its shard sizes need a recount."""
-KEEPALIVE_MISSES_MAX = 3
 SUSPICION_SHOWN_MS = 30_000
 NO_KEEPALIVE = "its backups get no keepalives"
 NO_ACKNOWLEDGEMENT = "its primaries get no acknowledgements"

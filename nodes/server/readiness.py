@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from bus_kv.protocol.shard_map import Configuration, GroupState, Member, NodeState
+from bus_kv.protocol.floor import floors_in
+from bus_kv.protocol.shard_map import GroupState, Member, NodeState
 from nodes.replication.local_log import Status
 
 if TYPE_CHECKING:
@@ -59,11 +60,11 @@ def _waits_for(own: Member, group: Group, map: ShardMap, beats: Beats) -> str:
 
 def _is_stopped(group: Group, map: ShardMap, beats: Beats) -> bool:
     """Return whether the group cannot continue until a lost member returns (D2)."""
-    last = group.last_active
-    if group.state is GroupState.ACTIVE:
-        last = Configuration(group.epoch, group.nonce, group.members, group.primary)
-    if last is None:
+    if (last := group.served) is None:
         return False
+    up = [id for id, node in map.nodes.items() if id in beats or node.state is NodeState.UP]
+    if len(up) < min(floors_in(group, map)[0], len(last.members)):
+        return True  # no coordinator shrinks it, and no node could refill it (R13)
 
     def is_left(member: Member) -> bool:
         if member.node in beats:

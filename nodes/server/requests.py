@@ -65,11 +65,13 @@ from bus_kv.protocol.codec import (
     join_replies,
     shaped,
 )
+from bus_kv.protocol.floor import below_floor, floor_of, floors_in, highest_floor
 from bus_kv.protocol.messages import failure_headers
 from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
 from bus_kv.protocol.requests import (
     VERBS,
     HistoryRequest,
+    ReceiptRequest,
     ScanRequest,
     ShardRequest,
     cursor_at,
@@ -91,6 +93,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from bus_kv.protocol.shard_map import Keyspace, ShardMap
+    from nodes.replication.log import ReplicatedLog
     from nodes.server.context import Context
 
 REPLY_OVERHEAD_BYTES = 64
@@ -233,6 +236,7 @@ class Requests:
             if keyspace in node.map.reveal_targets and _deletes(request):
                 # A delete_prefix skips the ranges that its group has lost (S7).
                 raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
+            self._check_floor(replica.log, keyspace, request)
             add_prefixes(request, keyspace, node.map.keyspaces)
             if len(request.raw) > node.sizes.batch:
                 raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")
@@ -248,6 +252,29 @@ class Requests:
             return request.respond(refusal)
         self.operations += len(request.batch)
         replica.submit(request)
+
+    def _check_floor(self, log: ReplicatedLog, keyspace: str, request: Request) -> None:
+        """Refuse a request at QUORUM or ALL if too few disks would stand behind its reply (R13).
+
+        Reads and receipts are refused too, because they would vouch for writes that are on too few disks.
+        """
+        map, query, batch = self._node.map, request.query, request.batch
+        is_receipt = isinstance(query, ReceiptRequest)
+        if (batch if query is None else query).consistency == "one" and not is_receipt:
+            return
+        if log.progress is None or not log.is_active or request.epoch != log.group.epoch:
+            return  # `Replica.submit` refuses it
+        group, copies = map.groups.get(log.group.id, log.group), log.group.quorum
+        if silent := log.progress.silent_members(self._node.now_ns):
+            raise ShardUnavailable(below_floor(group, map, copies, silent))
+        if copies >= highest_floor(group, map):
+            return
+        # A step of two-phase commit may have no key. It then stands for the keyspace that decides.
+        names = {*batch.keyspaces, keyspace}
+        names |= {step_of(batch, i).home[0] for i, k in enumerate(batch.kinds) if k == TXN_STEP}
+        floors = [] if is_receipt else [floor_of(name, group, map) for name in names - {""}]
+        if copies < (needed := max(floors or floors_in(group, map))):
+            raise ShardUnavailable(below_floor(group, map, needed))
 
     def _observe(self, group: str, keyspace: str, request: Request) -> None:
         """Record how the request is counted, and begin its span if it is traced."""

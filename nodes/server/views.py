@@ -6,7 +6,8 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, settings_of
+from bus_kv.protocol.floor import below_floor, floors_in, highest_floor
+from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, majority, settings_of
 from nodes.server.presence import heartbeat_of
 from nodes.server.readiness import why_not_ready
 
@@ -27,12 +28,15 @@ HOT_LOAD_MIN = 100
 def health(
     node: Context, silent: dict[str, str], store_trouble: str, beats: Beats
 ) -> dict[str, Any]:
-    """Return the health report. `serving` means that every group has an active primary and W live members.
+    """Return the health report. `serving` means that every group serves requests at QUORUM.
 
+    `warnings` are an operator's choices that weaken a guarantee. They do not change the status.
     `silent` maps the groups that do not answer this node to the reason. `beats` is the result of a roll call.
     """
     groups = node.map.groups.values()
-    not_served = [reason for group in groups for reason in _group_reasons(node, group, beats)]
+    short = {g.id: text for g in groups if (text := _lack_of_copies(node, g, beats))}
+    not_served = [reason for group in groups for reason in _primary_reasons(node, group, beats)]
+    not_served += short.values()
     if not node.map.keyspaces:
         not_served.append("the cluster has no shards yet")
     if new := [shard.id for shard in node.map.changing if shard.state is ShardState.NEW]:
@@ -43,14 +47,16 @@ def health(
         if node.replicas.use_primary(id) is None
     ]
     reasons = [*not_served, *_node_reasons(node, beats)]
-    if short := [g.id for g in groups if len(g.members) < _members_wanted(node, g)]:
-        which = f"{len(short)} groups: " if len(short) > 1 else "group "
-        reasons.append(f"replicas are missing in {which}{', '.join(short[:10])}")
+    if few := [g.id for g in groups if len(g.members) < _members_wanted(node, g)]:
+        which = f"{len(few)} groups: " if len(few) > 1 else "group "
+        reasons.append(f"replicas are missing in {which}{', '.join(few[:10])}")
     reasons += [store_trouble] if store_trouble else []
     return {
         "status": "degraded" if reasons else "ok",
         "reasons": reasons,
+        "warnings": _lowered_floors(node),
         "serving": not not_served,
+        "below_floor": [*short],
         "node": node.config.id,
         "not_ready": why_not_ready(node.config.id, node.map, beats, store_trouble),
         "map_version": node.map.map_version,
@@ -59,6 +65,16 @@ def health(
         "nodes": len(node.map.nodes),
         "value_bytes_max": node.sizes.value,
     }
+
+
+def _lowered_floors(node: Context) -> list[str]:
+    lowered = [
+        f"keyspace {name} has min_copies {k.floor}: QUORUM may be acknowledged by {k.floor} of its "
+        f"{k.replication_factor} replicas, so the loss of a minority of the disks can lose writes"
+        for name, k in sorted(node.map.keyspaces.items())
+        if k.floor < majority(k.replication_factor)
+    ]
+    return lowered[:10]
 
 
 def _node_reasons(node: Context, beats: Beats) -> list[str]:
@@ -92,7 +108,10 @@ def clock_trouble(node: Node) -> str:
 
 
 def unserved_shards(node: Context) -> int:
-    groups = [group.id for group in node.map.groups.values() if _group_reasons(node, group, None)]
+    groups = [
+        group.id for group in node.map.groups.values()
+        if _primary_reasons(node, group, None) or _lack_of_copies(node, group, None)
+    ]  # fmt: skip
     return sum([len(node.map.shards_of(id)) for id in groups])
 
 
@@ -106,21 +125,28 @@ def _members_wanted(node: Context, group: Group) -> int:
     return min(group.factor, len(node.map.nodes))
 
 
-def _group_reasons(node: Context, group: Group, beats: Beats | None) -> list[str]:
-    """Return why a group does not serve, according to the map and to the roll call if there is one."""
+def _primary_reasons(node: Context, group: Group, beats: Beats | None) -> list[str]:
+    """Return why a group has no active primary, according to the map and to the roll call if there is one."""
     if group.state is not GroupState.ACTIVE:
         return [f"group {group.id} is {group.state}"]
-    absences = {m.node: _absence(node, m, beats) for m in group.members}
-    if absence := absences.get(group.primary, "is not a member"):
+    primary = group.member(group.primary)
+    if absence := _absence(node, primary, beats) if primary else "is not a member":
         return [f"primary {group.primary} of group {group.id} {absence}"]
     if beats is not None:
         report = beats[group.primary].report(group.id)
         if report is None or report.status != "active":
             return [f"primary {group.primary} of group {group.id} does not serve it yet"]
-    up = sum(not absence for absence in absences.values())
-    if up < group.quorum:
-        return [f"group {group.id} has {up} of the {group.quorum} members it needs"]
     return []
+
+
+def _lack_of_copies(node: Context, group: Group, beats: Beats | None) -> str:
+    """Return why a group has too few members for QUORUM in some keyspace (R13), or "" if it has enough."""
+    absent = [m.node for m in group.members if _absence(node, m, beats)]
+    present = len(group.members) - len(absent)
+    if present >= max(group.quorum, highest_floor(group, node.map)):
+        return ""
+    needed = max(group.quorum, floors_in(group, node.map)[-1])
+    return below_floor(group, node.map, needed, absent) if present < needed else ""
 
 
 def _absence(node: Context, member: Member, beats: Beats | None) -> str:

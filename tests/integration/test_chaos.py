@@ -40,6 +40,7 @@ async def test_a_fault_under_load_breaks_no_promise(tmp_path: Path, fault: str):
     assert (document["seed"], report["fault"], report["violations"]) == (1, fault, [])
     assert report["operations"] >= 2000
     assert report["acknowledged"] > 1200
+    assert report["disks_counted"] > 600
     assert len(report["injections"]) == 1
     assert report["injections"][0]["accepted_s"] > 0
     assert fault in ran.text

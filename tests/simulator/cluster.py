@@ -113,7 +113,9 @@ class Cluster:
         keyspaces: dict[str, Keyspace] = {}
         shards: dict[str, Shard] = {}
         for number, (keyspace, keys, own, policy) in enumerate(layouts, 1):
-            keyspaces[keyspace] = Keyspace(policy, factor, number=number)
+            keyspaces[keyspace] = Keyspace(
+                policy, factor, number=number, min_copies=self.shape.knobs.min_copies or None
+            )
             bounds = sorted(position_of(policy, key) for key in keys)
             for start, end, group in zip((b"", *bounds), (*bounds, None), own, strict=True):
                 id = f"s{len(shards) + 1}"
@@ -388,6 +390,12 @@ class Cluster:
     def holders(self, version: tuple[int, int]) -> int:
         """Count the disks that have an operation, in the log or in the state (which may come from a snapshot)."""
         return sum(_holds(disk, *version) for disk in self.disks)
+
+    def check_copies(self, version: tuple[int, int], keyspace: str, what: object) -> None:
+        """Check that a version in a reply at QUORUM is on a majority of the replication factor (R13)."""
+        holders, floor = self.holders(version), self.store.floors[keyspace]
+        if holders < floor:
+            raise Violation(f"R13: {what} was answered at QUORUM by {holders} disks of {floor}")
 
     def group_of(self, key: bytes, keyspace: str = "default") -> Group | None:
         """Return the group of a key, or None if no shard covers it."""

@@ -15,10 +15,10 @@ from bus_kv.chaos.history import Outcome
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.ranges import Ranges, prefix_of, token_range
 from coordinator.machine import recovery
-from coordinator.machine.roles import last_active
 from tests.simulator import spare
 from tests.simulator.disk import LogEnd
 from tests.simulator.logs import read_log
+from tests.simulator.shape import with_floor
 from tests.simulator.world import SECOND_NS, Violation
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from tests.simulator.shape import Shape
     from tests.simulator.transactions import Transactions
     from tests.simulator.workload import Call, Workload
+    from tests.simulator.world import World
 
 LAG_NS_MAX = SECOND_NS // 10
 WIPED_NODES = 0.4
@@ -42,11 +43,12 @@ without_waiting = patch.object(recovery, "DOWN_S", 0)
 """A patch that skips the minute before a recovery is allowed. simulation/test_forgetting.py tests that wait."""
 
 
-def for_disaster(shape: Shape) -> Shape:
+def for_disaster(shape: Shape, world: World) -> Shape:
     """Return the shape with at least three members, and without other faults that lose data."""
     kinds = [kind for kind in shape.kinds if kind not in ("loss", "forget", "wipe")]
     knobs = replace(shape.knobs, replication_factor=max(shape.knobs.replication_factor, 3))
-    return replace(shape, nodes=max(shape.nodes, 3), kinds=kinds or ["crash"], knobs=knobs)
+    shape = replace(shape, nodes=max(shape.nodes, 3), kinds=kinds or ["crash"], knobs=knobs)
+    return with_floor(shape, world.random("disaster's floor"))
 
 
 class Disaster:
@@ -57,6 +59,7 @@ class Disaster:
         """Incarnations of the disks that the operator declares lost."""
         self._survived: list[LogEnd] = []
         """Commit positions of the surviving members."""
+        self._needs_all_nodes = False
         self._inbox = f"_INBOX.{cluster.nodes[0].name}.0.1"
 
     def strike(
@@ -87,7 +90,7 @@ class Disaster:
         cluster, spared = self._cluster, {survivor}
         for group in cluster.map().groups.values():
             # An attempt may still become active.
-            for roles in (group, last_active(group) or group):
+            for roles in (group, group.served or group):
                 logs = {
                     member.node: replica.log for member in roles.members
                     if (replica := cluster.replica(member.node, group.id)) and replica.log.durable_seq
@@ -111,6 +114,11 @@ class Disaster:
             else:
                 self._faults.take_away(process)
 
+    def recover_minority(self) -> None:
+        """Recover the groups that the random faults have stopped. All nodes are up first, so nothing is lost."""
+        self._lost, self._needs_all_nodes = {*self._faults.lost}, True
+        self.recover()
+
     def recover(self) -> None:
         """Request a recovery plan repeatedly, and confirm it."""
         cluster = self._cluster
@@ -123,20 +131,20 @@ class Disaster:
         self._world.after(SECOND_NS // 2 // cluster.shape.haste, self.recover)
 
     def _needs_recovery(self, group: str) -> bool:
-        last = last_active(self._cluster.map().groups[group])
+        last = self._cluster.map().groups[group].served
         left = [m for m in last.members if m.incarnation not in self._lost] if last else []
         return last is not None and not last.can_be_sealed_by(left)
 
     def _on_answer(self, message: Publish) -> None:
         plan = json.loads(message.body) if message.subject == self._inbox else {}
-        if not plan.get("plan"):
+        if not plan.get("plan") or (self._needs_all_nodes and plan["unasked"]):
             return
         groups = self._cluster.map().groups
         for planned in plan["groups"]:
             group = groups.get(planned["group"])
             if group is None or group.epoch != planned["epoch"]:
                 return
-            last = last_active(group) or group
+            last = group.served or group
             if any(
                 m.node in planned["lost"] and m.incarnation not in self._lost for m in last.members
             ):

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Flush
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, from_document
-from coordinator.machine.roles import last_active
 from nodes.server.node import NodeMachine
 from tests.simulator.disk import Disk
 from tests.simulator.shape import KEYS
@@ -17,7 +16,7 @@ from tests.simulator.world import MILLISECOND_NS, SECOND_NS
 
 if TYPE_CHECKING:
     from bus_kv.core.machine import Ready
-    from bus_kv.protocol.shard_map import Group, ShardMap
+    from bus_kv.protocol.shard_map import Configuration, Group, ShardMap
     from tests.simulator.cluster import Cluster
     from tests.simulator.process import Process
 
@@ -34,8 +33,10 @@ class Faults:
         self._bus, self._store, self._shape = cluster.bus, cluster.store, cluster.shape
         self._random = cluster.world.random("faults")
         self._healed = False
-        self._lost: set[str] = set()
+        self.lost: set[str] = set()
         """Incarnations of disks that are gone."""
+        self.needs_recovery = False
+        """Whether a group that was being refilled has lost a disk that it cannot do without."""
         self._away: list[Process] = []
         """Nodes that stay down until `bring_back`."""
 
@@ -137,12 +138,17 @@ class Faults:
             process.disk.full_until_ns = self._world.now_ns + self._duration_ns(3)
 
     def lose_disk(self, process: Process) -> None:
-        """Destroy a disk, if every group can tolerate that.
+        """Destroy a disk, unless a group would have lost a majority of the disks that acknowledge at QUORUM.
 
-        No disk is lost after the store has lost changes, because it may hold their only trace (R10).
+        The group may have fewer members by now. It then needs `recover`, which has to find every such write. No disk
+        is lost after the store has lost changes, because it may hold their only trace (R10).
         """
-        disk = process.disk
-        if disk is not None and not self._store.has_forgotten and self._can_lose(disk.incarnation):
+        if process.disk is None or self._store.has_forgotten:
+            return
+        lost, groups = self.lost | {process.disk.incarnation}, self._cluster.map().groups.values()
+        attempts = [group for group in groups if group.state is not GroupState.ACTIVE]
+        if all(_keeps_a_copy(group, lost) for group in (*self._store.keepers.values(), *attempts)):
+            self.needs_recovery |= not all(_keeps_a_copy(g.served or g, lost) for g in groups)
             self.replace_disk(process)
 
     def replace_disk(self, process: Process) -> None:
@@ -152,7 +158,7 @@ class Faults:
         if process.alive:
             process.crash()
         self._world.note(process.name, "loses its disk")
-        self._lost.add(disk.incarnation)
+        self.lost.add(disk.incarnation)
         self._cluster.lost_disks.append(disk)
         process.disk = self._new_disk(process, disk)
         self._world.after(self._duration_ns(3), lambda: self._restart(process))
@@ -160,17 +166,7 @@ class Faults:
     def _new_disk(self, process: Process, lost: Disk) -> Disk:
         """Return an empty disk with a new incarnation."""
         del lost
-        return Disk(self._world, f"{process.name}/{len(self._lost)}")
-
-    def _can_lose(self, incarnation: str) -> bool:
-        """Return whether every majority keeps a member without this disk, even if a pending attempt becomes active."""
-        lost = self._lost | {incarnation}
-        for group in self._cluster.map().groups.values():
-            last = group.last_active.members if group.last_active else ()
-            for members in (group.members, last):
-                if members and sum(m.incarnation in lost for m in members) > len(members) // 2:
-                    return False
-        return True
+        return Disk(self._world, f"{process.name}/{len(self.lost)}")
 
     # ---- the map's store ----
 
@@ -181,7 +177,7 @@ class Faults:
     def _forget(self, process: Process) -> None:
         """Roll the store back, once per run, and only as far as replicas are sure to notice (R10)."""
         del process
-        if self._store.has_forgotten:
+        if self._store.has_forgotten or self.needs_recovery:
             return
         count = self._random.randint(1, 8)
         while count and not (
@@ -195,7 +191,7 @@ class Faults:
     def _wipe(self, process: Process) -> None:
         """Corrupt the stored map. Coordinators restore it if that is safe; the operator helps only after healing."""
         del process
-        if self._cluster.map().groups and not self._store.has_forgotten:
+        if self._cluster.map().groups and not (self._store.has_forgotten or self.needs_recovery):
             self._world.note("store", "has junk in place of the map")
             self._store.wipe("map")
 
@@ -220,7 +216,7 @@ class Faults:
 
     def _knows_more(self, old: Group, now: Group) -> bool:
         """Return whether the old record's primary, which can be sealed alone, knows of a newer record."""
-        last = last_active(old)
+        last = old.served
         if old == now or last is None:
             return True
         disk = self._cluster.peers[last.primary].disk
@@ -250,6 +246,9 @@ class Faults:
             ("config", {"replication_factor": factor, "keyspace": keyspace}),
             ("move", {"shard": id, "from": process.name, "to": node}),
         ]
+        if self._shape.knobs.min_copies:
+            copies = self._random.randint(1, self._shape.nodes - self._shape.joining)
+            orders.append(("config", {"min_copies": copies, "keyspace": keyspace}))
         if self._store.has_forgotten and not self._store.was_wiped:
             orders.append(("restore", {}))
         verb, fields = self._random.choice(orders)
@@ -326,19 +325,24 @@ class Faults:
         self._world.after(2 * SECOND_NS // self._shape.haste, self._restore)
 
 
+def _keeps_a_copy(roles: Group | Configuration, lost: set[str]) -> bool:
+    """Return whether any W of the members include one whose disk is not lost."""
+    return sum(member.incarnation in lost for member in roles.members) < roles.quorum
+
+
 def _is_noticed(old: Group, now: Group) -> bool:
     """Return whether every takeover under the old record either fails or sees all later commits.
 
     Two seal quorums of an odd number of members intersect, and the common member has the promise that the store
-    lost. With an even number they may be disjoint.
+    lost. With an even number, or if W exceeds a majority, they may be disjoint.
     """
     if old == now:
         return True
     if old.state is GroupState.ACTIVE:
-        return now.epoch > old.epoch and len(old.members) % 2 == 1
+        return now.epoch > old.epoch and 2 * old.quorum == len(old.members) + 1
     last = old.last_active
     if last is None or old.epoch != now.epoch or now.state is not GroupState.ACTIVE:
         return False
     # The store loses only the activation. That is safe if the old seal quorums intersect every new majority.
     added = sum(member not in last.members for member in now.members)
-    return now.quorum - added >= len(last.members) // 2 + 1
+    return now.quorum - added >= last.quorum

@@ -75,7 +75,7 @@ def run(
 ) -> Result:  # fmt: skip
     """Run one seed. Raises Violation with the seed in its message."""
     world = World(seed, trace)
-    shape = for_disaster(draw_shape(world)) if has_disaster else draw_shape(world)
+    shape = for_disaster(draw_shape(world), world) if has_disaster else draw_shape(world)
     shape = for_watchers(shape, world) if has_watchers else shape
     try:
         with without_waiting, without_giving_up, without_rest, ExitStack() as hasty:
@@ -123,6 +123,8 @@ def _run(
         disaster.recover()
         world.run_until(world.now_ns + 2 * shape.safety_ns)
     faults.heal()
+    if faults.needs_recovery:
+        disaster.recover_minority()
     spare.has_ended = deletions.has_ended = True
     world.run_until(world.now_ns + (SECOND_NS if has_cuts else CALM_NS // shape.haste))
     cuts.stopped = True
@@ -138,6 +140,10 @@ def _run(
         _rest(cluster, clients)
     logs = check_groups(cluster)
     watchers.check(logs, history, final_ns)
+    if (
+        faults.needs_recovery
+    ):  # a get at ONE may have seen a write at ONE that only the lost disk had
+        history[:] = [call for call in history if call.is_write or call.level != "one"]
     checkers.check_calls(logs, history)
     if has_disaster:
         disaster.check(logs.log)

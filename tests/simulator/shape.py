@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
+from bus_kv.protocol.shard_map import majority
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS
 
 if TYPE_CHECKING:
@@ -33,6 +34,9 @@ OWN_LAYOUT_RUNS = 0.1
 
 GROUPS = (1, 2, 2, 2, 3, 3)
 """Choices for the number of groups in the initial map."""
+
+LOWERED_RUNS = 0.2
+"""Fraction of runs in which `min_copies` is random."""
 
 UPGRADING_RUNS = 0.5
 DELETING_RUNS = 0.5
@@ -129,11 +133,25 @@ def draw_shape(world: World) -> Shape:
         safety_ns=SAFETY_NS[haste] if is_long else SAFETY_NS[haste] // 4,
         knobs=replace(_knobs(random, haste), **_balance(world.random("balance"), haste)),
     )
+    shape = with_floor(shape, world.random("floor"))
     if FORMAT_OLDEST < FORMAT and world.random("format").random() < UPGRADING_RUNS:
         shape = replace(shape, knobs=replace(shape.knobs, starts_in_oldest_format=True))
     if not shape.layouts or random.random() >= DELETING_RUNS:
         return shape
     return replace(shape, doomed=random.choice(shape.keyspaces))
+
+
+def with_floor(shape: Shape, random: Random) -> Shape:
+    """Draw the settings of R13. The floor is lowered in some runs, and wherever the nodes could not reach it."""
+    floor = majority(shape.knobs.replication_factor)
+    copies = random.randint(1, floor) if random.random() < LOWERED_RUNS else floor
+    copies = min(copies, shape.nodes - shape.joining)
+    knobs = replace(
+        shape.knobs, min_copies=copies if copies < floor else 0,
+        refill_wait_s=random.choice([0.01, 0.5, 3.0]) / shape.haste,
+        keepalive_idle_ms=random.choice([1000, 1000, 300 // shape.haste]),
+    )  # fmt: skip
+    return replace(shape, knobs=knobs)
 
 
 def _layouts(random: Random) -> list[Layout]:

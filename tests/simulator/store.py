@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.machine import StoreCas, Stored, StoreGet
 from bus_kv.protocol.codec import shaped
-from bus_kv.protocol.shard_map import Keyspace
+from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardMap, from_document
 from tests.simulator.world import MILLISECOND_NS, SECOND_NS, Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.protocol.shard_map import Group
     from tests.simulator.world import World
 
 DELAY_NS = (MILLISECOND_NS, 8 * MILLISECOND_NS)
@@ -38,6 +39,10 @@ class Store:
         """Number of requests that timed out and will still be executed."""
         self.factor_min = 7
         """The smallest replication factor that the map ever had."""
+        self.floors: dict[str, int] = {}
+        """Keyspace -> the fewest disks that QUORUM was ever allowed to use (R13)."""
+        self.keepers: dict[str, Group] = {}
+        """Group -> its last ACTIVE record that could acknowledge at QUORUM. W of its members have all such writes."""
         self.keyspaces = {"default": Keyspace()}
         """Latest record of every keyspace, including deleted ones."""
         self.recovered: set[int] = set()
@@ -131,5 +136,23 @@ class Store:
                 self.recovered.add(group["recovered"])
             if group["state"] == "active":
                 self.active.add((group["id"], group["epoch"], group["nonce"]))
+        if "groups" in effect.document:
+            self._note_floors(from_document(json.loads(text)))
         self._world.note("store", f"{effect.key} = revision {self._revision}", text.encode())
         return Stored(effect.correlation, self._revision, json.loads(text))
+
+    def _note_floors(self, map: ShardMap) -> None:
+        for shard in map.shards.values():
+            keyspace = map.keyspaces[shard.keyspace]
+            factors = [map.groups[id].factor for id in (shard.group, shard.taker) if id]
+            self.floors[shard.keyspace] = min(
+                self.floors.get(shard.keyspace, 7), keyspace.min_copies or 7,
+                min(keyspace.replication_factor, *factors) // 2 + 1,
+                min(len(map.nodes), 2) if map.format == 1 else 7,
+            )  # fmt: skip
+        self.keepers = {id: group for id, group in self.keepers.items() if id in map.groups}
+        for id, group in map.groups.items():
+            is_first = id not in self.keepers or self.keepers[id].created != group.created
+            may_acknowledge = group.quorum >= min(self.floors.values(), default=1)
+            if group.state is GroupState.ACTIVE and (is_first or may_acknowledge):
+                self.keepers[id] = group

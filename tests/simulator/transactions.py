@@ -152,7 +152,10 @@ class Transactions:
         outcome = yield partial(self._session.call, "txn", fields)
         self._end(txn, outcome, is_copied)
         if txn.outcome is Outcome.DONE:
-            results = zip(operations, outcome["results"], strict=True)
+            results = [*zip(operations, outcome["results"], strict=True)]
+            for operation, result in results:
+                if version := result.get("version"):
+                    self._cluster.check_copies(tuple(version), operation["keyspace"], id)
             # If a duplicate was executed first, its reads may not be returned.
             gets = {
                 operation["key"]: result.get("value") for operation, result in results

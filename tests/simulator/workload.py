@@ -448,6 +448,8 @@ class Workload:
                 self._sweep_done(handle, outcome)
             elif isinstance(handle, ReceiptQuery):
                 handle.call.receipt_state = outcome["state"] if isinstance(outcome, dict) else ""
+                if handle.call.version and handle.call.receipt_state in ("quorum", "all"):
+                    self._cluster.check_copies(handle.call.version, handle.call.keyspace, handle)
             elif isinstance(handle, Twins):
                 self._twin_done(handle, outcome)
             elif isinstance(handle, BatchTwins):
@@ -572,6 +574,8 @@ class Workload:
                 self._record_reply(call, outcome)
         if call.level == "all" and call.is_write and isinstance(outcome, Receipt):
             self._check_all(call)
+        if call.version is not None and call.level != "one":
+            self._cluster.check_copies(call.version, call.keyspace, call)
         if call.version is not None:
             self._seen[call.keyspace, call.key] = call.version
         self._world.note(

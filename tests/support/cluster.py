@@ -34,6 +34,7 @@ KNOBS = {
     "hello_wait_ms": 50,
     "layout_wait_s": 0.2,
     "lease_s": 1,
+    "refill_wait_s": 1,
     "step_retry_ms": 200,
     "split_load_s": 3600,
 }
@@ -462,8 +463,10 @@ async def cluster_on(
     """Run a healthy cluster of nodes n1, n2, … and coordinator c1 under a unique root.
 
     With `nodes=0` no process is started. Each key of `groups_at` starts a shard in a separate group (s2 in g2, and
-    so on), and automatic balancing is off.
+    so on), and automatic balancing is off. A single node acknowledges QUORUM alone.
     """
+    if nodes == 1:
+        knobs = {"min_copies": 1, **knobs}
     if groups_at:
         knobs = {"starts_empty": 1, "auto_balance": 0, **knobs}
     root = root or f"t{secrets.token_hex(4)}"

@@ -42,7 +42,7 @@ from coordinator.machine.context import QUERY_TIMEOUT_NS, CoordinatorConfig
 from coordinator.machine.coordinator import CoordinatorMachine, next_map
 from coordinator.machine.ranges import REFUSAL_RETRY_NS
 from coordinator.machine.roles import Roles
-from coordinator.machine.takeover import Attempt, next_roles, nodes_to_poll
+from coordinator.machine.takeover import Attempt, groups_below_floor, next_roles, nodes_to_poll
 from nodes.replication.local_log import Status
 from nodes.server.context import NodeConfig
 from nodes.server.node import NodeMachine
@@ -85,6 +85,12 @@ def all_well(group: Group) -> ClusterView:
     names = [int(m.node[1:]) for m in (*group.members, *group.learners)]
     beats = [beat(n, group, "active" if f"n{n}" == group.primary else "following") for n in names]
     return view_of(group, *beats)
+
+
+def after_the_wait(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Return the next roles of a group whose state has lasted for `refill_wait_s`."""
+    view.delays.observe("below floor", groups_below_floor(map, view), wait_s=0)
+    return next_roles(group, map, view)
 
 
 # ---- step 1: the record ----
@@ -173,15 +179,50 @@ def test_a_silent_primary_leaves_and_two_of_three_continue() -> None:
 
 
 @pytest.mark.parametrize("others", ["down", "empty", "full"])
-def test_a_primary_that_has_lost_all_backups_continues_alone(others: str) -> None:
+@pytest.mark.parametrize("has_spare", [False, True])
+def test_a_group_shrinks_below_a_majority_only_to_be_refilled(others: str, has_spare: bool) -> None:
     group = group_of()
-    view = all_well(group)
+    view, map = all_well(group), map_of(group, nodes=3 + has_spare)
+    view.beats["n4"] = replace(beat(4, group), groups=[])
     for node in ("n2", "n3"):
         if others == "empty":
             view.beats[node] = replace(view.beats[node], incarnation="new")
+            map.nodes[node] = replace(map.nodes[node], incarnation="new")
         else:
             (view.down if others == "down" else view.full).add(node)
-    assert next_roles(group, map_of(group, nodes=3), view) == Roles(MEMBERS[:1], "n1")
+    assert next_roles(group, map, view) is None
+    alone = Roles(MEMBERS[:1], "n1") if has_spare or others == "empty" else None
+    assert after_the_wait(group, map, view) == alone
+
+
+def test_a_learner_that_has_caught_up_completes_the_majority_at_once() -> None:
+    group = group_of(2, learners=MEMBERS[2:3])
+    view = all_well(group)
+    view.down.add("n1")
+    assert next_roles(group, map_of(group), view) == Roles(MEMBERS[1:3], "n2")
+
+
+def test_a_requested_failover_keeps_a_primary_that_the_majority_needs() -> None:
+    group = group_of(2)
+    view = all_well(group)
+    view.requested_failovers.add("g1")
+    assert next_roles(group, map_of(group), view) == Roles(MEMBERS[:2], "n2")
+
+
+def test_a_move_does_not_remove_a_member_that_the_majority_needs() -> None:
+    group = group_of(2, move=("n2", "n1"))
+    assert next_roles(group, map_of(group, nodes=2), all_well(group)) is None
+
+
+def test_three_of_five_replicas_all_acknowledge_so_any_one_can_be_sealed() -> None:
+    group = group_of(4, factor=5)
+    view, map = all_well(group), replace(map_of(group, nodes=4), format=2)
+    view.down.add("n4")
+    shrunk = next_map(map, view, Knobs(), lambda: "t").groups["g1"]
+    assert (shrunk.members, shrunk.quorum) == (MEMBERS[:3], 3)
+    served = replace(shrunk, state=GroupState.ACTIVE).served
+    assert served is not None
+    assert served.can_be_sealed_by([MEMBERS[2]])
 
 
 def test_one_witness_is_enough_only_when_all_nodes_that_are_up_have_been_heard() -> None:
@@ -193,7 +234,7 @@ def test_one_witness_is_enough_only_when_all_nodes_that_are_up_have_been_heard()
     heard_ns = {"n1": 11, "n4": 9}
     view.down_at_ns, view.heard_ns = lambda _: 10, lambda node: heard_ns.get(node, 0)
     map = map_of(group)
-    assert (next_roles(group, map, view), nodes_to_poll(map, view)) == (None, {"n4"})
+    assert (after_the_wait(group, map, view), nodes_to_poll(map, view)) == (None, {"n4"})
     heard_ns["n4"] = 11
     assert next_roles(group, map, view) == Roles(MEMBERS[:1], "n1")
 
@@ -206,11 +247,14 @@ def test_no_attempt_begins_without_a_seal_quorum() -> None:
     assert next_roles(group, map_of(group), view) is None
 
 
-def test_the_survivor_of_two_continues_alone() -> None:
+def test_the_survivor_of_two_continues_alone_only_with_a_lowered_floor() -> None:
     group = group_of(2)
     view = all_well(group)
     view.down.add("n1")
-    assert next_roles(group, map_of(group, nodes=2), view) == Roles(MEMBERS[1:2], "n2")
+    map = map_of(group, nodes=2)
+    assert after_the_wait(group, map, view) is None
+    lowered = replace(map, keyspaces={"default": Keyspace(min_copies=1)})
+    assert next_roles(group, lowered, view) == Roles(MEMBERS[1:2], "n2")
 
 
 def test_another_disk_under_the_same_name_is_another_member() -> None:
@@ -255,7 +299,7 @@ def test_the_primary_continues_alone_when_one_member_is_lost_and_the_other_needs
     view = all_well(group)
     view.down.add("n3")
     view.beats["n2"].groups[0].status = "needs_snapshot"
-    assert next_roles(group, map_of(group), view) == Roles((MEMBERS[0],), "n1")
+    assert after_the_wait(group, map_of(group, nodes=3), view) == Roles((MEMBERS[0],), "n1")
 
 
 def test_a_takeover_excludes_a_member_that_needs_a_snapshot() -> None:
@@ -265,7 +309,7 @@ def test_a_takeover_excludes_a_member_that_needs_a_snapshot() -> None:
     view.down.add("n1")
     view.beats["n2"].groups[0].status = "needs_snapshot"
     view.beats["n2"].groups[0].last = (1, 1)
-    assert next_roles(group, map_of(group), view) == Roles((MEMBERS[2],), "n3")
+    assert after_the_wait(group, map_of(group, nodes=3), view) == Roles((MEMBERS[2],), "n3")
 
 
 def test_an_attempt_is_retried_without_a_member_that_needs_a_snapshot() -> None:
@@ -277,7 +321,8 @@ def test_an_attempt_is_retried_without_a_member_that_needs_a_snapshot() -> None:
     view.beats["n3"].groups[0].status = "needs_snapshot"
     assert next_roles(tried, map_of(tried), view) is None, "n3 said so before it was chosen"
     view.beats["n2"].groups[0].status = "needs_snapshot"
-    assert next_roles(tried, map_of(tried), view) == Roles((MEMBERS[2],), "n3")
+    view.down.add("n1")
+    assert after_the_wait(tried, map_of(tried, nodes=3), view) == Roles((MEMBERS[2],), "n3")
 
 
 def test_a_smaller_replication_factor_removes_a_backup() -> None:

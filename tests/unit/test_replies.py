@@ -23,7 +23,7 @@ from tests.support.maps import WHOLE, a_group, a_map, members_of
 
 def test_a_query_whose_disk_is_late_is_answered_once_at_its_deadline():
     node = NodeMachine(NodeConfig("n1", "i", (1, "r"), Subjects("x"), 1 << 20, b"s"), Knobs())
-    group, effects = a_group(members=members_of("n1")), []
+    group, effects = a_group(members=members_of("n1"), factor=1), []
     node.map = a_map(group)
 
     def end_turns() -> None:

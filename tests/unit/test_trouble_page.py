@@ -18,8 +18,10 @@ REASONS = {
     "nodes/server/map_reader.py": ["_trouble"],
     "nodes/server/readiness.py": ["why_not_ready", "_waits_for"],
     "nodes/server/views.py": [
-        "health", "_node_reasons", "_troubles", "clock_trouble", "_group_reasons", "_absence",
+        "health", "_node_reasons", "_troubles", "clock_trouble", "_primary_reasons", "_absence",
+        "_lowered_floors",
     ],
+    "bus_kv/protocol/floor.py": ["below_floor"],
 }  # fmt: skip
 """Functions whose texts `doctor` or `nodes wait` pass on."""
 

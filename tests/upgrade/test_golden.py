@@ -119,3 +119,9 @@ async def test_a_node_serves_the_golden_data_directory(
         assert (await cluster.bus.ok("map"))["format"] == format
         assert await contents(cluster) == json.loads((tmp_path / "expected.json").read_text())
         assert (await cluster.until_ok("incr", key="z/counter"))["value"] == "3"
+        await cluster.admin(
+            "upgrade", finish=True
+        )  # the single node keeps serving, with a lowered floor
+        await cluster.wait_healthy()
+        assert (await cluster.until_ok("incr", key="z/counter"))["value"] == "4"
+        assert "min_copies 1" in (await cluster.bus.ok("health"))["warnings"][0]

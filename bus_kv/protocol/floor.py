@@ -1,0 +1,65 @@
+"""The floor: the number of disks behind every request at QUORUM (R13 in nodes/DESIGN.md).
+
+The floor of a keyspace is a majority of its replication factor, unless an operator has lowered `min_copies`. It does
+not fall when a group loses members. Kafka's `min.insync.replicas` is the same idea. Three rules keep it:
+
+- A group commits on W members, and W is at least the floor while the group has that many (`write_quorum`).
+- A primary whose W is below a keyspace's floor refuses its requests at QUORUM and ALL (nodes/server/requests.py).
+- A coordinator shrinks a group below the floor only to refill it (coordinator/machine/takeover.py).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from bus_kv.protocol.shard_map import NodeState, majority
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from bus_kv.protocol.shard_map import Group, ShardMap
+
+WRITE_QUORUM_FORMAT = 2
+"""The first format in which W can exceed a majority of the members."""
+
+
+def highest_floor(group: Group, map: ShardMap) -> int:
+    """Return the floor of the group's keyspaces that have not lowered it."""
+    floor = majority(group.factor)
+    if map.format >= WRITE_QUORUM_FORMAT:
+        return floor
+    # Any two members have a W of two. A single node of the older release must keep serving during its upgrade.
+    return min(floor, 2, max(len(map.nodes), 1))
+
+
+def floor_of(keyspace: str, group: Group, map: ShardMap) -> int:
+    """Return a keyspace's floor in a group. A raised replication factor counts once the group has it."""
+    known, floor = map.keyspaces.get(keyspace), highest_floor(group, map)
+    return min(known.floor, floor) if known else floor
+
+
+def floors_in(group: Group, map: ShardMap) -> list[int]:
+    """Return the ascending floors of the keyspaces that a group has or is about to get; at least one."""
+    arriving = [s for (_, to), shards in map.routes.items() if to == group.id for s in shards]
+    shards = (*map.shards_of(group.id), *map.moving.get(group.id, ()), *arriving)
+    return sorted([floor_of(name, group, map) for name in {s.keyspace for s in shards} or {""}])
+
+
+def write_quorum(members: int, group: Group, map: ShardMap) -> int:
+    """Return W for an epoch of the group with this many members: a majority of them, and of the factor if possible."""
+    return max(majority(members), min(members, highest_floor(group, map)))
+
+
+def below_floor(group: Group, map: ShardMap, needed: int, silent: Iterable[str] = ()) -> str:
+    """Say which nodes keep a group from having `needed` copies, and what to do. `silent` members count as missing."""
+    members = {member.node for member in group.members}
+    down = {id for id, node in map.nodes.items() if node.state is NodeState.DOWN}
+    # A node that has left the group may return to it.
+    missing = sorted({*silent} | (down if len(members) < group.factor else down & members))
+    why = "the group has too few members: wait, add a node"
+    if group.learners and not members & {*missing}:
+        why = f"{', '.join([m.node for m in group.learners])} has no full copy yet: wait"
+    elif missing:
+        why = f"{', '.join(missing)} {'are' if missing[1:] else 'is'} missing: start the missing nodes, add a node"
+    remedy = "or lower min_copies with bus-kv config set"
+    return f"group {group.id} needs {needed} copies at QUORUM, and {why}, {remedy}"
