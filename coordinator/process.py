@@ -113,7 +113,7 @@ async def _serve(
     def reconnected() -> None:
         machine.reconnected(clock.now_ns())
         driver.wake()
-        # The event stream is in memory, so it must be created again if NATS has restarted.
+        # The event stream is usually in memory, so it must be created again if NATS has restarted.
         replays[:] = [t for t in replays if not t.done()]
         replays.append(asyncio.create_task(replay()))
 

@@ -126,7 +126,7 @@ class NodeProcess:
             options.id, self._log.incarnation, run,
             self._subjects, self._bus.max_payload_bytes, secrets.token_bytes(32),
             bus_kv.__version__, options.zone, options.weight, system_ms, CpuMeter().read,
-            partial(usage, options.data),
+            partial(usage, options.data), lambda: self._bus.forbidden() or self._requests.forbidden(),
         )  # fmt: skip
         self._machine = NodeMachine(config, options.knobs)
         self._restore()

@@ -223,7 +223,7 @@ async def _run_if_reachable(
                 "UNREACHABLE",
                 f"connected to NATS at {options.addresses}, but no node with root "
                 f"{options.root!r} replies: start one (bus-kv up, or bus-kv serve node) or "
-                "check --nats and --root",
+                "check --nats and --root; in another account, see bus-kv permissions --team",
                 UNREACHABLE,
             )
         return await task

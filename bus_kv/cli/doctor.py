@@ -92,6 +92,10 @@ def _nodes(stats: dict[str, Any]) -> Finding:
     if not troubles:
         return Finding("nodes", True, found)
     advice = "start stopped nodes (bus-kv serve node), free up full disks, synchronize clocks"
+    if any("forbidden" in trouble for trouble in troubles):
+        advice = (
+            "give the nodes the rights of bus-kv permissions, and callers an inbox that these allow"
+        )
     return Finding("nodes", False, f"{found}; {', '.join(troubles)}", advice)
 
 
@@ -109,6 +113,10 @@ async def _coordinator(db: Client) -> list[Finding]:
         return [Finding("coordinator", False, error.message, advice)]
     active = Finding("coordinator", True, "one is active")
     version = f"version {reply['map_version']}"
+    if failure := reply.get("store_failure"):
+        advice = "check JetStream and the quota of its account"
+        found = f"the store fails, so failover does not work: {failure}"
+        return [active, Finding("map", False, found, advice)]
     if not reply["is_behind"]:
         return [active, Finding("map", True, version), *releases, *_recovered(reply["recovered"])]
     found = f"the store has {version}, but nodes have a newer one"

@@ -62,7 +62,7 @@ class Bucket:
 
     def __init__(self, options: ConnectOptions, name: str) -> None:
         self._options, self.name, self._stream = options, name, f"KV_{name}"
-        self._api = f"$JS.{options.js_domain}.API" if options.js_domain else "$JS.API"
+        self._api = options.js_api
         self._bus = NatsBus(options, sends_replies=False)
         self._inbox = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
         self._correlation = 0

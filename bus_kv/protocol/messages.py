@@ -109,6 +109,8 @@ class Heartbeat:
     formats: Formats = FORMATS
     cluster: Text = ""
     """The cluster id in the node's map."""
+    forbidden: str = ""
+    """What NATS has recently forbidden to the node, such as a reply. Unlike `trouble`, it changes no role."""
     _by_id: dict[str, ReplicaReport] | None = field(
         default=None, init=False, compare=False, repr=False
     )

@@ -131,6 +131,15 @@ class ConnectOptions:
         return f"user {name}" if name else f"the user of {file}" if file else "this user"
 
     @property
+    def js_api(self) -> str:
+        """The prefix of JetStream's subjects."""
+        return f"$JS.{self.js_domain}.API" if self.js_domain else "$JS.API"
+
+    def bucket_subject(self, bucket: str, key: str) -> str:
+        """Return the subject that writes a key. `$KV.…` alone does not cross a leaf node into another domain."""
+        return f"{self.js_api}.$KV.{bucket}.{key}" if self.js_domain else f"$KV.{bucket}.{key}"
+
+    @property
     def uses_tls(self) -> bool:
         """Whether the connection must be encrypted: a `tls_*` option or a tls:// URL says so."""
         named = (self.tls_ca, self.tls_cert, self.tls_key, self.tls_hostname)

@@ -80,7 +80,7 @@ class Driver:
         express: Callable[[Received], Publish | None] | None = None,
         after_turn: Callable[[], None] = lambda: None,
         trace: Callable[[Span], None] = lambda _: None,
-        failovers: Callable[[], Awaitable[list[bytes]]] | None = None,
+        failovers: Callable[[], Awaitable[list[tuple[str, bytes]]]] | None = None,
     ) -> None:  # fmt: skip
         """Create a driver.
 
@@ -322,7 +322,7 @@ class Driver:
     async def _read_failovers(self, ticket: int) -> None:
         assert self._failovers is not None
         try:
-            self.offer(Answered(ticket, await self._failovers()))
+            self.offer(Answered(ticket, [body for _, body in await self._failovers()]))
         except Exception as error:  # the machine waits for a result
             self.offer(Answered(ticket, failure=str(error)))
 

@@ -22,15 +22,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from nats.aio.client import Client as NatsClient
 from nats.errors import Error as NatsError
 from nats.errors import MaxPayloadError, SecureConnWantedError, StaleConnectionError
-from nats.js.api import KeyValueConfig, StorageType, StreamConfig
-from nats.js.errors import (
-    APIError,
-    BucketNotFoundError,
-    KeyNotFoundError,
-    KeyWrongLastSequenceError,
-    NotFoundError,
-    ServiceUnavailableError,
-)  # fmt: skip
+from nats.js.api import DiscardPolicy, Header, StorageType, StreamConfig
+from nats.js.errors import APIError, NotFoundError, ServiceUnavailableError
 from nats.protocol import parser
 
 from bus_kv.core.counters import Dropped
@@ -46,7 +39,6 @@ if TYPE_CHECKING:
 
     from nats.aio.subscription import Subscription as NatsSubscription
     from nats.js import JetStreamContext
-    from nats.js.kv import KeyValue
 
     from bus_kv.runtime.connection import ConnectOptions
 
@@ -63,10 +55,15 @@ SUBSCRIPTION_MESSAGES_MAX = 65_536
 TOO_FEW_SERVERS, NO_LEADER = 10005, 10008
 TRANSIENT_CODES = (TOO_FEW_SERVERS, NO_LEADER)
 """JetStream's error codes while servers are starting."""
-OTHER_CONFIG = 10058
-"""JetStream's error code for an existing stream with a different configuration."""
+QUOTA = "the account needs 2 streams and 16 MB on disk (nodes/RUNNING.md, Accounts)"
+STREAM_BYTES_MIN = 256 << 10
+"""The size of a stream in an account that allows no more. It holds the map of several hundred shards."""
 KEPT_PER_SUBJECT = 30
-KEPT_BYTES_MAX = 16 << 20
+KEPT_SIZES = (
+    (StorageType.MEMORY, 16 << 20), (StorageType.MEMORY, 1 << 20), (StorageType.FILE, 1 << 20),
+    (StorageType.MEMORY, STREAM_BYTES_MIN), (StorageType.FILE, STREAM_BYTES_MIN),
+)  # fmt: skip
+"""Storage and bytes of a stream of events, best first. On disk it shares a quota with the map, so it stays small."""
 KEPT_AGE_S = 30 * 24 * 3600.0
 WRONG_SEQUENCE_CODES = (10071, 10164)
 """JetStream's error codes for a failed compare-and-set."""
@@ -336,14 +333,14 @@ class NatsBus:
                 await client.close()
 
     async def _on_error(self, error: Exception) -> None:
-        for reply in self._rights.on_error(error):
+        for reply in self._rights.on_error(error, uptime_ns()):
             self._on_response(reply)
         is_optional = any(s.is_optional and s.is_named_in(error) for s in self._subscriptions)
         level = logging.DEBUG if is_optional else logging.WARNING
         log.log(level, "NATS: %s", reason_of(error))
 
     async def _on_disconnected(self) -> None:
-        self._rights.inbox_refusal = None
+        self._rights.on_disconnected()
         if not self._closing:
             log.warning("NATS: connection lost; connecting again")
 
@@ -354,9 +351,11 @@ class NatsBus:
     async def _on_closed(self) -> None:
         """Open a new connection, because nats-py does not reconnect after a fatal `-ERR`."""
         if not self._closing and self._reopening is None:
+            log.warning("NATS has closed the connection: %s", self._client.last_error)
             self._reopening = asyncio.get_running_loop().create_task(self._reopen())
 
     async def _reopen(self) -> None:
+        await asyncio.sleep(RECONNECT_WAIT_S)  # a limit of the account would end the next one too
         while not self._closing:
             try:
                 await self.open()
@@ -375,6 +374,10 @@ class NatsBus:
     @property
     def max_payload_bytes(self) -> int:
         return self._client.max_payload
+
+    def forbidden(self) -> str:
+        """Describe what NATS has recently forbidden to this connection, or return ""."""
+        return self._rights.forbidden(uptime_ns())
 
     @property
     def is_connected(self) -> bool:
@@ -497,49 +500,44 @@ class NatsBus:
             raise BusError(f"NATS does not answer: {reason_of(error)}") from None
 
     def map_store(self, bucket: str, timeout_s: float) -> MapStore:
-        return MapStore(self, bucket, timeout_s)
+        return MapStore(self, self._options, bucket, timeout_s)
 
     async def kept_events(
         self, stream: str, subject: str, timeout_s: float
     ) -> list[tuple[str, bytes]]:
         """Ensure that a stream retains recent events, and return them as (subject, body), oldest first.
 
-        The stream is replicated in memory, so it adds no disk writes. Raises BusError.
+        The stream is in memory if the account allows that, so it adds no disk writes. Raises BusError.
         """
-        jetstream = self.jetstream(timeout_s)
         config = StreamConfig(
-            stream, subjects=[subject], max_msgs_per_subject=KEPT_PER_SUBJECT,
-            max_bytes=KEPT_BYTES_MAX, max_age=KEPT_AGE_S, storage=StorageType.MEMORY,
-            num_replicas=3 if self.is_clustered else 1,
-        )  # fmt: skip
-        messages: list[Any] = []
+            stream, subjects=[subject], max_msgs_per_subject=KEPT_PER_SUBJECT, max_age=KEPT_AGE_S
+        )
+        choices = [
+            config.evolve(num_replicas=replicas, storage=storage, max_bytes=size)
+            for replicas in (3, 1)
+            for storage, size in KEPT_SIZES
+        ]
         try:
-            async with _timeout(2 * timeout_s):
-                if not await _ensure_stream(jetstream, config):
-                    return []
-                reader = await jetstream.subscribe(subject, stream=stream, ordered_consumer=True)
-                try:
-                    while not messages or messages[-1].metadata.num_pending:
-                        messages.append(await reader.next_msg(None))
-                finally:
-                    await reader.unsubscribe()
+            await _ensure_stream(self, choices, timeout_s)
         except (NatsError, TimeoutError, OSError) as error:
-            if not messages:
-                reason = reason_of(error)
-                raise BusError(f"JetStream stream {stream} cannot be used: {reason}") from None
-        return [(message.subject, message.data) for message in messages]
+            reason = f"{reason_of(error)}; {QUOTA}"
+            raise BusError(f"JetStream stream {stream} cannot be used: {reason}") from None
+        return await self.read_events(stream, timeout_s)
 
-    async def read_events(self, stream: str, timeout_s: float) -> list[bytes]:
-        """Return the bodies in a stream, oldest first. Unlike `kept_events`, this creates nothing. Raises BusError."""
-        jetstream, bodies, seq = self.jetstream(timeout_s), list[bytes](), 0
+    async def read_events(self, stream: str, timeout_s: float) -> list[tuple[str, bytes]]:
+        """Return a stream's messages as (subject, body), oldest first. `timeout_s` is per message. Raises BusError.
+
+        This uses no consumer: whoever may create one can make JetStream publish to any subject.
+        """
+        jetstream, events, seq = self.jetstream(timeout_s), list[tuple[str, bytes]](), 0
         try:
-            async with _timeout(2 * timeout_s):
-                while True:
+            while True:
+                async with _timeout(timeout_s):
                     message = await jetstream.get_msg(stream, seq + 1, ">", next=True)
-                    bodies.append(message.data or b"")
-                    seq = message.seq or seq + 1
+                events.append((message.subject or "", message.data or b""))
+                seq = message.seq or seq + 1
         except NotFoundError:
-            return bodies
+            return events
         except (NatsError, TimeoutError, OSError) as error:
             raise BusError(
                 f"JetStream stream {stream} cannot be read: {reason_of(error)}"
@@ -557,17 +555,27 @@ class NatsBus:
                 await self._client.close()
 
 
-async def _ensure_stream(jetstream: JetStreamContext, config: StreamConfig) -> int:
-    """Create the stream if it does not exist, and return its number of messages."""
-    try:
-        kept = await jetstream.add_stream(config)
-    except APIError as error:
-        if error.err_code == TOO_FEW_SERVERS and config.num_replicas != 1:
-            return await _ensure_stream(jetstream, config.evolve(num_replicas=1))
-        if error.err_code != OTHER_CONFIG:
-            raise
-        kept = await jetstream.stream_info(config.name or "")  # accept its configuration
-    return kept.state.messages
+async def _ensure_stream(
+    bus: NatsBus, choices: list[StreamConfig], timeout_s: float, stop_at: int = 0
+) -> None:
+    """Unless the stream exists, create it with the first configuration that JetStream accepts.
+
+    The limits of the account, its tier and the servers are many, and only some can be read. So this asks by trying.
+    Raises the last error of nats-py, or at once one that is transient or has the code `stop_at`.
+    """
+    jetstream = bus.jetstream(timeout_s)
+    for config in choices:
+        async with _timeout(2 * timeout_s):
+            with contextlib.suppress(NotFoundError):
+                # Each time, because another process may have been faster.
+                await jetstream.stream_info(config.name or "")
+                return
+            try:
+                await jetstream.add_stream(config)
+                return
+            except APIError as error:
+                if config is choices[-1] or error.err_code in (NO_LEADER, stop_at):
+                    raise
 
 
 def _is_refusal(error: Exception) -> bool:
@@ -600,22 +608,22 @@ class Subscription:
 class MapStore:
     """Compare-and-set on JSON documents in a JetStream bucket. A write that reports a failure may have happened."""
 
-    def __init__(self, bus: NatsBus, bucket: str, timeout_s: float) -> None:
-        self._bus = bus
-        self._bucket = bucket
-        self._timeout_s = timeout_s
+    def __init__(
+        self, bus: NatsBus, options: ConnectOptions, bucket: str, timeout_s: float
+    ) -> None:
+        self._bus, self._options, self._timeout_s = bus, options, timeout_s
+        self._bucket, self._stream = bucket, f"KV_{bucket}"
 
     async def prepare(self, timeout_s: float = 30.0) -> None:
         """Create the bucket if it does not exist. Raises BusError if JetStream is disabled or elects no leader.
 
-        In a NATS cluster the bucket gets three replicas, or one if too many servers stay down for a third of
-        `timeout_s`.
+        The bucket gets three replicas. It gets one if JetStream is a single server, if the account allows no more, or
+        if too many servers stay down for a third of `timeout_s`.
         """
         loop = asyncio.get_running_loop()
         began_s, few_since_s = loop.time(), loop.time()
         while True:
-            has_enough = self._bus.is_clustered and loop.time() - few_since_s < timeout_s / 3
-            failure, code = await self._try_to_open(3 if has_enough else 1)
+            failure, code = await self._try_to_open(loop.time() - few_since_s < timeout_s / 3)
             if not failure:
                 return
             if code not in TRANSIENT_CODES or loop.time() - began_s > timeout_s:
@@ -627,71 +635,80 @@ class MapStore:
     async def has_one_replica(self) -> bool:
         """Return whether a JetStream cluster keeps the bucket on one server. False if the bucket cannot be read."""
         try:
-            info = await self._bus.jetstream(self._timeout_s).stream_info(f"KV_{self._bucket}")
+            info = await self._bus.jetstream(self._timeout_s).stream_info(self._stream)
         except (NatsError, TimeoutError, OSError):
             return False
         # Behind a leaf node, JetStream may be a cluster although the connected server is not.
         return (info.config.num_replicas or 1) == 1 and bool(info.cluster and info.cluster.name)
 
-    async def _try_to_open(self, replicas: int) -> tuple[str, int | None]:
+    async def _try_to_open(self, waits_for_servers: bool) -> tuple[str, int | None]:
         """Open or create the bucket. Return the error text ("" on success) and JetStream's error code."""
-        config = KeyValueConfig(
-            self._bucket, description="bus_kv shard map and coordinators' lease", history=1,
-            storage=StorageType.FILE, replicas=replicas, direct=False,
+        config = StreamConfig(
+            self._stream, "bus_kv shard map and coordinators' lease", [f"$KV.{self._bucket}.>"],
+            max_msgs_per_subject=1, storage=StorageType.FILE, discard=DiscardPolicy.NEW,
+            deny_delete=True, allow_rollup_hdrs=True, allow_direct=False,
         )  # fmt: skip
+        # A write needs room for the old map and the new one, and a map is at most one message.
+        sizes = (-1, 4 * self._bus.max_payload_bytes, 1 << 20, STREAM_BYTES_MIN)
+        choices = [config.evolve(num_replicas=n, max_bytes=size) for n in (3, 1) for size in sizes]
+        stop_at = TOO_FEW_SERVERS if waits_for_servers else 0
         try:
-            try:
-                await self._open_bucket()
-            except (BucketNotFoundError, NotFoundError):
-                await self._bus.jetstream(self._timeout_s).create_key_value(config)
-        except ServiceUnavailableError as error:
+            await _ensure_stream(self._bus, choices, self._timeout_s, stop_at)
+        except APIError as error:
             if error.err_code in TRANSIENT_CODES:
                 return reason_of(error), error.err_code
-            return f"{error}; enable JetStream for this account (see nats.conf)", error.err_code
-        except APIError as error:
-            return reason_of(error), error.err_code
+            if not isinstance(error, ServiceUnavailableError):
+                return f"{reason_of(error)}; {QUOTA}", error.err_code
+            advice = "enable JetStream for this account (see nats.conf)"
+            return f"{error}; {advice}, and {self._domain_advice}", error.err_code
         except (NatsError, TimeoutError, OSError) as error:
-            return reason_of(error), NO_LEADER if self._bus.is_clustered else None
+            failure = f"{reason_of(error)}; check the user's rights, and {self._domain_advice}"
+            return failure, NO_LEADER if self._bus.is_clustered else None
         return "", None
 
-    async def _open_bucket(self) -> KeyValue:
-        return await self._bus.jetstream(self._timeout_s).key_value(self._bucket)
+    @property
+    def _domain_advice(self) -> str:
+        domain = self._options.js_domain
+        return f"check --js-domain {domain}" if domain else "set --js-domain behind a leaf node"
 
     async def get(self, correlation: int, key: str) -> Stored:
         """Read from the stream's leader. A value that is not a JSON object is reported as an empty document."""
+        jetstream = self._bus.jetstream(self._timeout_s)
         try:
-            entry = await (await self._open_bucket()).get(key)
-        except KeyNotFoundError as error:
-            # A deleted key has a revision, which the next compare-and-set has to name.
-            return Stored(correlation, error.entry.revision if error.entry else 0)
-        except (BucketNotFoundError, NotFoundError):
+            message = await jetstream.get_last_msg(self._stream, f"$KV.{self._bucket}.{key}")
+        except NotFoundError:
             return Stored(correlation)
         except (NatsError, TimeoutError, OSError) as error:
             return Stored(correlation, failure=reason_of(error))
+        if "KV-Operation" in (message.headers or ()):
+            # A deleted key has a revision, which the next compare-and-set has to name.
+            return Stored(correlation, message.seq or 0)
         try:
-            document = json.loads(entry.value or b"")
+            document = json.loads(message.data or b"")
         except (ValueError, RecursionError):
             document = None
-        return Stored(correlation, entry.revision or 0, document if type(document) is dict else {})
+        return Stored(correlation, message.seq or 0, document if type(document) is dict else {})
 
     async def cas(
         self, correlation: int, key: str, revision: int, document: dict[str, Any]
     ) -> Stored:
+        jetstream = self._bus.jetstream(self._timeout_s)
+        subject = self._options.bucket_subject(self._bucket, key)
+        body = json.dumps(document, separators=(",", ":")).encode()
+        headers = {Header.EXPECTED_LAST_SUBJECT_SEQUENCE.value: str(revision)}
         try:
-            body = json.dumps(document, separators=(",", ":")).encode()
-            written = await (await self._open_bucket()).update(key, body, last=revision)
-        except KeyWrongLastSequenceError as error:
-            return Stored(correlation, failure=reason_of(error), conflict=True)
-        except (BucketNotFoundError, NotFoundError):
+            await jetstream.stream_info(self._stream)
+            written = await jetstream.publish(subject, body, headers=headers)
+        except NotFoundError:
             # The bucket was deleted. The machines restore its contents.
-            failure, _ = await self._try_to_open(3 if self._bus.is_clustered else 1)
+            failure, _ = await self._try_to_open(waits_for_servers=True)
             return Stored(correlation, failure=failure or "the bucket is new", conflict=not failure)
         except APIError as error:
             conflict = error.err_code in WRONG_SEQUENCE_CODES
             return Stored(correlation, failure=reason_of(error), conflict=conflict)
         except (NatsError, TimeoutError, OSError) as error:
             return Stored(correlation, failure=reason_of(error))
-        return Stored(correlation, written, document)
+        return Stored(correlation, written.seq, document)
 
 
 def reason_of(error: Exception) -> str:

@@ -32,7 +32,7 @@ class Publisher:
     def __init__(self, options: ConnectOptions, subjects: str, warn: Callable[[str], None]) -> None:
         """`subjects` is a pattern that matches all messages. `warn` receives each new reason for a delay."""
         self._bus, self._subjects, self._warn = NatsBus(options, self._on_restored), subjects, warn
-        self._api = f"$JS.{options.js_domain}.API" if options.js_domain else "$JS.API"
+        self._api = options.js_api
         self.streams: dict[str, list[str]] = {}
         """The streams that store some of the subjects, with their patterns."""
         self._listed_s = -STREAMS_FRESH_S

@@ -37,6 +37,7 @@ from bus_kv.protocol.shard_map import (
     to_document,
 )
 from bus_kv.subjects import is_id
+from coordinator.machine import lease
 from coordinator.machine.admin_fields import (
     CLUSTER_SETTINGS,
     bounds_between,
@@ -586,6 +587,8 @@ class Admin:
             "map_version": map.map_version,
             "is_behind": self._view.is_behind(map),
             "recovered": {g.id: g.recovered for g in map.groups.values() if g.recovered},
+            # The lease is written all the time, so its failure is never outdated.
+            "store_failure": self._view.store_failures.get(lease.KEY),
         }
 
 

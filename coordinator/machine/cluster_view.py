@@ -196,6 +196,8 @@ class ClusterView:
     """Whether this coordinator has listened long enough to know all others."""
     down: set[str] = field(default_factory=set)
     """Nodes that the detector has declared down."""
+    store_failures: dict[str, str] = field(default_factory=dict)
+    """Key in the store -> why its last use has failed."""
     on_probation: set[str] = field(default_factory=set)
     """Nodes that were down recently. Other nodes are preferred as primaries."""
     full: set[str] = field(default_factory=set)

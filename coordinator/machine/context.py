@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.counters import Dropped
 from bus_kv.core.loads import Loads
-from bus_kv.core.machine import SendRequest
+from bus_kv.core.machine import SendRequest, Warn
 from bus_kv.core.timers import Timers
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
@@ -70,6 +70,14 @@ class Context:
 
     def emit(self, *effects: Effect) -> None:
         self.effects += effects
+
+    def note_store(self, key: str, failure: str | None) -> None:
+        """Record why the store refuses a key, or None if it works. Log each new reason."""
+        before = self.view.store_failures.pop(key, None)
+        if failure is not None:
+            self.view.store_failures[key] = failure
+        if failure not in (None, before):
+            self.emit(Warn(f"cannot use {key!r} in the store of the shard map: {failure}"))
 
     def request(self, node: str, body: bytes, on_body: Callable[[bytes | None], None]) -> int:
         """Send a request to a node. `on_body` gets None for "no responders" and may raise MalformedRequest."""

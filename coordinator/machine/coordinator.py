@@ -274,6 +274,8 @@ class CoordinatorMachine:
         if stored.correlation != self._store_pending:
             return
         if stored.failure is not None:
+            if not stored.conflict:
+                context.note_store(MAP_KEY, stored.failure)
             # A write without a reply may have succeeded. The `writer` in the next read shows that.
             pause_ns = (20 if stored.conflict else 200) * MILLISECOND_NS
             context.timers.start("store", context.now_ns + pause_ns, self._read_map)
@@ -282,6 +284,7 @@ class CoordinatorMachine:
         context.timers.stop("store")
         self._revision, self._store_replied_ns = stored.revision, context.now_ns
         if self._wanted is not None and stored.document is self._wanted_document:
+            context.note_store(MAP_KEY, None)
             self._on_map(self._wanted)
         else:
             self._on_map(stored_map(stored.document, self.map))

@@ -43,6 +43,8 @@ class Lease:
         if stored.failure is not None:
             if stored.conflict:
                 self._send(is_write=False)
+            else:
+                self._context.note_store(KEY, stored.failure)
             return
         if self._last.document != stored.document:
             self._changed_ns = now_ns
@@ -52,6 +54,8 @@ class Lease:
         self.active = record.get("nonce") == self._record["nonce"]
         if not self.active and (not holder or now_ns - self._changed_ns >= self._lease_ns):
             self._send(is_write=True)
+        else:
+            self._context.note_store(KEY, None)
         if holder != self._holder:
             self._holder = holder
             name = "this one" if self.active else holder[:64] or "none"

@@ -53,6 +53,8 @@ class NodeConfig:
     """Returns `Heartbeat.cpu` and `Heartbeat.idle_cores`."""
     usage: Callable[[], dict[str, float]] = dict
     """Returns the process's use of CPU, memory and disk, for the verb `samples`."""
+    forbidden: Callable[[], str] = str
+    """Returns `Heartbeat.forbidden`."""
 
 
 class Component(Protocol):

@@ -65,7 +65,8 @@ def _node_reasons(node: Context, beats: Beats) -> list[str]:
     """Return the problems of all nodes, including those that no coordinator has noticed yet."""
     reasons = []
     for id, known in sorted(node.map.nodes.items()):
-        troubles, beat = _troubles(node, id), beats.get(id)
+        beat = beats.get(id)
+        troubles = _troubles(known, beat or node.peers.get(id))
         if beat is None and known.state is not NodeState.DOWN:
             troubles.append("does not answer")
         elif beat is not None and beat.incarnation != known.incarnation:
@@ -74,13 +75,14 @@ def _node_reasons(node: Context, beats: Beats) -> list[str]:
     return reasons
 
 
-def _troubles(node: Context, id: str) -> list[str]:
+def _troubles(known: Node, beat: Heartbeat | None) -> list[str]:
     """Return a node's problems according to the map and its last heartbeat."""
-    known, beat = node.map.nodes[id], node.peers.get(id)
-    trouble = node.trouble if id == node.config.id else beat.trouble if beat else ""
+    trouble, forbidden = (beat.trouble, beat.forbidden) if beat else ("", "")
     if known.state is NodeState.DOWN:
-        trouble = f"is {known.state}"
-    return [text for text in (trouble, clock_trouble(known)) if text]
+        trouble, forbidden = f"is {known.state}", ""
+    if forbidden:
+        forbidden = f"was forbidden by NATS to {forbidden}, so requests may get no reply"
+    return [text for text in (trouble, forbidden, clock_trouble(known)) if text]
 
 
 def clock_trouble(node: Node) -> str:
@@ -190,7 +192,7 @@ def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -
     return {
         "id": id,
         "state": str(known.state),
-        "trouble": "; ".join(_troubles(node, id)) or None,
+        "trouble": "; ".join(_troubles(known, beat)) or None,
         "zone": known.zone,
         "version": beat.version if beat else None,
         "replicas": replicas,

@@ -81,7 +81,11 @@ func execute(c call) (result fields, err error) {
 	case "connect":
 		nc.Close()
 		inbox := nats.CustomInboxPrefix(cmp.Or(c.Inbox_prefix, "_INBOX"))
-		if nc, err = nats.Connect(c.URL, nats.UserInfo(c.User, c.Password), inbox); err == nil {
+		login := nats.UserInfo(c.User, c.Password)
+		if creds := os.Getenv("BUS_KV_CREDS"); creds != "" {
+			login = nats.UserCredentials(creds)
+		}
+		if nc, err = nats.Connect(c.URL, login, inbox); err == nil {
 			kv, err = buskv.Connect(ctx, nc, buskv.Config{Keyspace: c.Keyspace, Root: c.Root})
 		}
 	case "close":

@@ -1,4 +1,5 @@
 // Executes the calls of cases.json with the Node.js client. runner.py describes the protocol.
+import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
 import { KvError, Kvm } from "../../bus_kv/clients/js/dist/index.js";
@@ -33,6 +34,7 @@ async function execute(c) {
         user: c.user,
         pass: c.password,
         inboxPrefix: c.inbox_prefix,
+        authenticator: c.creds && nats.credsAuthenticator(readFileSync(c.creds)),
       });
       kv = await new Kvm(nc).open(c.keyspace, { root: c.root, timeout: c.timeout_ms });
       return {};

@@ -85,8 +85,8 @@ async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(tmp_path
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     certificate.cert_chain_pems[0].write_to_path(tmp_path / "server.pem")
     certificate.private_key_pem.write_to_path(tmp_path / "server.key")
-    rights = (await run_module("bus_kv", "permissions")).text
-    (tmp_path / "authorization.conf").write_text(rights)
+    rights = (await run_module("bus_kv", "permissions", "--account", "BUS_KV")).text
+    (tmp_path / "bus_kv.conf").write_text(rights)
     passwords = dict.fromkeys(re.findall(r"\$(BUS_KV_\w+)", rights), '"CHANGE_ME"')
     for host, role in enumerate(("node", "coordinator", "operator")):
         (tmp_path / f"{host}.conf").write_text(local("nats-server.conf", host))

@@ -1,4 +1,4 @@
-"""The output of `bus-kv permissions` allows all features and keeps clients from forging cluster messages."""
+"""The output of `bus-kv permissions` allows all features and gives no role more than it needs."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ import bus_kv
 from bus_kv.cli.permissions import ROLES
 from bus_kv.errors import Forbidden
 from bus_kv.subjects import Subjects
-from tests.support.cluster import Bus, Cluster, until
-from tests.support.command import run_module
+from tests.support.cluster import Bus, Cluster, flush, until
+from tests.support.command import DEADLINE_S, run_module
 from tests.support.secure_nats import running
 
 if TYPE_CHECKING:
@@ -127,32 +127,103 @@ async def test_a_forbidden_call_raises_and_has_no_effect(cluster: Cluster) -> No
         assert not (await db.get("k")).found
 
 
-async def test_a_client_cannot_forge_cluster_messages(cluster: Cluster) -> None:
-    subjects, errors = Subjects(ROOT), list[str]()
-
-    async def on_error(error: Exception) -> None:
-        errors.append(str(error).lower())
-
-    options = {**user("client"), "inbox_prefix": b"_INBOX_client"}
-    forger = await nats.connect(cluster.url, error_cb=on_error, **options)
-    forged = [
-        subjects.group_replicate("g1"), subjects.node_inbox("n1"), subjects.heartbeat("n1"),
-        subjects.map_event, subjects.failover_event("g1"), subjects.admin("config"),
-        subjects.verb("sql"), f"$KV.{subjects.bucket}.map", f"$KV.{subjects.bucket}.leader",
-        f"$JS.API.STREAM.DELETE.KV_{subjects.bucket}", "_INBOX_node.x", "_INBOX_coordinator.x",
+async def test_no_role_has_more_rights_than_it_needs(cluster: Cluster) -> None:
+    s = Subjects(ROOT)
+    foreign = [
+        "payments.charge", "$KV.sessions.a", "$SRV.STATS.payments", "$JS.ACK.PAYMENTS.c.1.1.1.1.0",
+        "$JS.API.ACCOUNT.PURGE.A", "$JS.API.CONSUMER.CREATE.PAYMENTS",
+        "$JS.API.CONSUMER.DELETE.PAYMENTS.c", "$JS.API.DIRECT.GET.PAYMENTS",
+        *[f"$JS.API.STREAM.{verb}.PAYMENTS"
+          for verb in ("DELETE", "PURGE", "UPDATE", "CREATE", "INFO", "MSG.GET", "SNAPSHOT")],
+        # A consumer or a changed stream can deliver to any subject.
+        f"$JS.API.CONSUMER.CREATE.{s.failovers_stream}", f"$JS.API.STREAM.UPDATE.KV_{s.bucket}",
     ]  # fmt: skip
-    for subject in forged:
-        await forger.publish(subject, cbor2.dumps({"type": "beat"}))
-    heard = [subjects.group_replicate("g1"), f"{ROOT}.>", "_INBOX_node.>", "_INBOX_operator.>"]
-    for subject in heard:
-        await forger.subscribe(subject)
-
-    async def are_refused() -> bool:
-        return all(
-            any(f'"{subject}"'.lower() in text for text in errors) for subject in forged + heard
+    # Each of these subjects, with the only roles that may use it.
+    publish = dict.fromkeys(foreign, "") | {
+        s.verb("put"): "client operator", s.shard_request("s1"): "client operator",
+        s.verb("sql"): "analyst operator", s.node_request("n1"): "client operator node",
+        s.admin("config"): "operator", s.change("default", b"k"): "operator",
+        f"$JS.API.STREAM.DELETE.KV_{s.bucket}": "operator",
+        s.group_replicate("g1"): "node", s.heartbeat("n1"): "node", "_INBOX_node.x": "node",
+        "_INBOX_coordinator.x": "node", "_INBOX_client.x": "node",
+        s.node_inbox("n1"): "node coordinator", s.failover_event("g1"): "node coordinator",
+        s.map_event: "coordinator", f"$KV.{s.bucket}.map": "coordinator",
+        f"$KV.{s.bucket}.leader": "coordinator", f"$JS.API.STREAM.CREATE.KV_{s.bucket}": "coordinator",
+    }  # fmt: skip
+    subscribe = {
+        **dict.fromkeys(["payments.>", "$SRV.STATS.payments", "_INBOX.>", "_R_.>", "$SRV.>"], ""),
+        f"{ROOT}.>": "node",
+        **{f"_INBOX_{role}.>": role for role in ROLES},
+        s.admin("config"): "coordinator", s.group_replicate("g1"): "node", s.verb("put"): "node",
+        s.any_change(): "client operator", s.node_inbox("n1"): "node",
+    }  # fmt: skip
+    for role in ROLES:
+        sent, heard = (
+            [subject for subject, roles in table.items() if role not in roles.split()]
+            for table in (publish, subscribe)
         )
-
-    await until(are_refused)
-    await forger.close()
+        assert (role, await allowed(cluster, role, sent, heard)) == (role, [])
+    async with await nats.connect(cluster.url, **user("node")) as node:
+        everything = await node.subscribe(f"{ROOT}.>")
+        await flush(node)
+        await cluster.admin("check")
+        await cluster.bus.ok("stats")
+        while (subject := (await everything.next_msg(DEADLINE_S)).subject) != s.verb("stats"):
+            assert subject != s.admin("check")
     assert not cluster.exited()
     await cluster.until_ok("put", key="k", value="v")
+
+
+async def allowed(cluster: Cluster, role: str, sent: list[str], heard: list[str]) -> list[str]:
+    """Try to publish and to subscribe. Return what the server has not refused."""
+    errors = list[str]()
+
+    async def on_error(error: Exception) -> None:
+        errors.append(str(error))
+
+    async with await nats.connect(cluster.url, error_cb=on_error, **user(role)) as client:
+        for subject in sent:
+            await client.publish(subject, cbor2.dumps({"type": "beat"}))
+        for subject in heard:
+            await client.subscribe(subject)
+        await flush(client)
+    tried = [f'publish to "{s}"' for s in sent] + [f'subscription to "{s}"' for s in heard]
+    return [text for text in tried if not any(text.lower() in error for error in errors)]
+
+
+async def test_a_node_answers_the_default_inbox_and_reports_a_forbidden_reply(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for role in ROLES:
+        monkeypatch.setenv(f"BUS_KV_{role.upper()}_PASSWORD", f'"secret of {role}"')
+    *roles, end = (await run_module("bus_kv", "permissions", "--root", ROOT)).text.splitlines()
+    block = "\n".join([*roles, "{ user: service, password: p }", end])
+    async with running(tmp_path, block) as server:
+        cluster = Cluster(server.url, ROOT, tmp_path)
+        cluster.bus = Bus(await nats.connect(server.url, user="service", password="p"), ROOT)
+        try:
+            for node in ("n1", "n2"):
+                cluster.start_node(node, *flags("node"))
+            cluster.start_coordinator("c1", *flags("coordinator"))
+            await cluster.wait_formed()
+            await cluster.admin("check")
+            assert (await cluster.bus.ok("incr", key="n"))["value"] == "1"
+
+            await cluster.bus.client.publish(f"{ROOT}.node.n2.verb.map", b"", "mine.secret")
+            await cluster.until_logged("n2", "violation")
+            says = "n2 was forbidden by NATS to publish to mine.…"
+            for node in ("n1", "n2"):
+                health = await cluster.bus.ok(f"node.{node}.verb.health")
+                assert (health["status"], says in str(health["reasons"])) == ("degraded", True)
+                # Any caller can cause this, so it must not take the node out of service.
+                assert (health["serving"], health["not_ready"]) == (True, [])
+                assert "secret" not in str(health)
+
+            async def doctor_says_so() -> bool:
+                ran = await cluster.command("doctor", "--json", *flags("operator"))
+                nodes = json.loads(ran.out)["checks"][0]
+                return says in nodes["found"] and "bus-kv permissions" in nodes["advice"]
+
+            await until(doctor_says_so)
+        finally:
+            await cluster.close()

@@ -4,7 +4,7 @@ from nats.errors import Error
 
 from bus_kv.core.machine import Responded
 from bus_kv.protocol.codec import decode_cbor
-from bus_kv.runtime.rights import REQUESTS_MAX, Rights
+from bus_kv.runtime.rights import REPORTED_NS, REQUESTS_MAX, Rights
 
 SQL, PUT = "Bkv.sql", "Bkv.put"
 
@@ -57,3 +57,14 @@ def test_the_number_of_tracked_requests_is_bounded() -> None:
     for correlation in range(2 * REQUESTS_MAX):
         rights.on_request(correlation, PUT)
     assert len(rights.on_error(refused(PUT))) == REQUESTS_MAX
+
+
+def test_a_refused_reply_is_reported_for_a_while_and_a_subscription_until_the_reconnect() -> None:
+    rights = Rights("user u", "_INBOX.x", "bkv")
+    rights.on_error(refused("_R_.secret.1"), 7)
+    assert rights.forbidden(REPORTED_NS) == "publish to _R_.…"
+    assert rights.forbidden(REPORTED_NS + 7) == ""
+    rights.on_error(Error('nats: permissions violation for subscription to "bkv.put.>"'), 7)
+    assert rights.forbidden(9 * REPORTED_NS) == "subscribe to bkv.put.>"
+    rights.on_disconnected()
+    assert rights.forbidden(9 * REPORTED_NS) == ""
