@@ -74,7 +74,7 @@ async def shell(folder: Path, script: str) -> tuple[int | None, str]:
 
 async def operator_mode(folder: Path) -> str:
     if shutil.which("nsc") is None:
-        pytest.skip("nsc is not on PATH: go install github.com/nats-io/nsc/v2@latest")
+        pytest.skip("nsc is not on PATH: go install github.com/nats-io/nsc/v2@v2.12.2")
     script = ["nsc add operator --name company --sys", await printed("--account KV --nsc")]
     # The strictest quota that RUNNING.md calls sufficient.
     script.append(
