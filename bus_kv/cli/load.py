@@ -25,12 +25,12 @@ from bus_kv.cli.command import (
 )
 from bus_kv.cli.data import Consistency
 from bus_kv.cli.dump import KNOBS, create_keyspaces
-from bus_kv.cli.load_bucket import BucketCopy
+from bus_kv.cli.load_bucket import BucketCopy, ExtraKeys
 from bus_kv.cli.progress import load_bar
 from bus_kv.load.bucket import Bucket
 from bus_kv.load.dump import DumpReader
-from bus_kv.load.files import Done, Format, Position, ProgressFile, RowsError, identity, open_rows
-from bus_kv.load.rows import BAD_ROWS_SHOWN_MAX, BadRow, Chunk, Shape, chunks
+from bus_kv.load.files import Done, Format, Position, ProgressFile, RowsError, identity
+from bus_kv.load.rows import BadRow, Chunk, Shape, chunks, open_rows
 from bus_kv.runtime.connection import ConnectOptions
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ async def load(
     json_value: Annotated[
         bool, typer.Option("--json-value", help="store the whole row as a JSON object")
     ] = False,
-    skip_bad: Annotated[bool, typer.Option("--skip-bad", help="skip and count bad rows")] = False,
+    skip_bad: Annotated[bool, typer.Option("--skip-bad", help="name and skip bad rows")] = False,
     progress: Annotated[
         Path | None,
         typer.Option(help="file that records the progress", show_default="FILE.bus_kv-progress"),
@@ -73,6 +73,10 @@ async def load(
     follow: Annotated[
         bool, typer.Option("--follow", help="apply the bucket's changes until stopped")
     ] = False,
+    extra_keys: Annotated[
+        ExtraKeys | None,
+        typer.Option(help="what to do with keys that the bucket lacks", show_default="stop"),
+    ] = None,
     bucket_config: Annotated[
         Path | None,
         typer.Option(help="like --config, for a bucket that needs another server or user"),
@@ -87,7 +91,10 @@ async def load(
 
     Each row has a key, a value and optionally ttl_ms. Use key_b64 and value_b64 for base64. If a key appears more
     than once, the last row wins. The command stops at the first bad row and reports it. Only the complete chunks
-    before that row are written.
+    before that row are written. Even with --skip-bad it stops at a row whose end is unknown, such as one with an
+    unclosed quote, and it fails if it has skipped every row.
+
+    --json-value stores a JSON line as it is. Decimals and times of Parquet become text with all their digits.
 
     It also reads the output of `bus-kv dump` and `bus-kv scan --json`. Keys keep their expires_at, and keys that have
     expired meanwhile are skipped. Missing keyspaces of a dump are created. A dump that was cut off is an error.
@@ -98,7 +105,8 @@ async def load(
     --from-bucket copies the newest value of each key, with the time that it has left to live, and deletes the keys
     that the bucket marks as deleted. --follow reports when it has caught up, and then applies each change. On Ctrl-C
     or SIGTERM it applies the remaining changes and exits with 0. Repeating the command copies the bucket again, so do
-    not repeat it once your service writes to the keyspace.
+    not repeat it once your service writes to the keyspace. If the keyspace has keys that the bucket lacks, the command
+    names them and writes nothing. --extra-keys delete makes an exact copy, and --extra-keys keep leaves them.
 
     - `bus-kv load fruit.jsonl`
     - `bus-kv load people.csv --key-column id --json-value`
@@ -113,9 +121,11 @@ async def load(
         if file or format or progress or restart or not shape.is_plain:
             raise UsageError("--from-bucket cannot be combined with a file or the options of files")
         where["keyspace"] = keyspace or "default"
-        return await _load_bucket(call, from_bucket, bucket_config, follow, skip_bad, where)
-    if follow or bucket_config:
-        raise UsageError("--follow and --bucket-config need --from-bucket")
+        return await _load_bucket(
+            call, from_bucket, bucket_config, follow, skip_bad, extra_keys, where
+        )
+    if follow or bucket_config or extra_keys:
+        raise UsageError("--follow, --extra-keys and --bucket-config need --from-bucket")
     if file is None:
         raise UsageError("name a file, or a bucket with --from-bucket")
     kind = format or (Format.JSONL if file == "-" else _SUFFIXES.get(Path(file).suffix.lower()))
@@ -145,26 +155,33 @@ async def load(
     rows, bad, seconds, rate = loader.rows, loader.done.bad, loader.seconds, loader.rows_per_s
     expired = loader.done.expired
     counts = {"rows": rows, "rows_before": loader.rows_before, "bad": bad, "expired": expired}
-    call.out.document({**counts, "seconds": round(seconds, 3), "rows_per_s": round(rate, 1)})
     skipped = f", skipped {bad:,} bad rows" if bad else ""
     skipped += f", skipped {expired:,} expired rows" if expired else ""
+    if skipped and not loader.done.rows:
+        raise CommandFailed(
+            "BAD_ROW", f"{source}: loaded no row{skipped}; check the file and the options"
+        )
+    call.out.document({**counts, "seconds": round(seconds, 3), "rows_per_s": round(rate, 1)})
     call.out.line(f"loaded {rows:,} rows in {seconds:,.1f} s, {rate:,.0f} rows/s{skipped}")
     return None
 
 
 async def _load_bucket(
-    call: Call, name: str, config: Path | None, follow: bool, skip_bad: bool, where: dict[str, Any]
-) -> None:
+    call: Call, name: str, config: Path | None, follow: bool, skip_bad: bool,
+    extra_keys: ExtraKeys | None, where: dict[str, Any],
+) -> None:  # fmt: skip
     if not re.fullmatch(r"[A-Za-z0-9_-]+", name):
         raise UsageError(f"{name!r} is not the name of a bucket; see `nats kv ls`")
     options = ConnectOptions.load(config=config, env={}, flags={}) if config else call.options
     stop_on_sigterm()
     async with Bucket(options, name) as bucket:
-        copy = BucketCopy(call, bucket, follow, skip_bad, where)
+        copy = BucketCopy(call, bucket, follow, skip_bad, extra_keys, where)
         await call.with_client(copy.run, KNOBS)
     counts = {"rows": copy.rows, "deleted": copy.deleted, "bad": copy.bad}
-    call.out.document({**counts, "seconds": round(copy.seconds, 3)})
     skipped = f", skipped {copy.bad:,} bad rows" if copy.bad else ""
+    if skipped and not copy.rows:
+        raise CommandFailed("BAD_ROW", f"bucket {name}: loaded no row{skipped}; change the entries")
+    call.out.document({**counts, "seconds": round(copy.seconds, 3)})
     call.out.line(
         f"loaded {copy.rows:,} rows and {copy.deleted:,} deletes in {copy.seconds:,.1f} s{skipped}"
     )
@@ -345,8 +362,8 @@ class _Loader:
         task, chunk = self._in_flight[0]
         await task
         self._in_flight.popleft()
-        for problem in chunk.bad[: max(BAD_ROWS_SHOWN_MAX - self.done.bad, 0)]:
-            self.call.out.note(f"skipped {problem}")
+        for problem in chunk.bad:
+            self.call.out.warning(f"skipped {problem}")
         rows, bad = self.done.rows + chunk.count, self.done.bad + len(chunk.bad)
         keyspaces = self.done.keyspaces | ({self._keyspace_of(chunk)} if chunk.rows else set())
         self.done = Done(chunk.end, rows, bad, self.done.expired + chunk.expired, keyspaces)

@@ -1,21 +1,24 @@
 """`bus-kv load --from-bucket`: copy a JetStream key-value bucket, and keep the copy current.
 
 One chunk is written at a time, and holds each key once. So the changes of a key are applied in order.
+
+A key can leave the bucket without a marker that the copy sees. So the copy also compares keys with `Bucket.keys`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import signal
-from dataclasses import dataclass
-from time import perf_counter
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import partial
+from time import perf_counter, time
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from bus_kv.cli.command import Call, CommandFailed
-from bus_kv.cli.output import show
+from bus_kv.cli.output import ids_text, show
 from bus_kv.cli.progress import load_bar
 from bus_kv.errors import BusKVError, RequestError
-from bus_kv.load.rows import BAD_ROWS_SHOWN_MAX
 from bus_kv.protocol.batch import check_keys, check_values
 
 if TYPE_CHECKING:
@@ -28,9 +31,20 @@ T = TypeVar("T")
 
 RETRY_PAUSE_S = 0.25
 PATIENCE_S = 60.0
-"""How long a copy without --follow retries."""
+"""How long a copy without --follow, or a stopped follower, retries."""
 STOP_S = 30.0
 """How long a stopped follower may take to apply the last changes."""
+STALL_S = 2.0
+"""After a round of this length a follower may have missed a marker. An idle round takes half a second."""
+KEYS_MIN = 100_000
+"""A follower also compares its keys when they have doubled, and exceed this number. That drops the expired ones."""
+EXPIRY_LAG_MS = 5000
+"""The copy of a key expires a little later than the key. A key with less time left does not count as extra."""
+
+
+class ExtraKeys(StrEnum):
+    DELETE = "delete"
+    KEEP = "keep"
 
 
 @dataclass
@@ -39,6 +53,7 @@ class BucketCopy:
     bucket: Bucket
     follow: bool
     skip_bad: bool
+    extra_keys: ExtraKeys | None
     where: dict[str, Any]
     """The keyspace and the consistency level."""
     rows: int = 0
@@ -46,14 +61,15 @@ class BucketCopy:
     """Keys that were removed or left out because the bucket marks them as deleted, or they have expired."""
     bad: int = 0
     seconds: float = 0.0
-    _is_stopping: bool = False
+    _keys: set[bytes] = field(default_factory=set)
+    """The keys that a follower has taken from the bucket and has not deleted."""
+    _stop_timer: asyncio.TimerHandle | None = None
+    """Set by the first signal."""
 
     async def run(self, db: Client) -> None:
         """Copy the bucket. With `follow`, continue until SIGINT or SIGTERM. Raises BusKVError or CommandFailed."""
-        await db.get(
-            "-", **self.where
-        )  # fail early without the keyspace, even if the bucket is empty
         started_s, count = perf_counter(), 0
+        await self._with_retries(lambda: self._settle_extra_keys(db))
         with load_bar(self.call, self.bucket.pending) as bar:
             while not self.bucket.is_caught_up:
                 count += await self._copy_chunk(db)
@@ -69,13 +85,59 @@ class BucketCopy:
             f"caught up with bucket {self.bucket.name} after {self.rows:,} rows; following its "
             "changes until Ctrl-C"
         )
+        keys_max, has_stalled = max(2 * len(self._keys), KEYS_MIN), False
         while True:
             # Only a read that begins after the signal has seen every earlier write.
-            is_last = self._is_stopping
+            stop_timer, round_s = self._stop_timer, perf_counter()
             await self._copy_chunk(db)
-            self.seconds = perf_counter() - started_s
-            if is_last and self.bucket.is_caught_up:
-                return
+            has_stalled |= perf_counter() - round_s > STALL_S
+            if not self.bucket.is_caught_up:
+                continue
+            if stop_timer:
+                stop_timer.cancel()  # the comparison takes as long as the bucket is large
+                break
+            if has_stalled or len(self._keys) > keys_max:
+                await self._with_retries(lambda: self._delete_vanished(db))
+                keys_max, has_stalled = max(2 * len(self._keys), KEYS_MIN), False
+        await self._with_retries(lambda: self._delete_vanished(db))
+        self.seconds = perf_counter() - started_s
+
+    async def _settle_extra_keys(self, db: Client) -> None:
+        """Handle the keys that the bucket lacks. Only the user knows whether an earlier copy wrote them."""
+        name, keyspace = self.bucket.name, self.where["keyspace"]
+        scan = partial(db.scan, keyspace=keyspace, consistency="quorum", keys_only=True)
+        # The scan also fails early without the keyspace, even if the bucket is empty.
+        if not [entry async for entry in scan(limit=1)] or self.extra_keys is ExtraKeys.KEEP:
+            return
+        keys, extra = await self.bucket.keys(), []
+        async for entry in scan():
+            if entry.key in keys:
+                if self.follow:
+                    self._keys.add(entry.key)
+            elif entry.expires_at is None or entry.expires_at > time() * 1000 + EXPIRY_LAG_MS:
+                extra.append(entry.key)
+        if extra and self.extra_keys is None:
+            raise CommandFailed(
+                "EXTRA_KEYS",
+                f"keyspace {keyspace} has {len(extra):,} keys that bucket {name} lacks ({_named(extra)}). "
+                "They have left the bucket since an earlier copy, or another program wrote them: "
+                "use --extra-keys delete for an exact copy, or --extra-keys keep",
+            )
+        await self._delete(db, extra)
+
+    async def _delete_vanished(self, db: Client) -> None:
+        """Delete the keys that this run has taken from the bucket, and that are no longer there."""
+        vanished = self._keys - await self.bucket.keys()
+        await self._delete(db, sorted(vanished))
+        self._keys -= vanished
+
+    async def _delete(self, db: Client, keys: list[bytes]) -> None:
+        receipts = await db.delete_many(keys, **self.where)
+        if found := [key for key, receipt in zip(keys, receipts, strict=True) if receipt.found]:
+            self.deleted += len(found)
+            self.call.out.warning(
+                f"deleted {len(found):,} keys that bucket {self.bucket.name} lacks: {_named(found)}"
+            )
 
     def _stop_on_signals(self) -> None:
         """Make the first signal end the loop in `run`. A second one, or a timeout, cancels it."""
@@ -83,8 +145,7 @@ class BucketCopy:
         assert task is not None
 
         def stop() -> None:
-            loop.call_later(0 if self._is_stopping else STOP_S, task.cancel)
-            self._is_stopping = True
+            self._stop_timer = loop.call_later(0 if self._stop_timer else STOP_S, task.cancel)
 
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, stop)
@@ -103,6 +164,9 @@ class BucketCopy:
         deleted = await self._with_retries(lambda: self._write(db, [*newest.values()]))
         self.rows += len(newest) - deleted
         self.deleted += deleted
+        if self.follow:
+            self._keys.difference_update(newest)
+            self._keys.update(key for key, change in newest.items() if change.value is not None)
         return len(changes)
 
     def _skip(self, key: bytes, error: BusKVError) -> None:
@@ -111,8 +175,7 @@ class BucketCopy:
             hint = "change the entry, or use --skip-bad"
             raise CommandFailed("BAD_ROW", f"bucket {self.bucket.name}: {problem}; {hint}")
         self.bad += 1
-        if self.bad <= BAD_ROWS_SHOWN_MAX:
-            self.call.out.note(f"skipped {problem}")
+        self.call.out.warning(f"skipped {problem}")
 
     async def _write(self, db: Client, changes: list[Change]) -> int:
         """Apply changes of distinct keys. Return the number of deletes among them."""
@@ -140,7 +203,8 @@ class BucketCopy:
             try:
                 result = await work()
             except BusKVError as error:
-                if not (error.retriable and (self.follow or perf_counter() - since_s < PATIENCE_S)):
+                is_endless = self.follow and not self._stop_timer
+                if not (error.retriable and (is_endless or perf_counter() - since_s < PATIENCE_S)):
                     raise
                 if not has_warned:
                     self.call.out.warning(f"the copy is waiting: {error.message}")
@@ -150,3 +214,7 @@ class BucketCopy:
                 if has_warned:
                     self.call.out.warning("the copy continues")
                 return result
+
+
+def _named(keys: list[bytes]) -> str:
+    return ids_text([*map(show, keys[:10])], len(keys))

@@ -70,7 +70,8 @@ class Bucket:
         """The messages that answer the latest request. A pull limits their number and size."""
         self._consumer = ""
         self._skips_history = False
-        """Whether the consumer delivers only the newest entry of each key. Only the first one may."""
+        """Whether the consumer delivers only the newest entry of each key. Only the first of a pass may."""
+        self._is_new_pass, self._is_listing = True, False
         self._subscription: Subscription
         self._delivered = self._sequence = 0
         """The number of the last entry that was read: in the consumer, and in the bucket."""
@@ -114,6 +115,21 @@ class Bucket:
                 raise
         return changes
 
+    async def keys(self) -> set[bytes]:
+        """Return every key that has a value or a marker, by a pass over the headers. `read` keeps its place."""
+        await self._drop_consumer()
+        place, self._sequence = self._sequence, 0
+        self._is_new_pass = self._is_listing = True
+        try:
+            keys = {change.key for change in await self.read()}
+            while not self.is_caught_up:
+                keys.update(change.key for change in await self.read())
+            return keys
+        finally:
+            self._sequence, self._is_new_pass = place, not place
+            self._is_listing = self.is_caught_up = False
+            await self._drop_consumer()
+
     def ttl_ms(self, change: Change) -> int | None:
         """Return the time that the entry has left now: None if it does not expire, 0 if it has expired."""
         if change.expires_ns is None:
@@ -130,7 +146,10 @@ class Bucket:
         count = CHUNK_ROWS_MAX
         if self._skips_history:
             # nats-server 2.12 loses the next entry of such a consumer when one of these limits ends a pull.
-            limits, count = {}, max(1, UNLIMITED_PULL_BYTES // largest)
+            limits, count = (
+                {},
+                count if self._is_listing else max(1, UNLIMITED_PULL_BYTES // largest),
+            )
         subject = f"CONSUMER.MSG.NEXT.{self._stream}.{self._consumer}"
         await self._send(subject, {"batch": count, "no_wait": True, **limits}, is_pull=True)
         for received in range(count):
@@ -174,7 +193,8 @@ class Bucket:
         )
         if self._config and is_other:
             raise BucketError(f"bucket {self.name} was created again: repeat the command")
-        self._skips_history = not self._config and info["config"]["max_msgs_per_subject"] != 1
+        self._skips_history = self._is_new_pass and info["config"]["max_msgs_per_subject"] != 1
+        self._is_new_pass = False
         self._config, self._created_s = info["config"], created_s
         if "ts" in info:  # since NATS 2.10
             server_s = datetime.fromisoformat(info["ts"]).timestamp()
@@ -185,7 +205,7 @@ class Bucket:
         config = {
             "name": name, "filter_subject": keys, "deliver_policy": "last_per_subject",
             "ack_policy": "none", "inactive_threshold": CONSUMER_IDLE_NS, "mem_storage": True,
-            "num_replicas": 1,
+            "num_replicas": 1, "headers_only": self._is_listing,
         }  # fmt: skip
         if not self._skips_history:
             config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": self._sequence + 1}

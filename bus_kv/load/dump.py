@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
-from bus_kv.load.files import Lines, Position, Record, RowsError, json_cells
+from bus_kv.load.files import Lines, Position, Record, RowsError, json_cells, json_record
 from bus_kv.protocol.codec import to_json
 from bus_kv.runtime.files import sync_directory
 
@@ -167,11 +167,12 @@ class DumpReader:
             if not line.strip():
                 continue
             end = lines.position
-            cells, problem = json_cells(line.strip())
-            if self.contents is not None and problem and not line.endswith(b"\n"):
+            if self.contents is not None and not line.endswith(b"\n") and json_cells(line)[1]:
                 break
+            record = json_record(line.strip(), end)
+            cells = record.cells
             if "key" in cells or not cells:
-                yield Record(end.line, end, cells, problem)
+                yield record
             elif _FIRST in cells:
                 raise RowsError(f"a dump begins in line {end.line}: load it separately")
             elif _LAST in cells:
@@ -180,7 +181,7 @@ class DumpReader:
                 self.is_partial_scan = cells["cursor"] is not None
                 yield from _items(cells["items"], start, end.line)
             else:
-                yield Record(end.line, end, cells)
+                yield record
             start = end
         if self.contents is not None:
             raise RowsError(_CUT_OFF)

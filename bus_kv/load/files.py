@@ -1,6 +1,7 @@
-"""Streaming readers for JSON lines, CSV and Parquet, and the progress file of `bus-kv load`.
+"""Streaming readers for JSON lines and CSV, and the progress file of `bus-kv load`.
 
-Each Record carries the Position after it, from which an interrupted load can resume.
+Each Record carries the Position after it, from which an interrupted load can resume. A reader reports a bad row only
+if it knows where the row ends. Otherwise it raises RowsError, because the next line may be the inside of a value.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import csv
 import hashlib
 import json
 import os
+import re
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -18,12 +20,10 @@ import msgspec
 from bus_kv.protocol.codec import JSON_DECODER
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
     from pathlib import Path
     from typing import BinaryIO
 
-_BATCH_ROWS = 2000
-"""Number of Parquet rows decoded at a time."""
 LINE_BYTES_MAX = 16 << 20
 """Maximum length of a line or CSV field. Without a limit, a missing quote could exhaust memory."""
 SCAN_START = b'{"items":'
@@ -57,6 +57,15 @@ class Record(NamedTuple):
     cells: dict[str, Any]
     problem: str = ""
     """The parse error, if any. `cells` is empty in that case."""
+    text: bytes = b""
+    """The row as JSON, if the file has it in that form. The numbers in `cells` may be rounded."""
+
+
+class Inexact:
+    """Stands in `cells` for a value that cannot be loaded exactly. As a dataclass it would be encoded as JSON."""
+
+    def __init__(self, what: str) -> None:
+        self.what = what
 
 
 class RowFile(Protocol):
@@ -69,17 +78,6 @@ class RowFile(Protocol):
 
     def records(self, position: Position) -> Iterator[Record]:
         """Yield the rows after `position`. Raises RowsError."""
-
-
-def open_rows(stream: BinaryIO, format: Format, wanted: Sequence[str] | None) -> RowFile:
-    """Return a reader, which may skip columns that are not in `wanted`. Raises RowsError for a wrong format."""
-    match format:
-        case Format.JSONL:
-            return _JsonLines(stream)
-        case Format.CSV:
-            return _Csv(stream)
-        case Format.PARQUET:
-            return _Parquet(stream, wanted)
 
 
 # ---- lines ----
@@ -114,7 +112,7 @@ class Lines:
             self.position = position
 
 
-class _JsonLines:
+class JsonLines:
     unit = "line"
     columns = None
 
@@ -125,9 +123,20 @@ class _JsonLines:
         lines = self._lines
         lines.seek(position)
         for line in lines:
-            text = line.strip()
-            if text:
-                yield Record(lines.position.line, lines.position, *json_cells(text))
+            if text := line.strip():
+                yield json_record(text, lines.position)
+
+
+def json_record(text: bytes, end: Position) -> Record:
+    """Parse a stripped line. Raises RowsError if the next line may belong to it."""
+    cells, problem = json_cells(text)
+    # A nested value always follows one of these. A line that was cut off anywhere else is one bad row.
+    if problem and text.endswith((b"[", b"{", b":", b",")):
+        raise RowsError(
+            f"line {end.line}: the JSON continues in the next line or was cut off: repair the "
+            "line, or write one object per line, for example with jq -c"
+        )
+    return Record(end.line, end, cells, problem, text)
 
 
 def json_cells(text: bytes) -> tuple[dict[str, Any], str]:
@@ -141,85 +150,70 @@ def json_cells(text: bytes) -> tuple[dict[str, Any], str]:
     return (cells, "") if type(cells) is dict else ({}, "not a JSON object")
 
 
-class _Csv:
+class Csv:
+    """Reads CSV as in RFC 4180. The readers of Arrow and DuckDB guess where a row with a wrong quote ends."""
+
     unit = "line"
 
     def __init__(self, stream: BinaryIO) -> None:
         csv.field_size_limit(LINE_BYTES_MAX)
         self._lines = Lines(stream)
-        self._rows = csv.reader(map(bytes.decode, self._lines), strict=True)
+        self._rows = csv.reader(map(self._decode, self._lines), strict=True)
+        self._quotes, self._problem = 0, ""
+        """The number of quotes in the current row, and what is wrong with its encoding."""
         try:
             self.columns = next(self._rows, [])
-        except (csv.Error, UnicodeDecodeError) as error:
-            raise RowsError(f"line 1 cannot be read: {error}") from None
+        except csv.Error as error:
+            self._problem = str(error)
+        if self._problem:
+            raise RowsError(f"line 1 cannot be read: {self._problem}")
         if len({*self.columns}) != len(self.columns) or not self.columns:
             raise RowsError("line 1 must contain unique column names, like key,value")
+        self._header = self._lines.position
+
+    def _decode(self, line: bytes) -> str:
+        """Decode a line. Even one that is not UTF-8 reaches the parser, which must see every quote."""
+        self._quotes += line.count(b'"')
+        try:
+            return line.decode()
+        except UnicodeDecodeError as error:
+            self._problem = f"not valid CSV in UTF-8: {error}"
+            return line.decode(errors="replace")
 
     def records(self, position: Position) -> Iterator[Record]:
         if position.line:
             self._lines.seek(position)
         while True:
-            line = self._lines.position.line + 1
-            cells: list[str] = []
+            line, self._quotes, self._problem = self._lines.position.line + 1, 0, ""
             try:
-                cells = next(self._rows)
-                problem = self._mismatch(cells)
-            except StopIteration:
-                return
-            except (csv.Error, UnicodeDecodeError) as error:
-                problem = f"not valid CSV in UTF-8: {error}"
-            if cells or problem:
-                named = {} if problem else dict(zip(self.columns, cells, strict=True))
-                yield Record(line, self._lines.position, named, problem)
+                cells = next(self._rows, None)
+            except csv.Error as error:
+                raise self._lost(line, str(error)) from None
+            end = self._lines.position
+            if cells is None:
+                break
+            if not cells:
+                continue
+            # The parser takes a quote inside a field as text, as in `5" disk`. It may also be a misplaced start.
+            has_odd_quote = self._quotes % 2
+            if len(cells) != len(self.columns):
+                self._problem = f"expected {len(self.columns)} fields, found {len(cells)}"
+                if has_odd_quote or end.line > line:
+                    raise self._lost(line, self._problem)
+            elif has_odd_quote and any(re.match(r'\s+"', cell) for cell in cells):
+                raise self._lost(line, "a space precedes a quote")
+            named = {} if self._problem else dict(zip(self.columns, cells, strict=True))
+            yield Record(line, end, named, self._problem)
+        if end == self._header and end.line > 1:
+            raise RowsError(
+                f"lines 1 to {end.line} are the header and no row follows: check its quotes"
+            )
 
-    def _mismatch(self, cells: list[str]) -> str:
-        if not cells or len(cells) == len(self.columns):
-            return ""
-        return f"expected {len(self.columns)} fields, found {len(cells)}"
-
-
-# ---- Parquet ----
-
-
-class _Parquet:
-    unit = "row"
-
-    def __init__(self, stream: BinaryIO, wanted: Sequence[str] | None) -> None:
-        import pyarrow as pa
-        import pyarrow.parquet as pq
-
-        self._arrow_errors = (pa.ArrowException, OSError, ValueError)
-        try:
-            self._file = pq.ParquetFile(stream)
-        except self._arrow_errors as error:
-            raise RowsError(f"not a Parquet file: {error}") from None
-        self._size_bytes = stream.seek(0, 2)
-        self.columns: list[str] = self._file.schema_arrow.names
-        self._read = [name for name in self.columns if wanted is None or name in wanted]
-
-    def records(self, position: Position) -> Iterator[Record]:
-        groups, number = self._groups_from(position.line)
-        total = max(self._file.metadata.num_rows, 1)
-        batches = self._file.iter_batches(_BATCH_ROWS, row_groups=groups, columns=self._read)
-        try:
-            for batch in batches:
-                for cells in batch.to_pylist():
-                    number += 1
-                    if number > position.line:
-                        end = Position(self._size_bytes * number // total, number)
-                        yield Record(number, end, cells)
-        except self._arrow_errors as error:
-            raise RowsError(f"cannot read past row {number}: {error}") from None
-
-    def _groups_from(self, rows: int) -> tuple[list[int], int]:
-        """Return the row groups needed to resume after `rows` rows, and the number of rows before those groups."""
-        meta, before = self._file.metadata, 0
-        for group in range(meta.num_row_groups):
-            count = meta.row_group(group).num_rows
-            if before + count > rows:
-                return [*range(group, meta.num_row_groups)], before
-            before += count
-        return [], before
+    def _lost(self, line: int, reason: str) -> RowsError:
+        return RowsError(
+            f"line {line}: not valid CSV in line {self._lines.position.line} ({reason}), so the end "
+            'of this row is unknown: repair its quotes; a quote inside a quoted field is written ""'
+        )
 
 
 # ---- the progress file ----

@@ -4,26 +4,37 @@ from __future__ import annotations
 
 import base64
 import binascii
-import json
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+import msgspec
 
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import KEY_BYTES_MAX
-from bus_kv.load.files import Position, RowsError
+from bus_kv.load.files import Csv, Format, Inexact, JsonLines, Position, RowsError
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import to_json
 from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+    from typing import BinaryIO
 
-    from bus_kv.load.files import RowFile
+    from bus_kv.load.files import Record, RowFile
 
 CHUNK_ROWS_MAX = 2000
 CHUNK_BYTES_MAX = 1 << 20
-BAD_ROWS_SHOWN_MAX = 5
+
+
+def open_rows(stream: BinaryIO, format: Format, wanted: Sequence[str] | None) -> RowFile:
+    """Return a reader, which may skip columns that are not in `wanted`. Raises RowsError for a wrong format."""
+    if format is Format.PARQUET:
+        # Imported late: other commands should start fast.
+        from bus_kv.load.parquet import ParquetRows
+
+        return ParquetRows(stream, wanted)
+    return Csv(stream) if format is Format.CSV else JsonLines(stream)
 
 
 class Row(NamedTuple):
@@ -69,18 +80,21 @@ class Shape:
         """Whether all column options have their defaults. An unknown field is then probably a typo."""
         return (self.key_column, self.value_column, self.json_value) == ("key", "value", False)
 
-    def row(self, cells: dict[str, Any], *, strict: bool) -> Row:
+    def row(self, record: Record, *, strict: bool) -> Row:
         """Extract a row. Raises BadRow.
 
         With `strict`, the row may have the fields of a dump, and no unknown ones. In other files, a column named
         `keyspace` or `expires_at` belongs to the user's data.
         """
+        if record.problem:
+            raise BadRow(record.problem)
+        cells = record.cells
         if strict and not cells.keys() <= _PLAIN_FIELDS:
             unknown = min(cells.keys() - _PLAIN_FIELDS)
             raise BadRow(f"unknown field {unknown!r}; see --value-column, --json-value")
         try:
             key = _bytes_of(cells, self.key_column)
-            value = _json(cells) if self.json_value else _bytes_of(cells, self.value_column)
+            value = _json(record) if self.json_value else _bytes_of(cells, self.value_column)
             ttl_ms = _ttl_ms(cells.get("ttl_ms"))
             if not 0 < len(key) <= KEY_BYTES_MAX:
                 b.check_keys([key])
@@ -108,7 +122,11 @@ _is_id = lru_cache(maxsize=64)(is_id)
 
 
 def _bytes_of(cells: dict[str, Any], name: str) -> bytes:
-    cell = cells.get(name)
+    cell, encoded = cells.get(name), cells.get(f"{name}_b64")
+    if encoded:
+        if cell not in (None, ""):  # CSV has no null
+            raise BadRow(f"the row has both {name} and {name}_b64")
+        cell = None
     if isinstance(cell, str):
         return cell.encode()
     if isinstance(cell, bytes):
@@ -117,7 +135,6 @@ def _bytes_of(cells: dict[str, Any], name: str) -> bytes:
         return str(cell).encode()
     if cell is not None:
         raise BadRow(f"{name} is neither text nor bytes; use --json-value to store whole rows")
-    encoded = cells.get(f"{name}_b64")
     if encoded is None:
         raise BadRow(f"{name} is missing")
     try:
@@ -129,27 +146,28 @@ def _bytes_of(cells: dict[str, Any], name: str) -> bytes:
 def _ttl_ms(cell: Any) -> int | None:
     if cell is None or cell == "":
         return None
-    ttl_ms = int(cell) if isinstance(cell, str) and cell.isdecimal() else cell
+    ttl_ms = int(cell) if isinstance(cell, str) and cell.isdecimal() and len(cell) < 20 else cell
     b.check_ttl(ttl_ms)
     return int(ttl_ms)
 
 
-def _json(cells: dict[str, Any]) -> bytes:
+def _json(record: Record) -> bytes:
     try:
-        text = json.dumps(
-            to_json(cells), ensure_ascii=False, separators=(",", ":"), allow_nan=False,
-            default=_json_cell,
-        )  # fmt: skip
-    except ValueError as error:
-        raise BadRow(f"cannot encode the row as JSON: {error}") from None
-    return text.encode()
+        return record.text or _encode(to_json(record.cells))
+    except BadRow:
+        for name, cell in record.cells.items():
+            try:
+                _encode(cell)
+            except BadRow as error:
+                raise BadRow(f"column {name} holds {error}") from None
+        raise
 
 
-def _json_cell(cell: Any) -> str:
-    """Convert a value that JSON cannot represent: nested bytes, a time or a decimal."""
-    if isinstance(cell, bytes):
-        return base64.b64encode(cell).decode()
-    return cell.isoformat() if hasattr(cell, "isoformat") else str(cell)
+def _refuse(cell: Inexact) -> NoReturn:
+    raise BadRow(cell.what)
+
+
+_encode = msgspec.json.Encoder(enc_hook=_refuse).encode
 
 
 # ---- chunks ----
@@ -210,11 +228,11 @@ def chunks(file: RowFile, shape: Shape, position: Position, *, skip_bad: bool) -
     chunk = Chunk(position)
     for record in file.records(position):
         try:
-            if record.problem:
-                raise BadRow(record.problem)
-            row = shape.row(record.cells, strict=strict)
+            row = shape.row(record, strict=strict)
         except BadRow as error:
-            problem = f"{file.unit} {record.line}: {error}"
+            first, last = record.line, record.end.line
+            place = f"lines {first} to {last}" if last > first else f"{file.unit} {first}"
+            problem = f"{place}: {error}"
             if not skip_bad:
                 raise BadRow(problem) from None
             chunk.bad.append(problem)

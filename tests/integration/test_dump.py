@@ -120,8 +120,7 @@ async def test_pipes(cluster: Cluster, db: bus_kv.Client):
     assert await contents(db, "renamed") == await contents(db, "scanned") == expected
     assert "keys may be missing" in part.err
     assert (cut.code, "cut off" in cut.err) == (1, True)
-    assert old.text.startswith("loaded 0 rows")
-    assert "skipped 1 expired rows" in old.text
+    assert (old.code, "loaded no row" in old.err, "1 expired rows" in old.err) == (1, True, True)
 
 
 async def test_a_dump_that_fails_leaves_nothing_that_loads(cluster: Cluster, tmp_path: Path):

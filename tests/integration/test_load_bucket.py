@@ -61,6 +61,13 @@ class Source:
     async def delete(self, key: str) -> None:
         await self.put(key, b"", {"KV-Operation": "DEL"})
 
+    async def forget(self, key: str) -> None:
+        """Remove a key without a marker, as `nats kv compact` does after a delete."""
+        await self._jetstream.purge_stream(f"KV_{self.name}", subject=f"$KV.{self.name}.{key}")
+
+    async def entries(self) -> int:
+        return (await self._jetstream.stream_info(f"KV_{self.name}")).state.messages
+
     async def consumers(self) -> int:
         return (await self._jetstream.stream_info(f"KV_{self.name}")).state.consumer_count
 
@@ -116,6 +123,58 @@ async def test_a_copy_has_the_newest_values_and_can_be_repeated(
     assert (await cluster.command(*command)).code == 0
     assert await contents(db, "copy") == expected
     assert {past.value async for past in db.history("k.1", keyspace="copy")} == {b"1"}
+
+
+@pytest.mark.parametrize("history", [1, 5])
+async def test_a_repeated_copy_finds_the_keys_that_have_left_the_bucket(
+    cluster: Cluster, db: bus_kv.Client, history: int
+) -> None:
+    source = await Source(cluster).create(max_msgs_per_subject=history)
+    await source.put_many({"kept": b"1", "purged": b"1"})
+    command = ("load", "--from-bucket", source.name)
+    assert (await cluster.command(*command)).code == 0
+    await source.put("kept", b"2")
+    left = await source.entries() - 1
+    purge = {"KV-Operation": "PURGE", "Nats-Rollup": "sub", "Nats-TTL": "1"}
+    await source.put("purged", b"", purge)
+
+    async def marker_has_expired() -> bool:
+        return await source.entries() == left
+
+    await until(marker_has_expired)
+    refused = await cluster.command(*command)
+    assert (refused.code, refused.err.startswith("bus-kv: EXTRA_KEYS: ")) == (1, True)
+    assert "purged" in refused.err
+    assert await contents(db) == {"kept": b"1", "purged": b"1"}
+
+    assert (await cluster.command(*command, "--extra-keys", "keep")).code == 0
+    assert await contents(db) == {"kept": b"2", "purged": b"1"}
+
+    ran = await cluster.command(*command, "--extra-keys", "delete", "--json")
+    assert (ran.code, ran.document()["deleted"], "purged" in ran.err) == (0, 1, True)
+    assert await contents(db) == {"kept": b"2"}
+
+
+async def test_follow_deletes_what_has_left_without_a_marker_and_no_other_key(
+    cluster: Cluster, db: bus_kv.Client
+) -> None:
+    source = await Source(cluster).create()
+    await source.put_many({"kept": b"1", "early": b"1", "reused": b"1"})
+
+    async def is_current() -> bool:
+        return (await db.get("late")).found
+
+    async with following(cluster) as process:
+        await source.delete("reused")
+        await source.put("late", b"1")
+        await until(is_current)
+        await db.put_many({"foreign": b"2", "reused": b"2"})
+        for key in ("early", "late", "reused"):
+            await source.forget(key)
+        process.terminate()
+        _, err = await process.communicate()
+    assert await contents(db) == {"kept": b"1", "foreign": b"2", "reused": b"2"}
+    assert (process.returncode, b"deleted 2 keys" in err) == (0, True), err
 
 
 async def test_keys_keep_the_time_that_they_have_left(cluster: Cluster, db: bus_kv.Client) -> None:
@@ -213,7 +272,10 @@ async def test_follow_fails_when_the_bucket_is_deleted(cluster: Cluster) -> None
 
 async def test_a_value_that_is_too_large_is_reported(cluster: Cluster, db: bus_kv.Client) -> None:
     source = await Source(cluster).create()
-    await source.put_many({"large": bytes(db.sizes.value + 1), "small": b"1"})
+    await source.put("large", bytes(db.sizes.value + 1))
+    ran = await cluster.command("load", "--from-bucket", source.name, "--skip-bad")
+    assert (ran.code, "loaded no row" in ran.err) == (1, True), ran
+    await source.put("small", b"1")
     ran = await cluster.command("load", "--from-bucket", source.name)
     assert (ran.code, "BAD_ROW" in ran.err, "key large" in ran.err) == (1, True, True), ran
     ran = await cluster.command("load", "--from-bucket", source.name, "--skip-bad", "--json")
@@ -263,7 +325,8 @@ async def test_a_bucket_on_another_server_and_its_errors(
 
 
 @pytest.mark.parametrize(
-    "options", ["", "a.csv --follow", "a.csv --from-bucket b", "--from-bucket a.>"]
+    "options",
+    ["", "a.csv --follow", "a.csv --extra-keys keep", "a.csv --from-bucket b", "--from-bucket a.>"],
 )
 async def test_wrong_options_are_usage_errors(options: str) -> None:
     assert (await run_module("bus_kv", "load", *options.split())).code == 2

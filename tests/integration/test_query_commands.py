@@ -141,6 +141,26 @@ async def test_a_load_stops_at_a_bad_row_and_can_resume(
     assert not note.exists()
 
 
+async def test_skip_bad_names_every_row_and_fails_without_a_good_one(
+    command: Command, db: Client, tmp_path: Path
+):
+    files = {
+        "some": b"key,value\n" + b"x\n" * 20 + b"skip/a,1\n",
+        "none": b'key,value\nskip/n,"\xe9\nskip/admin,false\n"\n',
+        "open": b'key,value\nskip/b,"x\nskip/c,1\n',
+    }
+    for name, content in files.items():
+        (tmp_path / f"{name}.csv").write_bytes(content)
+    some, none, unclosed = await asyncio.gather(
+        *[command("load", str(tmp_path / f"{name}.csv"), "--skip-bad", "--json") for name in files]
+    )
+    assert (some.code, some.document()["bad"]) == (0, 20)
+    assert all(f"skipped line {line}: " in some.err for line in range(2, 22))
+    assert (none.code, none.document()["code"], "lines 2 to 4" in none.err) == (1, "BAD_ROW", True)
+    assert (unclosed.code, unclosed.document()["code"]) == (1, "FILE")
+    assert await texts(db, "skip/") == {"skip/a": "1"}
+
+
 async def test_saved_progress_is_ignored_with_restart_or_a_changed_file(
     command: Command, tmp_path: Path
 ):

@@ -13,8 +13,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from bus_kv.load.files import Done, Format, Position, ProgressFile, RowsError, identity, open_rows
-from bus_kv.load.rows import BadRow, Chunk, Shape, chunks
+from bus_kv.load.dump import DumpReader
+from bus_kv.load.files import Done, Format, Position, ProgressFile, RowsError, identity
+from bus_kv.load.rows import BadRow, Chunk, Shape, chunks, open_rows
 
 PLAIN = Shape(value_bytes_max=1000)
 WHOLE = Shape(key_column="id", json_value=True, value_bytes_max=1000)
@@ -87,6 +88,16 @@ def test_a_whole_row_as_json():
     }  # fmt: skip
 
 
+def test_a_json_line_is_stored_as_it_is():
+    line = b'{"id":"a", "n":[12345678901234567.89,1.10,1e400,1e-400,-0,1E2],"s":"\\u00e9"}'
+    assert rows(line + b"\r\n", Format.JSONL, WHOLE) == {b"a": (line, None)}
+
+
+def test_an_empty_csv_field_does_not_hide_its_base64_column():
+    text = b"key,value,value_b64\na,,/w==\nb,x,\nc,,\n"
+    assert rows(text, Format.CSV) == {b"a": (b"\xff", None), b"b": (b"x", None), b"c": (b"", None)}
+
+
 def test_the_last_row_of_a_key_wins():
     text = b"key,value,ttl_ms\na,1,5\nb,2,\na,3,\n"
     (chunk,) = read(text, Format.CSV)
@@ -106,6 +117,9 @@ BAD_LINES = [
     (b'{"key":"","value":"x"}', "a key is empty"),
     (b'{"key":"a","value":1.5}', "value is neither text nor bytes"),
     (b'{"key":true,"value":"x"}', "key is neither text nor bytes"),
+    (b'{"key":"a","val', "not valid JSON"),
+    (b'{"key":"a","value":"x","value_b64":"eQ=="}', "both value and value_b64"),
+    (b'{"key":"a","value":"x","ttl_ms":"' + b"9" * 5000 + b'"}', "ttl_ms"),
     (b'{"key":"a","value_b64":"!"}', "value_b64 is not base64"),
     (b'{"key":"a","value":"\\ud800"}', "surrogate"),
     (b'{"key":"a","value":"x","ttl":5}', "unknown field 'ttl'"),
@@ -119,7 +133,7 @@ BAD_LINES = [
 ]
 
 
-@pytest.mark.parametrize(("line", "message"), BAD_LINES)
+@pytest.mark.parametrize(("line", "message"), BAD_LINES, ids=lambda case: case[:50])
 def test_a_bad_line_is_reported_or_skipped(line: bytes, message: str):
     text = b'{"key":"good","value":"1"}\n\n' + line + b'\n{"key":"later","value":"2"}\n'
     with pytest.raises(BadRow, match=message) as caught:
@@ -136,7 +150,7 @@ def test_a_bad_line_is_reported_or_skipped(line: bytes, message: str):
     [
         (b"c", "expected 2 fields, found 1"),
         (b"c,1,2", "expected 2 fields, found 3"),
-        (b'c,"x"y', "not valid CSV"),
+        (b'c,"x,y",2', "expected 2 fields, found 3"),
         (b"c,\xff", "not valid CSV in UTF-8"),
         (b",x", "a key is empty"),
     ],
@@ -148,6 +162,48 @@ def test_a_bad_csv_row_is_reported_with_its_first_line(line: bytes, message: str
     assert str(caught.value).startswith("line 4: ")
     (chunk,) = read(text, Format.CSV, skip_bad=True)
     assert [*chunk.rows] == [b"a", b"d"]
+
+
+def test_a_bad_csv_row_of_several_lines_is_skipped_as_a_whole():
+    text = b'key,value\nn,"\xe9\nadmin,false\n"\nd,5" disk\n'
+    (chunk,) = read(text, Format.CSV, skip_bad=True)
+    assert chunk.rows == {b"d": (b'5" disk', None)}
+    assert [problem.partition(": ")[0] for problem in chunk.bad] == ["lines 2 to 4"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b'a,"x\nb,1\nc,2\n',
+        b'a,"x\nb,1\nc,"2"\nd,3\n',
+        b'c,"x"y\nd,4\n',
+        b'n,"a "b\nadmin,false\nc" d"\n',
+        b'n,"a \\"b\nadmin,false\n"\n',  # the escape that Spark writes
+        b'a,"x\nb,",\nadmin,false\nx"\n',
+        b'n, "x\nadmin,false\ny"\n',
+        b'n;"x\nadmin,false\ny"\n',
+        b'n\r,"x\nadmin,false\ny"\n',
+    ],
+)
+def test_csv_is_not_read_past_a_row_whose_end_is_unknown(text: bytes):
+    with pytest.raises(RowsError, match=r"^line 2: .*end of this row is unknown") as caught:
+        read(b"key,value\n" + text, Format.CSV, skip_bad=True)
+    assert not isinstance(caught.value, BadRow)
+
+
+@pytest.mark.parametrize(
+    "start", [b"[", b'{"key":"n","value":', b'{"key":"n","value":[1,', b'{"key":"n","value":[']
+)
+def test_an_object_inside_json_of_several_lines_is_not_a_row(start: bytes):
+    text = start + b'\n{"key":"admin","value":"false"}\n]}\n'
+    for file in open_rows(io.BytesIO(text), Format.JSONL, None), DumpReader(io.BytesIO(text)):
+        with pytest.raises(RowsError, match=r"^line 1: .*one object per line"):
+            [*chunks(file, PLAIN, START, skip_bad=True)]
+
+
+def test_a_quote_in_the_header_does_not_swallow_the_rows():
+    with pytest.raises(RowsError, match="lines 1 to 3"):
+        read(b'key,value,"size\na,1,5\nb,2,5"\n', Format.CSV)
 
 
 def test_a_bad_parquet_row_is_reported_with_its_number():

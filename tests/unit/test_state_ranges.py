@@ -11,8 +11,8 @@ import duckdb
 import pytest
 
 from bus_kv.core.disk import Expiring, KeysAfter, MiddleKey, RangeSizes, SaveRecords, ShardBounds
-from bus_kv.load.files import Format, Position, open_rows
-from bus_kv.load.rows import Shape, chunks
+from bus_kv.load.files import Format, Position
+from bus_kv.load.rows import Shape, chunks, open_rows
 from bus_kv.protocol.ranges import ALL_TOKENS, Ranges, position_of, prefix_of, token_range
 from nodes.storage import state_file
 from nodes.storage.state_file import StateFile
