@@ -9,6 +9,8 @@ import base64
 import io
 import json
 import math
+import re
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 import cbor2
@@ -35,6 +37,8 @@ INT64_MIN, UINT64_MAX = -(1 << 63), (1 << 64) - 1
 _ENCODERS: dict[str, Callable[[Any], bytes]] = {"json": msgspec.json.encode, "cbor": cbor2.dumps}
 _PLAIN_KINDS = ("VARCHAR", "BLOB", "BIGINT", "INTEGER", "BOOLEAN")
 """Types whose Python values need no conversion."""
+_NOT_IN_ARROW = re.compile(r"\b(UHUGEINT|BIT|BIGNUM|TIME WITH TIME ZONE)\b")
+"""DuckDB exports these types with an overflow, in its internal form, or without the offset."""
 
 
 def pages(db: DuckDBPyConnection, text: str, sql: Sql) -> Iterator[bytes]:
@@ -66,6 +70,11 @@ def pages(db: DuckDBPyConnection, text: str, sql: Sql) -> Iterator[bytes]:
 
 def _arrow_chunks(relation: Any, sql: Sql, room: int) -> Iterator[bytes]:
     """Yield the result as one Arrow IPC stream, in chunks of `room` bytes."""
+    kinds = ["::VARCHAR" if _NOT_IN_ARROW.search(str(kind)) else "" for kind in relation.types]
+    if any(kinds):
+        names = [name.replace('"', '""') for name in relation.columns]
+        casts = [f'#{at + 1}{kinds[at]} AS "{name}"' for at, name in enumerate(names)]
+        relation = relation.project(", ".join(casts))
     batches = relation.to_arrow_reader(ROWS_PER_BATCH)
     sink, count = io.BytesIO(), 0
     with pa.ipc.new_stream(sink, batches.schema) as writer:
@@ -151,7 +160,7 @@ def _iso(timestamp: str) -> str:
     whole, fraction = f"split_part({text}, '.', 1)", f"split_part({text}, '.', 2)"
     digits = f"greatest((length({fraction}) + 2) // 3 * 3, 3)::INTEGER"
     iso = f"replace({whole}, ' ', 'T') || '.' || rpad({fraction}, {digits}, '0') || 'Z'"
-    return f"CASE WHEN isfinite({timestamp}) THEN {iso} ELSE {text} END"
+    return f"CASE WHEN isfinite({timestamp}) AND year({timestamp}) > 0 THEN {iso} ELSE {text} END"
 
 
 def _is_nested(kind: str) -> bool:
@@ -160,12 +169,18 @@ def _is_nested(kind: str) -> bool:
 
 def _wire(value: Any, is_json: bool) -> Any:
     if is_json and value is not None:
-        return json.loads(value, parse_int=_int, parse_constant=str)
+        return json.loads(value, parse_int=_int, parse_float=_float, parse_constant=str)
     if isinstance(value, int) and not isinstance(value, bool):
         return _int(value)
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     return value if isinstance(value, bool | float | str | bytes | None) else str(value)
+
+
+def _float(text: str) -> float | str:
+    """Return a float if it has all the digits of the number, and otherwise the text."""
+    number = float(text)
+    return number if Decimal(repr(number)) == Decimal(text) else text
 
 
 def _int(value: str | int) -> int | str:

@@ -127,6 +127,8 @@ def test_a_select_returns_columns_and_rows(
         ("[1, NULL, 3]", [1, None, 3]), ("{'a': {'b': [true]}}", {"a": {"b": [True]}}),
         ("MAP {1: 'a'}", {"1": "a"}), ("[18446744073709551616]", ["18446744073709551616"]),
         ("['nan'::DOUBLE]", ["NaN"]), ("['\\xAA'::BLOB]", ["\\xAA"]), ("NULL::INTEGER[]", None),
+        ("[12345678901234567.89, 1.5]", ["12345678901234567.89", 1.5]), ("[0.1::DOUBLE]", [0.1]),
+        ("TIMESTAMP '0044-03-15 (BC) 10:00:00'", "0044-03-15 (BC) 10:00:00"),
         ("'{\"a\": 1}'::JSON", '{"a": 1}'), ("row(1, 'a')", [1, "a"]), ("'a'::ENUM('a', 'b')", "a"),
     ],
 )  # fmt: skip
@@ -134,6 +136,17 @@ def test_every_type_has_a_value_on_the_wire(state: State, expression: str, value
     [row] = run(state, f"SELECT {expression} AS x")[1]
     assert row == [value]
     assert type(row[0]) is type(value)
+
+
+def test_a_type_that_arrow_lacks_becomes_text(state: State) -> None:
+    text = (
+        f'SELECT {2**128 - 1}::UHUGEINT AS "a""", \'101\'::BIT AS b, [5::BIGNUM] AS c, '
+        "'10:00:00+02'::TIME WITH TIME ZONE AS d, sum(1) AS e"
+    )
+    (body,) = answer(state, text, codec="cbor", is_arrow=True).rows
+    assert pa.ipc.open_stream(decode_body(body)[1]["arrow"]).read_all().to_pylist() == [
+        {'a"': str(2**128 - 1), "b": "101", "c": "[5]", "d": "10:00:00+02", "e": 1}
+    ]
 
 
 def test_timestamp_texts_sort_by_time(state: State) -> None:
