@@ -35,7 +35,7 @@ PATIENCE_S = 60.0
 STOP_S = 30.0
 """How long a stopped follower may take to apply the last changes."""
 STALL_S = 2.0
-"""After a round of this length a follower may have missed a marker. An idle round takes half a second."""
+"""A follower that was behind for this long may have missed a marker. An idle read takes half a second."""
 KEYS_MIN = 100_000
 """A follower also compares its keys when they have doubled, and exceed this number. That drops the expired ones."""
 EXPIRY_LAG_MS = 5000
@@ -78,27 +78,36 @@ class BucketCopy:
                     bar.task_ids[0], completed=count, total=count + self.bucket.pending,
                     description=f"{self.rows:,} rows, {self.rows / self.seconds:,.0f} rows/s",
                 )  # fmt: skip
-        if not self.follow:
-            return
+        if self.follow:
+            await self._follow(db, started_s)
+
+    async def _follow(self, db: Client, started_s: float) -> None:
         self._stop_on_signals()
-        self.call.out.warning(
-            f"caught up with bucket {self.bucket.name} after {self.rows:,} rows; following its "
-            "changes until Ctrl-C"
-        )
-        keys_max, has_stalled = max(2 * len(self._keys), KEYS_MIN), False
+        keys_max, is_announced = max(2 * len(self._keys), KEYS_MIN), False
+        stalled_at_s = started_s + STALL_S
         while True:
             # Only a read that begins after the signal has seen every earlier write.
-            stop_timer, round_s = self._stop_timer, perf_counter()
+            stop_timer = self._stop_timer
             await self._copy_chunk(db)
-            has_stalled |= perf_counter() - round_s > STALL_S
             if not self.bucket.is_caught_up:
                 continue
             if stop_timer:
                 stop_timer.cancel()  # the comparison takes as long as the bucket is large
                 break
-            if has_stalled or len(self._keys) > keys_max:
+            now_s = perf_counter()
+            if now_s > stalled_at_s or len(self._keys) > keys_max:
                 await self._with_retries(lambda: self._delete_vanished(db))
-                keys_max, has_stalled = max(2 * len(self._keys), KEYS_MIN), False
+                keys_max = max(2 * len(self._keys), KEYS_MIN)
+                # The changes that waited meanwhile get as much time again. Otherwise comparisons could repeat forever.
+                stalled_at_s = now_s + 2 * (perf_counter() - now_s) + STALL_S
+                continue
+            stalled_at_s = now_s + STALL_S
+            if not is_announced:
+                is_announced = True
+                self.call.out.warning(
+                    f"caught up with bucket {self.bucket.name} after {self.rows:,} rows; following "
+                    "its changes until Ctrl-C"
+                )
         await self._with_retries(lambda: self._delete_vanished(db))
         self.seconds = perf_counter() - started_s
 
