@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import BusKVError, ShardUnavailable, from_body
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, Knobs
-from bus_kv.protocol.codec import decode_cbor
+from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.requests import OPERATIONS
 from bus_kv.routing.pending import Retried
 
@@ -46,6 +46,13 @@ class Call(Retried):
     collector: Collector | None = None
     """Set if the call is atomic and went directly to its group."""
     is_cancelled: bool = False
+    next_slice: str = ""
+    """Set while an attempt fetches a reply that is larger than a message."""
+    slices: bytes = b""
+
+    @property
+    def next_body(self) -> bytes:
+        return encode_cbor({"slice": self.next_slice}) if self.next_slice else self.body
 
     @property
     def is_read(self) -> bool:
@@ -60,8 +67,18 @@ class Call(Retried):
         return self.attempt_ns
 
     def decode_reply(self, body: bytes) -> dict[str, Any] | BusKVError:
-        """Return the fields of a reply, or its error. Raises one of UNREADABLE."""
+        """Return the fields of a reply, or its error. Both are incomplete if `next_slice` is set afterwards.
+
+        Raises one of UNREADABLE.
+        """
         fields = decode_cbor(body)
+        if self.next_slice and "code" in fields:  # only reads come in slices, so a retry is safe
+            self.next_slice = ""
+            return ShardUnavailable(f"a large reply was interrupted: {fields['message']}")
+        self.slices = self.slices + fields["data"] if self.next_slice else b""
+        self.next_slice = fields.get("slice") or ""
+        if self.slices and not self.next_slice:
+            fields = decode_cbor(self.slices)
         if "code" in fields:
             return from_body(fields)
         if "results" in fields:

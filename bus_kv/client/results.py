@@ -121,10 +121,10 @@ class Entry:
         """Convert a wire result, or raise its error."""
         if "code" in fields:
             raise from_body(fields)
-        version = fields.get("version")
+        version, read = fields.get("version"), fields.get("read")
         return cls(
             fields["key"], fields.get("value"), version and (version[0], version[1]),
-            fields.get("expires_at"),
+            fields.get("expires_at"), read and ReadState(read["epoch"], read["seq"], read["age_ms"]),
         )  # fmt: skip
 
     @property

@@ -372,7 +372,7 @@ class Session(Router):
                 call.node = next(iter(self.peers.select(nodes, call.body, 1, now_ns)), "")
             subject = self._verb_subject(call.verb, call.node, call.body)
         self.peers[call.node].on_chosen(now_ns)
-        correlation = self._request(subject, call.body, call.trace)
+        correlation = self._request(subject, call.next_body, call.trace)
         self._calls[correlation] = call
         self._call_timeouts.start(correlation, now_ns + call.next_timeout_ns)
 
@@ -385,7 +385,9 @@ class Session(Router):
         except UNREADABLE:
             return
         call = self._end_call_attempt(correlation, now_ns, has_reply=reply is not None)
-        if isinstance(reply, dict):
+        if reply is not None and call.next_slice:
+            self._send_call(call, now_ns)
+        elif isinstance(reply, dict):
             self._finish_call(call, reply)
         elif reply is None and call.to_coordinator:
             reason = "no coordinator answers: start one (bus-kv serve coordinator)"
@@ -419,6 +421,7 @@ class Session(Router):
     def _retry_call(self, call: Call, failure: BusKVError, now_ns: int) -> None:
         """Schedule a retry if the failure and the deadline allow one. Otherwise fail the call."""
         call.note_failure(failure)
+        call.next_slice = ""
         retry_ns = now_ns + call.pause_ns(failure, self._knobs)
         is_repeatable = call.is_read or not call.to_coordinator
         if is_repeatable and failure.retriable and retry_ns < call.deadline_ns:

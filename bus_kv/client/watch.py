@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self
 from zlib import crc32
 
-from bus_kv.errors import BusKVError
+from bus_kv.errors import BusKVError, CursorTooOld
 from bus_kv.protocol.shard_map import NodeState
 from bus_kv.protocol.watch import Cursor
 
@@ -103,7 +103,7 @@ class Watch:
 
     @property
     def is_current(self) -> bool:
-        """Whether all initial values have been delivered."""
+        """Whether all initial values have been delivered. It is true with the last, or after `await` if none exists."""
         return self._has_values and not any(change.time_ms is None for change in self._received)
 
     def __await__(self) -> Generator[Any, Any, Self]:
@@ -111,7 +111,7 @@ class Watch:
         return self._begin().__await__()
 
     async def _begin(self) -> Self:
-        if not self._cursor:
+        while not (self._received or self._has_values):
             await self._poll(0)
         return self
 
@@ -120,12 +120,21 @@ class Watch:
 
     async def __anext__(self) -> Change:
         while (change := self.take()) is None:
-            await self._poll(WAIT_MS)
+            try:
+                await self._poll(WAIT_MS)
+            except CursorTooOld:
+                if not self._received:
+                    raise
+                # The error's cursor is past this change. The next poll fails again.
+                return self._deliver()
         return change
 
     def take(self) -> Change | None:
-        """Return the next change if it has already arrived."""
-        self._delivered = self._received.popleft() if self._received else None
+        """Return the next change if it has already arrived. An initial value waits until `is_current` is known."""
+        return self._deliver() if len(self._received) > (0 if self._has_values else 1) else None
+
+    def _deliver(self) -> Change:
+        self._delivered = self._received.popleft()
         return self._delivered
 
     async def fetch(self, wait_ms: int = WAIT_MS) -> list[Change]:
@@ -149,7 +158,9 @@ class Watch:
             for c in answer["changes"]
         ]  # fmt: skip
         reply.last = changes[-1] if changes else None
-        self._received, self._delivered, self._cursor = deque(changes), None, reply.after
+        self._delivered = self._delivered if self._received else None
+        self._received += changes
+        self._cursor = reply.after
         self._has_values, self.lag_ms = answer["current"], answer["lag_ms"]
 
     async def _send(self, fields: dict[str, Any]) -> dict[str, Any]:

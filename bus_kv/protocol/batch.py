@@ -603,8 +603,9 @@ class Sizes:
 
     @cached_property
     def value(self) -> int:
-        """Largest value."""
-        return self.batch - knobs.KEY_BYTES_MAX - OPERATION_BYTES - ENVELOPE_BYTES
+        """Largest value. A published change has it beside a percent-encoded key, and a page beside two keys."""
+        in_batch = self.batch - knobs.KEY_BYTES_MAX - OPERATION_BYTES - ENVELOPE_BYTES
+        return min(in_batch, self.message - 3 * knobs.KEY_BYTES_MAX)
 
     @cached_property
     def operations(self) -> int:

@@ -131,10 +131,30 @@ class InfoRequest:
     """The start of the oldest sample that `samples` returns, in seconds since the Unix epoch."""
 
 
+SLICE_NUMBERS = range(10**18, 4 * 10**18)
+"""The numbers of replies that are larger than a message. Release 0.2.0 has small ones, which a client could guess."""
+
+
+@dataclass(slots=True)
+class SliceRequest:
+    """A request for the bytes from `start` on of a reply of `size` bytes, which `node` keeps under `number`."""
+
+    node: str
+    number: int
+    start: int
+    size: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.node}.{self.number}.{self.start}.{self.size}"
+
+
 PageRequest: TypeAlias = ScanRequest | HistoryRequest
 ShardRequest: TypeAlias = PageRequest | ReceiptRequest
 """Requests that a gateway forwards without batching."""
-Request: TypeAlias = DataRequest | ShardRequest | ChangesRequest | SqlRequest | InfoRequest
+Request: TypeAlias = (
+    DataRequest | ShardRequest | ChangesRequest | SqlRequest | InfoRequest | SliceRequest
+)
 
 
 # ---- the fields of each verb ----
@@ -280,6 +300,10 @@ class _Sql(_Fields):
     format: Annotated[str, Meta(pattern=r"^(rows|arrow)\Z")] = "rows"
 
 
+class _Slice(_Fields):
+    slice: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\.[1-3][0-9]{18}(\.[0-9]{1,10}){2}\Z")]
+
+
 class _Samples(_Fields):
     since_s: _Number = 0
 
@@ -316,6 +340,7 @@ _EXPECTED = {
     "format": "rows or arrow",
     "by": "a decimal integer",
     "cursor": "the cursor of the previous page",
+    "slice": "the slice of the previous reply",
 }
 """Descriptions for error messages, where msgspec's own would not help a user."""
 
@@ -356,6 +381,9 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
         raise UnknownVerb(f"there is no verb {verb!r}; the verbs are {', '.join(VERBS)}")
     keyspace, consistency, request_id = parse_common(body, verb)
     fields = _without(body, *_Common.__struct_fields__)
+    if "slice" in fields:
+        node, *numbers = _read(fields, _Slice, "a request for a slice").slice.split(".")
+        return SliceRequest(node, *map(int, numbers))
     match verb:
         case "scan":
             return _scan(_read(fields, _Scan, verb), keyspace, consistency)

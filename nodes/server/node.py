@@ -35,6 +35,7 @@ from bus_kv.protocol.requests import (
     VERBS,
     DataRequest,
     InfoRequest,
+    SliceRequest,
     SqlRequest,
     parse_request,
 )
@@ -61,6 +62,7 @@ from nodes.server.pauses import Pauses
 from nodes.server.presence import Presence, Suspicions
 from nodes.server.requests import Requests
 from nodes.server.scope import Scope
+from nodes.server.slices import Slices
 from nodes.server.sql import SqlGateway
 from nodes.server.takeover import Takeover
 from nodes.server.transactions import Transactions
@@ -95,7 +97,8 @@ class NodeMachine(Context):
         self._subscriptions = Subscriptions(self)
         self.membership = Membership(self, self.transport, self._subscriptions, self.beat)
         self.takeover = Takeover(self, self.membership, self.beat)
-        self.requests = Requests(self)
+        self._slices = Slices(self, self.transport)
+        self.requests = Requests(self, self._slices)
         self.suspicions = Suspicions(self)
         self.sql = SqlGateway(self, self._map_reader)
         self.gateway = Gateway(self, self.requests)
@@ -120,7 +123,7 @@ class NodeMachine(Context):
             self._presence, self._map_reader, self.gateway, self.sql, self.membership.snapshots,
             self.membership, self.requests, self.replicas, self.suspicions, self._transactions,
             self._uploads, self._subscriptions, self._hand_overs, self._watches,
-            self.sql.source, self.sql.results, pauses,
+            self.sql.source, self.sql.results, pauses, self._slices,
         ]  # fmt: skip
         self._logged_roles: dict[str, tuple[Status, int]] = {}
         """Group -> the status and epoch that were last logged for the operator."""
@@ -312,6 +315,8 @@ class NodeMachine(Context):
             return reply(error)
         if isinstance(request, InfoRequest):
             return self._describe_cluster(request, scope, reply)
+        if isinstance(request, SliceRequest):
+            return self._slices.fetch(request, reply_to.codec, reply)
         if isinstance(request, ChangesRequest):
             return self._watches.start(request, reply_to)
         if isinstance(request, SqlRequest):

@@ -92,6 +92,7 @@ if TYPE_CHECKING:
 
     from bus_kv.protocol.shard_map import Keyspace, ShardMap
     from nodes.server.context import Context
+    from nodes.server.slices import Slices
 
 REPLY_OVERHEAD_BYTES = 64
 """Upper bound of the framing of one reply in a shared message."""
@@ -104,8 +105,8 @@ _FIELDS = {
 
 
 class Requests:
-    def __init__(self, node: Context) -> None:
-        self._node = node
+    def __init__(self, node: Context, slices: Slices) -> None:
+        self._node, self.slices = node, slices
         self.operations = 0
         """Operations admitted in this turn."""
         self.replies: dict[tuple[str, Codec], list[tuple[int, bytes]]] = {}
@@ -326,19 +327,13 @@ class Requests:
 
     def send(self, to: ReplyTo, result: dict[str, Any] | bytes | BusKVError) -> None:
         """Encode a reply and queue it for the end of the turn. The gateway's replies pass here too."""
-        node, body, failure = self._node, None, None
-        if isinstance(result, BusKVError):
-            failure = result
-        elif isinstance(result, bytes):
-            body = result
-        else:
-            room = node.sizes.message - (0 if to.index is None else REPLY_OVERHEAD_BYTES)
-            body = encode_fitting(to.codec, result, room)
-        if body is None:
-            hint = "ask in CBOR" if to.codec is Codec.JSON else "request less data"
-            failure = failure or ValueTooLarge(f"the reply is too big for one message; {hint}")
-            body = encode_body(to.codec, failure.to_body())
-        self._count(to.endpoint, node.now_ns - to.arrived_ns, failure)
+        node = self._node
+        body = self._encode(to, result) if isinstance(result, dict) else result
+        failure = body if isinstance(body, BusKVError) else None
+        if isinstance(body, BusKVError):
+            body = encode_body(to.codec, body.to_body())
+        is_delivered = failure is None or "slice" in failure.detail
+        self._count(to.endpoint, node.now_ns - to.arrived_ns, None if is_delivered else failure)
         if to.subject and to.index is not None:
             self.replies.setdefault((to.subject, to.codec), []).append((to.index, body))
         elif to.subject:
@@ -347,6 +342,15 @@ class Requests:
             )
         if to.span is not None:
             node.tracer.end(to.span, result.code if isinstance(result, BusKVError) else "")
+
+    def _encode(self, to: ReplyTo, result: dict[str, Any]) -> bytes | BusKVError:
+        room = self._node.sizes.message - (0 if to.index is None else REPLY_OVERHEAD_BYTES)
+        if body := encode_fitting(to.codec, result, room):
+            return body
+        if to.endpoint != "shard":
+            return self.slices.offer(to.codec, result, "the reply")
+        hint = "ask in CBOR" if to.codec is Codec.JSON else "request less data"
+        return ValueTooLarge(f"the reply is too big for one message; {hint}")
 
     def take_replies(self) -> list[Publish]:
         """Pack this turn's replies into as few messages as possible."""
@@ -541,25 +545,29 @@ def _readable(result: Any, batch: Batch, shards: list[str], node: str) -> Any:
 def encode_fitting(codec: Codec, result: dict[str, Any], bytes_max: int) -> bytes | None:
     """Encode a reply in at most `bytes_max` bytes, or return None if that is impossible.
 
-    Pages are shortened, and values are dropped from a batch. The results of writes always stay.
+    Pages are shortened, and values are dropped from a batch, both in `result` itself. The results of writes stay.
     """
     while len(body := encode_body(codec, result)) > bytes_max:
         items, versions = result.get("items", ()), result.get("versions", ())
         if "cursor" in result and len(items) > 1:
             half = len(items) // 2
-            result = {"items": items[:half], "cursor": cursor_at(items[half]["key"])}
+            result |= {"items": items[:half], "cursor": cursor_at(items[half]["key"])}
         elif len(versions) > 1:
             kept = versions[: len(versions) // 2]
             epoch, seq = kept[-1]["version"]
-            result = {**result, "versions": kept, "cursor": f"{epoch}.{seq}"}
+            result |= {"versions": kept, "cursor": f"{epoch}.{seq}"}
         elif not _drop_large_values(result.get("results", []), codec):
             return None
     return body
 
 
 def _drop_large_values(results: list[dict[str, Any]], codec: Codec) -> bool:
-    """Drop the second half of a batch's largest values. Return whether there were any."""
-    sizes = [(len(r["value"]), i) for i, r in enumerate(results) if r.get("value") is not None]
+    """Drop the second half of a batch's largest values. Return whether there were any. A get repeats its key too."""
+    sizes = [
+        (len(r.get("key", b"")) + len(r.get("value") or b""), i)
+        for i, r in enumerate(results)
+        if "key" in r or r.get("value") is not None
+    ]
     if not sizes:
         return False
     hint = "ask for it alone" if codec is Codec.CBOR else "ask for it alone, or in CBOR"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
@@ -9,6 +10,7 @@ from bus_kv.core.disk import EntryRow, Truncation
 from bus_kv.core.machine import Effect, Publish, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_cbor, encode_json
+from bus_kv.protocol.requests import SLICE_NUMBERS
 from nodes.replication.local_log import Status
 from nodes.server.context import Context, TimedComponent
 
@@ -26,8 +28,10 @@ REQUEST_TIMEOUT_NS = 10 * SECOND_NS
 NOTICE_BYTES = 1 << 10
 """Upper bound of the size of one notice."""
 
-KEPT_MAX = 4
-"""The number of oversized replies that are kept. If one is gone, the other node repeats its request."""
+KEPT_NS = 30 * SECOND_NS
+KEPT_MIN = 4
+"""Oversized replies are kept this long. Beyond this number, they take at most `parked_bytes_max`. If one is gone, its
+reader repeats the request."""
 
 
 class Transport:
@@ -39,9 +43,8 @@ class Transport:
         """Messages from the local primaries to their backups."""
         self._calls: dict[int, tuple[int, OnReply]] = {}
         """Requests to other nodes: correlation -> (deadline, callback), oldest first."""
-        self._kept: dict[int, bytes] = {}
-        """Oversized replies that wait to be fetched, by number."""
-        self._count = 0
+        self._kept: dict[int, tuple[int, bytes]] = {}
+        """Oversized replies that wait to be fetched: number -> (end of its time, reply), oldest first."""
 
     def send(self, node: str, fields: dict[str, Any]) -> None:
         """Queue a notice, such as an acknowledgement. It replaces an earlier one of the same type and group."""
@@ -79,6 +82,8 @@ class Transport:
 
     def take_messages(self) -> list[Effect]:
         """Return this turn's messages to other nodes."""
+        while self._kept and next(iter(self._kept.values()))[0] <= self._node.now_ns:
+            del self._kept[next(iter(self._kept))]
         effects, self._appends = self._appends, []
         notices, self._notices = self._notices, {}
         for node, queued in notices.items():
@@ -91,24 +96,35 @@ class Transport:
 
     # ---- replies that are larger than a message ----
 
-    # This happens only after the NATS server's max_payload was reduced. A replica that lacks an older, larger entry
-    # still has to catch up.
+    # A large value may come with a watch's segments, or in JSON for a client (slices.py). And after the NATS server's
+    # max_payload was reduced, a replica that lacks an older, larger entry still has to catch up.
 
     def fitting(self, body: bytes) -> bytes:
         """Return the reply if it fits into a message, or else a reference for `fetch_large`."""
         if len(body) <= self._node.sizes.message:
             return body
-        self._count += 1
-        self._kept[self._count] = body
-        if len(self._kept) > KEPT_MAX:
-            del self._kept[next(iter(self._kept))]
-        where = {"node": self._node.config.id, "number": self._count, "bytes": len(body)}
+        where = {"node": self._node.config.id, "number": self.keep(body), "bytes": len(body)}
         return encode_cbor({"type": "large", **where})
+
+    def keep(self, body: bytes) -> int:
+        """Store a reply and return its number, which is all that a reader needs. So it cannot be guessed.
+
+        Equal replies have the same number, and take memory once.
+        """
+        node, kept = self._node, self._kept
+        digest = blake2b(body, key=node.config.secret, person=b"reply", digest_size=16).digest()
+        number = SLICE_NUMBERS[int.from_bytes(digest) % len(SLICE_NUMBERS)]
+        kept.pop(number, None)
+        kept[number] = (node.now_ns + KEPT_NS, body)
+        excess = sum([len(reply) for _, reply in kept.values()]) - node.knobs.parked_bytes_max
+        while excess > 0 and len(kept) > KEPT_MIN:
+            excess -= len(kept.pop(next(iter(kept)))[1])
+        return number
 
     def on_piece_wanted(
         self, fields: dict[str, Any], reply: Callable[[dict[str, Any]], None]
     ) -> None:
-        body, start = self._kept.get(fields["number"], b""), fields["from"]
+        (_, body), start = self._kept.get(fields["number"], (0, b"")), fields["from"]
         reply({"type": "piece", "piece": body[start : start + self._node.sizes.entry]})
 
     def fetch_large(

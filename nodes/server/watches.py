@@ -21,9 +21,8 @@ from bus_kv.errors import (
     MalformedRequest,
     Overloaded,
     ShardUnavailable,
-    ValueTooLarge,
 )
-from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import encode_body
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
 from bus_kv.protocol.shard_map import NodeState, ShardState, changed_records
@@ -66,6 +65,8 @@ LATE_NS = 2 * TICK_NS_MAX
 """A member that is this late with its wake-up counts as silent."""
 PAGES_MAX = 16
 """Each page of values adds a segment. After this many, the changes are read, which joins the segments again."""
+PAGE_BYTES = 6 * KEY_BYTES_MAX
+"""A small message allows one such page per this many bytes. A `Read` has the bound of each segment twice."""
 
 
 class _Leg(NamedTuple):
@@ -173,7 +174,8 @@ class Watches:
         else:
             first = poll.cursor.turn % max(len(begun), 1)
             poll.legs = begun[first:] + begun[:first]
-            if unread and len({*points_of(poll.cursor.segments)}) < len(begun) + PAGES_MAX:
+            pages_max = min(PAGES_MAX, node.sizes.message // PAGE_BYTES)
+            if unread and len({*points_of(poll.cursor.segments)}) < len(begun) + pages_max:
                 poll.legs = []
             poll.legs += unread[:1]
         return self._read_next(poll)
@@ -380,7 +382,7 @@ class Watches:
     def _encode(
         self, poll: _Poll, answer: dict[str, Any] | BusKVError, codec: Codec
     ) -> bytes | BusKVError:
-        """Encode as many changes as fit into a message. JSON may need six bytes for one byte of a value."""
+        """Encode as many changes as fit into a message, but at least one. JSON may inflate a value sixfold."""
         if isinstance(answer, BusKVError):
             return answer
         changes, cursor, lag_ms = answer["changes"], poll.cursor, answer["lag_ms"]
@@ -392,15 +394,13 @@ class Watches:
             reply = {"changes": changes, "cursor": cursor.encode(), "current": is_current}
             if poll.request.cursor in (None, FROM_BEGINNING):
                 reply["from"] = poll.given.encode()
-            body = encode_body(codec, reply | {"lag_ms": lag_ms})
+            reply["lag_ms"] = lag_ms
+            body = encode_body(codec, reply)
             if len(body) <= self._node.sizes.message:
                 return body
             if len(changes) <= 1:
-                name = repr(changes[0]["key"][:60])[1:] if changes else "a change"
-                advice = "watch only the keys (keys_only), ask in CBOR, or skip it with this error's cursor"
-                return ValueTooLarge(
-                    f"{name} is too big for one message: {advice}", cursor=reply["cursor"]
-                )
+                name = repr(changes[0]["key"][:40])[1:] if changes else "the reply"
+                return self._requests.slices.offer(codec, reply, name, cursor=reply["cursor"])
             changes, lag_ms = changes[: len(changes) // 2], max(lag_ms, 1)
             cursor = poll.given.up_to(poll.cursor, changes[-1]["key"], changes[-1]["version"])
 

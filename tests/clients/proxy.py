@@ -5,6 +5,7 @@ Each request with data takes the next fault. The fault "forever" repeats the one
     "lose_request", "lose_reply"   no reply, before or after the cluster has executed the request
     "hold"                         no reply; the cluster gets the request when the test calls `release`
     a code, such as "OVERLOADED"   this failure, without asking the cluster
+    {"code": …, "cursor": …}       the same, with more fields
     {"code": …, "index": 1}        the cluster's reply to a batch, with this failure for one operation
 """
 
@@ -64,7 +65,9 @@ class Proxy:
     async def _reply(self, request: Msg, fault: Any) -> None:
         codec = "json" if request.data.startswith(b"{") else "cbor"
         if isinstance(fault, str) and fault in CODES:
-            fields = CODES[fault]("injected").to_body()
+            fault = {"code": fault}
+        if isinstance(fault, dict) and "index" not in fault:
+            fields = CODES[fault["code"]]("injected").to_body() | fault
             if "requests" in decode(request.data):  # the Python client talks to the primary
                 fields = {"places": [0], "answers": [fields]}
             return await self._client.publish(request.reply, encode(fields, codec))

@@ -8,6 +8,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"log"
 	"os"
 	"sync"
@@ -59,7 +60,7 @@ func answer(c call) fields {
 		if isCondition != (failure.Code == "PRECONDITION_FAILED") {
 			log.Fatal("the wrong errors match those of NATS KV: ", err)
 		}
-		return fields{"error": failure.Code}
+		return shownFailure(failure)
 	} else if err != nil {
 		log.Fatal(err)
 	}
@@ -107,7 +108,20 @@ func execute(c call) (result fields, err error) {
 		revision, err = kv.Touch(ctx, key, c.option())
 	case "incr":
 		sum, err := kv.Incr(ctx, key, c.By, c.option())
-		return fields{"sum": sum}, err
+		return fields{"sum": sum, "digits": fmt.Sprint(sum)}, err
+	case "history":
+		entries, err := kv.History(ctx, key)
+		return fields{"entries": allShown(entries)}, err
+	case "delete_all":
+		reads, deletes := map[string]buskv.Revision{}, []buskv.Op{}
+		for entry, err := range kv.Scan(ctx) {
+			if err != nil {
+				return nil, err
+			}
+			reads[entry.Key()] = entry.Revision()
+			deletes = append(deletes, buskv.Op{Verb: "delete", Key: entry.Key()})
+		}
+		_, err = kv.Txn(ctx, reads, deletes...)
 	case "together":
 		results := make([]fields, len(c.Calls))
 		var running sync.WaitGroup
@@ -160,6 +174,12 @@ func execute(c call) (result fields, err error) {
 			opts = append(opts, buskv.ResumeFrom(c.Cursor))
 		}
 		watcher, err = kv.Watch(context.Background(), cmp.Or(key, string(c.Prefix)+">"), opts...)
+	case "values":
+		var entries []*buskv.Entry
+		for entry := <-watcher.Updates(); entry != nil; entry = <-watcher.Updates() {
+			entries = append(entries, entry)
+		}
+		return fields{"entries": allShown(entries)}, watcher.Err()
 	case "next":
 		for entry := range watcher.Updates() {
 			if entry != nil {
@@ -206,14 +226,23 @@ func shownRevision(revision buskv.Revision) any {
 
 func shown(e *buskv.Entry) fields {
 	if failure, ok := errors.AsType[*buskv.Error](e.Err()); ok {
-		return fields{"error": failure.Code}
+		return shownFailure(failure)
 	}
 	names := map[jetstream.KeyValueOp]string{jetstream.KeyValuePut: "put",
 		jetstream.KeyValueDelete: "delete", jetstream.KeyValuePurge: "expire"}
 	return fields{
 		"key": hex.EncodeToString([]byte(e.Key())), "value": hex.EncodeToString(e.Value()),
 		"revision": shownRevision(e.Revision()), "expires": e.ExpiresAt() != 0,
-		"op": names[e.Operation()], "cursor": e.Cursor(),
+		"op": names[e.Operation()], "cursor": e.Cursor(), "found": e.Found(),
+		"expires_at": e.ExpiresAt(), "time": max(e.Created().UnixMilli(), 0),
+		"shard": e.Info().Shard, "request_id": e.Info().RequestID,
+	}
+}
+
+func shownFailure(e *buskv.Error) fields {
+	return fields{
+		"error": e.Code, "retry": e.Retry, "request_id": e.RequestID, "met": e.Met,
+		"revision": shownRevision(e.Revision), "cursor": e.Cursor, "since": e.Since,
 	}
 }
 

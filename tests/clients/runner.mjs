@@ -14,10 +14,31 @@ function opOf({ call, key, value, by, ttl_ms, revision }) {
   return { op: call, key: bytes(key), value: bytes(value), by, ttl: ttl_ms, previousSeq: revision };
 }
 
-function shown({ keyBytes, value, revision, expiresAt, operation, cursor, error }) {
-  if (error) return { error: error.code };
-  const [key, op] = [hex(keyBytes), OPERATIONS[operation]];
-  return { key, op, value: hex(value), revision: revision ?? null, expires: !!expiresAt, cursor };
+function shown(entry) {
+  if (entry.error) return failure(entry.error);
+  return {
+    key: hex(entry.keyBytes),
+    op: OPERATIONS[entry.operation],
+    value: hex(entry.value),
+    revision: entry.revision ?? null,
+    expires: !!entry.expiresAt,
+    expires_at: entry.expiresAt,
+    cursor: entry.cursor,
+    found: entry.found,
+    time: entry.created?.getTime(),
+    shard: entry.info?.shard,
+    request_id: entry.info?.request_id,
+  };
+}
+
+function failure({ code, retry, revision, info }) {
+  return { ...info, error: code, retry, revision };
+}
+
+async function all(iterable) {
+  const items = [];
+  for await (const item of iterable) items.push(item);
+  return items;
 }
 
 async function execute(c) {
@@ -49,19 +70,23 @@ async function execute(c) {
       return { revision: await kv.update(key, value, c.revision, { ttl, signal }) };
     case "delete":
       return (await kv.delete(key, opts), {});
-    case "incr":
-      return { sum: await kv.incr(key, c.by, opts) };
+    case "incr": {
+      const sum = await kv.incr(key, c.by, opts);
+      return { sum: Number(sum), digits: String(sum) };
+    }
+    case "history":
+      return { entries: (await all(await kv.history({ key }))).map(shown) };
+    case "delete_all": {
+      const deletes = (await all(await kv.keys())).map((key) => ({ op: "delete", key }));
+      return (await kv.txn(await all(kv.scan()), deletes), {});
+    }
     case "touch":
       return { revision: await kv.touch(key, opts) };
-    case "keys": {
-      const keys = [];
-      for await (const key of await kv.keys(filter)) keys.push({ key: hex(key) });
-      return { entries: keys };
-    }
+    case "keys":
+      return { entries: (await all(await kv.keys(filter))).map((key) => ({ key: hex(key) })) };
     case "scan": {
       const [prefix, start, end] = [c.prefix, c.start, c.end].map(bytes);
-      const entries = [];
-      for await (const e of kv.scan({ prefix, start, end, reverse: c.reverse })) entries.push(e);
+      const entries = await all(kv.scan({ prefix, start, end, reverse: c.reverse }));
       return { entries: entries.map(shown) };
     }
     case "batch":
@@ -78,6 +103,14 @@ async function execute(c) {
         resumeFrom: c.cursor,
       });
       return {};
+    case "values": {
+      const entries = [];
+      while (!(entries.length ? entries.at(-1).isUpdate : watcher.isCurrent)) {
+        entries.push((await watcher.next()).value);
+      }
+      if (!watcher.isCurrent) throw new Error("isCurrent and isUpdate differ");
+      return { entries: entries.map(shown) };
+    }
     case "next":
       return shown((await watcher.next()).value);
   }
@@ -87,7 +120,7 @@ async function answer(call) {
   try {
     return await execute(call);
   } catch (error) {
-    if (error instanceof KvError) return { error: error.code };
+    if (error instanceof KvError) return failure(error);
     throw error;
   }
 }

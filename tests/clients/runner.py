@@ -1,7 +1,9 @@
 """Executes the calls of cases.json with the Python client. runner.mjs and runner.go do the same for theirs.
 
 A runner reads one call per line and prints one result per line, both in JSON. Keys and values are in hex. A revision
-is whatever the runner has printed before, and null means absent. A failure is {"error": code}.
+is whatever the runner has printed before, and null means absent. A failure is {"error": code}, with the other
+fields of its body. The call "values" reads a watch until the client marks the end of the initial values. The call
+"delete_all" deletes the entries of a scan in one transaction, and names their keys as the client has returned them.
 """
 
 import asyncio
@@ -29,11 +31,17 @@ def shown(item: Any) -> Fields:
     """Convert an entry, a change or the result of an operation."""
     get = item.get if isinstance(item, dict) else lambda name: getattr(item, name, None)
     if get("code"):
-        return {"error": get("code")}
+        return failure(item)
     return {
         "key": (get("key") or b"").hex(), "value": (get("value") or b"").hex(), "op": get("op"),
         "revision": get("version"), "expires": bool(get("expires_at")), "cursor": get("cursor"),
+        "found": get("found"), "expires_at": get("expires_at"), "time": get("time_ms"),
+        "shard": get("shard"), "request_id": get("request_id"),
     }  # fmt: skip
+
+
+def failure(body: Fields) -> Fields:
+    return {**body, "error": body["code"], "revision": body.get("version")}
 
 
 class Runner:
@@ -46,7 +54,7 @@ class Runner:
             async with asyncio.timeout(call.get("cancel_after_ms", 10**9) / 1000):
                 return await (self.connect if call["call"] == "connect" else self.execute)(call)
         except bus_kv.BusKVError as error:
-            return {"error": error.code}
+            return failure(error.to_body())
         except TimeoutError:  # a cancelled task gets no error from the client
             return {"error": "OUTCOME_UNKNOWN"}
 
@@ -60,7 +68,7 @@ class Runner:
         await self.db.get("any", keyspace=self.keyspace)  # the other clients do this themselves
         return {}
 
-    async def execute(self, call: Fields) -> Fields:
+    async def execute(self, call: Fields) -> Fields:  # noqa: C901  # one branch per call
         db, given = self.db, {**arguments(call), "keyspace": self.keyspace}
         assert db is not None
         operations = [{"op": op["call"], **arguments(op)} for op in call.get("ops", ())]
@@ -76,7 +84,17 @@ class Runner:
             case "touch":
                 return shown(await db.touch(**{"ttl_ms": None, **given}))
             case "incr":
-                return {"sum": (await db.incr(**given)).value}
+                count = await db.incr(**given)
+                return {"sum": count.value, "digits": count.text}
+            case "history":
+                versions = [
+                    shown(past) | {"key": call["key"]} async for past in db.history(**given)
+                ]
+                return {"entries": versions[::-1]}
+            case "delete_all":
+                async with db.transaction(keyspace=self.keyspace) as tx:
+                    async for entry in db.scan(**given):
+                        tx.delete(entry.key, if_version=entry.version)
             case "keys" | "scan":
                 entries = db.scan(**given, keys_only=call["call"] == "keys")
                 return {"entries": [shown(entry) async for entry in entries]}
@@ -92,6 +110,11 @@ class Runner:
             case "watch":
                 values = not call.get("updates_only")
                 self.watch = await db.watch(**given, values=values, since=call.get("cursor"))
+            case "values":
+                told = []
+                while not self.watch.is_current:
+                    told.append(shown(await anext(self.watch)))
+                return {"entries": told}
             case "next":
                 return shown(await anext(self.watch))
         return {}

@@ -8,7 +8,8 @@ A case is a list of steps in an empty keyspace, whose keys from "m" on are in a 
     faults          see tests/clients/proxy.py; "keep" continues those of the previous step
     same_requests   the call sends at least this many requests, all with the same body
     requests_max    the call sends at most this many requests
-    python          fields that replace those of the step for the Python client
+    python, go      fields that replace those of the step for this client
+    last            only this many `entries` at the end of the result are compared
     times           the `calls` of "together" are made this many times
 
 Bytes are text, {"hex": …} or {"repeat": …, "times": …}.
@@ -108,6 +109,8 @@ async def test_case(cluster: Cluster, language: str, runner: Process, case: str)
         result = await ask(runner, call)
         while "skip" in step and matches(result, step["skip"], names):
             result = await ask(runner, call)
+        if "last" in step:
+            result["entries"] = result["entries"][-step["last"] :]
         if "hold" in proxy.faults:
             await until(proxy.is_holding)
         where = f"step {number}: {written}"

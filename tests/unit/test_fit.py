@@ -1,16 +1,20 @@
 """Replies that do not fit into a message."""
 
+import json
+from types import SimpleNamespace
 from typing import Any
 
 import cbor2
 import pytest
 
 from bus_kv.core.disk import Unread
+from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import Codec, encode_cbor
 from nodes.kv.read import read_reply
 from nodes.server.requests import encode_fitting
+from nodes.server.transport import KEPT_NS, Transport
 
 
 def batch(*sizes: int) -> dict[str, Any]:
@@ -38,6 +42,38 @@ def test_the_last_of_the_large_values_are_dropped(sizes: list[int], left: list[i
 
 def test_results_of_writes_are_never_dropped() -> None:
     assert encode_fitting(Codec.CBOR, {"results": [{"version": [1, 1]}] * 1000}, 5000) is None
+
+
+def test_gets_of_long_keys_do_not_fail_the_writes_of_their_batch() -> None:
+    """A reply repeats the key of a get. VALUE_TOO_LARGE for the whole batch would deny that the write was applied."""
+    results = [{"version": [1, 1]}, *[{"key": bytes(1000), "found": False} for _ in range(3)]]
+    body = encode_fitting(Codec.JSON, {"results": results}, 7000)
+    assert body is not None
+    write, *gets = json.loads(body)["results"]
+    assert write == {"version": [1, 1]}
+    assert [get.get("code") for get in gets] == [None, "VALUE_TOO_LARGE", "VALUE_TOO_LARGE"]
+
+
+def test_kept_replies_are_shared_and_bounded_in_size_and_time() -> None:
+    node: Any = SimpleNamespace(
+        now_ns=0, sizes=SIZES, knobs=Knobs(parked_bytes_max=1000),
+        config=SimpleNamespace(secret=b"secret"),
+    )  # fmt: skip
+    transport, bodies = Transport(node), [bytes([i]) * 100 for i in range(12)]
+
+    def kept(numbers: list[int]) -> list[bytes]:
+        replies: list[dict[str, Any]] = []
+        for number in numbers:
+            transport.on_piece_wanted({"number": number, "from": 0}, replies.append)
+        return [reply["piece"] for reply in replies if reply["piece"]]
+
+    numbers = [transport.keep(body) for body in bodies]
+    assert {transport.keep(bodies[-1]) for _ in range(20)} == {numbers[-1]}
+    transport.take_messages()
+    assert kept(numbers) == bodies[2:]
+    node.now_ns = KEPT_NS
+    transport.take_messages()
+    assert kept(numbers) == []
 
 
 SIZES = Sizes(1 << 20)

@@ -5,16 +5,17 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"encoding/json"
 	"fmt"
 	"iter"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
-	"unicode/utf8"
 
+	"github.com/fxamacker/cbor/v2"
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 )
@@ -48,9 +49,16 @@ func Connect(ctx context.Context, nc *nats.Conn, config Config) (*KeyValue, erro
 }
 
 // Error is a failure with a code of REQUESTS.md. A write may have been applied if the code is
-// OUTCOME_UNKNOWN, CONSISTENCY_NOT_MET or INTERNAL. It wraps the error of a context that ended.
+// OUTCOME_UNKNOWN, CONSISTENCY_NOT_MET or INTERNAL, and is applied if it is SUM_TOO_LARGE. It wraps
+// the error of a context that ended.
 type Error struct {
 	Code, Message string
+	Retry         bool     // a later call may succeed
+	RequestID     string   // after OUTCOME_UNKNOWN
+	Met           string   // after CONSISTENCY_NOT_MET: the level that the write has reached
+	Revision      Revision // after CONSISTENCY_NOT_MET and SUM_TOO_LARGE: that of the write
+	Cursor        string   // after CURSOR_TOO_OLD: ResumeFrom(Cursor) skips the gap
+	Since         int64    // after CURSOR_TOO_OLD: all changes from this time on exist (ms since 1970)
 	cause         error
 }
 
@@ -66,18 +74,36 @@ func (e *Error) Is(target error) bool {
 // Revision identifies one write of a key. It is opaque. The zero value means absent.
 type Revision [2]uint64
 
-// Entry is a value, a change, or the result of an operation in Batch or Txn. Key, Value, Revision
-// and Operation are as in NATS KV. ExpiresAt is in milliseconds since 1970, or 0 without a TTL.
-// Cursor resumes a watch: see ResumeFrom. Err is the failure of an operation.
+// Entry is a value, a change, or the result of an operation in Batch or Txn. Key, Value, Revision,
+// Operation and Created are as in NATS KV, but only a change or a past version has a time.
+// ExpiresAt is in milliseconds since 1970, or 0 without a TTL. Cursor resumes a watch: see
+// ResumeFrom. Found says whether the key of an operation existed before it, and Err is its failure.
 type Entry struct{ r *reply }
 
-func (e *Entry) Key() string                     { return e.r.Key + string(e.r.Key_b64) }
-func (e *Entry) Value() []byte                   { return append(e.r.Value_b64, e.r.Value...) }
+func (e *Entry) Key() string                     { return string(e.r.Key) }
+func (e *Entry) Value() []byte                   { return e.r.Value }
 func (e *Entry) Revision() Revision              { return e.r.Version }
 func (e *Entry) Operation() jetstream.KeyValueOp { return operations[e.r.Op] }
 func (e *Entry) ExpiresAt() int64                { return e.r.Expires_at }
 func (e *Entry) Cursor() string                  { return e.r.Cursor }
+func (e *Entry) Found() bool                     { return e.r.Found }
 func (e *Entry) Err() error                      { return e.r.err() }
+func (e *Entry) Info() Info                      { return e.r.Info }
+
+func (e *Entry) Created() (created time.Time) {
+	if e.r.Time != 0 {
+		created = time.UnixMilli(e.r.Time)
+	}
+	return created
+}
+
+// Info holds the other fields of a reply. REQUESTS.md says which reply has which.
+type Info struct {
+	Op, Shard, Node, Consistency string
+	RequestID                    string `cbor:"request_id"`
+	Read                         map[string]int64
+	Details                      map[string]any
+}
 
 var operations = map[string]jetstream.KeyValueOp{
 	"delete": jetstream.KeyValueDelete, "expire": jetstream.KeyValuePurge}
@@ -140,11 +166,16 @@ func (kv *KeyValue) Delete(ctx context.Context, key string, opts ...Option) erro
 	return kv.do(ctx, Op{"delete", key, nil, merge(opts...)}).err()
 }
 
-// Incr adds to a decimal integer and returns the sum. An absent key counts as 0.
+// Incr adds to a decimal integer and returns the sum. An absent key counts as 0. If the sum exceeds
+// an int64, the increment is applied and the error is SUM_TOO_LARGE.
 func (kv *KeyValue) Incr(ctx context.Context, key string, by int64, opts ...Option) (int64, error) {
 	r := kv.do(ctx, Op{"incr", key, nil, merge(merge(opts...), Option{"by": by})})
-	sum, err := json.Number(r.Value).Int64()
-	return sum, cmp.Or(r.err(), err)
+	sum, err := strconv.ParseInt(string(r.Value), 10, 64)
+	if err == nil || r.Code != "" {
+		return sum, r.err()
+	}
+	message := "the increment is applied, but its sum exceeds an int64; get the key"
+	return 0, &Error{Code: "SUM_TOO_LARGE", Message: message, Revision: r.Version, cause: err}
 }
 
 // Touch sets the KeyTTL of a key, or removes it if none is given. An absent key has no revision.
@@ -181,6 +212,29 @@ func (kv *KeyValue) Scan(ctx context.Context, opts ...Option) iter.Seq2[*Entry, 
 	}
 }
 
+// History returns the newest 64 writes of a key, or as many as Option{"limit": n} says, the oldest
+// of them first. If there are none, the error is jetstream.ErrKeyNotFound.
+func (kv *KeyValue) History(ctx context.Context, key string, opts ...Option) ([]*Entry, error) {
+	body, versions := merge(Option{"limit": 64}, merge(opts...), field("key", key)), []*reply{}
+	limit, _ := strconv.Atoi(fmt.Sprint(body["limit"]))
+	for body["cursor"] != "" && (len(versions) < limit || len(versions) == 0) {
+		body["limit"] = min(limit-len(versions), 1000)
+		page := kv.call(ctx, "history", body)[0]
+		if page.Code != "" {
+			return nil, page.err()
+		}
+		for _, version := range page.Versions {
+			version.Key = page.Key
+		}
+		versions, body["cursor"] = append(versions, page.Versions...), page.Cursor
+	}
+	if len(versions) == 0 {
+		return nil, jetstream.ErrKeyNotFound
+	}
+	slices.Reverse(versions)
+	return entries(versions), nil
+}
+
 // Batch executes independent operations in one request. Check Err of each result.
 func (kv *KeyValue) Batch(ctx context.Context, ops ...Op) []*Entry {
 	return entries(kv.call(ctx, "batch", nil, ops...))
@@ -198,16 +252,18 @@ func (kv *KeyValue) Txn(ctx context.Context, reads map[string]Revision, ops ...O
 }
 
 // KeyWatcher delivers the changes of a Watch. Updates is closed after Stop or a failure, and Err
-// then returns the reason.
+// then returns the reason. Lag is how far the latest reply was behind the newest change.
 type KeyWatcher struct {
 	ctx     context.Context
 	end     context.CancelCauseFunc
 	updates chan *Entry
+	lagMs   atomic.Int64
 }
 
 func (w *KeyWatcher) Updates() <-chan *Entry { return w.updates }
 func (w *KeyWatcher) Stop() error            { w.end(nil); return nil }
 func (w *KeyWatcher) Err() error             { return context.Cause(w.ctx) }
+func (w *KeyWatcher) Lag() time.Duration     { return time.Duration(w.lagMs.Load()) * time.Millisecond }
 
 // Watch follows one key, or a prefix if keys ends in ">". As in NATS KV, it delivers the current
 // values, then nil, then every change. An expiry is a KeyValuePurge. It outlasts any outage.
@@ -224,11 +280,14 @@ func (kv *KeyValue) Watch(ctx context.Context, keys string, opts ...Option) (*Ke
 		return nil, page.err()
 	}
 	ctx, end := context.WithCancelCause(ctx)
-	w := &KeyWatcher{ctx, end, make(chan *Entry)}
+	w := &KeyWatcher{ctx: ctx, end: end, updates: make(chan *Entry)}
 	go func() {
 		defer close(w.updates)
 		for isInitial := body["values"] == true; ctx.Err() == nil; {
 			changes := entries(page.Changes)
+			if page.Code == "" {
+				w.lagMs.Store(page.Lag_ms)
+			}
 			if isInitial && page.Current {
 				changes, isInitial = append(changes, nil), false
 			}
@@ -255,21 +314,25 @@ func (kv *KeyValue) Watch(ctx context.Context, keys string, opts ...Option) (*Ke
 	return w, nil
 }
 
-// ---- Requests. The rules L1 to L6 are in ../DESIGN.md. ----
+// ---- Requests. The rules L1 to L8 are in ../DESIGN.md. ----
 
 var indefinite = []string{"OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL"}
 var invalid = []string{"MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"}
 var final = slices.Concat(invalid, indefinite, []string{"", "PRECONDITION_FAILED", "CONFLICT"})
 
-// reply is a reply or one of its items. The names match the JSON fields.
+// encoder sorts the fields, so that each attempt has the same bytes.
+var encoder, _ = cbor.EncOptions{Sort: cbor.SortBytewiseLexical}.EncMode()
+
+// reply is a reply, one of its items, or a failure. The names match the fields of REQUESTS.md.
 type reply struct {
-	Error
-	Op, Key, Value, Cursor, From string
-	Key_b64, Value_b64           []byte
-	Version                      Revision
-	Expires_at                   int64
-	Retry, Found, Current        bool
-	Results, Items, Changes      []*reply
+	Info
+	Code, Message, Met, Cursor, From, Slice string
+	Key, Value, Data                        []byte
+	Version                                 Revision
+	Expires_at, Time, Since, Lag_ms         int64
+	Retry, Found, Current                   bool
+	Results, Items, Changes, Versions       []*reply
+	cause                                   error
 }
 
 // message is one request. Callers may add operations to a shared message until it is sent.
@@ -309,7 +372,7 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 		if op.Verb != "get" {
 			written = append(written, op.Key)
 		}
-		bytes += int64(400 + 6*(len(op.Key)+len(op.Value)))                   // JSON may spend six bytes on one
+		bytes += int64(400 + len(op.Key) + len(op.Value))
 		if cancels, ok := kv.abandoned.Load(op.Key); ok && op.Verb != "get" { // L6
 			for _, cancel := range *cancels.(*[]Option) {
 				if r := kv.call(ctx, "cancel", cancel)[0]; r.Retry {
@@ -346,6 +409,10 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 		case results[i] = <-own[i]:
 		case <-ctx.Done():
 			results[i] = noReply(isWrite, ctx.Err())
+		}
+		if results[i].Code == "OUTCOME_UNKNOWN" {
+			results[i] = new(*results[i]) // other callers may have the same reply
+			results[i].RequestID = m.id
 		}
 	}
 	for i, op := range ops { // L6
@@ -384,7 +451,7 @@ func (kv *KeyValue) send(m, previous *message, body Option) {
 		m.verb, body["ops"] = cmp.Or(m.verb, "batch"), m.ops
 	}
 	for try, inDoubt := 0, false; m.isAwaited(0); try++ {
-		r := kv.attempt(m, body, time.Duration(min(try+1, 2))*time.Second)
+		r := kv.whole(m, body, time.Duration(min(try+1, 2))*time.Second)
 		results, wasInDoubt := r.Results, inDoubt
 		if m.verb != "batch" || r.Code != "" {
 			results = slices.Repeat([]*reply{r}, len(m.results))
@@ -417,15 +484,33 @@ func (m *message) isAwaited(pause time.Duration) bool {
 	})
 }
 
+// whole makes one attempt, and fetches the slices of a reply that is larger than a message (L7).
+func (kv *KeyValue) whole(m *message, body Option, timeout time.Duration) *reply {
+	r, data := kv.attempt(m, body, timeout), []byte{}
+	if r.Slice == "" {
+		return r
+	}
+	for ; r.Slice != ""; data = append(data, r.Data...) {
+		if r = kv.attempt(m, Option{"slice": r.Slice}, timeout); r.Code != "" {
+			return noReply(false, r.err())
+		}
+	}
+	r = &reply{}
+	if err := cbor.Unmarshal(data, r); err != nil {
+		return noReply(false, err)
+	}
+	return r
+}
+
 // attempt sends a message once (L2). It turns the errors of NATS into failures.
 func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *reply {
 	subject := cmp.Or(kv.config.Root, "bkv") + "." + m.verb + "." + cmp.Or(kv.config.Keyspace, "default")
 	if !m.isWrite && (m.verb == "batch" || m.verb == "txn") {
 		subject += ".read" // a read-only user may use only this subject
-	} else if m.verb == "scan" || m.verb == "changes" {
+	} else if m.verb == "scan" || m.verb == "history" || m.verb == "changes" {
 		timeout += 2 * time.Second
 	}
-	data, err := json.Marshal(body) // the same bytes each time, because it sorts the fields
+	data, err := encoder.Marshal(body)
 	if err != nil {
 		return fail("MALFORMED_REQUEST", err.Error(), false)
 	} else if kv.nc.IsClosed() {
@@ -434,7 +519,7 @@ func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *rep
 	before, r := kv.nc.LastError(), &reply{}
 	msg, err := kv.nc.Request(subject, data, timeout)
 	switch after := kv.nc.LastError(); {
-	case err == nil && json.Unmarshal(msg.Data, r) == nil:
+	case err == nil && cbor.Unmarshal(msg.Data, r) == nil:
 		return r
 	case err == nats.ErrNoResponders:
 		return fail("SHARD_UNAVAILABLE", "no node serves "+subject+"; is bus_kv running?", true)
@@ -449,30 +534,25 @@ func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *rep
 }
 
 func fail(code, message string, retry bool) *reply {
-	return &reply{Error: Error{Code: code, Message: message}, Retry: retry}
+	return &reply{Code: code, Message: message, Retry: retry}
 }
 
 func noReply(mayBeApplied bool, cause error) *reply {
+	code, text := "SHARD_UNAVAILABLE", "no reply: "
 	if mayBeApplied {
-		return &reply{Error: Error{"OUTCOME_UNKNOWN", fmt.Sprint("may be applied: ", cause), cause}, Retry: true}
+		code, text = "OUTCOME_UNKNOWN", "may be applied: "
 	}
-	return &reply{Error: Error{"SHARD_UNAVAILABLE", fmt.Sprint("no reply: ", cause), cause}, Retry: true}
+	return &reply{Code: code, Message: fmt.Sprint(text, cause), Retry: true, cause: cause}
 }
 
 func (r *reply) err() error {
 	if r.Code == "" {
 		return nil
 	}
-	return &r.Error
+	return &Error{r.Code, r.Message, r.Retry, r.RequestID, r.Met, r.Version, r.Cursor, r.Since, r.cause}
 }
 
-// field encodes bytes as text if they are UTF-8, and in base64 otherwise.
-func field(name, bytes string) Option {
-	if utf8.ValidString(bytes) {
-		return Option{name: bytes}
-	}
-	return Option{name + "_b64": []byte(bytes)}
-}
+func field(name, bytes string) Option { return Option{name: []byte(bytes)} }
 
 func versionField(name string, revision Revision) Option {
 	if revision == (Revision{}) {

@@ -1,9 +1,10 @@
 // A client for bus_kv, with the names and habits of NATS KV's client.
-// The rules L1 to L6 are in ../DESIGN.md.
+// The rules L1 to L8 are in ../DESIGN.md.
 import { isUtf8 } from "node:buffer";
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { NatsConnection, Payload } from "@nats-io/nats-core";
+import * as cbor from "cborg";
 
 /** Identifies one write of a key. It is opaque: compare it only for equality. */
 export type Revision = string;
@@ -24,7 +25,7 @@ export type Op = WriteOptions & { key: Payload } & (
     | { op: "incr"; by?: number | bigint }
   );
 /** The result of an operation in a batch or transaction. A write has `found` if the key existed. */
-export type Result = { found: boolean; revision?: Revision; value?: Uint8Array; error?: KvError };
+export type Result = Partial<KvEntry> & { found: boolean; error?: KvError };
 /** The range includes `start` and excludes `end`. */
 export type ScanOptions = { prefix?: Payload; start?: Payload; end?: Payload; reverse?: boolean };
 /** `key` is one key, or a prefix followed by ">". `resumeFrom` is the `cursor` of an entry. */
@@ -34,6 +35,7 @@ export type WatchOptions = {
   headers_only?: boolean;
   ignoreDeletes?: boolean;
   resumeFrom?: string;
+  details?: boolean;
 };
 
 type Fields = Record<string, any>;
@@ -42,25 +44,37 @@ type Message = { id: string; isWrite: boolean; ops: Fields[]; waiters: Waiter[];
 /** `open` still takes operations. `newest` resolves when the next message may be sent. */
 type Lane = { open?: Message; newest?: Promise<unknown> };
 
-const INDEFINITE = ["OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL"];
+const INDEFINITE = ["OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL", "SUM_TOO_LARGE"];
 const INVALID = ["MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"];
 const FINAL = [...INVALID, ...INDEFINITE, undefined, "PRECONDITION_FAILED", "CONFLICT"];
 const OPERATIONS: Fields = { delete: "DEL", expire: "PURGE" };
+const CBOR = { ignoreUndefinedProperties: true, mapSorter: undefined };
 
 /** A failure with a code of REQUESTS.md. `definite` means that nothing was or will be written. */
 export class KvError extends Error {
   readonly name = "KvError";
   readonly code: string;
   readonly definite: boolean;
-  constructor({ code, message }: Fields) {
+  /** Whether a later call may succeed. This one has retried until its timeout. */
+  readonly retry: boolean;
+  /** After CONSISTENCY_NOT_MET, the revision of the write. */
+  readonly revision?: Revision;
+  /** The other fields of the failure, such as the `cursor` of CURSOR_TOO_OLD. */
+  readonly info: Fields;
+  constructor({ code, message, retry = false, ...info }: Fields) {
     super(`${code}: ${message}`);
-    this.code = code;
+    [this.code, this.retry, this.revision, this.info] = [code, retry, revisionOf(info), info];
     this.definite = !INDEFINITE.includes(code);
   }
 }
 
-/** A value or a change. An expiry is a PURGE. `expiresAt` is in ms since 1970. */
+/**
+ * A value or a change. An expiry is a PURGE. `expiresAt` is in ms since 1970. Only a change or a
+ * past version has `created`. `info` has the other fields of the reply, such as `shard`.
+ */
 export type KvEntry = ReturnType<typeof entryOf>;
+/** `isUpdate` is true from the last initial value on. */
+export type KvWatchEntry = KvEntry & { isUpdate: boolean; cursor: string };
 
 /** Opens keyspaces as NATS KV's `Kvm` opens buckets. */
 export class Kvm {
@@ -114,17 +128,23 @@ export class KV {
     return this.put(key, value, { ...opts, previousSeq: at ?? null });
   }
 
-  /** Removes a key. An absent key is not an error. */
-  async delete(key: Payload, opts?: WriteOptions & CallOptions): Promise<void> {
-    await this.#do({ ...opts, op: "delete", key }, opts);
+  /** Removes a key, and returns whether it existed. */
+  async delete(key: Payload, opts?: WriteOptions & CallOptions): Promise<boolean> {
+    return (await this.#do({ ...opts, op: "delete", key }, opts)).found;
   }
 
-  /** Adds to a decimal integer and returns the sum. `ttl` applies only to a new counter. */
-  incr(key: Payload, by?: number, opts?: WriteOptions & CallOptions): Promise<number>;
+  /**
+   * Adds to a decimal integer and returns the sum. It is a bigint if `by` is one, or if a number
+   * cannot hold it exactly. `ttl` applies only to a new counter.
+   */
+  incr(key: Payload, by?: number, opts?: WriteOptions & CallOptions): Promise<number | bigint>;
   incr(key: Payload, by: bigint, opts?: WriteOptions & CallOptions): Promise<bigint>;
   async incr(key: Payload, by: number | bigint = 1, opts?: WriteOptions & CallOptions) {
-    const { value } = await this.#do({ ...opts, op: "incr", key, by }, opts);
-    return typeof by === "bigint" ? BigInt(value) : Number(value);
+    const { value, version } = await this.#do({ ...opts, op: "incr", key, by }, opts);
+    const message = "the increment is applied, but its sum did not fit into the reply; get the key";
+    if (!value) throw new KvError({ code: "SUM_TOO_LARGE", message, version });
+    const sum = BigInt(bufferOf(value).toString());
+    return typeof by === "bigint" || !Number.isSafeInteger(Number(sum)) ? sum : Number(sum);
   }
 
   /** Sets the `ttl` of a key, or removes it if none is given. Returns null for an absent key. */
@@ -135,7 +155,7 @@ export class KV {
   /** Iterates over keys in order. The filter is one key, or a prefix followed by ">". */
   async keys(filter = ">", opts?: CallOptions): Promise<AsyncIterable<string>> {
     const { key, prefix } = filterOf(filter);
-    const range = key === undefined ? { prefix } : { start: key, end: `${key}\0` };
+    const range = key ? { start: key, end: Buffer.concat([key, Buffer.of(0)]) } : { prefix };
     const entries = this.scan({ ...opts, ...range, keysOnly: true });
     return (async function* () {
       for await (const entry of entries) yield entry.key;
@@ -146,13 +166,27 @@ export class KV {
   async *scan(opts: ScanOptions & CallOptions & { keysOnly?: boolean } = {}) {
     const body: Fields = { limit: 1000, reverse: opts.reverse, keys_only: opts.keysOnly };
     for (const name of ["prefix", "start", "end"] as const) {
-      if (opts[name] !== undefined) Object.assign(body, field(name, opts[name]));
+      if (opts[name] !== undefined) body[name] = bytesOf(opts[name]);
     }
     while (body.cursor !== null) {
       const page = checked(await this.#call("scan", body, [], opts));
       yield* (page.items as Fields[]).map((item) => entryOf(item));
       body.cursor = page.cursor;
     }
+  }
+
+  /** Iterates over the newest `limit` writes of a key (default: 64), the oldest of them first. */
+  async history(opts: { key: Payload; limit?: number } & CallOptions) {
+    const [key, limit, entries] = [bytesOf(opts.key), opts.limit ?? 64, [] as KvEntry[]];
+    for (let cursor; cursor !== null && entries.length < limit;) {
+      const body = { key, cursor, limit: Math.min(limit - entries.length, 1000) };
+      const page = checked(await this.#call("history", body, [], opts));
+      for (const version of page.versions) entries.push(entryOf({ key, ...version }));
+      cursor = page.cursor;
+    }
+    return (async function* () {
+      yield* entries.reverse();
+    })();
   }
 
   /** Executes independent operations in one request. Check the `error` of each result. */
@@ -166,7 +200,7 @@ export class KV {
    * stored has an `error`, although the transaction has committed.
    */
   async txn(reads: { key: Payload; revision: Revision | null }[], ops: Op[], opts?: CallOptions) {
-    const checks = reads.map((r) => ({ ...field("key", r.key), version: versionOf(r.revision) }));
+    const checks = reads.map((r) => ({ key: bytesOf(r.key), version: versionOf(r.revision) }));
     const reply = checked(await this.#call("txn", { reads: checks }, ops, opts));
     return (reply.results as Fields[]).map(resultOf);
   }
@@ -175,32 +209,57 @@ export class KV {
    * Iterates over the current values and then over every change, until `stop` or a failure such
    * as CURSOR_TOO_OLD. It outlasts any outage. A resumed watch misses no later change, but may
    * repeat some up to the entry of its cursor.
+   *
+   * `isCurrent` says whether all initial values are delivered. If none exists, it is true at once.
+   * `lagMs` is how far the latest reply was behind the newest change.
    */
   async watch(opts: WatchOptions = {}) {
-    const values = opts.include !== "updates";
     if ("resumeFromRevision" in opts) throw new TypeError("give an entry's cursor as resumeFrom");
-    const filter = filterOf(opts.key ?? ">");
-    const body = { ...filter, values, keys_only: opts.headers_only, limit: 1000 };
+    if (opts.include && opts.include !== "updates") {
+      throw new TypeError('to include the history, give resumeFrom: "beginning"');
+    }
+    const flags = { values: !opts.include, keys_only: opts.headers_only, details: opts.details };
+    const body = { ...filterOf(opts.key ?? ">"), ...flags, limit: 1000 };
     const stopped = new AbortController();
-    const poll = (more: Fields, timeout?: number) =>
-      this.#call("changes", { ...body, ...more }, [], { signal: stopped.signal, timeout });
-    let cursor = opts.resumeFrom;
-    let page = checked(await poll({ cursor }));
+    let [cursor, hasValues, lagMs] = [opts.resumeFrom, false, 0];
+    const received: KvWatchEntry[] = [];
+
+    /** Appends the entries of the next reply to `received`, and returns the reply. */
+    const poll = async (wait_ms: number, timeout?: number) => {
+      const call = { signal: stopped.signal, timeout };
+      const [page] = await this.#call("changes", { ...body, cursor, wait_ms }, [], call);
+      if (page.code) return page;
+      for (const change of page.changes) {
+        // Only the last change may skip the whole page.
+        const own = change === page.changes.at(-1) ? page.cursor : (page.from ?? cursor);
+        const entry = { ...entryOf(change), isUpdate: page.current && "time" in change };
+        if (!opts.ignoreDeletes || change.op === "put") received.push({ ...entry, cursor: own });
+      }
+      [cursor, hasValues, lagMs] = [page.cursor, page.current, page.lag_ms];
+      const lastValue = received.filter((entry) => !entry.isUpdate).at(-1);
+      if (hasValues && lastValue) lastValue.isUpdate = true;
+      return page;
+    };
+
+    while (!hasValues && !received.length) checked([await poll(0)]);
+    let isCurrent = hasValues && received.every((entry) => entry.created);
     async function* changes() {
-      while (!stopped.signal.aborted) {
-        for (const change of page.changes ?? []) {
+      for (let failure: KvError | undefined; !stopped.signal.aborted;) {
+        // An entry waits until a reply shows whether it is the last initial value.
+        for (const entry of received.splice(0, received.length - (hasValues || failure ? 0 : 1))) {
           if (stopped.signal.aborted) return;
-          // Only the last change may skip the whole page.
-          const own: string = change === page.changes.at(-1) ? page.cursor : (page.from ?? cursor);
-          const entry = { ...entryOf(change), isUpdate: "time" in change, cursor: own };
-          if (!opts.ignoreDeletes || entry.operation === "PUT") yield entry;
+          isCurrent ||= entry.isUpdate;
+          yield entry;
         }
-        cursor = page.cursor ?? cursor;
-        [page] = await poll({ cursor, wait_ms: 2000 }, 10_000);
-        if (!page.retry) checked([page]);
+        if (failure) throw failure;
+        const page = await poll(2000, 10_000);
+        if (page.code && !page.retry) failure = new KvError(page);
       }
     }
-    return Object.assign(changes(), { stop: () => stopped.abort() });
+    return Object.defineProperties(Object.assign(changes(), { stop: () => stopped.abort() }), {
+      isCurrent: { get: () => isCurrent },
+      lagMs: { get: () => lagMs },
+    }) as AsyncGenerator<KvWatchEntry> & { stop(): void; isCurrent: boolean; lagMs: number };
   }
 
   /** Executes one operation. Repeats it alone if the mistake may be another caller's (L5). */
@@ -219,8 +278,8 @@ export class KV {
     if (!(timeout > 0 && timeout < 2 ** 31)) throw new TypeError("timeout must be 1 to 2^31 ms");
     const deadline = performance.now() + timeout;
     const encoded = ops.map(encode);
-    const bytes = 400 + Buffer.byteLength(JSON.stringify(encoded));
-    const written = ops.filter(({ op }) => op !== "get").map(({ key }) => bytesOf(key));
+    const bytes = encoded.reduce((sum, op) => sum + op.key.length + (op.value?.length ?? 0), 400);
+    const written = encoded.filter(({ op }) => op !== "get").map(({ key }): Buffer => key);
     const count = verb === "batch" ? ops.length : 1;
     const notSent = (why: string) => Array(count).fill(noReply(false, why));
     for (const key of this.#abandoned.size ? written.map((key) => key.toString("latin1")) : []) {
@@ -249,13 +308,15 @@ export class KV {
     clearTimeout(timer);
     signal?.removeEventListener("abort", giveUp);
 
-    for (const [i, { op, key }] of ops.entries()) {
-      if (op === "get" || results[Math.min(i, count - 1)].code !== "OUTCOME_UNKNOWN") continue;
+    for (const [i, { op, key }] of encoded.entries()) {
+      const result = results[Math.min(i, count - 1)];
+      if (op === "get" || result.code !== "OUTCOME_UNKNOWN") continue;
+      result.request_id = message.id;
       // The lowest key of a transaction decides it.
       const [home, index] =
         verb === "txn" ? [written.sort(Buffer.compare)[0], 0] : [key, first + i];
-      const cancel = { ...field("key", home), index, request_id: message.id };
-      const name = bytesOf(key).toString("latin1");
+      const cancel = { key: home, index, request_id: message.id };
+      const name = key.toString("latin1");
       this.#abandoned.set(name, [...(this.#abandoned.get(name) ?? []), cancel]);
     }
     return results;
@@ -283,9 +344,10 @@ export class KV {
     if (ops.length === 1 && verb !== "batch" && verb !== "txn") {
       [verb, body] = [ops[0].op, { ...body, ...ops[0], op: undefined }];
     } else if (ops.length > 0) [verb, body] = [verb || "batch", { ...body, ops }];
-    const data = JSON.stringify(body);
+    const data = cbor.encode(body, CBOR);
     for (let tries = 0, inDoubt = false; waiters.some((w) => !w.isDone); tries++) {
-      const reply = await this.#attempt(verb, data, isWrite, tries ? 2000 : 1000);
+      const attempt = (data: Uint8Array) => this.#attempt(verb, data, isWrite, tries ? 2000 : 1000);
+      const reply = await whole(await attempt(data), attempt);
       const results: Fields[] = (verb === "batch" && reply.results) || waiters.map(() => reply);
       const pause = Math.min(25 * 2 ** tries, 500);
       const next = performance.now() + pause;
@@ -302,17 +364,22 @@ export class KV {
   }
 
   /** Sends a message once (L2). Turns the errors of NATS into failures. */
-  async #attempt(verb: string, data: string, isWrite: boolean, timeout: number): Promise<Fields> {
+  async #attempt(
+    verb: string,
+    data: Uint8Array,
+    isWrite: boolean,
+    timeout: number,
+  ): Promise<Fields> {
     let subject = `${this.options.root ?? "bkv"}.${verb}.${this.keyspace}`;
     // A read-only user may send a batch only to this subject.
     if (!isWrite && (verb === "batch" || verb === "txn")) subject += ".read";
-    if (verb === "scan" || verb === "changes") timeout += 2000;
+    if (["scan", "history", "changes"].includes(verb)) timeout += 2000;
     if (this.nc.isClosed()) return { code: "CLIENT_CLOSED", message: "the connection is closed" };
-    if (Buffer.byteLength(data) > (this.nc.info?.max_payload ?? Infinity)) {
+    if (data.length > (this.nc.info?.max_payload ?? Infinity)) {
       return { code: "VALUE_TOO_LARGE", message: "the request exceeds the max_payload of NATS" };
     }
     try {
-      return (await this.nc.request(subject, data, { timeout })).json();
+      return cbor.decode((await this.nc.request(subject, data, { timeout })).data);
     } catch (error: any) {
       const cause = error.cause ?? error;
       if (cause.name === "NoResponders") return noReply(false, `no node serves ${subject}`);
@@ -322,6 +389,17 @@ export class KV {
       return { code, message: `${cause.message}; see \`bus-kv permissions\`` };
     }
   }
+}
+
+/** Returns the reply, or fetches its slices if it is larger than a message (L7). */
+async function whole(reply: Fields, attempt: (data: Uint8Array) => Promise<Fields>) {
+  const slices: Uint8Array[] = [];
+  while (reply.slice) {
+    reply = await attempt(cbor.encode({ slice: reply.slice }));
+    if (reply.code) return noReply(false, reply.message);
+    slices.push(reply.data);
+  }
+  return slices.length ? (cbor.decode(Buffer.concat(slices)) as Fields) : reply;
 }
 
 function settle(waiter: Waiter, result: Fields) {
@@ -339,60 +417,70 @@ function checked([reply]: Fields[]): Fields {
   return reply;
 }
 
+/** Copies bytes, or encodes text. It is the inverse of `textOf`. */
 function bytesOf(data: Payload): Buffer {
-  if (typeof data === "string" || data instanceof Uint8Array) return Buffer.from(data);
-  throw new TypeError("a key or value must be a string or a Uint8Array");
+  if (data instanceof Uint8Array) return Buffer.from(data);
+  if (typeof data !== "string")
+    throw new TypeError("a key or value must be a string or a Uint8Array");
+  const parts = data.split(/([\udc80-\udcff])/u);
+  if (parts.length === 1) return Buffer.from(data);
+  return Buffer.concat(parts.map((p, i) => Buffer.from(p, i % 2 ? "latin1" : "utf8")));
 }
 
-/** Encodes bytes as text if they are UTF-8, and in base64 otherwise. */
-function field(name: string, data: Payload): Fields {
-  const bytes = bytesOf(data);
-  if (isUtf8(bytes)) return { [name]: bytes.toString() };
-  return { [`${name}_b64`]: bytes.toString("base64") };
+/** Decodes a key without loss. As in Python's file names, a byte that is not UTF-8 becomes U+DCxx. */
+function textOf(key: Buffer): string {
+  if (isUtf8(key)) return key.toString();
+  return key.toString("latin1").replace(/[\x80-\xff][\x80-\xbf]*/g, (run) => {
+    const bytes = Buffer.from(run, "latin1");
+    if (isUtf8(bytes)) return bytes.toString();
+    return Array.from(bytes, (byte) => String.fromCharCode(0xdc00 + byte)).join("");
+  });
 }
 
-function bytesIn(fields: Fields, name: string): Buffer {
-  const base64 = fields[`${name}_b64`];
-  return base64 ? Buffer.from(base64, "base64") : Buffer.from(fields[name] ?? "");
-}
+const bufferOf = (bytes: Uint8Array) => Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
 
 function encode(op: Op): Fields {
-  const fields: Fields = { op: op.op, ...field("key", op.key) };
-  if (op.op === "put") Object.assign(fields, field("value", op.value));
-  if (op.op === "incr") fields.by = String(op.by ?? 1);
-  // JSON would turn NaN into null, which removes a TTL.
-  if (op.ttl != null) fields.ttl_ms = Number.isFinite(op.ttl) ? op.ttl : String(op.ttl);
+  const fields: Fields = { op: op.op, key: bytesOf(op.key) };
+  if (op.op === "put") fields.value = bytesOf(op.value);
+  // `String` rounds the digits of a large number.
+  if (op.op === "incr") fields.by = String(Number.isInteger(op.by) ? BigInt(op.by!) : (op.by ?? 1));
+  if (op.ttl != null) fields.ttl_ms = op.ttl;
   if (op.op === "touch") fields.ttl_ms ??= null;
   if (op.previousSeq !== undefined) fields.if_version = versionOf(op.previousSeq);
   return fields;
 }
 
-function filterOf(filter: string): { key?: string; prefix?: string } {
+function filterOf(filter: string): { key?: Buffer; prefix?: Buffer } {
   if (typeof filter !== "string") throw new TypeError("the filter must be one key or prefix");
   if (filter.split(".").includes("*")) throw new TypeError("* is not supported; use a prefix");
-  return filter.endsWith(">") ? { prefix: filter.slice(0, -1) } : { key: filter };
+  return filter.endsWith(">") ? { prefix: bytesOf(filter.slice(0, -1)) } : { key: bytesOf(filter) };
 }
 
 const revisionOf = (fields: Fields): Revision | undefined => fields.version?.join(".");
 /** As in NATS KV, the revision 0 also means absent. */
 const versionOf = (at: Revision | null) => (at ? String(at).split(".").map(Number) : null);
 
-function entryOf(fields: Fields) {
-  const [key, value] = [bytesIn(fields, "key"), bytesIn(fields, "value")];
+function entryOf({ key, value, version, time, expires_at, found, ...info }: Fields) {
+  const [keyBytes, bytes] = [key, value].map((data) => (data ? bufferOf(data) : Buffer.alloc(0)));
   return {
-    key: key.toString(),
-    keyBytes: key as Uint8Array,
-    value: value as Uint8Array,
-    revision: revisionOf(fields)!,
-    operation: (OPERATIONS[fields.op] ?? "PUT") as "PUT" | "DEL" | "PURGE",
-    expiresAt: fields.expires_at as number | undefined,
-    string: () => value.toString(),
-    json: <T>(): T => JSON.parse(value.toString()),
+    key: textOf(keyBytes),
+    keyBytes: keyBytes as Uint8Array,
+    value: bytes as Uint8Array,
+    length: bytes.length,
+    revision: revisionOf({ version })!,
+    operation: (OPERATIONS[info.op] ?? "PUT") as "PUT" | "DEL" | "PURGE",
+    created: time === undefined ? undefined : new Date(time),
+    expiresAt: expires_at as number | undefined,
+    info: info as Fields,
+    string: () => bytes.toString(),
+    json: <T>(): T => JSON.parse(bytes.toString()),
   };
 }
 
 function resultOf(fields: Fields): Result {
   if (fields.code) return { found: false, error: new KvError(fields) };
-  const value = "value" in fields || "value_b64" in fields ? bytesIn(fields, "value") : undefined;
-  return { found: fields.found, revision: revisionOf(fields), value };
+  const entry = entryOf(fields);
+  // Only a get has a key, and only a get or an incr has a value.
+  const own = fields.key ? entry : { revision: entry.revision, info: entry.info };
+  return { ...own, found: fields.found, value: fields.value ? entry.value : undefined };
 }
