@@ -143,6 +143,7 @@ class SliceRequest:
     number: int
     start: int
     size: int
+    verb: str = field(default="slice", init=False)
 
     @property
     def name(self) -> str:
