@@ -129,6 +129,10 @@ class HandOverProgress:
     def is_overdue(self) -> bool:
         return self.waited_ns >= OVERDUE_NS
 
+    @property
+    def is_long_overdue(self) -> bool:
+        return self.waited_ns >= 3 * OVERDUE_NS
+
     def is_about(self, handed: HandOver) -> bool:
         return handed._replace(epoch=0) == self.ordered
 

@@ -112,10 +112,19 @@ def during_hand_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | 
     if progress.needs_epoch(giver, group):
         return Roles(group.members, group.primary, group.learners)
     if progress.loss is None:
-        return grow(group, map, view, giver.members) or transfer(group, view)
+        return (
+            grow(group, map, view, giver.members)
+            or _refill(group, map, view)
+            or transfer(group, view)
+        )
     have_replied = all(member in progress.parts for member in group.members)
     is_stuck = progress.is_overdue and have_replied and not progress.may_gain(group)
     return _around_part_holders(group, progress, map, view) if is_stuck else None
+
+
+def _refill(taker: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Grow a taker that is below the floor with any node. Its own shards cannot wait for the giver's nodes (R13)."""
+    return grow(taker, map, view) if len(taker.members) < floors_in(taker, map)[-1] else None
 
 
 def copies_to_keep(shards: list[Shard], taker: Group, map: ShardMap) -> int:
@@ -139,10 +148,14 @@ def _around_part_holders(
         others = [member for member in taker.members if member not in holders]
         while write_quorum(len(holders) + len(others), taker, map) > len(holders):
             others.pop()
+        if len(holders) + len(others) < floors_in(taker, map)[0] and not progress.is_long_overdue:
+            return (
+                None  # the others would return as learners, but until then the group refuses QUORUM
+            )
         return Roles((*holders, *others), primary, taker.learners)
     able = [m for m, part in progress.parts.items() if part and view.is_up(m)]
     if not able or any(member in taker.learners for member in able):
-        return _promote(taker, view, able)
+        return _promote(taker, view, able) if able else _refill(taker, map, view)
     return Roles(taker.members, taker.primary, (fittest(able, view)[0],))
 
 

@@ -462,6 +462,8 @@ def _without_lost_members(group: Group, map: ShardMap, view: ClusterView) -> Rol
     members = tuple(
         m for m in present if m.node == group.primary or not needs_snapshot(group, m, view)
     )
+    able = _able_to_commit(members, group, map, view)
+    members = tuple(m for m in members if m.node == group.primary or m in able)
     return _keeping_floor(group, members, group.primary, map, view)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.errors import ConsistencyNotMet
+from bus_kv.errors import ConsistencyNotMet, OutcomeUnknown
 from bus_kv.protocol.batch import APPLIED, Batch, BatchReply
 
 if TYPE_CHECKING:
@@ -100,3 +100,14 @@ def mark_quorum_only(reply: BatchReply, reason: str) -> BatchReply:
             failure = ConsistencyNotMet(message, met="quorum", version=list(version))
             reply.failures[i] = failure.to_body()
     return reply
+
+
+def mark_unconfirmed(reply: BatchReply, missing: list[str]) -> None:
+    """Report OUTCOME_UNKNOWN for each operation that changed nothing, while the group cannot commit that result."""
+    text = (
+        f"an operation that changes nothing needs a majority, and {', '.join(missing)} is missing"
+    )
+    failure = OutcomeUnknown(f"{text}; send it again with the same request_id").to_body()
+    reply.failures |= {
+        i: failure for i, outcome in enumerate(reply.outcomes) if outcome not in APPLIED
+    }

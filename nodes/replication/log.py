@@ -32,7 +32,7 @@ from bus_kv.errors import (
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, LogEntry, LogRecord, decode_entry
-from bus_kv.protocol.shard_map import Member, group_to_document
+from bus_kv.protocol.shard_map import Member, group_to_document, majority
 from nodes.replication.follower import Follower
 from nodes.replication.local_log import LEADING, LocalLog, Status
 
@@ -404,7 +404,12 @@ class ReplicatedLog(LocalLog):
 
     @property
     def lowest_match(self) -> int:
-        """Seq up to which every replica has the log; `applied_seq` on a backup."""
+        """Seq up to which every replica has the log; `applied_seq` on a backup.
+
+        Below a majority it is 0. Former members have the only other copies then, and a snapshot would erase them (R13).
+        """
+        if self.group.quorum < majority(self.members_for_all):
+            return 0
         return min(self.progress.match.values()) if self.progress else self.applied_seq
 
     @property

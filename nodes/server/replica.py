@@ -38,7 +38,7 @@ from nodes.kv.changes import Changes
 from nodes.kv.expiry import Expiry
 from nodes.kv.locks import held_by_another
 from nodes.kv.ownership import outside
-from nodes.kv.request import Request, mark_quorum_only
+from nodes.kv.request import Request, mark_quorum_only, mark_unconfirmed
 from nodes.kv.scan import Scans
 from nodes.kv.store import Recovered, Store
 from nodes.replication.log import ReplicatedLog
@@ -116,7 +116,12 @@ class Replica:
                 level = "quorum"
                 mark_quorum_only(reply, f"ALL requires {needed} members; the group has {members}")
         if level == "one" and applied_count(reply.outcomes) < len(reply.outcomes):
-            level = "quorum"  # a refusal reveals data, which has to be committed first (R5)
+            # A refusal reveals data, which has to be committed first (R5).
+            silent = log.progress.silent_members(log.now_ns) if log.progress else []
+            if silent and not request.batch.atomic:
+                mark_unconfirmed(reply, silent)  # other callers' writes in the batch go on
+            else:
+                level = "quorum"
         if is_appended:
             # The commit of a new entry confirms the epoch, so no read-index round is needed.
             log.reply_when_durable(level, request.deadline_ns, request.respond, reply)

@@ -60,6 +60,9 @@ async def test_one_disk_acknowledges_nothing_and_any_two_nodes_serve_again(
         receipt = await bus.ok("put", key="weak", value="4", consistency="one")
         assert receipt["consistency"] == "one"
         assert (await bus.ok("get", key="before", consistency="one"))["value"] == "1"
+        ops = [{"op": "delete", "key": "absent"}, {"op": "put", "key": "beside", "value": "5"}]
+        deleted, put = (await bus.ask("batch", ops=ops, consistency="one")).fields["results"]
+        assert (deleted["code"], put["consistency"]) == ("OUTCOME_UNKNOWN", "one")
         health = await bus.ok("health")
         assert not health["serving"]
         assert any("n2, n3" in reason for reason in health["reasons"]), health

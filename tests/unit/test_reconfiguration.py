@@ -195,6 +195,15 @@ def test_a_group_shrinks_below_a_majority_only_to_be_refilled(others: str, has_s
     assert after_the_wait(group, map, view) == alone
 
 
+def test_no_epoch_begins_that_a_full_disk_would_keep_from_opening() -> None:
+    """The sealed primary would no longer accept writes at ONE."""
+    group = group_of()
+    view = all_well(group)
+    view.full.add("n2")
+    view.down.add("n3")
+    assert after_the_wait(group, map_of(group, nodes=3), view) is None
+
+
 def test_a_learner_that_has_caught_up_completes_the_majority_at_once() -> None:
     group = group_of(2, learners=MEMBERS[2:3])
     view = all_well(group)
