@@ -381,6 +381,11 @@ class NatsBus:
         return self._client.is_connected
 
     @property
+    def server_version(self) -> tuple[int, int]:
+        version = self._client.connected_server_version
+        return version.major or 0, version.minor or 0
+
+    @property
     def is_clustered(self) -> bool:
         return bool(self._client._server_info.get("cluster"))  # no public accessor
 
