@@ -40,6 +40,14 @@ TTL_MS_MAX = 100 * 366 * 24 * 3600 * 1000
 """A hundred years. A larger TTL is probably in the wrong unit."""
 
 
+def extra_time_ns(operations: int, data_bytes: int) -> int:
+    """Return what a request that cannot be divided adds to each time limit that applies to it.
+
+    A small one adds nothing. Beyond that a cluster must manage 1,000 operations or 0.5 MB per second.
+    """
+    return max(operations - 100, 0) * MILLISECOND_NS + max(data_bytes - (64 << 10), 0) * 2000
+
+
 @dataclass(frozen=True, slots=True)
 class Knobs:
     """Settings of one process, given as `--knob name=value`. Numbers must be positive; a switch is 0 or 1."""
@@ -144,7 +152,7 @@ class Knobs:
     store_timeout_ms: int = 2000
     """Time limit for a request to the map's store. After it, the outcome is unknown."""
     answer_within_ms: int = 1500
-    """A gateway or primary replies within this time, with OUTCOME_UNKNOWN if necessary."""
+    """A gateway or primary replies within this time and `extra_time_ns`, with OUTCOME_UNKNOWN if necessary."""
     keepalive_ms: int = 100
     """Interval at which a primary repeats a message that its replicas have not acknowledged."""
     keepalive_idle_ms: int = 1000
@@ -175,8 +183,9 @@ class Knobs:
 
     turn_operations_max: int = 100
     """A turn ends after this many operations. The rest of the inbox waits for the next turn."""
-    hold_operations_max: int = OPS_MAX
-    """A transaction's operations on one group are logged in pieces of at most this size."""
+    hold_operations_max: int = 1000
+    """A transaction's operations on one group are logged in pieces of at most this size. A node answers no probe while
+    it evaluates one."""
     dedup_runs_max: int = 50_000
     """Batches per group whose results stay in memory. Older results are looked up on disk."""
     dedup_clients_max: int = 100_000

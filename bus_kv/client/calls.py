@@ -6,7 +6,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import BusKVError, ShardUnavailable, from_body
-from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, Knobs
+from bus_kv.knobs import (
+    MILLISECOND_NS,
+    PAGE_TIMEOUT_MS,
+    SECOND_NS,
+    TXN_BYTES_MAX,
+    TXN_KEYS_MAX,
+    Knobs,
+    extra_time_ns,
+)
 from bus_kv.protocol.codec import decode_cbor
 from bus_kv.protocol.requests import OPERATIONS
 from bus_kv.routing.pending import Retried
@@ -46,6 +54,8 @@ class Call(Retried):
     collector: Collector | None = None
     """Set if the call is atomic and went directly to its group."""
     is_cancelled: bool = False
+    is_long: bool = False
+    """Whether the call may wait long for its node. It leaves a node that the map shows as down."""
 
     @property
     def is_read(self) -> bool:
@@ -84,3 +94,15 @@ def timeouts_ns(verb: str, knobs: Knobs) -> tuple[int, int]:
         page_ns = (PAGE_TIMEOUT_MS + 500) * MILLISECOND_NS
         return page_ns, max(timeout_ns, 2 * page_ns)
     return knobs.client_attempt_ms * MILLISECOND_NS, timeout_ns
+
+
+def transaction_time_ns(fields: dict[str, Any], body_bytes: int) -> int:
+    """Return what a transaction's message adds to the timeouts."""
+    match fields.get("piece"):
+        case [number, count] if number == count:  # its reply waits for the entire transaction
+            return extra_time_ns(2 * TXN_KEYS_MAX, TXN_BYTES_MAX)
+    parts = [fields.get("reads"), fields.get("ops")]
+    count = sum([len(part) for part in parts if type(part) is list])
+    return 3 * extra_time_ns(
+        count, body_bytes
+    )  # a read-only transaction reads each key three times

@@ -10,11 +10,12 @@ import asyncio
 import logging
 import os
 import secrets
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import repeat
+from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Any, Self
 
 from bus_kv.client.admin import Administration
@@ -73,6 +74,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("bus_kv.client")
 
 SLICE_OPERATIONS = 4000
+SLICE_BYTES = 4 << 20
 SLICES_MAX = 4
 """Bulk methods send slices, so that the cluster works on one while the client prepares the next."""
 CLOSE_S = 2.0
@@ -378,8 +380,9 @@ class Client(Administration):
         in_flight: deque[_Slice] = deque()
         outcomes: list[Any] = []
         try:
-            for start in range(0, len(keys), SLICE_OPERATIONS):
-                end = start + SLICE_OPERATIONS
+            end = 0
+            while end < len(keys):
+                start, end = end, end + _slice_length(values[end : end + SLICE_OPERATIONS])
                 chunk, trace = _Slice(keys[start:end], self._new_future()), ""
                 if self._tracer is not None:
                     trace = self._start_span(
@@ -741,6 +744,12 @@ class Client(Administration):
                 return ClientClosed(self._closed)
             outcome.retriable = False
         return outcome
+
+
+def _slice_length(values: Sequence[bytes | None]) -> int:
+    """Return how many of the values form a slice. Its time limit starts when it is queued, so its size is bounded."""
+    sizes = [*accumulate([len(value) if value else 0 for value in values])]
+    return min(bisect_right(sizes, SLICE_BYTES) + 1, len(values))
 
 
 class _Slice:

@@ -17,6 +17,7 @@ from bus_kv.client.calls import (
     Call,
     NoCoordinator,
     timeouts_ns,
+    transaction_time_ns,
 )
 from bus_kv.client.results import Count, Entry, ReadState, Receipt, StatusClient
 from bus_kv.client.unfinished import KeyRef, Unfinished, Write
@@ -197,6 +198,9 @@ class Session(Router):
                     kind, key, value, handle, now_ns, keyspace, level, b.LEFT_OUT, ttl_ms, trace
                 )
 
+    def _is_bulk(self, handle: Any) -> bool:
+        return type(handle) is tuple and type(handle[0]) is not Collector
+
     @property
     def is_full(self) -> bool:
         return self._outcomes_in_turn >= self._knobs.turn_operations_max
@@ -275,7 +279,7 @@ class Session(Router):
         """Also end the long calls that wait at a node that is now down, so that they go elsewhere."""
         super().on_map(map, now_ns)
         for correlation, call in self._calls.items():
-            node = map.nodes.get(call.node) if call.verb in LONG_VERBS else None
+            node = map.nodes.get(call.node) if call.is_long else None
             if node is not None and node.state is NodeState.DOWN:
                 self._call_timeouts.start(correlation, now_ns)
 
@@ -293,16 +297,20 @@ class Session(Router):
         if verb in WRITING_VERBS and "request_id" not in fields:
             fields = {**fields, "request_id": self.new_request_id()}
         attempt_ns, timeout_ns = timeouts_ns(verb, self._knobs)
-        if "piece" in fields:  # the reply to the last piece waits for the entire transaction
+        if "piece" in fields:
             attempt_ns = timeout_ns
         if verb == "changes" and type(wait_ms := fields.get("wait_ms")) is int:
             attempt_ns += wait_ms * MILLISECOND_NS
         body, id = encode_cbor({**fields}), fields.get("request_id")
-        deadline_ns = now_ns + (0 if node else timeout_ns)
+        is_atomic = verb == "txn" or (verb == "batch" and fields.get("atomic") is True)
+        extra_ns = transaction_time_ns(fields, len(body)) if is_atomic else 0
+        attempt_ns += extra_ns
+        deadline_ns = now_ns + (0 if node else timeout_ns + extra_ns)
         call = Call(verb, body, handle, deadline_ns, attempt_ns, id, trace=trace, only_node=node)
         if self._unfinished.writes and verb in WRITING_VERBS:  # a repeat must not wait for itself
             self._unfinished.remove(self._writes_of(call))
-        if not node and (verb == "txn" or (verb == "batch" and fields.get("atomic") is True)):
+        call.is_long = verb in LONG_VERBS or extra_ns > 0
+        if is_atomic and not node:
             call.collector = self._send_to_group(call, fields, now_ns)
         if call.collector is None:
             self._begin_call(call, now_ns)
@@ -368,7 +376,7 @@ class Session(Router):
                 self._refresh_map(now_ns)
             call.node = call.only_node or next(iter(self.peers.assign(nodes, [call.body], now_ns)))
             # NATS might choose a paused node, again or for a call that would wait long for it.
-            if (call.attempts or call.verb in LONG_VERBS) and not call.node:
+            if (call.attempts or call.is_long) and not call.node:
                 call.node = next(iter(self.peers.select(nodes, call.body, 1, now_ns)), "")
             subject = self._verb_subject(call.verb, call.node, call.body)
         self.peers[call.node].on_chosen(now_ns)

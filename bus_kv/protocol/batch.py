@@ -117,6 +117,10 @@ class Batch:
         return sum(map(len, self.keys)) + sum([len(value) for value in self.values if value])
 
     @property
+    def extra_time_ns(self) -> int:
+        return knobs.extra_time_ns(len(self.keys), self.data_bytes)
+
+    @property
     def is_read(self) -> bool:
         """Whether the batch only reads. Such a batch is not logged."""
         return not self.kinds.translate(None, _READS)

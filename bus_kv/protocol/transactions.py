@@ -88,8 +88,8 @@ class Step(NamedTuple):
     refused: bytes = b""
     """The token of the key that caused the abort."""
     trace: TraceContext | None = None
-    pieces: Count = 1
-    """The largest number of holds in one group. Recovery waits longer if there are many."""
+    patience: Count = 1
+    """Recovery waits longer by a quarter of a second for each unit. It grows with the size of the transaction."""
     handed: Count | None = None
     """`ShardMap.handed` of the receiving group, in a query for the decision that names no key."""
 

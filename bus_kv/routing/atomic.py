@@ -92,7 +92,12 @@ def submit_atomic(
     batch.consistency = request.consistency or shard_map.keyspaces[request.keyspace].consistency
     batch.atomic = True
     on_results = partial(_on_results, on_done, offset, request.reads if is_txn else None)
-    if b.may_share(batch.kinds) and all([stretch and stretch.is_ok for stretch in stretches]):
+    is_small = not batch.extra_time_ns
+    if (
+        is_small
+        and b.may_share(batch.kinds)
+        and all([stretch and stretch.is_ok for stretch in stretches])
+    ):
         collector = Collector(on_results, now_ns, len(batch))
         if router.submit_transaction(group, request.keyspace, batch, collector.handles(), now_ns):
             return collector
@@ -101,14 +106,17 @@ def submit_atomic(
 
 def execute(
     router: Router, keyspace: str, batch: Batch, on_done: Callable[[list[Any]], None], now_ns: int,
-    group: str = "",
+    group: str = "", extra_time_ns: int = 0,
 ) -> Collector:  # fmt: skip
-    """Send a numbered atomic batch to `group`, or to the owner of its keys. `on_done` gets one result per operation."""
-    collector = Collector(on_done, now_ns, len(batch))
-    deadlines_ns = [now_ns + router.timeout_ns] * len(batch)
+    """Send a numbered atomic batch to `group`, or to the owner of its keys. `on_done` gets one result per operation.
+
+    The deadline is extended by the batch's own extra time, or by `extra_time_ns` if that is more.
+    """
+    collector, own_ns = Collector(on_done, now_ns, len(batch)), batch.extra_time_ns
+    deadlines_ns = [now_ns + router.timeout_ns + max(own_ns, extra_time_ns)] * len(batch)
     pending = PendingBatch(keyspace, collector.handles(), deadlines_ns, batch, only_group=group)
     pending.at_one = batch.consistency == "one" and pending.is_read
-    pending.is_one_request = True
+    pending.is_one_request, pending.extra_time_ns = True, own_ns
     router.submit(pending, now_ns)
     return collector
 

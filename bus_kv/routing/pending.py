@@ -295,6 +295,8 @@ class PendingBatch(Retried):
     """A fixed destination that overrides the map."""
     by_shard: bool = False
     """Whether to split the retry by shard, because the group keeps refusing one of them."""
+    extra_time_ns: int = 0
+    """Added to the time limits of each attempt, if the batch is large and belongs to a transaction."""
     may_be_applied: bool = False
     attempts: int = 0
 
@@ -388,6 +390,7 @@ class PendingBatch(Retried):
             [self.deadlines_ns[i] for i in positions], self.batch.select(positions),
             at_one=self.at_one, is_one_request=self.is_one_request, only_group=self.only_group,
             may_be_applied=self.may_be_applied, attempts=self.attempts, map=self.map,
+            extra_time_ns=self.extra_time_ns,
         )  # fmt: skip
 
     def split_by_group(self, map: ShardMap) -> list[tuple[str | None, PendingBatch]]:

@@ -238,13 +238,13 @@ class Router:
         pending.id, pending.is_sent, pending.sent_ns = self._next_id(), True, now_ns
         pending.map, pending.node = self.map, node
         pending.group, pending.epoch = group.id, group.epoch
-        suspect_ns = now_ns + self._suspect_after_ns
+        suspect_ns = now_ns + self._suspect_after_ns + pending.extra_time_ns
         if pending.to_any_replica:
             pending.give_up_ns = suspect_ns
         elif pending.query is not None:  # once sent, a query may outlast its deadline
             pending.give_up_ns = now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         else:
-            attempt_ns = self._knobs.client_attempt_ms * MILLISECOND_NS
+            attempt_ns = self._knobs.client_attempt_ms * MILLISECOND_NS + pending.extra_time_ns
             pending.give_up_ns = min(now_ns + attempt_ns, pending.deadlines_ns[-1])
         self._timers.start(pending.id, min(suspect_ns, pending.give_up_ns), pending)
         self.peers[node].in_flight += 1
@@ -410,17 +410,27 @@ class Router:
         if left:
             rest = pending.select(left)
             rest.to_any_replica = pending.to_any_replica
+            if done and pending.is_read and all(map(self._is_bulk, rest.handles)):
+                # Nobody knew how much there is to read, so the time limit applies to each reply.
+                rest.deadlines_ns = [now_ns + self.timeout_ns] * len(left)
             self._dispatch(rest, now_ns)
 
     def _on_late_reply(self, pending: PendingBatch, reply: Reply, now_ns: int) -> None:
-        """Accept an abandoned attempt's reply if it fully succeeded. Otherwise a slow node would complete nothing."""
+        """Accept an abandoned attempt's reply if nothing in it failed. Otherwise a slow node would complete nothing."""
         if not pending.id or reply is None or isinstance(reply, BusKVError):
-            return
-        if isinstance(reply, tuple) and (reply[0].failures or b.UNANSWERED in reply[0].outcomes):
-            return
+            return None
+        is_partial = isinstance(reply, tuple) and b.UNANSWERED in reply[0].outcomes
+        if isinstance(reply, tuple) and reply[0].failures:
+            return None
+        if is_partial and not (pending.is_read and pending.resends_unanswered):
+            return None
         if pending.is_sent:
             self._end_attempt(pending, now_ns)
-        self._finish(pending, reply[1] if isinstance(reply, tuple) else [reply])
+        if is_partial and isinstance(reply, tuple):
+            self._timers.stop(pending.id)
+            pending.id = 0
+            return self._on_partial_reply(pending, *reply, now_ns)
+        return self._finish(pending, reply[1] if isinstance(reply, tuple) else [reply])
 
     def _on_no_reply(self, pending: PendingBatch, reason: str, now_ns: int) -> None:
         if pending.to_any_replica and pending.node != ANY:  # choose another replica
@@ -555,7 +565,8 @@ class Router:
         for id in self.peers.silent_groups.keys() - map.groups.keys():
             del self.peers.silent_groups[id]
         for pending in self._pending_batches():
-            if pending.is_suspected and self._is_outdated(pending):
+            is_slow = pending.is_suspected or (pending.is_sent and pending.extra_time_ns)
+            if is_slow and self._is_outdated(pending):
                 self._abandon_attempt(pending, now_ns)
             if not pending.is_sent:
                 pending.attempts = 0
@@ -610,6 +621,10 @@ class Router:
     def _before_send(self, pending: PendingBatch, now_ns: int) -> PendingBatch | None:
         """Return the operations that may be sent now, after failing or postponing the others."""
         return pending
+
+    def _is_bulk(self, handle: Any) -> bool:
+        """Return whether the operation is part of a call for any number of keys."""
+        return False
 
     def _submit_locally(self, pending: PendingBatch) -> bool:
         """Pass a batch to a replica in this process. Return False if there is no suitable one."""

@@ -239,6 +239,8 @@ class CatchUp:
         self._fetch: _Fetch | None = None
         self._request_number = 0
         """Number of the request in flight. Replies to earlier requests are ignored."""
+        self._asked: tuple[_Fetch, Position] | None = None
+        """The request that has no reply yet. A repeat keeps its number, because a large reply may only be slow."""
         self.retry_ns = NEVER_NS
 
     def start(
@@ -266,7 +268,9 @@ class CatchUp:
 
     def _request(self, fetch: _Fetch, after: Position) -> None:
         log = self._log
-        self._request_number += 1
+        if self._asked is None or self._asked[0] is not fetch or self._asked[1] != after:
+            self._request_number += 1
+        self._asked = fetch, after
         self.retry_ns = log.now_ns + log.knobs.pull_retry_ms * MILLISECOND_NS
         request = log.message("fetch", incarnation=fetch.source.incarnation, after=after)
         on_reply = partial(self._on_reply, self._request_number, after)
@@ -277,6 +281,7 @@ class CatchUp:
         log, fetch = self._log, self._fetch
         if number != self._request_number or fetch is None:
             return
+        self._asked = None
         if reply["type"] == "trimmed":
             self._fail(fetch)
         elif reply["type"] == "elsewhere":

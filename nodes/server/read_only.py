@@ -13,6 +13,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.errors import BusKVError, Conflict, from_body
+from bus_kv.knobs import extra_time_ns
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, split_batch
 from bus_kv.routing.atomic import Collector
@@ -104,6 +105,7 @@ class ReadOnlyTransactions:
         for i, (kind, keyspace, _) in enumerate(reads):
             batches.setdefault((kind, keyspace), []).append(i)
         collector = Collector(on_results, now_ns, len(reads))
+        extra_ns = extra_time_ns(len(reads), sum([len(key) for _, _, key in reads]))
         for (kind, keyspace), indexes in batches.items():
             handles = ((collector, i) for i in indexes)
             for at in range(0, len(indexes), sizes.operations):
@@ -111,8 +113,8 @@ class ReadOnlyTransactions:
                 batch = Batch(bytes([kind]) * len(keys), keys, consistency="quorum")
                 batch.traces = [(0, len(keys), trace)] if trace else []
                 for piece in split_batch(batch, sizes.batch):
-                    deadlines_ns = [now_ns + self._gateway.timeout_ns] * len(piece)
+                    deadlines_ns = [now_ns + self._gateway.timeout_ns + extra_ns] * len(piece)
                     taken = [*islice(handles, len(piece))]
                     pending = PendingBatch(keyspace, taken, deadlines_ns, piece)
-                    pending.is_one_request = True
+                    pending.is_one_request, pending.extra_time_ns = True, extra_ns
                     self._gateway.submit(pending, now_ns)

@@ -75,9 +75,9 @@ HOLD_TIMEOUT_NS = 250 * MILLISECOND_NS
 """A participant queries the decision for a hold that is older than this."""
 DECISION_TIMEOUT_NS = SECOND_NS
 """The home group's primary settles a decision that is older than this."""
-LIVE_NODE_FACTOR = 8
-"""While the driving node is up, both timeouts are multiplied by this plus the number of pieces. The node may only be
-slow, and a query aborts its transaction."""
+LIVE_NODE_FACTOR = 9
+"""While the driving node is up, both timeouts are multiplied by this and extended by `Step.patience`. The node may only
+be slow, and a query aborts its transaction."""
 ORPHAN_MS = 5000
 """How long a hold waits if its home group is deleted. A former member may still know of a commit."""
 RETRY_NS = 50 * MILLISECOND_NS
@@ -99,6 +99,8 @@ class _Transaction:
     id: tuple[str, int]
     respond: Respond
     since_ns: int
+    extra_time_ns: int
+    """The steps share this time, beyond the usual limit of each."""
 
     def reply(self, result: Result) -> None:
         """Reply in the format of the verb. An atomic `batch` has one result per operation even if it is refused."""
@@ -149,7 +151,7 @@ class Transactions(TimedComponent):
         return bool(self._attempts or self._to_restart)
 
     def start(self, request: DataRequest, id: tuple[str, int], respond: Respond) -> None:
-        txn = _Transaction(request, id, respond, self._node.now_ns)
+        txn = _Transaction(request, id, respond, self._node.now_ns, request.batch.extra_time_ns)
         if {*request.batch.kinds} <= {b.GET, b.CHECK}:
             self._read_only.start(request, txn.reply, partial(self._begin, txn))
         else:
@@ -182,6 +184,7 @@ class Transactions(TimedComponent):
         held = {group: self._split(batch, indexes) for group, indexes in by_group.items()}
         # If its operations do not fit beside the decision, the home group is a participant too.
         at_home = sorted(held.pop(home_shard.group)[0]) if len(held[home_shard.group]) == 1 else []
+        pieces = max([len(own) for own in held.values()], default=1)
         step = Step(
             HOLD,
             txn.id,
@@ -190,7 +193,7 @@ class Transactions(TimedComponent):
             groups=[(group, map.groups[group].created) for group in (home_shard.group, *held)],
             shards=[*dict.fromkeys([shard.id for shard in (home_shard, *shards)])][:SHARDS_MAX],
             trace=batch.traces[0][2] if batch.traces else None,
-            pieces=max([len(pieces) for pieces in held.values()], default=1),
+            patience=pieces + txn.extra_time_ns // HOLD_TIMEOUT_NS,
         )
         return _Attempt(txn, step, at_home, [*held.values()], [None] * len(batch))
 
@@ -221,7 +224,8 @@ class Transactions(TimedComponent):
         """Send a participant the first of its remaining pieces. Sending all at once could overload its log."""
         held = attempt.txn.request.batch.select(pieces[0])
         head = _single(b.TXN_STEP, (held.keyspaces[0], held.keys[0]), attempt.step.encode())
-        self._send(group, joined(head, held), partial(self._on_vote, attempt, group, pieces))
+        on_vote = partial(self._on_vote, attempt, group, pieces)
+        self._send(group, joined(head, held), on_vote, txn=attempt.txn)
 
     def _on_vote(
         self, attempt: _Attempt, group: GroupId, pieces: list[list[int]], results: list[Any]
@@ -260,7 +264,9 @@ class Transactions(TimedComponent):
         if attempt.at_home:
             batch = joined(batch, request.batch.select(attempt.at_home))
         batch.indexes = [0, 1, *(FIRST_INDEX + i for i in attempt.at_home)]
-        self._send(step.groups[0], batch, partial(self._on_commit_reply, attempt), step.txn)
+        self._send(
+            step.groups[0], batch, partial(self._on_commit_reply, attempt), step.txn, attempt.txn
+        )
 
     def _decision(self, attempt: _Attempt, kind: str) -> Step:
         took_ms = (self._node.now_ns - attempt.txn.since_ns) // MILLISECOND_NS
@@ -341,9 +347,9 @@ class Transactions(TimedComponent):
 
     def _restart(self, attempt: _Attempt) -> None:
         """Plan again because a key has moved (T7). The holds are dropped now, since a hand-over may wait for them."""
-        node = self._node
+        node, txn = self._node, attempt.txn
         node.fetch_map()
-        if node.now_ns + RETRY_NS < attempt.txn.since_ns + node.answer_within_ns:
+        if node.now_ns + RETRY_NS < txn.since_ns + node.answer_within_ns + txn.extra_time_ns:
             self._attempts.remove(attempt.step.attempt)
             self._to_restart.append(attempt.txn)
             self._timers.start_once(RETRY_TIMER, node.now_ns + RETRY_NS)
@@ -456,7 +462,8 @@ class Transactions(TimedComponent):
         """Return whether the attempt needs recovery now. If so, it is due again after `timeout_ns`."""
         now_ns, node = self._node.now_ns, self._node.map.nodes.get(step.attempt.partition("/")[0])
         is_up = node is not None and node.state is not NodeState.DOWN
-        idle_ns = timeout_ns * (LIVE_NODE_FACTOR + step.pieces if is_up else 1)
+        patient_ns = timeout_ns * LIVE_NODE_FACTOR + HOLD_TIMEOUT_NS * (step.patience - 1)
+        idle_ns = patient_ns if is_up else timeout_ns
         if now_ns - seen_ns[step.attempt] < idle_ns:
             return False
         seen_ns[step.attempt] = now_ns - idle_ns + timeout_ns
@@ -529,9 +536,12 @@ class Transactions(TimedComponent):
 
     def _send(
         self, group: GroupId, batch: Batch, on_results: Callable[[list[Any]], None],
-        id: tuple[str, int] | None = None,
+        id: tuple[str, int] | None = None, txn: _Transaction | None = None,
     ) -> None:  # fmt: skip
-        """Send an atomic batch to a group under `id`, or under a new request id. A deleted group yields NO_SHARD."""
+        """Send an atomic batch to a group under `id`, or under a new request id. A deleted group yields NO_SHARD.
+
+        The batch may use up the extra time that `txn` has left.
+        """
         name, created = group
         if not self._exists(group):
             failure: BusKVError = NoShard(f"the shards of group {name} are deleted")
@@ -545,7 +555,9 @@ class Transactions(TimedComponent):
         batch.client, number = id or self._node.request_ids.next()
         batch.numbers, batch.indexes = [number] * len(batch), batch.indexes or [*range(len(batch))]
         batch.consistency, batch.atomic = "quorum", True
-        execute(self._gateway, keyspace, batch, on_results, self._node.now_ns, name)
+        now_ns = self._node.now_ns
+        left_ns = txn.since_ns + txn.extra_time_ns - now_ns if txn else 0
+        execute(self._gateway, keyspace, batch, on_results, now_ns, name, left_ns)
 
 
 def _size(batch: Batch, indexes: list[int]) -> int:

@@ -62,3 +62,16 @@ async def test_calls_in_one_turn_share_a_start_time(client: Any) -> None:
     assert session.started_ns[3:] == [200, 200]
     for task in (*first, *later):
         task.cancel()
+
+
+async def test_put_many_queues_few_large_values_at_a_time(client: Any) -> None:
+    """The time limit of a value starts when it is queued."""
+    queued: list[bytes] = []
+    client._session.submit_many = lambda _kind, keys, *_: queued.extend(keys)
+    client._value_bytes_max, value = 1_000_000, b"v" * 1_000_000
+    call = asyncio.ensure_future(client.put_many({str(i): value for i in range(1000)}))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    assert 0 < len(queued) <= 20
+    call.cancel()
+    client._session.cancel_write = lambda *_: None

@@ -431,6 +431,9 @@ func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *rep
 	} else if kv.nc.IsClosed() {
 		return fail("CLIENT_CLOSED", "the NATS connection is closed", false)
 	}
+	if m.verb == "txn" && len(data) > 4096 {
+		timeout += 5 * time.Second // a repeat could abort it
+	}
 	before, r := kv.nc.LastError(), &reply{}
 	msg, err := kv.nc.Request(subject, data, timeout)
 	switch after := kv.nc.LastError(); {

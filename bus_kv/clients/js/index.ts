@@ -307,6 +307,7 @@ export class KV {
     // A read-only user may send a batch only to this subject.
     if (!isWrite && (verb === "batch" || verb === "txn")) subject += ".read";
     if (verb === "scan" || verb === "changes") timeout += 2000;
+    if (verb === "txn" && data.length > 4096) timeout += 5000; // a repeat could abort it
     if (this.nc.isClosed()) return { code: "CLIENT_CLOSED", message: "the connection is closed" };
     if (Buffer.byteLength(data) > (this.nc.info?.max_payload ?? Infinity)) {
       return { code: "VALUE_TOO_LARGE", message: "the request exceeds the max_payload of NATS" };
