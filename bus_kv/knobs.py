@@ -145,6 +145,8 @@ class Knobs:
     """Approximate window over which the load of a shard is averaged."""
     probes_max: int = 3
     """A suspected node is declared down after this many unanswered probes."""
+    max_payload_check_s: float = 10.0
+    """Interval at which a node or coordinator connects once more to read max_payload, which a reload can change."""
     step_retry_ms: int = 500
     """Retry interval of a seal, open or activate message."""
     attempt_timeout_ms: int = 5000

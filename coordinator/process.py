@@ -118,12 +118,15 @@ async def _serve(
         replays.append(asyncio.create_task(replay()))
 
     on_reconnect.append(reconnected)
+    bus.on_max_payload = machine.set_max_payload
+    machine.set_max_payload(bus.max_payload_bytes)
+    follow = asyncio.create_task(bus.follow_max_payload(options.knobs.max_payload_check_s))
     check = asyncio.create_task(_warn_of_one_replica(store))
     turns = asyncio.create_task(driver.run())
     stopping = asyncio.create_task(stop.wait())
     await asyncio.wait([turns, stopping], return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
-    for task in (*replays, check):
+    for task in (*replays, check, follow):
         task.cancel()
     halt = turns.result() if turns.done() else None
     if halt:

@@ -14,7 +14,7 @@ import bus_kv
 from bus_kv.core.disk import Mark
 from bus_kv.core.machine import AppendCompleted, Halt
 from bus_kv.errors import BusKVError, MalformedRequest
-from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN
+from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.ranges import is_part
 from bus_kv.protocol.requests import VERBS
@@ -89,6 +89,8 @@ class NodeProcess:
         self._bus = NatsBus(options.connection, self._on_reconnected)
         self._requests = NatsBus(options.connection)
         """Separate connection for client requests, so they cannot delay messages between servers."""
+        self._metadata = {"node": options.id, "root": self._subjects.root}
+        """What service discovery shows."""
         self._machine: NodeMachine
         self._driver: Driver
 
@@ -194,6 +196,7 @@ class NodeProcess:
         await self._bus.receive_replies(driver.offer)
         await driver.listen("node", subjects.node_inbox(id))
         await driver.listen("heartbeat", subjects.any_heartbeat)
+        await driver.listen("coordinator", subjects.coordinator_heartbeat("*"), is_optional=True)
         await driver.listen("map", subjects.map_event)
         await driver.listen("suspect", subjects.any_suspect)
         await self._bus.flush()
@@ -201,11 +204,17 @@ class NodeProcess:
     async def _serve(self, stop: asyncio.Event) -> int:
         self._machine.start(self._clock.now_ns())
         self._driver.wake()
+        self._bus.on_max_payload = self._on_max_payload
+        self._on_max_payload(self._bus.max_payload_bytes)
         await self._service().start()
+        checks = asyncio.create_task(
+            self._bus.follow_max_payload(self._options.knobs.max_payload_check_s)
+        )
         turns = asyncio.create_task(self._driver.run())
         stopping = asyncio.create_task(stop.wait())
         await asyncio.wait([turns, stopping], return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
+        checks.cancel()
         if turns.done():
             halt = turns.result()
             if halt.exit_code:
@@ -246,14 +255,16 @@ class NodeProcess:
             id=f"{options.id}-{self._machine.config.run[1]}",
             version=bus_kv.__version__,
             description=f"bus_kv node {options.id}: a key-value database on this bus",
-            metadata={
-                "node": options.id, "root": subjects.root,
-                "value_bytes_max": str(self._machine.sizes.value),
-            },
+            metadata=self._metadata,
             subjects={verb: subjects.verb(verb) for verb in VERBS},
             started_ns=self._clock.now_ns(),
         )  # fmt: skip
         return Service(info, lambda: self._machine.endpoints, self._bus)
+
+    def _on_max_payload(self, limit_bytes: int) -> None:
+        self._machine.set_max_payload(limit_bytes)
+        self._metadata["value_bytes_max"] = str(Sizes(limit_bytes).value)
+        self._driver.wake()
 
     def _on_reconnected(self) -> None:
         self._machine.reconnected(self._clock.now_ns())

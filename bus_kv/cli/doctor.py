@@ -79,9 +79,16 @@ async def _examine(db: Client) -> list[Finding]:
         *_keyspaces(map),
         _members(stats),
         _zones(stats),
+        *_payload(health),
         *_moves(map),
         *[_staged(keyspace) for keyspace in staged_in(map)],
     ]
+
+
+def _payload(health: dict[str, Any]) -> list[Finding]:
+    found = "; ".join([text for text in health["reasons"] if text.startswith("max_payload")])
+    advice = "give all NATS servers, accounts and users the same max_payload"
+    return [Finding("payload", False, found, advice)] if found else []
 
 
 def _nodes(stats: dict[str, Any]) -> Finding:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from bus_kv.client.arguments import Text
+    from bus_kv.protocol.batch import Sizes
 
 POLL_S = 0.1
 REPEAT_S = 60.0
@@ -29,6 +30,8 @@ REPEAT_S = 60.0
 
 class Administration:
     """The methods of `Client` that inspect or change the cluster."""
+
+    sizes: Sizes
 
     @abstractmethod
     async def call(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]: ...
@@ -41,7 +44,14 @@ class Administration:
 
         `status` is "ok", or "degraded" with `reasons`. `serving` says whether every shard accepts reads and writes.
         """
-        return await self.call("health", {})
+        health = await self.call("health", {})
+        if self.sizes.value > health["value_bytes_max"]:  # no node can know this
+            health["status"] = "degraded"
+            health["reasons"].append(
+                f"max_payload of this client is {self.sizes.max_payload} bytes, but the nodes accept "
+                f"values only up to {health['value_bytes_max']} bytes"
+            )
+        return health
 
     async def stats(self) -> dict[str, Any]:
         """Return cluster totals and the latest report of every node, group and shard."""

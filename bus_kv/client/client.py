@@ -179,8 +179,11 @@ class Client(Administration):
         condition: Condition = LEFT_OUT
         if if_version is not LEFT_OUT or if_absent is not False:
             condition = as_condition(if_version, if_absent=if_absent)
+        name, encoded = as_key(key), as_bytes(value, "a value")
+        if len(encoded) > self._value_bytes_max:
+            await self._check_large(encoded)
         return await self._write(
-            b.PUT, as_key(key), self._as_value(value), keyspace, consistency, condition, ttl_ms,
+            b.PUT, name, encoded, keyspace, consistency, condition, ttl_ms,
             request_id, expires_at,
         )  # fmt: skip
 
@@ -219,11 +222,10 @@ class Client(Administration):
                 self._session.cancel_write(future, keyspace, key)
             raise
 
-    def _as_value(self, value: Text) -> bytes:
-        encoded = as_bytes(value, "a value")
-        if len(encoded) > self._value_bytes_max:
-            b.check_values([encoded], self._value_bytes_max)
-        return encoded
+    async def _check_large(self, value: bytes) -> None:
+        """Raise ValueTooLarge, unless a reload of the server has raised max_payload enough."""
+        await self._bus.check_max_payload()
+        b.check_values([value], self._value_bytes_max)
 
     def _new_future(self) -> asyncio.Future[Any]:
         if self._closed:
@@ -303,7 +305,7 @@ class Client(Administration):
         """
         check_kind("by", by, int)
         count = await self._write(
-            INCR, as_key(key), self._as_value(str(by)), keyspace, consistency, LEFT_OUT, ttl_ms,
+            INCR, as_key(key), str(by).encode(), keyspace, consistency, LEFT_OUT, ttl_ms,
             request_id,
         )  # fmt: skip
         assert isinstance(count, Count)
@@ -346,7 +348,8 @@ class Client(Administration):
         pairs = [*(items.items() if isinstance(items, Mapping) else items)]
         keys = [as_bytes(key) for key, _ in pairs]
         values = [as_bytes(value, "a value") for _, value in pairs]
-        b.check_values(values, self._value_bytes_max)
+        if len(longest := max(values, key=len, default=b"")) > self._value_bytes_max:
+            await self._check_large(longest)
         ttls_ms = {} if ttl_ms is None else dict.fromkeys(keys, ttl_ms)
         if expires_at is not None:
             if not isinstance(expires_at, Mapping):
@@ -656,13 +659,13 @@ class Client(Administration):
         self._loop = asyncio.get_running_loop()
         await self._bus.open(deadline_s)
         payload = self._bus.max_payload_bytes
-        self.sizes = Sizes(payload)
-        self._value_bytes_max = self.sizes.value
         subjects = Subjects(self._options.root)
         self._tracer = call_tracer(self._options.servers[0])
         keyspace = keyspace_of_inbox(self._options.inbox_prefix)
         new_session = partial(KeyspaceSession, keyspace=keyspace) if keyspace else Session
         self._session = new_session(self._id, subjects, self._knobs, payload, self._complete)
+        self._resize(payload)
+        self._bus.on_max_payload = self._resize
         self._session.status, self._session.measure = self._status, self._metrics.record
         self._session.peers.use_strategy(self._load_balance)
         self._driver = Driver(
@@ -701,6 +704,10 @@ class Client(Administration):
             self._task.cancel()
             await asyncio.wait([self._task], timeout=1.0)
         await self._bus.close()
+
+    def _resize(self, max_payload_bytes: int) -> None:
+        self.sizes = self._session.sizes = Sizes(max_payload_bytes)
+        self._value_bytes_max = self.sizes.value
 
     def _on_restored(self) -> None:
         """Read the map after a reconnect, because change events may have been lost."""

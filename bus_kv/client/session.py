@@ -30,7 +30,6 @@ from bus_kv.errors import (
     OutcomeUnknown,
     Overloaded,
     ShardUnavailable,
-    ValueTooLarge,
     from_body,
 )
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
@@ -42,7 +41,7 @@ from bus_kv.protocol.requests import CheckedTxn, DataRequest, parse_request, par
 from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, apply_delta, from_public
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
 from bus_kv.routing.pending import READS, WRITES, Columns, PendingBatch
-from bus_kv.routing.router import TOO_MANY_CALLS, UNREADABLE, Router
+from bus_kv.routing.router import TOO_MANY_CALLS, UNREADABLE, Router, too_large
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -356,15 +355,14 @@ class Session(Router):
     def _begin_call(self, call: Call, now_ns: int) -> None:
         if self.outstanding >= self._outstanding_max:
             return self._deliver((call.handle,), (Overloaded(TOO_MANY_CALLS),))
-        if len(call.body) > self.sizes.message:
-            refusal = ValueTooLarge(f"a request has at most {self.sizes.message} bytes; split it")
-            return self._deliver((call.handle,), (refusal,))
         self.outstanding += 1
         self._send_call(call, now_ns)
 
     def _send_call(self, call: Call, now_ns: int) -> None:
         if call.is_cancelled:
             return self._retry_call(call, _cancelled(), now_ns)
+        if len(call.body) > self.sizes.message:
+            return self._retry_call(call, too_large(self.sizes), now_ns)
         if self._unfinished.keys and call.verb in WRITING_VERBS and not call.is_resolving:
             keys = [key for keys in self._writes_of(call).values() for key in keys]
             if self._unfinished.schedule_blockers(keys):

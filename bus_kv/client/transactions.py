@@ -214,7 +214,9 @@ class Transaction:
             for (keyspace, key), entry in self._read.items()
         ]
         db, keyspace = self._db, self._keyspace
-        pieces = [{**piece, "keyspace": keyspace} for piece in _pieces(reads, operations, db.sizes)]
+        pieces = [
+            {**piece, "keyspace": keyspace} for piece in _pieces(reads, operations, db.sizes.shared)
+        ]
         if len(pieces) == 1:
             await db.call("txn", CheckedTxn(pieces[0], request_id=request_id))
             return
@@ -277,7 +279,7 @@ async def read_snapshot(
     db: Database, keys: list[bytes], keyspace: str, timeout_s: float
 ) -> list[Entry]:
     """Read keys at one point in time: in one request if they fit, otherwise by reading and then validating."""
-    backoff, fits = _Backoff(timeout_s), len(keys) <= db.sizes.operations
+    backoff, fits = _Backoff(timeout_s), len(keys) <= db.sizes.shared.operations
     fields = {"ops": [{"op": "get", "key": key} for key in keys], "keyspace": keyspace}
     while True:
         try:
@@ -349,7 +351,7 @@ def _pieces(
     for name, items in (("reads", reads), ("ops", operations)):
         for item in items:
             size = len(item["key"]) + len(item.get("value", b"")) + _ITEM_BYTES
-            if room < size or count == sizes.operations:
+            if count and (room < size or count == sizes.operations):
                 pieces.append({"reads": [], "ops": []})
                 room, count = sizes.message, 0
             pieces[-1][name].append(item)

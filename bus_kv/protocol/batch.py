@@ -556,6 +556,7 @@ def decode_batch_reply(wire: dict[str, Any]) -> BatchReply:
 
 MAX_PAYLOAD_BYTES_MIN = 65_536
 """Smallest supported max_payload. A key alone may take 4 KiB."""
+MAX_PAYLOAD_BYTES_USUAL = 1 << 20
 HEADERS_BYTES = 1024
 """Space for headers: an error's text and code, and a trace context."""
 ENVELOPE_BYTES = 512
@@ -589,6 +590,14 @@ class Sizes:
     """
 
     max_payload: int
+
+    @cached_property
+    def shared(self) -> Sizes:
+        """The limits of a message that several operations share.
+
+        They do not grow beyond the usual ones: the receiver may still have those, and the timeouts assume them.
+        """
+        return Sizes(min(self.max_payload, MAX_PAYLOAD_BYTES_USUAL))
 
     @cached_property
     def message(self) -> int:

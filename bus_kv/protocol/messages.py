@@ -109,6 +109,10 @@ class Heartbeat:
     formats: Formats = FORMATS
     cluster: Text = ""
     """The cluster id in the node's map."""
+    max_payload: Count = 0
+    """The limit of the node's connection to NATS; 0 if unknown."""
+    oversized_bytes: Count = 0
+    """The size of a recent request that exceeded `max_payload`, or 0."""
     _by_id: dict[str, ReplicaReport] | None = field(
         default=None, init=False, compare=False, repr=False
     )
@@ -148,6 +152,7 @@ class CoordinatorBeat:
     release: Text
     formats: Formats = FORMATS
     leaving: bool = False
+    max_payload: Count = 0
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

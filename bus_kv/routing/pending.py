@@ -393,6 +393,17 @@ class PendingBatch(Retried):
             extra_time_ns=self.extra_time_ns,
         )  # fmt: skip
 
+    def halves(self) -> list[PendingBatch]:
+        """Return two batches with these operations, or none if they cannot be divided."""
+        batch, count = self.batch, len(self.batch)
+        if count < 2 or (batch.atomic and not batch.is_bundle):
+            return []
+        middle = batch.transactions()[-1].start if batch.atomic else count // 2
+        halves = [self.select(range(middle)), self.select(range(middle, count))]
+        for half in halves:
+            half.to_any_replica = self.to_any_replica
+        return halves
+
     def split_by_group(self, map: ShardMap) -> list[tuple[str | None, PendingBatch]]:
         """Fill in the default level and return (group, piece) pairs. The group is None if no single one owns a piece.
 

@@ -22,9 +22,11 @@ from bus_kv.errors import (
     BusKVError,
     Conflict,
     KeyspaceUnknown,
+    MalformedRequest,
     NoShard,
     Overloaded,
     ShardUnavailable,
+    ValueTooLarge,
     WrongShard,
     from_body,
 )
@@ -177,7 +179,7 @@ class Router:
             for node, batches in outbox.items():
                 # A late reply may have finished a batch since it was queued.
                 remote = [p for p in batches if p.is_sent and not self._submit_locally(p)]
-                self._send_to(node, remote)
+                self._send_to(node, remote, now_ns)
 
     def _send_waiting(self, lane: Lane, now_ns: int) -> None:
         """Move the operations that are due from a lane to the outbox, and set a timer for the rest."""
@@ -205,8 +207,9 @@ class Router:
 
     def _take_batch(self, lane: Lane, count: int) -> PendingBatch:
         """Take up to `count` operations that fit into one message, and number the writes."""
-        count = min(count, self._knobs.client_batch_operations_max, self.sizes.operations)
-        count = lane.waiting.fitting(count, self.sizes.batch)
+        sizes = self.sizes.shared
+        count = min(count, self._knobs.client_batch_operations_max, sizes.operations)
+        count = lane.waiting.fitting(count, sizes.batch)
         pending = lane.take(count)
         if lane.route.kind == WRITES:
             pending.batch.client, pending.batch.numbers = self._next_request_ids(count)
@@ -255,12 +258,16 @@ class Router:
                 self._lanes[lane.route] = lane
         self._outbox.setdefault(node, []).append(pending)
 
-    def _send_to(self, node: str, batches: list[PendingBatch]) -> None:
+    def _send_to(self, node: str, batches: list[PendingBatch], now_ns: int) -> None:
         """Pack batches into messages for a node. With ANY, send each one to the read subject of its first shard."""
         message: dict[PendingBatch, dict[str, Any]] = {}
         subject, room = self._subjects.node_request(node), self.sizes.message
         for pending in batches:
             fields, size = pending.to_wire()
+            if size > self.sizes.message and pending.query is None:  # max_payload was reduced
+                self._end_attempt(pending, now_ns)
+                self._on_failure(pending, too_large(self.sizes), now_ns)
+                continue
             if node == ANY:
                 [shard] = pending.select([0]).shards()
                 self._send_message(self._subjects.shard_read(shard), fields, [pending])
@@ -442,7 +449,12 @@ class Router:
         if pending.to_any_replica and failure.refreshes_map:  # fall back to the primary (C7)
             pending.to_any_replica = False
             return self._dispatch(pending, now_ns)
-        self._retry_later(pending, failure, now_ns)
+        if isinstance(failure, ValueTooLarge | MalformedRequest) and (halves := pending.halves()):
+            # One operation may be the cause, or the node's max_payload is smaller. The others must not fail.
+            for half in halves:
+                self._dispatch(half, now_ns)
+            return None
+        return self._retry_later(pending, failure, now_ns)
 
     def _retry_later(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:
         """Schedule a retry if the failure allows one. Fail the operations whose deadline comes before it."""
@@ -649,6 +661,10 @@ def shard_of(key: bytes, keyspace: str, map: ShardMap) -> Shard:
 
 def no_keyspace(keyspace: str) -> BusKVError:
     return KeyspaceUnknown(f"there is no keyspace {keyspace!r}; see `bus-kv keyspaces list`")
+
+
+def too_large(sizes: Sizes) -> BusKVError:
+    return ValueTooLarge(f"a request has at most {sizes.message} bytes; split it")
 
 
 def being_replaced(keyspace: str) -> BusKVError:

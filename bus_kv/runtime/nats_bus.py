@@ -128,12 +128,13 @@ async def _connect_tls(transport: Any, *arguments: Any, **options: Any) -> None:
 
 
 class _Client(NatsClient):
-    """The nats-py client with four changes.
+    """The nats-py client with five changes.
 
     - It bypasses nats-py's queues and tasks, which would double the cost of a message.
     - It refuses a plaintext connection if TLS was requested. nats-py would send the credentials unprotected.
     - It drops buffered messages after the process was paused.
     - It closes a TLS connection without a warning from asyncio.
+    - It adopts the max_payload of its account or user, which the server announces after the login.
     """
 
     wants_tls = False
@@ -152,6 +153,11 @@ class _Client(NatsClient):
         self._renewing: asyncio.Task[None] | None = None
         self.last_pong_ns = 0
         """Time of the last pong, or of the connect."""
+        self.on_max_payload: Callable[[int], None] = lambda _: None
+
+    def set_max_payload(self, limit_bytes: int) -> None:
+        self._max_payload = limit_bytes
+        self.on_max_payload(limit_bytes)
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         if self.wants_tls and initial_connection and not info.get("tls_required"):
@@ -161,6 +167,8 @@ class _Client(NatsClient):
             self._ps.reset()  # the parser may hold bytes from the previous connection
             transport: Any = self._transport
             transport.connect_tls = partial(_connect_tls, transport)
+        elif info.get("max_payload", 0) > 0:
+            self.set_max_payload(info["max_payload"])
         await super()._process_info(info, initial_connection)
 
     # ---- reconnecting and receiving ----
@@ -283,6 +291,10 @@ class NatsBus:
         self._subscriptions: dict[Subscription, None] = {}
         self._reopening: asyncio.Task[None] | None = None
         self._opened = self._closing = False
+        self.on_max_payload: Callable[[int], None] = lambda _: None
+        """Receives `max_payload_bytes` whenever it may have changed."""
+        self._checking = asyncio.Lock()
+        self._checked_ns = -SECOND_NS
 
     async def open(self, deadline_s: float = 10.0) -> None:
         """Connect. Raises BusUnreachable after `deadline_s`, or CredentialsRefused immediately."""
@@ -326,6 +338,7 @@ class NatsBus:
             await self._abandon(client)
             raise
         client._error_cb = self._on_error  # nats-py has no public setter
+        client.on_max_payload = lambda limit_bytes: self.on_max_payload(limit_bytes)
         self._client, self._opened = client, True
 
     async def _abandon(self, client: _Client) -> None:
@@ -349,6 +362,7 @@ class NatsBus:
 
     async def _on_reconnected(self) -> None:
         log.warning("NATS: connected again")
+        self.on_max_payload(self.max_payload_bytes)
         self._on_restored()
 
     async def _on_closed(self) -> None:
@@ -374,7 +388,38 @@ class NatsBus:
 
     @property
     def max_payload_bytes(self) -> int:
+        """The largest message that this connection may send. It may receive larger ones."""
         return self._client.max_payload
+
+    async def check_max_payload(self) -> None:
+        """Read max_payload through a second connection, because a server does not announce a reload.
+
+        Nothing happens if that connection fails, or within a second of the last check.
+        """
+        async with self._checking:
+            client, url = self._client, self._client.connected_url
+            if url is None or uptime_ns() - self._checked_ns < SECOND_NS:
+                return
+            second, options = _Client(), {"servers": [url.geturl()], "allow_reconnect": False}
+            second.wants_tls = client.wants_tls
+            try:
+                async with _timeout(2.0):
+                    await second.connect(**self._options.nats_kwargs() | options, error_cb=_raise)
+                    await second.flush()  # the account's limit precedes this pong
+                # A load balancer may have chosen another server.
+                if second._server_info["server_id"] == client._server_info["server_id"]:
+                    client.set_max_payload(second.max_payload)
+            except (NatsError, TimeoutError, OSError, BusKVError, ValueError) as error:
+                log.debug("max_payload was not checked: %r", error)
+            finally:
+                self._checked_ns = uptime_ns()
+                await self._abandon(second)
+
+    async def follow_max_payload(self, interval_s: float) -> None:
+        """Check max_payload until the task is cancelled."""
+        while True:
+            await asyncio.sleep(interval_s)
+            await self.check_max_payload()
 
     @property
     def is_connected(self) -> bool:
@@ -573,6 +618,10 @@ async def _ensure_stream(jetstream: JetStreamContext, config: StreamConfig) -> i
             raise
         kept = await jetstream.stream_info(config.name or "")  # accept its configuration
     return kept.state.messages
+
+
+async def _raise(error: Exception) -> None:
+    raise error
 
 
 def _is_refusal(error: Exception) -> bool:

@@ -111,6 +111,7 @@ class Publisher:
                 raise BusError("the connection to NATS is interrupted")
 
         for i, stream, message in self._plan_round(missing):
+            await self._check_size(message)
             check_connection()  # after a gap, no later message may be sent
             sent.append((i, stream, await self._ask(*message)))
         await self._bus.flush(TIMEOUT_S)
@@ -176,6 +177,15 @@ class Publisher:
                 counts[name] += 1
                 planned.append((i, stream, missing[i]._replace(headers=headers)))
         return planned + [(i, None, missing[i]) for i in sorted(unstored)]
+
+    async def _check_size(self, message: Message) -> None:
+        """Raise BusError if the server would not take the message. The nodes may have another max_payload."""
+        headers = "".join([f"{name}: {value}\r\n" for name, value in message.headers.items()])
+        size = len(f"NATS/1.0\r\n{headers}\r\n") + len(message.body)
+        if size > self._bus.max_payload_bytes:
+            await self._bus.check_max_payload()
+        if size > self._bus.max_payload_bytes:
+            raise BusError(f"a change has {size} bytes: raise max_payload of the NATS server")
 
     async def _list_streams(self) -> None:
         body = json.dumps({"subject": self._subjects}).encode()

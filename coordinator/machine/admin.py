@@ -130,7 +130,7 @@ class Admin:
         self, view: ClusterView, operations: Operations, knobs: Knobs, max_payload_bytes: int
     ) -> None:
         self._view = view
-        self._map_bytes_max = max_payload_bytes * 9 // 10
+        self.max_payload_bytes = max_payload_bytes
         self._operations, self._knobs = operations, knobs
         self._cuts = Cuts(view)
         self._pending: list[_Pending] = []
@@ -515,10 +515,10 @@ class Admin:
         longest = max(map.nodes, key=len, default="")
         for id, group in map.groups.items():
             size += len(map.shards_of(id)) * (ROLES_BYTES + (group.factor + 2) * len(longest))
-        if size > self._map_bytes_max:
+        if size > (bytes_max := self.max_payload_bytes * 9 // 10):
             wait = "wait until deleted ones are forgotten (an hour), " if map.was else ""
             raise MalformedRequest(
-                f"the map would have {size} bytes; the limit is {self._map_bytes_max}: create fewer "
+                f"the map would have {size} bytes; the limit is {bytes_max}: create fewer "
                 f"shards, {wait}or raise max_payload of nats-server"
             )
 

@@ -147,7 +147,7 @@ def with_step(step: Step, map: ShardMap, view: ClusterView, nonce: Callable[[], 
 class AutoBalancer:
     def __init__(self, view: ClusterView, knobs: Knobs, max_payload_bytes: int) -> None:
         self._view, self._knobs = view, knobs
-        self._map_bytes_max = max_payload_bytes // 2
+        self.max_payload_bytes = max_payload_bytes
         """Map size at which automatic splits stop. The remaining room is reserved for operators."""
         self._asked: set[str] = set()
         """Shards with a `middle` query in flight."""
@@ -170,7 +170,7 @@ class AutoBalancer:
         busy = strained_groups(map, view) if is_at_rest(map, view) else []
         view.delays.observe("busy group", busy, self._knobs.split_load_s)
         view.delays.observe("spare group", spare_groups(map, view), self._knobs.tidy_after_s)
-        view.has_room = _bytes_of(map) < self._map_bytes_max
+        view.has_room = _bytes_of(map) < self.max_payload_bytes // 2
         steps = next_steps(map, view)
         is_balanced = not steps and is_at_rest(map, view)
         view.balanced_version = map.map_version if is_balanced else None

@@ -26,7 +26,7 @@ from bus_kv.core.machine import (
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.batch import Sizes
+from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.codec import codec_of, decode_body, encode_body, encode_json
 from bus_kv.protocol.format import UnusableFormat
 from bus_kv.protocol.messages import (
@@ -144,6 +144,17 @@ class CoordinatorMachine:
 
     def reconnected(self, now_ns: int) -> None:
         self._detector.on_resume(now_ns)
+
+    def set_max_payload(self, limit_bytes: int) -> None:
+        """Adopt the limit of this coordinator's connection. The map must also fit into a reply of every node."""
+        self._coordinators.max_payload_bytes = limit_bytes
+        limits = [
+            max(b.max_payload, MAX_PAYLOAD_BYTES_MIN)
+            for b in self._view.beats.values()
+            if b.max_payload
+        ]
+        smallest = min([limit_bytes, *limits])
+        self._admin.max_payload_bytes = self._balancer.max_payload_bytes = smallest
 
     # ---- the Machine protocol ----
 
@@ -327,7 +338,7 @@ class CoordinatorMachine:
     def _announce(self, old: ShardMap, new: ShardMap) -> None:
         """Publish a change of the map to nodes and clients."""
         body = encode_json(delta(old, new))
-        if len(body) > Sizes(self.config.max_payload_bytes).message:
+        if len(body) > Sizes(self._coordinators.max_payload_bytes).message:
             # Listeners see a gap in the versions and read the whole map.
             body = encode_json(delta(new, new))
         self._context.emit(Publish(self.config.subjects.map_event, body))
@@ -369,6 +380,7 @@ class CoordinatorMachine:
         if self.map is not None:
             self._reporter.publish(self.operations.on_tick(self.map, self._view))
         collect_maps(context, self._monitor.poll)
+        self.set_max_payload(self._coordinators.max_payload_bytes)
         self._balancer.on_tick(self.map, now_ns)
         self._coordinators.on_tick()
 

@@ -34,6 +34,8 @@ class Coordinators:
         self._beats[self._own.coordinator] = self._own
         self._heard_ns: dict[str, int] = {}
         self._started_ns = 0
+        self.max_payload_bytes = context.config.max_payload_bytes
+        """The limit of this coordinator's connection. Nodes compare it with theirs."""
 
     def start(self) -> None:
         self._started_ns = self._context.now_ns
@@ -48,7 +50,8 @@ class Coordinators:
 
     def beat(self, leaving: bool = False) -> None:
         subject = self._context.config.subjects.coordinator_heartbeat(self._own.coordinator)
-        self._context.emit(Publish(subject, replace(self._own, leaving=leaving).encode()))
+        beat = replace(self._own, leaving=leaving, max_payload=self.max_payload_bytes)
+        self._context.emit(Publish(subject, beat.encode()))
 
     def on_heartbeat(self, beat: CoordinatorBeat) -> None:
         id = beat.coordinator

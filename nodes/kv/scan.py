@@ -102,7 +102,7 @@ def _rows_needed(request: ScanRequest, rows: Rows, page_bytes: int) -> int:
 
 class Scans:
     def __init__(self, store: Store, clock: Callable[[], int]) -> None:
-        self._store, self._query_disk, self._page_bytes = store, store.query_disk, store.sizes.page
+        self._store, self._query_disk = store, store.query_disk
         self._clock = clock
         self._buffers: list[_Buffer] = []
         """Buffers, least recently used first."""
@@ -134,7 +134,7 @@ class Scans:
 
     def history(self, request: HistoryRequest, respond: Respond) -> None:
         """Reply with a key's versions, newest first: {"key", "versions", "next"}. The next page starts below "next"."""
-        store, size = self._store, self._page_bytes
+        store, size = self._store, self._store.sizes.page
         store.operations += 1
         store.key_sample.add([request.key])
         query = HistoryOf(0, store.group, request.key, request.before, request.limit, size)
@@ -155,7 +155,7 @@ class Scans:
         rows = buffer.rest(request) if buffer.flushes == self._store.table.flushes else None
         if rows is None:
             return False
-        taken = _rows_needed(request, rows, self._page_bytes)
+        taken = _rows_needed(request, rows, self._store.sizes.page)
         if taken > len(rows) and buffer.has_more and len(rows) < len(buffer.rows):
             buffer.is_used_up = True
             return False
@@ -186,11 +186,11 @@ class Scans:
         else:
             mean_bytes = table.sizes[1] // max(table.keys, 1) + ITEM_BYTES
             # One extra row shows whether the range continues.
-            count = min(request.limit, self._page_bytes // mean_bytes + 1) + 1
+            count = min(request.limit, self._store.sizes.page // mean_bytes + 1) + 1
             bytes_max = 0
         query = RangeRead(
             0, self._store.group, request.start, request.end, count,
-            max(bytes_max, self._page_bytes), request.reverse, not request.keys_only, request.keys,
+            max(bytes_max, self._store.sizes.page), request.reverse, not request.keys_only, request.keys,
         )  # fmt: skip
         self._is_reading = True
         self._query_disk(query, partial(self._on_rows, query, table.flushes))
@@ -234,7 +234,7 @@ class Scans:
         A position is the lowest key of the next page or, in reverse, its exclusive upper bound.
         """
         items: list[dict[str, Any]] = []
-        room, limit, keys_only = self._page_bytes, request.limit, request.keys_only
+        room, limit, keys_only = self._store.sizes.page, request.limit, request.keys_only
         last = None
         for key, record in records:
             value, epoch, seq, expires_at = record

@@ -262,6 +262,9 @@ class Evaluator:
         if step.kind == HOLD:
             return self._evaluate_hold(digests)
         if step.kind == SETTLE and not self.seen:  # return the number of remaining holds
+            # The writes are committed, so they apply even if max_payload was reduced since the hold.
+            self._sizes = b.Sizes(1 << 40)
+            self._log_room = self._reply_room = self._sizes.batch
             self.returned[0] = str(max(self._locks.count(step.attempt) - 1, 0)).encode()
         return self._evaluate_each(digests)
 

@@ -21,6 +21,7 @@ from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.messages import EPOCHS_AHEAD_MAX, Heartbeat, Run
 from bus_kv.protocol.shard_map import Member, ShardMap, are_different_clusters
+from nodes.server.payload import PayloadLimits
 from nodes.server.replica import Replicas
 from nodes.server.samples import Samples
 
@@ -88,7 +89,9 @@ class Context:
         self.config = config
         self.knobs = knobs
         self.own = Member(config.id, config.incarnation)
+        self.payload = PayloadLimits(self)
         self.sizes = Sizes(config.max_payload_bytes)
+        """The limits for the smallest max_payload of all nodes. They can change between two events."""
         self.answer_within_ns = knobs.answer_within_ms * MILLISECOND_NS
         self.request_ids = RequestIds(config.secret)
         self.tracer = Tracer(config.secret, lambda: self.now_ns, self.add_effect)

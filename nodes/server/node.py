@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Truncation
 from bus_kv.core.machine import (
+    REQUESTS,
     Answered,
     AppendCompleted,
     AppendStalled,
@@ -27,6 +28,7 @@ from bus_kv.core.machine import (
     notes_of,
 )
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
+from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages import decode_change, decode_heartbeat
@@ -159,6 +161,8 @@ class NodeMachine(Context):
                 self.sql.on_rows_wanted(event)
 
     def _on_message(self, message: Received) -> None:
+        if len(message.body) > self.payload.own_bytes and message.channel in REQUESTS:
+            self.payload.on_oversized(message)
         match message.channel:
             case "shard" | "read":
                 self.requests.on_shard_message(message)
@@ -172,6 +176,8 @@ class NodeMachine(Context):
                 self._control.on_message(message)
             case "heartbeat":
                 self._on_heartbeat(message)
+            case "coordinator":
+                self.payload.on_coordinator(message)
             case "map":
                 self._on_delta(message)
             case "suspect":
@@ -408,6 +414,7 @@ class NodeMachine(Context):
             self._presence.on_map(map)
             self.membership.on_map(map)
             self._hand_overs.on_map(old, map)
+        self._resize()
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
         self.sql.on_map(old, map)
@@ -427,8 +434,10 @@ class NodeMachine(Context):
             return None
         self.loads.on_heartbeat(beat, self.map, self.now_ns)
         if beat.node != self.config.id:
-            self.peers.pop(beat.node, None)
+            before = self.peers.pop(beat.node, None)
             self.peers[beat.node] = beat
+            if before is None or before.max_payload != beat.max_payload:
+                self._resize()
             if len(self.peers) > 2 * len(self.map.nodes) + STRANGERS_MAX:
                 del self.peers[next(iter(self.peers))]  # the oldest heartbeat
             self.gateway.on_heartbeat(beat)
@@ -437,6 +446,22 @@ class NodeMachine(Context):
             self._presence.say_hello()  # a newer process with this id, or a forged heartbeat
         if beat.map_version > self.map.map_version:
             self.fetch_map()
+
+    # ---- max_payload ----
+
+    def set_max_payload(self, limit_bytes: int) -> None:
+        """Adopt the limit of this node's connection, and tell the other nodes."""
+        if limit_bytes != self.payload.own_bytes:
+            self.payload.own_bytes = limit_bytes
+            self._resize()
+            self.beat()
+
+    def _resize(self) -> None:
+        if (limit_bytes := self.payload.smallest_bytes) != self.sizes.max_payload:
+            self.warn(f"the smallest max_payload of the nodes is now {limit_bytes} bytes")
+            self.sizes = self.gateway.sizes = Sizes(limit_bytes)
+            for replica in self.replicas.values():
+                replica.resize(self.sizes)
 
     # ---- start and shutdown ----
 

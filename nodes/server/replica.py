@@ -87,6 +87,12 @@ class Replica:
         self._delete_steps: list[Callable[[], None]] = []
         """Steps of delete_prefix for the next turn. They append to the log, so they cannot be deferred work."""
 
+    def resize(self, sizes: Sizes) -> None:
+        """Adopt new limits. Lookups do not shrink, because a hold may need the values that it was accepted with."""
+        self.store.sizes, self.log.entry_bytes_max = sizes, sizes.entry
+        loader = self.store.loader
+        loader.values_bytes_max = max(loader.values_bytes_max, sizes.entry)
+
     # ---- batches ----
 
     def submit(self, request: Request) -> None:

@@ -45,6 +45,7 @@ from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.batch import (
     ABORT,
     DECIDE,
+    HEADERS_BYTES,
     KIND_NAMES,
     TXN_STEP,
     Batch,
@@ -334,7 +335,8 @@ class Requests:
         elif isinstance(result, bytes):
             body = result
         else:
-            room = node.sizes.message - (0 if to.index is None else REPLY_OVERHEAD_BYTES)
+            room = node.payload.own_bytes - HEADERS_BYTES
+            room -= 0 if to.index is None else REPLY_OVERHEAD_BYTES
             body = encode_fitting(to.codec, result, room)
         if body is None:
             hint = "ask in CBOR" if to.codec is Codec.JSON else "request less data"

@@ -200,7 +200,8 @@ class Transactions(TimedComponent):
     def _split(self, batch: Batch, indexes: list[int]) -> list[list[int]]:
         """Split a group's operations into pieces that fit into a log entry. Operations on one key stay together."""
         node, longest = self._node, max(map(len, batch.keys))
-        room = node.sizes.batch - STEP_BYTES - GROUP_BYTES * len(node.map.groups) - 3 * longest
+        step_bytes = STEP_BYTES + GROUP_BYTES * len(node.map.groups) + 3 * longest
+        room = node.sizes.shared.batch - step_bytes
         count_max = min(node.knobs.hold_operations_max, node.sizes.operations - FIRST_INDEX)
         if len(indexes) <= count_max and _size(batch, indexes) <= room:
             return [indexes]
@@ -209,7 +210,7 @@ class Transactions(TimedComponent):
         key_of = [*zip(batch.keyspaces, batch.keys, strict=True)].__getitem__
         for _, [*same_key] in groupby(sorted(indexes, key=key_of), key_of):
             size = _size(batch, same_key)
-            if size > room:
+            if size > node.sizes.batch - step_bytes:
                 raise ValueTooLarge("a value is too large for a transaction over several groups")
             if pieces[-1] and (used + size > room or len(pieces[-1]) + len(same_key) > count_max):
                 pieces.append([])

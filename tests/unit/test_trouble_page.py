@@ -16,6 +16,7 @@ REASONS = {
     "bus_kv/cli/restart.py": ["_warnings", "_reasons", "_reasons_of"],
     "nodes/server/context.py": ["trouble"],
     "nodes/server/map_reader.py": ["_trouble"],
+    "nodes/server/payload.py": ["reasons"],
     "nodes/server/readiness.py": ["why_not_ready", "_waits_for"],
     "nodes/server/views.py": [
         "health", "_node_reasons", "_troubles", "clock_trouble", "_group_reasons", "_absence",

@@ -1,0 +1,90 @@
+"""Compares the max_payload of this node with that of the other processes.
+
+NATS limits what a connection sends, and each server, account and user may have its own limit. What one node accepts,
+every other node must be able to send. So a node works with the smallest limit of all nodes that are not down.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from bus_kv.errors import MalformedRequest
+from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN
+from bus_kv.protocol.messages import decode_coordinator_beat
+from bus_kv.protocol.shard_map import NodeState
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from bus_kv.core.machine import Received
+    from bus_kv.protocol.messages import Heartbeat
+    from nodes.server.context import Context
+
+OVERSIZED_SHOWN_NS = 60 * SECOND_NS
+COORDINATOR_SILENCE_NS = 5 * SECOND_NS
+COORDINATORS_MAX = 16
+NAMED_MAX = 5
+
+
+class PayloadLimits:
+    def __init__(self, node: Context) -> None:
+        self._node = node
+        self.own_bytes = node.config.max_payload_bytes
+        self._coordinators: dict[str, tuple[int, int]] = {}
+        """Coordinator -> (time of its last heartbeat, its limit), oldest first."""
+        self._oversized = 0, 0
+        """(time, size) of the latest request that exceeded this node's limit."""
+
+    @property
+    def smallest_bytes(self) -> int:
+        node = self._node
+        others = [
+            beat.max_payload for id, beat in node.peers.items()
+            if beat.max_payload and id in node.map.nodes and node.map.nodes[id].state is not NodeState.DOWN
+        ]  # fmt: skip
+        # One misconfigured node must not stop the others.
+        return min(self.own_bytes, max(min(others, default=self.own_bytes), MAX_PAYLOAD_BYTES_MIN))
+
+    @property
+    def oversized_bytes(self) -> int:
+        at_ns, size = self._oversized
+        is_recent = self._node.now_ns - at_ns < OVERSIZED_SHOWN_NS
+        return size if is_recent and size > self.own_bytes else 0
+
+    def on_oversized(self, request: Received) -> None:
+        self._oversized = self._node.now_ns, len(request.body)
+
+    def on_coordinator(self, message: Received) -> None:
+        try:
+            beat = decode_coordinator_beat(message.body)
+        except MalformedRequest as error:
+            return self._node.drop("coordinator", error)
+        self._coordinators.pop(beat.coordinator, None)
+        if not beat.leaving:
+            self._coordinators[beat.coordinator] = self._node.now_ns, beat.max_payload
+        if len(self._coordinators) > COORDINATORS_MAX:
+            del self._coordinators[next(iter(self._coordinators))]
+        return None
+
+    def reasons(self, beats: Mapping[str, Heartbeat]) -> list[str]:
+        """Return the mismatches for `health`. `beats` is the result of a roll call."""
+        limits = [(beat.max_payload, id) for id, beat in beats.items()] + [
+            (limit, id) for id, (at_ns, limit) in self._coordinators.items()
+            if self._node.now_ns - at_ns < COORDINATOR_SILENCE_NS
+        ]  # fmt: skip
+        ids: dict[int, list[str]] = {}
+        for limit, id in sorted(limits):
+            if limit:
+                ids.setdefault(limit, []).append(id)
+        listed = "; ".join(
+            f"{limit} bytes at {', '.join(own[:NAMED_MAX])}{' …' * (len(own) > NAMED_MAX)}"
+            for limit, own in ids.items()
+        )
+        reasons = [f"max_payload differs: {listed}"] if len(ids) > 1 else []
+        if ids and min(ids) < MAX_PAYLOAD_BYTES_MIN:
+            reasons.append(f"max_payload is below {MAX_PAYLOAD_BYTES_MIN} bytes: {listed}")
+        return reasons + [
+            f"max_payload of a client is larger than that of node {id}: it sent {beat.oversized_bytes} bytes"
+            for id, beat in sorted(beats.items()) if beat.oversized_bytes
+        ][:1]  # fmt: skip
