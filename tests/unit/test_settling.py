@@ -78,3 +78,12 @@ def test_every_accepted_hold_can_be_settled(spare: int) -> None:
     assert is_held == (spare == 6000)
     assert group.settle(6) == NONE_LEFT
     assert group.holds == 0
+
+
+def test_a_hold_is_settled_after_max_payload_was_reduced() -> None:
+    group = Group()
+    group.do(Batch(bytes([b.PUT]), [b"m"], [b"x" * 500_000]), 1)
+    touch = Batch(bytes([b.KINDS["touch"]]), [b"m"], [None], ttls_ms={0: 10**6})
+    assert not group.do(joined(step_batch(b"m", STEP), touch), 2).failures
+    group.trio.nodes["n1"].replica.store.sizes = Sizes(1 << 17)
+    assert (group.settle(3), group.holds) == (NONE_LEFT, 0)
