@@ -179,7 +179,7 @@ class Router:
             for node, batches in outbox.items():
                 # A late reply may have finished a batch since it was queued.
                 remote = [p for p in batches if p.is_sent and not self._submit_locally(p)]
-                self._send_to(node, remote, now_ns)
+                self._send_to(node, remote)
 
     def _send_waiting(self, lane: Lane, now_ns: int) -> None:
         """Move the operations that are due from a lane to the outbox, and set a timer for the rest."""
@@ -258,15 +258,15 @@ class Router:
                 self._lanes[lane.route] = lane
         self._outbox.setdefault(node, []).append(pending)
 
-    def _send_to(self, node: str, batches: list[PendingBatch], now_ns: int) -> None:
+    def _send_to(self, node: str, batches: list[PendingBatch]) -> None:
         """Pack batches into messages for a node. With ANY, send each one to the read subject of its first shard."""
         message: dict[PendingBatch, dict[str, Any]] = {}
         subject, room = self._subjects.node_request(node), self.sizes.message
         for pending in batches:
             fields, size = pending.to_wire()
             if size > self.sizes.message and pending.query is None:  # max_payload was reduced
-                self._end_attempt(pending, now_ns)
-                self._on_failure(pending, too_large(self.sizes), now_ns)
+                self._end_attempt(pending, pending.sent_ns)
+                self._on_failure(pending, too_large(self.sizes), pending.sent_ns)
                 continue
             if node == ANY:
                 [shard] = pending.select([0]).shards()

@@ -89,7 +89,7 @@ class Context:
         self.config = config
         self.knobs = knobs
         self.own = Member(config.id, config.incarnation)
-        self.payload = PayloadLimits(self)
+        self.payload = PayloadLimits(config.max_payload_bytes)
         self.sizes = Sizes(config.max_payload_bytes)
         """The limits for the smallest max_payload of all nodes. They can change between two events."""
         self.answer_within_ns = knobs.answer_within_ms * MILLISECOND_NS

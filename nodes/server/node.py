@@ -31,7 +31,7 @@ from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
-from bus_kv.protocol.messages import decode_change, decode_heartbeat
+from bus_kv.protocol.messages import decode_change, decode_coordinator_beat, decode_heartbeat
 from bus_kv.protocol.requests import (
     ROUTED,
     VERBS,
@@ -162,7 +162,7 @@ class NodeMachine(Context):
 
     def _on_message(self, message: Received) -> None:
         if len(message.body) > self.payload.own_bytes and message.channel in REQUESTS:
-            self.payload.on_oversized(message)
+            self.payload.on_oversized(len(message.body), self.now_ns)
         match message.channel:
             case "shard" | "read":
                 self.requests.on_shard_message(message)
@@ -177,7 +177,7 @@ class NodeMachine(Context):
             case "heartbeat":
                 self._on_heartbeat(message)
             case "coordinator":
-                self.payload.on_coordinator(message)
+                self._on_coordinator(message)
             case "map":
                 self._on_delta(message)
             case "suspect":
@@ -456,8 +456,15 @@ class NodeMachine(Context):
             self._resize()
             self.beat()
 
+    def _on_coordinator(self, message: Received) -> None:
+        try:
+            self.payload.on_coordinator(decode_coordinator_beat(message.body), self.now_ns)
+        except MalformedRequest as error:
+            self.drop("coordinator", error)
+
     def _resize(self) -> None:
-        if (limit_bytes := self.payload.smallest_bytes) != self.sizes.max_payload:
+        limit_bytes = self.payload.smallest_bytes(self.peers, self.map)
+        if limit_bytes != self.sizes.max_payload:
             self.warn(f"the smallest max_payload of the nodes is now {limit_bytes} bytes")
             self.sizes = self.gateway.sizes = Sizes(limit_bytes)
             for replica in self.replicas.values():

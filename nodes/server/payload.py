@@ -8,18 +8,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN
-from bus_kv.protocol.messages import decode_coordinator_beat
 from bus_kv.protocol.shard_map import NodeState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from bus_kv.core.machine import Received
-    from bus_kv.protocol.messages import Heartbeat
-    from nodes.server.context import Context
+    from bus_kv.protocol.messages import CoordinatorBeat, Heartbeat
+    from bus_kv.protocol.shard_map import ShardMap
 
 OVERSIZED_SHOWN_NS = 60 * SECOND_NS
 COORDINATOR_SILENCE_NS = 5 * SECOND_NS
@@ -28,50 +25,40 @@ NAMED_MAX = 5
 
 
 class PayloadLimits:
-    def __init__(self, node: Context) -> None:
-        self._node = node
-        self.own_bytes = node.config.max_payload_bytes
+    def __init__(self, own_bytes: int) -> None:
+        self.own_bytes = own_bytes
         self._coordinators: dict[str, tuple[int, int]] = {}
         """Coordinator -> (time of its last heartbeat, its limit), oldest first."""
         self._oversized = 0, 0
         """(time, size) of the latest request that exceeded this node's limit."""
 
-    @property
-    def smallest_bytes(self) -> int:
-        node = self._node
+    def smallest_bytes(self, peers: Mapping[str, Heartbeat], map: ShardMap) -> int:
         others = [
-            beat.max_payload for id, beat in node.peers.items()
-            if beat.max_payload and id in node.map.nodes and node.map.nodes[id].state is not NodeState.DOWN
+            beat.max_payload for id, beat in peers.items()
+            if beat.max_payload and id in map.nodes and map.nodes[id].state is not NodeState.DOWN
         ]  # fmt: skip
         # One misconfigured node must not stop the others.
         return min(self.own_bytes, max(min(others, default=self.own_bytes), MAX_PAYLOAD_BYTES_MIN))
 
-    @property
-    def oversized_bytes(self) -> int:
+    def oversized_bytes(self, now_ns: int) -> int:
         at_ns, size = self._oversized
-        is_recent = self._node.now_ns - at_ns < OVERSIZED_SHOWN_NS
-        return size if is_recent and size > self.own_bytes else 0
+        return size if now_ns - at_ns < OVERSIZED_SHOWN_NS and size > self.own_bytes else 0
 
-    def on_oversized(self, request: Received) -> None:
-        self._oversized = self._node.now_ns, len(request.body)
+    def on_oversized(self, size: int, now_ns: int) -> None:
+        self._oversized = now_ns, size
 
-    def on_coordinator(self, message: Received) -> None:
-        try:
-            beat = decode_coordinator_beat(message.body)
-        except MalformedRequest as error:
-            return self._node.drop("coordinator", error)
+    def on_coordinator(self, beat: CoordinatorBeat, now_ns: int) -> None:
         self._coordinators.pop(beat.coordinator, None)
         if not beat.leaving:
-            self._coordinators[beat.coordinator] = self._node.now_ns, beat.max_payload
+            self._coordinators[beat.coordinator] = now_ns, beat.max_payload
         if len(self._coordinators) > COORDINATORS_MAX:
             del self._coordinators[next(iter(self._coordinators))]
-        return None
 
-    def reasons(self, beats: Mapping[str, Heartbeat]) -> list[str]:
+    def reasons(self, beats: Mapping[str, Heartbeat], now_ns: int) -> list[str]:
         """Return the mismatches for `health`. `beats` is the result of a roll call."""
         limits = [(beat.max_payload, id) for id, beat in beats.items()] + [
             (limit, id) for id, (at_ns, limit) in self._coordinators.items()
-            if self._node.now_ns - at_ns < COORDINATOR_SILENCE_NS
+            if now_ns - at_ns < COORDINATOR_SILENCE_NS
         ]  # fmt: skip
         ids: dict[int, list[str]] = {}
         for limit, id in sorted(limits):

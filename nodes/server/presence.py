@@ -198,7 +198,7 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         map_version=node.map.map_version, clock_ms=config.clock(), trouble=node.trouble,
         groups=[_report(replica, node.map) for replica in replicas], cpu=cpu, idle_cores=idle_cores,
         leaving=node.is_leaving, cluster=node.map.cluster, max_payload=node.payload.own_bytes,
-        oversized_bytes=node.payload.oversized_bytes,
+        oversized_bytes=node.payload.oversized_bytes(node.now_ns),
     )  # fmt: skip
 
 

@@ -47,7 +47,7 @@ def health(
         which = f"{len(short)} groups: " if len(short) > 1 else "group "
         reasons.append(f"replicas are missing in {which}{', '.join(short[:10])}")
     reasons += [store_trouble] if store_trouble else []
-    reasons += node.payload.reasons(beats)
+    reasons += node.payload.reasons(beats, node.now_ns)
     return {
         "status": "degraded" if reasons else "ok",
         "reasons": reasons,

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 KNOBS = Knobs(client_timeout_s=DEADLINE_S)
 KB, MB = 1 << 10, 1 << 20
-NEVER = {"max_payload_check_s": 3600}
 
 
 async def reload(server: NatsServer, max_payload: int) -> None:
@@ -74,7 +73,7 @@ async def until_followed(cluster: Cluster, max_payload: int) -> None:
 
 
 async def test_before_the_nodes_notice_a_reload(nats_server: NatsServer, tmp_path: Path):
-    async with cluster_on(nats_server.url, tmp_path, nodes=3, **NEVER) as cluster:
+    async with cluster_on(nats_server.url, tmp_path, nodes=3, max_payload_check_s=3600) as cluster:
         await reload(nats_server, 8 * MB)
         async with bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db:
             await check_small_requests(db)
