@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import bus_kv
-from bus_kv.errors import ValueTooLarge
+from bus_kv.errors import BusKVError, ValueTooLarge
 from bus_kv.knobs import Knobs
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_server import NatsCluster, NatsServer, read_info
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 KNOBS = Knobs(client_timeout_s=DEADLINE_S)
 KB, MB = 1 << 10, 1 << 20
+REFUSAL = "this cluster accepts values up to"
+"""The text of VALUE_TOO_LARGE. On a busy machine it may follow a late attempt, and then OUTCOME_UNKNOWN quotes it."""
 
 
 async def reload(server: NatsServer, max_payload: int) -> None:
@@ -81,9 +83,9 @@ async def test_before_the_nodes_notice_a_reload(nats_server: NatsServer, tmp_pat
             large, small = await asyncio.gather(
                 db.put("large", b"v" * (MB - 9000)), db.put("small", "v"), return_exceptions=True
             )
-            assert isinstance(large, ValueTooLarge)
+            assert REFUSAL in str(large)
             assert not isinstance(small, BaseException)
-            with pytest.raises(ValueTooLarge):
+            with pytest.raises(BusKVError, match=REFUSAL):
                 await db.put("large", b"v" * 2 * MB)
             await until_reported(cluster, "max_payload of a client is larger")
 
@@ -132,7 +134,7 @@ async def test_the_servers_of_a_nats_cluster_differ(tmp_path: Path):
             await cluster.wait_formed()
             await until_reported(cluster, "131072 bytes at n2; 1048576 bytes at c1, n1, n3")
             await check_small_requests(db)
-            with pytest.raises(ValueTooLarge):  # n2 could not return it
+            with pytest.raises(BusKVError, match=REFUSAL):  # n2 could not return it
                 await db.put("large", b"v" * 200 * KB)
 
 
