@@ -117,6 +117,10 @@ class Batch:
         return sum(map(len, self.keys)) + sum([len(value) for value in self.values if value])
 
     @property
+    def extra_time_ns(self) -> int:
+        return knobs.extra_time_ns(len(self.keys), self.data_bytes)
+
+    @property
     def is_read(self) -> bool:
         """Whether the batch only reads. Such a batch is not logged."""
         return not self.kinds.translate(None, _READS)
@@ -552,6 +556,7 @@ def decode_batch_reply(wire: dict[str, Any]) -> BatchReply:
 
 MAX_PAYLOAD_BYTES_MIN = 65_536
 """Smallest supported max_payload. A key alone may take 4 KiB."""
+MAX_PAYLOAD_BYTES_USUAL = 1 << 20
 HEADERS_BYTES = 1024
 """Space for headers: an error's text and code, and a trace context."""
 ENVELOPE_BYTES = 512
@@ -585,6 +590,14 @@ class Sizes:
     """
 
     max_payload: int
+
+    @cached_property
+    def shared(self) -> Sizes:
+        """The limits of a message that several operations share.
+
+        They do not grow beyond the usual ones: the receiver may still have those, and the timeouts assume them.
+        """
+        return Sizes(min(self.max_payload, MAX_PAYLOAD_BYTES_USUAL))
 
     @cached_property
     def message(self) -> int:

@@ -111,6 +111,10 @@ class Heartbeat:
     """The cluster id in the node's map."""
     forbidden: str = ""
     """What NATS has recently forbidden to the node, such as a reply. Unlike `trouble`, it changes no role."""
+    max_payload: Count = 0
+    """The limit of the node's connection to NATS; 0 if unknown."""
+    oversized_bytes: Count = 0
+    """The size of a recent request that exceeded `max_payload`, or 0."""
     _by_id: dict[str, ReplicaReport] | None = field(
         default=None, init=False, compare=False, repr=False
     )
@@ -150,6 +154,7 @@ class CoordinatorBeat:
     release: Text
     formats: Formats = FORMATS
     leaving: bool = False
+    max_payload: Count = 0
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

@@ -295,6 +295,8 @@ class PendingBatch(Retried):
     """A fixed destination that overrides the map."""
     by_shard: bool = False
     """Whether to split the retry by shard, because the group keeps refusing one of them."""
+    extra_time_ns: int = 0
+    """Added to the time limits of each attempt, if the batch is large and belongs to a transaction."""
     may_be_applied: bool = False
     attempts: int = 0
 
@@ -388,7 +390,19 @@ class PendingBatch(Retried):
             [self.deadlines_ns[i] for i in positions], self.batch.select(positions),
             at_one=self.at_one, is_one_request=self.is_one_request, only_group=self.only_group,
             may_be_applied=self.may_be_applied, attempts=self.attempts, map=self.map,
+            extra_time_ns=self.extra_time_ns,
         )  # fmt: skip
+
+    def halves(self) -> list[PendingBatch]:
+        """Return two batches with these operations, or none if they cannot be divided."""
+        batch, count = self.batch, len(self.batch)
+        if count < 2 or (batch.atomic and not batch.is_bundle):
+            return []
+        middle = batch.transactions()[-1].start if batch.atomic else count // 2
+        halves = [self.select(range(middle)), self.select(range(middle, count))]
+        for half in halves:
+            half.to_any_replica = self.to_any_replica
+        return halves
 
     def split_by_group(self, map: ShardMap) -> list[tuple[str | None, PendingBatch]]:
         """Fill in the default level and return (group, piece) pairs. The group is None if no single one owns a piece.

@@ -45,6 +45,7 @@ from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.batch import (
     ABORT,
     DECIDE,
+    HEADERS_BYTES,
     KIND_NAMES,
     TXN_STEP,
     Batch,
@@ -228,6 +229,8 @@ class Requests:
         try:
             if request.query is None:
                 _check_batch(request, node.sizes)
+                if request.batch.atomic and not request.batch.is_bundle and request.raw:
+                    request.deadline_ns += request.batch.extra_time_ns  # as its sender does
             if scope is not None:
                 scope.check_batch(request.batch)
             self._observe(group, keyspace, request)
@@ -371,7 +374,8 @@ class Requests:
             node.tracer.end(to.span, result.code if isinstance(result, BusKVError) else "")
 
     def _encode(self, to: ReplyTo, result: dict[str, Any]) -> bytes | BusKVError:
-        room = self._node.sizes.message - (0 if to.index is None else REPLY_OVERHEAD_BYTES)
+        room = self._node.payload.own_bytes - HEADERS_BYTES
+        room -= 0 if to.index is None else REPLY_OVERHEAD_BYTES
         if body := encode_fitting(to.codec, result, room):
             return body
         if to.endpoint != "shard":

@@ -51,6 +51,7 @@ def health(
         which = f"{len(few)} groups: " if len(few) > 1 else "group "
         reasons.append(f"replicas are missing in {which}{', '.join(few[:10])}")
     reasons += [store_trouble] if store_trouble else []
+    reasons += node.payload.reasons(beats, node.now_ns)
     return {
         "status": "degraded" if reasons else "ok",
         "reasons": reasons,
