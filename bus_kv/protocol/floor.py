@@ -50,6 +50,11 @@ def write_quorum(members: int, group: Group, map: ShardMap) -> int:
     return max(majority(members), min(members, highest_floor(group, map)))
 
 
+def members_up(group: Group, map: ShardMap) -> int:
+    """Return the number of members that the map does not show as down."""
+    return len(group.members) - sum([node.state is NodeState.DOWN for node in map.nodes_of(group)])
+
+
 def below_floor(group: Group, map: ShardMap, needed: int, silent: Iterable[str] = ()) -> str:
     """Say which nodes keep a group from having `needed` copies, and what to do. `silent` members count as missing."""
     members = {member.node for member in group.members}

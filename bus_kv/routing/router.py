@@ -34,8 +34,8 @@ from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, Batch, BatchReply
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
-from bus_kv.protocol.floor import below_floor, floors_in
-from bus_kv.protocol.shard_map import Group, GroupState, NodeState, Shard, ShardMap
+from bus_kv.protocol.floor import below_floor, floors_in, members_up
+from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap
 from bus_kv.routing.peers import ANY, Peers
 from bus_kv.routing.pending import READS, TRANSACTIONS, WRITES, Lane, PendingBatch, Route
 
@@ -484,10 +484,9 @@ class Router:
         map, group = self.map, self._group(id)
         if map is None or group is None:
             return ShardUnavailable(reason or "the cluster does not answer; is it running?")
-        if down := sum([node.state is NodeState.DOWN for node in map.nodes_of(group)]):
-            floor = floors_in(group, map)[0]
-            if len(group.members) - down < floor:  # there will be no takeover (R13)
-                return ShardUnavailable(below_floor(group, map, floor))
+        up = members_up(group, map)
+        if up < len(group.members) and up < (floor := floors_in(group, map)[0]):
+            return ShardUnavailable(below_floor(group, map, floor))  # no takeover will come (R13)
         if group.state is not GroupState.ACTIVE:
             reason = reason or f"group {id} is {group.state}"
         reason = reason or f"{group.primary}, the primary of group {id}, does not answer"

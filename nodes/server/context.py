@@ -104,6 +104,8 @@ class Context:
         self.map = ShardMap()
         self.peers: dict[str, Heartbeat] = {}
         """Newest heartbeat of each node."""
+        self.returned: set[str] = set()
+        """Nodes that have sent a heartbeat although the map shows them as down. Without a coordinator that lasts."""
         self.loads = Loads(knobs.load_window_s)
         self.replicas = Replicas()
         self.parts: dict[str, Mark] = {}

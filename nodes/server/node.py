@@ -42,6 +42,7 @@ from bus_kv.protocol.requests import (
     parse_request,
 )
 from bus_kv.protocol.shard_map import (
+    NodeState,
     ShardMap,
     apply_delta,
     are_different_clusters,
@@ -410,6 +411,7 @@ class NodeMachine(Context):
             return
         interval_ns = self._presence.interval_ns
         old, self.map = self.map, map
+        self.returned.clear()  # a coordinator is active, so the map will show them
         if interval_ns != self._presence.interval_ns:
             self.beat()
         if self.is_running:
@@ -441,6 +443,9 @@ class NodeMachine(Context):
         if beat.node != self.config.id:
             before = self.peers.pop(beat.node, None)
             self.peers[beat.node] = beat
+            known = self.map.nodes.get(beat.node)
+            if known is not None and known.state is NodeState.DOWN and not beat.leaving:
+                self.returned.add(beat.node)
             if before is None or before.max_payload != beat.max_payload:
                 self._resize()
             if len(self.peers) > 2 * len(self.map.nodes) + STRANGERS_MAX:

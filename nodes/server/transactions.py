@@ -34,6 +34,7 @@ from bus_kv.errors import (
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, operation_bytes, split_batch
+from bus_kv.protocol.floor import below_floor, floor_of, members_up
 from bus_kv.protocol.ranges import NO_KEYSPACE, position_of
 from bus_kv.protocol.shard_map import NodeState, ShardState
 from bus_kv.protocol.transactions import (
@@ -60,7 +61,7 @@ if TYPE_CHECKING:
 
     from bus_kv.protocol.batch import BatchReply
     from bus_kv.protocol.requests import DataRequest
-    from bus_kv.protocol.shard_map import ShardMap
+    from bus_kv.protocol.shard_map import Group, ShardMap
     from bus_kv.protocol.transactions import QualifiedKey
     from nodes.server.context import Context
     from nodes.server.gateway import Gateway
@@ -170,7 +171,7 @@ class Transactions(TimedComponent):
             self._commit(attempt)
 
     def _plan(self, txn: _Transaction) -> _Attempt:
-        """Divide the operations among the groups. Raises KeyspaceUnknown, NoShard or ValueTooLarge."""
+        """Divide the operations among the groups. Raises KeyspaceUnknown, NoShard, ShardUnavailable, ValueTooLarge."""
         request, batch, map = txn.request, txn.request.batch, self._node.map
         batch.keyspaces = request.keyspaces or [request.keyspace] * len(batch)
         home = home_of(written(batch, batch.keyspaces), map.keyspaces)
@@ -180,6 +181,8 @@ class Transactions(TimedComponent):
         for i, shard in enumerate(shards):
             by_group.setdefault(shard.group, []).append(i)
         assert home_shard.group in by_group, "T1: the home group owns a key of the transaction"
+        for id, keyspace in sorted({(shard.group, shard.keyspace) for shard in shards}):
+            self._check_floor(map.groups[id], keyspace)
         client, number = self._node.request_ids.next()
         held = {group: self._split(batch, indexes) for group, indexes in by_group.items()}
         # If its operations do not fit beside the decision, the home group is a participant too.
@@ -196,6 +199,13 @@ class Transactions(TimedComponent):
             patience=pieces + txn.extra_time_ns // HOLD_TIMEOUT_NS,
         )
         return _Attempt(txn, step, at_home, [*held.values()], [None] * len(batch))
+
+    def _check_floor(self, group: Group, keyspace: str) -> None:
+        """Refuse at once what a group would refuse (R13). Each hold would have to be settled when the group is back."""
+        map, floor = self._node.map, floor_of(keyspace, group, self._node.map)
+        returned = sum([member.node in self._node.returned for member in group.members])
+        if members_up(group, map) + returned < floor:
+            raise ShardUnavailable(below_floor(group, map, floor))
 
     def _split(self, batch: Batch, indexes: list[int]) -> list[list[int]]:
         """Split a group's operations into pieces that fit into a log entry. Operations on one key stay together."""

@@ -364,6 +364,7 @@ async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Pat
             return (await cluster.command("shards", "delete", "g1", "--force")).code == 0
 
         await until(is_given_up)
+        await ok(cluster, "nodes", "remove", "n1")
 
         refused = await cluster.command("backup", str(path), "--keep", "1ms")
         assert (refused.code, "has lost a shard" in refused.err) == (1, True), refused.err

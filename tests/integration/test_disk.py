@@ -42,7 +42,7 @@ async def templates(
 @pytest.fixture
 async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
     """No process yet."""
-    async with cluster_on(nats_url, tmp_path, nodes=0) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=0, replication_factor=1) as cluster:
         yield cluster
 
 
@@ -178,7 +178,7 @@ async def test_a_full_disk_at_start_is_refused(
     small_disk: Path, nats_url: str, tmp_path: Path, leave_bytes: int
 ) -> None:
     fill(small_disk, leave_bytes)
-    async with cluster_on(nats_url, tmp_path / "c", nodes=0) as cluster:
+    async with cluster_on(nats_url, tmp_path / "c", nodes=0, replication_factor=1) as cluster:
         line = await refusal(cluster, small_disk / "n1")
         assert str(small_disk / "n1") in line
         assert "space" in line
@@ -187,7 +187,7 @@ async def test_a_full_disk_at_start_is_refused(
 async def test_a_disk_that_fills_stops_writes_until_there_is_space(
     small_disk: Path, nats_url: str, tmp_path: Path
 ) -> None:
-    async with cluster_on(nats_url, tmp_path / "c", nodes=0) as cluster:
+    async with cluster_on(nats_url, tmp_path / "c", nodes=0, replication_factor=1) as cluster:
         cluster.start_node("n1", data=small_disk / "n1")
         cluster.start_coordinator()
         await cluster.wait_healthy()
@@ -233,7 +233,7 @@ async def _assert_all_there(cluster: Cluster, acked: dict[str, list[int]]) -> No
 async def test_a_restart_after_a_full_disk_keeps_acknowledged_writes(
     small_disk: Path, nats_url: str, tmp_path: Path, how: str
 ) -> None:
-    async with cluster_on(nats_url, tmp_path / "c", nodes=0) as cluster:
+    async with cluster_on(nats_url, tmp_path / "c", nodes=0, replication_factor=1) as cluster:
         cluster.fresh = how == "stop"
         cluster.start_node("n1", data=small_disk / "n1")
         cluster.start_coordinator()

@@ -37,7 +37,7 @@ async def test_a_dump_is_loaded_whole_into_another_cluster(
 ):
     await db.admin("config", {"consistency": "all", "replication_factor": 1})
     await db.create_keyspace("users", policy="hash", shards=3, consistency="one")
-    await db.create_keyspace("empty", replication_factor=2, consistency="one")
+    await db.create_keyspace("empty", replication_factor=2, consistency="one", min_copies=1)
     await db.put_many({
         b"\xff\x00": b"\xfe\n", b"empty": b"", "é\n\u2028".encode(): b"\r\n",
         b"k" * 4096: bytes(db.sizes.value), b"binary": b"\xff" * db.sizes.value,

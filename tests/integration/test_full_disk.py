@@ -28,7 +28,7 @@ async def test_a_full_state_disk_stalls_writes_until_space_is_freed(
     small_disk: Path, nats_url: str, tmp_path: Path
 ) -> None:
     """After enough writes the log reuses its own pages, so only the state runs out of space."""
-    async with cluster_on(nats_url, tmp_path / "c", nodes=0) as cluster:
+    async with cluster_on(nats_url, tmp_path / "c", nodes=0, replication_factor=1) as cluster:
         cluster.start_node("n1", *FLUSH_AT_ONCE, data=small_disk / "n1")
         cluster.start_coordinator()
         await cluster.wait_healthy()
@@ -76,10 +76,11 @@ async def test_a_full_backup_does_not_block_writes_and_catches_up(
 async def test_a_backup_takes_over_from_a_primary_with_a_full_disk(
     small_disk: Path, nats_url: str, tmp_path: Path, nodes: int
 ) -> None:
-    """With two members, the backup continues alone until space is freed."""
+    """With two members and a lowered floor, the backup continues alone until space is freed."""
     knobs: dict[str, Any] = {
         "layout_wait_s": 10,
         "replication_factor": nodes,
+        "min_copies": nodes - 1,
         "heartbeat_interval_s": 0.5,
     }
     async with cluster_on(nats_url, tmp_path / "c", nodes=0, **knobs) as cluster:

@@ -119,7 +119,9 @@ async def test_a_domain_works_with_the_printed_rights(
         running(tmp_path, hub_config, jetstream="domain: hub") as hub,
         running(tmp_path / "leaf", leaf_config, jetstream="domain: edge") as leaf,
     ):
-        cluster = Cluster((leaf if where == "leaf" else hub).url, ROOT, tmp_path)
+        cluster = Cluster(
+            (leaf if where == "leaf" else hub).url, ROOT, tmp_path, {"replication_factor": 1}
+        )
         cluster.bus = Bus(await nats.connect(cluster.url, **user("operator")), ROOT)
 
         async def is_linked() -> bool:

@@ -15,7 +15,7 @@ from tests.support.cluster import Cluster, Reply, assert_failure, cluster_on, un
 if TYPE_CHECKING:
     from pathlib import Path
 
-LONG_OUTAGE = {"refill_wait_s": 3600}
+LONG_OUTAGE: dict[str, Any] = {"refill_wait_s": 3600}
 """No outage of these tests is long enough for a group to shrink below its floor."""
 
 

@@ -167,7 +167,7 @@ async def test_a_bucket_with_one_replica_is_reported_and_can_be_replaced(tmp_pat
     """The remedy is that of nodes/TROUBLE.md."""
     async with (
         NatsCluster(tmp_path) as servers,
-        cluster_on(servers.urls[0], tmp_path, nodes=0) as cluster,
+        cluster_on(servers.urls[0], tmp_path, nodes=0, replication_factor=1) as cluster,
     ):
         jetstream, bucket = cluster.bus.client.jetstream(timeout=1), Subjects(cluster.root).bucket
 

@@ -168,7 +168,7 @@ async def _heard(cluster: Cluster, node: str) -> None:
 
 async def test_a_node_may_have_the_longest_name(nats_url: str, tmp_path: Path) -> None:
     name = "n" * 64
-    async with cluster_on(nats_url, tmp_path, nodes=0) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=0, replication_factor=1) as cluster:
         cluster.start_node(name)
         cluster.start_coordinator()
         await cluster.wait_healthy()

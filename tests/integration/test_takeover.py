@@ -80,6 +80,7 @@ async def lose(cluster: Cluster, node: str, how: str) -> None:
 
 @pytest.mark.parametrize("how", ["kill", "stop"])
 async def test_down_to_the_last_of_three_and_back(cluster: Cluster, how: str) -> None:
+    await cluster.admin("config", min_copies=1)
     recorder = Recorder(cluster, levels=LEVELS)
     await recorder.until_more(100)
     left = [*NODES]

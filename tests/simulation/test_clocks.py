@@ -40,6 +40,7 @@ def restart(story: Story, name: str, wrong_ns: int) -> None:
 def leave_alone(story: Story, node: str) -> None:
     """Crash the other nodes one by one, so that this node becomes the primary."""
     cluster = story.cluster
+    cluster.order(story.client, "config", min_copies=1)
     for other in [p for p in reversed(cluster.nodes) if p.name != node]:
         other.crash()
         story.until(partial(is_without, story, other.name))

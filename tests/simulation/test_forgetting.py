@@ -204,6 +204,7 @@ def primary_goes_on_alone() -> bool:
     Return whether the write was acknowledged.
     """
     story = Story()
+    request(story, "config", min_copies=1)
     primary, *backups = story.cluster.nodes
     (coordinator,) = story.cluster.coordinators
     assert primary.disk is not None
@@ -278,6 +279,7 @@ def recover_and_return() -> Story:
     assert done["node"] == "n3"
     (reply, *_) = request(story, "failovers")["failovers"]
     assert reply["cause"].startswith("forced"), "whatever was tried before"
+    request(story, "config", min_copies=1)
     for value in "67":
         story.put("pear", value)
         story.await_reply()

@@ -143,8 +143,9 @@ def takeover_with_three() -> Story:
 def takeover_with_two() -> Story:
     story = Story(nodes=2)
     story.say(
-        "Two members: W is 2, one seal is enough. The primary is killed; the survivor continues alone."
+        "Two members: W is 2, one seal is enough. With min_copies 1 the survivor continues alone."
     )
+    story.cluster.order(story.client, "config", min_copies=1)
     story.put("apple", "1")
     story.await_reply()
     story.cluster.nodes[0].crash()
