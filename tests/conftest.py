@@ -1,5 +1,7 @@
 """Fixtures for all tests. Each worker has its own NATS server, and each test its own root subject."""
 
+import os
+import re
 import secrets
 import signal
 from collections.abc import AsyncIterator
@@ -16,6 +18,17 @@ from tests.support.nats import any_nats
 
 # A background job of a shell ignores SIGINT. The commands that tests interrupt must not inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# The user's shell may name a real cluster, collector, object store or repository, and may change how output looks.
+_USER_SETTINGS = re.compile(
+    r"BUS_KV_(?!TEST_|FUZZ_|SIM_|PREVIOUS).*|OTEL_.*|AWS_.*|GIT_(DIR|WORK_TREE|INDEX_FILE)"
+    r"|(FORCE|NO)_COLOR|PY_COLORS|TTY_COMPATIBLE|GITHUB_ACTIONS|COLUMNS|LINES|TERMINAL_WIDTH"
+)
+for _name in [*filter(_USER_SETTINGS.fullmatch, os.environ)]:
+    del os.environ[_name]
+# The proxy stays, because `make clients` may need it to fetch packages.
+_direct = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+os.environ["no_proxy"] = os.environ["NO_PROXY"] = f"{_direct or 'localhost'},127.0.0.1"
 
 
 class _Scheduler(LoadFileScheduling):  # type: ignore[misc]

@@ -213,7 +213,7 @@ def main() -> int:
     except NatsServerMissing as missing:
         _report(str(missing))
         # The tests can use a running server or a container instead.
-        return 0 if os.environ.get("NATS_URL") or docker_answers() else 1
+        return 0 if os.environ.get("BUS_KV_TEST_NATS_URL") or docker_answers() else 1
     except NatsServerError as error:
         _report(str(error))
         return 1

@@ -623,6 +623,7 @@ async def test_up_without_the_given_nats_is_exit_code_3(tmp_path: Path):
     assert ran.err.startswith("bus-kv: UNREACHABLE: ")
 
 
+@pytest.mark.usefixtures("nats_binary")
 async def test_up_reports_an_unwritable_data_directory(tmp_path: Path):
     (tmp_path / "file").write_text("")
     ran = await run_module("bus_kv", "up", "--data", str(tmp_path / "file"))

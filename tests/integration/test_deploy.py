@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 from bus_kv.runtime.connection import OPTIONS, SERVER_OPTIONS
-from bus_kv.runtime.nats_program import find_nats_server, server_version
+from bus_kv.runtime.nats_program import server_version
 from tests.support.cluster import cluster_on, until
 from tests.support.command import REPOSITORY, environment, run_module
 from tests.support.probes import free_ports, probe, until_probe
@@ -58,7 +58,9 @@ def bus_kv(arguments: list[str]) -> list[str]:
     return [sys.executable, "-m", "bus_kv", *arguments]
 
 
-async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(tmp_path: Path) -> None:
+async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(
+    tmp_path: Path, nats_binary: Path
+) -> None:
     ports = free_ports(11)
     clients, routes, monitors, probes = ports[:3], ports[3:6], ports[6:9], ports[9:]
 
@@ -91,11 +93,11 @@ async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(tmp_path
     for host, role in enumerate(("node", "coordinator", "operator")):
         (tmp_path / f"{host}.conf").write_text(local("nats-server.conf", host))
         (tmp_path / f"{role}.toml").write_text(local(f"{role}.toml"))
-    program = find_nats_server()
-    assert program is not None
-    if server_version(program) < (2, 10):
+    if server_version(nats_binary) < (2, 10):
         pytest.skip("sync_interval needs nats-server 2.10")
-    servers = [([str(program), *arguments("nats-server.service", i)], passwords) for i in range(3)]
+    servers = [
+        ([str(nats_binary), *arguments("nats-server.service", i)], passwords) for i in range(3)
+    ]
     units = [bus_kv(arguments(f"bus-kv-{role}.service")) for role in ("node", "coordinator")]
     operator = {"BUS_KV_CONFIG": str(tmp_path / "operator.toml")}
     async with running(tmp_path, *servers):

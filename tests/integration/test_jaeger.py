@@ -34,13 +34,15 @@ async def _no_jaeger_runs() -> None:
 
 
 @pytest.mark.parametrize("docker", ["", "[ $1 = info ]"], ids=["nothing", "docker offline"])
-async def test_without_jaeger_a_line_says_how_to_get_it(tmp_path: Path, docker: str) -> None:
+async def test_without_jaeger_a_line_says_how_to_get_it(
+    tmp_path: Path, nats_url: str, root: str, docker: str
+) -> None:
     if docker:
         (tmp_path / "docker").write_text(f"#!/bin/sh\n{docker}")
         (tmp_path / "docker").chmod(0o755)
-    ran = await run_module(
-        "bus_kv", "up", "--traces", "--data", str(tmp_path / "data"), env={"PATH": str(tmp_path)}
-    )
+    # With --nats the command needs no nats-server, which may be on the PATH that this test replaces.
+    flags = ("--nats", nats_url, "--root", root, "--data", str(tmp_path / "data"))
+    ran = await run_module("bus_kv", "up", "--traces", *flags, env={"PATH": str(tmp_path)})
 
     assert ran.code == 1
     assert "https://www.jaegertracing.io/download/" in ran.err

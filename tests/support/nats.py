@@ -1,4 +1,7 @@
-"""A NATS server for the tests: $NATS_URL, a nats-server program, or a container, in this order."""
+"""A NATS server for the tests: $BUS_KV_TEST_NATS_URL, a nats-server program, or a container, in this order.
+
+$NATS_URL is ignored. The `nats` command reads it, so it often names a server that is in real use.
+"""
 
 import asyncio
 import os
@@ -22,11 +25,11 @@ _CONTAINER_POLL_INTERVAL_S = 0.1
 
 @asynccontextmanager
 async def any_nats(folder: Path) -> AsyncIterator[str]:
-    """Yield the URL of a server with JetStream. Start one in `folder` unless $NATS_URL is set.
+    """Yield the URL of a server with JetStream. Start one in `folder` unless $BUS_KV_TEST_NATS_URL is set.
 
     Raises NatsServerMissing if no server can be started.
     """
-    if url := os.environ.get("NATS_URL"):
+    if url := os.environ.get("BUS_KV_TEST_NATS_URL"):
         yield url
     elif binary := find_nats_server():
         async with NatsServer(folder, binary=binary) as server:

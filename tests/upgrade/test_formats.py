@@ -290,6 +290,7 @@ def test_the_last_release_is_found_with_and_without_tags(
         return subprocess.check_output(["git", *identity, *arguments], cwd=tmp_path, text=True)
 
     monkeypatch.delenv("BUS_KV_PREVIOUS", raising=False)
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")  # the user may sign commits and tags
     assert last_release(tmp_path) is None
     git("init", "--quiet")
     for subject in ("Release 0.2.0", "Release 0.3.0", "Release 0.3.0 had a bug"):
