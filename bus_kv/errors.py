@@ -27,7 +27,11 @@ Local errors (BusError, ClusterError) are defined where they are raised.
 
 from __future__ import annotations
 
+import re
 from typing import Any, ClassVar
+
+_HEAD_CHARS = 100
+_RESEND = re.compile(r"[;,] send it again( with the same request_id)?( to find out)?")
 
 
 class BusKVError(Exception):
@@ -46,7 +50,10 @@ class BusKVError(Exception):
         if retriable is not None:
             self.retriable = retriable
         if len(message) > self.message_chars_max:
-            message = message[: self.message_chars_max - 1] + "…"
+            # The middle goes, because the end of a message usually says what to do.
+            message = (
+                f"{message[:_HEAD_CHARS]}…{message[_HEAD_CHARS + 1 - self.message_chars_max :]}"
+            )
         super().__init__(message)
         self.message = message
         self.detail = detail
@@ -184,11 +191,21 @@ class OutcomeUnknown(IndefiniteError):
 
     code, status = "OUTCOME_UNKNOWN", 504
     retriable = True
+    _cause = ""
 
     @property
     def request_id(self) -> str | None:
         """The id to retry with; None if the request changes no data."""
         return self.detail.get("request_id")
+
+    def advising(self, advice: str) -> OutcomeUnknown:
+        """Replace the advice to resend, for a caller that cannot pass `request_id`. Other advice stays."""
+        if not (self.retriable or _RESEND.search(self.message)):
+            return self
+        cause = self._cause or _RESEND.sub("", self.message)
+        error = OutcomeUnknown(f"{advice}: {cause}", retriable=self.retriable, **self.detail)
+        error._cause = cause
+        return error
 
 
 class ConsistencyNotMet(IndefiniteError):

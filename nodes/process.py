@@ -171,8 +171,7 @@ class NodeProcess:
                 _check_parts(self._log, row.group, marks)
         except (MalformedRequest, AssertionError, KeyError, TypeError, ValueError) as error:
             raise ProcessError(
-                f"the log {self._log.path} is damaged ({error}); restore the file from a backup, "
-                f"or {START_EMPTY}"
+                f"the log {self._log.path} is damaged ({error}); {START_EMPTY}"
             ) from None
 
     def _restore_replica(self, row: ReplicaRow, recovered: Recovered) -> None:
@@ -327,7 +326,7 @@ def _check_end(node_log: NodeLog, row: ReplicaRow, mark: Mark) -> None:
     if end < mark.last and not from_snapshot:
         raise DiskError(
             f"the log {node_log.path} of group {group} ends at {end}, but the state at "
-            f"{mark.last}: the log is an older copy; restore the matching one"
+            f"{mark.last}: the log is an older copy; restore the matching one, or {START_EMPTY}"
         )
 
 

@@ -32,14 +32,14 @@ def objection(previous: Manifest, now: AtCut, wanted: Collection[str], is_forced
         return f"it would lack keyspace {omitted[0]}: use another folder for other keyspaces"
     if is_forced or not previous.keyspaces:
         return ""
-    advice = "if data is lost, run `bus-kv restore`; otherwise pass --full once"
+    advice = "if data is lost, run `bus-kv restore FOLDER --replace{}`; otherwise pass --full once"
     same = [name for name in common if _is_same(previous.keyspaces[name], now[name])]
     is_restored = len(common) == len(previous.keyspaces) and any(now[n]["restored"] for n in common)
     if not (same or is_restored):
-        return f"the last one is of another cluster: {advice}, or use another folder"
+        return f"the last one is of another cluster: {advice.format('')}, or use another folder"
     for name in same:
         if _owned(previous.keyspaces[name].cursor) - _owned(now[name]["cursor"]):
-            return f"keyspace {name} has lost a shard since the last one: {advice}"
+            return f"keyspace {name} has lost a shard since the last one: {advice.format(f' --keyspace {name}')}"
     return ""
 
 

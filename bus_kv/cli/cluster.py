@@ -64,11 +64,10 @@ def _show_replicas(call: Call, groups: list[dict[str, Any]]) -> None:
 
 def _replicas_row(report: dict[str, Any]) -> list[Any]:
     members = [replica["node"] for replica in report["replicas"] if replica["role"] != "learner"]
-    missing = max(report["members_wanted"] - len(members), 0)
     learners = ",".join(_in_role(report, "learner")) or None
     return [
-        report["id"], report["shards"], report["primary"], ",".join(members), learners, missing,
-        _lag_text(report),
+        report["id"], report["shards"], report["primary"], ",".join(members), learners,
+        report.get("missing"), _lag_text(report),
     ]  # fmt: skip
 
 
@@ -118,8 +117,8 @@ def _shard_row(shard: dict[str, Any], policy: str) -> list[Any]:
 async def groups_list(call: Call) -> None:
     """List the groups. A group is a replicated log with one primary and any number of shards.
 
-    Missing is the number of members that the group lacks. Lag is the number of operations by which a replica trails
-    the primary. Load is the primary's operations per second.
+    Missing is the number of members that the group lacks or that are down or empty. Lag is the number of operations
+    by which a replica trails the primary. Load is the primary's operations per second.
 
     - `bus-kv groups list`
     - `bus-kv groups list --json`
@@ -141,13 +140,12 @@ def _pick(report: dict[str, Any], *names: str) -> dict[str, Any]:
 
 def _replication(report: dict[str, Any]) -> dict[str, Any]:
     replicas = report.get("replicas", [])
-    return _pick(report, "members_wanted", "under_replicated") | {"replicas": replicas}
+    return _pick(report, "members_wanted", "missing", "under_replicated") | {"replicas": replicas}
 
 
 def _cells(listed: dict[str, Any]) -> list[Any]:
     """Return the columns `_ROLES` and `_NUMBERS` for a shard or a group."""
-    wanted, members = listed["members_wanted"], listed["members"]
-    missing = None if wanted is None else max(wanted - len(members), 0)
+    members, missing = listed["members"], listed["missing"]
     roles = [",".join(members), ",".join(listed["learners"]) or None, missing, _lag_text(listed)]
     state = [listed[name] for name in ("state", "epoch", "primary")]
     return [*state, *roles, *(listed[name] for name in _NUMBERS)]

@@ -15,10 +15,10 @@ import typer
 from bus_kv.cli.command import Call, file_failure
 from bus_kv.cli.output import show, version_text
 from bus_kv.client.queries import pages
-from bus_kv.errors import MalformedRequest
+from bus_kv.errors import MalformedRequest, OutcomeUnknown, from_body
 from bus_kv.knobs import OPS_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX
 from bus_kv.protocol.codec import decode_body
-from bus_kv.protocol.requests import OPERATIONS
+from bus_kv.protocol.requests import OPERATIONS, parse_request_id
 from bus_kv.runtime.process import FAILED, OK
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 _TTL = re.compile(r"(\d+)(ms|s|m|h|d)")
 _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_REPEAT = "repeat the command with --request-id {} to learn the outcome"
 
 
 class Level(StrEnum):
@@ -70,6 +71,10 @@ IfVersion = Annotated[
         help="require this version; null requires the key to be absent",
     ),
 ]  # fmt: skip
+RequestId = Annotated[
+    str | None,
+    typer.Option(metavar="CLIENT:N", help="a repeat with the same id is not executed twice"),
+]
 
 
 async def get(
@@ -104,6 +109,7 @@ async def put(
     if_version: IfVersion = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
+    request_id: RequestId = None,
 ) -> None:
     """Write a key. The write is on disk when the command returns.
 
@@ -116,9 +122,9 @@ async def put(
     if if_absent and if_version is not None:
         raise typer.BadParameter("--if-absent and --if-version cannot be combined")
     content = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
-    fields = _write_fields(key, keyspace, consistency) | (if_version or {})
+    fields = _fields(key, keyspace, consistency) | (if_version or {})
     fields |= _given(value=content, if_absent=if_absent or None, ttl_ms=_ttl_ms(ttl, ttl_ms))
-    reply = await call.with_client(lambda db: db.call("put", fields))
+    reply = await _write(call, "put", fields, request_id)
     _print_receipt(call, "replaced" if reply["found"] else "created", reply)
 
 
@@ -128,14 +134,15 @@ async def delete(
     if_version: IfVersion = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
+    request_id: RequestId = None,
 ) -> None:
     """Delete a key. Deleting an absent key is not an error.
 
     - `bus-kv delete apple`
     - `bus-kv delete apple --if-version 3,42`
     """
-    fields = _write_fields(key, keyspace, consistency) | (if_version or {})
-    reply = await call.with_client(lambda db: db.call("delete", fields))
+    fields = _fields(key, keyspace, consistency) | (if_version or {})
+    reply = await _write(call, "delete", fields, request_id)
     _print_receipt(call, "deleted" if reply["found"] else "was absent", reply)
 
 
@@ -147,6 +154,7 @@ async def incr(
     ttl_ms: TtlMs = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
+    request_id: RequestId = None,
 ) -> None:
     """Add to a counter and print its new value. An absent key counts as 0.
 
@@ -156,9 +164,9 @@ async def incr(
     - `bus-kv incr stock --by -5`
     - `bus-kv incr calls/alice --ttl 60s`
     """
-    fields = _write_fields(key, keyspace, consistency) | {"by": str(by)}
+    fields = _fields(key, keyspace, consistency) | {"by": str(by)}
     fields |= _given(ttl_ms=_ttl_ms(ttl, ttl_ms))
-    reply = await call.with_client(lambda db: db.call("incr", fields))
+    reply = await _write(call, "incr", fields, request_id)
     call.out.document(reply)
     call.out.line(reply["value"].decode())
 
@@ -171,15 +179,16 @@ async def touch(
     if_version: IfVersion = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
+    request_id: RequestId = None,
 ) -> int:
     """Set the TTL of a key, or remove it if no TTL is given. Exits with 1 if the key is absent.
 
     - `bus-kv touch session/42 --ttl 30m`
     - `bus-kv touch session/42`
     """
-    fields = _write_fields(key, keyspace, consistency) | {"ttl_ms": _ttl_ms(ttl, ttl_ms)}
+    fields = _fields(key, keyspace, consistency) | {"ttl_ms": _ttl_ms(ttl, ttl_ms)}
     fields |= if_version or {}
-    reply = await call.with_client(lambda db: db.call("touch", fields))
+    reply = await _write(call, "touch", fields, request_id)
     _print_receipt(call, "touched" if reply["found"] else "is absent", reply)
     return OK if reply["found"] else FAILED
 
@@ -247,10 +256,14 @@ def _fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, Any
     return _given(key=os.fsencode(key), keyspace=keyspace, consistency=consistency)
 
 
-def _write_fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, Any]:
-    """Return the common fields of a write. The request id makes retries safe."""
-    identity = f"{secrets.token_hex(8)}:1"
-    return _fields(key, keyspace, consistency) | {"request_id": identity}
+async def _write(
+    call: Call, verb: str, fields: dict[str, Any], request_id: str | None
+) -> dict[str, Any]:
+    id = request_id or f"{secrets.token_hex(8)}:1"
+    try:
+        return await call.with_client(lambda db: db.call(verb, fields | {"request_id": id}))
+    except OutcomeUnknown as error:
+        raise error.advising(_REPEAT.format(id)) from None
 
 
 def _print_receipt(call: Call, word: str, reply: dict[str, Any]) -> None:
@@ -275,6 +288,7 @@ async def batch(
     ] = False,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
+    request_id: RequestId = None,
 ) -> int:
     """Execute the operations in a file, in order. Exits with 1 if any of them fails.
 
@@ -287,24 +301,35 @@ async def batch(
     - {"op":"incr","key":"a","by":1}, optionally with ttl_ms
 
     All writes accept if_version; null requires the key to be absent. Use key_b64 and value_b64 for base64.
+    A long file is sent in several requests, which take the numbers from that of --request-id on.
 
     - `bus-kv batch operations.jsonl`
     - `bus-kv batch - --atomic < operations.json`
     """
     operations = _read_operations(file)
     shared = _given(keyspace=keyspace, atomic=atomic, consistency=consistency)
-    results = await call.with_client(lambda db: _send_batches(db, operations, shared))
+    id = request_id or f"{secrets.token_hex(8)}:1"
+    try:
+        results = await call.with_client(lambda db: _send_batches(db, operations, shared, id))
+    except OutcomeUnknown as error:
+        raise error.advising(_REPEAT.format(id)) from None
+    for result in results:
+        if "code" in result and isinstance(failure := from_body(result), OutcomeUnknown):
+            result["message"] = failure.advising(_REPEAT.format(id)).message
     call.out.document({"results": results})
     call.out.table(["op", "key", "result", "version"], map(_batch_row, operations, results))
     return FAILED if any("code" in result for result in results) else OK
 
 
 async def _send_batches(
-    db: Client, operations: list[dict[str, Any]], shared: dict[str, Any]
+    db: Client, operations: list[dict[str, Any]], shared: dict[str, Any], request_id: str
 ) -> list[dict[str, Any]]:
+    """Send the requests under consecutive ids, so that a repeated command sends the same ones."""
+    client, first = parse_request_id(request_id)
     results: list[dict[str, Any]] = []
-    for ops in _batches(operations, atomic=shared["atomic"]):
-        results += (await db.call("batch", {**shared, "ops": ops}))["results"]
+    for number, ops in enumerate(_batches(operations, atomic=shared["atomic"]), first):
+        fields = {**shared, "ops": ops, "request_id": f"{client}:{number}"}
+        results += (await db.call("batch", fields))["results"]
     return results
 
 

@@ -75,9 +75,9 @@ async def _examine(db: Client) -> list[Finding]:
     return [
         _nodes(stats),
         *await _coordinator(db),
-        await _serving(db, health),
+        await _serving(db, health, map),
         *_keyspaces(map),
-        _members(stats),
+        _members(stats, health["serving"]),
         _zones(stats),
         *_moves(map),
         *[_staged(keyspace) for keyspace in staged_in(map)],
@@ -132,7 +132,7 @@ def _recovered(groups: dict[str, int]) -> list[Finding]:
     return [Finding("recovered", True, f"forced recovery from one replica: {names}", advice)]
 
 
-async def _serving(db: Client, health: dict[str, Any]) -> Finding:
+async def _serving(db: Client, health: dict[str, Any], map: dict[str, Any]) -> Finding:
     if health["serving"]:
         return Finding("service", True, "every shard is served")
     found = "; ".join(health["reasons"])
@@ -143,9 +143,23 @@ async def _serving(db: Client, health: dict[str, Any]) -> Finding:
         return Finding("service", False, found, "check again shortly")
     if not plan["lost"]:
         return Finding("service", False, found, "the cluster is recovering: check again shortly")
-    names = ", ".join(plan["lost"])
-    advice = f"start {names} with the existing data; if it is permanently lost, run bus-kv recover"
-    return Finding("service", False, found, advice)
+    steps = ["`bus-kv recover`"] if any(group["copies"] for group in plan["groups"]) else []
+    steps += _steps_to_restore(plan, map)
+    advice = (
+        f"start {', '.join(plan['lost'])} with the existing data; if it is permanently lost, run "
+    )
+    return Finding("service", False, found, advice + ", then ".join(steps))
+
+
+def _steps_to_restore(plan: dict[str, Any], map: dict[str, Any]) -> list[str]:
+    """Return the commands that bring back the groups of which no replica is left. They spare other keyspaces."""
+    gone = [group["group"] for group in plan["groups"] if group["lost"] and not group["copies"]]
+    keyspaces = {shard["keyspace"] for shard in map["shards"] if shard["group"] in gone}
+    options = "".join(
+        [f" --keyspace {name}" for name in sorted(keyspaces - {*map.get("staged", ())})]
+    )
+    restore = [f"`bus-kv restore FOLDER --replace{options}`"] if options else []
+    return [*[f"`bus-kv shards delete {id} --force`" for id in gone], *restore]
 
 
 def _keyspaces(map: dict[str, Any]) -> list[Finding]:
@@ -156,7 +170,10 @@ def _keyspaces(map: dict[str, Any]) -> list[Finding]:
     findings = []
     if empty := [name for name, own in shards.items() if not own]:
         found = f"without a shard, so every request gets NO_SHARD: {ids_text(empty)}"
-        advice = f"bus-kv shards create ID --keyspace {empty[0]}"
+        advice = (
+            f"`bus-kv shards create ID --keyspace {empty[0]}` starts it empty; "
+            f"`bus-kv restore FOLDER --replace --keyspace {empty[0]}` fills it from a backup"
+        )
         findings.append(Finding("keyspaces", False, found, advice))
     if partial := [name for name, own in shards.items() if own and _has_gap(own)]:
         found = f"with key ranges that no shard owns: {ids_text(partial)}"
@@ -170,13 +187,15 @@ def _has_gap(shards: list[dict[str, Any]]) -> bool:
     return [b"", *[s["end"] for s in shards]] != [*[s["start"] for s in shards], None]
 
 
-def _members(stats: dict[str, Any]) -> Finding:
+def _members(stats: dict[str, Any], is_serving: bool) -> Finding:
     short = [group for group in stats["groups"] if group["under_replicated"]]
     if not short:
         return Finding("members", True, "every group is fully replicated")
     names = ", ".join(group["id"] for group in short[:10])
     found = f"{len(short)} of {stats['total_groups']} groups are under-replicated: {names}"
     advice = "members are added automatically if enough nodes are up: see bus-kv groups list"
+    if not is_serving:
+        advice = "a group that has stopped gets no members: follow the advice for service first"
     return Finding("members", False, found, advice)
 
 
@@ -235,7 +254,7 @@ async def recover(
     A group stops when it loses too many members. If you can start those nodes with their existing data, do that
     instead: it loses nothing. This command abandons their disks. It shows the best replica of each group and the
     writes that may be missing, and asks for confirmation. If a lost disk returns later, bus-kv oplog --outcome
-    rolled_back lists the writes that only this disk had. A group without a usable replica can only be deleted.
+    rolled_back lists the writes that only this disk had. A group without a usable replica needs bus-kv restore.
 
     - `bus-kv recover`
     - `bus-kv recover --plan 7f3a01bc --lost n2,n3`
@@ -251,7 +270,7 @@ async def recover(
             call.out.line("nothing to recover: no group is blocked by a lost disk")
             return
         plan, names = found["plan"], found["lost"]
-        _print_plan(call, found)
+        _print_plan(call, found, await call.with_client(lambda db: db.map()))
         if not any(group["copies"] for group in found["groups"]):
             raise CommandFailed(
                 "PRECONDITION_FAILED", "no group can be recovered; nothing was changed"
@@ -275,7 +294,7 @@ async def recover(
         call.out.line(f"not recovered: {', '.join(reply['left'])}; run bus-kv recover again")
 
 
-def _print_plan(call: Call, found: dict[str, Any]) -> None:
+def _print_plan(call: Call, found: dict[str, Any], map: dict[str, Any]) -> None:
     rows = [
         [
             s["group"],
@@ -290,11 +309,12 @@ def _print_plan(call: Call, found: dict[str, Any]) -> None:
     call.out.table(columns, rows)
     call.out.line()
     call.out.line("If one of these disks still exists, start its node instead.")
-    for id in [s["group"] for s in found["groups"] if s["lost"] and not s["copies"]]:
+    if steps := _steps_to_restore(found, map):
         call.out.line(
-            f"Group {id} has no usable replica. To give up all its keys, save the data directories and run:"
+            "A group without a usable replica can only come back from a backup. Save the data directories and run:"
         )
-        call.out.line(f"bus-kv shards delete {id} --force")
+        for step in steps:
+            call.out.line(step.strip("`"))
 
 
 def _best(copies: Sequence[dict[str, Any]]) -> list[str]:

@@ -216,6 +216,10 @@ class Client(Administration):
             if future in self._waiting:
                 self._session.cancel_write(future, keyspace, key)
             raise
+        except OutcomeUnknown as error:
+            if expires_at is None:
+                raise
+            raise error.advising("write the key again") from None
 
     def _as_value(self, value: Text) -> bytes:
         encoded = as_bytes(value, "a value")
@@ -337,7 +341,8 @@ class Client(Administration):
         `expires_at` maps keys to their exact expiry time, in milliseconds since 1970. A key whose time has passed
         expires at once. The other keys get `ttl_ms`.
 
-        If some writes fail, the others still complete, and then the first failure is raised.
+        If some writes fail, the others still complete, and then the first failure is raised. After OutcomeUnknown,
+        repeat the call: the unfinished writes cannot overtake the new ones.
         """
         if ttl_ms is not None:
             check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
@@ -402,7 +407,7 @@ class Client(Administration):
             raise
         for outcome in outcomes:
             if isinstance(outcome, BusKVError):
-                raise outcome
+                raise _in_bulk(outcome)
         return outcomes
 
     # ---- scans, history, watches and SQL ----
@@ -494,26 +499,31 @@ class Client(Administration):
         operation = {"op": "delete_prefix", "prefix": as_bytes(prefix, "a prefix")}
         deleted, more = 0, True
         while more:
-            (result,) = await self.batch([operation], keyspace=keyspace)
-            if "code" in result:
-                raise from_body(result)
+            try:
+                (result,) = await self.batch([operation], keyspace=keyspace)
+                if "code" in result:
+                    raise from_body(result)
+            except OutcomeUnknown as error:
+                raise _in_bulk(error) from None
             deleted, more = deleted + result["deleted"], result["more"]
         return deleted
 
     async def batch(
         self, operations: Sequence[dict[str, Any]], *, atomic: bool = False,
-        consistency: str | None = None, keyspace: str = "default",
+        consistency: str | None = None, keyspace: str = "default", request_id: str | None = None,
     ) -> list[dict[str, Any]]:  # fmt: skip
         """Send operations such as `{"op": "put", "key": …, "value": …}` in one request (see REQUESTS.md).
 
         Return one result per operation. A failed operation does not raise; its result has a `code`. The request must
-        fit into one message, with at most `sizes.operations` operations.
+        fit into one message, with at most `sizes.operations` operations. `request_id` is as in `put`.
         """
         check_scope(keyspace, consistency)
         check_kind("atomic", atomic, bool)
         fields: dict[str, Any] = {"ops": list(operations), "atomic": atomic, "keyspace": keyspace}
         if consistency is not None:
             fields["consistency"] = consistency
+        if request_id is not None:
+            fields["request_id"] = request_id
         # Apply the same validation as a node.
         parse_request("batch", decode_body(encode_cbor(fields))[1], self.sizes)
         results: list[dict[str, Any]] = (await self.call("batch", fields))["results"]
@@ -752,3 +762,9 @@ class _Slice:
         self.keys, self.future, self.missing = keys, future, len(keys)
         self.outcomes: list[Any] = [None] * len(keys)
         self.handles = [*zip(repeat(self), range(len(keys)), strict=False)]
+
+
+def _in_bulk(error: BusKVError) -> BusKVError:
+    """Return the error of a call that writes many keys, each under an id of its own."""
+    advice = "some keys may have been changed, so repeat the whole operation"
+    return error.advising(advice) if isinstance(error, OutcomeUnknown) else error

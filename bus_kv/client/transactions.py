@@ -195,12 +195,14 @@ class Transaction:
             # After an attempt of unknown outcome only a final refusal is definite (C5).
             is_known = failure.is_final if is_retry else failure.definite
             self.is_over, self.may_be_committed = is_known, not is_known
-            if is_known or not failure.definite:
+            if is_known or not (failure.definite or isinstance(failure, OutcomeUnknown)):
                 raise
-            raise OutcomeUnknown(
-                f"an earlier attempt may have committed it ({failure.message})",
+            earlier = f"an earlier attempt may have committed it ({failure.message})"
+            unknown = OutcomeUnknown(
+                earlier if failure.definite else failure.message,
                 retriable=failure.retriable, request_id=self._request_id,
-            ) from failure  # fmt: skip
+            )  # fmt: skip
+            raise unknown.advising("call commit() again to learn the outcome") from failure
 
     async def validate(self) -> None:
         """Raise Conflict if a key has changed since it was read."""
@@ -269,7 +271,8 @@ async def _run_once(
             await tx.commit()
         except OutcomeUnknown as unknown:
             if not (unknown.retriable and await backoff.wait()):
-                raise
+                advice = f"`bus-kv txns show {unknown.request_id}` tells whether it has committed"
+                raise unknown.advising(advice) from None
     return result
 
 

@@ -234,9 +234,11 @@ class Admin:
     def _failover(self, fields: dict[str, Any], map: ShardMap) -> Check:
         group = named_group(fields, map)
         if len(group.members) < 2:
+            remedy = "start or add a node"
+            if group.factor < 2 and (shards := map.shards_of(group.id)):
+                remedy = f"run {_set_factor(shards[0].keyspace, 2)}"
             raise ShardUnavailable(
-                f"group {group.id} has no other member to take over: add a node, or raise "
-                "replication_factor, and wait until it has one"
+                f"group {group.id} has no other member to take over: {remedy}, and wait until it has one"
             )
         self._view.requested_failovers.add(group.id)
         self._cleanups.append(partial(self._view.requested_failovers.discard, group.id))
@@ -340,11 +342,11 @@ class Admin:
     def _drain(self, fields: dict[str, Any], map: ShardMap) -> Check:
         node = named_node(fields, map)
         others = [n for n in map.nodes.values() if n.state is NodeState.UP and n.id != node]
-        needed = max([k.replication_factor for k in map.keyspaces.values()])
+        needed, widest = max([(k.replication_factor, name) for name, k in map.keyspaces.items()])
         if len(others) < needed:
+            lower = f", or run {_set_factor(widest, len(others))}" if others else ""
             raise ShardUnavailable(
-                f"{len(others)} other nodes are up, and a group has {needed} members: add a node "
-                "first, or lower the replication factor"
+                f"{len(others)} other nodes are up, and a group has {needed} members: add a node first{lower}"
             )
         return self._want_drained(node, True)
 
@@ -642,6 +644,10 @@ def _is_like(map: ShardMap, name: str, new: NewKeyspace) -> bool:
     if known.staging and wanted.staging:
         is_set &= known.staging.target == wanted.staging.target
     return is_placed and is_set and asked <= starts <= asked | former
+
+
+def _set_factor(keyspace: str, factor: int) -> str:
+    return f"`bus-kv config set replication_factor {factor} --keyspace {keyspace}`"
 
 
 def _served(

@@ -229,13 +229,19 @@ def _group_stats(node: Context, group: Group, beats: dict[str, Heartbeat]) -> di
     primary = group.member(group.primary)
     report = _report(group, primary, beats) if primary else None
     wanted = _members_wanted(node, group)
+    # The map may still list a member that is down, or that has come back with another disk.
+    wiped = {
+        m for m in group.members if m.node in beats and beats[m.node].incarnation != m.incarnation
+    }
+    present = [m for m in group.members if m not in wiped and not _absence(node, m, None)]
     return {
         "id": group.id,
         "primary": group.primary,
         "epoch": group.epoch,
         "state": str(group.state),
         "members_wanted": wanted,
-        "under_replicated": len(group.members) < wanted,
+        "missing": max(wanted - len(present), 0),
+        "under_replicated": len(present) < wanted,
         "keys": report and report.keys,
         "bytes": report and report.bytes,
         "last_seq": report and report.last[1],

@@ -497,8 +497,8 @@ def _lock(directory: Path) -> int:
 
 def _damaged(path: Path, reason: str) -> DiskError:
     return DiskError(
-        f"the log {path} is damaged ({reason}); restore the file from a backup, or move the data "
-        "directory away and start the node with an empty one"
+        f"the log {path} is damaged ({reason}); move the data directory away and start the node "
+        "with an empty one"
     )
 
 

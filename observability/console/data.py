@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 from bus_kv.cli.output import version_text
 from bus_kv.client.results import Entry
 from bus_kv.client.watch import Change
-from bus_kv.errors import BusKVError, PreconditionFailed
+from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed
 from bus_kv.protocol.ranges import position_of
 from observability.console.state import Console
 from observability.console.text import escaped, shown_value, unescaped
@@ -162,4 +162,6 @@ async def write(console: Console, body: Write) -> Any:
     except PreconditionFailed:
         entry = await db.get(key, consistency="quorum", keyspace=keyspace)
         return {"conflict": _row(entry) | {"text": shown_value(entry.value or b"")[0]}}
+    except OutcomeUnknown as error:  # the condition makes a second attempt safe
+        raise error.advising("try again; a conflict then shows what the key holds") from None
     return {"version": version_text(receipt.version)}

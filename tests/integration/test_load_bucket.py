@@ -41,6 +41,9 @@ class Source:
     def __init__(self, cluster: Cluster) -> None:
         self.name, self._client = cluster.root, cluster.bus.client
         self._jetstream = self._client.jetstream(timeout=DEADLINE_S)
+        version = self._client.connected_server_version
+        self.has_ttls = (version.major, version.minor) >= (2, 11)
+        """Whether the server can expire single keys."""
 
     async def create(self, **config: Any) -> Source:
         config = {
@@ -120,6 +123,8 @@ async def test_a_copy_has_the_newest_values_and_can_be_repeated(
 
 async def test_keys_keep_the_time_that_they_have_left(cluster: Cluster, db: bus_kv.Client) -> None:
     source = await Source(cluster).create(max_age=2 * HOUR_MS * 10**6)
+    if not source.has_ttls:
+        pytest.skip("a TTL per key needs nats-server 2.11")
     hours = {"": 2, "3600": 1, "1h30m": 1.5, "5h": 2}
     began_ms = time.time() * 1000
     for ttl in [*hours, "never"]:
@@ -172,7 +177,8 @@ async def test_follow_applies_every_change_through_a_restart_of_nats_and_a_takeo
 
         async with following(cluster) as process:
             assert await contents(db) == expected
-            await source.put("expires", b"1", {"Nats-TTL": "1"})
+            if source.has_ttls:
+                await source.put("expires", b"1", {"Nats-TTL": "1"})
             await source.delete("deleted")
             del expected["deleted"]
             await count_to(50)

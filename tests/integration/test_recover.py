@@ -94,6 +94,7 @@ async def test_a_returning_disk_adopts_the_new_history(cluster: Cluster) -> None
     cluster.pause("n3")
     put = "node.n1.verb.put"
     lost = [await cluster.bus.ok(put, key=f"k{i}", value="lost") for i in range(5)]
+    await cluster.bus.ok("node.n1.verb.history", key="k4")  # this flushes the writes to the state
     cluster.kill("n1")
     cluster.kill("n2")
     cluster.restart("n3")
@@ -127,6 +128,11 @@ async def test_a_returning_disk_adopts_the_new_history(cluster: Cluster) -> None
     await until(are_reported)
     receipt = await cluster.bus.ok("receipt", shard="s1", version=lost[0]["version"])
     assert receipt["state"] == "rolled_back"
+    (saved,) = cluster.data("n1").glob("*.parquet")  # the remedy of nodes/TROUBLE.md
+    await cluster.admin("create_keyspace", keyspace="found")
+    assert (await cluster.command("load", str(saved), "--keyspace", "found")).code == 0
+    found = await cluster.bus.ok("scan", keyspace="found")
+    assert [item["value"] for item in found["items"]] == ["1", *["lost"] * 5]
 
 
 async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) -> None:
@@ -171,7 +177,7 @@ async def test_the_advice_for_a_group_without_a_replica_leads_to_a_working_clust
     doctor = await cluster.command("doctor", "--json")
     (found,) = [c for c in doctor.document()["checks"] if c["check"] == "keyspaces"]
     assert (doctor.code, found["ok"]) == (1, False)
-    created = await cluster.command(*found["advice"].replace("ID", "s9").split()[1:])
+    created = await cluster.command(*found["advice"].split("`")[1].replace("ID", "s9").split()[1:])
     assert created.code == 0, created.err
     await cluster.bus.ok("put", key="k", value="new")
     await cluster.admin("create_keyspace", keyspace="hashed", policy="hash", shards=3)
