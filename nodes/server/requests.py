@@ -85,6 +85,7 @@ from bus_kv.subjects import is_id
 from nodes.kv.request import ReplyTo, Request
 from nodes.server.hand_overs import check_given
 from nodes.server.pages import within
+from nodes.server.samples import UNSERVED
 from nodes.server.scope import Scope
 
 if TYPE_CHECKING:
@@ -305,7 +306,7 @@ class Requests:
                 node.operations[verb, level, first["code"]].add(took_ns, failed)
             if failed < count:
                 node.operations[verb, level, OK].add(took_ns, count - failed)
-            if not isinstance(result, BusKVError):
+            if not (isinstance(result, BusKVError) and result.code in UNSERVED):
                 node.samples.pick(request, took_ns)
 
         if not isinstance(reply_to, ReplyTo):

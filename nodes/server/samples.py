@@ -12,6 +12,7 @@ from operator import add, itemgetter, sub
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.counters import OK, SAMPLE_S, SAMPLES_KEPT
+from bus_kv.errors import CODES, DataError
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import shown_client
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
@@ -34,6 +35,8 @@ TOP = 10
 KEY_BYTES_MAX = 128
 PAGE_BYTES = 16 << 10
 """Limit of a reply. Encoding it delays the node's other requests."""
+UNSERVED = {code for code, cls in CODES.items() if cls.definite and not issubclass(cls, DataError)}
+"""Operations with these codes were not executed. Clients resend most of them, so they would count many times."""
 
 
 class Samples:
@@ -51,7 +54,7 @@ class Samples:
         self._refused = Counter[str]()
         """The node's counters at the start of the interval."""
         self._picks: list[tuple[bytes, bool, str, int]] = []
-        """(token, whether it is a key, client, latency in nanoseconds). Each stands for `_stride` operations."""
+        """(token, whether it is a key, client, latency in nanoseconds). One of `_stride` operations is picked."""
         self._stride = 1
         self._skip = self._noise = 0
 
@@ -85,18 +88,20 @@ class Samples:
             if durations.counts != before:
                 self._counted[verb, level, outcome] = [*durations.counts]
                 counts = _combined(sub, durations.counts, before)
-                latencies[verb] = _combined(add, counts, latencies.get(verb))
+                if outcome not in UNSERVED:
+                    latencies[verb] = _combined(add, counts, latencies.get(verb))
                 if outcome != OK:
                     failed[outcome] += sum(counts)
         total = Counter[str]()
         for endpoint in self._endpoints.values():
             total.update({code: d.count for code, d in endpoint.outcomes.items() if code != OK})
         refused, self._refused = total - self._refused, total
-        if latencies or refused:
+        if latencies or failed or refused:
             start_s = self.end_ns // SECOND_NS - SAMPLE_S
+            served = sum([sum(counts) for counts in latencies.values()])
             sample = {
                 "time_s": start_s, "latencies": latencies, "failed": {**failed},
-                "refused": {**refused}, **self._estimates(map),
+                "refused": {**refused}, **self._estimates(map, served),
             }  # fmt: skip
             self._ring.append((start_s, encode_cbor(sample)))
         self._picks, self._stride, self._skip = [], 1, 0
@@ -105,8 +110,11 @@ class Samples:
         while self._ring and self._ring[0][0] < oldest_s:
             self._ring.popleft()
 
-    def _estimates(self, map: ShardMap) -> dict[str, Any]:
-        """Return the busiest and slowest shards and keys, as [names…, operations, mean latency in µs], and clients."""
+    def _estimates(self, map: ShardMap, served: int) -> dict[str, Any]:
+        """Return the busiest and slowest shards and keys, as [names…, operations, mean latency in µs], and clients.
+
+        The picks only divide the `served` operations, so that the shares of all shards or clients add up to one.
+        """
         keyspaces = {keyspace.prefix: name for name, keyspace in map.keyspaces.items()}
         shards: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
         keys: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
@@ -120,10 +128,11 @@ class Samples:
                 shards[shard.id,] += latencies_ns
                 if is_key and len(latencies_ns) >= hits_min:
                     keys[keyspace, shard.id, key_in(token)] = latencies_ns
+        weight = served / max(sum([len(latencies_ns) for latencies_ns in shards.values()]), 1)
 
         def top(picked: dict[tuple[Any, ...], list[int]]) -> list[list[Any]]:
             rows = [
-                (names, len(took_ns) * self._stride, sum(took_ns) // len(took_ns) // 1000)
+                (names, round(len(took_ns) * weight), sum(took_ns) // len(took_ns) // 1000)
                 for names, took_ns in picked.items()
             ]
             busiest, slowest = (nlargest(TOP, rows, key=itemgetter(i)) for i in (1, 2))
@@ -136,7 +145,10 @@ class Samples:
                 [keyspace, shard, key[:KEY_BYTES_MAX], len(key), *numbers]
                 for keyspace, shard, key, *numbers in top(keys)
             ],
-            "clients": [[shown_client(client), count * self._stride] for client, count in clients],
+            "clients": [
+                [shown_client(client), round(count * served / len(self._picks))]
+                for client, count in clients
+            ],
         }
 
     def page(self, since_s: int, bytes_max: int) -> dict[str, Any]:

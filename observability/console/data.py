@@ -92,8 +92,9 @@ async def key(console: Console, parameters: Mapping[str, str]) -> AsyncIterator[
         watch = await db.watch(key=name, keys_only=True, keyspace=keyspace)
         watch.page_size, watch.prefers_primary = CHANGES_SHOWN, True
         started_s = time.monotonic()
-        entry = await db.get(name, consistency="quorum", keyspace=keyspace)
         past = [v async for v in db.history(name, limit=VERSIONS_MAX + 1, keyspace=keyspace)]
+        # The value is read last, so that it is never older than the history below it.
+        entry = await db.get(name, consistency="quorum", keyspace=keyspace)
         traces = await _traces(console, keyspace, name) if past and console.jaeger_url else {}
         pause_s = min(KEY_PAUSE_FACTOR * (time.monotonic() - started_s), BUSY_PAUSE_S)
         text, is_escaped = shown_value(entry.value or b"")
@@ -106,16 +107,19 @@ async def key(console: Console, parameters: Mapping[str, str]) -> AsyncIterator[
             }
             for v in past
         ]  # fmt: skip
-        yield _row(entry) | {
+        shown = _row(entry) | {
             "text": text, "is_escaped": is_escaped, "history": history, "has_more": len(past) > VERSIONS_MAX,
         }  # fmt: skip
+        yield shown
         # Only a key that keeps changing gets the long pause. An edit by hand appears without delay.
         await asyncio.sleep(PAUSE_S)
         changes = await watch.fetch(0)
         while not changes:
             changes = await watch.fetch(WAIT_MS)
         due_s = max(due_s, started_s - KEY_CREDIT_S) + pause_s
-        await asyncio.sleep(pause_s if len(changes) > 3 else due_s - time.monotonic())
+        if (wait_s := pause_s if len(changes) > 3 else due_s - time.monotonic()) > 0:
+            yield shown | {"is_outdated": True}
+            await asyncio.sleep(wait_s)
 
 
 async def _traces(console: Console, keyspace: str, key: bytes) -> dict[Any, str]:

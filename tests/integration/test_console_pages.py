@@ -647,3 +647,73 @@ async def test_no_page_scrolls_sideways_on_a_phone(page: Page, db: Client):
         await visit(page, name, **parameters)
         await expect(page.locator(f"[data-key={name}] {content}").first).to_be_visible()
         assert await page.evaluate("document.documentElement.scrollWidth") <= 390, name
+
+
+# ---- what can be read ----
+
+CUT_CELLS = """() => [...document.querySelectorAll(".scroll :is(th, td), td > div")]
+    .filter((e) => e.scrollWidth > e.clientWidth || e.scrollHeight > e.clientHeight + 1)
+    .filter((e) => !e.matches(".wide")).map((e) => e.textContent)"""
+"""The cells that do not show all their text. The preview of a value may be cut."""
+SCROLLED = """() => [...document.querySelectorAll(".scroll")]
+    .filter((e) => e.scrollWidth > e.clientWidth).map((e) => e.ariaLabel)"""
+AXES = """async ([xs, ys, names]) => {
+    const { plot } = await import("./plot.js");
+    const element = Object.assign(document.createElement("div"), { id: "axes", className: "plot" });
+    element.style.width = "443px";
+    document.body.append(element);
+    plot("axes", { xs, isTime: !names, names, series: [{ label: "y", values: ys, style: 0 }] });
+    await new Promise(requestAnimationFrame);
+    const labels = element.plot.axes.map((axis) => axis._values.filter(Boolean));
+    element.plot.destroy();
+    element.remove();
+    return labels;
+}"""
+
+
+async def test_no_column_is_cut_off_on_a_laptop(page: Page, db: Client):
+    keyspace, key = "customer-orders", "orders/2026-03-01/7f3a01bc-0050000-paid"
+    await db.create_keyspace(keyspace, split_at=[key[:-5]])
+    await page.set_viewport_size({"width": 1440, "height": 900})
+    pages: dict[str, tuple[dict[str, str], str]] = {
+        "cluster": ({"find": keyspace}, "Shards"),
+        "data": ({"keyspace": keyspace}, "Latest changes"),
+        "load": ({}, "Hottest keys"),
+    }
+    for name, (parameters, table) in pages.items():
+        await visit(page, name, **parameters)
+
+        async def is_listed(table: str = table) -> bool:
+            await db.put(key, "1", ttl_ms=400 * 86_400_000, keyspace=keyspace)
+            return await page.locator(f'[aria-label="{table}"] td', has_text=key[:-5]).count() > 0
+
+        await until(is_listed)
+        assert (await page.evaluate(CUT_CELLS), await page.evaluate(SCROLLED)) == ([], []), name
+
+
+async def test_axes_have_plain_numbers_and_several_distinct_labels(page: Page):
+    start_s = 1_800_000_005
+    for length_s in (0, 0.3, 55, 115, 295, 350, 420, 570, 895, 3595, 86_400 * 3):
+        xs = sorted({start_s, start_s + length_s})
+        times, numbers = await page.evaluate(AXES, [xs, [4000] * len(xs), None])
+        assert len({*times}) >= 3, (length_s, times)
+        assert "4,000" in numbers
+    shards = [f"customer-orders-{n}" for n in range(1, 5)]
+    names, _ = await page.evaluate(AXES, [[*range(4)], [1] * 4, shards])
+    assert len({*names}) == 4, names
+
+
+async def test_a_value_that_the_list_has_overtaken_is_marked(page: Page, db: Client):
+    await db.put("race/n", "0")
+    await visit(page, "data", prefix="race/", key="race/n")
+    await expect(page.locator(".value")).to_have_text("0")
+    await page.evaluate("""() => new MutationObserver(() => {
+        const [listed, shown] = [".keys td.wide", ".value"].map((s) => document.querySelector(s)?.textContent);
+        if (+listed > +shown && !document.querySelector(".key .badge")) window.unmarked = [listed, shown];
+        if (+listed < +shown && !document.querySelector(".keys .badge")) window.unmarked = [listed, shown];
+    }).observe(document.querySelector("main"), { subtree: true, childList: true, characterData: true })""")
+    await asyncio.gather(*[db.incr("race/n") for _ in range(7)])
+    await expect(column(page, "Keys", 2)).to_have_text(["7"])
+    await expect(page.locator(".value")).to_have_text("7")
+    await expect(page.locator(".key .badge, .keys .badge")).to_have_count(0)
+    assert await page.evaluate("window.unmarked") is None

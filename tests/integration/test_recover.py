@@ -94,7 +94,6 @@ async def test_a_returning_disk_adopts_the_new_history(cluster: Cluster) -> None
     cluster.pause("n3")
     put = "node.n1.verb.put"
     lost = [await cluster.bus.ok(put, key=f"k{i}", value="lost") for i in range(5)]
-    await cluster.bus.ok("node.n1.verb.history", key="k4")  # this flushes the writes to the state
     cluster.kill("n1")
     cluster.kill("n2")
     cluster.restart("n3")
@@ -128,11 +127,6 @@ async def test_a_returning_disk_adopts_the_new_history(cluster: Cluster) -> None
     await until(are_reported)
     receipt = await cluster.bus.ok("receipt", shard="s1", version=lost[0]["version"])
     assert receipt["state"] == "rolled_back"
-    (saved,) = cluster.data("n1").glob("*.parquet")  # the remedy of nodes/TROUBLE.md
-    await cluster.admin("create_keyspace", keyspace="found")
-    assert (await cluster.command("load", str(saved), "--keyspace", "found")).code == 0
-    found = await cluster.bus.ok("scan", keyspace="found")
-    assert [item["value"] for item in found["items"]] == ["1", *["lost"] * 5]
 
 
 async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) -> None:

@@ -63,7 +63,7 @@ def test_a_sample_has_the_exact_counts_of_its_own_interval() -> None:
     node.endpoint.record(0, None)
     assert node.close() == {
         "time_s": START_S + SAMPLE_S,
-        "latencies": {"put": [0, 0, 0, 5, 0, 1, *[0] * 11]},
+        "latencies": {"put": [0, 0, 0, 3, 0, 1, *[0] * 11]},
         "failed": {"NOT_PRIMARY": 2},
         "refused": {"OVERLOADED": 1},
         "shards": [["s1", 3, 2000], ["s2", 1, 1000]],
@@ -198,3 +198,16 @@ def test_a_reply_fits_into_the_smallest_message(codec: Codec, filler: bytes) -> 
     reply = views.samples(cast("Any", context), 0)
     assert reply["more"]
     assert len(encode_body(codec, reply)) <= sizes.message
+
+
+def test_the_shards_of_a_burst_add_up_to_its_served_operations() -> None:
+    """The client of a burst sends most operations several times, because the node refuses them at first."""
+    node = Node()
+    node.operations["put", "quorum", "OVERLOADED"].add(1000, 350_000)
+    node.serve([b"a%d" % i for i in range(90_000)], client="loader")
+    node.serve([b"z%d" % i for i in range(10_000)], client="loader")
+    node.serve([b""] * 20_000, client="loader", prefix=NO_KEYSPACE)  # steps of transactions
+    sample = node.close()
+    assert (sum(sample["latencies"]["put"]), sample["failed"]) == (120_000, {"OVERLOADED": 350_000})
+    assert sum(count for _, count, _ in sample["shards"]) == 120_000
+    assert sample["clients"] == [[shown_client("loader"), 120_000]]

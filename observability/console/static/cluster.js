@@ -114,8 +114,8 @@ function shardTable(shards, parameters) {
     [sorter("keys", "Keys"), (s) => count(s.keys), "n"],
     [sorter("bytes", "Size"), (s) => bytes(s.bytes), "n"],
     [sorter("load", "Ops/s"), (s) => rate(s.load), "n"],
-    ["From", (s) => bound(s, s.start), "cut"],
-    ["Up to", (s) => bound(s, s.end), "cut"],
+    ["From", (s) => bound(s, s.start), "long"],
+    ["Up to", (s) => bound(s, s.end), "long"],
   ];
   const rows = found.slice(from, from + PAGE_SHARDS);
   const turn = (text, to) => to > -PAGE_SHARDS && to < found.length &&

@@ -15,9 +15,9 @@ export function render(state, parameters) {
   const { keyspace = "default", prefix = "", cursor, key } = parameters;
   const open = (row) => html`<a href="${link("data", { ...parameters, key: row.key })}"
     aria-current="${String(row.key === key)}"><code>${row.key}</code></a>`;
-  const preview = ["Value", (row) => html`<code class="dim">${row.preview}</code>`, "cut wide"];
+  const preview = ["Value", (row) => html`<code class="dim">${row.preview}</code>`, "wide"];
   const columns = [
-    ["Key", open, "cut"],
+    ["Key", open, "long"],
     preview,
     ["Size", (row) => bytes(row.size), "n"],
     ["Expires in", (row) => lifetime(row, state), "n"],
@@ -25,7 +25,7 @@ export function render(state, parameters) {
   const changes = [
     ["Time", (change) => time(change.time_ms).slice(11), "narrow"],
     ["Change", (change) => change.op, "narrow"],
-    ["Key", open, "cut"],
+    ["Key", open, "long"],
     preview,
   ];
   const none = keys?.cursor
@@ -35,6 +35,7 @@ export function render(state, parameters) {
     <p class="foot"><span>${keys?.rows?.length ?? 0} on this page</span>
     ${cursor && html`<a href="${link("data", { keyspace, prefix, key })}">First page</a>`}
     ${keys?.cursor && html`<a href="${link("data", { ...parameters, cursor: keys.cursor })}">Next page</a>`}</p>`;
+  const listing = keys?.is_busy ? "paused" : lead(state, key) < 0 && "updating";
   const live = keys?.is_busy ? badge("warn", "paused") : keys?.rows && badge("good", "live");
   const quiet = keys?.is_busy
     ? "Too many changes to follow. Choose a longer prefix."
@@ -48,13 +49,21 @@ export function render(state, parameters) {
       ${!cluster.is_read_only && html`<button type="button" data-click="create">New key</button>`}
     </form>
     <div class="split even ${key && "chosen"}">
-      <div class="stack">${panel("Keys", list, "keys")}${panel("Latest changes", table("Latest changes", changes, keys?.changes ?? [], quiet), "changes", live)}</div>
+      <div class="stack">${panel("Keys", list, "keys", listing && badge("warn", listing))}${panel("Latest changes", table("Latest changes", changes, keys?.changes ?? [], quiet), "changes", live)}</div>
       <div class="stack">${key ? details(state, key) : panel("Key", html`<p class="empty">Choose a key to see its value and its history.</p>`)}</div>
     </div>`;
 }
 
 const lifetime = ({ expires_at }, state) =>
   expires_at && duration(Math.max(expires_at - state.now(), 0));
+
+/** The list and the pane have separate feeds. Return above 0 if the list knows a newer version of the key, below 0 if the pane does. */
+function lead({ keys, key: entry }, key) {
+  const listed = [keys?.changes, keys?.rows].flat().find((row) => row?.key === key);
+  if (!listed?.version || !entry?.history) return 0;
+  const [a, b] = [listed.version, entry.version ?? entry.history[0]?.version ?? "0,0"].map((v) => v.split(","));
+  return a[0] - b[0] || a[1] - b[1];
+}
 
 function details(state, key) {
   const entry = state.key;
@@ -70,9 +79,10 @@ function details(state, key) {
         ${past.trace && html`<a href="${past.trace}" target="_blank" rel="noreferrer">trace</a>`}</span></div>
     ${diffBlock(entry.history[i + 1]?.text, past.text)}
     ${past.is_cut && html`<p class="dim">Only the start of this large value is compared.</p>`}</li>`); // prettier-ignore
-  const buttons = !state.cluster.is_read_only && html`<span class="buttons">
+  const buttons = !state.cluster.is_read_only && html`
     <button data-click="edit">${entry.version ? "Edit" : "Create"}</button>
-    ${entry.version && html`<button data-click="remove">Delete</button>`}</span>`; // prettier-ignore
+    ${entry.version && html`<button data-click="remove">Delete</button>`}`; // prettier-ignore
+  const outdated = (entry.is_outdated || lead(state, key) > 0) && badge("warn", "outdated: the key has changed");
   const facts = entry.version && html`<p class="facts dim">Version <code>${entry.version}</code> · ${bytes(entry.size)} ·
     ${entry.expires_at ? `expires in ${lifetime(entry, state)}` : "does not expire"}${entry.is_escaped && " · shown with \\xNN escapes"}</p>`; // prettier-ignore
   const older =
@@ -81,7 +91,7 @@ function details(state, key) {
     ? html`<ol class="list">${entry.versions}</ol>${older}`
     : html`<p class="empty">None is kept</p>`;
   return [
-    panel(html`<code tabindex="0">${key}</code>`, html`${facts}${entry.value}`, "key", buttons),
+    panel(html`<code tabindex="0">${key}</code>`, html`${facts}${entry.value}`, "key", html`<span class="buttons">${outdated}${buttons}</span>`),
     panel("History", history),
   ];
 }

@@ -29,7 +29,7 @@ export function render({ cluster, load }, { minutes = "60" }) {
   const shard = [["Shard", (r) => html`<a href="${link("cluster", { find: r.shard })}">${r.shard}</a>`], ...figures]; // prettier-ignore
   const keyLink = (r) => html`<a href="${link("data", { keyspace: r.keyspace, prefix: r.key, key: !r.is_cut && r.key })}"
     title="${r.keyspace}, shard ${r.shard}"><code>${r.key}${r.is_cut && "…"}</code></a> <span class="dim">${r.keyspace !== "default" && r.keyspace}</span>`; // prettier-ignore
-  const key = [["Key", keyLink, "cut"], ...figures];
+  const key = [["Key", keyLink, "long"], ...figures];
   const clientLink = ({ client }) => {
     const query = `SELECT time, op, keyspace, key_text FROM oplog\nWHERE client = '${client}' ORDER BY time DESC LIMIT 100`;
     return client
