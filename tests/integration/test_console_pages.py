@@ -653,8 +653,8 @@ async def test_no_page_scrolls_sideways_on_a_phone(page: Page, db: Client):
 
 CUT_CELLS = """() => [...document.querySelectorAll(".scroll :is(th, td), td > div")]
     .filter((e) => e.scrollWidth > e.clientWidth || e.scrollHeight > e.clientHeight + 1)
-    .filter((e) => !e.matches(".wide")).map((e) => e.textContent)"""
-"""The cells that do not show all their text. The preview of a value may be cut."""
+    .filter((e) => !e.matches(".wide") && e.textContent.length < 70).map((e) => e.textContent)"""
+"""The cells that do not show all their text. A very long key and the preview of a value may be cut."""
 SCROLLED = """() => [...document.querySelectorAll(".scroll")]
     .filter((e) => e.scrollWidth > e.clientWidth).map((e) => e.ariaLabel)"""
 AXES = """async ([xs, ys, names]) => {

@@ -54,7 +54,12 @@ type Error struct {
 	cause         error
 }
 
-func (e *Error) Error() string { return e.Code + ": " + e.Message }
+// The client has followed this advice of the nodes. Its caller cannot.
+const resend = "; send it again with the same request_id"
+
+var withoutResend = strings.NewReplacer(resend+" to find out", "", resend, "")
+
+func (e *Error) Error() string { return e.Code + ": " + withoutResend.Replace(e.Message) }
 func (e *Error) Unwrap() error { return e.cause }
 
 // Is makes a failed condition match the errors of NATS KV.

@@ -326,6 +326,9 @@ export class KV {
 
 function settle(waiter: Waiter, result: Fields) {
   waiter.isDone = true;
+  // The client has followed this advice of the nodes. Its caller cannot.
+  const advice = /; send it again with the same request_id( to find out)?/g;
+  if (result.message) result.message = result.message.replace(advice, "");
   waiter.finish(result);
 }
 

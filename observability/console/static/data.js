@@ -91,7 +91,7 @@ function details(state, key) {
     ? html`<ol class="list">${entry.versions}</ol>${older}`
     : html`<p class="empty">None is kept</p>`;
   return [
-    panel(html`<code tabindex="0">${key}</code>`, html`${facts}${entry.value}`, "key", html`<span class="buttons">${outdated}${buttons}</span>`),
+    panel(html`<code tabindex="0">${key}</code>`, html`${facts}${entry.value}`, "key", html`<span class="buttons"><span>${outdated}</span>${buttons}</span>`),
     panel("History", history),
   ];
 }
