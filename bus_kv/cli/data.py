@@ -6,13 +6,14 @@ import os
 import re
 import secrets
 import sys
+from contextlib import contextmanager
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bus_kv.cli.command import Call, file_failure
+from bus_kv.cli.command import Call, CommandFailed, file_failure
 from bus_kv.cli.output import show, version_text
 from bus_kv.client.queries import pages
 from bus_kv.errors import MalformedRequest, OutcomeUnknown, from_body
@@ -259,11 +260,21 @@ def _fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, Any
 async def _write(
     call: Call, verb: str, fields: dict[str, Any], request_id: str | None
 ) -> dict[str, Any]:
+    with _repeatable(request_id) as id:
+        return await call.with_client(lambda db: db.call(verb, fields | {"request_id": id}))
+
+
+@contextmanager
+def _repeatable(request_id: str | None) -> Iterator[str]:
+    """Yield the id of a command's write, and name it in each failure that leaves the outcome open."""
     id = request_id or f"{secrets.token_hex(8)}:1"
     try:
-        return await call.with_client(lambda db: db.call(verb, fields | {"request_id": id}))
+        yield id
     except OutcomeUnknown as error:
         raise error.advising(_REPEAT.format(id)) from None
+    except CommandFailed as error:  # no node has replied
+        advice = f"a node that hangs may still execute it, so {_REPEAT.format(id)}"
+        raise CommandFailed(error.code, f"{error}; {advice}", error.exit_code) from None
 
 
 def _print_receipt(call: Call, word: str, reply: dict[str, Any]) -> None:
@@ -308,11 +319,8 @@ async def batch(
     """
     operations = _read_operations(file)
     shared = _given(keyspace=keyspace, atomic=atomic, consistency=consistency)
-    id = request_id or f"{secrets.token_hex(8)}:1"
-    try:
+    with _repeatable(request_id) as id:
         results = await call.with_client(lambda db: _send_batches(db, operations, shared, id))
-    except OutcomeUnknown as error:
-        raise error.advising(_REPEAT.format(id)) from None
     for result in results:
         if "code" in result and isinstance(failure := from_body(result), OutcomeUnknown):
             result["message"] = failure.advising(_REPEAT.format(id)).message

@@ -10,10 +10,13 @@ import shutil
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 import bus_kv
 from bus_kv.errors import from_body
 from bus_kv.knobs import Knobs
 from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -82,9 +85,9 @@ async def test_after_all_disks_are_wiped_doctor_leads_to_the_restore(
 
 
 async def unknown(call: Awaitable[Any]) -> bus_kv.OutcomeUnknown:
-    (error,) = await asyncio.gather(call, return_exceptions=True)
-    assert isinstance(error, bus_kv.OutcomeUnknown), error
-    return error
+    with pytest.raises(bus_kv.OutcomeUnknown) as raised:
+        await call
+    return raised.value
 
 
 async def succeeds(call: Callable[[], Awaitable[Any]]) -> bool:
@@ -114,7 +117,7 @@ async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(
         await db.put_many({"old": "1", "tree/a": "1"})
         tx = db.transaction()
         tx.put("commit", "1")
-        repeated = {
+        repeated: dict[str, Callable[[], Awaitable[Any]]] = {
             "put_many": lambda: db.put_many({"a": "1", "b": "2"}),
             "delete_many": lambda: db.delete_many(["old"]),
             "expires_at": lambda: db.put("c", "3", expires_at=4_000_000_000_000),
@@ -122,11 +125,12 @@ async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(
             "commit": tx.commit,
         }
         cluster.pause("n1")
-        *errors, single, run, batch, rans = await asyncio.gather(
+        running = asyncio.gather(*[cluster.command(*command) for command in commands])
+        *errors, single, run, batch = await asyncio.gather(
             *[unknown(call()) for call in repeated.values()],
             unknown(db.incr("single")), unknown(db.run(work, timeout_s=0)), unknown(in_batch()),
-            asyncio.gather(*[cluster.command(*command) for command in commands]),
         )  # fmt: skip
+        rans = await running
         cluster.resume("n1")
         await cluster.wait_healthy()
 
@@ -185,3 +189,16 @@ async def test_a_backup_that_finds_a_shard_lost_leads_to_its_restore(
         assert (await cluster.bus.ok("get", key="a", keyspace="orders"))["value"] == "saved"
         assert (await cluster.bus.ok("get", key="a"))["value"] == "newer"
         assert (await cluster.command("backup", folder)).code == 0
+
+
+async def test_a_command_that_reached_only_a_hanging_node_is_repeated_safely(
+    nats_url: str, tmp_path: Path
+) -> None:
+    async with cluster_on(nats_url, tmp_path, **NO_DETECTION) as cluster:
+        cluster.pause("n1")
+        ran = await cluster.command("incr", "n")
+        cluster.resume("n1")
+        await cluster.wait_healthy()
+        option = re.search(r"--request-id \w+:\d+", ran.err)
+        assert option, ran.err
+        assert (await cluster.command("incr", "n", *option[0].split())).text == "1\n"

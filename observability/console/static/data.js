@@ -61,7 +61,9 @@ const lifetime = ({ expires_at }, state) =>
 function lead({ keys, key: entry }, key) {
   const listed = [keys?.changes, keys?.rows].flat().find((row) => row?.key === key);
   if (!listed?.version || !entry?.history) return 0;
-  const [a, b] = [listed.version, entry.version ?? entry.history[0]?.version ?? "0,0"].map((v) => v.split(","));
+  const [a, b] = [listed.version, entry.version ?? entry.history[0]?.version ?? "0,0"].map((v) =>
+    v.split(","),
+  );
   return a[0] - b[0] || a[1] - b[1];
 }
 
@@ -82,7 +84,8 @@ function details(state, key) {
   const buttons = !state.cluster.is_read_only && html`
     <button data-click="edit">${entry.version ? "Edit" : "Create"}</button>
     ${entry.version && html`<button data-click="remove">Delete</button>`}`; // prettier-ignore
-  const outdated = (entry.is_outdated || lead(state, key) > 0) && badge("warn", "outdated: the key has changed");
+  const outdated =
+    (entry.is_outdated || lead(state, key) > 0) && badge("warn", "outdated: the key has changed");
   const facts = entry.version && html`<p class="facts dim">Version <code>${entry.version}</code> · ${bytes(entry.size)} ·
     ${entry.expires_at ? `expires in ${lifetime(entry, state)}` : "does not expire"}${entry.is_escaped && " · shown with \\xNN escapes"}</p>`; // prettier-ignore
   const older =
@@ -91,7 +94,12 @@ function details(state, key) {
     ? html`<ol class="list">${entry.versions}</ol>${older}`
     : html`<p class="empty">None is kept</p>`;
   return [
-    panel(html`<code tabindex="0">${key}</code>`, html`${facts}${entry.value}`, "key", html`<span class="buttons"><span>${outdated}</span>${buttons}</span>`),
+    panel(
+      html`<code tabindex="0">${key}</code>`,
+      html`${facts}${entry.value}`,
+      "key",
+      html`<span class="buttons"><span>${outdated}</span>${buttons}</span>`,
+    ),
     panel("History", history),
   ];
 }

@@ -15,7 +15,9 @@ const TIME_STEPS = [
 
 /** Cut the middle, because names often differ only at their end. */
 const shortened = (text, chars) =>
-  text.length <= chars ? text : `${text.slice(0, (chars - 1) / 2)}…${text.slice(-Math.ceil((chars - 1) / 2))}`;
+  text.length <= chars
+    ? text
+    : `${text.slice(0, (chars - 1) / 2)}…${text.slice(-Math.ceil((chars - 1) / 2))}`;
 
 /** A CSS background that looks like the line or the bars of a series. */
 function sample(style, isBars) {
@@ -58,7 +60,8 @@ export function plot(id, { xs, series, isTime, names, xLabel, format = String })
   const xRange = names
     ? [-0.5, xs.length - 0.5]
     : ({ data: [all] }, min, max) => (all.length === 1 ? [all[0] - 60, all[0] + 60] : [min, max]);
-  const ySize = (_, labels) => 16 + CHAR_PX * Math.max(4, ...(labels ?? []).map((text) => text.length));
+  const ySize = (_, labels) =>
+    16 + CHAR_PX * Math.max(4, ...(labels ?? []).map((text) => text.length));
   const share = 0.7 / series.length;
   const bars = (i) => uPlot.paths.bars({
     disp: { x0: { unit: 1, values: () => xs.map((x) => x - 0.35 + i * share) }, size: { unit: 1, values: () => [share] } },

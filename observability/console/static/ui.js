@@ -62,7 +62,9 @@ function patchChildren(parent, wanted) {
 export function table(label, columns, rows, empty = "None", keyOf = () => "") {
   const fitted = (content, kind) => (kind === "long" ? html`<div>${content}</div>` : content);
   const cells = (row) =>
-    columns.map(([, cell, kind]) => html`<td class="${kind}">${fitted(cell(row) ?? "–", kind)}</td>`);
+    columns.map(
+      ([, cell, kind]) => html`<td class="${kind}">${fitted(cell(row) ?? "–", kind)}</td>`,
+    );
   return html`<div class="scroll" role="group" aria-label="${label}" tabindex="0"><table>
     <thead><tr>${columns.map(([title, , kind]) => html`<th class="${kind}">${title}</th>`)}</tr></thead>
     <tbody>${rows.map((row) => html`<tr data-key="${keyOf(row)}">${cells(row)}</tr>`)}</tbody>
