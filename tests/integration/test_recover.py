@@ -171,7 +171,7 @@ async def test_the_advice_for_a_group_without_a_replica_leads_to_a_working_clust
     doctor = await cluster.command("doctor", "--json")
     (found,) = [c for c in doctor.document()["checks"] if c["check"] == "keyspaces"]
     assert (doctor.code, found["ok"]) == (1, False)
-    created = await cluster.command(*found["advice"].replace("ID", "s9").split()[1:])
+    created = await cluster.command(*found["advice"].split("`")[1].replace("ID", "s9").split()[1:])
     assert created.code == 0, created.err
     await cluster.bus.ok("put", key="k", value="new")
     await cluster.admin("create_keyspace", keyspace="hashed", policy="hash", shards=3)
