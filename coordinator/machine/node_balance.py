@@ -14,6 +14,7 @@ from bus_kv.protocol.shard_map import GroupState, NodeState
 from coordinator.machine.roles import (
     can_take,
     fittest,
+    is_needed,
     preference,
     replica_counts,
     sharing_a_zone,
@@ -146,11 +147,12 @@ def even_node_load(map: ShardMap, view: ClusterView) -> list[Step]:
 
 
 def _is_over(group: Group, map: ShardMap, view: ClusterView) -> bool:
-    """Return whether a move has finished, or its target can no longer take the replica."""
+    """Return whether a move has finished, or cannot finish: its target is unfit, or has replaced a lost member."""
     assert group.move is not None
     source, target = group.move
     has_left = all(m.node != source for m in (*group.members, *group.learners))
-    return not can_take(target, map, view) or (has_left and group.member(target) is not None)
+    is_done = has_left or (is_needed(source, group, map) and not group.learners)
+    return not can_take(target, map, view) or (is_done and group.member(target) is not None)
 
 
 def _is_leaving(node: str, map: ShardMap) -> bool:

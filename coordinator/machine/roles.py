@@ -205,8 +205,14 @@ def move_replica(group: Group, map: ShardMap, view: ClusterView) -> Roles | None
     left = tuple(m for m in group.members if m.node != source)
     learners = tuple(m for m in group.learners if m.node != source)
     is_done = (left, learners) == (group.members, group.learners)
-    is_needed = len(left) < min(floors_in(group, map)[0], len(group.members))  # R13
-    return None if is_done or is_needed else Roles(left, group.primary, learners)
+    return (
+        None if is_done or is_needed(source, group, map) else Roles(left, group.primary, learners)
+    )
+
+
+def is_needed(node: str, group: Group, map: ShardMap) -> bool:
+    """Return whether the group would fall below its floor without this node (R13)."""
+    return group.member(node) is not None and len(group.members) <= floors_in(group, map)[0]
 
 
 def drop_surplus_learners(group: Group) -> Roles | None:

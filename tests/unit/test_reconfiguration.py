@@ -220,7 +220,8 @@ def test_a_requested_failover_keeps_a_primary_that_the_majority_needs() -> None:
 
 def test_a_move_does_not_remove_a_member_that_the_majority_needs() -> None:
     group = group_of(2, move=("n2", "n1"))
-    assert next_roles(group, map_of(group, nodes=2), all_well(group)) is None
+    ended = next_map(map_of(group, nodes=2), all_well(group), Knobs(), str).groups["g1"]
+    assert ended == replace(group, move=None)
 
 
 def test_three_of_five_replicas_all_acknowledge_so_any_one_can_be_sealed() -> None:
