@@ -167,7 +167,7 @@ class ChaosCluster(LocalCluster):
         """Delete the data directory of a stopped node."""
         assert not self.children[id].is_running
         self.disks.before_wipe(id)
-        await asyncio.to_thread(shutil.rmtree, self.folder / id)
+        shutil.rmtree(self.folder / id)  # not in a thread: a reader of the log would create files
 
     async def kill_server(self, name: str) -> None:
         server = self._server(name)

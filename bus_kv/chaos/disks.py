@@ -41,13 +41,15 @@ class Disks:
         """Count the disks that have the version in a reply at QUORUM or ALL. Call this as soon as it arrives."""
         if call.version is None or call.level == "one":
             return
-        if self._holders(call.version) < self._floor:
-            is_complete = all([self.read(path.parent.name) for path in self._logs()])
-            # A repeated request may return a version whose epoch no log ended in when it was read.
-            if not is_complete or call.version[0] not in self._groups:
-                return
+        holders, is_complete = self._holders(call.version), True
+        for node in self._newest_first() if holders < self._floor else ():
+            is_complete &= self._read(node)
+            if (holders := self._holders(call.version)) >= self._floor:
+                break
+        # A repeated request may return a version whose epoch no log ended in when it was read.
+        if holders < self._floor and not (is_complete and call.version[0] in self._groups):
+            return
         self.counted += 1
-        holders = self._holders(call.version)
         if holders < self._floor and len(self.violations) < VIOLATIONS_MAX:
             self.violations.append(f"durability: [{call}] is on {holders} of {self._floor} disks")
 
@@ -55,10 +57,14 @@ class Disks:
         group = self._groups.get(version[0], "")
         return sum([ends.get(group, (0, 0)) >= version for ends in self._ends.values()])
 
-    def _logs(self) -> list[Path]:
-        return [*self._folder.glob(f"*/{_LOG_NAME}")]
+    def _newest_first(self) -> list[str]:
+        """Return the nodes that have a log. One that is only starting comes last, so it is rarely disturbed."""
+        nodes = [path.parent.name for path in self._folder.glob(f"*/{_LOG_NAME}")]
+        return sorted(
+            nodes, key=lambda n: sorted(self._ends.get(n, {}).values())[::-1], reverse=True
+        )
 
-    def read(self, node: str) -> bool:
+    def _read(self, node: str) -> bool:
         """Note where a node's logs end. Return False if its file cannot be read now, as while it is created."""
         # A connection that stayed open would spare a killed node the recovery of its WAL.
         address = f"{(self._folder / node / _LOG_NAME).absolute().as_uri()}?mode=ro"
@@ -75,5 +81,5 @@ class Disks:
 
     def before_wipe(self, node: str) -> None:
         """Remember what a disk had. A reply that it acknowledged may still be on its way."""
-        self.read(node)
+        self._read(node)
         self._ends[f"{node}/{len(self._ends)}"] = self._ends.pop(node, {})

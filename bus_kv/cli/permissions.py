@@ -97,7 +97,7 @@ async def permissions(
             own = keyspace_rights(options, keyspace, read_only)["publish"]
             imports = Shared(own, [Subjects(options.root).any_change(keyspace)])
             comment = (
-                f"{team} {_uses(keyspace, read_only)}; the Python client and bus-kv connect with "
+                f"{team} {_uses(keyspace, read_only)}; the Python client and the command line connect with "
                 f"--inbox-prefix {keyspace_inbox(options.inbox_prefix, keyspace, team)}"
             )
         call.out.document({"imports": imports._asdict()})

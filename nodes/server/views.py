@@ -120,8 +120,16 @@ def unserved_shards(node: Context) -> int:
 
 def missing_replicas(node: Context) -> int:
     """Return the total number of members that the groups lack."""
-    groups = node.map.groups.values()
-    return sum([max(_members_wanted(node, group) - len(group.members), 0) for group in groups])
+    return sum([_missing(node, group, {}) for group in node.map.groups.values()])
+
+
+def _missing(node: Context, group: Group, beats: Beats) -> int:
+    """Count the members that a group lacks. The map may still list one that is down or has another disk."""
+    present = [
+        m for m in group.members
+        if not _absence(node, m, None) and beats.get(m.node, m).incarnation == m.incarnation
+    ]  # fmt: skip
+    return max(_members_wanted(node, group) - len(present), 0)
 
 
 def _members_wanted(node: Context, group: Group) -> int:
@@ -257,20 +265,15 @@ def _rate(load: Load | None) -> float | None:
 def _group_stats(node: Context, group: Group, beats: dict[str, Heartbeat]) -> dict[str, Any]:
     primary = group.member(group.primary)
     report = _report(group, primary, beats) if primary else None
-    wanted = _members_wanted(node, group)
-    # The map may still list a member that is down, or that has come back with another disk.
-    wiped = {
-        m for m in group.members if m.node in beats and beats[m.node].incarnation != m.incarnation
-    }
-    present = [m for m in group.members if m not in wiped and not _absence(node, m, None)]
+    missing = _missing(node, group, beats)
     return {
         "id": group.id,
         "primary": group.primary,
         "epoch": group.epoch,
         "state": str(group.state),
-        "members_wanted": wanted,
-        "missing": max(wanted - len(present), 0),
-        "under_replicated": len(present) < wanted,
+        "members_wanted": _members_wanted(node, group),
+        "missing": missing,
+        "under_replicated": missing > 0,
         "keys": report and report.keys,
         "bytes": report and report.bytes,
         "last_seq": report and report.last[1],

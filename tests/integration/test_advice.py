@@ -140,7 +140,12 @@ async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(
         assert "commit" in errors[-1].message
         for call in repeated.values():
             await until(partial(succeeds, call))
-        assert "committed" in (await follow(cluster, run.message))[0]
+        # The node may have refused the transaction unread, because it had waited for too long.
+        shown = await cluster.command(*run.message.split("`")[1].split()[1:])
+        has_run = (await db.get("run")).found
+        assert re.search("committed" if has_run else "aborted|TXN_UNKNOWN", shown.text + shown.err)
+        if not has_run:
+            await db.run(work)
 
         assert "same request_id" in single.message
         await until(partial(succeeds, partial(db.incr, "single", request_id=single.request_id)))

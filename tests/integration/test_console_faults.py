@@ -40,7 +40,9 @@ async def test_the_page_follows_outages_of_the_nodes_and_of_nats(
     nats_server: NatsServer, root: str, tmp_path: Path
 ) -> None:
     async with (
-        cluster_on(nats_server.url, tmp_path, nodes=0, root=root, **NO_DETECTION) as cluster,
+        cluster_on(
+            nats_server.url, tmp_path, nodes=0, root=root, replication_factor=1, **NO_DETECTION
+        ) as cluster,
         console_on(cluster.url, root) as address,
         Http(address).events("keys") as stream,
     ):
@@ -116,7 +118,7 @@ async def test_unreadable_replies_are_reported_and_do_not_freeze_the_page(
 
 
 async def test_each_role_gets_what_its_permissions_allow(url: str, tmp_path: Path) -> None:  # noqa: F811
-    cluster = Cluster(url, ROOT, tmp_path, NO_DETECTION)
+    cluster = Cluster(url, ROOT, tmp_path, {**NO_DETECTION, "replication_factor": 1})
     cluster.start_node("n1", *flags("node"))
     cluster.start_coordinator("c1", *flags("coordinator"))
 

@@ -136,7 +136,7 @@ async def test_a_damaged_log_is_refused(
     damage(data / LOG)
     line = await refusal(cluster, data)
     assert f"{data / LOG} is damaged" in line
-    assert "backup" in line
+    assert "start the node with an empty one" in line
 
 
 async def test_a_damaged_write_ahead_log_is_refused(

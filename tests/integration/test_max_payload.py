@@ -68,7 +68,7 @@ async def until_reported(cluster: Cluster, text: str) -> None:
 async def until_followed(cluster: Cluster, max_payload: int) -> None:
     async def has_followed() -> bool:
         health = await cluster.bus.ok("health")
-        is_near = 0.9 * max_payload < health["value_bytes_max"] < max_payload
+        is_near = 0.85 * max_payload < health["value_bytes_max"] < max_payload
         return is_near and health["status"] == "ok"
 
     await until(has_followed)

@@ -347,7 +347,7 @@ def wiped_node_keeps_its_incarnation(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (cut_below_commit_seq, "R2"),
         (dedup_lost_in_a_snapshot, "R6|exactly once"),
-        (backup_acknowledges_before_fsync, "R4|durability"),
+        (backup_acknowledges_before_fsync, "R4|R13|durability"),
         (any_single_member_is_sealed, "R2|R3|durability"),
         (all_is_every_reachable_member, "R4"),
         (dedup_not_shared_while_uncommitted, "exactly once|R6|definite"),

@@ -18,6 +18,8 @@ COMMAND = re.compile(r"(?<![\w/.-])bus-kv((?: (?:(?!bus-kv)[^\s`():;,|#&])+)+)")
 OPTION = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
 OWN_PARSERS = ("console", "top", "demo", "serve node", "serve coordinator")
 OF_OTHER_PROGRAMS = ("--get", "--enable-optimizations")
+NSC = re.compile(r"\bnsc (add|edit|describe|generate) ")
+"""The commands that `bus-kv permissions --nsc` prints. tests/integration/test_accounts.py runs them."""
 PROSE = ("and", "command")
 """Words that follow the program's name in a sentence."""
 
@@ -71,7 +73,8 @@ async def test_each_command_that_is_named_exists_with_its_options() -> None:
     assert wrong == []
 
     options = set(OF_OTHER_PROGRAMS).union(*known.values())
-    wrong = [(f, o) for f, text in MESSAGES for o in OPTION.findall(text) if o not in options]
+    own = [(file, text) for file, text in MESSAGES if not NSC.search(text)]
+    wrong = [(f, o) for f, text in own for o in OPTION.findall(text) if o not in options]
     assert wrong == []
 
 

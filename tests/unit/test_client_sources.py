@@ -9,5 +9,5 @@ CLIENTS = ROOT / "bus_kv" / "clients"
 
 def test_npm_packages_are_locked_by_hash_and_name_no_registry() -> None:
     packages = json.loads((CLIENTS / "js" / "package-lock.json").read_text())["packages"]
-    assert "dependencies" not in packages.pop("")
+    assert [*packages.pop("")["dependencies"]] == ["cborg"]
     assert all("integrity" in own and "resolved" not in own for own in packages.values())

@@ -36,6 +36,10 @@ def previous() -> Release:
     return install(ref)
 
 
+NEW_KNOBS = ("--knob=refill_wait_s=",)
+"""Settings of test clusters that the previous release does not have."""
+
+
 class MixedCluster(Cluster):
     """A cluster whose processes run the previous release if their names are in `old`."""
 
@@ -47,8 +51,9 @@ class MixedCluster(Cluster):
             return super()._start(name)
         path = self._log_path(name)
         self._logs_read[name] = path.stat().st_size if path.exists() else 0
+        arguments = [a for a in self._arguments[name] if not a.startswith(NEW_KNOBS)]
         self._processes[name] = fork_module(
-            self._arguments[name], isolated_environment(), self.folder, path, path, fresh=True,
+            arguments, isolated_environment(), self.folder, path, path, fresh=True,
             python=self.previous.python,
         )  # fmt: skip
         return None
