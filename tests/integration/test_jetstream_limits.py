@@ -86,6 +86,9 @@ async def test_a_coordinator_names_the_quota_that_it_needs(tmp_path: Path, limit
 async def test_a_full_account_is_reported(tmp_path: Path) -> None:
     """Another stream takes the quota. The map can still be read, but failover would not work."""
     async with account(tmp_path, "max_file: 2MB") as url, cluster_on(url, tmp_path) as cluster:
+        version = cluster.bus.client.connected_server_version
+        if (version.major, version.minor) < (2, 10):
+            pytest.skip("nats-server 2.9 still accepts the coordinator's writes in a full account")
         jetstream = cluster.bus.client.jetstream()
         await jetstream.add_stream(name="other", subjects=["other"])
         for size in (100_000, 1000, 1):

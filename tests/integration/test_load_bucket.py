@@ -140,6 +140,8 @@ async def test_a_repeated_copy_finds_the_keys_that_have_left_the_bucket(
     left = await source.entries() - 1
     purge = {"KV-Operation": "PURGE", "Nats-Rollup": "sub", "Nats-TTL": "1"}
     await source.put("purged", b"", purge)
+    if not source.has_ttls:
+        await source.forget("purged")
 
     async def marker_has_expired() -> bool:
         return await source.entries() == left
