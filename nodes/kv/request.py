@@ -104,9 +104,7 @@ def mark_quorum_only(reply: BatchReply, reason: str) -> BatchReply:
 
 def mark_unconfirmed(reply: BatchReply, missing: list[str]) -> None:
     """Report OUTCOME_UNKNOWN for each operation that changed nothing, while the group cannot commit that result."""
-    text = (
-        f"an operation that changes nothing needs a majority, and {', '.join(missing)} is missing"
-    )
+    text = f"an operation that changes nothing needs a majority (missing: {', '.join(missing)})"
     failure = OutcomeUnknown(f"{text}; send it again with the same request_id").to_body()
     reply.failures |= {
         i: failure for i, outcome in enumerate(reply.outcomes) if outcome not in APPLIED

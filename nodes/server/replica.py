@@ -187,6 +187,11 @@ class Replica:
             or log.tail.bytes > TAIL_BYTES_MAX
             or log.waiting_count > knobs.calls_max
         ):
+            if silent := log.progress and log.progress.silent_members(log.now_ns):
+                names = ", ".join(silent)
+                return Overloaded(
+                    f"group {self.id} holds too many uncommitted writes: start {names}"
+                )
             return Overloaded(f"group {self.id} has too many writes in progress; send it again")
         return self.store.overload()
 
