@@ -88,8 +88,11 @@ class LocalCluster:
         self._root, self._knobs = root, {**few, **(knobs or {})}
         factor = self._knobs.get("replication_factor", Knobs().replication_factor)
         self._majority = majority(int(factor))
-        if len(self.node_ids) < self._majority:
-            self._knobs.setdefault("min_copies", len(self.node_ids))
+        self._has_lowered_floor = (
+            len(self.node_ids) < self._majority and "min_copies" not in self._knobs
+        )
+        if self._has_lowered_floor:
+            self._knobs["min_copies"] = len(self.node_ids)
         self.metrics_ports: dict[str, int] = {}
         """The Prometheus port of each process."""
         if metrics_port is not None:
@@ -228,10 +231,12 @@ class LocalCluster:
             up = [node["id"] for node in (await db.map())["nodes"] if node["state"] == "up"]
             if id not in up:
                 return f"node {id} has not joined"
-            if "min_copies" in self._knobs and len(up) == self._majority:
+            if self._has_lowered_floor and len(up) >= self._majority:
                 await replicated(db)
-                for keyspace in (await db.map())["keyspaces"]:
-                    await db.admin("config", {"keyspace": keyspace, "min_copies": 0})
+                for name, keyspace in (await db.map())["keyspaces"].items():
+                    if majority(keyspace["replication_factor"]) <= len(up):
+                        await db.admin("config", {"keyspace": name, "min_copies": 0})
+                self._has_lowered_floor = False
             await announced(db)
             return ""
 

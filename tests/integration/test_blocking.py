@@ -238,3 +238,16 @@ def test_a_program_joins_a_cluster_that_loses_nodes() -> None:
         assert db.get("apple").text == "fruit"
         assert cluster.add_node() == "n4"
         assert db.get_cluster_stats().total_nodes == 4
+
+
+@pytest.mark.parametrize(("knobs", "afterwards"), [({}, None), ({"min_copies": 1}, 1)])
+def test_a_second_node_restores_the_majority_unless_the_user_has_lowered_it(
+    knobs: dict[str, float], afterwards: int | None
+) -> None:
+    with LocalCluster(nodes=1, knobs=knobs) as cluster, DistributedKVDB() as db:
+        db.initialize(servers=cluster.url)
+        assert db.map()["keyspaces"]["default"]["min_copies"] == 1
+        db.create_keyspace("wide", replication_factor=5, min_copies=1)
+        cluster.add_node()
+        assert db.map()["keyspaces"]["default"].get("min_copies") == afterwards
+        db.put("k", "two nodes are no majority of five", keyspace="wide")
