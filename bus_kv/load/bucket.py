@@ -146,10 +146,8 @@ class Bucket:
         count = CHUNK_ROWS_MAX
         if self._skips_history:
             # nats-server 2.12 loses the next entry of such a consumer when one of these limits ends a pull.
-            limits, count = (
-                {},
-                count if self._is_listing else max(1, UNLIMITED_PULL_BYTES // largest),
-            )
+            limits = {}
+            count = count if self._is_listing else max(1, UNLIMITED_PULL_BYTES // largest)
         subject = f"CONSUMER.MSG.NEXT.{self._stream}.{self._consumer}"
         await self._send(subject, {"batch": count, "no_wait": True, **limits}, is_pull=True)
         for received in range(count):

@@ -46,7 +46,7 @@ def floors_in(group: Group, map: ShardMap) -> list[int]:
 
 
 def write_quorum(members: int, group: Group, map: ShardMap) -> int:
-    """Return W for an epoch of the group with this many members: a majority of them, and of the factor if possible."""
+    """Return the write quorum W for this many members: a majority of them, and of the factor if they are enough."""
     return max(majority(members), min(members, highest_floor(group, map)))
 
 

@@ -55,6 +55,9 @@ class _Stream:
         is_own = not config.get("sources") and all(_matches(subjects, p) for p in patterns)
         return cls(patterns, is_replicated, not is_replicated or (is_own and version >= (2, 12)))
 
+    def stores(self, subject: str) -> bool:
+        return any(_matches(pattern, subject) for pattern in self.patterns)
+
 
 class Publisher:
     def __init__(self, options: ConnectOptions, subjects: str, warn: Callable[[str], None]) -> None:
@@ -148,14 +151,7 @@ class Publisher:
         planned: list[tuple[int, _Stream | None, Message]] = []
         counts = dict.fromkeys(self.streams, 0)
         for subject, chain in chains.items():
-            name = next(
-                (
-                    n
-                    for n, s in self.streams.items()
-                    if any(_matches(p, subject) for p in s.patterns)
-                ),
-                None,
-            )
+            name = next((n for n, s in self.streams.items() if s.stores(subject)), None)
             if name is None:
                 unstored += chain
                 continue

@@ -148,10 +148,9 @@ def _around_part_holders(
         others = [member for member in taker.members if member not in holders]
         while write_quorum(len(holders) + len(others), taker, map) > len(holders):
             others.pop()
+        # Below the floor, the group would refuse QUORUM until the others have returned as learners.
         if len(holders) + len(others) < floors_in(taker, map)[0] and not progress.is_long_overdue:
-            return (
-                None  # the others would return as learners, but until then the group refuses QUORUM
-            )
+            return None
         return Roles((*holders, *others), primary, taker.learners)
     able = [m for m, part in progress.parts.items() if part and view.is_up(m)]
     if not able or any(member in taker.learners for member in able):

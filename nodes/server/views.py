@@ -125,10 +125,8 @@ def missing_replicas(node: Context) -> int:
 
 def _missing(node: Context, group: Group, beats: Beats) -> int:
     """Count the members that a group lacks. The map may still list one that is down or has another disk."""
-    present = [
-        m for m in group.members
-        if not _absence(node, m, None) and beats.get(m.node, m).incarnation == m.incarnation
-    ]  # fmt: skip
+    up = [m for m in group.members if not _absence(node, m, None)]
+    present = [m for m in up if m.node not in beats or beats[m.node].incarnation == m.incarnation]
     return max(_members_wanted(node, group) - len(present), 0)
 
 
