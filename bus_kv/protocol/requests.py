@@ -383,7 +383,7 @@ def parse_request(verb: str, body: dict[str, Any], sizes: Sizes) -> Request:
     keyspace, consistency, request_id = parse_common(body, verb)
     fields = _without(body, *_Common.__struct_fields__)
     if "slice" in fields:
-        node, *numbers = _read(fields, _Slice, "a request for a slice").slice.split(".")
+        node, *numbers = _read(fields, _Slice, "this request").slice.split(".")
         return SliceRequest(node, *map(int, numbers))
     match verb:
         case "scan":
