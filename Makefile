@@ -18,8 +18,8 @@ ARGS ?=
 BIN := .venv/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-JS := bus_kv/clients/js
-GO := bus_kv/clients/go
+JS := clients/js
+GO := clients/go
 # The clients for Node.js and Go are built, checked and tested only where their tools are recent enough.
 HAS_NODE = type npm >/dev/null 2>&1 && node -e 'process.exit(+(parseInt(process.versions.node) < 20))' 2>/dev/null
 HAS_GO = go -C $(GO) list -m >/dev/null 2>&1
@@ -30,7 +30,7 @@ help:  ## list the targets
 	done
 
 setup: .venv/installed  ## install bus-kv and its locked dependencies in .venv; find or download nats-server
-	@$(BIN)/python bus_kv/runtime/nats_program.py --get || exit 1
+	@$(BIN)/python bus_kv/local/nats_program.py --get || exit 1
 
 clients:  ## build the clients for Node.js and Go, their examples and their test runners
 	@if $(HAS_NODE); then
@@ -71,7 +71,7 @@ traces: setup  ## run a development cluster with Jaeger and trace sample request
 	@exec $(BIN)/bus-kv up --traces $(ARGS)
 
 sim: setup  ## run the simulator: SEEDS=n runs n seeds, SEED=n replays one
-	@exec $(BIN)/python -m tests.simulator $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED)) $(ARGS)
+	@exec $(BIN)/python -m tests.simulation.simulator $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED)) $(ARGS)
 
 bench: setup  ## run the benchmarks
 	@exec $(BIN)/bus-kv bench $(ARGS)

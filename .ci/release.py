@@ -125,10 +125,10 @@ def commit_version(tree: Path, old: str, new: str, subject: str) -> str:
     """Write the files that name the version `old` into `tree` with `new`, and return their commit."""
     semantic = new.replace(".dev", "-dev")  # npm and Helm accept only this spelling
     either = re.escape(old).replace(r"\.dev", "[.-]dev")
-    places = [str(VERSION_FILE), "bus_kv/deploy", "bus_kv/clients/js/package*.json"]
+    places = [str(VERSION_FILE), "deploy", "clients/js/package*.json"]
     for name in git("grep", "-I", "-l", "-z", "-E", either, "--", *places).split("\0")[:-1]:
         text = Path(name).read_text()
-        if name.startswith("bus_kv/clients/"):
+        if name.startswith("clients/"):
             # Only the package's own entries begin with a name. A dependency may have the same version.
             text = re.sub(rf'("name": ".*",\s*"version": "){either}"', rf'\g<1>{semantic}"', text)
         else:

@@ -9,7 +9,7 @@ def main() -> int:
     if problem := missing_extra("the command line"):
         print(f"bus-kv: {problem}", file=sys.stderr)
         return 1
-    from bus_kv.cli import app
+    from bus_kv.tools.cli import app
 
     return app.main()
 

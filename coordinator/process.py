@@ -19,9 +19,9 @@ from bus_kv.runtime.otlp import Source
 from bus_kv.runtime.process import ProcessError, check_cluster_format, unless_stopped
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import Subjects, last_token
-from coordinator.machine.context import CoordinatorConfig
-from coordinator.machine.coordinator import CoordinatorMachine
-from coordinator.machine.operations import KINDS
+from coordinator.admin.operations import KINDS
+from coordinator.context import CoordinatorConfig
+from coordinator.coordinator import CoordinatorMachine
 from observability import catalogue as c
 from observability.metrics import common, exported, requests
 from observability.traces import span_exporter

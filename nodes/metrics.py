@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodes.server import views
+from nodes.status import reports as views
 from observability import catalogue as c
 from observability.metrics import common, requests, resident_bytes
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from bus_kv.runtime.driver import Driver
-    from nodes.server.node import NodeMachine
-    from nodes.server.replica import Replica
+    from nodes.node import NodeMachine
+    from nodes.replica import Replica
     from nodes.storage.log import NodeLog
-    from nodes.storage.state import StateStore
+    from nodes.storage.state.store import StateStore
     from observability.catalogue import Reading
 
 

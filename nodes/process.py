@@ -26,14 +26,14 @@ from bus_kv.runtime.otlp import Source
 from bus_kv.runtime.process import Collector, ProcessError, check_cluster_format, unless_stopped
 from bus_kv.runtime.service import Service, ServiceInfo
 from bus_kv.subjects import QUEUE, Subjects
+from nodes.context import NodeConfig
+from nodes.groups.hand_over import lacks_part
 from nodes.kv.store import Recovered
 from nodes.metrics import CpuMeter, readings, usage
-from nodes.server.context import NodeConfig
-from nodes.server.hand_overs import lacks_part
-from nodes.server.node import NodeMachine
+from nodes.node import NodeMachine
 from nodes.storage.log import DiskError, NodeLog
-from nodes.storage.state import StateStore
-from nodes.storage.state_file import STATE_NAME, set_aside
+from nodes.storage.state.file import STATE_NAME, set_aside
+from nodes.storage.state.store import StateStore
 from observability.metrics import exported
 from observability.traces import span_exporter
 

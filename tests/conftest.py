@@ -12,8 +12,8 @@ import pytest
 import pytest_asyncio
 from xdist.scheduler import LoadFileScheduling  # type: ignore[import-untyped]
 
-from bus_kv.runtime.nats_program import find_nats_server
-from bus_kv.runtime.nats_server import NatsServer
+from bus_kv.local.nats_program import find_nats_server
+from bus_kv.local.nats_server import NatsServer
 from tests.support.nats import any_nats
 
 # A background job of a shell ignores SIGINT. The commands that tests interrupt must not inherit that.

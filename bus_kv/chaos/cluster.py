@@ -18,6 +18,8 @@ from bus_kv.chaos.link import Link
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import COORDINATOR, ClusterError, LocalCluster
 from bus_kv.local.map_events import MapEvents
+from bus_kv.local.nats_program import NatsServerError
+from bus_kv.local.nats_server import NatsCluster, NatsServer
 from bus_kv.protocol.format import FORMAT
 from bus_kv.protocol.shard_map import (
     Group,
@@ -31,8 +33,6 @@ from bus_kv.protocol.shard_map import (
 )
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import BusError, NatsBus
-from bus_kv.runtime.nats_program import NatsServerError
-from bus_kv.runtime.nats_server import NatsCluster, NatsServer
 from bus_kv.subjects import Subjects
 
 if TYPE_CHECKING:

@@ -20,14 +20,14 @@ from bus_kv.client.arguments import check_kind
 from bus_kv.client.client import Client
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import Knobs
+from bus_kv.local.nats_program import NatsServerError
+from bus_kv.local.nats_server import NatsServer
 from bus_kv.local.processes import Child, Guard, module_argv, module_env
 from bus_kv.protocol.shard_map import majority
 from bus_kv.runtime.background import Background, Blocking, blocking
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.extra import missing_extra
 from bus_kv.runtime.nats_bus import NatsBus
-from bus_kv.runtime.nats_program import NatsServerError
-from bus_kv.runtime.nats_server import NatsServer
 from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:

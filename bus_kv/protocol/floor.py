@@ -4,8 +4,8 @@ The floor of a keyspace is a majority of its replication factor, unless an opera
 not fall when a group loses members. Kafka's `min.insync.replicas` is the same idea. Three rules keep it:
 
 - A group commits on W members, and W is at least the floor while the group has that many (`write_quorum`).
-- A primary whose W is below a keyspace's floor refuses its requests at QUORUM and ALL (nodes/server/requests.py).
-- A coordinator shrinks a group below the floor only to refill it (coordinator/machine/takeover.py).
+- A primary whose W is below a keyspace's floor refuses its requests at QUORUM and ALL (nodes/groups/requests.py).
+- A coordinator shrinks a group below the floor only to refill it (coordinator/groups/takeover.py).
 """
 
 from __future__ import annotations

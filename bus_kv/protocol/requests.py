@@ -6,7 +6,7 @@ A msgspec struct declares the fields, types and limits of each verb. The parsers
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 
 from msgspec import UNSET, Meta, Struct, UnsetType, ValidationError, convert, structs
@@ -677,3 +677,14 @@ def result_of(batch: Batch, reply: BatchReply, i: int, shard: str, node: str) ->
     if reply.read is not None:
         result["read"] = dict(zip(("epoch", "seq", "age_ms"), reply.read, strict=True))
     return result
+
+
+def within(
+    request: ScanRequest, start: bytes, end: bytes | None
+) -> tuple[ScanRequest, bytes | None]:
+    """Clip a scan to [start, end). Also return the position at which it continues, or None."""
+    ends = [bound for bound in (request.end, end) if bound is not None]
+    clipped = replace(request, start=max(request.start, start), end=min(ends, default=None))
+    if request.reverse:
+        return clipped, clipped.start if clipped.start != request.start else None
+    return clipped, clipped.end if clipped.end != request.end else None

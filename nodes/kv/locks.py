@@ -1,7 +1,7 @@
 """A group's side of cross-group transactions: the keys that they hold, and the commits that are not settled yet.
 
 `LockTable` follows the transaction steps in the log. `Locks` keeps two tables: one for the committed log, which reads
-use, and one for the end of the log, which writes use. server/transactions.py sends the steps.
+use, and one for the end of the log, which writes use. gateway/transactions.py sends the steps.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class Request:
     """The group's epoch in the sender's map. None for gets that any member may serve."""
     deadline_ns: int
     on_reply: Callable[[Request, Any], None]
-    """`Requests.reply` (nodes/server/requests.py), except for requests that the primary makes itself."""
+    """`Requests.reply` (nodes/groups/requests.py), except for requests that the primary makes itself."""
     reply_to: ReplyTo | Callable[[Any], None] | None = None
     """A sender on the bus, or a callback of the local gateway."""
     query: ShardRequest | None = None

@@ -16,12 +16,12 @@ from pathlib import Path
 from time import perf_counter_ns
 from typing import Any
 
-from bus_kv.bench.measure import Result, Timing
 from bus_kv.core.disk import Append, EntryRow
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.entry import LogEntry
 from bus_kv.protocol.logged import LoggedBatch, write_record
+from bus_kv.tools.bench.measure import Result, Timing
 from nodes.storage.log import DiskError, NodeLog
 
 COMMIT_DEADLINE_S = 30.0

@@ -14,9 +14,9 @@ from typing import Annotated, Any
 import typer
 import uvicorn
 
-from bus_kv.cli.app import main
-from bus_kv.cli.command import Call, CommandFailed, UsageError, add_command
 from bus_kv.runtime.process import stop_event
+from bus_kv.tools.cli.app import main
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, add_command
 from observability.console.app import application
 from observability.console.guard import Guard, Rules
 from observability.console.monitor import monitoring

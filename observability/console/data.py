@@ -10,11 +10,11 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from bus_kv.cli.output import version_text
 from bus_kv.client.results import Entry
 from bus_kv.client.watch import Change
 from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed
 from bus_kv.protocol.ranges import position_of
+from bus_kv.tools.cli.output import version_text
 from observability.console.state import Console
 from observability.console.text import escaped, shown_value, unescaped
 

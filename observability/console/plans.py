@@ -7,12 +7,12 @@ from typing import Any
 
 from msgspec import Struct
 
-from bus_kv.cli.backup import described
-from bus_kv.cli.output import ids_text
-from bus_kv.cli.upgrade import summary_of
 from bus_kv.errors import MalformedRequest, PreconditionFailed
 from bus_kv.protocol.ranges import HASH_BYTES
 from bus_kv.subjects import is_id
+from bus_kv.tools.cli.backup import described
+from bus_kv.tools.cli.output import ids_text
+from bus_kv.tools.cli.upgrade import summary_of
 from observability.console.state import Console
 from observability.console.text import escaped, unescaped
 
@@ -180,8 +180,8 @@ async def _upgrade(cluster: _Cluster, _asked: Operation) -> Plan:
 
 async def _backup(cluster: _Cluster, _asked: Operation) -> Plan:
     # Imported late, because pyarrow is slow to load.
-    from bus_kv.backup.folder import BackupError, Folder
-    from bus_kv.backup.take import Backup
+    from bus_kv.tools.backup.folder import BackupError, Folder
+    from bus_kv.tools.backup.take import Backup
 
     console = cluster.console
     if not console.backups:

@@ -9,10 +9,10 @@ from typing import Any
 
 from msgspec import Struct
 
-from bus_kv.cli.formats import csv_field
-from bus_kv.cli.output import cell_text
 from bus_kv.client.results import Rows
 from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS
+from bus_kv.tools.cli.formats import csv_field
+from bus_kv.tools.cli.output import cell_text
 from observability.console.state import Console
 
 ROWS_MAX = 2000

@@ -14,9 +14,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from bus_kv.cli.command import Call, CommandFailed, stop_on_sigterm
-from bus_kv.cli.output import show
 from bus_kv.runtime.process import UNREACHABLE
+from bus_kv.tools.cli.command import Call, CommandFailed, stop_on_sigterm
+from bus_kv.tools.cli.output import show
 from observability.console.monitor import PROBE_S, Monitor, monitoring
 from observability.console.views import cluster_view
 

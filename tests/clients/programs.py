@@ -16,7 +16,7 @@ from tests.support.command import DEADLINE_S, REPOSITORY, environment
 
 LANGUAGES = ("python", "node", "go")
 Process = asyncio.subprocess.Process
-_CLIENTS = REPOSITORY / "bus_kv" / "clients"
+_CLIENTS = REPOSITORY / "clients"
 
 
 @functools.cache

@@ -2,9 +2,9 @@
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
-import { KvError, Kvm } from "../../bus_kv/clients/js/dist/index.js";
+import { KvError, Kvm } from "../../clients/js/dist/index.js";
 
-const require = createRequire(new URL("../../bus_kv/clients/js/", import.meta.url));
+const require = createRequire(new URL("../../clients/js/", import.meta.url));
 const nats = require("@nats-io/transport-node");
 const hex = (bytes) => Buffer.from(bytes ?? "").toString("hex");
 const bytes = (hex) => (hex === undefined ? undefined : Buffer.from(hex, "hex"));

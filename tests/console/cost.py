@@ -23,15 +23,15 @@ from statistics import median
 from playwright.async_api import Browser, Page
 
 import bus_kv
-from bus_kv.bench.cpu import cpu_by_thread_s
 from bus_kv.client.client import Client
 from bus_kv.core.counters import OK, SAMPLES_KEPT, Durations
 from bus_kv.local.cluster import CONSOLE, LocalCluster
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.shard_map import ShardMap, from_public
+from bus_kv.tools.bench.cpu import cpu_by_thread_s
 from nodes.kv.request import Request
-from nodes.server.samples import INTERVAL_NS, PAGE_BYTES, Samples
+from nodes.samples import INTERVAL_NS, PAGE_BYTES, Samples
 from tests.support.console import chromium, page_of
 
 PARTS = ("idle", "deaths", "writes", "samples")

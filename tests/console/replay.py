@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import cbor2
 
 from bus_kv.core.counters import SAMPLE_S
-from nodes.server.samples import PAGE_BYTES
+from nodes.samples import PAGE_BYTES
 from tests.console.record import RECORDING
 from tests.support.cluster import Bus, flush
 from tests.support.nats import any_nats

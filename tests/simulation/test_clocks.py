@@ -5,11 +5,11 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from coordinator.machine.cluster_view import Clocks
+from coordinator.view import Clocks
 from nodes.replication.log import ReplicatedLog
-from tests.simulator.cluster import WRONG_NS
-from tests.simulator.faults import Faults
-from tests.simulator.traces import Story
+from tests.simulation.simulator.cluster import WRONG_NS
+from tests.simulation.simulator.faults import Faults
+from tests.simulation.simulator.traces import Story
 
 if TYPE_CHECKING:
     import pytest

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from nodes.groups import cut as pauses
+from nodes.groups.cut import Pauses
 from nodes.kv.store import Store
-from nodes.server import pauses
-from nodes.server.pauses import Pauses
-from tests.simulator.run import run
-from tests.simulator.world import Violation
+from tests.simulation.simulator.run import run
+from tests.simulation.simulator.world import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -21,17 +21,17 @@ from bus_kv.protocol.shard_map import (
     to_document,
 )
 from bus_kv.subjects import Subjects
-from coordinator.machine import recovery
-from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.coordinator import next_map
-from coordinator.machine.roles import Roles, reconfigured
-from nodes.server.context import NodeConfig
-from nodes.server.node import NodeMachine
+from coordinator.admin import recovery
+from coordinator.coordinator import next_map
+from coordinator.groups.roles import Roles, reconfigured
+from coordinator.view import ClusterView
+from nodes.context import NodeConfig
+from nodes.node import NodeMachine
 from tests.simulation import test_planted_replication as planted
-from tests.simulator.faults import Faults
-from tests.simulator.run import check_groups
-from tests.simulator.traces import Story
-from tests.simulator.world import SECOND_NS, Violation
+from tests.simulation.simulator.faults import Faults
+from tests.simulation.simulator.run import check_groups
+from tests.simulation.simulator.traces import Story
+from tests.simulation.simulator.world import SECOND_NS, Violation
 from tests.support.maps import EMPTY_MAP, a_configuration, a_group, a_map
 
 

@@ -9,18 +9,18 @@ import pytest
 
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.codec import decode_body
+from tests.simulation.simulator.disaster import Disaster, without_waiting
+from tests.simulation.simulator.faults import Faults
+from tests.simulation.simulator.run import check_groups
+from tests.simulation.simulator.shape import Layout
+from tests.simulation.simulator.state import Group
+from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS
 from tests.simulation.test_transaction_kills import NOISE, Stage
-from tests.simulator.disaster import Disaster, without_waiting
-from tests.simulator.faults import Faults
-from tests.simulator.run import check_groups
-from tests.simulator.shape import Layout
-from tests.simulator.state import Group
-from tests.simulator.world import MICROSECOND_NS, MILLISECOND_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.simulator.process import Process
+    from tests.simulation.simulator.process import Process
 
     Filter = Callable[[str, dict[str, Any]], bool]
     """Selects messages by receiver and fields."""

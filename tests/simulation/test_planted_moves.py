@@ -11,11 +11,12 @@ import pytest
 from bus_kv.core.disk import Flush, Mark
 from bus_kv.protocol.entry import RANGES
 from bus_kv.protocol.messages import checked_change
-from coordinator.machine import cluster_view, hand_over, ranges
+from coordinator import view as cluster_view
+from coordinator.shards import hand_over, ranges
+from nodes.groups import snapshot
+from nodes.groups.hand_over import HandOvers
 from nodes.kv.ownership import part_gained_by
 from nodes.kv.store import Store
-from nodes.server import snapshot
-from nodes.server.hand_overs import HandOvers
 from tests.simulation import test_moves as stories
 from tests.simulation.test_planted_ranges import refused_from_the_commit_only, the_map_decides
 
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.messages import RangesChange
     from bus_kv.protocol.ranges import Ranges
     from bus_kv.protocol.shard_map import ShardMap
-    from nodes.server.replica import Replica
+    from nodes.replica import Replica
 
 
 def part_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:

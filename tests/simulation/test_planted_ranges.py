@@ -10,22 +10,23 @@ import pytest
 from bus_kv.protocol.messages import checked_change
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from bus_kv.protocol.shard_map import ShardState
-from coordinator.machine import coordinator, hand_over, layout, ranges
+from coordinator import coordinator
+from coordinator.shards import hand_over, layout, ranges
 from nodes.kv.cache import Table
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import Ownership
 from nodes.kv.store import Store
 from tests.simulation import test_ranges as stories
 from tests.simulation import test_transaction_kills as kills
+from tests.simulation.simulator import run, shape, state
+from tests.simulation.simulator.world import SECOND_NS, Violation
 from tests.simulation.test_seeds import run_with
-from tests.simulator import run, shape, state
-from tests.simulator.world import SECOND_NS, Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.protocol.shard_map import Group, Member, ShardMap
-    from coordinator.machine.cluster_view import ClusterView
+    from coordinator.view import ClusterView
 
 
 def late_orders_are_obeyed(monkeypatch: pytest.MonkeyPatch) -> None:

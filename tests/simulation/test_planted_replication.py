@@ -1,5 +1,5 @@
 """Broken rules of replication (R1–R8: nodes/DESIGN.md). Some are caught by the checkers within a few seeds; those that
-need more luck are caught by the stories in unit/test_replication.py and unit/test_reconfiguration.py.
+need more luck are caught by the stories in unit/nodes/test_replication.py and unit/coordinator/test_reconfiguration.py.
 """
 
 from __future__ import annotations
@@ -10,20 +10,22 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.protocol.shard_map import Configuration, Group, GroupState
-from coordinator.machine import coordinator, recovery, roles, takeover
-from coordinator.machine.coordinator import CoordinatorMachine
-from coordinator.machine.roles import reconfigured
-from coordinator.machine.takeover import Attempt
+from coordinator import coordinator
+from coordinator.admin import recovery
+from coordinator.coordinator import CoordinatorMachine
+from coordinator.groups import roles, takeover
+from coordinator.groups.roles import reconfigured
+from coordinator.groups.takeover import Attempt
+from nodes.groups.takeover import Takeover
 from nodes.kv.cache import UNKNOWN
 from nodes.kv.store import Store
 from nodes.replication.follower import Follower
 from nodes.replication.local_log import LocalLog, Status
 from nodes.replication.log import Progress, ReplicatedLog
-from nodes.server.takeover import Takeover
+from tests.simulation.simulator.faults import Faults
+from tests.simulation.simulator.state import Group as State
+from tests.simulation.simulator.world import Violation
 from tests.simulation.test_seeds import run_with
-from tests.simulator.faults import Faults
-from tests.simulator.state import Group as State
-from tests.simulator.world import Violation
 from tests.support.maps import a_configuration
 
 if TYPE_CHECKING:
@@ -32,9 +34,9 @@ if TYPE_CHECKING:
     from bus_kv.core.disk import Load, ReplicaRow
     from bus_kv.core.machine import Stored
     from bus_kv.protocol.shard_map import Member
-    from coordinator.machine.roles import Roles
-    from tests.simulator.disk import Disk
-    from tests.simulator.process import Process
+    from coordinator.groups.roles import Roles
+    from tests.simulation.simulator.disk import Disk
+    from tests.simulation.simulator.process import Process
 
 
 def backup_acknowledges_before_fsync(monkeypatch: pytest.MonkeyPatch) -> None:

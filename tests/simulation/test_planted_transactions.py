@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.protocol import batch as b
+from nodes.gateway.read_transactions import ReadOnlyTransactions
+from nodes.gateway.transactions import Transactions
 from nodes.kv.locks import Locks, LockTable
 from nodes.kv.write import Evaluator
-from nodes.server.read_only import ReadOnlyTransactions
-from nodes.server.transactions import Transactions
 from tests.simulation import test_transaction_kills as kills
+from tests.simulation.simulator import run, transactions
+from tests.simulation.simulator.world import SECOND_NS, Violation
 from tests.simulation.test_seeds import run_with
-from tests.simulator import run, transactions
-from tests.simulator.world import SECOND_NS, Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -9,11 +9,11 @@ import pytest
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.ranges import NO_HAND_OVER
-from nodes.server import replica
+from nodes import replica
+from tests.simulation.simulator.run import check_groups
+from tests.simulation.simulator.shape import Layout
+from tests.simulation.simulator.world import SECOND_NS
 from tests.simulation.test_transaction_kills import Stage
-from tests.simulator.run import check_groups
-from tests.simulator.shape import Layout
-from tests.simulator.world import SECOND_NS
 
 OLD = {"keyspace": "k", "key": "pz", "value": "old", "request_id": "someone:1"}
 DELETE_PREFIX = {

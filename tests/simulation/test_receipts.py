@@ -13,17 +13,17 @@ from bus_kv.client.session import Session
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from nodes.replication.log import ReplicatedLog
-from tests.simulator.cluster import Cluster
-from tests.simulator.faults import Faults
-from tests.simulator.logs import Logs
-from tests.simulator.run import LIVENESS_NS
-from tests.simulator.shape import Shape, draw_shape
-from tests.simulator.world import MILLISECOND_NS, SECOND_NS, START_NS, Violation, World
+from tests.simulation.simulator.cluster import Cluster
+from tests.simulation.simulator.faults import Faults
+from tests.simulation.simulator.logs import Logs
+from tests.simulation.simulator.run import LIVENESS_NS
+from tests.simulation.simulator.shape import Shape, draw_shape
+from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, START_NS, Violation, World
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.simulator.process import Process
+    from tests.simulation.simulator.process import Process
 
 COMMITTED = ("quorum", "all")
 

@@ -15,6 +15,7 @@ from bus_kv.client import calls
 from bus_kv.client.unfinished import Unfinished
 from bus_kv.core.disk import Trim
 from bus_kv.protocol import batch as b
+from nodes.groups.takeover import Takeover
 from nodes.kv import store
 from nodes.kv.dedup import DedupWindow, FirstResult, Runs
 from nodes.kv.flush import Flusher
@@ -22,22 +23,21 @@ from nodes.kv.read import Loader
 from nodes.kv.store import Store
 from nodes.kv.ttl import NEVER_MS, ExpiryQueue, is_expired
 from nodes.kv.write import Evaluator
+from nodes.node import NodeMachine
+from nodes.replica import Replicas
 from nodes.replication.local_log import Status
 from nodes.replication.log import Progress, ReplicatedLog
-from nodes.server.node import NodeMachine
-from nodes.server.replica import Replicas
-from nodes.server.takeover import Takeover
-from tests.simulator import transactions, workload
-from tests.simulator.run import run
-from tests.simulator.world import Violation
+from tests.simulation.simulator import transactions, workload
+from tests.simulation.simulator.run import run
+from tests.simulation.simulator.world import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from bus_kv.protocol.entry import LogEntry
     from bus_kv.protocol.shard_map import Group
+    from nodes.replica import Replica
     from nodes.replication.local_log import Position
-    from nodes.server.replica import Replica
 
 SEEDS = range(1, 1 + int(os.environ.get("BUS_KV_SIM_SEEDS", "200")))
 
@@ -65,7 +65,7 @@ def test_a_seed_replays_bit_for_bit_whatever_the_hash_seed() -> None:
 
 
 def _digest_in_a_process_of_its_own(seed: int, hash_seed: str) -> str:
-    program = f"from tests.simulator.run import run; print(run({seed}).digest)"
+    program = f"from tests.simulation.simulator.run import run; print(run({seed}).digest)"
     result = subprocess.run(
         [sys.executable, "-c", program], env={**os.environ, "PYTHONHASHSEED": hash_seed},
         capture_output=True, text=True, check=True, timeout=60,

@@ -17,9 +17,9 @@ from bus_kv.errors import BusKVError
 from bus_kv.knobs import TXN_BYTES_MAX, TXN_KEYS_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Sizes
+from tests.simulation.simulator import bus, cluster
+from tests.simulation.simulator.world import SECOND_NS
 from tests.simulation.test_transaction_kills import Stage
-from tests.simulator import bus, cluster
-from tests.simulator.world import SECOND_NS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -12,13 +12,13 @@ from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError, Conflict, MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.shard_map import ShardState
-from nodes.server.hand_overs import HandOvers
-from nodes.server.node import NodeMachine
+from nodes.groups.hand_over import HandOvers
+from nodes.node import NodeMachine
+from tests.simulation.simulator.cluster import Cluster
+from tests.simulation.simulator.faults import Faults
+from tests.simulation.simulator.shape import Layout, draw_shape
+from tests.simulation.simulator.world import World
 from tests.simulation.test_transaction_kills import Stage
-from tests.simulator.cluster import Cluster
-from tests.simulator.faults import Faults
-from tests.simulator.shape import Layout, draw_shape
-from tests.simulator.world import World
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -238,12 +238,12 @@ def test_a_commit_at_a_replaced_key_reaches_its_other_keyspace(
     home = cluster.replica(stage.home.name, "g1")
     assert home is not None
     stage.until(lambda: not stage.is_held, "no transactions")
-    monkeypatch.setattr("nodes.server.transactions.DECISION_TIMEOUT_NS", 3 * SECOND_NS)
+    monkeypatch.setattr("nodes.gateway.transactions.DECISION_TIMEOUT_NS", 3 * SECOND_NS)
     stage.send("txn", {"ops": [incr("a", 1), incr("z", 1, "other")]}, only=stage.executor.name)
     world = stage.world
     world.run_until(world.now_ns + SECOND_NS, done=lambda: bool(home.store.locks.end.decisions))
     stage.executor.crash()
-    monkeypatch.setattr("nodes.server.transactions.HOLD_TIMEOUT_NS", SECOND_NS)
+    monkeypatch.setattr("nodes.gateway.transactions.HOLD_TIMEOUT_NS", SECOND_NS)
     reveal(stage)
     stage.until(lambda: not cluster.map().staged and not stage.is_held, "the reveal")
     assert (stage.request("get", keyspace="other", key="z").get("value") == b"1") is waits

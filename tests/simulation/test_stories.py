@@ -10,12 +10,12 @@ import pytest
 from bus_kv.core.machine import Received
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import encode_json
-from tests.simulator import bus
-from tests.simulator import cluster as cluster_module
-from tests.simulator.cluster import Cluster
-from tests.simulator.shape import Shape
-from tests.simulator.traces import FOLDER, STORIES, Story, text_of
-from tests.simulator.world import MILLISECOND_NS, SECOND_NS, START_NS, World
+from tests.simulation.simulator import bus
+from tests.simulation.simulator import cluster as cluster_module
+from tests.simulation.simulator.cluster import Cluster
+from tests.simulation.simulator.shape import Shape
+from tests.simulation.simulator.traces import FOLDER, STORIES, Story, text_of
+from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, START_NS, World
 
 if TYPE_CHECKING:
     from bus_kv.core.machine import Publish
@@ -84,7 +84,7 @@ def test_a_single_node_recovers_from_a_kill_within_seconds() -> None:
 
 @pytest.mark.parametrize("name", STORIES)
 def test_a_story_matches_its_golden_trace(name: str) -> None:
-    """After an intended change of the protocol, run `python -m tests.simulator.traces`."""
+    """After an intended change of the protocol, run `python -m tests.simulation.simulator.traces`."""
     assert (FOLDER / f"{name}.txt").read_text() == text_of(name)
 
 

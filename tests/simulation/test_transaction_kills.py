@@ -10,22 +10,22 @@ import pytest
 from bus_kv.client.session import Session
 from bus_kv.errors import Conflict, OutcomeUnknown
 from bus_kv.knobs import Knobs
+from nodes.gateway.transactions import Transactions
 from nodes.kv.locks import Locks, LockTable
 from nodes.kv.store import Store
 from nodes.replication.log import ReplicatedLog
-from nodes.server.transactions import Transactions
-from tests.simulator.cluster import Cluster
-from tests.simulator.run import check_groups
-from tests.simulator.shape import Layout, Shape
-from tests.simulator.state import Group
-from tests.simulator.world import MILLISECOND_NS, SECOND_NS, World
+from tests.simulation.simulator.cluster import Cluster
+from tests.simulation.simulator.run import check_groups
+from tests.simulation.simulator.shape import Layout, Shape
+from tests.simulation.simulator.state import Group
+from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, World
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from bus_kv.core.machine import Publish
     from bus_kv.protocol.shard_map import Group as GroupRecord
-    from tests.simulator.process import Process
+    from tests.simulation.simulator.process import Process
 
 KEYS = ("a", "z")
 """One key in the home group, and one in the other group."""

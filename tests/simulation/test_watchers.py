@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from nodes.groups import changes as feeds
 from nodes.kv import changes, store
 from nodes.kv.recent import Chunk, Recent
-from nodes.server import feeds
-from tests.simulator.run import run
-from tests.simulator.world import Violation
+from tests.simulation.simulator.run import run
+from tests.simulation.simulator.world import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable

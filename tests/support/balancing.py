@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, NodeState, settings_of
-from coordinator.machine.balancer import AutoBalancer, with_balance
-from coordinator.machine.cluster_view import ClusterView
-from coordinator.machine.roles import nodes_of
-from coordinator.machine.shard_balance import with_factors
+from coordinator.balance.balancer import AutoBalancer, with_balance
+from coordinator.balance.shards import with_factors
+from coordinator.groups.roles import nodes_of
+from coordinator.view import ClusterView
 from tests.support.maps import a_group, a_map, a_node, a_shard
 
 if TYPE_CHECKING:

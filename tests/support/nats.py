@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from bus_kv.runtime.nats_program import NatsServerMissing, docker_answers, find_nats_server
-from bus_kv.runtime.nats_server import NatsServer, next_free_port, read_info
+from bus_kv.local.nats_program import NatsServerMissing, docker_answers, find_nats_server
+from bus_kv.local.nats_server import NatsServer, next_free_port, read_info
 
 IMAGE = "nats:2.12-alpine"
 """Overridden by $BUS_KV_TEST_NATS_IMAGE."""

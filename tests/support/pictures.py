@@ -26,7 +26,7 @@ from tests.support.console import chromium, console_on, page_of
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-FOLDER = REPOSITORY / "observability/console/pictures"
+FOLDER = REPOSITORY / "docs/pictures"
 LOAD_S = 125
 """The page Load shows at least two minutes."""
 ORDERS, PRODUCTS, SESSIONS = 1800, 200, 2000

@@ -8,7 +8,7 @@ from importlib import import_module
 
 import typer.main
 
-from bus_kv.cli.app import app
+from bus_kv.tools.cli.app import app
 
 # A process must have a single thread when it forks, and Arrow's allocator would start a second one.
 os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"

@@ -20,8 +20,8 @@ from typing import Any
 import nkeys  # type: ignore[import-untyped, unused-ignore]
 import trustme
 
+from bus_kv.local.nats_program import get_nats_server
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.runtime.nats_program import get_nats_server
 
 START_S = 60.0
 SHORT_S = 4

@@ -19,10 +19,10 @@ from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
 from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, is_part
 from bus_kv.protocol.sql import Scan
-from nodes.storage.state import StateStore
-from nodes.storage.state_layout import EMPTY_SCOPE
-from nodes.storage.state_scan import Scans
-from nodes.storage.state_snapshot import encode_rows, rows_of
+from nodes.storage.state.layout import EMPTY_SCOPE
+from nodes.storage.state.snapshot import encode_rows, rows_of
+from nodes.storage.state.store import StateStore
+from nodes.storage.state.views import Scans
 from tests.support.maps import PREFIX, WHOLE
 
 ANSWER_WITHIN_S = 120.0

@@ -13,9 +13,9 @@ from bus_kv.protocol.ranges import ALL_TOKENS
 from bus_kv.protocol.shard_map import Group, GroupState, Member
 from nodes.kv.request import Request
 from nodes.kv.store import Recovered
+from nodes.replica import Replica
 from nodes.replication.follower import reply_to_fetch
 from nodes.replication.local_log import Environment
-from nodes.server.replica import Replica
 from tests.support.maps import a_configuration, a_group
 
 if TYPE_CHECKING:

@@ -1,0 +1,288 @@
+"""Configures, starts and stops nats-server for development clusters, benchmarks and tests."""
+
+import asyncio
+import contextlib
+import json
+import re
+import signal
+import socket
+import subprocess
+from pathlib import Path
+from typing import Any, Self
+
+from bus_kv.local.nats_program import (
+    NatsServerError,
+    NatsServerMissing,
+    Version,
+    find_nats_server,
+    server_version,
+)
+
+SYNC_ALWAYS_VERSION_MIN = (2, 10, 0)
+"""Older servers refuse the option and write to disk once a minute."""
+
+DEFAULT_PORT = 4222
+_HOST = "127.0.0.1"
+_PORTS_TRIED_MAX = 100
+_PORT_END = 65_536
+_LOG_LINES_MAX = 5
+_INFO_BYTES_MAX = 1 << 20
+
+_START_TIMEOUT_S = 10.0
+_STOP_TIMEOUT_S = 10.0
+_POLL_INTERVAL_S = 0.02
+
+
+def write_config(
+    version: Version, *, port: int, store_dir: Path, extra: str = "", sync_always: bool = True
+) -> str:
+    """Return the configuration of a development server. nats.conf explains the values.
+
+    With `port` -1 the server chooses one. `extra` is appended verbatim. Without `sync_always`, and on older servers,
+    JetStream acknowledges writes before they are on disk.
+    """
+    always = sync_always and version >= SYNC_ALWAYS_VERSION_MIN
+    sync = "sync_interval: always" if always else ""
+    return f"""\
+host: {_HOST}
+port: {port}
+max_payload: 1MB
+max_pending: 64MB
+max_control_line: 4KB
+write_deadline: "10s"
+ping_interval: "5s"
+ping_max: 2
+jetstream {{
+  store_dir: {json.dumps(str(store_dir), ensure_ascii=False)}
+  {sync}
+}}
+{extra}
+"""
+
+
+def next_free_port(first: int = DEFAULT_PORT) -> int:
+    """Return the first free port at or above `first`. Raises NatsServerError."""
+    end = min(first + _PORTS_TRIED_MAX, _PORT_END)
+    for port in range(first, end):
+        with socket.socket() as probe:
+            # The server sets this option too, so a port that it has just released counts as free.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                probe.bind((_HOST, port))
+            except OSError:
+                continue
+            return port
+    raise NatsServerError(f"no free port on {_HOST} from {first} on: name another")
+
+
+async def read_info(host: str, port: int) -> dict[str, Any]:
+    """Return a NATS server's INFO greeting. Raises OSError. The caller must set a timeout."""
+    reader, writer = await asyncio.open_connection(host, port, limit=_INFO_BYTES_MAX)
+    try:
+        line = await reader.readline()
+    finally:
+        writer.close()
+    if not line.startswith(b"INFO "):
+        raise ConnectionError(f"{host}:{port} is not a NATS server")
+    info: dict[str, Any] = json.loads(line[len(b"INFO ") :])
+    return info
+
+
+class NatsServer:
+    """A nats-server process with JetStream. It keeps its port and data across restarts.
+
+    `folder` holds the configuration, log and data. `port` defaults to a free one. `extra` and `sync_always` go to
+    `write_config`. `config` replaces the generated configuration; its paths are relative to `folder`.
+    """
+
+    def __init__(
+        self, folder: Path, *, binary: Path | None = None, port: int | None = None,
+        extra: str = "", sync_always: bool = True, config: Path | None = None,
+    ) -> None:  # fmt: skip
+        self.folder = folder.absolute()
+        self.log_path = self.folder / "nats-server.log"
+        self._binary, self._port = binary, port
+        self._extra, self._sync_always, self._config = extra, sync_always, config
+        self._process: asyncio.subprocess.Process | None = None
+        self.version: Version = (0, 0, 0)
+        """The server's version, set by `start`."""
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_exc: object) -> None:
+        await self.stop()
+
+    @property
+    def name(self) -> str:
+        return self.folder.name
+
+    @property
+    def url(self) -> str:
+        """`nats://host:port`, known once started."""
+        assert self._port is not None
+        return f"nats://{_HOST}:{self._port}"
+
+    @property
+    def pid(self) -> int:
+        """Id of the current or most recent process."""
+        assert self._process is not None
+        return self._process.pid
+
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None and self._process.returncode is None
+
+    async def start(self) -> None:
+        """Start the server and wait up to 10 s until it accepts clients. Raises NatsServerError, quoting its log."""
+        assert not self.is_running
+        binary = self._binary or find_nats_server()
+        if binary is None:
+            raise NatsServerMissing
+        self.version = await asyncio.to_thread(server_version, binary)
+        config, port = self.folder / "nats.conf", self._port or -1
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            for stale in self.folder.glob("*.ports"):
+                stale.unlink()
+            config.write_text(self._config_text())
+            log = self.log_path.open("ab")
+        except OSError as error:
+            raise NatsServerError(f"cannot write to {self.folder}: {error.strerror}") from error
+        with log:
+            log_start_bytes = log.tell()
+            self._process = await asyncio.create_subprocess_exec(
+                str(binary.absolute()), "--config", str(config), "--addr", _HOST,
+                "--port", str(port), "--ports_file_dir", str(self.folder),
+                cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                start_new_session=True,  # Ctrl-C goes to the parent, which stops the server last
+            )  # fmt: skip
+        try:
+            async with asyncio.timeout(_START_TIMEOUT_S):
+                self._port = await self._ready(self._process)
+        except (NatsServerError, TimeoutError, OSError):
+            await self.kill()
+            raise NatsServerError(self._failure(log_start_bytes)) from None
+        except BaseException:
+            await self.kill()
+            raise
+
+    async def stop(self) -> None:
+        """Shut the server down if it is running. Kill it after 10 s."""
+        try:
+            await self.end(signal.SIGTERM)
+        except TimeoutError:
+            await self.kill()
+
+    async def kill(self) -> None:
+        await self.end(signal.SIGKILL)
+
+    async def end(self, number: signal.Signals) -> None:
+        """Send a signal and wait for the exit. Raises TimeoutError after 10 s."""
+        self.signal(number)
+        self.signal(signal.SIGCONT)  # it may have been paused
+        if self._process is not None:
+            async with asyncio.timeout(_STOP_TIMEOUT_S):
+                await self._process.wait()
+
+    def signal(self, number: signal.Signals) -> None:
+        if self._process is not None and self._process.returncode is None:
+            self._process.send_signal(number)
+
+    def _config_text(self) -> str:
+        if self._config is not None:
+            return self._config.read_text()
+        return write_config(
+            self.version, port=self._port or -1, store_dir=self.folder / "jetstream",
+            extra=self._extra, sync_always=self._sync_always,
+        )  # fmt: skip
+
+    async def _ready(self, process: asyncio.subprocess.Process) -> int:
+        """Wait until this process accepts clients, and return its port."""
+        while process.returncode is None:
+            for path in self.folder.glob(f"*_{process.pid}.ports"):
+                with contextlib.suppress(json.JSONDecodeError):  # the file may be half written
+                    port = int(json.loads(path.read_text())["nats"][0].rpartition(":")[2])
+                    await read_info(_HOST, port)
+                    return port
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        raise NatsServerError
+
+    def _failure(self, log_start_bytes: int) -> str:
+        with self.log_path.open("rb") as log:
+            log.seek(log_start_bytes)
+            lines = log.read().decode(errors="replace").splitlines()
+        complaints = [line for line in lines if "[INF]" not in line] or lines
+        reason = "; ".join(
+            re.sub(r"^\[\d+\] \S+ \S+ (\[\w+\] )?", "", line).strip(" ;")
+            for line in complaints[-_LOG_LINES_MAX:]
+        )
+        return f"nats-server did not start: {reason or 'it wrote no log'} (log: {self.log_path})"
+
+
+class NatsCluster:
+    """Local NATS servers that form a JetStream cluster."""
+
+    def __init__(self, folder: Path, *, size: int = 3, sync_always: bool = True) -> None:
+        ports = _free_ports(size)
+        routes = [f"nats://{_HOST}:{port}" for port in ports]
+        self.servers = [
+            NatsServer(
+                folder / f"nats-{i}", extra=_route_config(f"nats-{i}", port, routes),
+                sync_always=sync_always,
+            )
+            for i, port in enumerate(ports, 1)
+        ]  # fmt: skip
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_exc: object) -> None:
+        await self.stop()
+
+    @property
+    def urls(self) -> tuple[str, ...]:
+        return tuple(server.url for server in self.servers)
+
+    @property
+    def version(self) -> Version:
+        return self.servers[0].version
+
+    @property
+    def pids(self) -> dict[str, int]:
+        """Process ids by server name."""
+        return {server.name: server.pid for server in self.servers}
+
+    async def start(self) -> None:
+        """Start all servers. JetStream elects its leader after this returns. Raises NatsServerError."""
+        try:
+            for server in self.servers:
+                await server.start()
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def stop(self) -> None:
+        await asyncio.gather(*(server.stop() for server in self.servers))
+
+
+def _free_ports(count: int) -> list[int]:
+    """Pick the ports for routes. Every server must know all of them before it starts."""
+    with contextlib.ExitStack() as stack:
+        probes = [stack.enter_context(socket.socket()) for _ in range(count)]
+        for probe in probes:
+            probe.bind((_HOST, 0))
+        return [probe.getsockname()[1] for probe in probes]
+
+
+def _route_config(name: str, port: int, routes: list[str]) -> str:
+    return f"""\
+server_name: {name}
+cluster {{
+  name: bus_kv
+  listen: "{_HOST}:{port}"
+  routes: {json.dumps(routes)}
+}}
+"""

@@ -1,0 +1,153 @@
+"""Restores keyspaces: fills hidden ones from a backup, and reveals them in one step (DESIGN.md, "Restore")."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from bus_kv.client.admin import min_copies_for
+from bus_kv.errors import BusKVError, OutcomeUnknown, PreconditionFailed, ShardUnavailable
+from bus_kv.protocol.watch import Cursor
+from bus_kv.tools.backup.state import chains, state
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from bus_kv.client.client import Client
+    from bus_kv.tools.backup.folder import Folder, Manifest, Row
+
+SLICE_ROWS = 10_000
+CLEANUP_S = SERVING_S = 15.0
+EPOCH_MARGIN = 1_000_000
+"""The backed-up cluster has gone through fewer epochs than this since its last backup (B6)."""
+
+
+@dataclass(slots=True)
+class Restored:
+    keys: int = 0
+    expired: int = 0
+    """Keys that were left out, because their lifetime has ended since the backup."""
+
+
+async def restore(
+    db: Client, folder: Folder, manifest: Manifest, names: Mapping[str, str], *, replace: bool,
+    advance: Callable[[float, int], None],
+) -> dict[str, Restored]:  # fmt: skip
+    """Restore the keyspaces in `names`, each under its new name there. All of them appear, or none.
+
+    `advance` receives the number of rows that are done, and their total. Raises BackupError and BusKVError.
+    Only after OutcomeUnknown may the keyspaces have appeared.
+    """
+    files = await asyncio.to_thread(chains, folder, manifest, names)
+    await _until_serving(db)
+    await _replaceable(db, names.values(), replace)
+    above_epoch = await _epoch_floor(db, folder, manifest, replace)
+    map = await db.map()
+    done, total = 0, sum(file.rows for chain in files.values() for file in chain)
+    staged: dict[str, asyncio.Future[str]] = {}
+    results: dict[str, Restored] = {}
+    is_revealing = False
+    try:
+        # All are staged first, so that a refusal comes before the long work.
+        for name, target in names.items():
+            saved = manifest.keyspaces[name]
+            staging = db.stage_keyspace(
+                target, above_epoch=above_epoch, policy=saved.policy, consistency=saved.consistency,
+                replication_factor=saved.replication_factor, split_at=saved.split_at,
+                shards=max(saved.shards, 1) if saved.policy == "hash" else None,
+                min_copies=min_copies_for(saved.replication_factor, map),
+            )  # fmt: skip
+            staged[name] = asyncio.ensure_future(staging)
+            await asyncio.shield(staged[name])  # after Ctrl-C the cleanup needs its name
+        for name, target in names.items():
+            result = results[target] = Restored()
+            reader = state(folder, files[name])
+            for file in files[name]:
+                rows = await asyncio.to_thread(reader.__next__)
+                for start in range(0, len(rows), SLICE_ROWS):
+                    advance(done + file.rows * start / len(rows), total)
+                    await _put(db, staged[name].result(), rows[start : start + SLICE_ROWS], result)
+                advance(done := done + file.rows, total)
+        replaced = await _replaceable(db, names.values(), replace)
+        is_revealing = True
+        await db.reveal_keyspaces([own.result() for own in staged.values()], replace=replaced)
+    except BaseException as error:
+        is_refused = isinstance(error, BusKVError) and error.definite
+        if not await _abandon(db, staged.values()) and is_revealing and not is_refused:
+            raise OutcomeUnknown(
+                "the restore had begun its last step, which the coordinator completes: when "
+                "`bus-kv doctor` shows no line `restore`, the restored keyspaces are in effect"
+            ) from None
+        raise
+    return results
+
+
+async def _abandon(db: Client, staged: Iterable[asyncio.Future[str]]) -> bool:
+    """Delete staged keyspaces. Return whether any is deleted, which rules out a reveal."""
+
+    async def delete(name: asyncio.Future[str]) -> None:
+        async with asyncio.timeout(CLEANUP_S):
+            await db.delete_keyspace(await name, force=True)
+
+    return None in await asyncio.gather(*map(delete, staged), return_exceptions=True)
+
+
+async def _until_serving(db: Client) -> None:
+    """Outlast a failover. A group that has stopped would make the restore wait in silence."""
+    deadline_s = time.monotonic() + SERVING_S
+    while not (health := await db.health())["serving"]:
+        if time.monotonic() > deadline_s:
+            raise ShardUnavailable(
+                f"the cluster does not serve ({'; '.join(health['reasons'][:3])}): see `bus-kv doctor`; "
+                "if all disks of a group are lost, run `bus-kv shards delete GROUP --force` first"
+            )
+        await asyncio.sleep(0.2)
+
+
+async def _put(db: Client, keyspace: str, rows: list[Row], result: Restored) -> None:
+    now_ms = time.time() * 1000
+    live = [row for row in rows if row.expires_at is None or row.expires_at > now_ms]
+    await db.put_many(
+        [(row.key, row.value or b"") for row in live], keyspace=keyspace, consistency="quorum",
+        expires_at={row.key: row.expires_at for row in live if row.expires_at is not None},
+    )  # fmt: skip
+    result.keys += len(live)
+    result.expired += len(rows) - len(live)
+
+
+async def _replaceable(db: Client, targets: Iterable[str], replace: bool) -> list[str]:
+    """Return the names that may be in use. Every new cluster has an empty `default`, which needs no permission."""
+    if replace:
+        return [*targets]
+    existing = (await db.map())["keyspaces"]
+    used = [name for name in targets if name in existing]
+    for name in used:
+        if name != "default" or await _has_keys(db):
+            raise PreconditionFailed(
+                f"keyspace {name} exists: restore beside it with --keyspace and --as, or in "
+                "its place with --replace, which discards the keys that it has now"
+            )
+    return used
+
+
+async def _has_keys(db: Client) -> bool:
+    return bool([entry async for entry in db.scan(limit=1, consistency="quorum")])
+
+
+async def _epoch_floor(db: Client, folder: Folder, manifest: Manifest, replace: bool) -> int:
+    """Return an epoch above all that clients may know from the backed-up cluster or from this one (B6)."""
+    map, known = await db.map(), [*manifest.keyspaces.values()]
+    own = max([group["epoch"] for group in map["groups"]], default=0)
+    # A rehearsal beside the original needs no margin. Daily ones would use up the epochs within years.
+    for name in [] if replace else manifest.keyspaces.keys() & map["keyspaces"].keys():
+        now = (await db.watch(keyspace=name)).cursor or ""
+        if Cursor.decode(now).identity == Cursor.decode(manifest.keyspaces[name].cursor).identity:
+            return int(own)
+    newest = await asyncio.to_thread(folder.newest_readable) or manifest
+    cursors = [Cursor.decode(saved.cursor) for saved in (*known, *newest.keyspaces.values())]
+    epochs = [
+        segment.point[0] for cursor in cursors for segment in cursor.segments if segment.point
+    ]
+    return max([int(own), *[epoch + EPOCH_MARGIN for epoch in epochs]])

@@ -1,0 +1,109 @@
+"""Reads the state of a keyspace from a chain of backups, and checks every file on the way (DESIGN.md, "Reading")."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from bus_kv.tools.backup.folder import BackupError, Damaged
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator
+
+    from bus_kv.tools.backup.folder import DataFile, Folder, Manifest, Row
+
+
+class Verified(NamedTuple):
+    keys: dict[str, int]
+    """The number of keys in each keyspace of the newest backup. Empty if it is damaged."""
+    problems: list[str]
+    intact: str | None
+    """The newest backup that can be restored."""
+
+
+def chains(
+    folder: Folder, manifest: Manifest, keyspaces: Collection[str] = ()
+) -> dict[str, list[DataFile]]:
+    """Return the files of these keyspaces (default: all) back to their full backups, newest first."""
+    if unknown := [name for name in keyspaces if name not in manifest.keyspaces]:
+        known = ", ".join(manifest.keyspaces)
+        raise BackupError(f"backup {manifest.id} has no keyspace {unknown[0]!r}, only {known}")
+    files: dict[str, list[DataFile]] = {}
+    for name in keyspaces or manifest.keyspaces:
+        id, saved = manifest.id, manifest.keyspaces[name]
+        files[name] = saved.files[::-1]
+        while (previous := saved.previous) is not None:
+            earlier = folder.manifest(previous).keyspaces
+            if previous >= id or name not in earlier:
+                raise Damaged(f"{folder.name}/backups/{id}.json does not continue {previous}")
+            id, saved = previous, earlier[name]
+            files[name] += saved.files[::-1]
+    return files
+
+
+def state(folder: Folder, chain: list[DataFile]) -> Iterator[list[Row]]:
+    """Yield, for each file of a chain, its rows that are the current value of their key.
+
+    The rows are read from the newest to the oldest, so the first row of a key decides. The scan of a full backup comes
+    before all changes, and has each key once. So only the keys that have changed since then are kept in memory.
+    """
+    later: dict[bytes, tuple[int, int]] = {}
+    for file in chain:
+        current = []
+        for row in reversed(folder.read_rows(file)):
+            version, newer = (row.epoch, row.seq), later.get(row.key)
+            if newer is None and row.op == "put":
+                current.append(row)
+            elif newer is not None and newer <= version and row.time is not None:
+                raise Damaged(f"{folder.name}/{file.path}: versions of {row.key!r} do not rise")
+            if row.time is not None:
+                later[row.key] = version
+        yield current[::-1]
+
+
+def verify(folder: Folder, ids: Collection[str], advance: Callable[[int, int], None]) -> Verified:
+    """Check these backups with all that they need.
+
+    `advance` receives the bytes that are checked, and their total.
+    """
+    problems: dict[str, None] = {}
+    manifests: dict[str, Manifest] = {}
+    unread = sorted(ids)
+    seen = {*unread}
+    while unread:
+        try:
+            manifest = folder.manifest(unread.pop())
+        except Damaged as error:
+            problems[str(error)] = None
+            continue
+        manifests[manifest.id] = manifest
+        needed = {saved.previous for saved in manifest.keyspaces.values() if saved.previous} - seen
+        unread, seen = [*unread, *needed], seen | needed
+
+    files = {file: None for manifest in manifests.values() for file in manifest.files}
+    done, total, keys = 0, sum(file.bytes for file in files), dict[str, int]()
+    try:
+        for name, chain in chains(folder, folder.manifest(max(ids))).items():
+            keys[name] = 0
+            for file, rows in zip(chain, state(folder, chain), strict=True):
+                keys[name] += len(rows)
+                files.pop(file, None)
+                advance(done := done + file.bytes, total)
+    except Damaged as error:
+        problems[str(error)], keys = None, {}
+    damaged = set()
+    for file in files:
+        try:
+            folder.read_checked(file)
+        except Damaged as error:
+            problems[str(error)] = None
+            damaged.add(file)
+        advance(done := done + file.bytes, total)
+
+    def is_intact(id: str) -> bool:
+        try:
+            needed = chains(folder, folder.manifest(id)).values()
+        except Damaged:
+            return False
+        return all(damaged.isdisjoint(chain) for chain in needed) and (bool(keys) or id != max(ids))
+
+    return Verified(keys, [*problems], next(filter(is_intact, sorted(ids, reverse=True)), None))

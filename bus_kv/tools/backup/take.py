@@ -1,0 +1,239 @@
+"""Takes a backup: scans each keyspace if necessary, and reads its changes up to a cut (DESIGN.md, "Backup")."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import bus_kv
+from bus_kv.client.queries import pages
+from bus_kv.errors import BusKVError, CursorTooOld, KeyspaceUnknown, UnknownVerb
+from bus_kv.knobs import SCAN_LIMIT_MAX
+from bus_kv.protocol.ranges import keyspace_in, position_of
+from bus_kv.protocol.watch import BEGINNING, Cursor, cut, point_at
+from bus_kv.tools.backup.folder import BackupError, Chain, Manifest, Row, Saved, backup_id, time_of
+from bus_kv.tools.backup.history import objection, usable_chains
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from bus_kv.client.client import Client
+    from bus_kv.client.watch import Change
+    from bus_kv.tools.backup.folder import DataFile, Folder
+
+FILE_BYTES, FILE_ROWS = 32 << 20, 250_000
+"""Size of a file before compression. A file is held in memory while it is written or read."""
+RESTARTS_MAX = 3
+CUT_PATIENCE_S = 60.0
+AHEAD_MS_MAX = 60_000
+"""A backup is dated at most this far ahead of the local clock, because all later ones get later dates."""
+
+
+@dataclass(slots=True)
+class _Stream:
+    """The progress of one keyspace."""
+
+    keyspace: str
+    cursor: str
+    """The cut up to which the changes are read. A full backup begins at a cut before its scan."""
+    continues: Saved | None
+    recovered: int
+    """The epoch of the cluster's last forced recovery when the stream began."""
+    is_scanned: bool = False
+    rows: list[Row] = field(default_factory=list)
+    size: int = 0
+    files: list[DataFile] = field(default_factory=list)
+
+
+class Backup:
+    """One run: `plan`, then `take`. Both raise BackupError and BusKVError. `note` receives lines for the operator."""
+
+    def __init__(self, db: Client, folder: Folder, note: Callable[[str], None]) -> None:
+        self._db, self._folder, self._note = db, folder, note
+        self._advance: Callable[[int], None] = lambda _rows: None
+        self._run = secrets.token_hex(8)
+        self._file_count = self._row_count = 0
+        self._wanted: Collection[str] = ()
+        self._is_forced = False
+        self._previous: Manifest | None = None
+        self._cut: dict[str, Any] = {}
+        """The newest reply to `cut`."""
+        self._streams: dict[str, _Stream] = {}
+        self._restarts = Counter[str]()
+
+    async def plan(self, keyspaces: Collection[str] = (), *, full: bool = False) -> list[str]:
+        """Choose the chains of these keyspaces (default: all). Return the keyspaces that get a full backup."""
+        self._wanted, self._is_forced = keyspaces, full
+        self._previous = await asyncio.to_thread(self._folder.newest_readable)
+        await self._take_cut()
+        if self._previous is not None and not full:
+            chains = await asyncio.to_thread(
+                usable_chains, self._folder, self._previous, self._cut["keyspaces"], self._note
+            )
+            for name in chains.keys() & self._streams.keys():
+                self._streams[name].cursor = chains[name].cursor
+                self._streams[name].continues = chains[name]
+        return [name for name, stream in self._streams.items() if stream.continues is None]
+
+    async def take(self, advance: Callable[[int], None]) -> Manifest:
+        """Write the backup. `advance` receives the number of rows so far. After a failure the files are deleted."""
+        self._advance = advance
+        try:
+            while not await self._read_all():
+                await self._take_cut()
+        except BaseException:
+            with suppress(BackupError):
+                await asyncio.to_thread(self._folder.delete_run, self._run)
+            raise
+        time_ms = min(self._cut["time"], round(time.time() * 1000) + AHEAD_MS_MAX)
+        if self._previous is not None:
+            time_ms = max(time_ms, time_of(self._previous.id) + 1)  # a clock may go back
+        id = backup_id(time_ms, self._run)
+        keyspaces = {name: self._saved(id, self._streams[name]) for name in sorted(self._streams)}
+        manifest = Manifest(id, time_ms, bus_kv.__version__, keyspaces)
+        # The files stay if this fails, because the manifest may have been stored all the same.
+        await asyncio.to_thread(self._folder.commit, manifest)
+        return manifest
+
+    async def _take_cut(self) -> None:
+        """Take a cut, and begin a full backup there for each keyspace that has no stream."""
+        deadline_s, is_reported = time.monotonic() + CUT_PATIENCE_S, False
+        while True:
+            try:
+                self._cut = await self._db.admin("cut", {})
+                break
+            except UnknownVerb:
+                advice = "upgrade all nodes and coordinators, or use `bus-kv dump`"
+                raise BackupError(f"a backup needs release 0.3.0 or later: {advice}") from None
+            except BusKVError as error:
+                if not error.retriable or time.monotonic() > deadline_s:
+                    raise
+                if not is_reported:
+                    self._note(f"the backup waits: {error.message.removesuffix('; send it again')}")
+                is_reported = True
+            await asyncio.sleep(0.5)
+
+        existing = self._cut["keyspaces"]
+        names = self._wanted or existing
+        if unknown := [name for name in names if name not in existing]:
+            advice = "see `bus-kv keyspaces list`"
+            raise KeyspaceUnknown(f"there is no keyspace {unknown[0]!r}; {advice}")
+        if self._previous and (
+            reason := objection(self._previous, existing, names, self._is_forced)
+        ):
+            raise BackupError(
+                f"this must not become the newest backup in {self._folder.name}: {reason}"
+            )
+        for name in self._streams.keys() - names:
+            await self._discard(name)
+        for name in names:
+            stream = _Stream(name, existing[name]["cursor"], None, self._cut["recovered"])
+            self._streams.setdefault(name, stream)
+
+    async def _read_all(self) -> bool:
+        """Do the scans that are due, or else read the changes up to the cut (B3). Return False for a new cut."""
+        streams = [*self._streams.values()]
+        unscanned = [stream for stream in streams if not (stream.continues or stream.is_scanned)]
+        for stream in unscanned or streams:
+            try:
+                await (self._scan(stream) if unscanned else self._read_changes(stream))
+                await self._write(stream)
+            except (CursorTooOld, KeyspaceUnknown) as error:
+                name = stream.keyspace
+                reason = "it was deleted" if isinstance(error, KeyspaceUnknown) else error.message
+                reason = reason.rpartition(": ")[0] or reason  # without the advice for watchers
+                self._restarts[name] += 1
+                if self._restarts[name] > RESTARTS_MAX:
+                    raise BackupError(
+                        f"keyspace {name} loses its history faster than it is read ({reason}): raise "
+                        "the knobs oplog_keep_s and oplog_keep_mb on all nodes"
+                    ) from None
+                self._note(f"the backup of keyspace {name} begins again, in full: {reason}")
+                await self._discard(name)
+        return not unscanned and len(self._streams) == len(streams)
+
+    async def _scan(self, stream: _Stream) -> None:
+        fields = {"keyspace": stream.keyspace, "consistency": "quorum"}
+        async for page in pages(self._db.call, "scan", fields, "items", None, SCAN_LIMIT_MAX):
+            rows = [
+                Row(item["key"], item["value"], "put", epoch, seq, item.get("expires_at"), None)
+                for item in page["items"] for epoch, seq in [item["version"]]
+            ]  # fmt: skip
+            await self._add(stream, rows)
+        stream.is_scanned = True
+
+    async def _read_changes(self, stream: _Stream) -> None:
+        name, text = stream.keyspace, self._cut["keyspaces"][stream.keyspace]["cursor"]
+        end, pause_s = Cursor.decode(text), 0.0
+        policy = keyspace_in(end.prefix)[1]
+        if stream.is_scanned and stream.recovered != self._cut["recovered"]:
+            raise CursorTooOld("a forced recovery may have lost values that were read")
+
+        def is_inside(change: Change) -> bool:
+            point = point_at(end.segments, end.prefix + position_of(policy, change.key))
+            return change.version <= (point or BEGINNING)[:2]
+
+        watch = self._db.watch(keyspace=name, since=stream.cursor)
+        watch.page_size = SCAN_LIMIT_MAX
+        while not _has_reached(Cursor.decode(watch.cursor or ""), end):
+            await asyncio.sleep(pause_s)
+            changes = await watch.fetch(0)
+            inside = filter(is_inside, changes)
+            rows = [Row(c.key, c.value, c.op, *c.version, c.expires_at, c.time_ms) for c in inside]
+            await self._add(stream, rows)
+            # A replica may learn of the last commits only with the next keepalive.
+            pause_s = 0 if changes or watch.lag_ms else min(2 * pause_s + 0.005, 0.2)
+        if watch.cursor != stream.cursor:
+            # This poll fails if a forced recovery has lost a part of the cut meanwhile.
+            await self._db.watch(keyspace=name, since=text, keys_only=True)
+        stream.cursor = text
+
+    async def _add(self, stream: _Stream, rows: list[Row]) -> None:
+        stream.rows += rows
+        stream.size += sum([len(row.key) + len(row.value or b"") for row in rows])
+        self._row_count += len(rows)
+        self._advance(self._row_count)
+        if stream.size >= FILE_BYTES or len(stream.rows) >= FILE_ROWS:
+            await self._write(stream)
+
+    async def _write(self, stream: _Stream) -> None:
+        rows, stream.rows, stream.size = stream.rows, [], 0
+        if rows:
+            self._file_count += 1
+            path = f"data/{self._run}/{stream.keyspace}-{self._file_count:06}.parquet"
+            write = self._folder.write_rows
+            stream.files.append(await asyncio.to_thread(write, path, stream.keyspace, rows))
+
+    async def _discard(self, keyspace: str) -> None:
+        for file in self._streams.pop(keyspace).files:
+            await asyncio.to_thread(self._folder.delete_file, file.path)
+
+    def _saved(self, id: str, stream: _Stream) -> Saved:
+        at_cut, size = self._cut["keyspaces"][stream.keyspace], sum(f.bytes for f in stream.files)
+        previous, base, chain = None, id, Chain(1, size, 0)
+        if stream.continues and self._previous:
+            previous, base, old = self._previous.id, stream.continues.base, stream.continues.chain
+            chain = Chain(old.backups + 1, old.full_bytes, old.change_bytes + size)
+        return Saved(
+            at_cut["policy"], at_cut["replication_factor"], at_cut["consistency"], at_cut["shards"],
+            at_cut["split_at"], at_cut["cursor"], stream.files, previous, base, chain,
+        )  # fmt: skip
+
+
+def _has_reached(cursor: Cursor, end: Cursor) -> bool:
+    """Return whether a watch has delivered everything up to a cut. Raises CursorTooOld."""
+    if (cursor.prefix, cursor.identity) != (end.prefix, end.identity):
+        raise CursorTooOld("it was replaced, or deleted and created again")
+    for segment in cut(cursor.segments, [segment.start for segment in end.segments]):
+        own, wanted = segment.point or BEGINNING, point_at(end.segments, segment.start) or BEGINNING
+        if wanted == BEGINNING != own:
+            raise CursorTooOld("one of its shards was deleted or created")
+        # With an older map version the point may lie in a range that was deleted and created again.
+        if own[:2] < wanted[:2] or own[2] < wanted[2]:
+            return False
+    return True

@@ -1,0 +1,124 @@
+"""CPU time of processes and threads, read from /proc on Linux, and the CPU profile of a cluster under load."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import bus_kv
+from bus_kv.local.cluster import ClusterError, LocalCluster
+from bus_kv.tools.bench.measure import Timing
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Rows, Setup, Workload, load, run
+
+if TYPE_CHECKING:
+    from bus_kv.client.client import Client
+    from bus_kv.tools.bench.workloads import Data, Plan
+
+_TICK_S = 1 / os.sysconf("SC_CLK_TCK")
+_PROC = Path("/proc")
+
+LOOP, LOG, STATE, OTHER = "event loop", "log", "state", "other"
+
+
+def is_available() -> bool:
+    return (_PROC / "self" / "task").is_dir()
+
+
+def cpu_s(pid: int) -> float:
+    """Return the CPU time of a process, including exited threads. Raises OSError if the process is gone."""
+    return _read(_PROC / str(pid) / "stat")[1]
+
+
+def cpu_by_thread_s(pid: int) -> dict[str, float]:
+    """Return the CPU time of the live threads by kind. Raises OSError if the process is gone.
+
+    The main thread runs the event loop. Other threads are classified by name.
+    """
+    used_s = {LOOP: 0.0}
+    for task in (_PROC / str(pid) / "task").iterdir():
+        # A thread may exit between being listed and being read.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            name, seconds = _read(task / "stat")
+            # `stat` counts in ticks of 10 ms, so a short round would have none. Most kernels also count nanoseconds.
+            if (precise := task / "schedstat").exists():
+                seconds = max(seconds, int(precise.read_text().split()[0]) / 1e9)
+            kind = LOOP if task.name == str(pid) else _kind(name)
+            used_s[kind] = used_s.get(kind, 0.0) + seconds
+    return {kind: used_s[kind] for kind in (LOOP, LOG, STATE, OTHER) if kind in used_s}
+
+
+def _kind(name: str) -> str:
+    return next((kind for kind in (LOG, STATE) if name.startswith(kind)), OTHER)
+
+
+def _read(stat: Path) -> tuple[str, float]:
+    """Return the name and the user plus system time from a stat file; see proc(5)."""
+    head, _, tail = stat.read_text().rpartition(")")
+    fields = tail.split()
+    return head.partition("(")[2], (int(fields[11]) + int(fields[12])) * _TICK_S
+
+
+# ---- bench --profile ----
+
+
+async def measure_profile(plan: Plan, setup: Setup) -> Rows:
+    """Profile each workload in a private cluster. `cpu_us` is per operation. Raises ClusterError."""
+    setup.note(f"starting a private cluster of {setup.nodes} node(s) in {setup.folder}")
+    async with (
+        LocalCluster(setup.folder, nodes=setup.nodes, knobs=FIXED_LAYOUT) as cluster,
+        bus_kv.connect(options=cluster.connection) as db,
+    ):
+        data = plan.data()
+        setup.note(f"loading {plan.keys:,} keys")
+        await load(db, data)
+        profiles = []
+        for workload in plan.workloads:
+            setup.note(f"measuring {workload} with {plan.callers_of(workload)} caller(s)")
+            profiles.append(await _profile(cluster, db, workload, data, plan))
+        return profiles
+
+
+async def _profile(
+    cluster: LocalCluster, db: Client, workload: Workload, data: Data, plan: Plan
+) -> dict[str, Any]:
+    callers = plan.callers_of(workload)
+    await run(db, workload, data, callers, Timing(0.0, plan.timing.warmup_s))
+    pids = {"client": os.getpid(), **cluster.pids}
+    before_s = _used_s(pids, cluster)
+    result = await run(db, workload, data, callers, Timing(0.0, plan.timing.seconds))
+    used_s = {part: s - before_s[part] for part, s in _used_s(pids, cluster).items()}
+    groups = (await db.map())["groups"]
+    roles = {node: "backup" for group in groups for node in group["members"]}
+    roles |= {group["primary"]: "primary" for group in groups}
+
+    def cost(seconds: float) -> dict[str, float]:
+        return {"cpu_us": seconds * 1e6 / result.operations, "cores": seconds / result.seconds}
+
+    return {
+        "workload": str(workload),
+        "callers": callers,
+        "operations_per_s": round(result.operations_per_s, 1),
+        **cost(sum(used_s.values())),
+        "parts": [
+            {"process": process, "role": roles.get(process), "thread": thread, **cost(s)}
+            for (process, thread), s in used_s.items()
+        ],
+    }
+
+
+def _used_s(pids: dict[str, int], cluster: LocalCluster) -> dict[tuple[str, str], float]:
+    """Return the CPU time so far by (process, thread kind). Raises ClusterError if a process has exited."""
+    used_s: dict[tuple[str, str], float] = {}
+    try:
+        for process, pid in pids.items():
+            if process.startswith("nats-server"):
+                used_s[process, "all"] = cpu_s(pid)
+            else:
+                by_thread = cpu_by_thread_s(pid)
+                used_s |= {(process, thread): s for thread, s in by_thread.items()}
+    except OSError:
+        ended = "; ".join(cluster.obituaries().values())
+        raise ClusterError(ended or "a process exited during the measurement") from None
+    return used_s

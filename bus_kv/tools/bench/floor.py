@@ -1,0 +1,135 @@
+"""The floors of a benchmark: the minimum cost of a NATS request and of a log commit on this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import secrets
+import subprocess
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.local.cluster import ClusterError
+from bus_kv.local.processes import Child, Guard, module_argv, module_env
+from bus_kv.runtime.nats_bus import NatsBus
+from bus_kv.tools.bench.measure import Result, Timing, run_callers
+from bus_kv.tools.bench.workloads import MANY, Workload
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from bus_kv.core.machine import Responded
+    from bus_kv.runtime.connection import ConnectOptions
+    from bus_kv.tools.bench.workloads import Plan
+
+_READY_DEADLINE_S = 10.0
+_READY_POLL_INTERVAL_S = 0.02
+
+
+class _Caller:
+    """Sends one message per request through the same NATS client that bus_kv uses."""
+
+    def __init__(self, bus: NatsBus, subject: str) -> None:
+        self._bus, self._subject = bus, subject
+        self._waiting: dict[int, asyncio.Future[bytes | None]] = {}
+        self._correlation = 0
+
+    def on_response(self, response: Responded) -> None:
+        future = self._waiting.pop(response.correlation, None)
+        if future is not None and not future.done():
+            future.set_result(response.body)
+
+    async def __call__(self, body: bytes) -> bytes | None:
+        """Return the reply, or None if there are no responders."""
+        self._correlation += 1
+        future: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
+        self._waiting[self._correlation] = future
+        reply = self._bus.reply_subject(self._correlation)
+        await self._bus.publish(self._subject, body, reply=reply)
+        return await future
+
+
+async def measure_floors(
+    options: ConnectOptions, folder: Path, plan: Plan, key_bytes: int
+) -> dict[str, Any]:
+    """Measure both floors for the callers and sizes of a plan. Raises ClusterError, BusUnreachable."""
+    body_bytes, callers = key_bytes + plan.value_bytes, [*dict.fromkeys([1, plan.callers])]
+    entries = [*dict.fromkeys([1, plan.callers, MANY])]
+    echo = await _measure_echo(options, folder, body_bytes, callers, plan.timing)
+    log = await _measure_log(folder, key_bytes, plan.value_bytes, entries, plan.timing)
+    return {"echo": [result.to_json() for result in echo], "log": log}
+
+
+def with_ratios(result: dict[str, Any], floor: dict[str, Any], plan: Plan) -> dict[str, Any]:
+    """Add the throughput relative to each floor, or None where a floor does not apply."""
+    name, callers = result["workload"], result["callers"]
+    echo_callers = plan.callers if Workload(name).is_many else callers
+    entry_operations = {Workload.PUT: callers, Workload.PUT_MANY: MANY}.get(name)
+    return {
+        **result,
+        "echo_ratio": _ratio(result, floor["echo"], "callers", echo_callers),
+        "log_ratio": _ratio(result, floor["log"], "entry_operations", entry_operations),
+    }
+
+
+def _ratio(
+    result: dict[str, Any], floors: list[dict[str, Any]], field: str, wanted: int | None
+) -> float | None:
+    rates = [f["operations_per_s"] for f in floors if f[field] == wanted]
+    return round(result["operations_per_s"] / rates[0], 3) if rates else None
+
+
+async def _measure_echo(
+    options: ConnectOptions, folder: Path, body_bytes: int, callers: list[int], timing: Timing
+) -> list[Result]:
+    """Measure round trips through NATS to another process, once for each number of callers."""
+    subject = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
+    argv = module_argv("bus_kv.tools.bench.echo", "--subject", subject, *options.argv())
+    bus = NatsBus(options)
+    caller, body = _Caller(bus, subject), b"e" * body_bytes
+    async with Guard() as guard:
+        responder = Child("echo", argv, module_env() | options.env(), folder / "echo.log", guard)
+        await responder.start()
+        try:
+            await bus.open()
+            await bus.receive_replies(caller.on_response)
+            async with asyncio.timeout(_READY_DEADLINE_S):
+                while await caller(body) is None:  # noqa: ASYNC110
+                    await asyncio.sleep(_READY_POLL_INTERVAL_S)
+            deadline_s = timing.warmup_s + timing.seconds + _READY_DEADLINE_S
+            async with asyncio.timeout(deadline_s * len(callers)):
+                return [
+                    await run_callers(caller, [body], callers=n, timing=timing) for n in callers
+                ]
+        except TimeoutError:
+            reason = responder.obituary() or "it does not reply"
+            raise ClusterError(f"cannot measure the echo: {reason}") from None
+        finally:
+            await responder.stop()
+            await bus.close()
+
+
+async def _measure_log(
+    folder: Path, key_bytes: int, value_bytes: int, entry_operations: list[int], timing: Timing
+) -> list[dict[str, Any]]:
+    """Measure commits to a node's log in `folder`, once for each entry size.
+
+    Each result is `Result.to_json()` plus `entry_operations`.
+    """
+    argv = module_argv(
+        "nodes.storage.log_bench", "--directory", str(folder), "--seconds", str(timing.seconds),
+        "--warmup", str(timing.warmup_s), "--key-bytes", str(key_bytes),
+        "--value-bytes", str(value_bytes), "--entry-operations", *map(str, entry_operations),
+    )  # fmt: skip
+    timeout_s = (timing.warmup_s + timing.seconds + _READY_DEADLINE_S) * len(entry_operations)
+    env = os.environ | module_env()
+    try:
+        done = await asyncio.to_thread(
+            subprocess.run, argv, env=env, capture_output=True, text=True, timeout=timeout_s
+        )
+    except subprocess.TimeoutExpired:
+        raise ClusterError(f"measuring the log timed out after {timeout_s:.0f} s") from None
+    if done.returncode:
+        raise ClusterError(f"cannot measure the log: {done.stderr.strip()}")
+    floors: list[dict[str, Any]] = json.loads(done.stdout)
+    return floors

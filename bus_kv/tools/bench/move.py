@@ -1,0 +1,145 @@
+"""Compares the latency of steady writes during a shard move with their latency before it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from itertools import cycle, pairwise
+from time import monotonic_ns
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.local.map_events import MapEvents
+from bus_kv.runtime.nats_bus import NatsBus
+from bus_kv.tools.bench.measure import Result, Spread
+from bus_kv.tools.bench.workloads import Rows, Setup, load_into, private_cluster
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from bus_kv.client.client import Client
+    from bus_kv.tools.bench.workloads import Data, Plan
+
+    Window = tuple[int, int]
+    Figures = dict[str, tuple[float, float | None]]
+    """Name -> (value during the move, value before the move or None)."""
+
+_MOVING, _SHARD = "moving", "moving-1"
+_GROUPS = ("g1", "g2")
+"""The two groups. Each has a keyspace of the same name that does not move."""
+_WRITERS = 8
+"""Writers per keyspace."""
+_PAUSE_S = 0.01
+_AFTER_S = 0.5
+"""Time for the nodes to clean up. It is measured as part of the move."""
+
+
+async def measure_moves(plan: Plan, setup: Setup, *, is_far: bool = False) -> Rows:
+    """Move a shard back and forth between two groups on the same nodes. Raises ClusterError.
+
+    With `is_far`, move it once to a group on other nodes.
+    """
+    data, events, rounds = plan.data(), MapEvents(), []
+    size = len(data.keys) * (len(data.keys[0]) + len(data.value))
+    async with private_cluster(setup.folder, 2 * setup.nodes if is_far else setup.nodes) as (
+        cluster,
+        db,
+    ):
+        await _lay_out(db, is_far)
+        setup.note(f"loading {plan.keys:,} keys")
+        await load_into(db, _MOVING, data.keys, data.value)
+        bus = NatsBus(cluster.connection)
+        await bus.open()
+        try:
+            await events.listen(bus, cluster.connection.root)
+            for i in range(1 if is_far else plan.rounds):
+                giver, taker = _GROUPS[i % 2], _GROUPS[1 - i % 2]
+                setup.note(f"moving the shard from {giver} to {taker}")
+                events.learners.clear()
+                rounds.append(await _round(db, plan, data, giver, taker))
+                rounds[-1]["bytes copied between nodes"] = size * len(events.learners), None
+        finally:
+            await bus.close()
+    names = dict.fromkeys(name for figures in rounds for name in figures)
+    return [_row(name, [figures[name] for figures in rounds if name in figures]) for name in names]
+
+
+async def _lay_out(db: Client, is_far: bool) -> None:
+    """Create both groups. A new keyspace puts its group on the emptiest nodes; a move reuses the giver's nodes."""
+    first, second = _GROUPS
+    await db.create_keyspace(_MOVING, group=first)
+    await db.create_keyspace(first, group=first)
+    (shard,) = (await db.create_keyspace(second, group=second if is_far else first))["shards"]
+    if not is_far:
+        await db.move_shard(shard, second)
+
+
+async def _round(db: Client, plan: Plan, data: Data, giver: str, taker: str) -> Figures:
+    async with _writing(db, data) as writes:
+        await asyncio.sleep(plan.timing.warmup_s)
+        warm_ns = monotonic_ns()
+        await asyncio.sleep(plan.timing.seconds)
+        ordered_ns = monotonic_ns()
+        await db.move_shard(_SHARD, taker)
+        await asyncio.sleep(_AFTER_S)
+    windows = (ordered_ns, monotonic_ns()), (warm_ns, ordered_ns)
+
+    def latencies_ms(percentile: float, *keyspaces: str) -> tuple[float, float | None]:
+        selected = [write for keyspace in keyspaces for write in writes[keyspace]]
+        meanwhile, before = (_latency_ms(selected, window, percentile) for window in windows)
+        return meanwhile, before or None
+
+    return {
+        "longest write of the shard, ms": latencies_ms(100, _MOVING),
+        "longest other write of the giver, ms": latencies_ms(100, giver),
+        "longest write of the taker, ms": latencies_ms(100, taker),
+        "p99 of other writes, ms": latencies_ms(99, giver, taker),
+        **await _phases(db),
+    }
+
+
+@asynccontextmanager
+async def _writing(db: Client, data: Data) -> AsyncIterator[dict[str, list[Window]]]:
+    """Write steadily while the block runs. Yield the start and end times of the writes by keyspace."""
+    writes: dict[str, list[Window]] = {keyspace: [] for keyspace in (_MOVING, *_GROUPS)}
+    keys, stop = cycle(data.picked), asyncio.Event()
+
+    async def write(keyspace: str) -> None:
+        while not stop.is_set():
+            began_ns = monotonic_ns()
+            await db.put(next(keys), data.value, keyspace=keyspace)
+            writes[keyspace].append((began_ns, monotonic_ns()))
+            await asyncio.sleep(_PAUSE_S)
+
+    writers = asyncio.gather(*map(write, [*writes] * _WRITERS))
+    try:
+        yield writes
+    finally:
+        stop.set()
+        await writers
+
+
+def _latency_ms(writes: list[Window], window: Window, percentile: float) -> float:
+    """Return a latency percentile of the writes that finished in the window, or 0 if there are none."""
+    took_ns = sorted(end - begin for begin, end in writes if window[0] <= end <= window[1])
+    return Result(_WRITERS, len(took_ns), 0, took_ns or [0]).latency_ms(percentile)
+
+
+async def _phases(db: Client) -> Figures:
+    """Return the phase durations of the last move, as recorded by the coordinator."""
+    operations = (await db.admin("operations", {}))["operations"]
+    move = next(o for o in operations if o["kind"] == "shards" and o["duration_ms"] is not None)
+    begins = sorted(move["times_ms"].items(), key=lambda phase: phase[1])
+    figures: Figures = {"whole move, ms": (move["duration_ms"], None)}
+    for (phase, at_ms), (_, end_ms) in pairwise(
+        [*begins, ("", begins[0][1] + move["duration_ms"])]
+    ):
+        figures[f"phase {phase}, ms"] = end_ms - at_ms, None
+    return figures
+
+
+def _row(name: str, rounds: list[tuple[float, float | None]]) -> dict[str, Any]:
+    pairs = [(meanwhile, before) for meanwhile, before in rounds if before]
+    before = Spread.of([b for _, b in pairs]) if pairs else None
+    ratio = Spread.of([a / b for a, b in pairs]) if pairs else None
+    meanwhile = Spread.of([figure for figure, _ in rounds])
+    return {"name": name, "meanwhile": meanwhile, "before": before, "ratio": ratio}

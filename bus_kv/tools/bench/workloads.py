@@ -1,0 +1,189 @@
+"""The workloads of `bus-kv bench`, their parameters and their data."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
+
+import bus_kv
+from bus_kv.client.client import Client
+from bus_kv.local.cluster import LocalCluster
+from bus_kv.tools.bench.measure import Result, Timing, pick, run_callers
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+    from pathlib import Path
+
+
+Rows = list[dict[str, Any]]
+
+MANY = 1000
+"""Keys per put_many and per scan."""
+MANY_CALLERS_MAX = 8
+"""Maximum number of concurrent put_many or scan calls."""
+FIXED_LAYOUT = {"groups": 1, "auto_balance": 0, "split_load_s": 10**6}
+"""Knobs that keep shards and replicas from moving during a measurement."""
+_SEED = 1
+
+
+class Workload(StrEnum):
+    ALL = "all"
+    PUT = "put"
+    GET = "get"
+    PUT_MANY = "put_many"
+    SCAN = "scan"
+    MOVE = "move"
+    SQL = "sql"
+    BACKUP = "backup"
+
+    @property
+    def is_many(self) -> bool:
+        return self in (Workload.PUT_MANY, Workload.SCAN)
+
+
+class Distribution(StrEnum):
+    UNIFORM = "uniform"
+    ZIPFIAN = "zipfian"
+
+
+class Store(Protocol):
+    """The client under test: the Python client, or another client with these three methods."""
+
+    @property
+    def put(self) -> Callable[[Any, bytes], Awaitable[Any]]: ...
+    @property
+    def get(self) -> Callable[[Any], Awaitable[Any]]: ...
+    @property
+    def put_many(self) -> Callable[[Any], Awaitable[Any]]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    workloads: Sequence[Workload]
+    callers: int
+    keys: int
+    value_bytes: int
+    distribution: Distribution
+    timing: Timing
+    rounds: int
+    shards: Sequence[int] = ()
+    keyspaces: int = 0
+    groups: int = 0
+    """The numbers of shards, keyspaces and groups to compare with a single one."""
+    watchers: int = 0
+
+    def callers_of(self, workload: Workload) -> int:
+        return min(self.callers, MANY_CALLERS_MAX) if workload.is_many else self.callers
+
+    def data(self, prefix: str = "bench/") -> Data:
+        keys = [f"{prefix}{i:08d}".encode() for i in range(self.keys)]
+        picked = [keys[i] for i in pick(self.keys, self.distribution, _SEED)]
+        return Data(keys, picked, b"v" * self.value_bytes)
+
+
+@dataclass(frozen=True, slots=True)
+class Data:
+    """All keys in order, the picked keys that callers cycle through, and the value of every key."""
+
+    keys: Sequence[Any]
+    picked: Sequence[Any]
+    value: bytes
+
+    def with_text_keys(self) -> Data:
+        """Return a copy for a store that does not accept bytes as keys."""
+        return Data([k.decode() for k in self.keys], [k.decode() for k in self.picked], self.value)
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The environment of a measurement."""
+
+    folder: Path
+    nodes: int
+    note: Callable[[str], None]
+    """Prints a progress message."""
+
+
+async def measure_all(
+    db: Client, plan: Plan, data: Data, note: Callable[[str], None], *, is_shared: bool
+) -> list[dict[str, Any]]:
+    """Measure each workload with one caller and with many. In a shared cluster, delete the keys afterwards."""
+    note(f"loading {plan.keys:,} keys")
+    await load(db, data)
+    results = []
+    try:
+        for workload in plan.workloads:
+            for callers in dict.fromkeys([1, plan.callers_of(workload)]):
+                note(f"measuring {workload} with {callers} caller(s)")
+                result = await run(db, workload, data, callers, plan.timing)
+                results.append({"workload": str(workload), **result.to_json()})
+    finally:
+        if is_shared:
+            await in_chunks(data.keys, db.delete_many)
+    return results
+
+
+@asynccontextmanager
+async def private_cluster(folder: Path, nodes: int) -> AsyncIterator[tuple[LocalCluster, Client]]:
+    """Start a cluster with one group and no automatic splits. Yield it with a client. Raises ClusterError."""
+    async with (
+        LocalCluster(folder, nodes=nodes, knobs=FIXED_LAYOUT) as cluster,
+        bus_kv.connect(options=cluster.connection) as db,
+    ):
+        await db.admin("config", {"split_mb": 0})
+        yield cluster, db
+
+
+async def load_into(db: Client, keyspace: str, keys: Sequence[bytes], value: bytes) -> None:
+    await in_chunks(keys, lambda chunk: db.put_many([(k, value) for k in chunk], keyspace=keyspace))
+
+
+async def load(db: Store, data: Data) -> None:
+    await in_chunks(data.keys, lambda chunk: db.put_many([(key, data.value) for key in chunk]))
+
+
+async def in_chunks(keys: Sequence[Any], work: Callable[[Any], Awaitable[Any]]) -> None:
+    chunks = [keys[i : i + MANY] for i in range(0, len(keys), MANY)]
+    for i in range(0, len(chunks), MANY_CALLERS_MAX):
+        await asyncio.gather(*(work(chunk) for chunk in chunks[i : i + MANY_CALLERS_MAX]))
+
+
+async def run(db: Store, workload: Workload, data: Data, callers: int, timing: Timing) -> Result:
+    """Measure one workload."""
+    measure = partial(run_callers, callers=callers, timing=timing)
+    match workload:
+        case Workload.PUT:
+            put, value = db.put, data.value
+            return await measure(lambda key: put(key, value), data.picked)
+        case Workload.GET:
+            return await measure(db.get, data.picked)
+        case Workload.PUT_MANY:
+            items = [(key, data.value) for key in data.picked]
+            chunks = [items[i : i + MANY] for i in range(0, len(items) - MANY, MANY)]
+            return await measure(db.put_many, chunks, operations_per_call=MANY)
+        case Workload.SCAN if isinstance(db, Client):
+            return await _run_scan(db, data.keys, callers, timing)
+        case _:
+            raise AssertionError(workload)
+
+
+async def _run_scan(db: Client, keys: Sequence[bytes], callers: int, timing: Timing) -> Result:
+    """Measure scans of `MANY` keys from evenly spaced start keys."""
+    count = min(MANY, len(keys))
+    last = len(keys) - count
+    starts = [i * last // MANY_CALLERS_MAX for i in range(MANY_CALLERS_MAX)]
+
+    async def read(start: bytes) -> None:
+        left, fields = count, {"start": start}
+        while left:
+            page = await db.call("scan", {**fields, "limit": left})
+            left -= len(page["items"])
+            fields = {"start": start, "cursor": page["cursor"]}
+
+    return await run_callers(
+        read, [keys[i] for i in starts], callers=callers, timing=timing, operations_per_call=count
+    )

@@ -1,0 +1,514 @@
+"""Commands that change the cluster through the active coordinator: nodes, config, shards, failover, keyspaces."""
+
+from __future__ import annotations
+
+import contextlib
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from bus_kv.client.admin import drained, merge, move, rebalance, with_group
+from bus_kv.errors import KeyspaceUnknown
+from bus_kv.protocol.shard_map import majority
+from bus_kv.tools.cli.command import Call
+from bus_kv.tools.cli.data import Level
+from bus_kv.tools.cli.output import bound_text, ids_text
+from bus_kv.tools.cli.progress import watched
+
+if TYPE_CHECKING:
+    from bus_kv.client.client import Client
+
+ShardId = Annotated[str, typer.Argument(metavar="SHARD", help="shard id", show_default=False)]
+ShardOrGroup = Annotated[
+    str, typer.Argument(metavar="SHARD", help="shard id or group id", show_default=False)
+]
+NodeId = Annotated[str, typer.Argument(metavar="NODE", help="node id", show_default=False)]
+Keyspace = Annotated[str, typer.Option(metavar="NAME", help="keyspace name")]
+
+
+class Setting(StrEnum):
+    CONSISTENCY = "consistency"
+    REPLICATION_FACTOR = "replication_factor"
+    MIN_COPIES = "min_copies"
+    HEARTBEAT_INTERVAL_S = "heartbeat_interval_s"
+    HEARTBEAT_MISSES_MAX = "heartbeat_misses_max"
+    HEARTBEAT_GOOD_MIN = "heartbeat_good_min"
+    AUTO_FAILOVER = "auto_failover"
+    AUTO_BALANCE = "auto_balance"
+    SPLIT_MB = "split_mb"
+    SPLIT_LOAD = "split_load"
+    GROUPS = "groups"
+
+
+_KEYSPACE_SETTINGS = (Setting.CONSISTENCY, Setting.REPLICATION_FACTOR, Setting.MIN_COPIES)
+"""Settings of one keyspace. All other settings apply to the whole cluster."""
+
+
+# ---- nodes ----
+
+
+async def nodes_drain(
+    call: Call,
+    node: NodeId,
+    wait: Annotated[bool, typer.Option("--wait", help="wait until the node is drained")] = False,
+) -> None:
+    """Move all replicas off a node, so that it can be shut down.
+
+    The cluster keeps serving. bus-kv nodes list shows the node as draining, and as drained once it has no replicas.
+
+    - `bus-kv nodes drain n1`
+    - `bus-kv nodes drain n1 --wait`
+    """
+
+    async def work(db: Client) -> dict[str, Any]:
+        reply = await db.admin("drain", {"node": node})
+        return await watched(call, db, drained(db, node), node) if wait else reply
+
+    reply = await call.with_client(work)
+    call.out.document(reply)
+    call.out.line(f"node {node} is {reply['state']}")
+
+
+async def nodes_undrain(call: Call, node: NodeId) -> None:
+    """Allow a drained node to hold replicas again.
+
+    - `bus-kv nodes undrain n1`
+    """
+    reply = await call.admin("undrain", {"node": node})
+    call.out.document(reply)
+    call.out.line(f"node {node} is {reply['state']}")
+
+
+async def nodes_remove(call: Call, node: NodeId) -> None:
+    """Remove a node from the cluster permanently.
+
+    The node must be drained, or down and without replicas. Its process exits. If you start it again, it joins as a
+    new node.
+
+    - `bus-kv nodes remove n1`
+    """
+    reply = await call.admin("remove_node", {"node": node})
+    call.out.document(reply)
+    call.out.line(f"removed node {node}")
+
+
+# ---- settings ----
+
+
+async def config_get(call: Call, keyspace: Keyspace = "default") -> None:
+    """Show the settings of a keyspace and of the cluster.
+
+    - `bus-kv config get`
+    - `bus-kv config get --keyspace logs --json`
+    """
+    settings = await call.with_client(lambda db: _settings(db, keyspace))
+    call.out.document(settings)
+    names = ("policy", *map(str, Setting))
+    call.out.table(["name", "value"], [[name, _setting_text(name, settings)] for name in names])
+
+
+async def _settings(db: Client, keyspace: str) -> dict[str, Any]:
+    """Return the settings in the format of the `config` reply. Reading them from the map needs no coordinator."""
+    map = await db.map()
+    keyspaces = map["keyspaces"]
+    if keyspace not in keyspaces:
+        known = ", ".join(keyspaces) or "none yet"
+        raise KeyspaceUnknown(f"there is no keyspace {keyspace!r}; existing keyspaces: {known}")
+    return {"keyspace": keyspace, **keyspaces[keyspace], **map.get("settings", {})}
+
+
+def _setting_text(name: str, settings: dict[str, Any]) -> str | None:
+    value = settings.get(name)
+    if name == Setting.MIN_COPIES and value is None:
+        return f"{majority(settings['replication_factor'])} (a majority)"
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return None if value is None else str(value)
+
+
+async def config_set(
+    call: Call,
+    name: Annotated[
+        Setting, typer.Argument(metavar="NAME", help=" or ".join(Setting), show_default=False)
+    ],
+    value: Annotated[str, typer.Argument(metavar="VALUE", show_default=False)],
+    keyspace: Keyspace = "default",
+) -> None:
+    """Change a setting of a keyspace or of the cluster at runtime.
+
+    Keyspace settings:
+
+    - consistency (one, quorum, all): the default level of requests. Running clients pick up the change.
+    - replication_factor (1 to 7): members are added or removed one at a time; see bus-kv groups list. A keyspace
+      that shares its group moves to a group with the new factor. Requests at quorum wait until a majority of the
+      new factor has the data; to avoid that, set min_copies until the copy is complete.
+    - min_copies: the disks that a request at quorum needs. The default, 0, means a majority of the replication
+      factor. With fewer, a keyspace serves through more failures, but the loss of a minority can lose its writes.
+
+    Cluster settings:
+
+    - heartbeat_interval_s: the interval between a node's heartbeats.
+    - heartbeat_misses_max: a node is declared down after this many missed heartbeats.
+    - heartbeat_good_min: a node is preferred again after this many consecutive heartbeats.
+    - auto_failover (on, off): if off, only bus-kv failover run replaces a primary.
+    - auto_balance (on, off): if off, shards, replicas and primaries move only on request, for a drain, or to meet a
+      replication factor.
+    - split_mb (default 256, 0 disables): a shard is split in half when its keys and values exceed this size.
+    - split_load (default 5000, 0 disables): a shard that exceeds this many operations per second for 30 seconds is
+      split into halves of equal load, unless one key causes most of the load. Automatically split shards merge
+      again below a quarter of both limits.
+    - groups: the number of groups that shards are spread over, each with its own primary. The default, 0, means
+      nodes / replication factor, rounded up.
+
+    Examples:
+
+    - `bus-kv config set consistency one`
+    - `bus-kv config set replication_factor 5 --keyspace default`
+    - `bus-kv config set groups 3`
+    """
+    fields = {"keyspace": keyspace, str(name): _parse_setting(name, value)}
+    settings = await call.admin("config", fields)
+    call.out.document(settings)
+    owner = f"keyspace {keyspace}" if name in _KEYSPACE_SETTINGS else "the cluster"
+    call.out.line(f"{name} of {owner} is {_setting_text(name, settings)}")
+
+
+def _parse_setting(name: Setting, text: str) -> str | float | bool:
+    if name is Setting.CONSISTENCY:
+        if text not in [*Level]:
+            raise typer.BadParameter(f"{text!r} is not a consistency level: use one, quorum or all")
+        return text
+    if name in (Setting.AUTO_FAILOVER, Setting.AUTO_BALANCE):
+        if text not in ("on", "off"):
+            raise typer.BadParameter(f"{text!r} is neither on nor off")
+        return text == "on"
+    if name is Setting.HEARTBEAT_INTERVAL_S:
+        with contextlib.suppress(ValueError):
+            return float(text)
+        raise typer.BadParameter(f"{text!r} is not a number of seconds")
+    if not (text.isascii() and text.isdigit()):
+        raise typer.BadParameter(f"{name} must be a whole number, not {text!r}")
+    return int(text)
+
+
+# ---- shards ----
+
+Force = Annotated[bool, typer.Option("--force", help="delete even if it contains keys")]
+InGroup = Annotated[
+    str | None,
+    typer.Option(metavar="ID", help="group to use, created if it does not exist"),
+]
+
+
+_STEPS = {
+    "split": "split shard {shard}",
+    "group": "create group {group} on {ids}",
+    "shards": "move {ids} from group {from} to {to}",
+    "replica": "move a replica of {group} from {from} to {to}",
+    "primary": "move the primary of {group} from {from} to {to}",
+    "factor": "change the replication factor of {group} from {from} to {to}",
+    "count": "wait for the sizes of the shards of {group}; more steps may follow",
+}
+
+
+async def shards_create(
+    call: Call,
+    shard: ShardId,
+    start: Annotated[
+        str, typer.Option(metavar="KEY", help="start of the range (default: the lowest key)")
+    ] = "",
+    end: Annotated[
+        str | None,
+        typer.Option(metavar="KEY", help="end of the range, exclusive (default: no end)"),
+    ] = None,
+    keyspace: Keyspace = "default",
+    group: InGroup = None,
+) -> None:
+    """Create a shard for a key range that no shard owns.
+
+    To divide an existing shard, use bus-kv shards split. In a hash keyspace, omit --start and --end: the shard
+    takes the unowned hashes. Without --group, the shard joins the group of its left neighbour.
+
+    - `bus-kv shards create s2 --start a --end m`
+    - `bus-kv shards create logs-2 --start 2027 --keyspace logs --group g2`
+    """
+    reply = await call.with_client(
+        lambda db: db.create_shard(shard, start=start, end=end, keyspace=keyspace, group=group),
+    )
+    _print_roles(call, reply)
+
+
+async def shards_split(
+    call: Call,
+    shard: ShardId,
+    at: Annotated[
+        str | None,
+        typer.Option(metavar="KEY", help="first key of the new shard (default: the median key)"),
+    ] = None,
+) -> None:
+    """Split a shard in two. A new shard takes the upper range.
+
+    Only the map changes: both shards stay in the same group, and the lower one keeps its id. A shard of a hash
+    keyspace is always split in the middle.
+
+    - `bus-kv shards split s1`
+    - `bus-kv shards split s1 --at m`
+    """
+
+    async def work(db: Client) -> tuple[dict[str, Any], str]:
+        reply = await db.admin("split", {"shard": shard} | ({} if at is None else {"at": at}))
+        return reply, (await _settings(db, reply["new"]["keyspace"]))["policy"]
+
+    reply, policy = await call.with_client(work)
+    call.out.document(reply)
+    new = reply["new"]
+    first = f"{'hash ' if policy == 'hash' else ''}{bound_text(new['start'], policy)!r}"
+    call.out.line(f"split {shard}: the new shard {new['id']} starts at {first}")
+
+
+async def shards_move(
+    call: Call,
+    shard: ShardOrGroup,
+    group: Annotated[
+        str | None, typer.Option(metavar="ID", help="target group, created if it does not exist")
+    ] = None,
+    source: Annotated[
+        str | None, typer.Option("--from", metavar="NODE", help="source node")
+    ] = None,
+    to: Annotated[
+        str | None, typer.Option(metavar="NODE", help="target node, not yet in the group")
+    ] = None,
+) -> None:
+    """Move a shard to another group, or move a replica of its group to another node.
+
+    With --group, requests for the shard pause briefly. Data is copied only to nodes that do not have it. The
+    balancer leaves the shard in place for ten minutes, or indefinitely if auto_balance is off.
+
+    With --from and --to, the target node copies the group's data and becomes a member. The source node then leaves
+    the group.
+
+    The cluster keeps serving during a move. The command returns when the move is complete. Interrupting the command
+    does not cancel the move; see bus-kv operations list.
+
+    - `bus-kv shards move s2 --group g2`
+    - `bus-kv shards move s1 --from n1 --to n4`
+    """
+    if (bool(group), bool(source), bool(to)) not in ((True, False, False), (False, True, True)):
+        raise typer.BadParameter("specify either --group, or both --from and --to")
+
+    async def work(db: Client) -> dict[str, Any]:
+        if group:
+            return await watched(call, db, db.move_shard(shard, group), group)
+        current = (await with_group(db, shard)).get("group", shard)
+        return await watched(call, db, move(db, shard, source or "", to or ""), current)
+
+    reply = await call.with_client(work)
+    call.out.document(reply)
+    if group:
+        call.out.line(f"shard {shard} is in group {group}, on {', '.join(reply['members'])}")
+    else:
+        call.out.line(f"moved a replica of {whole_group(reply)} from {source} to {to}")
+
+
+async def shards_transfer(
+    call: Call,
+    shard: ShardOrGroup,
+    to: Annotated[str, typer.Option(metavar="NODE", help="the new primary", show_default=False)],
+) -> None:
+    """Make another member the primary of a shard's group. The old primary remains a member.
+
+    - `bus-kv shards transfer s1 --to n2`
+    """
+    reply = await call.admin("transfer", {"shard": shard, "to": to})
+    _print_roles(call, reply)
+
+
+async def failover_run(call: Call, shard: ShardOrGroup) -> None:
+    """Force a failover of a shard's group to another member.
+
+    The old primary leaves the group, rejoins as a learner and becomes a member again. No write acknowledged at
+    quorum is lost. To choose the new primary, use bus-kv shards transfer.
+
+    - `bus-kv failover run s1`
+    - `bus-kv failover run g1 --json`
+    """
+    reply = await call.admin("failover", {"shard": shard})
+    _print_roles(call, reply)
+
+
+def _print_roles(call: Call, shard: dict[str, Any]) -> None:
+    call.out.document(shard)
+    roles = f"members {', '.join(shard['members'])}"
+    if shard["learners"]:
+        roles += f"; learners {', '.join(shard['learners'])}"
+    served = f"{whole_group(shard)} is served by {shard['primary']} under epoch {shard['epoch']}"
+    call.out.line(f"{served}; {roles}")
+
+
+def whole_group(reply: dict[str, Any]) -> str:
+    """Describe the group that a command acted on, including the shard if the user named one."""
+    id, group = reply["id"], reply["group"]
+    return f"group {group}" if id == group else f"group {group} with shard {id}"
+
+
+async def shards_merge(
+    call: Call,
+    left: Annotated[str, typer.Argument(help="the shard that remains", show_default=False)],
+    right: Annotated[str, typer.Argument(help="its right neighbour", show_default=False)],
+) -> None:
+    """Merge two adjacent shards. The left shard keeps its id and takes the keys of the right one.
+
+    If both are in the same group, only the map changes. Otherwise the right shard first moves to the left shard's
+    group. The cluster keeps serving during a merge.
+
+    - `bus-kv shards merge s1 s2`
+    """
+    reply = await call.with_client(lambda db: watched(call, db, merge(db, left, right)))
+    call.out.document(reply["shard"])
+    call.out.line(f"merged shard {right} into {left}")
+
+
+async def shards_delete(call: Call, shard: ShardId, force: Force = False) -> None:
+    """Delete a shard. Requests for its keys fail with NO_SHARD until another shard owns them.
+
+    - `bus-kv shards delete s2`
+    - `bus-kv shards delete s2 --force`
+    """
+    reply = await call.with_client(lambda db: db.delete_shard(shard, force=force))
+    call.out.document(reply)
+    call.out.line(f"deleted shard {shard}{_deleted_keys_text(reply)}")
+
+
+def _deleted_keys_text(reply: dict[str, Any]) -> str:
+    if reply["keys"] is None:
+        return "; it was unavailable, so the number of keys is unknown"
+    return f" and its {reply['keys']:,} key(s)" if reply["keys"] else ""
+
+
+async def shards_rebalance(
+    call: Call,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="only show what would move")] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="wait for all moves to finish")] = False,
+) -> None:
+    """Spread shards, replicas, primaries, data and load evenly over the nodes.
+
+    For each step, the command prints the bytes that change group or node and the bytes that are copied between
+    nodes. With auto_balance on (the default), the cluster rebalances automatically.
+
+    - `bus-kv shards rebalance --dry-run`
+    - `bus-kv shards rebalance --wait`
+    """
+    waits = wait and not dry_run
+    if waits:
+        moves = await call.with_client(lambda db: watched(call, db, rebalance(db)))
+    else:
+        moves = await call.admin("rebalance", {"dry_run": dry_run})
+    call.out.document(moves)
+    if not moves["steps"]:
+        call.out.line("the cluster is balanced: nothing to move")
+    else:
+        steps = moves["steps"]
+        rows = [
+            [i, _step_text(step), step["bytes"], step["copied"]] for i, step in enumerate(steps, 1)
+        ]
+        call.out.table(["step", "action", "bytes", "copied"], rows)
+        state = "done" if waits else "started: see bus-kv operations list"
+        call.out.line(
+            f"{len(steps)} step(s), {moves['copied']:,} bytes to copy; "
+            f"{'nothing was changed' if dry_run else state}"
+        )
+
+
+def _step_text(step: dict[str, Any]) -> str:
+    ids = ids_text(step.get("shards") or step.get("members", []), step.get("count"))
+    return _STEPS[step["kind"]].format(ids=ids, **step)
+
+
+# ---- keyspaces ----
+
+
+class Policy(StrEnum):
+    RANGE = "range"
+    HASH = "hash"
+
+
+async def keyspaces_list(call: Call) -> None:
+    """List the keyspaces.
+
+    - `bus-kv keyspaces list`
+    """
+    map = await call.with_client(lambda db: db.map())
+    keyspaces = [
+        {"keyspace": name, **settings, "shards": [s["id"] for s in map["shards"] if s["keyspace"] == name]}
+        for name, settings in map["keyspaces"].items()
+    ]  # fmt: skip
+    staged = map.get("staged", {})
+    for keyspace in keyspaces:
+        if keyspace["keyspace"] in staged:
+            keyspace["staged"] = staged[keyspace["keyspace"]]
+    call.out.document({"keyspaces": keyspaces})
+    columns = ["keyspace", "policy", "replication_factor", "consistency"]
+    rows = [
+        [*(keyspace[name] for name in columns), len(keyspace["shards"])] for keyspace in keyspaces
+    ]
+    for row in rows:
+        row[0] += f" (staged for {staged[row[0]]['target']})" if row[0] in staged else ""
+    call.out.table([*columns, "shards"], rows)
+
+
+async def keyspaces_create(
+    call: Call,
+    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)],
+    split_at: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KEY", help="boundary between two shards; repeatable"),
+    ] = None,
+    policy: Annotated[
+        Policy, typer.Option(help="range keeps keys in order; hash spreads them evenly")
+    ] = Policy.RANGE,
+    shards: Annotated[
+        int | None, typer.Option(help="initial number of shards of a hash keyspace")
+    ] = None,
+    replication_factor: Annotated[int | None, typer.Option(help="replicas per key")] = None,
+    min_copies: Annotated[
+        int | None, typer.Option(help="disks that quorum needs, if fewer than a majority")
+    ] = None,
+    consistency: Annotated[Level | None, typer.Option(help="default level of requests")] = None,
+    group: InGroup = None,
+) -> None:
+    """Create a keyspace. Its keys are independent of the keys in other keyspaces.
+
+    The shards are spread over all groups (see bus-kv config set groups) unless you specify --group. With --policy
+    hash, keys are distributed evenly over the shards, but scans are not in key order, and a prefix scan reads all
+    keys.
+
+    - `bus-kv keyspaces create logs --consistency one`
+    - `bus-kv keyspaces create people --split-at h --split-at p`
+    - `bus-kv keyspaces create users --policy hash --shards 8`
+    """
+    created = await call.with_client(lambda db: db.create_keyspace(
+            name, split_at=sorted(split_at or []), replication_factor=replication_factor,
+            consistency=consistency and str(consistency), policy=str(policy), shards=shards,
+            group=group, min_copies=min_copies,
+        ),
+    )  # fmt: skip
+    call.out.document(created)
+    call.out.line(f"created keyspace {name} with shards {ids_text(created['shards'])}")
+
+
+async def keyspaces_delete(
+    call: Call,
+    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)],
+    force: Force = False,
+) -> None:
+    """Delete a keyspace and its shards.
+
+    The default keyspace cannot be deleted; delete its shards instead.
+
+    - `bus-kv keyspaces delete logs`
+    - `bus-kv keyspaces delete logs --force`
+    """
+    reply = await call.with_client(lambda db: db.delete_keyspace(name, force=force))
+    call.out.document(reply)
+    call.out.line(f"deleted keyspace {name}{_deleted_keys_text(reply)}")

@@ -1,0 +1,189 @@
+"""The `bus-kv` command line: the command tree and the entry point."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from typer.core import TyperGroup
+
+import bus_kv
+from bus_kv.runtime.process import FAILED, OK
+from bus_kv.tools.cli import (
+    admin,
+    backup,
+    bench,
+    chaos,
+    cluster,
+    data,
+    doctor,
+    dump,
+    load,
+    operations,
+    permissions,
+    query,
+    restart,
+    up,
+    upgrade,
+    watch,
+)
+from bus_kv.tools.cli.command import Call, add_command
+
+if TYPE_CHECKING:
+    from bus_kv.tools.cli.command import Command
+
+app = typer.Typer(
+    name="bus-kv",
+    no_args_is_help=True,
+    pretty_exceptions_enable=False,
+    rich_markup_mode="markdown",
+    context_settings={"help_option_names": ["-h", "--help"]},
+    help="""bus_kv: a distributed key-value database on NATS.
+
+    Start a cluster with `bus-kv up`. Then try `bus-kv put apple fruit` and `bus-kv get apple` in another terminal.
+
+    Exit codes: 0 success, 1 failure (including get of an absent key), 2 usage error, 3 cluster unreachable.
+    """,
+)
+
+
+async def version(call: Call) -> None:
+    """Print the version of bus_kv."""
+    call.out.document({"version": bus_kv.__version__})
+    call.out.line(f"bus-kv {bus_kv.__version__}")
+
+
+def _print_version(is_asked: bool) -> None:
+    if is_asked:
+        print(f"bus-kv {bus_kv.__version__}")
+        raise typer.Exit
+
+
+@app.callback()
+def _options(
+    _: Annotated[
+        bool,
+        typer.Option("--version", callback=_print_version, is_eager=True, help="print the version"),
+    ] = False,
+) -> None:
+    pass
+
+
+class _ListByDefault(TyperGroup):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        is_bare = not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names)
+        return super().parse_args(ctx, ["list", *args] if is_bare else args)
+
+
+class _CreateByDefault(TyperGroup):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        is_named = not args or args[0] in (*self.commands, *ctx.help_option_names)
+        return super().parse_args(ctx, args if is_named else ["create", *args])
+
+
+def _add_group(name: str, help: str, *commands: Command, **settings: Any) -> typer.Typer:
+    """Add a command with subcommands. The function `shards_list` becomes `bus-kv shards list`."""
+    group = typer.Typer(help=help, no_args_is_help=True, **settings)
+    for body in commands:
+        add_command(group, body.__name__.removeprefix(f"{name}_"), body)
+    app.add_typer(group, name=name)
+    return group
+
+
+_COMMANDS: list[Command] = [
+    up.up, data.get, data.put, data.delete, data.incr, data.touch, data.scan, data.batch, load.load,
+    dump.dump, backup.restore, watch.watch, watch.publish,
+    query.sql, query.history, query.oplog, cluster.status, doctor.doctor, doctor.recover,
+    permissions.permissions, bench.bench, chaos.chaos, version,
+]  # fmt: skip
+for _body in _COMMANDS:
+    add_command(app, _body.__name__, _body)
+
+# The demo, the console and the servers parse their own options, including --help.
+_PASS_THROUGH = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
+app.command("demo", context_settings=_PASS_THROUGH)(up.demo)
+app.command("console", context_settings=_PASS_THROUGH)(up.console)
+app.command("top", context_settings=_PASS_THROUGH)(up.top)
+_serve = _add_group("serve", "Run one server process in the foreground.")
+_serve.command("node", context_settings=_PASS_THROUGH)(up.serve_node)
+_serve.command("coordinator", context_settings=_PASS_THROUGH)(up.serve_coordinator)
+
+_add_group(
+    "backup",
+    "Back up the cluster with `bus-kv backup FOLDER` (see `backup create`); list or verify backups.",
+    backup.backup_create,
+    backup.backup_list,
+    backup.backup_verify,
+    cls=_CreateByDefault,
+)
+_add_group("txns", "Inspect transactions.", query.txns_list, query.txns_show)
+_add_group(
+    "shards",
+    "Manage shards.",
+    cluster.shards_list,
+    admin.shards_create,
+    admin.shards_delete,
+    admin.shards_rebalance,
+    admin.shards_transfer,
+    admin.shards_move,
+    admin.shards_split,
+    admin.shards_merge,
+)
+_add_group("groups", "Inspect the replicated logs that hold the shards.", cluster.groups_list)
+_add_group(
+    "nodes",
+    "List, drain, remove and wait for nodes.",
+    cluster.nodes_list,
+    admin.nodes_drain,
+    admin.nodes_undrain,
+    admin.nodes_remove,
+    restart.nodes_wait,
+)
+_add_group(
+    "keyspaces",
+    "Manage keyspaces, which are independent sets of keys.",
+    admin.keyspaces_list,
+    admin.keyspaces_create,
+    admin.keyspaces_delete,
+)
+_add_group(
+    "operations",
+    "Inspect or cancel operations in progress.",
+    operations.operations_list,
+    operations.operations_show,
+    operations.operations_cancel,
+    cls=_ListByDefault,
+)
+_add_group("failover", "Replace the primary of a group.", admin.failover_run)
+_add_group("config", "Show or change settings.", admin.config_get, admin.config_set)
+_add_group(
+    "upgrade",
+    "Follow and finish an upgrade to another release.",
+    upgrade.upgrade_status,
+    upgrade.upgrade_finish,
+)
+_add_group("explain", "Explain a past event step by step.", operations.explain_failover)
+
+
+def main(commands: typer.Typer = app) -> int:
+    """Run the command line. An unexpected exception is printed as one line, without a traceback."""
+    try:
+        commands(prog_name="bus-kv")
+    except BrokenPipeError:
+        # The reader closed the pipe. Redirect stdout, or the flush at exit would fail again.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return FAILED
+    except Exception as error:
+        if isinstance(error, OSError) and error.errno == errno.ENOSPC:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+            print(f"bus-kv: FILE: the output cannot be written: {error.strerror}", file=sys.stderr)
+            return FAILED
+        if os.environ.get("BUS_KV_LOG", "").lower() == "debug":
+            raise
+        reason = " ".join(f"{type(error).__name__}: {error}".split())
+        print(f"bus-kv: INTERNAL: {reason}: set BUS_KV_LOG=debug for details", file=sys.stderr)
+        return FAILED
+    return OK

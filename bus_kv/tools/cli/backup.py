@@ -1,0 +1,303 @@
+"""`bus-kv backup` and `bus-kv restore`. They import bus_kv/tools/backup late, because pyarrow is slow to load."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from bus_kv.errors import BusKVError
+from bus_kv.knobs import Knobs
+from bus_kv.runtime.process import FAILED, OK
+from bus_kv.tools.cli.command import (
+    Call,
+    CommandFailed,
+    UsageError,
+    in_thread,
+    is_confirmed,
+    stop_on_sigterm,
+)
+from bus_kv.tools.cli.data import duration_ms
+from bus_kv.tools.cli.output import ids_text, time_text
+from bus_kv.tools.cli.progress import counting_bar
+
+if TYPE_CHECKING:
+    from bus_kv.client.client import Client
+    from bus_kv.tools.backup.folder import Folder, Manifest
+
+KNOBS = Knobs(client_timeout_s=60.0)
+"""A long timeout, so that a restore survives a failover."""
+RETRY_S = 60.0
+"""With --every, a failed backup is repeated after this time at the latest."""
+
+Location = Annotated[
+    str, typer.Argument(metavar="FOLDER", help="a path, or s3://BUCKET/PREFIX", show_default=False)
+]
+Keyspaces = Annotated[
+    list[str] | None, typer.Option(help="only this keyspace; repeatable", show_default="all")
+]
+At = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TIME", show_default="the newest",
+        help="the last backup up to a time (2026-03-01T14:05Z; local without a zone) or an age (2h), "
+        "or a backup's id",
+    ),
+]  # fmt: skip
+
+
+def _duration(help: str) -> Any:
+    return typer.Option(parser=duration_ms, metavar="DURATION", help=help)
+
+
+@contextmanager
+def opened(location: str) -> Iterator[Folder]:
+    """Open a folder of backups, and report its errors like those of other files."""
+    from bus_kv.tools.backup.folder import BackupError, Damaged, Folder
+
+    try:
+        yield Folder(location)
+    except Damaged as error:
+        advice = "see `bus-kv backup verify`, and choose an intact backup with --at"
+        raise CommandFailed("DAMAGED", f"{error}: {advice}") from None
+    except BackupError as error:
+        raise CommandFailed("FILE", str(error)) from None
+
+
+def moment(text: str | None) -> str | int | None:
+    """Convert --at to a backup's id, or to milliseconds since the Unix epoch."""
+    if text is None or re.fullmatch(r"\d{8}T[\d.]+Z-[0-9a-f]{16}", text):
+        return text
+    try:
+        if re.fullmatch(r"\d+[a-z]+", text):
+            return round(time.time() * 1000) - duration_ms(text)
+        return round(datetime.fromisoformat(text).timestamp() * 1000)
+    except (ValueError, OverflowError, typer.BadParameter):
+        forms = "a time like 2026-03-01T14:05Z, an age like 2h, or an id from `bus-kv backup list`"
+        raise UsageError(f"--at {text!r} is not {forms}") from None
+
+
+async def backup_create(
+    call: Call,
+    location: Location,
+    keyspace: Keyspaces = None,
+    full: Annotated[bool, typer.Option("--full", help="do not build on earlier backups")] = False,
+    every: Annotated[int | None, _duration("repeat at this interval until stopped")] = None,
+    keep: Annotated[int | None, _duration("delete the backups that are older than this")] = None,
+) -> None:
+    """Back up the cluster while it runs. This is also what `bus-kv backup FOLDER` does.
+
+    A backup is one moment of all keyspaces, with no transaction half in it. The first one has all values. Later
+    ones have the changes since, until a new full backup is smaller. Writes pause for a few milliseconds.
+
+    - `bus-kv backup /var/backups/bus_kv`
+    - `bus-kv backup s3://bucket/bus_kv --every 60s --keep 7d`
+    """
+    from bus_kv.tools.backup.folder import BackupError
+
+    if every == 0:
+        raise UsageError("--every must be more than 0")
+    task = stop_on_sigterm()
+    with opened(location) as folder:
+        if every is None:
+            return await _back_up(call, folder, keyspace or [], full, keep)
+        with suppress(asyncio.CancelledError):  # a signal is the normal end
+            while True:
+                started_s, pause_s = time.monotonic(), every / 1000
+                try:
+                    await _back_up(call, folder, keyspace or [], full, keep)
+                    full = False
+                except (BusKVError, BackupError, CommandFailed) as error:
+                    reason = str(getattr(error, "message", error)).removesuffix("; send it again")
+                    call.out.warning(f"this backup has failed, and is tried again: {reason}")
+                    pause_s = min(pause_s, RETRY_S)
+                if task.cancelling():  # the signal arrived just as the backup ended
+                    break
+                await asyncio.sleep(started_s + pause_s - time.monotonic())
+        return None
+
+
+async def _back_up(
+    call: Call, folder: Folder, keyspaces: list[str], full: bool, keep_ms: int | None
+) -> None:
+    from bus_kv.tools.backup.folder import BackupError
+    from bus_kv.tools.backup.history import prune
+    from bus_kv.tools.backup.take import Backup
+
+    async def delete_old() -> None:
+        try:
+            if deleted := await in_thread(lambda: prune(folder, keep_ms)):
+                call.out.note(f"old backups deleted: {deleted:,}")
+        except BackupError as error:
+            call.out.warning(f"no old backup is deleted: {error}")
+
+    async def take(db: Client) -> Manifest:
+        backup = Backup(db, folder, call.out.warning)
+        in_full = await backup.plan(keyspaces, full=full)
+        shards = {s["id"] for s in (await db.map())["shards"] if s["keyspace"] in in_full}
+        keys = sum(s["keys"] or 0 for s in (await db.stats())["shards"] if s["id"] in shards)
+        with counting_bar(call, "rows") as show:
+            return await backup.take(lambda rows: show(rows, keys))
+
+    started_s = time.monotonic()
+    try:
+        manifest = await call.with_client(take, KNOBS)
+    except BackupError:
+        await delete_old()  # the disk may be full
+        raise
+    seconds, fields = time.monotonic() - started_s, described(manifest)
+    call.out.document({**fields, "seconds": round(seconds, 3)})
+    call.out.line(
+        f"backup {manifest.id}: {fields['kind']}, {fields['rows']:,} rows, {fields['bytes']:,} bytes "
+        f"in {seconds:,.1f} s"
+    )
+    await delete_old()
+
+
+def described(manifest: Manifest) -> dict[str, Any]:
+    kinds = {"incremental" if saved.previous else "full" for saved in manifest.keyspaces.values()}
+    return {
+        "id": manifest.id, "time": time_text(manifest.time_ms),
+        "kind": kinds.pop() if len(kinds) == 1 else "mixed", "keyspaces": [*manifest.keyspaces],
+        "rows": sum(file.rows for file in manifest.files),
+        "bytes": sum(file.bytes for file in manifest.files),
+    }  # fmt: skip
+
+
+async def backup_list(
+    call: Call,
+    location: Location,
+    last: Annotated[int, typer.Option(min=1, help="number of backups")] = 20,
+    max_age: Annotated[int | None, _duration("fail if the newest backup is older")] = None,
+) -> int:
+    """List the newest backups in a folder. No cluster is needed.
+
+    The kind is `full`, `incremental`, or `mixed` if it is full for only some of the keyspaces.
+    """
+    from bus_kv.tools.backup.folder import Damaged, time_of
+
+    def describe(folder: Folder, id: str) -> dict[str, Any]:
+        try:
+            return described(folder.manifest(id))
+        except Damaged:
+            return {"id": id, "time": time_text(time_of(id)), "kind": "damaged", "keyspaces": []}
+
+    with opened(location) as folder:
+        ids = await in_thread(folder.require_ids)
+        backups = await in_thread(lambda: [describe(folder, id) for id in ids[-last:]])
+    call.out.document({"backups": backups, "count": len(ids)})
+    call.out.table(
+        ["id", "time", "kind", "rows", "bytes", "keyspaces"],
+        [
+            [b["id"], b["time"], b["kind"], b.get("rows"), b.get("bytes"), ids_text(b["keyspaces"])]
+            for b in backups
+        ],
+    )
+    if len(ids) > last:
+        call.out.note(f"{len(ids):,} backups since {time_text(time_of(ids[0]))}; see --last")
+    age_ms = time.time() * 1000 - time_of(ids[-1])
+    is_damaged = backups[-1]["kind"] == "damaged"
+    if max_age is not None and (is_damaged or abs(age_ms) > max_age):
+        problem = "damaged" if is_damaged else f"{age_ms / 1000:,.0f} s old"
+        call.out.warning(f"the newest backup is {problem}: read the log of `bus-kv backup`")
+        return FAILED
+    return OK
+
+
+async def backup_verify(
+    call: Call,
+    location: Location,
+    at: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", show_default="all", help="only this backup: see restore --at"),
+    ] = None,
+) -> int:
+    """Check every file against its checksum, and build the newest state as a restore would. No cluster is needed.
+
+    Each damaged or missing file is named, and the exit code is then 1.
+    """
+    from bus_kv.tools.backup.state import verify
+
+    with opened(location) as folder, counting_bar(call, "bytes") as show:
+        ids = await in_thread(lambda: [folder.find(moment(at)).id] if at else folder.require_ids())
+        keys, problems, intact = await in_thread(lambda: verify(folder, ids, show))
+    call.out.document(
+        {
+            "backups": len(ids),
+            "newest": ids[-1],
+            "keys": keys,
+            "problems": problems,
+            "intact": intact,
+        }
+    )
+    for problem in problems:
+        call.out.line(problem)
+    if problems:
+        best = f"the newest intact backup is {intact}" if intact else "no backup is intact"
+        call.out.note(f"{best}; if the cluster runs, take a new one with --full")
+        return FAILED
+    call.out.line(f"intact: {len(ids):,} backups; {ids[-1]} has {sum(keys.values()):,} keys")
+    return OK
+
+
+async def restore(
+    call: Call,
+    location: Location,
+    at: At = None,
+    keyspace: Keyspaces = None,
+    name: Annotated[
+        str | None, typer.Option("--as", metavar="NAME", help="another name for the one keyspace")
+    ] = None,
+    replace: Annotated[
+        bool, typer.Option("--replace", help="replace keyspaces that exist, with all their keys")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="do not ask before replacing")] = False,
+) -> None:
+    """Restore keyspaces from a backup into a running cluster of any size.
+
+    The keyspaces are filled in hiding and then appear together. If the command fails, nothing has changed, unless
+    it reports OUTCOME_UNKNOWN. Keys keep their expiry times and get new, higher versions. Keyspaces that are not in
+    the backup stay as they are.
+
+    - `bus-kv restore /var/backups/bus_kv`
+    - `bus-kv restore s3://bucket/bus_kv --at 2h --keyspace orders --as orders-before`
+    - `bus-kv restore s3://bucket/bus_kv --at 2026-03-01T14:05Z --keyspace orders --replace`
+    """
+    from bus_kv.tools.backup.restore import restore
+
+    when = moment(at)
+    with opened(location) as folder:
+        manifest = await in_thread(lambda: folder.find(when))
+        sources = keyspace or [*manifest.keyspaces]
+        if name is not None and len(sources) > 1:
+            raise UsageError(f"--as needs one --keyspace of {ids_text(sources)}")
+        names = {source: source if name is None else name for source in sources}
+        taken = time_text(manifest.time_ms)
+        question = f"Replace all keys of {ids_text([*names.values()])} by those of {taken}?"
+        if replace and not yes and not is_confirmed(question):
+            raise CommandFailed(
+                "NOT_CONFIRMED", "nothing was changed; use --yes to skip the prompt"
+            )
+        stop_on_sigterm()
+        started_s = time.monotonic()
+        with counting_bar(call, "rows") as show:
+            results = await call.with_client(
+                lambda db: restore(db, folder, manifest, names, replace=replace, advance=show),
+                KNOBS,
+            )
+    seconds = time.monotonic() - started_s
+    keyspaces = {target: asdict(result) for target, result in results.items()}
+    call.out.document(
+        {"id": manifest.id, "time": taken, "keyspaces": keyspaces, "seconds": round(seconds, 3)}
+    )
+    for target, result in results.items():
+        expired = f"; {result.expired:,} more have expired since" if result.expired else ""
+        call.out.line(f"keyspace {target}: {result.keys:,} keys{expired}")
+    call.out.line(f"restored backup {manifest.id} in {seconds:,.1f} s")

@@ -1,0 +1,398 @@
+"""Commands that read and write keys: get, put, delete, incr, touch, scan, batch."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import sys
+from contextlib import contextmanager
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from bus_kv.client.queries import pages
+from bus_kv.errors import MalformedRequest, OutcomeUnknown, from_body
+from bus_kv.knobs import OPS_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX
+from bus_kv.protocol.codec import decode_body
+from bus_kv.protocol.requests import OPERATIONS, parse_request_id
+from bus_kv.runtime.process import FAILED, OK
+from bus_kv.tools.cli.command import Call, CommandFailed, file_failure
+from bus_kv.tools.cli.output import show, version_text
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from bus_kv.client.client import Client
+
+_TTL = re.compile(r"(\d+)(ms|s|m|h|d)")
+_UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_REPEAT = "repeat the command with --request-id {} to learn the outcome"
+
+
+class Level(StrEnum):
+    ONE = "one"
+    QUORUM = "quorum"
+    ALL = "all"
+
+
+def duration_ms(text: str) -> int:
+    match = _TTL.fullmatch(text)
+    if match is None:
+        raise typer.BadParameter(f"{text!r} is not a duration like 500ms, 60s, 5m, 2h or 7d")
+    return int(match[1]) * _UNIT_MS[match[2]]
+
+
+def _if_version(text: str) -> dict[str, Any]:
+    """Parse --if-version into request fields, so that "null" differs from an omitted option."""
+    if text == "null":
+        return {"if_version": None}
+    match = re.fullmatch(r"\[?(\d+), ?(\d+)\]?", text)
+    if match is None:
+        raise typer.BadParameter(f"{text!r} is not a version: use EPOCH,SEQ (like 3,42) or null")
+    return {"if_version": [int(match[1]), int(match[2])]}
+
+
+Key = Annotated[str, typer.Argument(help="1 byte to 4 KiB", show_default=False)]
+Ttl = Annotated[
+    Any,
+    typer.Option(parser=duration_ms, metavar="DURATION", help="TTL: 500ms, 60s, 5m, 2h, 7d"),
+]
+TtlMs = Annotated[int | None, typer.Option(min=1, help="TTL in milliseconds")]
+Keyspace = Annotated[str, typer.Option(help="keyspace name")]
+Consistency = Annotated[
+    Level | None, typer.Option(help="consistency level (default: the keyspace's setting)")
+]
+IfVersion = Annotated[
+    Any,
+    typer.Option(
+        parser=_if_version, metavar="EPOCH,SEQ",
+        help="require this version; null requires the key to be absent",
+    ),
+]  # fmt: skip
+RequestId = Annotated[
+    str | None,
+    typer.Option(metavar="CLIENT:N", help="a repeat with the same id is not executed twice"),
+]
+
+
+async def get(
+    call: Call, key: Key, keyspace: Keyspace = "default", consistency: Consistency = None
+) -> int:
+    """Print the value of a key. Exits with 1 if the key is absent.
+
+    The value is written to stdout unchanged. A newline is added only on a terminal.
+
+    - `bus-kv get apple`
+    - `bus-kv get photo > photo.png`
+    - `bus-kv get apple --json`
+    """
+    reply = await call.with_client(lambda db: db.call("get", _fields(key, keyspace, consistency)))
+    if call.out.as_json:
+        call.out.document(reply)
+    elif reply["found"]:
+        sys.stdout.buffer.write(reply["value"] + (b"\n" if sys.stdout.isatty() else b""))
+        sys.stdout.buffer.flush()
+    else:
+        call.out.note(f"bus-kv: key {show(os.fsencode(key))} is absent")
+    return OK if reply["found"] else FAILED
+
+
+async def put(
+    call: Call,
+    key: Key,
+    value: Annotated[str, typer.Argument(help="'-' reads from stdin", show_default=False)],
+    ttl: Ttl = None,
+    ttl_ms: TtlMs = None,
+    if_absent: Annotated[bool, typer.Option("--if-absent", help="require an absent key")] = False,
+    if_version: IfVersion = None,
+    keyspace: Keyspace = "default",
+    consistency: Consistency = None,
+    request_id: RequestId = None,
+) -> None:
+    """Write a key. The write is on disk when the command returns.
+
+    Put two dashes before a value that starts with a dash: `bus-kv put apple -- -5`.
+
+    - `bus-kv put apple fruit`
+    - `bus-kv put photo - < photo.png`
+    - `bus-kv put lock me --if-absent --ttl 60s`
+    """
+    if if_absent and if_version is not None:
+        raise typer.BadParameter("--if-absent and --if-version cannot be combined")
+    content = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
+    fields = _fields(key, keyspace, consistency) | (if_version or {})
+    fields |= _given(value=content, if_absent=if_absent or None, ttl_ms=_ttl_ms(ttl, ttl_ms))
+    reply = await _write(call, "put", fields, request_id)
+    _print_receipt(call, "replaced" if reply["found"] else "created", reply)
+
+
+async def delete(
+    call: Call,
+    key: Key,
+    if_version: IfVersion = None,
+    keyspace: Keyspace = "default",
+    consistency: Consistency = None,
+    request_id: RequestId = None,
+) -> None:
+    """Delete a key. Deleting an absent key is not an error.
+
+    - `bus-kv delete apple`
+    - `bus-kv delete apple --if-version 3,42`
+    """
+    fields = _fields(key, keyspace, consistency) | (if_version or {})
+    reply = await _write(call, "delete", fields, request_id)
+    _print_receipt(call, "deleted" if reply["found"] else "was absent", reply)
+
+
+async def incr(
+    call: Call,
+    key: Key,
+    by: Annotated[int, typer.Option(help="amount to add; negative to subtract")] = 1,
+    ttl: Ttl = None,
+    ttl_ms: TtlMs = None,
+    keyspace: Keyspace = "default",
+    consistency: Consistency = None,
+    request_id: RequestId = None,
+) -> None:
+    """Add to a counter and print its new value. An absent key counts as 0.
+
+    The TTL applies only if this command creates the counter.
+
+    - `bus-kv incr visits`
+    - `bus-kv incr stock --by -5`
+    - `bus-kv incr calls/alice --ttl 60s`
+    """
+    fields = _fields(key, keyspace, consistency) | {"by": str(by)}
+    fields |= _given(ttl_ms=_ttl_ms(ttl, ttl_ms))
+    reply = await _write(call, "incr", fields, request_id)
+    call.out.document(reply)
+    call.out.line(reply["value"].decode())
+
+
+async def touch(
+    call: Call,
+    key: Key,
+    ttl: Ttl = None,
+    ttl_ms: TtlMs = None,
+    if_version: IfVersion = None,
+    keyspace: Keyspace = "default",
+    consistency: Consistency = None,
+    request_id: RequestId = None,
+) -> int:
+    """Set the TTL of a key, or remove it if no TTL is given. Exits with 1 if the key is absent.
+
+    - `bus-kv touch session/42 --ttl 30m`
+    - `bus-kv touch session/42`
+    """
+    fields = _fields(key, keyspace, consistency) | {"ttl_ms": _ttl_ms(ttl, ttl_ms)}
+    fields |= if_version or {}
+    reply = await _write(call, "touch", fields, request_id)
+    _print_receipt(call, "touched" if reply["found"] else "is absent", reply)
+    return OK if reply["found"] else FAILED
+
+
+async def scan(
+    call: Call,
+    start: Annotated[str | None, typer.Option(help="start of the range, inclusive")] = None,
+    end: Annotated[str | None, typer.Option(help="end of the range, exclusive")] = None,
+    prefix: Annotated[str | None, typer.Option(help="only keys with this prefix")] = None,
+    limit: Annotated[int, typer.Option(min=1, help="maximum items")] = SCAN_LIMIT_DEFAULT,
+    reverse: Annotated[bool, typer.Option("--reverse", help="in descending order")] = False,
+    keys_only: Annotated[bool, typer.Option("--keys-only", help="omit the values")] = False,
+    cursor: Annotated[
+        str | None, typer.Option(help="resume an earlier scan with the same options")
+    ] = None,
+    keyspace: Keyspace = "default",
+    consistency: Consistency = None,
+) -> None:
+    """List keys in order: all keys, a range, or the keys with a prefix.
+
+    A hash keyspace returns its keys in hash order. `bus-kv load` reads the output of --json.
+
+    - `bus-kv scan --prefix user/ --limit 20`
+    - `bus-kv scan --start a --end m --reverse --keys-only`
+    """
+    fields = _given(
+        keyspace=keyspace, reverse=reverse, keys_only=keys_only, consistency=consistency,
+        cursor=cursor,
+    )  # fmt: skip
+    bounds = _given(start=start, end=end, prefix=prefix)
+    fields |= {name: os.fsencode(text) for name, text in bounds.items()}
+    items, cursor = await call.with_client(lambda db: up_to(limit, db, "scan", fields, "items"))
+    call.out.document({"items": items, "cursor": cursor})
+    columns = ["key"] if keys_only else ["key", "value"]
+    rows = ([*map(item.get, columns), version_text(item["version"])] for item in items)
+    call.out.table([*columns, "version"], rows)
+    if cursor is not None:
+        call.out.note(f"more results: increase --limit, or add --cursor {cursor}")
+
+
+async def up_to(
+    limit: int, db: Client, verb: str, fields: dict[str, Any], items: str
+) -> tuple[list[dict[str, Any]], str | None]:
+    """Fetch up to `limit` items of a paginated verb. Return them with the next cursor, which is None at the end."""
+    found: list[dict[str, Any]] = []
+    cursor: str | None = None
+    async for page in pages(db.call, verb, fields, items, limit, SCAN_LIMIT_MAX):
+        found += page[items]
+        cursor = page["cursor"]
+    return found, cursor
+
+
+def _ttl_ms(ttl: int | None, ttl_ms: int | None) -> int | None:
+    if ttl is not None and ttl_ms is not None:
+        raise typer.BadParameter("--ttl and --ttl-ms cannot be combined")
+    return ttl_ms if ttl is None else ttl
+
+
+def _given(**fields: Any) -> dict[str, Any]:
+    """Return the fields without the omitted options, which are None."""
+    return {name: field for name, field in fields.items() if field is not None}
+
+
+def _fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, Any]:
+    return _given(key=os.fsencode(key), keyspace=keyspace, consistency=consistency)
+
+
+async def _write(
+    call: Call, verb: str, fields: dict[str, Any], request_id: str | None
+) -> dict[str, Any]:
+    with _repeatable(request_id) as id:
+        return await call.with_client(lambda db: db.call(verb, fields | {"request_id": id}))
+
+
+@contextmanager
+def _repeatable(request_id: str | None) -> Iterator[str]:
+    """Yield the id of a command's write, and name it in each failure that leaves the outcome open."""
+    id = request_id or f"{secrets.token_hex(8)}:1"
+    try:
+        yield id
+    except OutcomeUnknown as error:
+        raise error.advising(_REPEAT.format(id)) from None
+    except CommandFailed as error:  # no node has replied
+        advice = f"a node that hangs may still execute it, so {_REPEAT.format(id)}"
+        raise CommandFailed(error.code, f"{error}; {advice}", error.exit_code) from None
+
+
+def _print_receipt(call: Call, word: str, reply: dict[str, Any]) -> None:
+    call.out.document(reply)
+    version = version_text(reply["version"])
+    at = "" if version is None else f" at version {version} of shard {reply['shard']}"
+    call.out.line(f"{word}{at}")
+
+
+# ---- batch ----
+
+_BATCH_OPERATIONS_MAX = 1000
+_BATCH_BYTES_MAX = 256 * 1024
+"""A size that fits in one message even with half the default max_payload."""
+
+
+async def batch(
+    call: Call,
+    file: Annotated[str, typer.Argument(help="'-' reads stdin", show_default=False)],
+    atomic: Annotated[
+        bool, typer.Option("--atomic", help="all or nothing; the batch must fit in one message")
+    ] = False,
+    keyspace: Keyspace = "default",
+    consistency: Consistency = None,
+    request_id: RequestId = None,
+) -> int:
+    """Execute the operations in a file, in order. Exits with 1 if any of them fails.
+
+    The file contains one JSON object per line, or one JSON list. The operations are:
+
+    - {"op":"get","key":"a"}
+    - {"op":"put","key":"a","value":"1"}, optionally with if_absent and ttl_ms
+    - {"op":"delete","key":"a"}
+    - {"op":"touch","key":"a","ttl_ms":60000}
+    - {"op":"incr","key":"a","by":1}, optionally with ttl_ms
+
+    All writes accept if_version; null requires the key to be absent. Use key_b64 and value_b64 for base64.
+    A long file is sent in several requests, which take the numbers from that of --request-id on.
+
+    - `bus-kv batch operations.jsonl`
+    - `bus-kv batch - --atomic < operations.json`
+    """
+    operations = _read_operations(file)
+    shared = _given(keyspace=keyspace, atomic=atomic, consistency=consistency)
+    with _repeatable(request_id) as id:
+        results = await call.with_client(lambda db: _send_batches(db, operations, shared, id))
+    for result in results:
+        if "code" in result and isinstance(failure := from_body(result), OutcomeUnknown):
+            result["message"] = failure.advising(_REPEAT.format(id)).message
+    call.out.document({"results": results})
+    call.out.table(["op", "key", "result", "version"], map(_batch_row, operations, results))
+    return FAILED if any("code" in result for result in results) else OK
+
+
+async def _send_batches(
+    db: Client, operations: list[dict[str, Any]], shared: dict[str, Any], request_id: str
+) -> list[dict[str, Any]]:
+    """Send the requests under consecutive ids, so that a repeated command sends the same ones."""
+    client, first = parse_request_id(request_id)
+    results: list[dict[str, Any]] = []
+    for number, ops in enumerate(_batches(operations, atomic=shared["atomic"]), first):
+        fields = {**shared, "ops": ops, "request_id": f"{client}:{number}"}
+        results += (await db.call("batch", fields))["results"]
+    return results
+
+
+def _batch_row(operation: dict[str, Any], result: dict[str, Any]) -> list[Any]:
+    op, key = operation["op"], operation["key"]
+    if "code" in result:
+        return [op, key, f"{result['code']}: {result['message']}", None]
+    words = {
+        "put": ("created", "replaced"), "delete": ("was absent", "deleted"),
+        "touch": ("is absent", "touched"),
+    }  # fmt: skip
+    outcome = words[op][result["found"]] if op in words else result.get("value", "is absent")
+    return [op, key, outcome, version_text(result.get("version"))]
+
+
+def _read_operations(file: str) -> list[dict[str, Any]]:
+    """Read JSON lines or one JSON list. Only op and key are checked here; the node checks the other fields."""
+    try:
+        text = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
+    except OSError as error:
+        raise file_failure(f"cannot read {file}", error) from None
+    operations: list[Any] = []
+    if text.lstrip().startswith(b"["):
+        operations += decode_body(b'{"ops":' + text.strip() + b"}")[1]["ops"]
+    else:
+        for number, line in enumerate(text.splitlines(), start=1):
+            try:
+                if line.strip():
+                    operations.append(decode_body(line.strip())[1])
+            except MalformedRequest as error:
+                raise MalformedRequest(f"line {number}: {error.message}") from None
+    if not operations:
+        raise MalformedRequest("the file contains no operations")
+    for number, operation in enumerate(operations, start=1):
+        if not isinstance(operation, dict) or "op" not in operation or "key" not in operation:
+            raise MalformedRequest(f"operation {number} must be an object with op and key")
+        if operation["op"] not in OPERATIONS:
+            raise MalformedRequest(f"operation {number}: op must be one of {', '.join(OPERATIONS)}")
+    return operations
+
+
+def _batches(operations: list[dict[str, Any]], *, atomic: bool) -> Iterator[list[dict[str, Any]]]:
+    """Split operations into requests. An atomic batch is never split."""
+    if atomic:
+        if len(operations) > OPS_MAX:
+            raise MalformedRequest(f"an atomic batch is limited to {OPS_MAX} operations")
+        yield operations
+        return
+    ops: list[dict[str, Any]] = []
+    size_bytes = 0
+    for operation in operations:
+        size = 64 + len(operation["key"]) + len(operation.get("value") or b"")
+        if ops and (len(ops) == _BATCH_OPERATIONS_MAX or size_bytes + size > _BATCH_BYTES_MAX):
+            yield ops
+            ops, size_bytes = [], 0
+        ops.append(operation)
+        size_bytes += size
+    yield ops

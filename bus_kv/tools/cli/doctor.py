@@ -1,0 +1,360 @@
+"""Diagnosis and repair: `bus-kv doctor` and `bus-kv recover`."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from bus_kv.client.admin import staged_in
+from bus_kv.client.calls import NoCoordinator
+from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
+from bus_kv.runtime.process import FAILED, OK
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, is_confirmed
+from bus_kv.tools.cli.output import ids_text, time_text
+from bus_kv.tools.cli.upgrade import summary_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from bus_kv.client.client import Client
+    from bus_kv.client.results import StagedKeyspace
+
+COORDINATOR_WAIT_S = 3.0
+"""Timeout for coordinator requests. A standby coordinator never replies."""
+_RESTORE_FLOOR = "to require a majority again: bus-kv config set min_copies 0 --keyspace NAME"
+_REACH_FLOOR = (
+    "start the missing nodes, or add one; to accept fewer copies: "
+    "bus-kv config set min_copies 1 --keyspace NAME"
+)
+_QUESTION = (
+    "Restore the newest shard map stored on the nodes? Do this only if JetStream has lost the "
+    "map, and start as many nodes as possible first."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    check: str
+    ok: bool
+    found: str
+    advice: str | None = None
+
+
+async def doctor(
+    call: Call,
+    restore_map: Annotated[
+        bool,
+        typer.Option("--restore-map", help="restore the shard map from the nodes"),
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="skip the confirmation prompt")] = False,
+) -> int:
+    """Check the cluster and suggest a fix for each problem. Exits with 1 if there is a problem.
+
+    If JetStream has lost the shard map or holds an outdated one, the nodes keep serving, but the map cannot be
+    changed. --restore-map restores the newest map stored on any node. nodes/TROUBLE.md explains every line.
+
+    - `bus-kv doctor`
+    - `bus-kv doctor --restore-map`
+    """
+    if restore_map:
+        if not yes and not is_confirmed(_QUESTION):
+            raise CommandFailed(
+                "NOT_CONFIRMED", "nothing was changed; use --yes to skip the prompt"
+            )
+        reply = await call.admin("restore", {})
+        call.out.document(reply)
+        call.out.line(f"restored: map version {reply['map_version']} is in effect")
+        return OK
+    findings = await call.with_client(_examine)
+    call.out.document({"checks": findings})
+    rows = [[f.check, "ok" if f.ok else "PROBLEM", f.found, f.advice] for f in findings]
+    call.out.table(["check", "result", "found", "advice"], rows)
+    return OK if all(finding.ok for finding in findings) else FAILED
+
+
+async def _examine(db: Client) -> list[Finding]:
+    health, stats, map = await db.health(), await db.stats(), await db.map()
+    return [
+        _nodes(stats),
+        *await _coordinator(db),
+        await _serving(db, health, map),
+        *[Finding("copies", True, text, _RESTORE_FLOOR) for text in health.get("warnings", ())],
+        *_keyspaces(map),
+        _members(stats, health["serving"]),
+        _zones(stats),
+        *_payload(health),
+        *_moves(map),
+        *[_staged(keyspace) for keyspace in staged_in(map)],
+    ]
+
+
+def _payload(health: dict[str, Any]) -> list[Finding]:
+    found = "; ".join([text for text in health["reasons"] if text.startswith("max_payload")])
+    advice = "give all NATS servers, accounts and users the same max_payload"
+    return [Finding("payload", False, found, advice)] if found else []
+
+
+def _nodes(stats: dict[str, Any]) -> Finding:
+    troubles = [f"{node['id']} {node['trouble']}" for node in stats["nodes"] if node["trouble"]]
+    drains = [n for n in stats["nodes"] if n["state"] in ("draining", "drained")]
+    others = "".join([f", {node['id']} is {node['state']}" for node in drains])
+    found = f"{stats['healthy_nodes']} of {stats['total_nodes']} are up{others}"
+    if not troubles:
+        return Finding("nodes", True, found)
+    advice = "start stopped nodes (bus-kv serve node), free up full disks, synchronize clocks"
+    if any("forbidden" in trouble for trouble in troubles):
+        advice = (
+            "give the nodes the rights of bus-kv permissions, and callers an inbox that these allow"
+        )
+    return Finding("nodes", False, f"{found}; {', '.join(troubles)}", advice)
+
+
+async def _coordinator(db: Client) -> list[Finding]:
+    try:
+        async with asyncio.timeout(COORDINATOR_WAIT_S):
+            reply = await db.admin("check", {})
+            releases = await _releases(db) if not reply["is_behind"] else []
+    except (NoCoordinator, OutcomeUnknown, TimeoutError):
+        advice = "run bus-kv serve coordinator; if one is running, check JetStream"
+        found = "none is active: reads and writes continue, but failover does not work"
+        return [Finding("coordinator", False, found, advice)]
+    except BusKVError as error:
+        advice = "check again shortly" if error.retriable else "connect as the operator user"
+        return [Finding("coordinator", False, error.message, advice)]
+    active = Finding("coordinator", True, "one is active")
+    version = f"version {reply['map_version']}"
+    if failure := reply.get("store_failure"):
+        advice = "check JetStream and the quota of its account"
+        found = f"the store fails, so failover does not work: {failure}"
+        return [active, Finding("map", False, found, advice)]
+    if not reply["is_behind"]:
+        return [active, Finding("map", True, version), *releases, *_recovered(reply["recovered"])]
+    found = f"the store has {version}, but nodes have a newer one"
+    return [active, Finding("map", False, found, "bus-kv doctor --restore-map")]
+
+
+async def _releases(db: Client) -> list[Finding]:
+    try:
+        is_mixed, found, advice = summary_of(await db.admin("upgrade", {}))
+    except ShardUnavailable:
+        return []  # there is no map yet
+    return [Finding("releases", not is_mixed, found, advice)]
+
+
+def _recovered(groups: dict[str, int]) -> list[Finding]:
+    """Report the groups that `bus-kv recover` restarted from a single replica."""
+    if not groups:
+        return []
+    names = ", ".join([f"{id} in epoch {epoch}" for id, epoch in sorted(groups.items())])
+    advice = "if a lost disk returns, list its extra writes with bus-kv oplog --outcome rolled_back"
+    return [Finding("recovered", True, f"forced recovery from one replica: {names}", advice)]
+
+
+async def _serving(db: Client, health: dict[str, Any], map: dict[str, Any]) -> Finding:
+    if health["serving"]:
+        return Finding("service", True, "every shard is served")
+    found = "; ".join(health["reasons"])
+    try:
+        async with asyncio.timeout(COORDINATOR_WAIT_S):
+            plan = await db.admin("recover", {})
+    except (BusKVError, TimeoutError):
+        return Finding("service", False, found, "check again shortly")
+    if not plan["lost"] and health.get("below_floor"):
+        return Finding("service", False, found, _REACH_FLOOR)
+    if not plan["lost"]:
+        return Finding("service", False, found, "the cluster is recovering: check again shortly")
+    steps = ["`bus-kv recover`"] if any(group["copies"] for group in plan["groups"]) else []
+    steps += _steps_to_restore(plan, map)
+    names = ", ".join([*plan["lost"], *plan.get("unasked", ())])
+    advice = f"start {names} with the existing data; if it is permanently lost, run "
+    return Finding("service", False, found, advice + ", then ".join(steps))
+
+
+def _steps_to_restore(plan: dict[str, Any], map: dict[str, Any]) -> list[str]:
+    """Return the commands that bring back the groups of which no replica is left. They spare other keyspaces."""
+    gone = [group["group"] for group in plan["groups"] if group["lost"] and not group["copies"]]
+    keyspaces = {shard["keyspace"] for shard in map["shards"] if shard["group"] in gone}
+    options = "".join(
+        [f" --keyspace {name}" for name in sorted(keyspaces - {*map.get("staged", ())})]
+    )
+    restore = [f"`bus-kv restore FOLDER --replace{options}`"] if options else []
+    return [*[f"`bus-kv shards delete {id} --force`" for id in gone], *restore]
+
+
+def _keyspaces(map: dict[str, Any]) -> list[Finding]:
+    """Report the keys that have no owner. An operator may leave a gap on purpose, so that is only a note."""
+    shards: dict[str, list[dict[str, Any]]] = {name: [] for name in map["keyspaces"]}
+    for shard in map["shards"]:
+        shards[shard["keyspace"]].append(shard)
+    findings = []
+    if empty := [name for name, own in shards.items() if not own]:
+        found = f"without a shard, so every request gets NO_SHARD: {ids_text(empty)}"
+        advice = (
+            f"`bus-kv shards create ID --keyspace {empty[0]}` starts it empty; "
+            f"`bus-kv restore FOLDER --replace --keyspace {empty[0]}` fills it from a backup"
+        )
+        findings.append(Finding("keyspaces", False, found, advice))
+    if partial := [name for name, own in shards.items() if own and _has_gap(own)]:
+        found = f"with key ranges that no shard owns: {ids_text(partial)}"
+        advice = "these keys get NO_SHARD: see bus-kv shards list and bus-kv shards create"
+        findings.append(Finding("keyspaces", True, found, advice))
+    return findings
+
+
+def _has_gap(shards: list[dict[str, Any]]) -> bool:
+    """`shards` are those of one keyspace, in key order."""
+    return [b"", *[s["end"] for s in shards]] != [*[s["start"] for s in shards], None]
+
+
+def _members(stats: dict[str, Any], is_serving: bool) -> Finding:
+    short = [group for group in stats["groups"] if group["under_replicated"]]
+    if not short:
+        return Finding("members", True, "every group is fully replicated")
+    names = ", ".join(group["id"] for group in short[:10])
+    found = f"{len(short)} of {stats['total_groups']} groups are under-replicated: {names}"
+    advice = "members are added automatically if enough nodes are up: see bus-kv groups list"
+    if not is_serving:
+        advice = "a group that has stopped gets no members: follow the advice for service first"
+    return Finding("members", False, found, advice)
+
+
+def _moves(map: dict[str, Any]) -> list[Finding]:
+    moving = [shard["id"] for shard in map["shards"] if "to" in shard]
+    found = f"moving to another group: {ids_text(moving)}"
+    advice = "a move needs a coordinator and both groups: see bus-kv operations list"
+    return [Finding("moves", True, found, advice)] if moving else []
+
+
+def _staged(keyspace: StagedKeyspace) -> Finding:
+    """Report a staged keyspace. Only the operator knows whether its restore is still running."""
+    if keyspace.is_revealing:
+        found = f"{keyspace.name} is becoming {keyspace.target}, whose requests wait"
+        advice = "this needs a coordinator and the groups of both keyspaces: check again shortly"
+        return Finding("restore", False, found, advice)
+    found = f"{keyspace.name} was staged for {keyspace.target} {keyspace.age_s // 60:,.0f} min ago"
+    advice = f"if no restore is running: bus-kv keyspaces delete {keyspace.name} --force"
+    return Finding("restore", True, found, advice)
+
+
+def _zones(stats: dict[str, Any]) -> Finding:
+    """Check for replicas that share a zone although a node in an unused zone is available."""
+    zones = {node["id"]: node["zone"] for node in stats["nodes"]}
+    available = {n["zone"] for n in stats["nodes"] if n["state"] == "up" and not n["trouble"]} - {
+        None
+    }
+    sharing: list[str] = []
+    for group in stats["groups"]:
+        members = [r["node"] for r in group["replicas"] if r["role"] != "learner"]
+        used = [zone for node in members if (zone := zones.get(node))]
+        if len({*used}) < len(used) and available - {*used}:
+            sharing.append(group["id"])
+    if not sharing:
+        return Finding("zones", True, "replicas span as many zones as possible")
+    names = ", ".join(sharing[:10])
+    found = f"replicas share a zone in {len(sharing)} of {stats['total_groups']} groups: {names}"
+    advice = "the balancer fixes this; if auto_balance is off, run bus-kv shards rebalance"
+    return Finding("zones", False, found, advice)
+
+
+# ---- recover ----
+
+
+async def recover(
+    call: Call,
+    plan: Annotated[
+        str | None, typer.Option(metavar="ID", help="execute this plan without confirmation")
+    ] = None,
+    lost: Annotated[
+        str | None, typer.Option(metavar="NODES", help="nodes whose disks are lost, like n2,n3")
+    ] = None,
+) -> None:
+    """Restart groups from their best remaining replica after permanent disk loss.
+
+    A group stops when it loses too many members. If you can start those nodes with their existing data, do that
+    instead: it loses nothing. This command abandons their disks. It shows the best replica of each group and the
+    writes that may be missing, and asks for confirmation. If a lost disk returns later, bus-kv oplog --outcome
+    rolled_back lists the writes that only this disk had. A group without a usable replica needs bus-kv restore.
+
+    - `bus-kv recover`
+    - `bus-kv recover --plan 7f3a01bc --lost n2,n3`
+    """
+    if (plan is None) != (lost is None):
+        raise UsageError("use --plan together with --lost, as bus-kv recover prints them")
+    if plan is None or lost is None:
+        found = await call.admin("recover", {})
+        if call.out.as_json:
+            call.out.document(found)
+            return
+        if not found["groups"]:
+            call.out.line("nothing to recover: no group is blocked by a lost disk")
+            return
+        plan, names = found["plan"], found["lost"]
+        _print_plan(call, found, await call.with_client(lambda db: db.map()))
+        if not any(group["copies"] for group in found["groups"]):
+            raise CommandFailed(
+                "PRECONDITION_FAILED", "no group can be recovered; nothing was changed"
+            )
+        call.out.line("To recover the groups that have a replica in a script, use:")
+        call.out.line(f"bus-kv recover --plan {plan} --lost {','.join(names)}")
+        if not is_confirmed(
+            f"Discard the writes stored only on {', '.join(names)}, and continue from these replicas?"
+        ):
+            raise CommandFailed("NOT_CONFIRMED", "nothing was changed")
+    else:
+        names = lost.split(",")
+    reply = await call.admin("recover", {"plan": plan, "lost": names})
+    call.out.document(reply)
+    for group in reply["recovered"]:
+        epoch, seq = group["last"]
+        call.out.line(
+            f"recovered group {group['group']} from node {group['node']} at ({epoch}, {seq})"
+        )
+    call.out.line("requests at quorum wait until a majority has a copy again: see bus-kv status")
+    if reply["left"]:
+        call.out.line(f"not recovered: {', '.join(reply['left'])}; run bus-kv recover again")
+
+
+def _print_plan(call: Call, found: dict[str, Any], map: dict[str, Any]) -> None:
+    rows = [
+        [
+            s["group"],
+            ids_text(s["shards"]),
+            *_best(s["copies"]),
+            _missing(s["heard"], s["missing"]),
+            ", ".join(s["lost"]),
+        ]
+        for s in found["groups"]
+    ]
+    columns = ["group", "shards", "best replica", "log end", "written", "missing", "lost disks"]
+    call.out.table(columns, rows)
+    call.out.line()
+    call.out.line("If one of these disks still exists, start its node instead.")
+    if unasked := found.get("unasked"):
+        call.out.line(
+            f"Nodes that are down may have a better replica: start {', '.join(unasked)} first."
+        )
+    if steps := _steps_to_restore(found, map):
+        call.out.line(
+            "A group without a usable replica can only come back from a backup. Save the data directories and run:"
+        )
+        for step in steps:
+            call.out.line(step.strip("`"))
+
+
+def _best(copies: Sequence[dict[str, Any]]) -> list[str]:
+    if not copies:
+        return ["none usable", "-", "-"]
+    best = copies[0]
+    caveat = "" if best["is_whole"] else " (may lack keys that were overwritten later)"
+    epoch, seq = best["last"]
+    return [best["node"] + caveat, f"({epoch}, {seq})", time_text(best["time_ms"])]
+
+
+def _missing(heard: dict[str, Any] | None, count: int | None) -> str:
+    if heard is None or count is None:
+        return "unknown"
+    when = f"{time_text(heard['time_ms'])}, when {heard['node']} last reported"
+    return f"{count:,} operations up to {when}" if count else f"nothing up to {when}"

@@ -1,0 +1,200 @@
+"""`bus-kv dump`, and the keyspaces that `bus-kv load` creates for a dump."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections import Counter
+from collections.abc import AsyncIterable, AsyncIterator, Iterator
+from functools import partial
+from pathlib import Path
+from time import perf_counter
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bus_kv.client.admin import min_copies_for, visible_keyspaces
+from bus_kv.client.queries import pages
+from bus_kv.errors import Forbidden, KeyspaceUnknown, PreconditionFailed
+from bus_kv.knobs import SCAN_LIMIT_MAX, Knobs
+from bus_kv.protocol.shard_map import Keyspace
+from bus_kv.tools.cli import backup
+from bus_kv.tools.cli.command import Call, UsageError, file_failure, in_thread, stop_on_sigterm
+from bus_kv.tools.cli.progress import counting_bar
+from bus_kv.tools.load.dump import Contents, DumpRow, DumpWriter, Settings, whole_file
+from bus_kv.tools.load.rows import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX
+
+if TYPE_CHECKING:
+    from bus_kv.client.client import Client
+
+KNOBS = Knobs(client_timeout_s=60.0)
+"""A long timeout, so that a dump or a load survives a failover or a pause of the cluster."""
+
+
+async def dump(
+    call: Call,
+    output: Annotated[
+        Path | None,
+        typer.Option("--output", "-o", help="file to write", show_default="stdout"),
+    ] = None,
+    keyspace: Annotated[
+        list[str] | None, typer.Option(help="only this keyspace; repeatable", show_default="all")
+    ] = None,
+    source: Annotated[
+        str | None, typer.Option("--from", metavar="FOLDER", help="read a backup, not the cluster")
+    ] = None,
+    at: backup.At = None,
+) -> None:
+    """Write all keys as JSON lines, with their values, expiry times and keyspaces. `bus-kv load` reads them back.
+
+    A dump reads by scans, so it is not one moment. A key that is not written meanwhile appears exactly once. A write
+    during the dump may or may not appear, and a transaction may appear in part. History is not included. A dump of
+    a backup (--from) is one moment, and needs no cluster.
+
+    --output replaces the file only when the dump is complete. `bus-kv load` recognizes a dump that was cut off.
+
+    - `bus-kv dump --output all.jsonl`
+    - `bus-kv dump --keyspace orders | gzip > orders.jsonl.gz`
+    - `bus-kv dump --nats nats://old:4222 | bus-kv load - --nats nats://new:4222`
+    """
+    if at is not None and source is None:
+        raise UsageError("--at chooses a backup, so it needs --from")
+    stop_on_sigterm()
+    started_s = perf_counter()
+    with _opened(output) as writer:
+
+        async def from_cluster(db: Client) -> None:
+            contents = await _contents(db, keyspace)
+            await write_dump(call, writer, contents, _scanned(db, [*contents.keyspaces]))
+
+        if source is None:
+            await call.with_client(from_cluster, KNOBS)
+        else:
+            await _from_backup(call, writer, source, at, keyspace or [])
+    rows, seconds = writer.rows, perf_counter() - started_s
+    if output is not None:
+        call.out.document({"file": str(output), "rows": rows, "seconds": round(seconds, 3)})
+    call.out.note(f"dumped {rows:,} rows in {seconds:,.1f} s, {rows / seconds:,.0f} rows/s")
+
+
+@contextlib.contextmanager
+def _opened(output: Path | None) -> Iterator[DumpWriter]:
+    if output is None or str(output) == "-":
+        yield DumpWriter(sys.stdout.fileno())
+        return
+    try:
+        with whole_file(output) as descriptor:
+            yield DumpWriter(descriptor)
+    except OSError as error:
+        raise file_failure(f"cannot write {output}", error) from None
+
+
+async def write_dump(
+    call: Call, writer: DumpWriter, contents: Contents, rows: AsyncIterable[DumpRow]
+) -> None:
+    """Write a whole dump from any source, with a progress bar. The rows of a keyspace should be adjacent."""
+    # A pipe can block indefinitely, so all writes run in a thread.
+    await in_thread(partial(writer.begin, contents))
+    with counting_bar(call, "rows", is_hidden=os.isatty(writer.descriptor)) as show:
+        chunk: list[DumpRow] = []
+        size_bytes = 0
+        async for row in rows:
+            chunk.append(row)
+            size_bytes += len(row.value)
+            if len(chunk) >= CHUNK_ROWS_MAX or size_bytes >= CHUNK_BYTES_MAX:
+                await in_thread(partial(writer.write, chunk))
+                chunk, size_bytes = [], 0
+                show(writer.rows, contents.rows_estimate)
+        await in_thread(partial(writer.write, chunk))
+    await in_thread(writer.end)
+
+
+async def _from_backup(
+    call: Call, writer: DumpWriter, location: str, at: str | None, names: list[str]
+) -> None:
+    from bus_kv.tools.backup.state import chains, state
+
+    async def rows() -> AsyncIterator[DumpRow]:
+        for name, chain in files.items():
+            reader = state(folder, chain)
+            for _ in chain:
+                for row in await in_thread(reader.__next__):
+                    version = row.epoch, row.seq
+                    yield DumpRow(name, row.key, row.value or b"", version, row.expires_at)
+
+    with backup.opened(location) as folder:
+        manifest = await in_thread(lambda: folder.find(backup.moment(at)))
+        files = await in_thread(lambda: chains(folder, manifest, names))
+        keyspaces = {
+            name: Settings(
+                s.policy, s.replication_factor, s.consistency, s.shards if s.policy == "hash" else None
+            )
+            for name, s in manifest.keyspaces.items() if name in files
+        }  # fmt: skip
+        estimate = sum(file.rows for chain in files.values() for file in chain)
+        await write_dump(call, writer, Contents(keyspaces, estimate), rows())
+
+
+async def _contents(db: Client, names: list[str] | None) -> Contents:
+    map = await db.map()
+    shards = Counter(shard["keyspace"] for shard in map["shards"])
+    keyspaces = {}
+    for name in names or visible_keyspaces(map):
+        if name not in map["keyspaces"]:
+            raise KeyspaceUnknown(f"there is no keyspace {name!r}; see `bus-kv keyspaces list`")
+        known = map["keyspaces"][name]
+        count = shards[name] if known["policy"] == "hash" else None
+        keyspaces[name] = Settings(
+            known["policy"], known["replication_factor"], known["consistency"], count
+        )
+    wanted = {shard["id"] for shard in map["shards"] if shard["keyspace"] in keyspaces}
+    stats = await db.stats()
+    estimate = sum(shard["keys"] or 0 for shard in stats["shards"] if shard["id"] in wanted)
+    return Contents(keyspaces, estimate or None)
+
+
+async def _scanned(db: Client, keyspaces: list[str]) -> AsyncIterator[DumpRow]:
+    for name in keyspaces:
+        # The keyspace's own level may be ONE, at which a replica can lack acknowledged writes.
+        fields = {"keyspace": name, "consistency": "quorum"}
+        async for page in pages(db.call, "scan", fields, "items", None, SCAN_LIMIT_MAX):
+            for item in page["items"]:
+                expires_at = item.get("expires_at")
+                yield DumpRow(name, item["key"], item["value"], item["version"], expires_at)
+
+
+async def create_keyspaces(
+    call: Call, db: Client, keyspaces: dict[str, Settings], rename: str | None
+) -> None:
+    """Create the keyspaces of a dump that do not exist (D4). `rename` is a new name for its only keyspace."""
+    if rename is not None:
+        if len(keyspaces) > 1:
+            raise UsageError(
+                f"the dump holds {len(keyspaces)} keyspaces, which --keyspace would mix: leave the "
+                "option out, or make a dump of one keyspace with bus-kv dump --keyspace"
+            )
+        keyspaces = dict(zip([rename], keyspaces.values(), strict=False))
+    map = await db.map()
+    existing = map["keyspaces"]
+    for name, settings in keyspaces.items():
+        factor, level = settings.replication_factor, settings.consistency
+        if name not in existing:
+            await db.create_keyspace(
+                name, policy=settings.policy, replication_factor=factor, consistency=level,
+                shards=settings.shards, min_copies=min_copies_for(factor, map),
+            )  # fmt: skip
+            call.out.note(f"created keyspace {name}")
+            continue
+        now, changes = existing[name], {"replication_factor": factor, "consistency": level}
+        is_initial = name == "default" and now.items() >= Keyspace().public().items()
+        if is_initial and now | changes != now and not [e async for e in db.scan(limit=1)]:
+            with contextlib.suppress(Forbidden, PreconditionFailed):
+                await db.admin("config", changes)
+                now |= changes
+                call.out.note(f"keyspace default: replication_factor {factor}, consistency {level}")
+        for setting, value in {"policy": settings.policy, **changes}.items():
+            if now[setting] != value:
+                call.out.warning(
+                    f"keyspace {name} exists and keeps its {setting} {now[setting]}; the dump has {value}"
+                )

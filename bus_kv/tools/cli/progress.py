@@ -1,0 +1,97 @@
+"""Progress bars for commands that copy data, and for commands that wait for cluster operations."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from time import perf_counter
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from bus_kv.core.operations import operations_in
+from bus_kv.errors import BusKVError, ShardUnavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator
+
+    from rich.progress import Progress
+
+    from bus_kv.client.client import Client
+    from bus_kv.tools.cli.command import Call
+
+T = TypeVar("T")
+
+POLL_S = 0.5
+
+
+def load_bar(call: Call, total: int | None, *, is_hidden: bool = False) -> Progress:
+    """Return a progress bar with one task and the time left. It is visible only on a terminal."""
+    from rich.console import Console
+    from rich.progress import Progress
+
+    is_hidden = is_hidden or call.out.as_json or not sys.stderr.isatty()
+    bar = Progress(console=Console(stderr=True), transient=True, disable=is_hidden)
+    bar.add_task("", total=total)
+    return bar
+
+
+@contextlib.contextmanager
+def counting_bar(
+    call: Call, unit: str, *, is_hidden: bool = False
+) -> Iterator[Callable[[float, int | None], None]]:
+    """Show a bar with a count and its rate. Yield a function that takes the count, and the total if it is known."""
+    started_s = perf_counter()
+    with load_bar(call, None, is_hidden=is_hidden) as bar:
+
+        def show(done: float, total: int | None) -> None:
+            text = f"{done:,.0f} {unit}, {done / (perf_counter() - started_s):,.0f} {unit}/s"
+            whole = max(total, done) if total else None  # the total may be an estimate
+            bar.update(bar.task_ids[0], completed=done, total=whole, description=text)
+
+        yield show
+
+
+async def operations_of(db: Client) -> list[dict[str, Any]]:
+    map = await db.map()
+    # Always ask the same node. Nodes get heartbeats at different times, so progress could seem to go backward.
+    node = next((node["id"] for node in map["nodes"] if node["state"] == "up"), "")
+    try:
+        stats = await db.call("stats", {}, node=node)
+    except ShardUnavailable:
+        stats = await db.stats()
+    return [*operations_in(map, {report["id"]: report for report in stats["groups"]})]
+
+
+async def watched(call: Call, db: Client, work: Coroutine[Any, Any, T], *about: str) -> T:
+    """Await the work. On a terminal, show the progress of operations on these nodes and groups (default: all)."""
+    if call.out.as_json or not sys.stderr.isatty():
+        return await work
+    from rich.console import Console
+    from rich.progress import Progress
+
+    task = asyncio.ensure_future(work)
+    try:
+        with Progress(console=Console(stderr=True), transient=True) as bars:
+            while not (await asyncio.wait([task], timeout=POLL_S))[0]:
+                with contextlib.suppress(BusKVError):
+                    operations = await operations_of(db)
+                    _show(bars, [o for o in operations if not about or _names(o) & {*about}])
+        return await task
+    finally:
+        task.cancel()
+
+
+def _names(operation: dict[str, Any]) -> set[Any]:
+    return {operation[name] for name in ("group", "from", "to")}
+
+
+def _show(bars: Progress, operations: list[dict[str, Any]]) -> None:
+    for id in bars.task_ids:
+        bars.remove_task(id)
+    for operation in operations:
+        progress, left = operation["progress"], operation["replicas_left"]
+        what = operation["phase"] if left is None else f"{left} replicas left"
+        total = None if progress is None else 100
+        bars.add_task(
+            f"{operation['id']}: {what}", total=total, completed=round(100 * (progress or 0))
+        )

@@ -1,0 +1,366 @@
+"""Commands that query the data and its history: sql, history, oplog, txns."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from bus_kv.client.admin import visible_keyspaces
+from bus_kv.errors import BusyError, CursorTooOld, KeyspaceUnknown
+from bus_kv.protocol.batch import shown_client
+from bus_kv.protocol.watch import FROM_BEGINNING
+from bus_kv.runtime.clock import Clock
+from bus_kv.runtime.process import stop_event, unless_stopped
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
+from bus_kv.tools.cli.data import Key, Keyspace, duration_ms, up_to
+from bus_kv.tools.cli.formats import Format, write_csv, write_parquet, write_table
+from bus_kv.tools.cli.output import bytes_text, time_text, version_text
+from bus_kv.tools.cli.watch import PATIENCE_S, next_changes
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from bus_kv.client.client import Client
+    from bus_kv.client.watch import Change
+
+HISTORY_LIMIT_DEFAULT = 100
+
+
+async def sql(
+    call: Call,
+    query: Annotated[str, typer.Argument(help="'-' reads from stdin", show_default=False)],
+    format: Annotated[Format, typer.Option(help="output format")] = Format.TABLE,
+    keyspace: Annotated[str | None, typer.Option(help="see only this keyspace")] = None,
+) -> None:
+    """Run a SELECT over the data, operations and transactions of the whole cluster.
+
+    Views and their columns:
+
+    - kv: keyspace, shard, key, key_text, value, value_text, epoch, seq, expires_at, group_id
+    - oplog: keyspace, shard, epoch, seq, time, op, key, key_text, value, value_text, client,
+      request_id, txn_id, trace_id, outcome, group_id
+    - txns (decided transactions): txn_id, keyspace, shard, epoch, seq, time, duration_ms, outcome,
+      participants, key, key_text, trace_id, group_id
+    - locks (keys held by undecided transactions): txn_id, keyspace, shard, time, op, key, key_text,
+      participants, group_id
+    - shards: keyspace, shard, start_key, end_key, state, epoch, primary_node, members, keys, bytes, load, group_id
+    - nodes: node, state, zone, weight, version, replicas, primaries, trouble
+    - failovers: time, state, cause, old_primary, new_primary, ended_epoch, epoch, duration_ms, group_id
+
+    seq counts within a group. The _text columns are NULL if the bytes are not UTF-8. Queries are read-only, with
+    limits on run time and result size. In a table and in CSV, bytes appear as text if they are UTF-8, otherwise as
+    hex. A table shortens long values. Parquet keeps the SQL types.
+
+    - `bus-kv sql "SELECT count(*) FROM kv"`
+    - `bus-kv sql "SELECT op, count(*) FROM oplog GROUP BY op" --format json`
+    - `bus-kv sql "SELECT key, value FROM kv" --keyspace orders --format parquet > orders.parquet`
+    - `bus-kv sql - --format csv < report.sql`
+    """
+    if call.out.as_json and format not in (Format.TABLE, Format.JSON):
+        raise UsageError(f"--json and --format {format} cannot be combined")
+    if format is Format.PARQUET and sys.stdout.isatty():
+        raise UsageError("Parquet is binary: redirect the output, as in > result.parquet")
+    call.out.as_json |= format is Format.JSON
+    try:
+        text = sys.stdin.buffer.read().decode() if query == "-" else query
+    except UnicodeDecodeError:
+        raise typer.BadParameter("the query on stdin is not valid UTF-8") from None
+    if format is Format.PARQUET:
+        return write_parquet(
+            await call.with_client(lambda db: db.sql_arrow(text, keyspace=keyspace))
+        )
+    found = await call.with_client(lambda db: db.sql(text, keyspace=keyspace))
+    if call.out.as_json:
+        return call.out.document({"columns": found.columns, "rows": found.rows})
+    return write_csv(found) if format is Format.CSV else write_table(found)
+
+
+async def history(
+    call: Call,
+    key: Key,
+    limit: Annotated[int, typer.Option(min=1, help="maximum versions")] = HISTORY_LIMIT_DEFAULT,
+    keyspace: Keyspace = "default",
+) -> None:
+    """List the versions of a key, newest first, including those before a deletion.
+
+    - `bus-kv history apple`
+    - `bus-kv history apple --limit 5 --json`
+    """
+    fields = {"key": os.fsencode(key), "keyspace": keyspace}
+    versions, cursor = await call.with_client(
+        lambda db: up_to(limit, db, "history", fields, "versions")
+    )
+    call.out.document({"key": fields["key"], "versions": versions, "cursor": cursor})
+    columns = ["time", "version", "op", "value", "request_id"]
+    rows = [
+        [time_text(v["time"]), version_text(v["version"]), *map(v.get, columns[2:])]
+        for v in versions
+    ]
+    call.out.table(columns, rows)
+    if cursor is not None:
+        call.out.note("more results: increase --limit")
+
+
+# ---- oplog ----
+
+LIMIT_DEFAULT = 50
+KEYSPACES_INTERVAL_S = 1.0
+"""Interval at which --follow looks for new keyspaces."""
+VALUE_BYTES_SHOWN = 200
+"""Length of the value prefix that is fetched for text output. JSON output has whole values."""
+
+COLUMNS = (
+    "time", "keyspace", "shard", "epoch", "seq", "op", "key", "value", "request_id", "txn_id",
+    "trace_id", "outcome", "group_id",
+)  # fmt: skip
+
+
+async def oplog(
+    call: Call,
+    limit: Annotated[int, typer.Option(min=1, help="maximum operations")] = LIMIT_DEFAULT,
+    key: Annotated[str | None, typer.Option(help="filter by key")] = None,
+    op: Annotated[
+        str | None, typer.Option(help="filter by type: put, delete, incr, touch, expire")
+    ] = None,
+    outcome: Annotated[
+        str | None,
+        typer.Option(help="filter by outcome: created, replaced, deleted, absent, rolled_back"),
+    ] = None,
+    since: Annotated[
+        Any,
+        typer.Option(parser=duration_ms, metavar="DURATION", help="maximum age: 60s, 10m, 2h"),
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", help="keep printing new operations")] = False,
+) -> None:
+    """List the most recent operations of the whole cluster, newest last.
+
+    Expirations count as operations. With --follow and --json, each operation is printed as one JSON line. For other
+    queries, use bus-kv sql.
+
+    The outcome rolled_back marks writes that were lost with a primary. These are unacknowledged writes and writes
+    at ONE. After bus-kv recover, they can include any acknowledged write.
+
+    - `bus-kv oplog --limit 10`
+    - `bus-kv oplog --key apple --since 10m`
+    - `bus-kv oplog --op delete --follow`
+    - `bus-kv oplog --outcome rolled_back`
+    """
+    filters = conditions(key, op, outcome, since, Clock().now_ns() // 1_000_000)
+    query = select(filters, limit=limit, whole_values=call.out.as_json)
+    if follow:
+        if outcome == "rolled_back":
+            raise UsageError("--follow shows only committed operations: leave out --follow")
+        wanted = {name: value for name, value in (("op", op), ("outcome", outcome)) if value}
+        stop = stop_event()
+        await call.with_client(
+            lambda db: unless_stopped(_follow(call, db, query, key, wanted), stop)
+        )
+        return
+    rows = await call.with_client(lambda db: _newest(db, query))
+    call.out.document({"columns": COLUMNS, "rows": [[*row.values()] for row in rows]})
+    call.out.table([*SHOWN], map(shown, rows))
+
+
+def literal(value: str | bytes | int | datetime) -> str:
+    """Return the value as a safely quoted SQL literal."""
+    match value:
+        case bytes():
+            return "'" + "".join(f"\\x{byte:02X}" for byte in value) + "'::BLOB"
+        case str():
+            return "'" + value.replace("'", "''") + "'"
+        case datetime():
+            return f"TIMESTAMP '{value:%Y-%m-%d %H:%M:%S.%f}'"
+        case _:
+            return str(value)
+
+
+def conditions(
+    key: str | None, op: str | None, outcome: str | None, since_ms: int | None, now_ms: int
+) -> list[str]:
+    """Translate --key, --op, --outcome and --since into SQL conditions."""
+    found = []
+    if key is not None:
+        found.append(f"key = {literal(os.fsencode(key))}")
+    if op is not None:
+        found.append(f"op = {literal(op)}")
+    if outcome is not None:
+        found.append(f"outcome = {literal(outcome)}")
+    if since_ms is not None:
+        since = datetime.fromtimestamp(max(now_ms - since_ms, 0) / 1000, UTC)
+        found.append(f"time >= {literal(since)}")
+    return found
+
+
+def select(filters: Sequence[str], *, limit: int, whole_values: bool) -> str:
+    """Return the query for the newest operations in descending order."""
+    value = "value" if whole_values else f"value[1:{VALUE_BYTES_SHOWN}] AS value"
+    columns = ", ".join(value if name == "value" else name for name in COLUMNS)
+    where = f" WHERE {' AND '.join(filters)}" if filters else ""
+    order = "time DESC, group_id DESC, seq DESC"
+    return f"SELECT {columns} FROM oplog{where} ORDER BY {order} LIMIT {literal(limit)}"
+
+
+async def _newest(db: Client, query: str) -> list[dict[str, Any]]:
+    rows = [dict(zip(COLUMNS, row, strict=True)) for row in (await db.sql(query)).rows]
+    return rows[::-1]
+
+
+async def _follow(
+    call: Call, db: Client, query: str, key: str | None, wanted: dict[str, str]
+) -> None:
+    """Show the newest operations, then watch every keyspace until cancelled. `wanted` filters by columns."""
+    watch = partial(db.watch, key=key and os.fsencode(key), details=True, timeout_s=PATIENCE_S)
+    # The watches begin before the query, so nothing falls between them. Both may have an operation.
+    watches = {name: await watch(keyspace=name) for name in visible_keyspaces(await db.map())}
+    rows = await _newest(db, query)
+    seen = {(row["epoch"], row["seq"]) for row in rows}
+
+    def show_row(row: dict[str, Any]) -> None:
+        call.out.document(row)
+        call.out.line("  ".join("-" if cell is None else cell for cell in shown(row)))
+
+    async def follow_keyspace(name: str) -> None:
+        changes = watches[name] if name in watches else watch(keyspace=name, since=FROM_BEGINNING)
+        watches.pop(name, None)
+        while True:
+            try:
+                received = await next_changes(call, changes)
+            except KeyspaceUnknown:
+                return call.out.warning(f"the keyspace {name} was deleted")
+            except CursorTooOld as error:
+                call.out.warning(
+                    f"operations of {name} are skipped: {error.message.partition(': ')[0]}"
+                )
+                changes, received = watch(keyspace=name, since=error.cursor), []
+                await asyncio.sleep(KEYSPACES_INTERVAL_S)
+            for row in [_as_row(name, change) for change in received if change.version not in seen]:
+                if wanted.items() <= row.items():
+                    show_row(row)
+
+    for row in rows:
+        show_row(row)
+    names, tasks = [*watches], dict[str, asyncio.Task[None]]()
+    try:
+        while True:
+            tasks |= {n: asyncio.create_task(follow_keyspace(n)) for n in names if n not in tasks}
+            await asyncio.sleep(KEYSPACES_INTERVAL_S)
+            for name in [name for name, task in tasks.items() if task.done()]:
+                tasks.pop(name).result()
+            with suppress(BusyError):  # the watches report an outage
+                names = visible_keyspaces(await db.call("map", {"cached": True}))
+    finally:
+        for task in tasks.values():
+            task.cancel()
+
+
+def _as_row(keyspace: str, change: Change) -> dict[str, Any]:
+    """Return a change as a row of the view `oplog`."""
+    details, (epoch, seq) = change.details or {}, change.version
+    known = {
+        "time": time_text(change.time_ms or 0), "keyspace": keyspace, "epoch": epoch, "seq": seq, "key": change.key,
+        "value": change.value, "group_id": details["group"],
+    }  # fmt: skip
+    return {name: (details | known)[name] for name in COLUMNS}
+
+
+SHOWN = ("time", "shard", "version", "op", "key", "value", "request_id")
+
+
+def shown(row: dict[str, Any]) -> list[str | None]:
+    """Return the `SHOWN` columns of an operation as text."""
+    version = f"{row['epoch']},{row['seq']}"
+    key, value = (None if row[n] is None else bytes_text(row[n]) for n in ("key", "value"))
+    return [row["time"], row["shard"], version, row["op"], key, value, row["request_id"]]
+
+
+# ---- txns ----
+
+TXN_COLUMNS = (
+    "time", "txn_id", "outcome", "duration_ms", "participants", "keyspace", "key", "trace_id"
+)  # fmt: skip
+LOCK_COLUMNS = ("time", "txn_id", "participants", "keyspace", "shard", "op", "key")
+
+
+async def txns_list(
+    call: Call,
+    limit: Annotated[int, typer.Option(min=1, help="maximum transactions")] = LIMIT_DEFAULT,
+) -> None:
+    """List the most recent transactions, newest first.
+
+    The participants are shards; the first one decides the outcome. For an aborted transaction, key is the key that
+    caused the abort. For an undecided transaction, key and time refer to its oldest lock. The groups resolve
+    undecided transactions automatically, within a second if they are all available.
+
+    - `bus-kv txns list --limit 10`
+    """
+    found = await call.with_client(lambda db: newest_txns(db, limit))
+    call.out.document({"txns": found})
+    call.out.table([*TXN_COLUMNS[:-1]], [_cells(txn) for txn in found])
+
+
+async def txns_show(
+    call: Call,
+    id: Annotated[str, typer.Argument(help="txn_id or request_id", show_default=False)],
+) -> None:
+    """Show the outcome of a transaction and its applied or pending writes.
+
+    - `bus-kv txns show a1b2c3d4e5f60718:17`
+    - `bus-kv txns show order-17:1` (a request_id that the application chose)
+    """
+    client, _, number = id.rpartition(":")
+    where = f"txn_id IN ({literal(id)}, {literal(f'{shown_client(client)}:{number}')})"
+    txn, operations, held = await call.with_client(lambda db: find_txn(db, where))
+    if txn is None:
+        raise CommandFailed("TXN_UNKNOWN", f"there is no transaction {id}; see bus-kv txns list")
+    call.out.document({**txn, "operations": operations, "held": held})
+    for name, cell in zip(TXN_COLUMNS, [*_cells(txn), txn["trace_id"]], strict=True):
+        call.out.line(f"{name:12}  {'-' if cell is None else cell}")
+    if operations:
+        call.out.line()
+        call.out.table([*SHOWN], map(shown, operations))
+    if held:
+        call.out.line()
+        rows = [[row["time"], row["shard"], row["op"], bytes_text(row["key"])] for row in held]
+        call.out.table(["held since", "shard", "op", "key"], rows)
+
+
+async def newest_txns(db: Client, limit: int) -> list[dict[str, Any]]:
+    """Return the newest transactions. An undecided one is described by its oldest lock."""
+    undecided = (
+        "SELECT DISTINCT ON (txn_id) *, 'undecided' AS outcome FROM locks "
+        "ANTI JOIN txns USING (txn_id) ORDER BY time"
+    )
+    both = f"(FROM txns UNION ALL BY NAME ({undecided}))"
+    return await _rows(db, TXN_COLUMNS, f"{both} ORDER BY time DESC, seq DESC LIMIT {limit}")
+
+
+async def find_txn(
+    db: Client, where: str
+) -> tuple[Any, list[dict[str, Any]], list[dict[str, Any]]]:
+    """Return the matching transaction or None, its applied operations, and its locks."""
+    held = await _rows(db, LOCK_COLUMNS, f"locks WHERE {where} ORDER BY time")
+    decided = await _rows(db, TXN_COLUMNS, f"txns WHERE {where}")
+    operations = await _rows(db, COLUMNS, f"oplog WHERE {where} ORDER BY time, group_id, seq")
+    txn = decided[0] if decided else _undecided(held[0]) if held else None
+    return txn, operations, held
+
+
+async def _rows(db: Client, columns: tuple[str, ...], source: str) -> list[dict[str, Any]]:
+    found = await db.sql(f"SELECT {', '.join(columns)} FROM {source}")
+    return [dict(zip(columns, row, strict=True)) for row in found.rows]
+
+
+def _undecided(held: dict[str, Any]) -> dict[str, Any]:
+    return {name: held.get(name) for name in TXN_COLUMNS} | {"outcome": "undecided"}
+
+
+def _cells(txn: dict[str, Any]) -> list[Any]:
+    key = None if txn["key"] is None else bytes_text(txn["key"])
+    return [key if name == "key" else txn[name] for name in TXN_COLUMNS[:-1]]

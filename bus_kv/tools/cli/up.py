@@ -1,0 +1,204 @@
+"""Commands that run servers: `bus-kv up` for a development cluster, `bus-kv serve` for one process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import Annotated, NoReturn
+
+import typer
+
+from bus_kv.local.cluster import ClusterError, LocalCluster
+from bus_kv.local.nats_program import find_nats_cli, get_nats_server
+from bus_kv.local.nats_server import next_free_port
+from bus_kv.local.processes import module_argv, module_env
+from bus_kv.runtime.process import stop_event, unless_stopped
+from bus_kv.tools.cli.command import Call, in_thread
+from bus_kv.tools.cli.jaeger import ENDPOINT, running_jaeger
+
+DEFAULT_URL = "nats://127.0.0.1:4222"
+METRICS_PORT = typer.Option(
+    envvar="BUS_KV_METRICS_PORT", min=1, max=65_000,
+    help="Prometheus port of c1; n1, n2, … use the following ports",
+)  # fmt: skip
+
+
+async def up(
+    call: Call,
+    nodes: Annotated[int, typer.Option(min=1, max=64, help="number of nodes")] = 3,
+    data: Annotated[Path, typer.Option(help="directory for data and logs")] = Path("bus_kv-data"),
+    metrics_port: Annotated[int | None, METRICS_PORT] = None,
+    traces: Annotated[
+        bool, typer.Option("--traces", help="also run Jaeger and trace sample requests")
+    ] = False,
+    console: Annotated[bool, typer.Option(help="serve the console on loopback")] = True,
+) -> None:
+    """Run a development cluster in the foreground: nats-server, a coordinator, nodes and the console.
+
+    Press Ctrl-C to stop it. Without --nats, the command starts a nats-server on port 4222 or the next free port.
+    If nats-server is not installed, it is fetched with Go or apt-get. The data in --data is kept for the next start.
+    With --json, the command prints one document once the cluster is healthy.
+
+    - `bus-kv up`
+    - `bus-kv up --nodes 1 --data /tmp/try`
+    - `bus-kv up --nats nats://127.0.0.1:4222`
+    - `bus-kv up --traces`
+    """
+    options = call.options
+    if call.names_nats:
+        cluster = LocalCluster(data, nodes=nodes, connection=options, metrics_port=metrics_port)
+    else:
+        await in_thread(lambda: get_nats_server(call.out.note))
+        cluster = LocalCluster(
+            data, nodes=nodes, root=options.root, port=next_free_port(), metrics_port=metrics_port
+        )
+    stop = stop_event()
+    async with contextlib.AsyncExitStack() as stack:
+        jaeger_url = ""
+        if traces:
+            jaeger_url = await stack.enter_async_context(running_jaeger(data))
+            os.environ.update([ENDPOINT])  # inherited by the child processes
+        await cluster.start()
+        stack.push_async_callback(cluster.stop)
+        if console:
+            traced = [f"--jaeger={jaeger_url}"] if traces else []
+            await cluster.start_console(f"--backups={cluster.folder / 'backups'}", *traced)
+        _print_summary(call, cluster)
+        await unless_stopped(_monitor(call, cluster, jaeger_url), stop)
+        call.out.line("stopping")
+
+
+async def _monitor(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
+    """Report when the cluster is healthy and when a process exits. `jaeger_url` is Jaeger's URL, or empty."""
+    await asyncio.gather(
+        cluster.watch(call.out.warning), _announce_health(call, cluster, jaeger_url)
+    )
+
+
+def _print_summary(call: Call, cluster: LocalCluster) -> None:
+    out, names = call.out, ", ".join(cluster.pids)
+    origin = "" if call.names_nats else " (started here)"
+    out.line(f"NATS       {', '.join(_server_urls(cluster))}{origin}")
+    out.line(f"processes  {names}")
+    out.line(f"data       {cluster.folder}")
+    if cluster.metrics_ports:
+        ports = [f"{id} :{port}" for id, port in cluster.metrics_ports.items()]
+        out.line(f"metrics    {', '.join(ports)}")
+
+
+def _server_urls(cluster: LocalCluster) -> list[str]:
+    """Return the server URLs without credentials."""
+    return [f"nats://{address}" for address in cluster.connection.addresses.split(", ")]
+
+
+async def _announce_health(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
+    try:
+        health = await cluster.wait_healthy()
+    except ClusterError as error:
+        return call.out.warning(str(error))
+    if jaeger_url:
+        await _trace_examples(cluster)
+    try:
+        console_url = await cluster.console_url()
+    except ClusterError as error:
+        console_url = ""
+        call.out.warning(str(error))
+    call.out.document(
+        {
+            "status": health["status"],
+            "nats": _server_urls(cluster),
+            "root": cluster.connection.root,
+            "data": str(cluster.folder),
+            "processes": cluster.pids,
+            **({"console": console_url} if console_url else {}),
+            **({"traces": jaeger_url} if jaeger_url else {}),
+        }
+    )
+    call.out.line(f"healthy    {health['nodes']} nodes, {health['shards']} shard(s)")
+    if console_url:
+        call.out.line(f"console    {console_url}")
+    if jaeger_url:
+        call.out.line(f"traces     {jaeger_url}/search?service=bus-kv")
+    return _suggest(call, cluster, jaeger_url)
+
+
+async def _trace_examples(cluster: LocalCluster) -> None:
+    """Send a few requests, so that Jaeger has traces to show."""
+
+    async def run(*arguments: str) -> None:
+        process = await asyncio.create_subprocess_exec(
+            *module_argv("bus_kv", *arguments, *cluster.connection.argv()),
+            env=os.environ | module_env() | cluster.connection.env(),
+            stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL,
+        )  # fmt: skip
+        await process.wait()
+
+    query = "SELECT key_text, trace_id FROM oplog LIMIT 10"
+    await asyncio.gather(
+        run("put", "apple", "fruit"), run("get", "apple"), run("scan"), run("sql", query)
+    )
+
+
+def _suggest(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
+    """Print example commands with the options that this cluster needs."""
+    url, root = _server_urls(cluster)[0], cluster.connection.root
+    flags = "" if url == DEFAULT_URL else f" --nats {url}"
+    flags += "" if root == "bkv" else f" --root {root}"
+    server = "" if url == DEFAULT_URL else f" -s {url}"
+    call.out.line("\nTry in another terminal:")
+    path = _path_of_programs()
+    if path:
+        call.out.line(f'  export PATH="{path}:$PATH"')
+    if jaeger_url:
+        call.out.line(f"  export {ENDPOINT[0]}={ENDPOINT[1]}")
+    call.out.line(f"  bus-kv put apple fruit{flags}")
+    call.out.line(f"  bus-kv get apple{flags}")
+    call.out.line(f"""  nats{server} req {root}.put '{{"key":"pear","value":"fruit"}}'""")
+    call.out.line(f"  bus-kv scan{flags}")
+    call.out.line(f"  bus-kv status{flags}")
+    call.out.line("\nPress Ctrl-C to stop. The data is kept.")
+
+
+def _path_of_programs() -> str:
+    """Return the directories of bus-kv and nats that are missing from PATH."""
+    nats = find_nats_cli()
+    programs = [Path(sys.executable).with_name("bus-kv"), *([nats] if nats else [])]
+    missing = [str(program.parent) for program in programs if shutil.which(program.name) is None]
+    return ":".join(dict.fromkeys(missing))
+
+
+# ---- programs that replace this process ----
+
+
+def demo(context: typer.Context) -> None:
+    """Run a self-checking tour: start a private cluster, load real data, kill the primary, add a node."""
+    _exec("bus_kv.tools.demo", context.args)
+
+
+def console(context: typer.Context) -> None:
+    """Serve a web page that shows the cluster, its load and its data, and runs SQL and operations."""
+    _exec("observability.console", ["console", *context.args])
+
+
+def top(context: typer.Context) -> None:
+    """Show the cluster and its load live in the terminal."""
+    _exec("observability.console", ["top", *context.args])
+
+
+def serve_node(context: typer.Context) -> None:
+    """Run a node: bus-kv serve node --id n1 --data DIR --nats URL (--help lists all options)"""
+    _exec("nodes", context.args)
+
+
+def serve_coordinator(context: typer.Context) -> None:
+    """Run a coordinator: bus-kv serve coordinator --id c1 --nats URL (--help lists all options)"""
+    _exec("coordinator", context.args)
+
+
+def _exec(module: str, arguments: list[str]) -> NoReturn:
+    argv = module_argv(module, *arguments)
+    os.execve(argv[0], argv, os.environ | module_env())

@@ -1,0 +1,151 @@
+"""Takes a cut: one position per group, such that together they are one moment (bus_kv/tools/backup/DESIGN.md).
+
+The coordinator sends `drain`, `stop` and `resume` to all primaries, each after the last reply to the step before.
+nodes/groups/cut.py is their side. A cut is tried once and stores nothing. If it is void, the caller asks again.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from bus_kv.core.timers import NEVER_NS
+from bus_kv.errors import BusKVError, ShardUnavailable
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.ranges import token_range
+from bus_kv.protocol.shard_map import GroupState
+from bus_kv.protocol.watch import BEGINNING, Cursor, Segment, scope_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.protocol.shard_map import ShardMap
+    from coordinator.view import ClusterView
+
+    Result: TypeAlias = dict[str, Any] | BusKVError
+
+FIRST_FORMAT = 2
+"""Nodes that know this format can pause, whichever format the cluster writes."""
+NEXT_STEP = {"drain": "stop", "stop": "resume"}
+REST_FACTOR, REST_NS_MIN, REST_NS_MAX = 4, 20 * MILLISECOND_NS, 4 * SECOND_NS
+"""The next cut waits for this multiple of the last one's duration, so cuts cannot starve writers."""
+
+
+class Cuts:
+    """Takes one cut at a time. All requests that have arrived before it begins share it."""
+
+    def __init__(self, view: ClusterView) -> None:
+        self._view = view
+        self._running: tuple[_Cut, int, list[Result]] | None = None
+        """The cut in progress, the time at which it began, and the place for its result."""
+        self._next: list[Result] | None = None
+        """The place for the result of the next cut, if one is wanted."""
+        self._rest_until_ns = 0
+
+    def request(self) -> Callable[[ShardMap], Result | None]:
+        results = self._next = [] if self._next is None else self._next
+        return lambda _map: results[0] if results else None
+
+    def drive(self, map: ShardMap | None, now_ns: int) -> None:
+        if map is None:  # this coordinator is not active any more
+            self._running = self._next = None
+            return
+        if self._next is not None and self.next_ns <= now_ns:
+            self._running, self._next = (_Cut(map, self._view), now_ns, self._next), None
+        if self._running is not None:
+            cut, began_ns, results = self._running
+            if (result := cut.result(map)) is not None:
+                results.append(result)
+                rest_ns = min(max(REST_FACTOR * (now_ns - began_ns), REST_NS_MIN), REST_NS_MAX)
+                self._running, self._rest_until_ns = None, now_ns + rest_ns
+
+    @property
+    def next_ns(self) -> int:
+        return self._rest_until_ns if self._next is not None and not self._running else NEVER_NS
+
+
+class _Cut:
+    def __init__(self, map: ShardMap, view: ClusterView) -> None:
+        self._map, self._view = map, view
+        self._pauses: dict[str, tuple[int, int]] = {}
+        """Group -> the name of its pause, until it is told to resume."""
+        self._replies: dict[str, dict[str, Any]] = {}
+        """The replies to the current step."""
+        self._time_ms = view.now_ms
+        self._is_done, self._failure = False, _obstacle(map, view)
+        if not self._failure:
+            self._send("drain")
+
+    def _send(self, step: str) -> None:
+        pauses, self._replies = self._pauses, {}
+        if step == "resume":
+            self._pauses, self._time_ms = {}, self._view.now_ms
+        self._is_done = not self._map.groups
+        for id in self._map.groups if step == "drain" else [*pauses]:
+            query = {"type": step, "group": id} | ({"pause": pauses[id]} if id in pauses else {})
+            primary = self._map.groups[id].primary
+            self._view.request(primary, query, partial(self._on_reply, step, id))
+
+    def _on_reply(self, step: str, group: str, reply: dict[str, Any] | None) -> None:
+        if reply is None or reply["type"] != step:
+            reason = reply.get("reason", "it refuses") if reply else "its primary does not answer"
+            self._failure = self._failure or f"group {group}: {reason}"
+        elif step == "drain":
+            self._pauses[group] = reply["pause"]
+        if self._failure:
+            return self._send("resume")  # the others need not wait for the end of their leases
+        self._replies[group] = reply or {}
+        if len(self._replies) < len(self._map.groups):
+            return None
+        self._is_done = step not in NEXT_STEP
+        return None if self._is_done else self._send(NEXT_STEP[step])
+
+    def result(self, now: ShardMap) -> Result | None:
+        """Return the cut as a watch cursor per keyspace, or why it is void, or None while it is in progress."""
+        map, replies = self._map, self._replies
+        if self._failure:
+            return _void(self._failure)
+        if not self._is_done:
+            return None
+        # A group that this cut does not know could have decided a transaction meanwhile.
+        is_same = (now.groups.keys(), now.keyspaces) == (map.groups.keys(), map.keyspaces)
+        if not is_same or any(
+            reply["ranges"] != [*map.ranges_of(map.shards_of(group))]
+            or reply["map_version"] > now.map_version
+            for group, reply in replies.items()
+        ):
+            return _void("the shard map has changed")
+        keyspaces = {}
+        for name in sorted(map.keyspaces.keys() - map.staged.keys()):
+            keyspace = map.keyspaces[name]
+            segments = [
+                Segment(*token_range(keyspace.prefix, start, end), replies[group]["point"])
+                for start, end, group, _ in map.stretches(name)
+            ]
+            empty = [Segment(*token_range(keyspace.prefix), BEGINNING)]
+            cursor = Cursor(scope_of(name, (b"", None)), keyspace.identity, empty)
+            shards = map.ordered(name)
+            bounds = [s.start for s in shards[1:] if keyspace.policy == "range" and not s.is_auto]
+            keyspaces[name] = {
+                **keyspace.public(), "shards": len(shards), "split_at": bounds,
+                "restored": bool(keyspace.is_restored), "cursor": cursor.replaced(segments).encode(),
+            }  # fmt: skip
+        recovered = max([group.recovered for group in map.groups.values()], default=0)
+        return {"time": self._time_ms, "recovered": recovered, "keyspaces": keyspaces}
+
+
+def _obstacle(map: ShardMap, view: ClusterView) -> str:
+    """Return why a cut cannot succeed now, so that no writer waits for it."""
+    for group in map.groups.values():
+        if group.state is not GroupState.ACTIVE or group.primary in view.down:
+            return f"group {group.id} has no primary"
+        node = map.nodes.get(group.primary)
+        if node is not None and node.formats[1] < FIRST_FORMAT:
+            return f"node {node.id} runs release {node.release}, which has to be upgraded first"
+    if map.changing:
+        return f"shard {map.changing[0].id} is {map.changing[0].state}"
+    return "a restore is replacing keyspaces" if map.reveal_targets else ""
+
+
+def _void(reason: str) -> BusKVError:
+    return ShardUnavailable(f"no cut is possible now, because {reason}; send it again")

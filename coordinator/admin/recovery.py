@@ -1,0 +1,444 @@
+"""Disaster recovery (DESIGN.md, "A lost map" and "Forced recovery").
+
+If the store loses the map, the coordinator restores the newest map that a node remembers, and then corrects it from
+the ranges in the logs. If a group loses too many disks, an operator can force it to continue from the best remaining
+replica. That is never automatic, because only a person knows that a disk is lost for good.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from hashlib import blake2b
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.machine import Warn
+from bus_kv.errors import MalformedRequest, PreconditionFailed, ShardUnavailable
+from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.format import check_document
+from bus_kv.protocol.messages import checked_group
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_range
+from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, Shard, ShardState, from_document
+from coordinator.groups.roles import (
+    Roles,
+    is_stopped,
+    next_epoch,
+    reconfigured,
+    with_record,
+)
+from coordinator.shards.layout import next_name
+from coordinator.shards.ranges import AT_REST, confirmation_of, without_records
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.protocol.ranges import HandOver
+    from bus_kv.protocol.shard_map import Group, ShardMap
+    from coordinator.context import Context
+    from coordinator.view import ClusterView, Confirmed
+
+    Ownership = tuple[Ranges, dict[str, Any]]
+    """Token ranges, and the field values for the shards in them."""
+
+VERSIONS_SKIPPED = EPOCHS_SKIPPED = 1000
+"""Versions and epochs that a restored map skips, because the store may have lost some that no node has seen."""
+DOWN_S = 60
+"""How long a node must be down before its disk may be declared lost. Most nodes come back."""
+
+
+# ---- restore a lost map (R10) ----
+
+
+def collect_maps(context: Context, poll: Callable[[str], None]) -> None:
+    """Request every node's newest map and heartbeat, if the store is empty or an operator wants a restore."""
+    view, map = context.view, context.map
+    if view.restoring or (map and not map.map_version and view.is_behind(map)):
+        for node in sorted(view.beats):
+            context.ask(node, {"type": "remembered"}, partial(_on_remembered, context, node))
+            poll(node)
+
+
+def _on_remembered(context: Context, node: str, reply: dict[str, Any]) -> None:
+    view = context.view
+    newest_version = max([beat.map_version for beat in view.beats.values()], default=0)
+    check_document(reply["map"], newest_version - 1)
+    try:
+        map = from_document(reply["map"])
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise MalformedRequest(f"map is not a shard map: {error!r}") from None
+    if view.is_foreign(map.cluster):
+        context.emit(*context.dropped.note_foreign(node))
+        return
+    for record in [checked_group(record) for record in reply["records"]]:
+        known = view.records.get(record.id)
+        if record.state is GroupState.ACTIVE and (not known or record.epoch > known.epoch):
+            view.records[record.id] = record
+    view.remember(map)
+
+
+def map_to_restore(view: ClusterView, old: ShardMap) -> ShardMap | None:
+    """Return the newest remembered map if it should be restored now.
+
+    That needs an operator's request, unless the store is empty and the replicas confirm that the map is current.
+    """
+    newest = view.newest
+    versions = [b.map_version for id, b in view.beats.items() if id not in view.down]
+    if newest is None or newest.map_version < max(versions, default=0) or view.has_several_clusters:
+        return None
+    is_lost = not old.map_version and (view.layout_due or newest.nodes.keys() <= view.beats.keys())
+    return newest if view.restoring or (is_lost and _is_confirmed_latest(newest, view)) else None
+
+
+def restored_map(
+    old: ShardMap, newest: ShardMap, view: ClusterView, nonce: Callable[[], str]
+) -> ShardMap:
+    """Return the remembered map with a version and a `last_epoch` above all known ones.
+
+    Promises that the map lacks are added as attempts. They acknowledged no write, or a replica would have reported
+    them as ACTIVE.
+    """
+    versions = [old.map_version, newest.map_version, *(b.map_version for b in view.beats.values())]
+    reports = [report for _, beat in sorted(view.beats.items()) for report in beat.groups]
+    last_epoch = EPOCHS_SKIPPED + max(
+        old.last_epoch, newest.last_epoch, view.epoch_floor, *[r.epoch for r in reports]
+    )
+    after, lost = newest.lost_epochs
+    lost_epochs = (after if lost else newest.last_epoch, last_epoch)
+    groups = _remembered(newest, view)
+    for id, group in sorted(groups.items()):
+        must_seal = not group.served_epoch and _may_have_served(group, view)
+        if must_seal:
+            group = replace(group, state=GroupState.ACTIVE, attempts=())
+        served, known = group.served_epoch, {(group.epoch, group.nonce), *group.attempts}
+        promises = {(r.epoch, r.nonce) for r in reports if r.id == id and r.epoch > served} - known
+        if promises or must_seal:
+            last_epoch += 1
+            roles = Roles(group.members, group.primary, group.learners)
+            again = reconfigured(group, roles, last_epoch, nonce())
+            groups[id] = replace(again, attempts=(*again.attempts, *sorted(promises)))
+    # Do not resume deletions: the range may have been created again. The logs will report what exists.
+    deleted = [shard for shard in newest.changing if shard.state is ShardState.DELETED]
+    deleted = [shard for shard in deleted if shard.keyspace not in newest.reveal_targets]
+    return replace(
+        newest,
+        shards=newest.shards | {s.id: replace(s, state=ShardState.OK, since=0) for s in deleted},
+        keyspaces={name: replace(k, is_deleted=False) for name, k in newest.keyspaces.items()},
+        map_version=max(versions) + VERSIONS_SKIPPED,
+        last_epoch=last_epoch,
+        groups={id: replace(group, reconcile="log") for id, group in groups.items()},
+        writer=nonce(),
+        lost_epochs=lost_epochs,
+        format=max(old.format, newest.format),
+        cluster=old.cluster or newest.cluster,
+    )
+
+
+def _may_have_served(group: Group, view: ClusterView) -> bool:
+    """Return whether a group's first epoch has entries, and enough members left to seal it.
+
+    Its activation may be lost with the map and the primary's disk. Without a seal the next epoch would start empty.
+    """
+    reports = [view.report(group.id, member) for member in group.members]
+    present = [report for report in reports if report is not None and report.epoch >= group.epoch]
+    has_entries = any(report.last[0] == group.epoch for report in present)
+    return has_entries and len(present) > len(group.members) - group.quorum
+
+
+def _remembered(newest: ShardMap, view: ClusterView) -> dict[str, Group]:
+    """Return the groups of the map, updated with the newer ACTIVE records that replicas have reported."""
+    groups = dict(newest.groups)
+    for id, record in sorted(view.records.items()):
+        if not newest.has_deleted(id, record.epoch) and (
+            id not in groups or record.epoch > groups[id].served_epoch
+        ):
+            groups[id] = record
+    return groups
+
+
+def _is_confirmed_latest(newest: ShardMap, view: ClusterView) -> bool:
+    """Return whether a majority of every group is still in the newest epoch that is known to have served.
+
+    No later epoch can have served then, because its seal would have raised one of their promises. A map that lacks a
+    group of some node is outdated.
+    """
+    groups = _remembered(newest, view)
+    held = {
+        report.id for beat in view.beats.values() for report in beat.groups
+        if not newest.has_deleted(report.id, report.epoch)
+    }  # fmt: skip
+    if not groups or held - groups.keys():
+        return False
+    for group in groups.values():
+        reports = [view.report(group.id, m) for m in group.members if view.is_up(m)]
+        present = [r for r in reports if r and (r.epoch, r.nonce) == (group.epoch, group.nonce)]
+        if group.state is not GroupState.ACTIVE or len(present) < group.quorum:
+            return False
+    return True
+
+
+def finish_restore(context: Context, old: ShardMap, new: ShardMap) -> None:
+    """Drop the collected maps once this coordinator has written a newer one."""
+    view, newest = context.view, context.view.newest
+    if newest is None or new.map_version <= newest.map_version:
+        return
+    if old.map_version < newest.map_version:
+        what = f"had version {old.map_version}" if old.map_version else "had lost it"
+        text = f"the shard map is restored from version {newest.map_version}: its store {what}"
+        context.emit(Warn(text))
+    view.restoring, view.newest = False, None
+    view.lost_from_map.clear()
+    view.records.clear()
+
+
+# ---- adopt the ranges of the logs ----
+
+
+def with_log_ranges(map: ShardMap, view: ClusterView) -> ShardMap:
+    """Correct a restored map from the ranges and the last hand-over that each log has reported.
+
+    The replies form a consistent snapshot: each log now refuses older orders, and no newer one is sent meanwhile.
+    """
+    waiting = [group for _, group in sorted(map.groups.items()) if group.reconcile == "log"]
+    replies = {group.id: reply for group in waiting if (reply := confirmation_of(group, map, view))}
+    if len(replies) < len(waiting):
+        replies = {id: reply for id, reply in replies.items() if _is_independent(id, reply, map)}
+    if not replies:
+        return map
+    owners = _owners(replies, map)
+    shards = {s.id: _assigned(s, owners, map) for id in replies for s in map.shards_of(id)}
+    map = without_records([map.shards[id] for id, now in shards.items() if not now], map, view)
+    map = replace(
+        map, shards=map.shards | {id: now for id, now in shards.items() if now},
+        last_epoch=max(map.last_epoch, *[reply.handed.number for reply in replies.values()]),
+    )  # fmt: skip
+    for ranges, fields in owners:
+        map = _with_unnamed(ranges - map.ranges_of(map.shards.values()), fields, map)
+    for id, reply in replies.items():
+        # After a forced recovery, a log may again have a range that it had handed over.
+        has_more = reply.ranges - map.ranges_of(map.shards_of(id))
+        map = with_record(replace(map.groups[id], reconcile="map" if has_more else ""), map)
+    return map
+
+
+def _is_independent(id: str, reply: Confirmed, map: ShardMap) -> bool:
+    """Return whether a reply can be applied without the replies of the other groups."""
+    if reply.handed.number or any(id in (s.group, s.taker) for s in map.changing):
+        return False
+    return not reply.ranges & map.ranges_of([s for s in map.shards.values() if s.group != id])
+
+
+def _owners(replies: dict[str, Confirmed], map: ShardMap) -> list[Ownership]:
+    """Return the owners of all reported ranges. Where ranges overlap, the first owner wins."""
+    ids = sorted(replies, key=lambda id: -replies[id].handed.number)
+    owners: list[Ownership] = [(replies[id].ranges, {**AT_REST, "group": id}) for id in ids]
+    for id in ids:
+        handed = replies[id].handed
+        if handed.giver == id and _is_gain_pending(handed, replies, map):
+            moving = {"state": ShardState.MOVING, "since": map.map_version + 1, "group": id}
+            owners.append(
+                (handed.ranges, {**moving, "taker": handed.taker, "number": handed.number})
+            )
+    return owners
+
+
+def _is_gain_pending(loss: HandOver, replies: dict[str, Confirmed], map: ShardMap) -> bool:
+    """Return whether the taker has yet to gain a lost range. An already reconciled taker has had no hand-over."""
+    taker, reply = map.groups.get(loss.taker), replies.get(loss.taker)
+    if taker is None or (reply and reply.handed.number >= loss.number):
+        return False
+    if any(other.ranges & loss.ranges for other in replies.values()):
+        return False
+    is_known = any(shard.number == loss.number for shard in map.changing)
+    return is_known or max(taker.created, taker.recovered) < loss.number
+
+
+def _assigned(shard: Shard, owners: list[Ownership], map: ShardMap) -> Shard | None:
+    """Assign a shard to the owner of its whole range, or return None. A hand-over without a loss starts again."""
+    tokens = map.tokens_of(shard)
+    for ranges, fields in owners:
+        if ranges.covers(*tokens):
+            is_deleted = shard.state is ShardState.DELETED and shard.group == fields["group"]
+            return shard if is_deleted and not fields["taker"] else replace(shard, **fields)
+    is_free = not any(ranges & Ranges(tokens) for ranges, _ in owners)
+    is_replaced = shard.state is ShardState.DELETED and shard.keyspace in map.reveal_targets
+    return shard if (shard.state is ShardState.NEW or is_replaced) and is_free else None
+
+
+def _with_unnamed(unnamed: Ranges, fields: dict[str, Any], map: ShardMap) -> ShardMap:
+    while unnamed:
+        start, last = unnamed[0], token_range(unnamed[0][:PREFIX_BYTES])[1]
+        end = min(unnamed[1], last)
+        unnamed -= Ranges([start, end])
+        name, map = _with_keyspace_of(start, map.groups[fields["group"]], map)
+        id, number = next_name(name, map)
+        bounds = start[PREFIX_BYTES:], None if end == last else end[PREFIX_BYTES:]
+        shard = Shard(id, name, *bounds, **fields)
+        map = replace(map, shards={**map.shards, id: shard}, last_epoch=number)
+    return map
+
+
+def _with_keyspace_of(token: bytes, group: Group, map: ShardMap) -> tuple[str, ShardMap]:
+    """Find or create the keyspace of a token. A log knows its number and policy, but not its name."""
+    number, policy = keyspace_in(token)
+    for name, keyspace in map.keyspaces.items():
+        if keyspace.prefix == token[:PREFIX_BYTES]:
+            kept = replace(keyspace, is_deleted=False)
+            return name, replace(map, keyspaces={**map.keyspaces, name: kept})
+    former = [w.keyspace for w in map.was if w.number == number and w.keyspace not in map.keyspaces]
+    name = former[0] if former else f"restored-{number}"
+    while name in map.keyspaces:
+        name += "_"
+    keyspaces = {**map.keyspaces, name: Keyspace(policy, group.factor, number=number)}
+    return name, replace(map, keyspaces=keyspaces, last_epoch=max(map.last_epoch, number))
+
+
+# ---- forced recovery ----
+
+
+class Recovery:
+    """One `recover` request: collects the remaining replicas, makes a plan, and applies it once accepted."""
+
+    def __init__(self, view: ClusterView) -> None:
+        self._view = view
+        self._accepted: dict[str, tuple[int, dict[str, Any]]] = {}
+        """Group -> its epoch in the plan, and the replica to continue from."""
+        self._copies: dict[str, dict[str, Any] | None] = {}
+        """Node -> its reply to `copies`, or None if it did not reply."""
+        self._left: list[str] = []
+        """Groups of the accepted plan that have no usable replica."""
+        self._asked = [id for id in sorted(view.beats) if id not in view.down]
+        for node in self._asked:
+            view.ask(node, {"type": "copies"}, partial(self._copies.__setitem__, node))
+
+    @property
+    def has_all_replies(self) -> bool:
+        """Whether all nodes have replied. Raises ShardUnavailable for a silent one: it may have the best log."""
+        late = [node for node, copies in self._copies.items() if copies is None]
+        silent = [node for node in late if node not in self._view.down]
+        if silent:
+            raise ShardUnavailable(f"node {silent[0]} does not reply; retry in a moment")
+        return len(self._copies) == len(self._asked)
+
+    def plan(self, map: ShardMap) -> dict[str, Any]:
+        """List the remaining replicas of each stopped group, and the writes that are known to be missing."""
+        groups = [
+            {**self._describe(group, self._copies_of(group)), "shards": [s.id for s in map.shards_of(id)]}
+            for id, group in sorted(map.groups.items()) if is_stopped(group, self._view)
+        ]  # fmt: skip
+        lost = sorted({node for group in groups for node in group["lost"]})
+        named = [(s["group"], s["epoch"], s["lost"], s["copies"][:1]) for s in groups]
+        id = blake2b(encode_json({"plan": named}), digest_size=4).hexdigest()
+        # A former member may have writes that the live nodes lack.
+        unasked = sorted(map.nodes.keys() - self._copies.keys() - {*lost})
+        return {"plan": id if groups else None, "lost": lost, "unasked": unasked, "groups": groups}
+
+    def _copies_of(self, group: Group) -> list[dict[str, Any]]:
+        """Return the remaining replicas of a group, best first."""
+        members = {member.node for member in _last_members(group) if self._view.is_up(member)}
+        copies = [
+            {
+                "node": node, "last": [*copy["last"]], "time_ms": copy["time_ms"],
+                "is_whole": copy["is_whole"] or node in members,
+            }
+            for node, reported in sorted(self._copies.items()) if reported for copy in reported["copies"]
+            if copy["group"] == group.id and copy["epoch"] >= group.begun and copy["last"][1]
+        ]  # fmt: skip
+        return sorted(copies, key=itemgetter("is_whole", "last"), reverse=True)
+
+    def _describe(self, group: Group, copies: list[dict[str, Any]]) -> dict[str, Any]:
+        lost = [member for member in _last_members(group) if not self._view.is_up(member)]
+        heard = self._last_reported(group, lost)
+        end = copies[0]["last"][1] if copies else 0
+        return {
+            "group": group.id, "epoch": group.epoch, "copies": copies,
+            "lost": sorted([member.node for member in lost]),
+            "heard": heard, "missing": max(heard["last"][1] - end, 0) if heard else None,
+        }  # fmt: skip
+
+    def _last_reported(self, group: Group, lost: list[Member]) -> dict[str, Any] | None:
+        """Return the greatest log end in the heartbeats of the lost disks. They may have written more since."""
+        beats = [*self._view.beats.values(), *self._view.former.values()]
+        reported: list[dict[str, Any]] = [
+            {"node": beat.node, "last": [*report.last], "time_ms": beat.clock_ms}
+            for beat in beats if Member(beat.node, beat.incarnation) in lost
+            if (report := beat.report(group.id))
+        ]  # fmt: skip
+        return max(reported, key=lambda end: (end["last"], end["time_ms"]), default=None)
+
+    def accept(self, map: ShardMap, plan: Any, lost: Any) -> None:
+        """Accept a plan that an operator has confirmed. Raises PreconditionFailed if it is stale or unusable."""
+        now = self.plan(map)
+        if not plan or now["plan"] != plan:
+            raise PreconditionFailed(
+                "the plan has changed or is no longer needed: see bus-kv recover"
+            )
+        names = ",".join(now["lost"])
+        if type(lost) is not list or sorted([str(node) for node in lost]) != now["lost"]:
+            raise PreconditionFailed(f"the plan declares the disks of other nodes lost: {names}")
+        for node in now["lost"]:
+            left_s = DOWN_S - self._view.downtime_ns(node) // SECOND_NS
+            if node in self._view.down and left_s > 0:
+                raise PreconditionFailed(
+                    f"node {node} was up a moment ago: start it again; if its disk is really lost, send "
+                    f"this again in {left_s} s"
+                )
+        self._accepted = {
+            s["group"]: (s["epoch"], s["copies"][0]) for s in now["groups"] if s["copies"]
+        }
+        self._left = [s["group"] for s in now["groups"] if not s["copies"]]
+        if not self._accepted:
+            group = next(s["group"] for s in now["groups"] if s["lost"])
+            raise PreconditionFailed(
+                f"no replica of group {group} can be used: start a node that has one, or save the data "
+                f"directories and give up its keys (bus-kv shards delete {group} --force)"
+            )
+
+    def change(self, old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
+        """Give each group of the accepted plan a new epoch on its best replica."""
+        groups = {
+            id: _recovered(old.groups[id], copy, beat.incarnation, epoch, nonce())
+            for epoch, (id, (planned, copy)) in enumerate(self._accepted.items(), next_epoch(old, view))
+            if id in old.groups and old.groups[id].epoch == planned
+            and (beat := view.beats.get(copy["node"]))
+        }  # fmt: skip
+        if not groups:
+            return old
+        last_epoch = max([group.epoch for group in groups.values()])
+        return replace(old, groups={**old.groups, **groups}, last_epoch=last_epoch)
+
+    def result(self, map: ShardMap) -> dict[str, Any] | None:
+        """Return the reply to `recover`, or None until all groups of the plan serve again."""
+        done = [
+            {"group": id, "epoch": group.epoch, "node": copy["node"], "last": copy["last"]}
+            for id, (planned, copy) in self._accepted.items()
+            if (group := map.groups.get(id)) and group.recovered > planned
+            and group.served_epoch >= group.recovered
+            # A restored map may still wait for the groups without a replica.
+            and (not group.reconcile or (group.reconcile == "log" and self._left))
+        ]  # fmt: skip
+        is_done = self._accepted and len(done) == len(self._accepted)
+        return {"recovered": done, "left": self._left} if is_done else None
+
+
+def _recovered(
+    group: Group, copy: dict[str, Any], incarnation: str, epoch: int, nonce: str
+) -> Group:
+    """Return a record that seals and opens one replica as if it had been the only member.
+
+    Replicas that have promised less than `recovered` no longer belong to the group (`Group.begun`), so the two
+    histories never mix. The log may lack range changes and is reconciled with the map.
+    """
+    only = (Member(copy["node"], incarnation),)
+    new = reconfigured(group, Roles(only, copy["node"]), epoch, nonce)
+    last = new.last_active
+    return replace(
+        new, last_active=last and replace(last, members=only, primary=copy["node"]), recovered=epoch,
+        reconcile=group.reconcile or "map", move=None,
+    )  # fmt: skip
+
+
+def _last_members(group: Group) -> tuple[Member, ...]:
+    last = group.served
+    return last.members if last else ()

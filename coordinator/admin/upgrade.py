@@ -1,0 +1,110 @@
+"""Rolling upgrades (nodes/UPGRADE.md): which release each process runs, and when the map's format may be raised."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.machine import Publish
+from bus_kv.errors import PreconditionFailed
+from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.format import FORMAT
+from bus_kv.protocol.messages import CoordinatorBeat
+from bus_kv.protocol.shard_map import NodeState
+
+if TYPE_CHECKING:
+    from bus_kv.protocol.shard_map import ShardMap
+    from coordinator.context import Context
+    from coordinator.view import ClusterView
+
+LISTEN_NS = 5 * SECOND_NS // 2
+"""A new coordinator has heard from all others after this time. Each sends a heartbeat at least once a second."""
+SILENCE_NS = 10 * SECOND_NS
+"""A coordinator that is silent for this long no longer counts. It has no data, and checks the format if it returns."""
+COORDINATORS_MAX = 64
+NAMED_MAX = 5
+
+
+class Coordinators:
+    """Sends this coordinator's heartbeats, and keeps those of all coordinators in the cluster view."""
+
+    def __init__(self, context: Context) -> None:
+        self._context, self._beats = context, context.view.coordinators
+        self._own = CoordinatorBeat(context.config.id, context.config.release)
+        self._beats[self._own.coordinator] = self._own
+        self._heard_ns: dict[str, int] = {}
+        self._started_ns = 0
+        self.max_payload_bytes = context.config.max_payload_bytes
+        """The limit of this coordinator's connection. Nodes compare it with theirs."""
+
+    def start(self) -> None:
+        self._started_ns = self._context.now_ns
+        self.beat()
+
+    def on_tick(self) -> None:
+        now_ns = self._context.now_ns
+        self._context.view.knows_coordinators = now_ns - self._started_ns >= LISTEN_NS
+        for id in [id for id, at_ns in self._heard_ns.items() if now_ns - at_ns >= SILENCE_NS]:
+            del self._beats[id], self._heard_ns[id]
+        self.beat()
+
+    def beat(self, leaving: bool = False) -> None:
+        subject = self._context.config.subjects.coordinator_heartbeat(self._own.coordinator)
+        beat = replace(self._own, leaving=leaving, max_payload=self.max_payload_bytes)
+        self._context.emit(Publish(subject, beat.encode()))
+
+    def on_heartbeat(self, beat: CoordinatorBeat) -> None:
+        id = beat.coordinator
+        if id in self._heard_ns:
+            del self._beats[id], self._heard_ns[id]
+        if id not in self._beats and not beat.leaving and len(self._beats) < COORDINATORS_MAX:
+            self._beats[id], self._heard_ns[id] = beat, self._context.now_ns
+
+
+def upgrade_status(map: ShardMap, view: ClusterView) -> dict[str, Any]:
+    """Return the format, the newest one that any process knows, and the release of each process."""
+    nodes = [
+        ("node", id, str(node.state), node.release, node.formats)
+        for id, node in sorted(map.nodes.items())
+    ]
+    coordinators = sorted(
+        ("coordinator", id, "standby" if i else "active", beat.release, beat.formats)
+        for i, (id, beat) in enumerate(view.coordinators.items())
+    )
+    names = ("role", "id", "state", "release", "formats")
+    return {
+        "format": map.format,
+        "newest": max([formats[1] for *_, formats in (*nodes, *coordinators)], default=map.format),
+        "processes": [dict(zip(names, row, strict=True)) for row in (*nodes, *coordinators)],
+    }
+
+
+def has_heard_all(map: ShardMap, view: ClusterView) -> bool:
+    """Return whether every running process has reported its release. A node's record in the map may be outdated."""
+    return view.knows_coordinators and all(
+        id in view.beats or id in view.down or node.state is NodeState.DOWN
+        for id, node in map.nodes.items()
+    )
+
+
+def with_newest_format(view: ClusterView, map: ShardMap) -> ShardMap:
+    """Raise the format if every process can use it (V1). Raises PreconditionFailed."""
+    status = upgrade_status(map, view)
+    newest = status["newest"]
+    if newest <= map.format or not has_heard_all(map, view):
+        return map
+    if behind := [
+        f"{p['role']} {p['id']}" for p in status["processes"] if p["formats"][1] < newest
+    ]:
+        more = f" and {len(behind) - NAMED_MAX} more" if len(behind) > NAMED_MAX else ""
+        raise PreconditionFailed(
+            f"{', '.join(behind[:NAMED_MAX])}{more} cannot use format {newest}: upgrade each, or "
+            "remove a node that is gone; see `bus-kv upgrade status`"
+        )
+    assert newest == FORMAT, "this coordinator is one of the processes"
+    # Format 1 serves with fewer nodes than the floor. Such a cluster goes on doing so, and `health` warns of it.
+    nodes = max(len(map.nodes), 1)
+    lowered = {
+        name: replace(k, min_copies=nodes) for name, k in map.keyspaces.items() if k.floor > nodes
+    }
+    return replace(map, format=newest, keyspaces=map.keyspaces | lowered)

@@ -1,0 +1,672 @@
+"""Executes `bkv.admin.<verb>` requests. DESIGN.md, "Administration", describes each verb.
+
+The method of a verb validates the request, puts the requested change into the cluster view, and returns a `Check`.
+`next_map` applies the change. After every turn `Admin.check` calls the `Check` with the current map; it returns None
+until the change is in effect, and then the reply.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from bus_kv.core.timers import NEVER_NS
+from bus_kv.errors import (
+    BusKVError,
+    MalformedRequest,
+    NodeUnknown,
+    OutcomeUnknown,
+    Overloaded,
+    PreconditionFailed,
+    ShardUnavailable,
+    ShardUnknown,
+    UnknownVerb,
+)
+from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.codec import decode_body
+from bus_kv.protocol.ranges import PREFIX_BYTES
+from bus_kv.protocol.shard_map import (
+    GroupState,
+    Keyspace,
+    NodeState,
+    ShardState,
+    majority,
+    public_group,
+    settings_of,
+    to_document,
+)
+from bus_kv.subjects import is_id
+from coordinator import lease
+from coordinator.admin.cut import Cuts
+from coordinator.admin.fields import (
+    CLUSTER_SETTINGS,
+    KEYSPACE_SETTINGS,
+    bounds_between,
+    cluster_settings,
+    flag_field,
+    group_id_field,
+    key_field,
+    keyspace_settings,
+    named_group,
+    named_keyspace,
+    named_member,
+    named_node,
+    named_shard,
+    policy_of,
+    range_of,
+)
+from coordinator.admin.recovery import Recovery
+from coordinator.admin.upgrade import has_heard_all, upgrade_status, with_newest_format
+from coordinator.balance.balancer import rebalance_plan
+from coordinator.balance.shards import expedite_spare_groups, pinned_shards
+from coordinator.groups.roles import is_stopped
+from coordinator.shards.hand_over import Merge, destination, with_target, without_targets
+from coordinator.shards.layout import (
+    Deletion,
+    NewKeyspace,
+    NewShard,
+    is_inside,
+    new_keyspace_name,
+    same_shard,
+    why_needed,
+    with_keyspace,
+    with_shard,
+    with_split,
+    without_node,
+)
+from coordinator.shards.staging import (
+    reveal_fields,
+    revealed_as,
+    staging_of,
+    with_reveal,
+    with_staged,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.knobs import Knobs
+    from bus_kv.protocol.shard_map import Group, Shard, ShardMap, Staging
+    from coordinator.admin.operations import Operations
+    from coordinator.view import Change, ClusterView
+
+    Result: TypeAlias = dict[str, Any] | BusKVError
+    Check: TypeAlias = Callable[[ShardMap], Result | None]
+
+WAIT_NS = 10 * SECOND_NS
+PENDING_MAX = 256
+ROLES_BYTES = 65
+"""Extra bytes per shard in the CBOR reply to `map`, excluding node names. They also cover the shard's deletion and
+its entry in `was`, so a deletion never fails for lack of room."""
+STORE_VERBS = ("check", "recover", "restore")
+"""Verbs that need a fresh read of the store, and that work without a map."""
+_NEW_KEYSPACE = {"keyspace", *KEYSPACE_SETTINGS, "split_at", "policy", "shards", "group"}
+_FIELDS = {
+    "failover": {"shard"}, "transfer": {"shard", "to"},
+    "config": {"keyspace", *KEYSPACE_SETTINGS, *CLUSTER_SETTINGS},
+    "create_keyspace": _NEW_KEYSPACE, "stage_keyspace": {*_NEW_KEYSPACE, "name", "above_epoch"},
+    "reveal_keyspaces": {"keyspaces", "replace"},
+    "move": {"shard", "from", "to", "group"}, "drain": {"node"}, "undrain": {"node"},
+    "rebalance": {"dry_run"}, "remove_node": {"node"}, "delete_keyspace": {"keyspace", "force"},
+    "create_shard": {"shard", "keyspace", "start", "end", "group"}, "delete_shard": {"shard", "force"},
+    "split": {"shard", "at", "by_load"}, "merge": {"left", "right"}, "cancel": {"shard"},
+    "recover": {"plan", "lost"}, "restore": set(), "check": set(), "failovers": {"shard"}, "operations": {"id"},
+    "cut": set(),
+    "upgrade": {"finish"},
+}  # fmt: skip
+
+
+@dataclass(slots=True)
+class _Pending:
+    deadline_ns: int
+    check: Check
+    respond: Callable[[Result], None]
+    verb: str
+    cleanups: list[Callable[[], object]]
+    """Callbacks that withdraw the request from the view. They do not undo a compare-and-set in flight."""
+
+
+class Admin:
+    def __init__(
+        self, view: ClusterView, operations: Operations, knobs: Knobs, max_payload_bytes: int
+    ) -> None:
+        self._view = view
+        self.max_payload_bytes = max_payload_bytes
+        self._operations, self._knobs = operations, knobs
+        self._cuts = Cuts(view)
+        self._pending: list[_Pending] = []
+        self._cleanups: list[Callable[[], object]] = []
+        """The cleanups of the request that is being started."""
+
+    def on_request(
+        self, verb: str, body: bytes, map: ShardMap | None, now_ns: int,
+        respond: Callable[[Result], None],
+    ) -> None:  # fmt: skip
+        """Start a request. `respond` is called when it takes effect, is refused, or times out."""
+        self._cleanups = []
+        try:
+            check = self._begin(verb, body, map)
+        except BusKVError as error:
+            respond(error)
+        else:
+            self._pending.append(_Pending(now_ns + WAIT_NS, check, respond, verb, self._cleanups))
+
+    def _begin(self, verb: str, body: bytes, map: ShardMap | None) -> Check:
+        if len(self._pending) >= PENDING_MAX:
+            raise Overloaded("too many administration requests are in progress: retry in a moment")
+        if verb not in _FIELDS:
+            raise UnknownVerb(
+                f"unknown administration verb {verb!r}; the verbs are {', '.join(_FIELDS)}"
+            )
+        fields = decode_body(body)[1]
+        unknown = sorted(fields.keys() - _FIELDS[verb])
+        if unknown:
+            known = ", ".join(sorted(_FIELDS[verb])) or "none"
+            raise MalformedRequest(f"{verb} has no field {unknown[0]!r}; its fields are: {known}")
+        if map is None or not (map.keyspaces or verb in STORE_VERBS):
+            raise ShardUnavailable("there is no shard map yet; retry in a moment")
+        begin = {
+            "failover": self._failover, "transfer": self._transfer, "config": self._config,
+            "move": self._move, "drain": self._drain, "undrain": self._undrain,
+            "rebalance": self._rebalance, "remove_node": self._remove_node, "create_keyspace": self._create_keyspace,
+            "stage_keyspace": self._stage_keyspace, "reveal_keyspaces": self._reveal_keyspaces,
+            "delete_keyspace": self._delete_keyspace, "create_shard": self._create_shard,
+            "delete_shard": self._delete_shard, "split": self._split, "merge": self._merge,
+            "cancel": self._cancel, "recover": self._recover, "restore": self._restore,
+            "check": self._check, "failovers": self._list_failovers, "operations": self._list_operations,
+            "cut": lambda _fields, _map: self._cuts.request(),
+            "upgrade": self._upgrade,
+        }  # fmt: skip
+        check = begin[verb](fields, map)
+        self._view.delays.block("move", pinned_shards(verb, fields, map), self._knobs.tidy_after_s)
+        return check
+
+    def check(self, map: ShardMap | None, now_ns: int) -> None:
+        """Reply to the requests that have taken effect or timed out. `map` is None after losing the lease."""
+        self._cuts.drive(map, now_ns)
+        pending, self._pending = self._pending, []
+        for item in pending:
+            try:
+                done: Result | None = None if map is None else item.check(map)
+            except BusKVError as refusal:
+                done = refusal
+            if done is None and item.deadline_ns <= now_ns:
+                late = (
+                    f"{item.verb} is not in effect after {WAIT_NS // SECOND_NS} s, but may still take effect: "
+                    "see `bus-kv status` for the cause, then retry"
+                )
+                done = OutcomeUnknown(late)
+            if done is None:
+                self._pending.append(item)
+                continue
+            for cleanup in item.cleanups:
+                cleanup()
+            item.respond(done)
+
+    def next_ns(self) -> int:
+        return min(self._pending[0].deadline_ns if self._pending else NEVER_NS, self._cuts.next_ns)
+
+    def _want(self, targets: dict[Any, Any], key: Any, target: Any) -> None:
+        """Set `targets[key]` until the current request ends."""
+        targets[key] = target
+        self._cleanups.append(lambda: targets.get(key) is target and targets.pop(key))
+
+    def _change(self, verb: str, about: str, change: Change, check: Check) -> Check:
+        """Have `next_map` apply `change` until `check` returns a reply or `change` raises a refusal."""
+        refusals: list[BusKVError] = []
+
+        def checked(old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
+            try:
+                new = change(old, view, nonce)
+                if len(new.shards) > len(old.shards):
+                    self._check_room(new)
+            except BusKVError as refusal:
+                refusals.append(refusal)
+                return old
+            return new
+
+        while (verb, about) in self._view.changes:
+            about += "+"  # keep concurrent requests about the same object apart
+        self._want(self._view.changes, (verb, about), checked)
+        return lambda map: refusals[0] if refusals else check(map)
+
+    # ---- one method per verb ----
+
+    def _failover(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        group = named_group(fields, map)
+        if len(group.members) < 2:
+            remedy = "start or add a node"
+            if group.factor < 2 and (shards := map.shards_of(group.id)):
+                remedy = f"run {_set_factor(shards[0].keyspace, 2)}"
+            raise ShardUnavailable(
+                f"group {group.id} has no other member to take over: {remedy}, and wait until it has one"
+            )
+        self._view.requested_failovers.add(group.id)
+        self._cleanups.append(partial(self._view.requested_failovers.discard, group.id))
+        return partial(
+            _served, fields["shard"], group.id,
+            lambda new: new.epoch > group.epoch and new.primary != group.primary,
+        )  # fmt: skip
+
+    def _transfer(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        group = named_group(fields, map)
+        to = named_member(fields, "to", group)
+        self._want(self._view.transfers, group.id, to)
+        return partial(_served, fields["shard"], group.id, lambda new: new.primary == to)
+
+    def _move_shard(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        id, target = named_shard(fields, map).id, group_id_field(fields)
+        if target is None or fields.keys() & {"from", "to"}:
+            raise MalformedRequest("move takes a group for a shard, or from and to for a replica")
+
+        def check(map: ShardMap) -> dict[str, Any] | None:
+            shard = named_shard(fields, map)
+            done = {"id": id, "group": shard.group, "to": target}
+            return done if destination(shard) == target else None
+
+        return self._change("move", id, partial(with_target, id, target), check)
+
+    def _move(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        if "group" in fields:
+            return self._move_shard(fields, map)
+        group = named_group(fields, map)
+        move = named_member(fields, "from", group), fields.get("to")
+        target = map.nodes.get(str(move[1]))
+        if target is None or target.state is not NodeState.UP or group.member(target.id):
+            raise NodeUnknown(
+                f"to: {move[1]!r} must be a node that is up and not a member of group {group.id}; see "
+                "`bus-kv nodes list`"
+            )
+        self._want(self._view.moves, group.id, (move[0], target.id))
+
+        def check(map: ShardMap) -> dict[str, Any] | None:
+            now = map.groups.get(group.id)
+            if now is None or (now.move != move and now.member(target.id) is None):
+                return None
+            return {**public_group(now), "id": fields["shard"], "group": group.id}
+
+        return check
+
+    def _split(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        shard, at = named_shard(fields, map), key_field(fields, "at") if "at" in fields else None
+        by_load = flag_field(fields, "by_load")
+        is_hash = map.keyspaces[shard.keyspace].policy == "hash"
+        if at is None:
+            advice = "retry later" if is_hash else "name the first key of the new shard (at)"
+            return self._halve(shard, by_load, advice, map)
+        if is_hash:
+            raise MalformedRequest(f"shard {shard.id} has policy hash: omit at to split it in half")
+        check, owner = partial(_split_at, shard, at), map.shard_at(shard.keyspace, at)
+        if owner is not None and owner.start == at:
+            return check  # the bound already exists
+        if not is_inside(shard, at):
+            raise MalformedRequest(
+                f"at must lie between the start and the end of shard {shard.id}; see `bus-kv shards list`"
+            )
+        return self._change("split", shard.id, _plain(with_split, shard.id, at), check)
+
+    def _halve(self, shard: Shard, by_load: bool, advice: str, map: ShardMap) -> Check:
+        """Split a shard at the middle key that its primary reports."""
+        replies: list[dict[str, Any] | None] = []
+        self._view.ask_for_middle(shard, by_load, map, replies.append)
+
+        def middle() -> bytes:
+            if replies[0] is None:
+                raise ShardUnavailable(f"shard {shard.id} is unavailable; retry in a moment")
+            if replies[0]["key"] is None:
+                has = "one key with most of its load" if by_load else "fewer than two keys"
+                raise MalformedRequest(f"shard {shard.id} has {has}: {advice}")
+            return bytes(replies[0]["key"][PREFIX_BYTES:])
+
+        return self._change(
+            "split", shard.id, _plain(lambda old: with_split(shard.id, middle(), old) if replies else old),
+            lambda new: _split_at(shard, middle(), new) if replies else None,
+        )  # fmt: skip
+
+    def _merge(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        left, gone = named_shard(fields, map, "left").id, fields.get("right")
+        if type(gone) is str and gone not in map.shards and map.merged.get(gone) == left:
+            return partial(_merged, left, gone)  # already merged
+        right = named_shard(fields, map, "right").id
+        return self._change(
+            "merge", right, Merge(left, right).change, partial(_merged, left, right)
+        )
+
+    def _cancel(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        group, id = named_group(fields, map).id, fields["shard"]
+        done = {"id": id, "shard": id, "group": group}
+        return self._change(
+            "cancel", group, _plain(without_targets, id),
+            lambda new: done if without_targets(id, new) is new else None,
+        )  # fmt: skip
+
+    def _drain(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        node = named_node(fields, map)
+        others = [n for n in map.nodes.values() if n.state is NodeState.UP and n.id != node]
+        needed, widest = max([(k.replication_factor, name) for name, k in map.keyspaces.items()])
+        if len(others) < needed:
+            lower = f", or run {_set_factor(widest, len(others))}" if others else ""
+            raise ShardUnavailable(
+                f"{len(others)} other nodes are up, and a group has {needed} members: add a node first{lower}"
+            )
+        return self._want_drained(node, True)
+
+    def _undrain(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        return self._want_drained(named_node(fields, map), False)
+
+    def _want_drained(self, node: str, is_wanted: bool) -> Check:
+        self._want(self._view.drains, node, is_wanted)
+
+        def check(map: ShardMap) -> dict[str, Any] | None:
+            named_node({"node": node}, map)  # raises if the node was removed
+            is_done = map.nodes[node].state in (NodeState.DRAINING, NodeState.DRAINED)
+            if is_done is not is_wanted:
+                return None
+            return {"node": node, "state": str(map.nodes[node].state)}
+
+        return check
+
+    def _rebalance(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        is_dry = flag_field(fields, "dry_run")
+        # A waiting client repeats this request often and does not need the whole plan each time.
+        is_repeated = self._view.is_balancing and not is_dry
+        plan = (
+            rebalance_plan(map, self._view, 1) if is_repeated else rebalance_plan(map, self._view)
+        )
+        if not is_dry:
+            self._view.is_balancing, self._view.balanced_version = bool(plan["steps"]), None
+        return lambda _: plan
+
+    def _remove_node(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        node = named_node(fields, map)
+        reason = why_needed(node, map)
+        if reason:
+            raise PreconditionFailed(reason)
+        return self._change(
+            "remove_node", node, _plain(without_node, node),
+            lambda new: None if node in new.nodes else {"node": node},
+        )  # fmt: skip
+
+    def _create_shard(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        id, keyspace = fields.get("shard"), named_keyspace(fields, map)
+        if type(id) is not str or not is_id(id):
+            raise MalformedRequest("shard must be 1 to 64 letters, digits, '-' and '_'")
+        if id[0] == "g" and id[1:].isdecimal():  # commands take the id of a shard or of a group
+            raise MalformedRequest(f"{id} is the name of a group: choose another id for the shard")
+        new = NewShard(id, keyspace, *range_of(id, fields, keyspace, map), group_id_field(fields))
+        if new.end is not None and new.end <= new.start:
+            raise MalformedRequest("the shard would have no keys: end must be greater than start")
+        with_shard(new, map, self._view, str)  # raises if another shard has this id
+
+        def check(map: ShardMap) -> dict[str, Any] | None:
+            shard = map.shards[id]
+            return _served(id, shard.group, lambda _: shard.state is ShardState.OK, map)
+
+        def exists(map: ShardMap) -> bool:
+            return id in map.shards and map.shards[id].state is not ShardState.DELETED
+
+        created = _created(f"shard {id}", exists, check)
+        return self._change("create_shard", id, partial(with_shard, new), created)
+
+    def _delete_shard(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        group, id, is_forced = (
+            named_group(fields, map),
+            fields["shard"],
+            flag_field(fields, "force"),
+        )
+        if id in map.shards:
+            find = partial(same_shard, map.shards[id])
+            deletion = Deletion(f"shard {id}", find, is_forced, map, self._view)
+        elif not is_stopped(group, self._view):
+            raise PreconditionFailed(
+                f"{id} is a group that has not stopped: delete its shards or keyspaces"
+            )
+        elif not is_forced:
+            raise PreconditionFailed(
+                f"{id} is a group: --force discards the keys of all its shards"
+            )
+        else:
+            deletion = Deletion(
+                f"group {id}", lambda now: now.shards_of(id), is_forced, map, self._view, group=id
+            )
+        return self._delete("delete_shard", id, deletion, {"shard": id})
+
+    def _delete_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        name = named_keyspace(fields, map)
+        if name == "default":
+            raise PreconditionFailed(
+                "keyspace default cannot be deleted; delete its shards instead"
+            )
+        what, is_forced = f"keyspace {name}", flag_field(fields, "force")
+        deletion = Deletion(what, lambda now: now.ordered(name), is_forced, map, self._view, name)
+        done = {"keyspace": name, "shards": [shard.id for shard in map.ordered(name)]}
+        return self._delete("delete_keyspace", name, deletion, done)
+
+    def _delete(self, verb: str, about: str, deletion: Deletion, done: dict[str, Any]) -> Check:
+        return self._change(
+            verb, about, lambda old, _view, nonce: deletion.change(old, nonce),
+            lambda new: {**done, "keys": deletion.keys} if deletion.is_done(new) else None,
+        )  # fmt: skip
+
+    def _config(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        def change(old: ShardMap) -> ShardMap:
+            name = named_keyspace(fields, old)
+            cluster = cluster_settings(fields, settings_of(old, self._knobs))
+            wanted = keyspace_settings(fields, old.keyspaces[name], len(old.nodes))
+            if (cluster, wanted) == (settings_of(old, self._knobs), old.keyspaces[name]):
+                return old
+            return replace(old, settings=cluster, keyspaces={**old.keyspaces, name: wanted})
+
+        def check(new: ShardMap) -> dict[str, Any] | None:
+            name, cluster = named_keyspace(fields, new), asdict(settings_of(new, self._knobs))
+            is_done = change(new) is new
+            if is_done and "groups" in fields:
+                expedite_spare_groups(new, self._view)
+            return (
+                {"keyspace": name, **new.keyspaces[name].public(), **cluster} if is_done else None
+            )
+
+        change(map)  # raises for invalid values
+        return self._change("config", named_keyspace(fields, map), _plain(change), check)
+
+    def _create_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        return self._add_keyspace(new_keyspace_name(fields), None, fields, map)
+
+    def _stage_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        return self._add_keyspace(*staging_of(fields, map, self._view.now_ms), fields, map)
+
+    def _add_keyspace(
+        self, name: str, staging: Staging | None, fields: dict[str, Any], map: ShardMap
+    ) -> Check:
+        policy = policy_of(fields)
+        bounds = bounds_between(fields, policy)
+        default, nodes = map.keyspaces["default"], len(map.nodes)
+        factor = default.replication_factor
+        # A lowered floor is inherited only where the keyspace could not serve without it.
+        copies = default.min_copies if nodes < majority(factor) else None
+        inherited = Keyspace(policy, factor, staging=staging, min_copies=copies)
+        settings = keyspace_settings(fields, inherited, nodes)
+        new = NewKeyspace(settings, bounds, group_id_field(fields))
+
+        def check(map: ShardMap) -> dict[str, Any] | None:
+            keyspace, shards = map.keyspaces[name], map.ordered(name)
+            if not _is_like(map, name, new):
+                raise MalformedRequest(
+                    f"keyspace {name!r} already exists with other settings or shards: choose another "
+                    "name, or delete it first"
+                )
+            if any(shard.state is not ShardState.OK for shard in shards):
+                return None
+            return {"keyspace": name, **keyspace.public(), "shards": [shard.id for shard in shards]}
+
+        def exists(map: ShardMap) -> bool:
+            return name in map.keyspaces and not map.keyspaces[name].is_deleted
+
+        created = _created(f"keyspace {name}", exists, check)
+        change = partial(with_staged if staging else with_keyspace, name, new)
+        return self._change("create_keyspace", name, change, created)
+
+    def _reveal_keyspaces(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        del map
+        names, replaces = reveal_fields(fields)
+
+        def check(map: ShardMap) -> dict[str, Any] | None:
+            revealed = [revealed_as(name, map) for name in names]
+            return {"keyspaces": revealed} if all(revealed) else None
+
+        return self._change("reveal_keyspaces", "", partial(with_reveal, names, replaces), check)
+
+    def _check_room(self, map: ShardMap) -> None:
+        """Refuse a map that may not fit into one message. A tenth stays free, because takeovers enlarge records."""
+        size = len(json.dumps(to_document(map), separators=(",", ":")))  # the stored encoding
+        size -= len(',"state":"new","since":1') * len(map.changing)
+        longest = max(map.nodes, key=len, default="")
+        for id, group in map.groups.items():
+            size += len(map.shards_of(id)) * (ROLES_BYTES + (group.factor + 2) * len(longest))
+        if size > (bytes_max := self.max_payload_bytes * 9 // 10):
+            wait = "wait until deleted ones are forgotten (an hour), " if map.was else ""
+            raise MalformedRequest(
+                f"the map would have {size} bytes; the limit is {bytes_max}: create fewer "
+                f"shards, {wait}or raise max_payload of nats-server"
+            )
+
+    def _list_failovers(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        group = named_group(fields, map).id if "shard" in fields else None
+        return lambda _: {"failovers": self._operations.timelines(group)}
+
+    def _list_operations(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        del map
+        found = self._operations.find(fields.get("id"))
+        records = [{name: o[name] for name in o if name != "timeline"} for o in found]
+        return lambda _: {"operations": records}
+
+    def _recover(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        if self._view.is_behind(map):
+            raise PreconditionFailed(
+                "nodes remember a newer shard map: restore that first (bus-kv doctor --restore-map)"
+            )
+        recovery, is_accepted = Recovery(self._view), False
+
+        def check(map: ShardMap) -> Result | None:
+            nonlocal is_accepted
+            if not recovery.has_all_replies:
+                return None
+            if not fields:
+                return recovery.plan(map)
+            if not is_accepted:
+                recovery.accept(map, fields.get("plan"), fields.get("lost"))
+                is_accepted = True
+            return recovery.result(map)
+
+        return self._change("recover", "", recovery.change, check)
+
+    def _restore(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        del fields
+        if not self._view.is_behind(map):
+            raise MalformedRequest("there is nothing to restore: no node has seen a newer map")
+        if self._view.has_several_clusters:
+            beats = sorted(self._view.beats.items())
+            ids = ", ".join([f"{node}: {beat.cluster}" for node, beat in beats if beat.cluster])
+            raise PreconditionFailed(
+                "the nodes belong to different clusters: stop those of the wrong one, then restart "
+                f"all coordinators ({ids})"
+            )
+        self._view.restoring = True
+        self._cleanups.append(partial(setattr, self._view, "restoring", False))
+        return lambda new: (
+            {"map_version": new.map_version} if not self._view.is_behind(new) else None
+        )
+
+    def _upgrade(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        if not flag_field(fields, "finish"):
+            return partial(upgrade_status, view=self._view)
+
+        def check(new: ShardMap) -> dict[str, Any] | None:
+            status = upgrade_status(new, self._view)
+            is_done = has_heard_all(new, self._view) and new.format >= status["newest"]
+            return {**status, "former": map.format} if is_done else None
+
+        return self._change("upgrade", "", _plain(with_newest_format, self._view), check)
+
+    def _check(self, fields: dict[str, Any], map: ShardMap) -> Check:
+        del fields, map
+        return lambda map: {
+            "map_version": map.map_version,
+            "is_behind": self._view.is_behind(map),
+            "recovered": {g.id: g.recovered for g in map.groups.values() if g.recovered},
+            # The lease is written all the time, so its failure is never outdated.
+            "store_failure": self._view.store_failures.get(lease.KEY),
+        }
+
+
+def _plain(change: Callable[..., ShardMap], *arguments: Any) -> Change:
+    """Adapt a function that takes the map as its last argument to a `Change`."""
+    return lambda map, _view, _nonce: change(*arguments, map)
+
+
+def _split_at(whole: Shard, at: bytes, map: ShardMap) -> dict[str, Any] | None:
+    """Return both shards once the split is in the map. Raises PreconditionFailed."""
+    left, new = map.shards.get(map.merged.get(whole.id, whole.id)), map.shard_at(whole.keyspace, at)
+    if left is not None and new is not None and new.start == at:
+        return dict(zip(("shard", "new"), map.public_shards([left, new]), strict=True))
+    if new is None or new.id != whole.id or new.state is ShardState.DELETED:
+        raise PreconditionFailed(
+            f"shard {whole.id} was split, merged or deleted meanwhile: see `bus-kv shards list`"
+        )
+    return None
+
+
+def _merged(left: str, right: str, map: ShardMap) -> dict[str, Any] | None:
+    """Return the merged shard once the merge is in the map. Raises ShardUnknown."""
+    if heir := map.shards.get(map.merged.get(right, "")):
+        return {"shard": map.public_shards([heir])[0]}
+    for id in (left, right):
+        if id not in map.shards:
+            raise ShardUnknown(f"there is no shard {id!r} any more; see `bus-kv shards list`")
+    return None
+
+
+def _created(what: str, exists: Callable[[ShardMap], bool], check: Check) -> Check:
+    """Run `check` once the new object exists. Fail if it is deleted, so that it is not created again."""
+    was_there = False
+
+    def watch(map: ShardMap) -> Result | None:
+        nonlocal was_there
+        if was_there and not exists(map):
+            return PreconditionFailed(
+                f"{what} was deleted while it was being created: see `bus-kv shards list`"
+            )
+        was_there = exists(map)
+        return check(map) if was_there else None
+
+    return watch
+
+
+def _is_like(map: ShardMap, name: str, new: NewKeyspace) -> bool:
+    """Return whether a keyspace matches the request. It may have extra bounds from deleted ranges (H8)."""
+    starts, asked = {shard.start for shard in map.ordered(name)}, {b"", *new.bounds}
+    former = {was.start for was in map.was if was.keyspace == name}
+    is_placed = all(new.group in (None, stretch.group) for stretch in map.stretches(name))
+    known, wanted = map.keyspaces[name], new.settings
+    is_set = known.public() == wanted.public()
+    if known.staging and wanted.staging:
+        is_set &= known.staging.target == wanted.staging.target
+    return is_placed and is_set and asked <= starts <= asked | former
+
+
+def _set_factor(keyspace: str, factor: int) -> str:
+    return f"`bus-kv config set replication_factor {factor} --keyspace {keyspace}`"
+
+
+def _served(
+    asked: str, id: str, as_wanted: Callable[[Group], bool], map: ShardMap
+) -> dict[str, Any] | None:
+    """Return the roles of a group once it is ACTIVE and satisfies `as_wanted`."""
+    group = map.groups.get(id)
+    if group is None or group.state is not GroupState.ACTIVE or not as_wanted(group):
+        return None
+    public = public_group(group)
+    roles = {name: public[name] for name in ("epoch", "primary", "members", "learners")}
+    return {"id": asked, "group": id, **roles}

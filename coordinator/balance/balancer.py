@@ -1,0 +1,441 @@
+"""Runs the planners, splits and merges shards automatically, and forecasts a rebalancing.
+
+A planner is a pure function of the map and the view that returns steps. The first planner with any steps wins. Its
+steps are recorded in the map as targets, so they survive a change of coordinator.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.loads import Load, Loads
+from bus_kv.errors import ShardUnavailable
+from bus_kv.protocol.ranges import PREFIX_BYTES
+from bus_kv.protocol.shard_map import GroupState, Member, NodeState, Shard, ShardState, settings_of
+from coordinator.balance.nodes import (
+    Count,
+    Lead,
+    MoveReplica,
+    MoveShards,
+    Split,
+    drain,
+    even_node_bytes,
+    even_node_load,
+    even_primaries,
+    even_replicas,
+    is_healthy,
+    spread_over_zones,
+)
+from coordinator.balance.shards import (
+    busy_primary,
+    even_group_bytes,
+    even_group_load,
+    may_split,
+    missing_group,
+    other_factor,
+    spare_group,
+    spare_groups,
+    strained_groups,
+    with_factors,
+)
+from coordinator.groups.roles import (
+    Roles,
+    next_epoch,
+    nodes_of,
+    preference,
+    reconfigured,
+    replica_counts,
+    with_group,
+    with_record,
+    zones_of,
+)
+from coordinator.shards.layout import is_inside, next_name, with_merge, with_split
+from coordinator.shards.ranges import with_shards
+from coordinator.view import Delays
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from bus_kv.knobs import Knobs
+    from bus_kv.protocol.shard_map import Group, Settings, ShardMap
+    from coordinator.balance.nodes import Step
+    from coordinator.view import ClusterView
+
+DUTIES = (drain, other_factor)
+"""Planners for operator requests. They run even if the cluster is not at rest or `auto_balance` is off."""
+PLANNERS = (
+    # Adjust the number of groups before moving replicas, so that data is copied only once.
+    missing_group,
+    spare_group,
+    spread_over_zones,
+    even_replicas,
+    even_group_bytes,
+    even_node_bytes,
+    even_primaries,
+    even_node_load,
+    busy_primary,
+    even_group_load,
+)
+SPLITS_MAX = 4
+"""Limit of concurrent splits. Finding the middle reads the keys of the shard."""
+MERGES_MAX = 32
+"""Limit of merges per map change."""
+SMALL = 1 / 4
+"""Neighbours merge if together they stay below this fraction of `split_mb` and `split_load`."""
+KEEP_BOUND_FACTOR = 144
+"""A bound that was needed again right after a merge is kept this many times `tidy_after_s` (a day by default)."""
+RECORD_BYTES = 200
+"""Approximate size of a map record, excluding names and bounds."""
+_CHANGE = ("growth", "")
+STEPS_MAX = 500
+WORK_MAX = 200_000
+"""Limit of the records visited for one forecast, which blocks the coordinator."""
+NAMED_MAX = 20
+"""Limit of the shard ids listed in one step."""
+
+
+def next_steps(map: ShardMap, view: ClusterView, *, duties_only: bool = False) -> list[Step]:
+    """Return the steps of the first planner that has any."""
+    is_enabled = view.auto_balance or view.is_balancing
+    is_free = is_enabled and not duties_only and is_at_rest(map, view)
+    for planner in (*DUTIES, *PLANNERS) if is_free else DUTIES:
+        if steps := planner(map, view):
+            return steps
+    return []
+
+
+def is_at_rest(map: ShardMap, view: ClusterView) -> bool:
+    """Return whether no change is in progress and no member is missing."""
+    is_changing = any([g.move or g.reconcile or g.carries for g in map.groups.values()])
+    return not (is_changing or map.changing or map.routes) and is_healthy(map, view)
+
+
+def with_balance(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
+    """Record the next steps in the map."""
+    if view.lost_from_map:
+        return map
+    for step in next_steps(map, view, duties_only=view.balanced_version == map.map_version):
+        map = with_step(step, map, view, nonce)
+    return map
+
+
+def with_step(step: Step, map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
+    match step:
+        case MoveReplica(id, source, target):
+            return with_record(replace(map.groups[id], move=(source, target)), map)
+        case Lead(id, node):
+            old = map.groups[id]
+            roles = Roles(old.members, node, old.learners)
+            return with_record(reconfigured(old, roles, next_epoch(map, view), nonce()), map)
+        case MoveShards(ids, giver, taker, primary):
+            old, shards = map.groups[giver], [map.shards[id] for id in ids]
+            if taker not in map.groups:
+                roles = Roles(old.members, primary or old.primary)
+                factor = map.keyspaces[shards[0].keyspace].replication_factor
+                map = with_group(taker, roles, factor, map, view, nonce)
+            return with_shards(shards, map, to=taker)
+    return map
+
+
+# ---- automatic splits and merges ----
+
+
+class AutoBalancer:
+    def __init__(self, view: ClusterView, knobs: Knobs, max_payload_bytes: int) -> None:
+        self._view, self._knobs = view, knobs
+        self.max_payload_bytes = max_payload_bytes
+        """Automatic splits stop when the map has half of this. The remaining room is reserved for operators."""
+        self._asked: set[str] = set()
+        """Shards with a `middle` query in flight."""
+        self._splits: dict[str, tuple[Shard, bytes, bool]] = {}
+        """Shard id -> (record, split key, by load). A split or merge is dropped if the record changes."""
+        self._merges: list[tuple[Shard, Shard]] = []
+
+    def on_tick(self, map: ShardMap | None, now_ns: int) -> None:
+        """Update the delays and start splits and merges. Runs about once a second; `map` is None on a standby."""
+        view = self._view
+        view.changes.pop(_CHANGE, None)
+        if map is None:
+            view.delays, self._splits, self._merges = Delays(), {}, []
+        view.delays.on_tick(now_ns)
+        if map is None or view.is_behind(map):
+            return
+        settings = settings_of(map, self._knobs)
+        self._end_splits(map)
+        # Load that was measured before a move does not predict the load after it.
+        busy = strained_groups(map, view) if is_at_rest(map, view) else []
+        view.delays.observe("busy group", busy, self._knobs.split_load_s)
+        view.delays.observe("spare group", spare_groups(map, view), self._knobs.tidy_after_s)
+        view.has_room = _bytes_of(map) < self.max_payload_bytes // 2
+        steps = next_steps(map, view)
+        is_balanced = not steps and is_at_rest(map, view)
+        view.balanced_version = map.map_version if is_balanced else None
+        view.is_balancing &= not is_balanced
+        loads = {
+            id: load for id, s in map.shards.items()
+            if s.state is ShardState.OK and not s.to and (load := view.loads.of_shard(s))
+        }  # fmt: skip
+        for step in [*steps, *self._oversized(loads, map, settings)]:
+            if isinstance(step, Split):
+                self._ask_for_middle(map.shards[step.shard], step.by_load, map)
+        small = self._small(loads, map, settings)
+        self._merges = [] if steps else small[:MERGES_MAX]  # a planner may need these bounds
+        heirs = [left.id for left, _ in self._merges]
+        view.delays.block("merge again", heirs, self._knobs.tidy_after_s)
+        if self._splits or self._merges:
+            view.changes[_CHANGE] = self._changed
+
+    def _oversized(self, loads: dict[str, Load], map: ShardMap, settings: Settings) -> list[Split]:
+        view, bytes_max, load_max = self._view, settings.split_mb << 20, settings.split_load
+        hot = [id for id, load in loads.items() if 0 < load_max < (load.operations_s or 0)]
+        view.delays.observe("hot shard", hot, self._knobs.split_load_s)
+        splits = [Split(id) for id, load in loads.items() if 0 < bytes_max < load.bytes]
+        splits += [Split(id, by_load=True) for id in view.delays.sustained("hot shard")]
+        return [s for s in splits if may_split(map.shards[s.shard], s.by_load, view)]
+
+    def _small(
+        self, loads: dict[str, Load], map: ShardMap, settings: Settings
+    ) -> list[tuple[Shard, Shard]]:
+        """Return the automatically split neighbours in one group that were small and idle for `tidy_after_s`."""
+        pairs = {
+            right.id: (left, right)
+            for group in sorted(map.groups) for left, right in pairwise(map.shards_of(group))
+            if right.is_auto and (left.keyspace, left.end) == (right.keyspace, right.start)
+            and self._view.delays.allows("merge", right.id)
+            and _are_small(loads.get(left.id), loads.get(right.id), settings)
+        }  # fmt: skip
+        self._view.delays.observe("small shards", pairs, self._knobs.tidy_after_s)
+        return [pairs[id] for id in self._view.delays.sustained("small shards")]
+
+    def _ask_for_middle(self, shard: Shard, by_load: bool, map: ShardMap) -> None:
+        begun = self._asked | self._splits.keys()
+        if shard.id in begun or len(begun) >= SPLITS_MAX:
+            return
+        self._asked.add(shard.id)
+        self._view.ask_for_middle(shard, by_load, map, partial(self._on_middle, shard, by_load))
+
+    def _on_middle(self, shard: Shard, by_load: bool, reply: dict[str, Any] | None) -> None:
+        self._asked.discard(shard.id)
+        at = bytes(reply["key"][PREFIX_BYTES:]) if reply and reply["key"] else b""
+        if is_inside(shard, at):
+            self._splits[shard.id] = (shard, at, by_load)
+            self._view.changes[_CHANGE] = self._changed
+        else:
+            # Let the planners work without this split for a while. Retry sooner if the primary did not reply.
+            pause_s = self._knobs.split_load_s * (2 if reply else 1 / 6)
+            self._view.delays.block("split by load" if by_load else "split", [shard.id], pause_s)
+
+    def _end_splits(self, map: ShardMap) -> None:
+        delays, knobs = self._view.delays, self._knobs
+        for id, (shard, at, by_load) in [*self._splits.items()]:
+            if map.shards.get(id) == shard:
+                continue
+            del self._splits[id]
+            right = map.shard_at(shard.keyspace, at) or shard
+            if by_load:  # with ascending keys, one half gets all the load again at once
+                delays.block("split by load", [id, right.id], 2 * knobs.split_load_s)
+            if not delays.allows("merge again", id):
+                delays.block("merge", [right.id], KEEP_BOUND_FACTOR * knobs.tidy_after_s)
+
+    def _changed(self, map: ShardMap, *_: object) -> ShardMap:
+        for shard, at, _by_load in self._splits.values():
+            name = next_name(shard.keyspace, map)[0]
+            map = with_split(shard.id, at, map) if map.shards.get(shard.id) == shard else map
+            if right := map.shards.get(name):
+                map = replace(map, shards={**map.shards, name: replace(right, is_auto=True)})
+        for left, right in self._merges:
+            if (map.shards.get(left.id), map.shards.get(right.id)) == (left, right):
+                map = with_merge(left.id, right.id, map)
+        return map
+
+
+def _are_small(left: Load | None, right: Load | None, settings: Settings) -> bool:
+    if left is None or right is None or left.operations_s is None or right.operations_s is None:
+        return False
+    is_hot = 0 < SMALL * settings.split_load <= left.operations_s + right.operations_s
+    return not is_hot and left.bytes + right.bytes < SMALL * (settings.split_mb << 20)
+
+
+def _bytes_of(map: ShardMap) -> int:
+    """Overestimate the size of the map. Each bound appears twice and may be escaped."""
+    records = len(map.shards) + len(map.keyspaces) + len(map.was) + len(map.nodes)
+    names = sum([2 * len(s.keyspace) + 3 * len(repr(s.start)) for s in map.shards.values()])
+    return RECORD_BYTES * (records + 3 * len(map.groups)) + names
+
+
+# ---- forecasts for the verb rebalance ----
+
+
+def rebalance_plan(map: ShardMap, view: ClusterView, steps_max: int = STEPS_MAX) -> dict[str, Any]:
+    """Return the expected steps, those in progress first. Each has the `bytes` moved and the bytes `copied`.
+
+    Raises ShardUnavailable while members are missing, because nothing moves then.
+    """
+    forecast = Forecast(map, view)
+    if not is_healthy(forecast.map, forecast.view):
+        raise ShardUnavailable(
+            "groups are moved only while all their members are up: see `bus-kv status`"
+        )
+    while steps := next_steps(forecast.map, forecast.view):
+        if len(forecast.steps) >= steps_max or forecast.work > WORK_MAX:
+            break
+        for step in steps:
+            forecast.take(step)
+        if isinstance(steps[0], Count):
+            break
+    sums = {name: sum([step[name] for step in forecast.steps]) for name in ("bytes", "copied")}
+    return {"steps": forecast.steps, **sums, **({"more": True} if steps else {})}
+
+
+class _ForecastLoads(Loads):
+    """A copy of the loads that the forecast updates as it moves and splits shards."""
+
+    def __init__(self, real: Loads, map: ShardMap) -> None:
+        self.groups = {id: load for id in map.groups if (load := real.of(id))}
+        self.shards = {id: load for id, s in map.shards.items() if (load := real.of_shard(s))}
+        self.late = {id for id in map.groups if map.shards_of(id) and not real.current(id, map)}
+
+    def of(self, group: str) -> Load | None:
+        return self.groups.get(group)
+
+    def current(self, group: str, map: ShardMap) -> Load | None:
+        del map
+        return None if group in self.late else self.of(group)
+
+    def of_shard(self, shard: Shard) -> Load | None:
+        return self.shards.get(shard.id)
+
+    def sum_of(self, shards: Iterable[str]) -> Load:
+        loads = [self.shards[id] for id in shards if id in self.shards]
+        rate = sum([load.operations_s or 0 for load in loads])
+        return Load(sum([load.keys for load in loads]), sum([load.bytes for load in loads]), rate)
+
+
+class Forecast:
+    """A model of the cluster in which every step completes at once."""
+
+    def __init__(self, map: ShardMap, view: ClusterView) -> None:
+        self._loads = _ForecastLoads(view.loads, map)
+        self.view = replace(
+            view, is_balancing=True, on_probation=set(), loads=self._loads,
+            delays=deepcopy(view.delays),
+        )  # fmt: skip
+        self.steps: list[dict[str, Any]] = []
+        self.work = 0
+        kept = {id: s for id, s in map.shards.items() if s.state is not ShardState.DELETED}
+        served = {s.id: _in_group(s, s.group) for s in map.changing if s.id in kept}
+        self.map = replace(map, shards=kept | served)
+        for id, group in sorted(map.groups.items()):
+            self._finish(group)
+            routes: dict[str, list[str]] = {}
+            for shard in map.shards_of(id):
+                if shard.id in kept and (shard.to or shard.taker):
+                    routes.setdefault(shard.to or shard.taker, []).append(shard.id)
+            for taker, ids in routes.items():
+                self._move_shards(MoveShards(tuple(ids), id, taker))
+        self._normalize()
+
+    def take(self, step: Step) -> None:
+        self.work += len(self.map.nodes) + len(self.map.groups) + len(self.map.shards) // 20
+        match step:
+            case MoveReplica(id, source, target):
+                self._finish(replace(self.map.groups[id], move=(source, target)))
+            case Lead(id, node):
+                self._add("primary", (self.map.groups[id].primary, node), group=id)
+                self._put(replace(self.map.groups[id], primary=node))
+            case MoveShards():
+                self._move_shards(step)
+                self._normalize()
+            case Split(id, by_load):
+                self._split(self.map.shards[id], by_load)
+            case Count(id):
+                self._add("count", group=id)
+
+    def _add(self, kind: str, route: tuple[object, ...] = (), **fields: object) -> None:
+        ends = dict(zip(("from", "to"), route, strict=False))
+        self.steps.append({"kind": kind, **ends, "bytes": 0, "copied": 0, **fields})
+
+    def _put(self, group: Group) -> None:
+        self.map = replace(self.map, groups={**self.map.groups, group.id: group})
+
+    def _put_shards(self, shards: list[Shard]) -> None:
+        self.map = replace(self.map, shards=self.map.shards | {s.id: s for s in shards})
+        self.work += len(self.map.shards)
+
+    def _bytes(self, group: str) -> int:
+        return (self._loads.of(group) or Load()).bytes
+
+    def _finish(self, group: Group) -> None:
+        members, primary = (*group.members, *group.learners), group.primary
+        if group.move is not None and group.move[1] in self.map.nodes:
+            (source, target), size = group.move, self._bytes(group.id)
+            self._add("replica", group.move, group=group.id, bytes=size, copied=size)
+            new = Member(target, self.map.nodes[target].incarnation)
+            members = (*(m for m in members if m.node not in group.move), new)
+            primary = target if primary == source else primary
+        done = replace(group, members=members, primary=primary, learners=(), move=None)
+        self._put(replace(done, state=GroupState.ACTIVE, reconcile="", carries=None))
+
+    def _move_shards(self, step: MoveShards) -> None:
+        ids, giver, loads = step.shards, self.map.groups[step.giver], self._loads
+        if step.taker not in self.map.groups:
+            self.map = with_step(step, self.map, self.view, str)
+            self._finish(self.map.groups[step.taker])
+            self._add("group", group=step.taker, members=[m.node for m in giver.members])
+        size, new = loads.sum_of(ids).bytes, nodes_of(self.map.groups[step.taker]) - nodes_of(giver)
+        self._add(
+            "shards", (giver.id, step.taker), shards=[*ids[:NAMED_MAX]], count=len(ids), bytes=size,
+            copied=size * len(new),
+        )  # fmt: skip
+        self._put_shards([_in_group(self.map.shards[id], step.taker) for id in ids])
+        for id in (giver.id, step.taker):
+            loads.groups[id] = loads.sum_of([shard.id for shard in self.map.shards_of(id)])
+        if giver.id in loads.late:
+            loads.late.add(step.taker)
+        # CPU use after the move cannot be predicted.
+        self.view.delays.observe("busy group", (), 0)
+
+    def _split(self, shard: Shard, by_load: bool) -> None:
+        """Split into equal halves. The key is unknown, so both keep the bounds; planners need only their order."""
+        self._add("split", shard=shard.id)
+        (name, number), whole = next_name(shard.keyspace, self.map), self._loads.shards[shard.id]
+        rate = whole.operations_s and whole.operations_s / 2
+        half = self._loads.shards[name] = Load(whole.keys // 2, whole.bytes // 2, rate)
+        self._loads.shards[shard.id] = Load(whole.keys - half.keys, whole.bytes - half.bytes, rate)
+        self._put_shards([replace(shard, id=name)])
+        self.map = replace(self.map, last_epoch=number)
+        if by_load:
+            self.view.delays.block("split by load", [shard.id, name], 1)
+
+    def _normalize(self) -> None:
+        """Remove unused groups, and resize the others to their replication factor."""
+        map, former = self.map, {was.group for was in self.map.was}
+        groups = {id: g for id, g in map.groups.items() if map.shards_of(id) or id in former}
+        self.map = with_factors(replace(map, groups=groups))
+        for id, group in sorted(self.map.groups.items()):
+            members = self._members(group)
+            if more := len(members) - len(group.members):
+                route, size = (len(group.members), len(members)), self._bytes(id) * (more > 0)
+                self._add("factor", route, group=id, bytes=size, copied=size * more)
+                self._put(replace(group, members=members))
+
+    def _members(self, group: Group) -> tuple[Member, ...]:
+        members = sorted(group.members, key=lambda m: m.node != group.primary)[: group.factor]
+        nodes = self.map.nodes
+        while len(members) < group.factor:
+            used = {member.node for member in members}
+            spare = [n for id, n in nodes.items() if n.state is NodeState.UP and id not in used]
+            if not spare:
+                break
+            zones, load = zones_of(used, nodes), replica_counts(self.map.groups.values())
+            best = min(spare, key=lambda node: preference(node, zones, load))
+            members.append(Member(best.id, best.incarnation))
+        return tuple(members)
+
+
+def _in_group(shard: Shard, group: str) -> Shard:
+    return Shard(shard.id, shard.keyspace, shard.start, shard.end, group)

@@ -1,0 +1,365 @@
+"""Group records, planned changes of membership, and the placement of replicas.
+
+All functions are pure and break ties by id. `takeover.next_roles` decides which change applies.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, replace
+from itertools import count
+from typing import TYPE_CHECKING
+
+from msgspec import UNSET
+
+from bus_kv.protocol.floor import floor_of, floors_in, highest_floor, write_quorum
+from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState, majority
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from bus_kv.protocol.messages import ReplicaReport
+    from bus_kv.protocol.shard_map import Node, Shard, ShardMap
+    from coordinator.view import ClusterView, HandOverProgress
+
+Members = tuple[Member, ...]
+
+MOVES_MAX = 2
+"""Limit of concurrent replica moves. Each one loads the network and two disks."""
+CAUGHT_UP_OPERATIONS = 1000
+"""The greatest lag with which a learner becomes a member."""
+
+
+@dataclass(frozen=True, slots=True)
+class Roles:
+    members: Members
+    primary: str
+    learners: Members = ()
+
+
+def next_epoch(map: ShardMap, view: ClusterView) -> int:
+    """Return an epoch above every assigned epoch and every promise reported in a refusal (I1)."""
+    return max(map.last_epoch, view.epoch_floor) + 1
+
+
+def reconfigured(group: Group, roles: Roles, epoch: int, nonce: str) -> Group:
+    """Return the RECOVERING record of a new epoch, with the last active configuration and the attempts since."""
+    is_active = group.state is GroupState.ACTIVE
+    attempts = () if is_active else (*group.attempts, (group.epoch, group.nonce))
+    return replace(
+        group, epoch=epoch, nonce=nonce, members=roles.members, primary=roles.primary,
+        learners=roles.learners, state=GroupState.RECOVERING, last_active=group.served,
+        attempts=attempts,
+    )  # fmt: skip
+
+
+def new_epochs(old: ShardMap, new: ShardMap) -> list[Group]:
+    """Return the groups whose epoch `old` does not have."""
+    epochs = {id: group.epoch for id, group in old.groups.items()}
+    return [group for id, group in new.groups.items() if epochs.get(id) != group.epoch]
+
+
+def with_write_quorums(old: ShardMap, new: ShardMap) -> ShardMap:
+    """Record W in the groups whose epoch begins with `new`. It stays for the epoch, because its seal relies on it."""
+    for group in new_epochs(old, new):
+        copies = write_quorum(len(group.members), group, new)
+        is_implied = copies == majority(len(group.members))
+        new = with_record(replace(group, copies=UNSET if is_implied else copies), new)
+    return new
+
+
+def is_stopped(group: Group, view: ClusterView) -> bool:
+    """Return whether the group has lost too many members to continue without an operator."""
+    last = group.served
+    if last is None:
+        return False
+    return not last.can_be_sealed_by([m for m in last.members if not view.is_missing(m)])
+
+
+def with_group(
+    id: str, roles: Roles, factor: int, map: ShardMap, view: ClusterView, nonce: Callable[[], str]
+) -> ShardMap:
+    """Add an empty group. It is kept only if a shard refers to it in the same change (H9)."""
+    epoch = next_epoch(map, view)
+    group = Group(
+        id, epoch, nonce(), roles.members, roles.primary, GroupState.RECOVERING, created=epoch,
+        factor=factor,
+    )  # fmt: skip
+    return with_record(group, map)
+
+
+def with_record(group: Group, map: ShardMap) -> ShardMap:
+    groups = {**map.groups, group.id: group}
+    return replace(map, groups=groups, last_epoch=max(map.last_epoch, group.epoch))
+
+
+def busy_groups(map: ShardMap) -> set[str]:
+    """Return the groups that take part in a move of shards."""
+    carriers = [id for id, group in map.groups.items() if group.carries]
+    return {*carriers, *map.moving, *[id for route in map.routes for id in route]}
+
+
+# ---- planned changes of membership ----
+
+
+def during_hand_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Return the next roles of a giver or taker. No replica moves; a taker adds only nodes that get the part."""
+    giver, progress = map.groups[map.moving[group.id][0].group], view.hand_over(group.id, map)
+    if group.id == giver.id:
+        return grow(group, map, view) or transfer(group, view)
+    if progress is None:
+        return None
+    if progress.is_gained:
+        return None if has_kept_copies(group, map) else grow(group, map, view)
+    if progress.needs_epoch(giver, group):
+        return Roles(group.members, group.primary, group.learners)
+    if progress.loss is None:
+        return (
+            grow(group, map, view, giver.members)
+            or _refill(group, map, view)
+            or transfer(group, view)
+        )
+    have_replied = all(member in progress.parts for member in group.members)
+    is_stuck = progress.is_overdue and have_replied and not progress.may_gain(group)
+    return _around_part_holders(group, progress, map, view) if is_stuck else None
+
+
+def _refill(taker: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Grow a taker that is below the floor with any node. Its own shards cannot wait for the giver's nodes (R13)."""
+    return grow(taker, map, view) if len(taker.members) < floors_in(taker, map)[-1] else None
+
+
+def copies_to_keep(shards: list[Shard], taker: Group, map: ShardMap) -> int:
+    """Return the number of the taker's disks that must have these shards before the giver's rows are dropped (R13)."""
+    floor = max([floor_of(name, taker, map) for name in {shard.keyspace for shard in shards}])
+    return min(floor, highest_floor(map.groups[shards[0].group], map))
+
+
+def has_kept_copies(taker: Group, map: ShardMap) -> bool:
+    """Return whether a gain that the taker has committed is on enough disks to end the hand-over (H6)."""
+    served = taker.served
+    return served is not None and served.quorum >= copies_to_keep(map.moving[taker.id], taker, map)
+
+
+def _around_part_holders(
+    taker: Group, progress: HandOverProgress, map: ShardMap, view: ClusterView
+) -> Roles | None:
+    """Make the holders of the part W members that include the primary (H4). If there are none, add one."""
+    if holders := progress.holders(taker):
+        primary = taker.primary if progress.part_for(taker) else fittest(holders, view)[0].node
+        others = [member for member in taker.members if member not in holders]
+        while write_quorum(len(holders) + len(others), taker, map) > len(holders):
+            others.pop()
+        # Below the floor, the group would refuse QUORUM until the others have returned as learners.
+        if len(holders) + len(others) < floors_in(taker, map)[0] and not progress.is_long_overdue:
+            return None
+        return Roles((*holders, *others), primary, taker.learners)
+    able = [m for m, part in progress.parts.items() if part and view.is_up(m)]
+    if not able or any(member in taker.learners for member in able):
+        return _promote(taker, view, able) if able else _refill(taker, map, view)
+    return Roles(taker.members, taker.primary, (fittest(able, view)[0],))
+
+
+def awaits_shards(group: Group, map: ShardMap) -> bool:
+    """Return whether an empty group waits for shards on its nodes. If it grew now, they would need a carrier."""
+    givers = [map.groups[giver] for giver, to in map.routes if to == group.id]
+    return not map.shards_of(group.id) and any({*g.members} == {*group.members} for g in givers)
+
+
+def awaits_restart(group: Group, map: ShardMap, view: ClusterView) -> bool:
+    """Return whether the group keeps a place for a node that has shut down and will probably return with its data.
+
+    A spare node would copy the whole group at each restart. A group that is down to one member, or lacks two, does not
+    wait. An operator ends the wait by draining or removing the node.
+    """
+    if len(group.members) < max(group.factor - 1, 2):
+        return False
+    return any(
+        beat.leaving and log_end(beat.report(group.id))[1] > 0
+        and id in map.nodes and map.nodes[id].state is NodeState.DOWN
+        and view.downtime_ns(id) < view.restart_wait_ns
+        for id, beat in view.beats.items()
+    )  # fmt: skip
+
+
+def log_end(report: ReplicaReport | None) -> tuple[int, int]:
+    return (0, 0) if report is None else report.last
+
+
+def move_replica(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Return the next step of a move: add the target as a learner, change the primary, or remove the source.
+
+    `grow` promotes the learner in between.
+    """
+    assert group.move is not None
+    source, target = group.move
+    new = group.member(target)
+    if new is None:
+        is_known = target in map.nodes and all(m.node != target for m in group.learners)
+        learner = member_of(map, target) if is_known else None
+        if learner is None or not view.is_up(learner) or not view.is_fresh(group.id, learner):
+            return None
+        return Roles(group.members, group.primary, (*group.learners, learner))
+    if group.primary == source:
+        able = fittest([m for m in group.members if m.node != source], view)
+        return Roles(group.members, (new if new in able else able[0]).node, group.learners)
+    left = tuple(m for m in group.members if m.node != source)
+    learners = tuple(m for m in group.learners if m.node != source)
+    is_done = (left, learners) == (group.members, group.learners)
+    return (
+        None if is_done or is_needed(source, group, map) else Roles(left, group.primary, learners)
+    )
+
+
+def is_needed(node: str, group: Group, map: ShardMap) -> bool:
+    """Return whether the group would fall below its floor without this node (R13)."""
+    return group.member(node) is not None and len(group.members) <= floors_in(group, map)[0]
+
+
+def drop_surplus_learners(group: Group) -> Roles | None:
+    """Stop the copies that a complete group does not need, such as that of a cancelled move.
+
+    Otherwise the learner would become a member, and `shrink` could remove any backup in its place.
+    """
+    wanted = tuple(m for m in group.learners if group.move and m.node == group.move[1])
+    if len(group.members) < group.factor or wanted == group.learners:
+        return None
+    return Roles(group.members, group.primary, wanted)
+
+
+def _promote(group: Group, view: ClusterView, among: Sequence[Member]) -> Roles | None:
+    """Make a learner that has caught up a member."""
+    for learner in group.learners:
+        if learner in among and has_caught_up(group, learner, view):
+            learners = tuple(m for m in group.learners if m != learner)
+            return Roles((*group.members, learner), group.primary, learners)
+    return None
+
+
+def grow(group: Group, map: ShardMap, view: ClusterView, only: Members = ()) -> Roles | None:
+    """Promote a learner, or add one if replicas are missing. A non-empty `only` restricts the candidates."""
+    if promoted := _promote(group, view, only or group.learners):
+        return promoted
+    if len(group.members) + len(group.learners) >= group.factor:
+        return None
+    if awaits_shards(group, map) and group.id not in map.moving:
+        return None
+    used = {m.node for m in (*group.members, *group.learners)}
+    # Adding a learner costs an epoch, so skip nodes that may have died when this epoch began.
+    spares = [m for m in spares_beside(used, map, view) if view.is_fresh(group.id, m)]
+    spares = [m for m in spares if m in only or not only]
+    with_data = [m for m in spares if log_end(view.report(group.id, m))[1] > 0]
+    if awaits_restart(group, map, view):
+        spares = with_data
+    if not spares:
+        return None
+    if group.carries and (target := map.groups.get(group.carries[1])):
+        spares = [m for m in spares if m in target.members] or spares
+    load, zones = replica_counts(map.groups.values()), zones_of(used, map.nodes)
+
+    def rank(member: Member) -> tuple[bool, bool, float, str]:
+        return preference(map.nodes[member.node], zones, load, has_data=member in with_data)
+
+    best = min(spares, key=rank)
+    return Roles(group.members, group.primary, (*group.learners, best))
+
+
+def spares_beside(used: set[str], map: ShardMap, view: ClusterView) -> list[Member]:
+    """Return the nodes outside `used` that could become learners."""
+    unfit = used | view.quarantined | view.full
+    up = [id for id, node in sorted(map.nodes.items()) if node.state is NodeState.UP]
+    return [m for m in [member_of(map, id) for id in up if id not in unfit] if view.is_up(m)]
+
+
+def has_caught_up(group: Group, learner: Member, view: ClusterView) -> bool:
+    own, primary = view.report(group.id, learner), view.primary_report(group)
+    if own is None or primary is None or (own.epoch, own.nonce) != (group.epoch, group.nonce):
+        return False
+    # An entry of the current epoch proves that the log joins the primary's without a gap.
+    joined = own.status == "following" and own.last[0] == group.epoch
+    return joined and primary.commit_seq - own.last[1] <= CAUGHT_UP_OPERATIONS
+
+
+def shrink(group: Group, map: ShardMap) -> Roles | None:
+    """Remove a surplus backup. Prefer one that shares its zone, then the one on the fullest node."""
+    if len(group.members) <= group.factor:
+        return None
+    load, sharing = replica_counts(map.groups.values()), sharing_a_zone(group.members, map.nodes)
+    backups = [m for m in group.members if m.node != group.primary]
+    leaving = max(backups, key=lambda m: (m.node in sharing, load[m.node], m.node))
+    return Roles(tuple(m for m in group.members if m != leaving), group.primary, group.learners)
+
+
+def transfer(group: Group, view: ClusterView) -> Roles | None:
+    target = view.transfers.get(group.id)
+    if target is None or target == group.primary or group.member(target) is None:
+        return None
+    return Roles(group.members, target, group.learners)
+
+
+# ---- placement ----
+
+
+def fittest(members: Sequence[Member], view: ClusterView) -> Sequence[Member]:
+    """Return the best candidates for primary: filter by disk space, then by a correct clock, then by probation.
+
+    A filter that no member passes is skipped.
+    """
+    for unfit in (view.full, view.clocks.off, view.on_probation):
+        members = [m for m in members if m.node not in unfit] or members
+    return members
+
+
+def member_of(map: ShardMap, id: str) -> Member:
+    return Member(id, map.nodes[id].incarnation)
+
+
+def can_take(node: str, map: ShardMap, view: ClusterView) -> bool:
+    """Return whether a node is up and fit for another replica."""
+    is_up = node in map.nodes and map.nodes[node].state is NodeState.UP
+    return is_up and node not in view.full | view.clocks.off.keys()
+
+
+def unused_ids(map: ShardMap) -> Iterator[str]:
+    """Yield ids for new groups."""
+    return (id for number in count(1) if (id := f"g{number}") not in map.groups)
+
+
+def by_factor(map: ShardMap) -> dict[int, list[Group]]:
+    """Return the non-empty groups of each replication factor, oldest first, without carriers."""
+    groups: dict[int, list[Group]] = {}
+    for group in sorted(map.groups.values(), key=lambda group: (group.created, group.id)):
+        if map.shards_of(group.id) and not group.carries:
+            groups.setdefault(group.factor, []).append(group)
+    return groups
+
+
+def nodes_of(group: Group) -> set[str]:
+    return {member.node for member in group.members}
+
+
+def replica_counts(groups: Iterable[Group]) -> Counter[str]:
+    """Count the replicas per node as if all moves had finished."""
+    counts: Counter[str] = Counter()
+    for group in groups:
+        nodes = {member.node for member in (*group.members, *group.learners)}
+        counts.update(nodes if group.move is None else nodes - {group.move[0]} | {group.move[1]})
+    return counts
+
+
+def zones_of(ids: Iterable[str], nodes: Mapping[str, Node]) -> set[str]:
+    return {zone for id in ids if id in nodes and (zone := nodes[id].zone)}
+
+
+def sharing_a_zone(members: Sequence[Member], nodes: Mapping[str, Node]) -> set[str]:
+    """Return the nodes that share their zone with another member."""
+    zones = {m.node: nodes[m.node].zone for m in members if m.node in nodes}
+    used = Counter(zones.values())
+    return {node for node, zone in zones.items() if zone and used[zone] > 1}
+
+
+def preference(
+    node: Node, zones: set[str], load: Counter[str], *, has_data: bool = False
+) -> tuple[bool, bool, float, str]:
+    """Return a sort key for placing a replica: an unused zone, then existing data, then the fewest replicas."""
+    return node.zone in zones, not has_data, load[node.id] / node.weight, node.id

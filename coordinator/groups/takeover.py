@@ -1,0 +1,541 @@
+"""Replaces the primary of a group (DESIGN.md, "Life of a takeover").
+
+detector.py declares the old primary down. At the end of each turn, coordinator.py calls `next_groups` and writes the
+result to the map store by compare-and-set. So only one of two competing coordinators can proceed.
+
+- New epoch: `next_groups` gives the group new roles, a new epoch and the state RECOVERING.
+- Seal: members of the last active configuration promise the new epoch and report the ends of their logs.
+- Open: the new primary fetches the newest sealed log, the one that ends at the greatest (epoch, seq). Then it
+  replicates an opening entry to a majority.
+- Activate: `next_groups` sets the state to ACTIVE.
+
+Every other change of a group's members takes the same steps. nodes/groups/takeover.py is the nodes' side. The
+invariants R1–R12 are in nodes/DESIGN.md, and I1–I7 in coordinator/DESIGN.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.machine import Publish
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.codec import encode_cbor
+from bus_kv.protocol.floor import floors_in, highest_floor, write_quorum
+from bus_kv.protocol.messages import checked_group
+from bus_kv.protocol.shard_map import GroupState, Member, NodeState, group_to_document
+from coordinator.groups.roles import (
+    Roles,
+    awaits_shards,
+    drop_surplus_learners,
+    during_hand_over,
+    fittest,
+    grow,
+    has_caught_up,
+    log_end,
+    member_of,
+    move_replica,
+    reconfigured,
+    shrink,
+    spares_beside,
+    transfer,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.knobs import Knobs
+    from bus_kv.protocol.shard_map import Group, ShardMap
+    from coordinator.context import Context
+    from coordinator.groups.roles import Members
+    from coordinator.view import ClusterView
+
+ATTEMPT_TIMEOUT_NS_MAX = 3600 * SECOND_NS
+"""Upper bound of the timeout. It is long because the map lists every attempt until one succeeds."""
+
+IMMEDIATE_RETRIES_MAX = 8
+"""How many refused attempts follow each other without a pause."""
+REFUSED_PAUSE_MAX_NS = 300 * SECOND_NS
+
+
+# ---- new epoch: choose the roles ----
+
+
+def next_groups(map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> dict[str, Group]:
+    """Start a new epoch for each group that needs new roles, and activate the opened ones."""
+    groups = dict(map.groups)
+    last_epoch = max(map.last_epoch, view.epoch_floor)
+    for id, group in sorted(map.groups.items()):
+        if view.opened.get(id) == (group.epoch, group.nonce):
+            groups[id] = _activated(group)
+            continue
+        wanted = next_roles(group, map, view)
+        if wanted is not None:
+            if last := group.served:
+                replicas = {*last.members, *group.learners}
+                assert {*wanted.members} <= replicas, "R8: a new replica starts as a learner"
+            last_epoch += 1
+            groups[id] = reconfigured(group, wanted, last_epoch, nonce())
+    return groups
+
+
+def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Return the next configuration of a group, or None if no change is needed or none could succeed now."""
+    if group.id in view.lost_from_map:
+        return None
+    if group.state is not GroupState.ACTIVE:
+        return _retry(group, map, view)
+    is_requested = group.id in view.requested_failovers
+    if is_requested or _primary_is_lost(group, view) or _should_step_down(group, map, view):
+        return _take_over(group, map, view)
+    everyone = (*group.members, *group.learners)
+    is_lagging = any(needs_snapshot(group, m, view) for m in group.members)
+    if is_lagging or any(view.is_missing(m) for m in everyone):
+        return _without_lost_members(group, map, view)
+    if not all([view.is_up(m) for m in everyone]):
+        return None
+    if view.keeps_wrong_time(group):  # same roles: only a new epoch can reset log time
+        return Roles(group.members, group.primary, group.learners)
+    if group.epoch <= map.epoch_floors.get(group.id, 0):  # same roles, higher versions (S2, S5)
+        return Roles(group.members, group.primary, group.learners)
+    if group.quorum != write_quorum(len(group.members), group, map):  # same roles, another factor
+        return Roles(group.members, group.primary, group.learners)
+    if group.id in map.moving:
+        return during_hand_over(group, map, view)
+    if group.move and (roles := move_replica(group, map, view)):
+        return roles
+    return (
+        drop_surplus_learners(group)
+        or grow(group, map, view)
+        or shrink(group, map)
+        or transfer(group, view)
+    )
+
+
+def _primary_is_lost(group: Group, view: ClusterView) -> bool:
+    """Return whether the primary is missing, has restarted (R7), or has promised a later epoch."""
+    member = group.member(group.primary)
+    if member is None or view.is_missing(member):
+        return True
+    report = view.report(group.id, member)
+    if report is None:
+        return False
+    same = (report.epoch, report.nonce) == (group.epoch, group.nonce)
+    return report.epoch > group.epoch or (same and report.status in ("restarted", "promised"))
+
+
+def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Keep the members that are up, and make the one with the newest reported log primary.
+
+    The reports may be stale. That is safe, because the new primary fetches the newest sealed log before it opens.
+    """
+    is_requested = group.id in view.requested_failovers
+    last = group.served
+    assert last is not None, "a takeover follows an active configuration"
+    assert group.id not in view.lost_from_map, "R10: the map is restored first"
+    present = tuple(m for m in last.members if view.is_up(m))
+    others = tuple(m for m in present if not (is_requested and m.node == group.primary))
+    if len(others) >= floors_in(group, map)[0]:
+        present = others  # the replaced primary leaves, unless the floor needs it
+    if not _can_be_sealed(group, present, map, view):
+        return None
+    candidates = others if group.id in view.log_gaps else fittest(others, view)
+    if not (view.auto_failover or is_requested):
+        candidates = [m for m in present if m.node == group.primary]
+    if not candidates:
+        return None
+    best = max(
+        candidates, key=lambda m: (log_end(view.report(group.id, m)), m.node == group.primary)
+    )
+    # A member that needs a snapshot is sealed with the others, but could never hold the opening entry.
+    members = tuple(m for m in present if m == best or not needs_snapshot(group, m, view))
+    members = _able_to_commit(members, group, map, view)
+    if best not in members:
+        members = (*members, best)
+    return _keeping_floor(group, members, best.node, map, view)
+
+
+def _keeping_floor(
+    group: Group, members: Members, primary: str, map: ShardMap, view: ClusterView
+) -> Roles | None:
+    """Return the roles with these remaining members, or None if the group has to wait for the lost ones (R13).
+
+    A group that keeps its members serves again as soon as a majority of them returns. One that has shrunk to a single
+    disk depends on that disk. So it shrinks below the floor only after a wait, and only if other nodes can refill it.
+    """
+    learners = tuple(m for m in group.learners if not view.is_missing(m))
+    needed = _members_to_keep(group, map)
+    if len(members) >= needed:
+        return Roles(members, primary, learners)
+    ready = tuple(m for m in learners if has_caught_up(group, m, view) and m.node not in view.full)
+    if len(members) + len(ready) >= needed:
+        return Roles((*members, *ready), primary, tuple(m for m in learners if m not in ready))
+    spares = spares_beside({m.node for m in members} | _unheard(map, view), map, view)
+    can_refill = len(members) + len(spares) >= needed
+    has_waited = group.id in view.delays.sustained("below floor")
+    return Roles(members, primary, learners) if can_refill and has_waited else None
+
+
+def _members_to_keep(group: Group, map: ShardMap) -> int:
+    """Return the lowest floor of the group's keyspaces, or the number of members if it already has fewer."""
+    return min(floors_in(group, map)[0], len(group.served.members)) if group.served else 0
+
+
+def groups_below_floor(map: ShardMap, view: ClusterView) -> list[str]:
+    """Return the groups that have too few members that can acknowledge a write."""
+    below = []
+    for id, group in sorted(map.groups.items()):
+        able = sum([
+            view.is_up(m) and m.node not in view.full and not needs_snapshot(group, m, view)
+            for m in (group.served or group).members
+        ])  # fmt: skip
+        if able < highest_floor(group, map) and able < _members_to_keep(group, map):
+            below.append(id)
+    return below
+
+
+def _can_be_sealed(group: Group, present: Members, map: ShardMap, view: ClusterView) -> bool:
+    """Return whether an attempt may start with these members. `Attempt.is_sealed` later counts their promises.
+
+    Normally they have to intersect every majority of the last active configuration: two of three. The old primary
+    alone is enough too, because nothing commits without its disk (R3). But if the map store has lost recent changes,
+    that primary may have been replaced without knowing it (R10). So every live node must report its map version first.
+    """
+    last = group.served
+    if last is None or last.intersects_every_majority(present):
+        return True
+    return last.primary in {m.node for m in present} and not _unheard(map, view)
+
+
+# ---- seal the old epoch, open the new one ----
+
+
+@dataclass(slots=True)
+class Attempt:
+    """One attempt to open the epoch in a RECOVERING record."""
+
+    group: Group
+    started_ns: int
+    retry_ns: int
+    sealed: dict[Member, tuple[int, int]] = field(default_factory=dict)
+    """Member of the last active configuration -> (epoch, seq) of the end of its log."""
+    opened: bool = False
+    sealed_ns: int = 0
+    opened_ns: int = 0
+
+    @property
+    def id(self) -> tuple[int, str]:
+        return self.group.epoch, self.group.nonce
+
+    def messages(self) -> list[tuple[Member, dict[str, Any]]]:
+        """Return the messages that still need a reply, with their receivers."""
+        group = self.group
+        if self.opened:
+            return []
+        if not self.is_sealed:
+            assert group.last_active is not None, "R10: a seal names the last active configuration"
+            seal = {"type": "seal", "record": group_to_document(group)}
+            unsealed = [m for m in group.last_active.members if m not in self.sealed]
+            return [(m, {**seal, "incarnation": m.incarnation}) for m in unsealed]
+        primary = group.member(group.primary)
+        assert primary is not None, "a primary is a member"
+        return [(primary, self._open_message(primary))]
+
+    def on_reply(self, member: Member, reply: dict[str, Any]) -> None:
+        if (reply.get("epoch"), reply.get("nonce")) != self.id:
+            return
+        if reply["type"] == "sealed":
+            self.sealed[member] = reply["last"]
+        elif reply["type"] == "opened":
+            self.opened = True
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether the last active configuration can no longer commit.
+
+        That takes promises that intersect every majority. The old primary's promise alone counts only if the attempt
+        started with too few members for that; see `_can_be_sealed`.
+        """
+        last = self.group.last_active
+        if last is None or last.intersects_every_majority(self.sealed):
+            return True
+        if last.intersects_every_majority(self.group.members):
+            return False  # enough members are up, so wait for their promises
+        return last.primary in {member.node for member in self.sealed}
+
+    def _open_message(self, primary: Member) -> dict[str, Any]:
+        """Build the `open` message. It names the sealed log with the greatest (epoch, seq), and its holder."""
+        sealed = self.sealed or {primary: (0, 0)}
+        source = max(sealed, key=lambda member: (sealed[member], member == primary))
+        return {
+            "type": "open", "record": group_to_document(self.group), "best": sealed[source],
+            "source": [source.node, source.incarnation],
+        }  # fmt: skip
+
+    def timeout_ns(self, knobs: Knobs) -> int:
+        """Return the timeout. It doubles with each attempt, which keeps the list of attempts in the map short."""
+        first_ns = knobs.attempt_timeout_ms * MILLISECOND_NS
+        doubled_ns = first_ns << min(len(self.group.attempts), 32)
+        return min(doubled_ns, max(first_ns, ATTEMPT_TIMEOUT_NS_MAX))
+
+    def pause_ns(self, knobs: Knobs) -> int:
+        """Return the backoff before the next attempt if this one is refused."""
+        refusals = len(self.group.attempts) - IMMEDIATE_RETRIES_MAX
+        if refusals < 0:
+            return 0
+        return min(
+            (knobs.step_retry_ms * MILLISECOND_NS) << min(refusals, 32), REFUSED_PAUSE_MAX_NS
+        )
+
+
+class Takeovers:
+    """Drives the attempts that this coordinator has recorded in the map."""
+
+    def __init__(self, context: Context) -> None:
+        self._context, self._view = context, context.view
+        self.attempts: dict[str, Attempt] = {}
+        self._refused: dict[str, tuple[Attempt, int]] = {}
+        """Group -> its refused attempt, and the earliest time for the next one."""
+
+    def begin(self, groups: list[Group]) -> None:
+        """Start an attempt for each record that this coordinator has just written (I2)."""
+        context = self._context
+        assert context.map is not None
+        for group in groups:
+            assert context.map.groups[group.id] is group, "I2: the map is stored first"
+            self._view.requested_failovers.discard(group.id)
+            if self._view.transfers.get(group.id) == group.primary:
+                del self._view.transfers[group.id]
+            self.attempts[group.id] = Attempt(group, context.now_ns, context.now_ns)
+        self._send([self.attempts[group.id] for group in groups])
+
+    def _send(self, attempts: list[Attempt]) -> None:
+        """Send the seals of each attempt, or its `open` once it is sealed."""
+        context, clocks = self._context, self._view.clocks
+        retry_ns = context.now_ns + context.retry_ns
+        for attempt in attempts:
+            for member, message in attempt.messages():
+                if message["type"] == "open":
+                    time_ms = context.now_ns // MILLISECOND_NS + clocks.ahead_ms
+                    message["time"] = (time_ms, clocks.is_agreed)
+                context.ask(member.node, message, partial(self._on_reply, attempt, member))
+            attempt.retry_ns = retry_ns
+        context.timers.start_by("attempts", retry_ns, self._resend)
+
+    def _resend(self) -> None:
+        waiting = [attempt for attempt in self.attempts.values() if not attempt.opened]
+        self._send([attempt for attempt in waiting if attempt.retry_ns <= self._context.now_ns])
+        if waiting:
+            self._context.timers.start("attempts", min(a.retry_ns for a in waiting), self._resend)
+
+    def _on_reply(self, attempt: Attempt, member: Member, reply: dict[str, Any]) -> None:
+        group, view = attempt.group, self._view
+        if self.attempts.get(group.id) is not attempt:
+            return
+        was_sealed = attempt.is_sealed
+        attempt.on_reply(member, reply)
+        if attempt.is_sealed and not was_sealed:
+            attempt.sealed_ns = self._context.now_ns
+            self._send([attempt])
+        if attempt.opened:
+            attempt.opened_ns = attempt.opened_ns or self._context.now_ns
+            view.log_gaps.discard(group.id)
+            # The last heartbeat predates the opening. Update it, or it would trigger another takeover.
+            if report := view.primary_report(group):
+                report.epoch, report.nonce, report.status = group.epoch, group.nonce, "opened"
+        if reply["type"] == "refused":
+            self._on_refused(attempt, reply)
+
+    def _on_refused(self, attempt: Attempt, reply: dict[str, Any]) -> None:
+        """Handle a replica's refusal.
+
+        After a later promise or a gap in the log the attempt cannot succeed, so it ends, and `_retry` chooses the roles
+        of the next one. If the map store has lost data, the group waits until the map is restored. After any other
+        refusal the attempt continues until its timeout.
+        """
+        context, view, group = self._context, self._view, attempt.group
+        if "known_record" in reply:
+            if checked_group(reply["known_record"]).served_epoch >= group.epoch:
+                context.map_is_stale = True  # this attempt or a later one is already ACTIVE
+            else:
+                view.lost_from_map.add(group.id)  # the map store has lost data (R10)
+        promised_epoch = reply.get("promised", (0, ""))[0]
+        if promised_epoch >= group.epoch:
+            # The epochs are equal if the primary restarted after opening. It never resumes an epoch (R7).
+            view.epoch_floor = max(view.epoch_floor, promised_epoch)
+        elif reply.get("log_gap") == attempt.id:
+            # The newest log begins after the end of the primary's, so its holder must become primary.
+            view.log_gaps.add(group.id)
+            for member, last in attempt.sealed.items():  # seals are more recent than heartbeats
+                if report := view.report(group.id, member):
+                    report.last = last
+        else:
+            return
+        del self.attempts[group.id]
+        self._refused[group.id] = attempt, context.now_ns + attempt.pause_ns(context.knobs)
+
+    # ---- results for `next_groups` ----
+
+    def update_view(self) -> None:
+        """Show `next_groups` which attempts to activate, and which ones not to replace yet."""
+        view, now_ns = self._view, self._context.now_ns
+        view.opened = {id: attempt.id for id, attempt in self.attempts.items() if attempt.opened}
+        self._refused = {id: (a, ns) for id, (a, ns) in self._refused.items() if now_ns < ns}
+        view.not_to_replace = {id: attempt.id for id, (attempt, _) in self._refused.items()}
+        for id, attempt in self.attempts.items():
+            if now_ns - attempt.started_ns < attempt.timeout_ns(self._context.knobs):
+                view.not_to_replace[id] = attempt.id
+
+    def drop_finished(self, map: ShardMap) -> None:
+        """Drop the attempts that the map has activated or replaced."""
+        groups = [g for g in map.groups.values() if g.state is GroupState.RECOVERING]
+        current = {group.id: (group.epoch, group.nonce) for group in groups}
+        self.attempts = {id: a for id, a in self.attempts.items() if current.get(id) == a.id}
+
+    def repeat_activation(self, node: str, map: ShardMap) -> None:
+        """Send the ACTIVE record to a primary whose heartbeat shows that it is still waiting."""
+        for group in map.groups.values():
+            report = self._view.primary_report(group)
+            if group.primary != node or group.state is not GroupState.ACTIVE or report is None:
+                continue
+            if (report.epoch, report.nonce, report.status) == (group.epoch, group.nonce, "opened"):
+                body = encode_cbor({"type": "active", "record": group_to_document(group)})
+                self._context.emit(Publish(self._context.config.subjects.node_inbox(node), body))
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self.attempts or self._refused)
+
+
+# ---- activate ----
+
+
+def _activated(group: Group) -> Group:
+    """Mark an opened epoch ACTIVE. Its primary starts to serve when it sees this in the map."""
+    return replace(group, state=GroupState.ACTIVE, last_active=None, attempts=())
+
+
+# ---- new roles after other faults ----
+
+
+def _retry(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Replace an attempt that no coordinator drives or that cannot succeed with its members.
+
+    The primary's own report is ignored, as it may predate the attempt. If it cannot open, it will refuse.
+    """
+    primary = group.member(group.primary)
+    present = [
+        m for m in group.members
+        if view.is_up(m) and (m == primary or not needs_snapshot(group, m, view))
+    ]  # fmt: skip
+    driven = view.not_to_replace.get(group.id) == (group.epoch, group.nonce)
+    if driven and primary in present and len(present) >= group.quorum:
+        return None
+    if group.served is not None:
+        return _take_over(group, map, view)
+    roles = _initial_roles(group, map, view)
+    # Another epoch with the same nodes would not help.
+    return None if driven and roles == Roles(group.members, group.primary) else roles
+
+
+def _initial_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Choose any live nodes for a group that was never active, and so has acknowledged nothing."""
+    count = len(group.members) if awaits_shards(group, map) else group.factor
+    up = [node for _, node in sorted(map.nodes.items()) if node.state is NodeState.UP]
+    up.sort(key=lambda node: group.member(node.id) is None)
+    members = tuple(Member(node.id, node.incarnation) for node in up[:count])
+    if not members:
+        return None
+    ids = [member.node for member in fittest(members, view)]
+    return Roles(members, group.primary if group.primary in ids else ids[0])
+
+
+def _without_lost_members(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
+    """Remove the backups that are missing or need a snapshot. They return as learners.
+
+    First wait to hear from all others. A group that is sealed but cannot open would not even serve gets at ONE.
+    """
+    present = tuple(m for m in group.members if view.is_up(m))
+    if _awaited(group, view) or not _can_be_sealed(group, present, map, view):
+        return None
+    members = tuple(
+        m for m in present if m.node == group.primary or not needs_snapshot(group, m, view)
+    )
+    able = _able_to_commit(members, group, map, view)
+    members = tuple(m for m in members if m.node == group.primary or m in able)
+    return _keeping_floor(group, members, group.primary, map, view)
+
+
+def _should_step_down(group: Group, map: ShardMap, view: ClusterView) -> bool:
+    """Return whether the fit members should take over although the primary is up.
+
+    This applies if the primary has a full disk or a wrong clock, or if full disks keep the group from committing.
+    """
+    if not (view.full or view.clocks.off) or not view.auto_failover or _awaited(group, view):
+        return False
+    writing = tuple(m for m in group.members if view.is_up(m) and m.node not in view.full)
+    if not _can_be_sealed(group, writing, map, view):
+        return False
+    is_unfit = group.primary in view.full or group.primary in view.clocks.off
+    proven = [m for m in writing if not {m.node} & (view.on_probation | view.clocks.off.keys())]
+    return bool(proven) and (
+        is_unfit or len(_able_to_commit(group.members, group, map, view)) < len(group.members)
+    )
+
+
+def _able_to_commit(members: Members, group: Group, map: ShardMap, view: ClusterView) -> Members:
+    """Drop the members with full disks if the others would be fewer than W."""
+    writing = tuple(m for m in members if m.node not in view.full)
+    return members if len(writing) >= write_quorum(len(members), group, map) else writing or members
+
+
+def needs_snapshot(group: Group, member: Member, view: ClusterView) -> bool:
+    """Return whether a member can catch up only from a snapshot, which only a learner may load (R8)."""
+    report = view.report(group.id, member)
+    return report is not None and report.status == "needs_snapshot"
+
+
+# ---- heartbeats that the choice of roles waits for ----
+
+
+def nodes_to_poll(map: ShardMap, view: ClusterView) -> set[str]:
+    """Return the nodes whose heartbeat a step waits for: learners, their primaries, and silent nodes."""
+    nodes: set[str] = set()
+    unheard = _unheard(map, view)
+    if groups_below_floor(map, view):
+        nodes |= unheard  # a spare node may have died together with the members
+    for group in map.groups.values():
+        last = group.served
+        past = last.members if last else ()
+        if last and not last.intersects_every_majority([m for m in past if view.is_up(m)]):
+            nodes |= unheard
+        if group.state is not GroupState.ACTIVE:
+            nodes |= {m.node for m in past if not (view.is_up(m) or view.is_missing(m))}
+            continue
+        nodes |= _awaited(group, view)
+        if group.move is not None and group.move[1] in map.nodes:
+            target = member_of(map, group.move[1])
+            nodes |= {target.node} if not view.is_fresh(group.id, target) else set()
+        if group.learners:
+            nodes |= {group.primary, *(m.node for m in group.learners)}
+        elif len(group.members) < group.factor:
+            used = {m.node for m in group.members}
+            spares = [member_of(map, id) for id in map.nodes if id not in used]
+            nodes |= {m.node for m in spares if view.is_up(m) and not view.is_fresh(group.id, m)}
+    return nodes
+
+
+def _unheard(map: ShardMap, view: ClusterView) -> set[str]:
+    """Return the nodes that are not down but have been silent since another node went down."""
+    down_at_ns = max([view.down_at_ns(id) for id in map.nodes if id in view.down], default=0)
+    up = [id for id in map.nodes if id not in view.down]
+    return {id for id in up if id not in view.beats or view.heard_ns(id) < down_at_ns}
+
+
+def _awaited(group: Group, view: ClusterView) -> set[str]:
+    """Return the members that may be dead too: not heard from since another replica went down, or not at all."""
+    down = [m.node for m in (*group.members, *group.learners) if m.node in view.down]
+    down_at_ns = max(map(view.down_at_ns, down), default=0)
+    present = [m for m in group.members if not view.is_missing(m)]
+    return {m.node for m in present if not view.is_up(m) or view.heard_ns(m.node) < down_at_ns}

@@ -1,0 +1,85 @@
+"""Elects the active coordinator with a record in the store, which the holder renews.
+
+The lease only avoids duplicate work. Safety does not depend on it, because every change of the map is a
+compare-and-set. A coordinator takes a lease that has not changed for `lease_s` on its local clock.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.machine import Note, StoreCas, Stored, StoreGet
+from bus_kv.core.timers import NEVER_NS
+from bus_kv.knobs import SECOND_NS
+
+if TYPE_CHECKING:
+    from coordinator.context import Context
+
+KEY = "leader"
+
+
+class Lease:
+    def __init__(self, context: Context, nonce: str) -> None:
+        self._context = context
+        self.active = False
+        self.pending = 0
+        """Correlation of the store request in flight, or 0."""
+        self.deadline_ns = NEVER_NS
+        self._holder = ""
+        self._record: dict[str, Any] = {"holder": context.config.id, "nonce": nonce, "count": 0}
+        self._lease_ns = int(context.knobs.lease_s * SECOND_NS)
+        self._last = Stored(0)
+        """The last successful reply of the store."""
+        self._changed_ns = 0
+        self._answered_ns: int | None = None
+
+    def refresh(self) -> None:
+        """Renew the lease if this coordinator holds it and its last request got a reply. Otherwise read it."""
+        self._send(is_write=self.active and not self.pending)
+
+    def on_stored(self, stored: Stored) -> None:
+        now_ns = self._context.now_ns
+        self.pending, self.deadline_ns = 0, now_ns + self._lease_ns // 3
+        if stored.failure is not None:
+            if stored.conflict:
+                self._send(is_write=False)
+            else:
+                self._context.note_store(KEY, stored.failure)
+            return
+        if self._last.document != stored.document:
+            self._changed_ns = now_ns
+        self._last, self._answered_ns = stored, now_ns
+        record = stored.document or {}  # any client may have written it
+        holder = str(record.get("holder") or "")
+        self.active = record.get("nonce") == self._record["nonce"]
+        if not self.active and (not holder or now_ns - self._changed_ns >= self._lease_ns):
+            self._send(is_write=True)
+        else:
+            self._context.note_store(KEY, None)
+        if holder != self._holder:
+            self._holder = holder
+            name = "this one" if self.active else holder[:64] or "none"
+            self._context.emit(Note(f"the active coordinator is {name}"))
+
+    def why_not_ready(self, now_ns: int) -> list[str]:
+        """Return why this coordinator could not be the active one. A standby is ready too."""
+        if self._answered_ns is not None and now_ns - self._answered_ns < self._lease_ns:
+            return []
+        return ["the store of the shard map does not answer"]
+
+    def release(self) -> None:
+        """Let a standby take over at once."""
+        if self.active:
+            self.active = False
+            context, free = self._context, {**self._record, "holder": ""}
+            context.emit(StoreCas(next(context.correlations), KEY, self._last.revision, free))
+
+    def _send(self, *, is_write: bool) -> None:
+        context = self._context
+        self.pending = next(context.correlations)
+        self.deadline_ns = context.now_ns + self._lease_ns // 3
+        if is_write:
+            self._record = {**self._record, "count": self._record["count"] + 1}
+            context.emit(StoreCas(self.pending, KEY, self._last.revision, self._record))
+        else:
+            context.emit(StoreGet(self.pending, KEY))

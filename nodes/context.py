@@ -1,0 +1,238 @@
+"""The state that the components of a node share, and their access to bus and disk.
+
+`NodeMachine` (node.py) extends `Context` and creates the components. The two classes are separate so that components
+do not import the module that imports them.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Protocol
+
+from bus_kv.core.counters import Dropped, Durations, Endpoint
+from bus_kv.core.loads import Loads
+from bus_kv.core.machine import Publish, SendRequest, Warn
+from bus_kv.core.timers import Timers
+from bus_kv.core.tracing import Tracer
+from bus_kv.errors import BusKVError, MalformedRequest, ShardUnavailable
+from bus_kv.knobs import MILLISECOND_NS, Knobs
+from bus_kv.protocol.batch import Sizes
+from bus_kv.protocol.messages import EPOCHS_AHEAD_MAX, Heartbeat, Run
+from bus_kv.protocol.shard_map import Member, ShardMap, are_different_clusters
+from nodes.payload import PayloadLimits
+from nodes.replica import Replicas
+from nodes.samples import Samples
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.core.disk import Drop, Flush, Load, LogRead, Mark, Query
+    from bus_kv.core.machine import Effect, ReadFailovers, Received
+    from bus_kv.subjects import Subjects
+
+    OnRows = Callable[[list[Any], str | None], None]
+    """Receives the rows of a disk query, or the reason for its failure."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeConfig:
+    id: str
+    incarnation: str
+    run: Run
+    subjects: Subjects
+    max_payload_bytes: int
+    secret: bytes
+    """Random, and known to this process alone."""
+    version: str = ""
+    zone: str | None = None
+    weight: int = 1
+    clock: Callable[[], int] = lambda: 0
+    """Returns the system clock in milliseconds, for heartbeats and for the start of an epoch."""
+    cpu: Callable[[], tuple[float, float]] = lambda: (0, 0)
+    """Returns `Heartbeat.cpu` and `Heartbeat.idle_cores`."""
+    usage: Callable[[], dict[str, float]] = dict
+    """Returns the process's use of CPU, memory and disk, for the verb `samples`."""
+    forbidden: Callable[[], str] = str
+    """Returns `Heartbeat.forbidden`."""
+
+
+class Component(Protocol):
+    """A component of a node that has deadlines."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a client is waiting for a reply from this component."""
+
+    def next_deadline_ns(self) -> int: ...
+    def on_deadline(self, now_ns: int) -> None: ...
+
+
+class TimedComponent:
+    """Base class of components with named timers."""
+
+    def __init__(self, node: Context) -> None:
+        self._node, self._timers = node, Timers[str]()
+
+    @property
+    def is_busy(self) -> bool:
+        return False
+
+    def next_deadline_ns(self) -> int:
+        return self._timers.next_ns
+
+
+class Context:
+    fetch_map: Callable[[], None]
+    """Schedule a read of the whole map from the store, because the local copy is outdated."""
+
+    def __init__(self, config: NodeConfig, knobs: Knobs) -> None:
+        self.config = config
+        self.knobs = knobs
+        self.own = Member(config.id, config.incarnation)
+        self.payload = PayloadLimits(config.max_payload_bytes)
+        self.sizes = Sizes(config.max_payload_bytes)
+        """The limits for the smallest max_payload of all nodes. They can change between two events."""
+        self.answer_within_ns = knobs.answer_within_ms * MILLISECOND_NS
+        self.request_ids = RequestIds(config.secret)
+        self.tracer = Tracer(config.secret, lambda: self.now_ns, self.add_effect)
+        self.now_ns = 0
+        self.is_running = False
+        self.is_leaving = False
+        """Whether the node has announced its shutdown. Later heartbeats repeat that, or it would seem to be back."""
+        self.map = ShardMap()
+        self.peers: dict[str, Heartbeat] = {}
+        """Newest heartbeat of each node."""
+        self.returned: set[str] = set()
+        """Nodes that have sent a heartbeat although the map shows them as down. Without a coordinator that lasts."""
+        self.loads = Loads(knobs.load_window_s)
+        self.replicas = Replicas()
+        self.parts: dict[str, Mark] = {}
+        """The parts of hand-overs on this node's disk, by name."""
+        self.dropped = Dropped()
+        self.endpoints: dict[str, Endpoint] = {}
+        self.operations: defaultdict[tuple[str, str, str], Durations] = defaultdict(Durations)
+        """Requests to the local replicas, by operation, consistency level and outcome."""
+        self.samples = Samples(self.operations, self.endpoints)
+        self.log_stalled = ""
+        """The reason why the log cannot write, or empty."""
+        self.flush_stalled = ""
+        """The reason why the state cannot write, or empty."""
+        self._effects: list[Effect] = []
+        self._after_append: list[Callable[[], None]] = []
+        """Callbacks that wait for this turn's append."""
+        self._deleted: list[str] = []
+        """This turn's `Append.deleted`."""
+        self._set_aside: list[str] = []
+        """This turn's `Append.set_aside`."""
+        self._ticket = 0
+        self._disk_queries: dict[int, OnRows] = {}
+        """Disk queries in progress, by ticket."""
+        self._correlation = 0
+
+    # ---- the disk ----
+
+    def query_disk(
+        self, query: Query | Flush | Load | Drop | LogRead | ReadFailovers, on_rows: OnRows
+    ) -> None:
+        """Submit an effect to the state or the log. `on_rows` receives the result."""
+        query.ticket = self._next_ticket()
+        self._disk_queries[query.ticket] = on_rows
+        self._effects.append(query)
+
+    def _next_ticket(self) -> int:
+        self._ticket += 1
+        return self._ticket
+
+    def when_durable(self, on_durable: Callable[[], None]) -> None:
+        """Call `on_durable` when everything that this turn appends is on disk."""
+        self._after_append.append(on_durable)
+
+    def forget_replica(self, group: str, keep_entries: bool = False) -> None:
+        """Delete a replica from the log at the end of the turn."""
+        (self._set_aside if keep_entries else self._deleted).append(group)
+
+    @property
+    def trouble(self) -> str:
+        """The reason why this node cannot write, or empty."""
+        if self.log_stalled:
+            return f"cannot write its log: {self.log_stalled}"
+        return f"cannot write its state: {self.flush_stalled}" if self.flush_stalled else ""
+
+    def cannot_write(self) -> BusKVError:
+        return ShardUnavailable(f"node {self.config.id} {self.trouble}; send it again")
+
+    # ---- the bus ----
+
+    def add_effect(self, effect: Effect) -> None:
+        """Queue an effect for the end of the turn."""
+        self._effects.append(effect)
+
+    def warn(self, text: str) -> None:
+        self._effects.append(Warn(text))
+
+    def drop(self, kind: str, error: BusKVError) -> None:
+        """Count an invalid message."""
+        self._effects += self.dropped.note(kind, error)
+
+    def ignores(self, beat: Heartbeat) -> bool:
+        """Return whether a heartbeat is from another cluster. If so, the store decides which node exits (R12)."""
+        if not are_different_clusters(beat.cluster, self.map.cluster):
+            return False
+        self._effects += self.dropped.note_foreign(beat.node)
+        self.fetch_map()
+        return True
+
+    def next_correlation(self) -> int:
+        self._correlation += 1
+        return self._correlation
+
+    def request_node(self, node: str, body: bytes) -> int:
+        correlation = self.next_correlation()
+        subject = self.config.subjects.node_inbox(node)
+        self._effects.append(SendRequest(correlation, subject, body))
+        return correlation
+
+    def reply(self, message: Received, body: bytes, headers: dict[str, str] | None = None) -> None:
+        if message.reply:
+            self._effects.append(Publish(message.reply, body, headers))
+
+    # ---- the groups ----
+
+    def check_epoch(self, epoch: int) -> None:
+        """Raise MalformedRequest for an epoch that no coordinator can have assigned."""
+        newest = self.map.last_epoch
+        if epoch > newest + EPOCHS_AHEAD_MAX:
+            self.fetch_map()
+            raise MalformedRequest(f"epoch {epoch} is far beyond {newest}, the newest of the map")
+
+
+NOISE_BYTES = 3
+"""The unpredictable bytes of a request number. The other five are a counter, because numbers have to grow."""
+
+
+class RequestIds:
+    """Generates ids for requests that arrive without one.
+
+    A client learns the id if the outcome is unknown, so that it can retry. Ids cannot be guessed from one another.
+    Otherwise a client could use up the ids of other clients' requests. The name alone would let it use up the highest
+    number, so a name that a client has learned is replaced (K5).
+    """
+
+    def __init__(self, secret: bytes) -> None:
+        self._secret = secret
+        self._client = blake2b(secret, digest_size=16).hexdigest()
+        self._count = 0
+
+    def retire(self, client: str) -> None:
+        """Stop using this name, if it is the current one."""
+        if client == self._client:
+            self._client = blake2b(client.encode(), key=self._secret, digest_size=16).hexdigest()
+
+    def next(self) -> tuple[str, int]:
+        """Return a new (client, number)."""
+        self._count += 1
+        count = self._count.to_bytes(8 - NOISE_BYTES, "big")
+        noise = blake2b(count, key=self._secret, digest_size=NOISE_BYTES).digest()
+        return self._client, int.from_bytes(count + noise, "big")

@@ -1,0 +1,120 @@
+"""Read-only transactions over several groups, which hold no keys (T8).
+
+The node reads all values and versions, and then the versions again. If no version has changed, all keys had these
+values at one moment in between. A committed transaction is seen in all groups or in none, because reads wait for its
+holds.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from bus_kv.errors import BusKVError, Conflict, from_body
+from bus_kv.knobs import extra_time_ns
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Batch, split_batch
+from bus_kv.routing.atomic import Collector
+from bus_kv.routing.pending import PendingBatch
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from bus_kv.protocol.requests import DataRequest
+    from bus_kv.protocol.transactions import QualifiedKey
+    from nodes.context import Context
+    from nodes.gateway.gateway import Gateway
+
+    Respond: TypeAlias = Callable[[dict[str, Any] | BusKVError], None]
+
+TRIES_MAX = 3
+"""After this many tries the transaction holds its keys, so that frequent writers cannot starve it."""
+
+
+@dataclass(slots=True)
+class _Reading:
+    batch: Batch
+    """Gets, and checks of versions that the client has read."""
+    keys: Sequence[QualifiedKey]
+    respond: Respond
+    fall_back: Callable[[], None]
+    tries: int = 0
+
+    @property
+    def trace(self) -> str:
+        return self.batch.traces[0][2] if self.batch.traces else ""
+
+
+class ReadOnlyTransactions:
+    def __init__(self, node: Context, gateway: Gateway) -> None:
+        self._node, self._gateway = node, gateway
+
+    def start(self, request: DataRequest, respond: Respond, fall_back: Callable[[], None]) -> None:
+        """Reply with one result per operation, or Conflict if a check fails. Call `fall_back` after TRIES_MAX."""
+        batch = request.batch
+        names = request.keyspaces or [request.keyspace] * len(batch)
+        self._read(_Reading(batch, [*zip(names, batch.keys, strict=True)], respond, fall_back))
+
+    def _read(self, reading: _Reading) -> None:
+        reading.tries += 1
+        if reading.tries > TRIES_MAX:
+            return reading.fall_back()
+        gets = [reading.keys[i] for i, kind in enumerate(reading.batch.kinds) if kind == b.GET]
+        wanted = [(b.GET_VERSION, reading.keys), (b.GET, gets)]
+        return self._send_reads(wanted, reading.trace, partial(self._read_versions_again, reading))
+
+    def _read_versions_again(self, reading: _Reading, results: list[Any]) -> None:
+        versions, gets = results[: len(reading.keys)], results[len(reading.keys) :]
+        compare = partial(self._compare, reading, versions, gets)
+        self._send_reads([(b.GET_VERSION, reading.keys)], reading.trace, compare)
+
+    def _compare(
+        self, reading: _Reading, before: list[Any], gets: list[Any], versions: list[Any]
+    ) -> None:
+        assert len(before) == len(versions) == len(reading.batch), "T8: every key is read twice"
+        failures = [result for result in before + versions if "code" in result]
+        failures += [result for result in gets if result.get("retry")]
+        if failures:
+            return reading.respond(from_body(failures[0]))
+        if before != versions:
+            return self._read(reading)
+        results, read = [], iter(gets)
+        for i, (kind, known) in enumerate(zip(reading.batch.kinds, versions, strict=True)):
+            version = known["version"] if known["found"] else None
+            if kind == b.GET:
+                results.append(next(read))
+                if "code" not in results[-1] and results[-1].get("version") != version:
+                    return self._read(reading)
+            else:
+                wanted = reading.batch.conditions[i]
+                if (version and tuple(version)) != wanted:
+                    return reading.respond(Conflict("a key has changed; read it again"))
+                results.append({})
+        return reading.respond({"results": results})
+
+    def _send_reads(
+        self, wanted: Sequence[tuple[int, Sequence[QualifiedKey]]], trace: str,
+        on_results: Callable[[list[Any]], None],
+    ) -> None:  # fmt: skip
+        """Read each (kind, keys) at QUORUM from any groups. `on_results` gets one result per key, in order."""
+        now_ns, sizes = self._node.now_ns, self._node.sizes
+        reads = [(kind, *key) for kind, keys in wanted for key in keys]
+        batches: dict[tuple[int, str], list[int]] = {}
+        for i, (kind, keyspace, _) in enumerate(reads):
+            batches.setdefault((kind, keyspace), []).append(i)
+        collector = Collector(on_results, now_ns, len(reads))
+        extra_ns = extra_time_ns(len(reads), sum([len(key) for _, _, key in reads]))
+        for (kind, keyspace), indexes in batches.items():
+            handles = ((collector, i) for i in indexes)
+            for at in range(0, len(indexes), sizes.operations):
+                keys = [reads[i][2] for i in indexes[at : at + sizes.operations]]
+                batch = Batch(bytes([kind]) * len(keys), keys, consistency="quorum")
+                batch.traces = [(0, len(keys), trace)] if trace else []
+                for piece in split_batch(batch, sizes.batch):
+                    deadlines_ns = [now_ns + self._gateway.timeout_ns + extra_ns] * len(piece)
+                    taken = [*islice(handles, len(piece))]
+                    pending = PendingBatch(keyspace, taken, deadlines_ns, piece)
+                    pending.is_one_request, pending.extra_time_ns = True, extra_ns
+                    self._gateway.submit(pending, now_ns)

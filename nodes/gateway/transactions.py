@@ -1,0 +1,583 @@
+"""Two-phase commit for transactions over several groups (DESIGN.md, "Transactions").
+
+The node that receives the request drives the transaction. This file follows its steps:
+
+1. Hold: each participant group evaluates its operations and locks their keys.
+2. Decide: the home group commits the transaction together with its own operations, or records an abort.
+3. Reply to the client.
+4. Settle: the participants apply or drop their holds. Then the home group forgets the decision.
+
+Each step is an atomic batch for one group, which the gateway sends and retries. kv/locks.py is the groups' side. If the
+driving node dies, the primaries finish the transaction; see "recovery" below.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from bus_kv.errors import (
+    BusKVError,
+    Conflict,
+    DataError,
+    KeyspaceUnknown,
+    NoShard,
+    Overloaded,
+    PreconditionFailed,
+    RequestError,
+    ShardUnavailable,
+    ValueTooLarge,
+    WrongShard,
+)
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Batch, joined, operation_bytes, split_batch
+from bus_kv.protocol.floor import below_floor, floor_of, members_up
+from bus_kv.protocol.ranges import NO_KEYSPACE, position_of
+from bus_kv.protocol.shard_map import NodeState, ShardState
+from bus_kv.protocol.transactions import (
+    ABORTED,
+    COMMITTED,
+    FORGET,
+    HOLD,
+    NONE_LEFT,
+    SETTLE,
+    Step,
+    fingerprint,
+    home_of,
+    written,
+)  # fmt: skip
+from bus_kv.routing.atomic import FIRST_INDEX, committed, execute, failure_of
+from bus_kv.routing.router import shard_of
+from nodes.context import TimedComponent
+from nodes.gateway.read_transactions import ReadOnlyTransactions
+from nodes.kv.request import Request
+from nodes.kv.write import not_kept
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.protocol.batch import BatchReply
+    from bus_kv.protocol.requests import DataRequest
+    from bus_kv.protocol.shard_map import Group, ShardMap
+    from bus_kv.protocol.transactions import QualifiedKey
+    from nodes.context import Context
+    from nodes.gateway.gateway import Gateway
+    from nodes.replica import Replica
+
+    Result: TypeAlias = dict[str, Any] | BusKVError
+    Respond: TypeAlias = Callable[[Result], None]
+    GroupId: TypeAlias = tuple[str, int]
+    """A group's id and first epoch. The epoch distinguishes it from a later group with the same id."""
+
+HOLD_TIMEOUT_NS = 250 * MILLISECOND_NS
+"""A participant queries the decision for a hold that is older than this."""
+DECISION_TIMEOUT_NS = SECOND_NS
+"""The home group's primary settles a decision that is older than this."""
+LIVE_NODE_FACTOR = 9
+"""While the driving node is up, both timeouts are multiplied by this and extended by `Step.patience`. The node may only
+be slow, and a query aborts its transaction."""
+ORPHAN_MS = 5000
+"""How long a hold waits if its home group is deleted. A former member may still know of a commit."""
+RETRY_NS = 50 * MILLISECOND_NS
+FORGET_NS, FORGET_COUNT_MAX = 20 * MILLISECOND_NS, 256
+"""FORGET steps are collected for this long and sent in batches of up to this size."""
+STEP_BYTES, GROUP_BYTES = 1536, 80
+"""Upper bounds of an encoded step without its keys, and of each group that it names."""
+SHARDS_MAX = 8
+"""Maximum number of shards that a step names for the SQL views."""
+NO_KEY = b"-"
+"""Placeholder key of an operation that addresses a whole group."""
+FORGET_TIMER, RETRY_TIMER = "forget/", "retry/"
+"""Timer names. The other timers are named after groups, whose ids contain no slash."""
+
+
+@dataclass(slots=True)
+class _Transaction:
+    request: DataRequest
+    id: tuple[str, int]
+    respond: Respond
+    since_ns: int
+    extra_time_ns: int
+    """The steps share this time, beyond the usual limit of each."""
+
+    def reply(self, result: Result) -> None:
+        """Reply in the format of the verb. An atomic `batch` has one result per operation even if it is refused."""
+        if self.request.verb == "txn":
+            if isinstance(result, PreconditionFailed):
+                result = Conflict(result.message)
+            elif not isinstance(result, BusKVError):
+                result = committed(result["results"], self.request.reads)
+        elif isinstance(result, DataError) and result.is_final:
+            failure = type(result)(f"nothing was written: {result.message}")
+            result = {"results": [failure.to_body()] * len(self.request.batch)}
+        self.respond(result)
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """One attempt to commit a transaction. Operations are identified by their index in the request."""
+
+    txn: _Transaction
+    step: Step
+    """The HOLD step. The other steps are derived from it."""
+    at_home: list[int]
+    """The operations that the home group executes with the decision."""
+    held: list[list[list[int]]]
+    """The operations of each participant, in pieces that fit into a log entry."""
+    results: list[Any]
+    votes: int = 0
+    refusal: BusKVError | None = None
+    refused_token: bytes = b""
+
+
+class Transactions(TimedComponent):
+    def __init__(self, node: Context, gateway: Gateway) -> None:
+        super().__init__(node)
+        self._gateway, self._read_only = gateway, ReadOnlyTransactions(node, gateway)
+        self._attempts: set[str] = set()
+        """The attempts that this node drives, until it replies."""
+        self._settling: dict[str, list[bool]] = {}
+        """For each attempt in step 4, the success of each participant that has finished."""
+        self._to_restart: list[_Transaction] = []
+        self._to_resend: list[tuple[Step, GroupId]] = []
+        self._to_forget: list[Step] = []
+        self._seen_ns: dict[str, dict[str, int]] = {}
+        """When recovery first saw a hold or decision, by group and attempt."""
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._attempts or self._to_restart)
+
+    def start(self, request: DataRequest, id: tuple[str, int], respond: Respond) -> None:
+        txn = _Transaction(request, id, respond, self._node.now_ns, request.batch.extra_time_ns)
+        if {*request.batch.kinds} <= {b.GET, b.CHECK}:
+            self._read_only.start(request, txn.reply, partial(self._begin, txn))
+        else:
+            self._begin(txn)
+
+    def _begin(self, txn: _Transaction) -> None:
+        try:
+            attempt = self._plan(txn)
+        except BusKVError as refusal:
+            txn.reply(refusal)
+            return
+        self._attempts.add(attempt.step.attempt)
+        for group, pieces in zip(attempt.step.groups[1:], attempt.held, strict=True):
+            self._hold(attempt, group, pieces)
+        if not attempt.held:
+            self._commit(attempt)
+
+    def _plan(self, txn: _Transaction) -> _Attempt:
+        """Divide the operations among the groups. Raises KeyspaceUnknown, NoShard, ShardUnavailable, ValueTooLarge."""
+        request, batch, map = txn.request, txn.request.batch, self._node.map
+        batch.keyspaces = request.keyspaces or [request.keyspace] * len(batch)
+        home = home_of(written(batch, batch.keyspaces), map.keyspaces)
+        home_shard = shard_of(home[1], home[0], map)
+        shards = [shard_of(*key, map) for key in zip(batch.keys, batch.keyspaces, strict=True)]
+        by_group: dict[str, list[int]] = {}
+        for i, shard in enumerate(shards):
+            by_group.setdefault(shard.group, []).append(i)
+        assert home_shard.group in by_group, "T1: the home group owns a key of the transaction"
+        for id, keyspace in sorted({(shard.group, shard.keyspace) for shard in shards}):
+            self._check_floor(map.groups[id], keyspace)
+        client, number = self._node.request_ids.next()
+        held = {group: self._split(batch, indexes) for group, indexes in by_group.items()}
+        # If its operations do not fit beside the decision, the home group is a participant too.
+        at_home = sorted(held.pop(home_shard.group)[0]) if len(held[home_shard.group]) == 1 else []
+        pieces = max([len(own) for own in held.values()], default=1)
+        step = Step(
+            HOLD,
+            txn.id,
+            attempt=f"{self._node.config.id}/{b.shown_client(client)}:{number}",  # clients can read it
+            home=home,
+            groups=[(group, map.groups[group].created) for group in (home_shard.group, *held)],
+            shards=[*dict.fromkeys([shard.id for shard in (home_shard, *shards)])][:SHARDS_MAX],
+            trace=batch.traces[0][2] if batch.traces else None,
+            patience=pieces + txn.extra_time_ns // HOLD_TIMEOUT_NS,
+        )
+        return _Attempt(txn, step, at_home, [*held.values()], [None] * len(batch))
+
+    def _check_floor(self, group: Group, keyspace: str) -> None:
+        """Refuse at once what a group would refuse (R13). Each hold would have to be settled when the group is back."""
+        map, floor = self._node.map, floor_of(keyspace, group, self._node.map)
+        returned = sum([member.node in self._node.returned for member in group.members])
+        if members_up(group, map) + returned < floor:
+            raise ShardUnavailable(below_floor(group, map, floor))
+
+    def _split(self, batch: Batch, indexes: list[int]) -> list[list[int]]:
+        """Split a group's operations into pieces that fit into a log entry. Operations on one key stay together."""
+        node, longest = self._node, max(map(len, batch.keys))
+        step_bytes = STEP_BYTES + GROUP_BYTES * len(node.map.groups) + 3 * longest
+        room = node.sizes.shared.batch - step_bytes
+        count_max = min(node.knobs.hold_operations_max, node.sizes.operations - FIRST_INDEX)
+        if len(indexes) <= count_max and _size(batch, indexes) <= room:
+            return [indexes]
+        pieces: list[list[int]] = [[]]
+        used = 0
+        key_of = [*zip(batch.keyspaces, batch.keys, strict=True)].__getitem__
+        for _, [*same_key] in groupby(sorted(indexes, key=key_of), key_of):
+            size = _size(batch, same_key)
+            if size > node.sizes.batch - step_bytes:
+                raise ValueTooLarge("a value is too large for a transaction over several groups")
+            if pieces[-1] and (used + size > room or len(pieces[-1]) + len(same_key) > count_max):
+                pieces.append([])
+                used = 0
+            pieces[-1] += same_key
+            used += size
+        return pieces
+
+    # ---- step 1: hold ----
+
+    def _hold(self, attempt: _Attempt, group: GroupId, pieces: list[list[int]]) -> None:
+        """Send a participant the first of its remaining pieces. Sending all at once could overload its log."""
+        held = attempt.txn.request.batch.select(pieces[0])
+        head = _single(b.TXN_STEP, (held.keyspaces[0], held.keys[0]), attempt.step.encode())
+        on_vote = partial(self._on_vote, attempt, group, pieces)
+        self._send(group, joined(head, held), on_vote, txn=attempt.txn)
+
+    def _on_vote(
+        self, attempt: _Attempt, group: GroupId, pieces: list[list[int]], results: list[Any]
+    ) -> None:
+        assert attempt.votes < len(attempt.held), "T2: each participant votes once"
+        refusal = failure_of(results, 1)
+        if refusal is None:
+            for i, result in zip(pieces[0], results[1:], strict=True):
+                attempt.results[i] = result
+        elif attempt.refusal is None:
+            self._record_refusal(attempt, refusal, results[0].get("cause"), pieces[0])
+        if pieces[1:] and attempt.refusal is None:
+            return self._hold(attempt, group, pieces[1:])
+        attempt.votes += 1
+        if attempt.votes < len(attempt.held):
+            return None
+        return self._commit(attempt) if attempt.refusal is None else self._abort(attempt)
+
+    def _record_refusal(
+        self, attempt: _Attempt, refusal: BusKVError, cause: Any, indexes: list[int]
+    ) -> None:
+        attempt.refusal, batch = refusal, attempt.txn.request.batch
+        if type(cause) is int and 0 <= cause < len(indexes):
+            i = indexes[cause]
+            keyspace = self._node.map.keyspaces.get(batch.keyspaces[i])
+            attempt.refused_token = keyspace.token_of(batch.keys[i]) if keyspace else b""
+
+    # ---- step 2: decide ----
+
+    def _commit(self, attempt: _Attempt) -> None:
+        """Ask the home group to commit. It refuses if one of its own operations fails, or after an earlier abort."""
+        assert (attempt.votes, attempt.refusal) == (len(attempt.held), None), "T3: all voted yes"
+        step, request = self._decision(attempt, COMMITTED), attempt.txn.request
+        decide = _single(b.DECIDE, step.home, fingerprint(request))
+        batch = joined(decide, _single(b.TXN_STEP, step.home, step.encode()))
+        if attempt.at_home:
+            batch = joined(batch, request.batch.select(attempt.at_home))
+        batch.indexes = [0, 1, *(FIRST_INDEX + i for i in attempt.at_home)]
+        self._send(
+            step.groups[0], batch, partial(self._on_commit_reply, attempt), step.txn, attempt.txn
+        )
+
+    def _decision(self, attempt: _Attempt, kind: str) -> Step:
+        took_ms = (self._node.now_ns - attempt.txn.since_ns) // MILLISECOND_NS
+        return attempt.step._replace(kind=kind, took_ms=took_ms, refused=attempt.refused_token)
+
+    def _on_commit_reply(self, attempt: _Attempt, results: list[Any]) -> None:
+        failure = failure_of(results, FIRST_INDEX)
+        if failure is None:
+            has_won = "code" not in results[1]
+            if not has_won:  # another attempt committed first, so these votes are void
+                attempt.results = [not_kept().to_body() for _ in attempt.results]
+            for i, result in zip(attempt.at_home, results[FIRST_INDEX:], strict=True):
+                attempt.results[i] = result
+            self._reply(attempt, {"results": attempt.results})
+            self._settle(attempt, commit=has_won)
+        elif isinstance(failure, PreconditionFailed):
+            self._reply(attempt, failure)
+            self._settle(attempt, commit=False)
+        elif failure.definite:  # the home group did not evaluate the batch
+            self._record_refusal(attempt, failure, results[0].get("cause"), attempt.at_home)
+            self._abort(attempt)
+        else:
+            self._reply(attempt, failure)  # the outcome is unknown, so recovery settles the holds
+
+    def _abort(self, attempt: _Attempt) -> None:
+        """End an attempt that a group has refused."""
+        if isinstance(attempt.refusal, Overloaded):
+            # The transaction stays undecided, so the client can send the same request again.
+            self._reply(attempt, attempt.refusal)
+            self._settle(attempt, commit=False)
+        elif isinstance(attempt.refusal, WrongShard | NoShard):
+            self._restart(attempt)
+        else:
+            step = self._decision(attempt, ABORTED)
+            self._abort_unless_decided(step, partial(self._on_abort_reply, attempt))
+
+    def _abort_unless_decided(
+        self, step: Step, on_decision: Callable[[str | None, BusKVError | None], None]
+    ) -> None:
+        """Query the decision. If there is none, the home group records an abort (T5).
+
+        `on_decision` gets the winner and the failure of the query, if any. The winner is the id of the committed
+        attempt, "" if that attempt is already settled, or None if the transaction is aborted.
+        """
+
+        def on_results(results: list[Any]) -> None:
+            failure = failure_of(results, 1)
+            if failure is None:
+                return on_decision(bytes(results[0].get("value") or b"").decode(), None)
+            return on_decision(None, None if isinstance(failure, PreconditionFailed) else failure)
+
+        assert step.kind == ABORTED, "T5: a query never commits"
+        group, home = self._current_home(step)
+        if home is None:
+            step = step._replace(handed=self._node.map.handed(group[0]))
+        batch = joined(_single(b.DECIDE, home), _single(b.ABORT, home, step.encode()))
+        batch.traces = step.traces(2)
+        self._send(group, batch, on_results, step.txn)
+
+    def _on_abort_reply(
+        self, attempt: _Attempt, winner: str | None, failure: BusKVError | None
+    ) -> None:
+        if isinstance(failure, WrongShard | NoShard):
+            return self._restart(attempt)
+        if failure is not None:
+            return self._reply(attempt, failure)  # recovery settles the holds
+        refusal = attempt.refusal
+        assert refusal is not None
+        if winner is not None and not isinstance(refusal, RequestError):
+            self._reply(attempt, {"results": [not_kept().to_body()] * len(attempt.results)})
+        elif isinstance(refusal, RequestError | PreconditionFailed):
+            self._reply(attempt, refusal)
+        elif isinstance(refusal, Conflict):
+            self._reply(attempt, Conflict(refusal.message))  # no longer retriable
+        else:
+            self._reply(attempt, Conflict(f"a group could not take part: {refusal.message}"))
+        return self._settle(attempt, commit=winner == attempt.step.attempt)
+
+    def _restart(self, attempt: _Attempt) -> None:
+        """Plan again because a key has moved (T7). The holds are dropped now, since a hand-over may wait for them."""
+        node, txn = self._node, attempt.txn
+        node.fetch_map()
+        if node.now_ns + RETRY_NS < txn.since_ns + node.answer_within_ns + txn.extra_time_ns:
+            self._attempts.remove(attempt.step.attempt)
+            self._to_restart.append(attempt.txn)
+            self._timers.start_once(RETRY_TIMER, node.now_ns + RETRY_NS)
+        else:
+            self._reply(
+                attempt, WrongShard("a shard of the transaction is changing; send it again")
+            )
+        self._settle(attempt, commit=False)
+
+    # ---- step 3: reply ----
+
+    def _reply(self, attempt: _Attempt, result: Result) -> None:
+        self._attempts.discard(attempt.step.attempt)
+        attempt.txn.reply(result)
+
+    # ---- step 4: settle ----
+
+    def _settle(self, attempt: _Attempt, *, commit: bool) -> None:
+        self._settle_all(attempt.step._replace(kind=SETTLE, commit=commit))
+
+    def _settle_all(self, step: Step) -> None:
+        """Make every participant apply or drop its holds. Recovery starts here too."""
+        if step.attempt in self._settling:
+            return
+        self._settling[step.attempt] = []
+        for group in step.groups[1:]:
+            self._send_settle(step, group)
+        if not step.groups[1:]:
+            self._finish(step)
+
+    def _send_settle(self, step: Step, group: GroupId) -> None:
+        batch = _single(b.TXN_STEP, None, step.encode())
+        batch.traces = step.traces(1)
+        self._send(group, batch, partial(self._on_settle_reply, step, group))
+
+    def _on_settle_reply(self, step: Step, group: GroupId, results: list[Any]) -> None:
+        failure = failure_of(results, 1)
+        if failure is not None and failure.retriable:
+            self._to_resend.append((step, group))
+            self._timers.start_once(RETRY_TIMER, self._node.now_ns + RETRY_NS)
+        elif failure is None and results[0].get("value") != NONE_LEFT:
+            # The group has another hold, or this was a repeat, whose reply has no count.
+            self._send_settle(step, group)
+        else:
+            finished = self._settling[step.attempt]
+            finished.append(failure is None or isinstance(failure, NoShard))
+            if len(finished) == len(step.groups[1:]):
+                self._finish(step)
+
+    def _finish(self, step: Step) -> None:
+        """Let the home group forget a commit if every participant has settled. Otherwise recovery tries again."""
+        finished = self._settling.pop(step.attempt)
+        assert len(finished) == len(step.groups[1:]), "T4: a decision outlives its holds"
+        if step.commit and all(finished):
+            self._to_forget.append(Step(FORGET, step.txn, step.attempt, step.home, step.groups[:1]))
+            self._timers.start_once(FORGET_TIMER, self._node.now_ns + FORGET_NS)
+
+    def _forget(self) -> None:
+        count = min(FORGET_COUNT_MAX, self._node.sizes.operations)
+        steps, self._to_forget = self._to_forget[:count], self._to_forget[count:]
+        if self._to_forget:
+            self._timers.start_once(FORGET_TIMER, self._node.now_ns)
+        for home in dict.fromkeys([step.groups[0] for step in steps]):
+            values: list[bytes | None] = [s.encode() for s in steps if s.groups[0] == home]
+            batch = Batch(bytes([b.TXN_STEP]) * len(values), [NO_KEY] * len(values), values)
+            for piece in split_batch(batch, self._node.sizes.batch):
+                self._send(home, piece, lambda _results: None)  # recovery handles a failure
+
+    def on_deadline(self, now_ns: int) -> None:
+        for timer in self._timers.pop_due(now_ns):
+            if timer == FORGET_TIMER:
+                self._forget()
+            elif timer == RETRY_TIMER:
+                txns, self._to_restart = self._to_restart, []
+                for txn in txns:
+                    self._begin(txn)
+                settles, self._to_resend = self._to_resend, []
+                for step, group in settles:
+                    self._send_settle(step, group)
+            else:
+                self._recover(timer, now_ns)
+
+    # ---- recovery: primaries finish abandoned transactions ----
+
+    def watch(self, replica: Replica) -> None:
+        """Schedule a recovery check if the replica is a primary with holds or decisions."""
+        if replica.store.locks and replica.log.is_active:
+            self._timers.start_once(replica.id, self._node.now_ns + HOLD_TIMEOUT_NS)
+
+    def _recover(self, group: str, now_ns: int) -> None:
+        replica = self._node.replicas.use_primary(group)
+        before_ns = self._seen_ns.pop(group, {})
+        if replica is None or not replica.store.locks:
+            return
+        self._timers.start(group, now_ns + HOLD_TIMEOUT_NS)
+        table = replica.store.locks.committed
+        holds, decisions = [hold for hold, _ in table.holds.values()], [*table.decisions.values()]
+        ids = [hold.step.attempt for hold in holds] + [step.attempt for step in decisions]
+        seen_ns = self._seen_ns[group] = {id: before_ns.get(id, now_ns) for id in ids}
+        for hold in holds:
+            if self._claim_if_idle(seen_ns, hold.step, HOLD_TIMEOUT_NS):
+                took_ms = max(replica.log.clock_ms - hold.time_ms, 0)
+                step = hold.step._replace(kind=ABORTED, took_ms=took_ms)
+                self._abort_unless_decided(step, partial(self._on_recovered_decision, group, step))
+        for step in decisions:
+            if self._claim_if_idle(seen_ns, step, DECISION_TIMEOUT_NS):
+                self._settle_all(step._replace(kind=SETTLE, commit=True))
+
+    def _claim_if_idle(self, seen_ns: dict[str, int], step: Step, timeout_ns: int) -> bool:
+        """Return whether the attempt needs recovery now. If so, it is due again after `timeout_ns`."""
+        now_ns, node = self._node.now_ns, self._node.map.nodes.get(step.attempt.partition("/")[0])
+        is_up = node is not None and node.state is not NodeState.DOWN
+        patient_ns = timeout_ns * LIVE_NODE_FACTOR + HOLD_TIMEOUT_NS * (step.patience - 1)
+        idle_ns = patient_ns if is_up else timeout_ns
+        if now_ns - seen_ns[step.attempt] < idle_ns:
+            return False
+        seen_ns[step.attempt] = now_ns - idle_ns + timeout_ns
+        return step.attempt not in self._attempts
+
+    def _on_recovered_decision(
+        self, group: str, step: Step, winner: str | None, failure: BusKVError | None
+    ) -> None:
+        is_orphan = isinstance(failure, NoShard | KeyspaceUnknown)
+        if is_orphan and (step.took_ms < ORPHAN_MS or self._exists(step.groups[0])):
+            return
+        # A forgotten request id counts as an abort: the home group keeps a commit until it is settled (T4).
+        if failure is None or not failure.retriable:
+            self._settle_locally(group, step._replace(kind=SETTLE, commit=winner == step.attempt))
+
+    def _settle_locally(self, group: str, step: Step) -> None:
+        """Settle an attempt's holds one by one, as long as this node is the group's primary."""
+
+        def on_reply(_: Request, reply: BatchReply | BusKVError) -> None:
+            if not isinstance(reply, BusKVError) and reply.values not in (None, [NONE_LEFT]):
+                self._settle_locally(group, step)
+
+        replica = self._node.replicas.use_primary(group)
+        if replica is None:
+            return
+        batch = Batch(bytes([b.TXN_STEP]), [NO_KEYSPACE + NO_KEY], [step.encode()], atomic=True)
+        batch.client, number = self._node.request_ids.next()
+        batch.numbers, batch.indexes, batch.traces = [number], [0], step.traces(1)
+        deadline_ns = self._node.now_ns + self._node.answer_within_ns
+        epoch = replica.log.group.epoch
+        replica.submit(Request(batch, batch.encode(), epoch, deadline_ns, on_reply))
+
+    def on_map(self, map: ShardMap) -> None:
+        """Settle the commits of deleted home groups, which participants can no longer query."""
+        for replica in self._node.replicas.values():
+            decisions = replica.store.locks.committed.decisions
+            epoch = replica.log.promised[0]
+            if map.has_recovered_without(replica.id, epoch):
+                continue  # the group may have decided differently since its forced recovery
+            if decisions and map.has_deleted(replica.id, epoch):
+                for step in decisions.values():
+                    self._settle_all(step._replace(kind=SETTLE, commit=True))
+
+    # ---- addressing groups ----
+
+    def _current_home(self, step: Step) -> tuple[GroupId, QualifiedKey | None]:
+        """Return the group that knows the transaction's request id, and the home key unless its shard is deleted (T5).
+
+        The id moves with the home key, and stays in the group that deletes the key's shard. After the dedup window a
+        deleted range may be created in any group, so an old hold queries its original home.
+        """
+        map, (name, key), original = self._node.map, step.home, step.groups[0]
+        shard = map.shard_of(name, key)
+        former = [
+            was.group for was in map.was
+            if was.keyspace == name and was.group in map.groups
+            and was.start <= (at := position_of(was.policy, key)) and (not was.end or at < was.end)
+        ]  # fmt: skip
+        former.sort(key=lambda id: id != original[0])
+        id = shard.group if shard else next(iter(former), "")
+        is_old = step.took_ms > self._node.knobs.dedup_window_ms * 0.9
+        if not id or not self._exists(original) or (is_old and id != original[0]):
+            return original, None
+        is_served = shard is not None and shard.state in (ShardState.OK, ShardState.MOVING)
+        return (id, map.groups[id].created), step.home if is_served else None
+
+    def _exists(self, group: GroupId) -> bool:
+        known = self._node.map.groups.get(group[0])
+        return known is not None and known.created == group[1]
+
+    def _send(
+        self, group: GroupId, batch: Batch, on_results: Callable[[list[Any]], None],
+        id: tuple[str, int] | None = None, txn: _Transaction | None = None,
+    ) -> None:  # fmt: skip
+        """Send an atomic batch to a group under `id`, or under a new request id. A deleted group yields NO_SHARD.
+
+        The batch may use up the extra time that `txn` has left.
+        """
+        name, created = group
+        if not self._exists(group):
+            failure: BusKVError = NoShard(f"the shards of group {name} are deleted")
+            if created > self._node.map.last_epoch:
+                self._node.fetch_map()
+                failure = ShardUnavailable(f"group {name} is not known here yet; send it again")
+            on_results([failure.to_body()] * len(batch))
+            return
+        keyspace = batch.keyspaces[0] if batch.keyspaces else ""
+        batch.keyspaces = batch.keyspaces if len({*batch.keyspaces}) > 1 else ()
+        batch.client, number = id or self._node.request_ids.next()
+        batch.numbers, batch.indexes = [number] * len(batch), batch.indexes or [*range(len(batch))]
+        batch.consistency, batch.atomic = "quorum", True
+        now_ns = self._node.now_ns
+        left_ns = txn.since_ns + txn.extra_time_ns - now_ns if txn else 0
+        execute(self._gateway, keyspace, batch, on_results, now_ns, name, left_ns)
+
+
+def _size(batch: Batch, indexes: list[int]) -> int:
+    keys, values, keyspaces = batch.keys, batch.values, batch.keyspaces
+    return sum([operation_bytes(keys[i], values[i]) + len(keyspaces[i]) for i in indexes])
+
+
+def _single(kind: int, key: QualifiedKey | None, value: bytes | None = None) -> Batch:
+    """Return a batch of one operation."""
+    if key is None:
+        return Batch(bytes([kind]), [NO_KEY], [value])
+    return Batch(bytes([kind]), [key[1]], [value], keyspaces=[key[0]])

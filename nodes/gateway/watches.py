@@ -1,0 +1,481 @@
+"""The gateway's side of a watch: the long poll `bkv.changes` (nodes/WATCH.md).
+
+A poll *sweeps* the groups of its keys one after the other, and replies with the first changes that it finds. If there
+are none, it waits until a member of one of these groups wakes it, and sweeps again. Sweeps begin at *ticks*. The more
+watchers a node has, the rarer are its ticks, so watchers cannot take the node's time from writers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec import to_builtins
+
+from bus_kv.core.timers import Timers
+from bus_kv.errors import (
+    BusKVError,
+    CursorTooOld,
+    MalformedRequest,
+    Overloaded,
+    ShardUnavailable,
+)
+from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.protocol.codec import encode_body
+from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
+from bus_kv.protocol.shard_map import NodeState, ShardState, changed_records
+from bus_kv.protocol.watch import (
+    BEGINNING,
+    FROM_BEGINNING,
+    Cursor,
+    Read,
+    Segment,
+    Wait,
+    cut,
+    joined,
+    scope_of,
+    watched_tokens,
+)
+from bus_kv.routing.router import being_replaced, no_keyspace
+from nodes.groups.changes import Feeds, as_message
+from nodes.kv.changes import RECREATED, points_of
+
+if TYPE_CHECKING:
+    from bus_kv.protocol.batch import Version
+    from bus_kv.protocol.codec import Codec
+    from bus_kv.protocol.shard_map import Group, ShardMap
+    from bus_kv.protocol.watch import ChangesRequest
+    from nodes.context import Context
+    from nodes.groups.requests import Requests
+    from nodes.groups.transport import Transport
+    from nodes.kv.request import ReplyTo
+
+REPLY_NS = 1_000_000
+WAITER_NS = 500_000
+SEGMENT_NS = 20_000
+TICK_NS_MAX = 500 * MILLISECOND_NS
+"""Each reply, waiter and swept segment delays the next tick by this much, up to the maximum."""
+RETRY_NS = 20 * MILLISECOND_NS
+"""Pause after both a backup and the primary have refused a read. It grows with the number of failures."""
+AVOID_KEEPALIVES = 5
+"""For this many idle keepalive intervals, a member that has not replied is asked last."""
+LATE_NS = 2 * TICK_NS_MAX
+"""A member that is this late with its wake-up counts as silent."""
+PAGES_MAX = 16
+"""Each page of values adds a segment. After this many, the changes are read, which joins the segments again."""
+PAGE_BYTES = 6 * KEY_BYTES_MAX
+"""A small message allows one such page per this many bytes. A `Read` has the bound of each segment twice."""
+
+
+class _Leg(NamedTuple):
+    """The segments of one group. Those of a moving shard are a leg of their own, which the `taker` may have by now."""
+
+    group: str
+    taker: str
+    segments: tuple[Segment, ...]
+
+    @property
+    def name(self) -> str:
+        return f"{self.group}/{self.taker}/{self.segments[0].point is None}"
+
+
+@dataclass(slots=True, eq=False)
+class _Poll:
+    id: int
+    request: ChangesRequest
+    given: Cursor
+    cursor: Cursor
+    """`given`, advanced over the positions that have no changes of the watched keys."""
+    until_ns: int
+    clients: list[ReplyTo] = field(default_factory=list)
+    legs: list[_Leg] = field(default_factory=list)
+    """The legs that this sweep has yet to read."""
+    swept: list[tuple[str, str, list[Segment]]] = field(default_factory=list)
+    """(group, member, segments) of the legs that had no changes."""
+    read: Read | None = None
+    """The read in flight, or the one that failed last."""
+    node: str = ""
+    """The member that has yet to answer the read."""
+    failures: Counter[str] = field(default_factory=Counter)
+    """Failed reads in a row, by leg."""
+    is_looping: bool = False
+    """Whether `Watches._read_next` is running. An answer then sets `has_next` instead of recursing."""
+    has_next: bool = False
+    give_up_ns: int = 0
+    """The end of the time for this sweep. 0 while the poll waits."""
+
+
+@dataclass(slots=True, eq=False)
+class _Wait:
+    """One waiter at a member, for all polls of this gateway with the same keys."""
+
+    after: Version
+    member: str
+    until_ns: int
+    polls: list[tuple[_Poll, list[Segment]]]
+    """Each poll with its segments in the member's group."""
+
+
+class Watches:
+    is_busy = False
+
+    def __init__(self, node: Context, requests: Requests, transport: Transport) -> None:
+        self._node, self._requests, self._transport = node, requests, transport
+        self.feeds = Feeds(node)
+        self._polls: dict[ChangesRequest, _Poll] = {}
+        self._due: dict[_Poll, None] = {}
+        """The polls that sweep at the next tick."""
+        self._waits: dict[tuple[Any, ...], _Wait] = {}
+        self._timers = Timers[_Poll]()
+        self._avoid_until_ns: dict[str, int] = {}
+        self._tick_ns = self._last_id = self._clients = 0
+
+    def start(self, request: ChangesRequest, reply_to: ReplyTo) -> None:
+        """Begin a poll, or join an equal one."""
+        node, poll = self._node, self._polls.get(request)
+        try:
+            if self._clients >= node.knobs.calls_max:
+                raise Overloaded("this node has too many watchers; send it again")
+            # A new watch must begin after its request has arrived (W4), so it never joins another.
+            if poll is None or request.cursor is None:
+                cursor = _cursor_of(request, node.map)
+                self._last_id += 1
+                until_ns = node.now_ns + request.wait_ms * MILLISECOND_NS
+                poll = _Poll(self._last_id, request, cursor, cursor, until_ns)
+                self._polls[request] = poll
+                self._due[poll] = None
+        except BusKVError as error:
+            return self._requests.send(reply_to, error)
+        self._clients += 1
+        return poll.clients.append(reply_to)
+
+    # ---- a sweep ----
+
+    def _sweep(self, poll: _Poll) -> None:
+        """Choose the legs to read with the current map, and read the first."""
+        node, request = self._node, poll.request
+        poll.give_up_ns = poll.give_up_ns or node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
+        poll.swept = []
+        if any(version > node.map.map_version for *_, version in points_of(poll.cursor.segments)):
+            node.fetch_map()
+        try:
+            if request.cursor is None and poll.cursor is poll.given:  # the keyspace may be new
+                poll.cursor = poll.given = _cursor_of(request, node.map)
+            poll.cursor, legs = _plan(request, poll.cursor, node.map)
+        except BusKVError as error:
+            return self._fail(poll, error.message) if error.retriable else self._reply(poll, error)
+        self._delay_tick(SEGMENT_NS * len(poll.cursor.segments))
+        begun = [leg for leg in legs if leg.segments[0].point is not None]
+        unread = [leg for leg in legs if leg.segments[0].point is None]
+        if request.cursor is None and not request.values:
+            poll.legs = unread
+        else:
+            first = poll.cursor.turn % max(len(begun), 1)
+            poll.legs = begun[first:] + begun[:first]
+            pages_max = min(PAGES_MAX, node.sizes.message // PAGE_BYTES)
+            if unread and len({*points_of(poll.cursor.segments)}) < len(begun) + pages_max:
+                poll.legs = []
+            poll.legs += unread[:1]
+        return self._read_next(poll)
+
+    def _read_next(self, poll: _Poll) -> None:
+        """Read legs until one has to be waited for. A loop, because local replicas answer at once."""
+        poll.has_next = True
+        if poll.is_looping:
+            return
+        poll.is_looping = True
+        while poll.has_next:
+            poll.has_next = False
+            self._read_leg(poll) if poll.legs else self._wait(poll)
+        poll.is_looping = False
+
+    def _read_leg(self, poll: _Poll) -> None:
+        node, request, leg = self._node, poll.request, poll.legs[0]
+        failures = poll.failures[leg.name]
+        is_taken = bool(leg.taker) and failures // 2 % 2 == 1
+        group = node.map.groups.get(leg.taker if is_taken else leg.group)
+        if group is None:
+            return self._fail(poll, f"group {leg.group} is gone")
+        values = request.values or request.cursor is not None
+        segments = leg.segments[:1] if values and leg.segments[0].point is None else leg.segments
+        poll.read = read = Read(
+            group.id, segments, request.keys, values, request.limit, request.keys_only,
+            request.details,
+        )  # fmt: skip
+        is_for_primary = segments[0].point is None or failures % 2 == 1
+        poll.node = member = self._member(group, is_for_primary, poll.id + failures // 2)
+        on_answer = partial(self._on_answer, poll, read, member)
+        if member == node.config.id:
+            self._timers.start(poll.id, poll.give_up_ns, poll)
+            return self.feeds.read(read, lambda result: on_answer(as_message(result)))
+        timeout_ns = node.knobs.suspect_after_ms * MILLISECOND_NS << min(failures, 3)
+        self._timers.start(poll.id, min(node.now_ns + timeout_ns, poll.give_up_ns), poll)
+        return self._transport.request(
+            member, {"type": "changes", "read": _to_wire(read)}, on_answer
+        )
+
+    def _member(self, group: Group, is_for_primary: bool, turn: int) -> str:
+        """Choose the member to read from: this node, or else a backup, so that the primary has time for writers."""
+        own, now_ns = self._node.config.id, self._node.now_ns
+        if is_for_primary:
+            return group.primary
+        if group.member(own):
+            return own
+        backups = [
+            n.id for n in self._node.map.nodes_of(group)
+            if n.id != group.primary and n.state is not NodeState.DOWN
+            and self._avoid_until_ns.get(n.id, 0) <= now_ns
+        ]  # fmt: skip
+        return backups[turn % len(backups)] if backups else group.primary
+
+    def _on_answer(self, poll: _Poll, read: Read, member: str, answer: dict[str, Any]) -> None:
+        """Take a member's answer. A late one is as good as any, so a slow disk does not stop the watch."""
+        if poll.read != read or not poll.legs:
+            return None
+        if answer["type"] != "changes" or not _is_answer_to(read, answer["segments"]):
+            is_awaited = poll.node == member
+            return self._fail(poll, answer.get("reason", "")) if is_awaited else None
+        poll.read, poll.node = None, ""
+        del poll.failures[poll.legs.pop(0).name]
+        poll.cursor = poll.cursor.replaced(answer["segments"])
+        if "lost" in answer:
+            since = {"since": answer["since"]} if "since" in answer else {}
+            return self._reply(poll, _too_old(answer["lost"], poll.cursor, **since))
+        if read.values and read.segments[0].point is None and not answer["changes"]:
+            answer = {**answer, "lag_ms": 1}  # an empty page does not mean that nothing has changed
+        if answer["changes"] or answer["lag_ms"]:
+            poll.cursor = replace(poll.cursor, turn=self._next_turn(poll))
+            return self._reply(poll, answer)
+        poll.swept.append((read.group, member, answer["segments"]))
+        return self._read_next(poll)
+
+    def _next_turn(self, poll: _Poll) -> int:
+        """Return the turn of the leg after the one that has just answered."""
+        legs = len(poll.swept) + 1 + len(poll.legs)
+        return (poll.cursor.turn + len(poll.swept) + 1) % legs
+
+    def _fail(self, poll: _Poll, reason: str) -> None:
+        """Sweep again with another member. A group that stays unreadable ends the poll, so the client hears of it."""
+        node = self._node
+        poll.node, name = "", poll.legs[0].name if poll.legs else ""
+        poll.failures[name] += 1
+        retry_ns = node.now_ns + RETRY_NS * (poll.failures[name] // 2)
+        if retry_ns >= poll.give_up_ns:
+            group = f" of group {poll.read.group}" if poll.read else ""
+            text = f"the changes{group} cannot be read: {reason}; send it again"
+            return self._reply(poll, ShardUnavailable(text))
+        if poll.failures[name] > 1:
+            node.fetch_map()
+        return self._timers.start(poll.id, retry_ns, poll)
+
+    # ---- between sweeps ----
+
+    def _wait(self, poll: _Poll) -> None:
+        """Wait for a change after a sweep that found none, or reply if the time is over."""
+        node, request = self._node, poll.request
+        if request.cursor is None or node.now_ns >= poll.until_ns:
+            return self._reply(poll, {"changes": [], "lag_ms": 0})
+        poll.give_up_ns = 0
+        until_ns = min(poll.until_ns, node.now_ns + self.feeds.stale_ns)
+        self._timers.start(poll.id, until_ns + LATE_NS if poll.swept else until_ns, poll)
+        for group, member, segments in poll.swept:
+            name, after = (group, poll.cursor.prefix, request.keys), min(points_of(segments))[:2]
+            known = self._waits.get(name)
+            if known and known.after <= after and node.now_ns < known.until_ns <= until_ns:
+                known.polls.append((poll, segments))
+                continue
+            self._waits[name] = shared = _Wait(after, member, until_ns, [(poll, segments)])
+            wait = Wait(*name, after, until_ns - node.now_ns)
+            on_woken = partial(self._on_woken, name, shared)
+            if member == node.config.id:
+                self.feeds.wait(wait, on_woken)
+            else:
+                self._transport.request(member, {"type": "wait", "wait": _to_wire(wait)}, on_woken)
+        return None
+
+    def _on_woken(self, name: tuple[Any, ...], shared: _Wait, reply: dict[str, Any]) -> None:
+        """Skip the positions without changes. Under load they would leave the buffer before the next sweep."""
+        if self._waits.get(name) is shared:
+            del self._waits[name]
+        quiet = reply.get("quiet", shared.after)
+        for poll, segments in shared.polls:
+            # Only a poll that still waits since the same sweep is at these segments.
+            if poll.clients and not poll.give_up_ns and any(s is segments for *_, s in poll.swept):
+                skipped = [
+                    s._replace(point=max(s.point, (*quiet, s.point[2])))
+                    for s in segments
+                    if s.point
+                ]
+                poll.cursor = poll.cursor.replaced(skipped)
+                self._due[poll] = None
+
+    def on_map(self, old: ShardMap, map: ShardMap) -> None:
+        """Wake the polls whose keys have other owners now, or whose member is gone."""
+
+        def is_gone(group: str, member: str) -> bool:
+            known, node = map.groups.get(group), map.nodes.get(member)
+            return not (
+                known and known.member(member) and node and node.state is not NodeState.DOWN
+            )
+
+        self._waits = {k: w for k, w in self._waits.items() if not is_gone(k[0], w.member)}
+        changed = {k for k in old.keyspaces if old.stretches(k) != map.stretches(k)}
+        changed |= changed_records(old.keyspaces, map.keyspaces).keys()
+        for poll in [poll for poll in self._timers.items() if not poll.give_up_ns]:
+            if poll.request.keyspace in changed or any(is_gone(*leg[:2]) for leg in poll.swept):
+                self._due[poll] = None
+
+    def next_deadline_ns(self) -> int:
+        work_ns = 0 if self._due else self.feeds.next_ns()
+        return min(self._timers.next_ns, max(work_ns, self._tick_ns))
+
+    def on_deadline(self, now_ns: int) -> None:
+        has_silent = False
+        for poll in self._timers.pop_due(now_ns):
+            if poll.node:
+                avoid_ns = AVOID_KEEPALIVES * self._node.knobs.keepalive_idle_ms * MILLISECOND_NS
+                self._avoid_until_ns[poll.node] = now_ns + avoid_ns
+                self._fail(poll, f"node {poll.node} does not answer")
+            elif poll.give_up_ns:
+                self._sweep(poll)
+            else:
+                self._due[poll] = None
+                has_silent = True
+        if has_silent:
+            self._waits = {k: w for k, w in self._waits.items() if w.until_ns > now_ns}
+        if self._tick_ns <= now_ns and (self._due or self.feeds.next_ns() <= now_ns):
+            self._tick_ns = now_ns
+            self._delay_tick(WAITER_NS * max(self.feeds.waiting_count, 1))
+            self.feeds.wake_due()
+            due, self._due = self._due, {}
+            for poll in due:
+                if poll.clients and not poll.give_up_ns:
+                    self._sweep(poll)
+
+    def _delay_tick(self, delay_ns: int) -> None:
+        now_ns = self._node.now_ns
+        self._tick_ns = min(max(self._tick_ns, now_ns) + delay_ns, now_ns + TICK_NS_MAX)
+
+    def leave(self) -> None:
+        """End all polls, so that their clients go to other nodes at once."""
+        for poll in [*self._due, *self._timers.items()]:
+            self._reply(poll, ShardUnavailable("this node is shutting down; send it again"))
+
+    # ---- the reply ----
+
+    def _reply(self, poll: _Poll, answer: dict[str, Any] | BusKVError) -> None:
+        """Send the same reply to all clients of the poll. It is encoded once per codec."""
+        clients, poll.clients, poll.legs = poll.clients, [], []
+        self._clients -= len(clients)
+        self._timers.stop(poll.id)
+        if self._polls.get(poll.request) is poll:
+            del self._polls[poll.request]
+        self._delay_tick(REPLY_NS * len(clients))
+        bodies: dict[Codec, bytes | BusKVError] = {}
+        for client in clients:
+            if client.codec not in bodies:
+                bodies[client.codec] = self._encode(poll, answer, client.codec)
+            self._requests.send(client, bodies[client.codec])
+
+    def _encode(
+        self, poll: _Poll, answer: dict[str, Any] | BusKVError, codec: Codec
+    ) -> bytes | BusKVError:
+        """Encode as many changes as fit into a message, but at least one. JSON may inflate a value sixfold."""
+        if isinstance(answer, BusKVError):
+            return answer
+        changes, cursor, lag_ms = answer["changes"], poll.cursor, answer["lag_ms"]
+        for change in changes if poll.request.details else ():
+            shard = self._node.map.shard_of(poll.request.keyspace, change["key"])
+            change.setdefault("details", {})["shard"] = shard and shard.id
+        while True:
+            is_current = all(segment.point is not None for segment in cursor.segments)
+            reply = {"changes": changes, "cursor": cursor.encode(), "current": is_current}
+            if poll.request.cursor in (None, FROM_BEGINNING):
+                reply["from"] = poll.given.encode()
+            reply["lag_ms"] = lag_ms
+            body = encode_body(codec, reply)
+            if len(body) <= self._node.sizes.message:
+                return body
+            if len(changes) <= 1:
+                name = repr(changes[0]["key"][:40])[1:] if changes else "the reply"
+                return self._requests.slices.offer(codec, reply, name, cursor=reply["cursor"])
+            changes, lag_ms = changes[: len(changes) // 2], max(lag_ms, 1)
+            cursor = poll.given.up_to(poll.cursor, changes[-1]["key"], changes[-1]["version"])
+
+
+def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
+    """Decode the request's cursor, or return that of a new watch. Raises BusKVError."""
+    keyspace = map.keyspaces.get(request.keyspace)
+    if keyspace is None:
+        not_ready = ShardUnavailable("no shards exist yet; send it again in a moment")
+        raise no_keyspace(request.keyspace) if map.keyspaces else not_ready
+    scope = scope_of(request.keyspace, request.keys)
+    if request.cursor is None or request.cursor == FROM_BEGINNING:
+        point = None if request.cursor is None else BEGINNING
+        return Cursor(scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), point)])
+    cursor = Cursor.decode(request.cursor)
+    if cursor.scope != scope:
+        raise MalformedRequest(
+            "cursor must come from a watch of the same keyspace and prefix or key"
+        )
+    return cursor
+
+
+def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Cursor, list[_Leg]]:
+    """Divide the cursor among the groups. Ranges without a shard move to BEGINNING. Raises BusKVError."""
+    keyspace = map.keyspaces.get(request.keyspace)
+    if keyspace is None or keyspace.is_deleted:
+        raise no_keyspace(request.keyspace)
+    if request.keyspace in map.reveal_targets:
+        raise being_replaced(request.keyspace)
+    if (keyspace.prefix, keyspace.identity) != (cursor.prefix, cursor.identity):
+        anew = Cursor(
+            cursor.scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), BEGINNING)]
+        )
+        raise _too_old(
+            "the cursor is from a deleted or replaced keyspace of this name, or from another cluster",
+            anew,
+        )
+    low, high = watched_tokens(keyspace.prefix, request.keys)
+    stretches = [
+        token_range(keyspace.prefix, s.start, s.end) for s in map.stretches(request.keyspace)
+    ]
+    bounds = [bound for pair in stretches for bound in pair if low < bound < high]
+    if any(not low < segment.start < high for segment in joined(cursor.segments)[1:]):
+        raise MalformedRequest("cursor must be the cursor of an earlier reply")
+
+    owned: dict[tuple[str, str, bool], list[Segment]] = {}
+    gaps, is_deleted = [], False
+    for segment in cut(joined(cursor.segments), bounds):
+        start, end, point = segment
+        shard = map.shard_at(request.keyspace, max(start, low)[PREFIX_BYTES:])
+        if shard is not None and shard.state is not ShardState.DELETED:
+            owned.setdefault((shard.group, shard.taker, point is None), []).append(segment)
+        elif point is not None and point[2] > map.map_version:
+            raise ShardUnavailable("this node has an older map")
+        else:
+            gaps.append(Segment(start, end, BEGINNING))
+            is_deleted |= point not in (None, BEGINNING)
+    cursor = cursor.replaced(gaps) if gaps else cursor
+    if is_deleted:
+        raise _too_old(RECREATED, cursor)
+    return cursor, [_Leg(group, taker, (*own,)) for (group, taker, _), own in owned.items()]
+
+
+def _is_answer_to(read: Read, segments: list[Segment]) -> bool:
+    """Return whether the segments cover the tokens of the read. Only those after a page may lack a point."""
+    tokens, asked = [
+        joined([s._replace(point=None) for s in own]) for own in (segments, read.segments)
+    ]
+    return tokens == asked and segments[0].point is not None
+
+
+def _to_wire(message: Read | Wait) -> Any:
+    return to_builtins(message, builtin_types=(bytes,))
+
+
+def _too_old(reason: str, cursor: Cursor, **detail: Any) -> BusKVError:
+    advice = "begin again with values, or skip the gap with this error's cursor"
+    return CursorTooOld(f"{reason}: {advice}", cursor=cursor.encode(), **detail)

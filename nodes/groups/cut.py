@@ -1,0 +1,127 @@
+"""A primary's part in a cut: it pauses the writes of its group for a few milliseconds (bus_kv/tools/backup/DESIGN.md).
+
+A pause is a lease. It ends by itself if the coordinator's next step does not arrive, and the cut is then void.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.knobs import MILLISECOND_NS
+from nodes.context import TimedComponent
+from nodes.kv.locks import is_commit
+from nodes.replication.local_log import NOT_PRIMARY, refusal
+
+if TYPE_CHECKING:
+    from bus_kv.errors import BusKVError
+    from nodes.context import Context
+    from nodes.replica import Replica
+    from nodes.replication.local_log import Reply
+
+POLL_NS = 2 * MILLISECOND_NS
+"""Interval at which a primary checks whether its commits are settled."""
+
+
+@dataclass(slots=True)
+class _Pause:
+    name: tuple[int, int]
+    """The epoch, and a number that this process uses once."""
+    replica: Replica
+    ranges_version: int
+    until_ns: int
+    on_drained: Reply | None
+    """The reply to `drain`, until it is sent."""
+    point: tuple[int, int, int] | None = None
+    """The end of the log when the writes stopped."""
+
+
+class Pauses(TimedComponent):
+    def __init__(self, node: Context) -> None:
+        super().__init__(node)
+        self._pauses: dict[str, _Pause] = {}
+        self._count = 0
+        # A write may wait for two leases, and still has time to commit.
+        self._lease_ns = node.answer_within_ns // 3
+
+    def on_drain(self, fields: dict[str, Any], reply: Reply) -> None:
+        """Hold back the commits of transactions over several groups. Reply when all earlier ones are settled (B2)."""
+        group = fields["group"]
+        if group in self._pauses:
+            self._end(group)  # its cut has failed, or its coordinator has died
+        replica = self._node.replicas.use_primary(group)
+        if replica is None:
+            return reply(refusal(NOT_PRIMARY))
+        self._count += 1
+        name, version = (replica.log.group.epoch, self._count), replica.store.ranges.version
+        until_ns = self._node.now_ns + self._lease_ns
+        self._pauses[group] = _Pause(name, replica, version, until_ns, reply)
+        replica.store.hold_back(is_commit)
+        return self._check(group)
+
+    def on_stop(self, fields: dict[str, Any], reply: Reply) -> None:
+        """Hold back all writes. The end of the log is the group's position in the cut."""
+        pause = self._unbroken(fields)
+        if pause is None or pause.on_drained is not None:
+            return reply(refusal("its pause has ended early"))
+        if pause.point is None:
+            pause.point = (*pause.replica.log.last, pause.ranges_version)
+            pause.until_ns = self._node.now_ns + self._lease_ns
+            pause.replica.store.hold_back(lambda batch: not batch.is_read)
+            self._timers.start(fields["group"], pause.until_ns)
+        return reply({"type": "stop"})
+
+    def on_resume(self, fields: dict[str, Any], reply: Reply) -> None:
+        """Let the writes continue. Report the position if no write, here or at a newer primary, has passed it (B1)."""
+        pause, node = self._unbroken(fields), self._node
+        if pause is None:
+            return reply(refusal("its pause has ended early"))
+        log, point = pause.replica.log, pause.point
+        result = {
+            "type": "resume", "point": point, "ranges": [*pause.replica.store.ranges.end],
+            "map_version": node.map.map_version,
+        }  # fmt: skip
+
+        def on_confirmed(error: BusKVError | None) -> None:
+            reply(result if error is None else refusal(error.message.partition(";")[0]))
+
+        if point is None:
+            reply(refusal("it has not stopped"))
+        else:
+            deadline_ns = node.now_ns + node.answer_within_ns
+            log.reply_when_confirmed("quorum", deadline_ns, on_confirmed, None, point[1])
+        return self._end(fields["group"])
+
+    def on_deadline(self, now_ns: int) -> None:
+        for group in self._timers.pop_due(now_ns):
+            self._check(group)
+
+    def _check(self, group: str) -> None:
+        pause, now_ns = self._pauses[group], self._node.now_ns
+        if now_ns >= pause.until_ns or not self._is_intact(pause):
+            return self._end(group)
+        if pause.on_drained is not None and not pause.replica.store.locks.end.decisions:
+            reply, pause.on_drained = pause.on_drained, None
+            reply({"type": "drain", "pause": pause.name})
+        return self._timers.start(group, now_ns + POLL_NS if pause.on_drained else pause.until_ns)
+
+    def _unbroken(self, fields: dict[str, Any]) -> _Pause | None:
+        pause = self._pauses.get(fields["group"])
+        return pause if pause and pause.name == fields["pause"] and self._is_intact(pause) else None
+
+    def _is_intact(self, pause: _Pause) -> bool:
+        """Return whether the replica has been the primary, with the same ranges, since the pause began."""
+        replica = pause.replica
+        return (
+            self._node.replicas.use_primary(replica.id) is replica
+            and replica.log.group.epoch == pause.name[0]
+            and replica.store.ranges.version == pause.ranges_version
+        )
+
+    def _end(self, group: str) -> None:
+        pause = self._pauses.pop(group)
+        self._timers.stop(group)
+        if pause.on_drained is not None:
+            pause.on_drained(refusal("a committed transaction is not settled yet"))
+        if self._node.replicas.try_use(group) is pause.replica:
+            pause.replica.store.hold_back(None)

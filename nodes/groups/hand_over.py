@@ -1,0 +1,354 @@
+"""Executes a coordinator's orders to lose and gain ranges (DESIGN.md, "Ranges" and "Hand-over").
+
+An order without a hand-over creates or deletes shards. In a hand-over the giver's primary logs the loss, and each of
+its replicas flushes the lost rows into a part. The taker's primary logs the gain once the members have that part, and
+each of its replicas adopts the part in a flush. H1–H9 are the invariants in coordinator/DESIGN.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.disk import Drop, SaveRecords
+from bus_kv.core.timers import NEVER_NS
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.batch import ABORT, Batch
+from bus_kv.protocol.entry import decode_entry
+from bus_kv.protocol.messages import RangesChange, checked_change
+from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS
+from bus_kv.protocol.shard_map import GroupState
+from nodes.context import TimedComponent
+from nodes.kv.ownership import outside, part_gained_by
+from nodes.replication.local_log import NOT_PRIMARY, refusal
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from bus_kv.core.disk import EntryRow, Mark
+    from bus_kv.errors import BusKVError
+    from bus_kv.protocol.ranges import HandOver, Ranges
+    from bus_kv.protocol.shard_map import Group, ShardMap
+    from nodes.context import Context
+    from nodes.replica import Replica
+    from nodes.replication.local_log import Reply
+
+POLL_NS = 5 * MILLISECOND_NS
+"""Interval at which a giver checks whether the transactions in a range are settled."""
+FLUSH_WAIT_NS_MAX = 300 * MILLISECOND_NS
+"""Longest time that a giver allows for the flushes of other replicas."""
+PART_WAIT_NS = 500 * MILLISECOND_NS
+"""Timeout of a `part` request."""
+SAVE_RETRY_NS = 10 * SECOND_NS
+WAITING_MAX = 64
+"""Limit of waiting orders per group, and of waiting `part` requests. Coordinators retry those that are dropped."""
+NO_PART = "this node does not have the part"
+
+
+@dataclass(slots=True)
+class _Order:
+    group: str
+    begun: int
+    """`Group.begun`, which distinguishes groups with the same id."""
+    change: RangesChange
+    reply: Reply
+
+    def finish(self, replica: Replica, failure: BusKVError | None) -> None:
+        """Reply with the group's ranges, or with the failure."""
+        if failure is not None:
+            return self.reply(refusal(failure.message))
+        owned = {"ranges": [*replica.store.ranges.committed], "handed": replica.store.ranges.handed}
+        return self.reply({"type": "ranges", "version": self.change.version, **owned})
+
+
+@dataclass(slots=True)
+class _PendingLoss:
+    """A loss that is ordered but not logged yet."""
+
+    replica: Replica
+    handed: HandOver
+    """Has only `ranges` if they belong to a keyspace that is being replaced."""
+    orders: list[_Order]
+    close_ns: int = NEVER_NS
+    """Time at which the range closes to new transactions; NEVER_NS until the flush has ended."""
+    deadline_ns: int = 0
+    """End of the wait for running transactions; 0 before `close_ns`."""
+
+
+class HandOvers(TimedComponent):
+    def __init__(self, node: Context) -> None:
+        super().__init__(node)
+        self._losses: dict[str, _PendingLoss] = {}
+        self._keep_open_until_ns = 0
+        """After a timeout no range closes until this time, because transactions may be waiting for a stopped group."""
+        self._part_requests: list[tuple[int, int, Reply]] = []
+        """(hand-over number, deadline, reply)."""
+        self._is_saved: dict[tuple[str, int], bool] = {}
+        """(group, epoch) -> whether the records of a recovered replica are in files; False while they are written."""
+        self._save_retry_ns = 0
+
+    def on_map(self, old: ShardMap, map: ShardMap) -> None:
+        """Flush both groups of a new hand-over early, so the flushes that block its keys are short."""
+        begun = [s for s in map.changing if s.number > old.last_epoch]
+        for group in dict.fromkeys([id for s in begun for id in (s.group, s.taker)]):
+            if group in self._node.replicas:
+                self._node.replicas.use(group).store.flusher.hurry()
+
+    def on_deadline(self, now_ns: int) -> None:
+        for name in self._timers.pop_due(now_ns):
+            if name == "give":
+                for loss in [loss for loss in self._losses.values() if loss.close_ns < NEVER_NS]:
+                    self._give_if_settled(loss)
+            elif name == "check" and self._unused_parts(self._node.map):
+                self._node.fetch_map()
+
+    # ---- orders ----
+
+    def on_order(self, fields: dict[str, Any], reply: Reply) -> None:
+        """Log a change of ranges. Orders may arrive late, twice and from several coordinators (H2)."""
+        change = checked_change(fields["change"])
+        order = _Order(fields["group"], fields["begun"], change, reply)
+        replica = self._admit(order)
+        if replica is None:
+            return
+        map = self._node.map
+        replaced = map.ranges_of([s for name in map.reveal_targets for s in map.ordered(name)])
+        if change.hand_over.number and change.lose:
+            self._prepare_loss(replica, order, change.hand_over)
+        elif lost := change.lose & replaced & replica.store.ranges.end:
+            # Otherwise a transaction could end with some writes in the old keyspace and some in the new one (S4).
+            self._prepare_loss(replica, order, NO_HAND_OVER._replace(ranges=lost))
+        else:
+            replica.change_ranges(change, partial(order.finish, replica))
+
+    def _admit(self, order: _Order) -> Replica | None:
+        """Return the replica if it can log the order now. Otherwise reply to the order."""
+        change, replica = order.change, self._node.replicas.use_primary(order.group)
+        if replica is None or replica.log.group.begun != order.begun:
+            order.reply(refusal(NOT_PRIMARY))
+        elif change.version < replica.store.ranges.version:
+            order.reply(refusal("the log follows a newer map"))
+        elif change.version > self._node.map.map_version:
+            self._node.fetch_map()  # logging a forged version would block all later orders
+            order.reply(refusal("this node has an older map"))
+        elif 0 < change.hand_over.number <= replica.store.ranges.last_number:  # already logged
+            replica.when_changed(partial(order.finish, replica))
+        elif not self._repair_recovered(replica, change):
+            order.reply(refusal("the records of a recovered replica are being saved"))
+        elif obstacle := self._obstacle_to(change, replica):
+            order.reply(refusal(obstacle))
+        else:
+            return replica
+        return None
+
+    def _obstacle_to(self, change: RangesChange, replica: Replica) -> str:
+        """Return why a hand-over cannot be logged, or "" if it can."""
+        handed = change.hand_over
+        if not handed.number:
+            return ""
+        group = handed.giver if change.lose else handed.taker
+        if replica.id != group or handed.number > self._node.map.last_epoch:
+            return "no map has ordered this hand-over"
+        if change.lose - replica.store.ranges.end and replica.log.group.recovered < handed.number:
+            return "the log does not have the range"
+        return self._obstacle_to_gain(replica, handed) if change.gain else ""
+
+    # ---- the giver: flush, close the range, wait for transactions, log the loss ----
+
+    def _prepare_loss(self, replica: Replica, order: _Order, handed: HandOver) -> None:
+        loss = self._losses.get(replica.id)
+        if loss is None or loss.replica is not replica:
+            loss = self._losses[replica.id] = _PendingLoss(replica, handed, [order])
+            on_flushed = partial(self._on_flushed, loss, self._node.now_ns)
+            replica.store.flusher.hurry(on_flushed) if handed.number else on_flushed()
+        elif loss.handed == handed and len(loss.orders) < WAITING_MAX:
+            loss.orders.append(order)
+
+    def _on_flushed(self, loss: _PendingLoss, since_ns: int) -> None:
+        # The keys would also wait for the flushes of the taker and of other nodes. Allow those twice as long.
+        now_ns = self._node.now_ns
+        loss.close_ns = now_ns + min(2 * (now_ns - since_ns), FLUSH_WAIT_NS_MAX)
+        self._timers.start("give", now_ns)
+
+    def _give_if_settled(self, loss: _PendingLoss) -> None:
+        node, locks = self._node, loss.replica.store.locks
+        if node.now_ns < loss.close_ns:
+            return self._timers.start("give", node.now_ns + POLL_NS)
+        if not loss.deadline_ns:
+            loss.deadline_ns = node.now_ns
+            if node.now_ns >= self._keep_open_until_ns:
+                loss.deadline_ns += node.answer_within_ns
+                locks.closed = loss.handed.ranges
+        node.replicas.try_use(loss.replica.id)  # apply committed entries first
+        is_held = self._has_transactions(loss.replica, loss.handed.ranges)
+        if is_held and node.now_ns < loss.deadline_ns:
+            return self._timers.start("give", node.now_ns + POLL_NS)
+        if is_held and locks.closed:
+            self._keep_open_until_ns = node.now_ns + node.answer_within_ns
+        locks.closed = NO_TOKENS
+        del self._losses[loss.replica.id]
+        for order in loss.orders:
+            if is_held:
+                order.reply(refusal("transactions in the range are not settled"))
+            elif replica := self._admit(order):  # role and log may have changed during the wait
+                handed = loss.handed._replace(epoch=replica.log.epoch)
+                change = order.change._replace(hand_over=handed) if handed.number else order.change
+                replica.change_ranges(change, partial(order.finish, replica))
+        return None
+
+    def _has_transactions(self, replica: Replica, ranges: Ranges) -> bool:
+        """Return whether the ranges contain a hold or an unsettled decision, committed or not."""
+        held, known = replica.store.locks.end, self._node.map.keyspaces
+        homes = [decision.home for decision in held.decisions.values()]
+        tokens = [known[name].token_of(key) for name, key in homes if name in known]
+        tokens += [key for _, batch in held.holds.values() for key in batch.keys]
+        return any(map(ranges.has, tokens))
+
+    # ---- the taker ----
+
+    def on_part_request(self, fields: dict[str, Any], reply: Reply) -> None:
+        """Queue a request that `end_turn` replies to once this node has the part (H4)."""
+        if len(self._part_requests) < WAITING_MAX:
+            self._part_requests.append((fields["number"], self._node.now_ns + PART_WAIT_NS, reply))
+
+    def end_turn(self) -> None:
+        node = self._node
+        if node.parts:
+            self._timers.start_once("check", node.now_ns + SECOND_NS)
+        if not self._part_requests:
+            return
+        logged = [(r.id, r.store.ranges.handed) for r in node.replicas.values()]
+        arrived = {mark.handed.number: mark.handed for mark in node.parts.values()}
+        arrived |= {handed.number: handed for id, handed in logged if handed.taker == id}
+        requests, self._part_requests = self._part_requests, []
+        for number, deadline_ns, reply in requests:
+            if number in arrived:
+                reply({"type": "part", "handed": arrived[number]})
+            elif deadline_ns <= node.now_ns:
+                reply(refusal(NO_PART))
+            else:
+                self._part_requests.append((number, deadline_ns, reply))
+                self._timers.start_once("wake", deadline_ns)
+
+    def _obstacle_to_gain(self, replica: Replica, handed: HandOver) -> str:
+        """Return why a gain cannot be logged, or "" if it can (H5)."""
+        part = self._node.parts.get(handed.part)
+        if part is None or part.handed != handed:
+            return NO_PART
+        if replica.log.epoch <= handed.epoch:
+            return "the epoch is not above that of the loss"
+        return "the log has some of the range" if replica.store.ranges.end & handed.ranges else ""
+
+    # ---- parts that no local replica adopts ----
+
+    def on_stored(self, map: ShardMap) -> None:
+        """Drop unused parts. Only the stored map is trusted, because any client can publish a map change."""
+        for name in self._unused_parts(map):
+            # Until the next append is durable, the log on disk may contain the gain of a removed replica.
+            self._node.when_durable(partial(self._drop, name, self._node.parts[name], map))
+
+    def _drop(self, name: str, mark: Mark, map: ShardMap) -> None:
+        if self._node.parts.get(name) is mark and not self._is_needed(mark.handed, map):
+            del self._node.parts[name]
+            self._node.query_disk(Drop(0, name), lambda _rows, _failure: None)
+
+    def _unused_parts(self, map: ShardMap) -> list[str]:
+        return [
+            name for name, mark in self._node.parts.items()
+            if _has_ended(mark.handed, map) and not self._is_needed(mark.handed, map)
+        ]  # fmt: skip
+
+    def _is_needed(self, handed: HandOver, map: ShardMap) -> bool:
+        """Return whether the local replica of the taker has yet to adopt the part (H7)."""
+        replica, group = self._node.replicas.try_use(handed.taker), map.groups.get(handed.taker)
+        if replica is None or replica.store.flusher.mark.handed.number >= handed.number:
+            return False
+        logged = [part_gained_by(item.entry) for item in replica.log.tail.entries]
+        if replica.store.ranges.handed.number >= handed.number or handed.part in logged:
+            return True
+        if group is None or (group.begun > handed.number and not group.reconcile):
+            return False
+        is_named = self._node.own in (*group.members, *group.learners)
+        return is_named or group.state is not GroupState.ACTIVE
+
+    # ---- after a forced recovery ----
+
+    def _repair_recovered(self, replica: Replica, change: RangesChange) -> bool:
+        """Log the hand-overs that a group recovered from an old replica has missed. Return False if it must wait."""
+        node, handed, ranges = self._node, change.hand_over, replica.store.ranges
+        group = node.map.groups.get(replica.id)
+        if group is None or not group.recovered:
+            return True
+        if handed.part in node.parts and group.recovered > handed.number:
+            _lose_stale_rows(replica, change)
+        if group.reconcile != "map":
+            return True
+        if not handed.number and change.lose & ranges.end and not self._save_records(replica):
+            return False
+        owned = node.map.ranges_of(node.map.shards_of(group.id))
+        for missed in sorted([mark.handed for mark in node.parts.values()]):
+            if (
+                missed.taker == group.id
+                and missed.number > max(ranges.last_number, group.created)
+                and missed.epoch < replica.log.epoch
+                and missed.ranges & owned
+                and missed != handed
+            ):
+                gain = RangesChange(change.version, NO_TOKENS, missed.ranges, missed)
+                _lose_stale_rows(replica, gain)
+                replica.store.change_ranges(gain)
+        return True
+
+    def _save_records(self, replica: Replica) -> bool:
+        """Save the records to files, because their new owner may have lost its disks. Return whether that is done."""
+        node, key = self._node, (replica.id, replica.log.epoch)
+
+        def on_saved(paths: list[str], failure: str | None) -> None:
+            if failure is not None:
+                self._save_retry_ns = node.now_ns + SAVE_RETRY_NS
+                del self._is_saved[key]
+                node.warn(f"recovery of group {replica.id} is blocked: {failure}; free disk space")
+                return
+            self._is_saved[key] = True
+            if paths:
+                node.warn(
+                    f"the recovered replica of group {replica.id} drops shards that have been moved or "
+                    f"deleted; its records are in {', '.join(paths)}"
+                )
+
+        if key not in self._is_saved and node.now_ns >= self._save_retry_ns:
+            self._is_saved[key] = False
+            names = {keyspace.prefix: name for name, keyspace in node.map.keyspaces.items()}
+            query = SaveRecords(0, replica.id, names)
+            replica.store.flusher.barrier(lambda: node.query_disk(query, on_saved))
+        return self._is_saved.get(key, False)
+
+
+def _lose_stale_rows(replica: Replica, gain: RangesChange) -> None:
+    """Lose the rows that a recovered replica still has in a gained range: the part is newer."""
+    if stale := replica.store.ranges.end & gain.gain:
+        replica.store.change_ranges(RangesChange(gain.version, stale, NO_TOKENS))
+
+
+def check_given(group: Group, batch: Batch, map: ShardMap) -> None:
+    """Raise WrongShard for keys whose loss a recovered giver may have forgotten: the part would miss new writes."""
+    moving = map.moving.get(group.id, [])
+    given = map.ranges_of([s for s in moving if s.group == group.id and s.number < group.recovered])
+    if given and ABORT not in batch.kinds and any([given.has(key) for key in batch.keys]):
+        raise outside(group.id)
+
+
+def _has_ended(handed: HandOver, map: ShardMap) -> bool:
+    # A restored map may not know a hand-over until it is reconciled with the logs (R10).
+    if handed.number > map.last_epoch or any(g.reconcile == "log" for g in map.groups.values()):
+        return False
+    if handed.taker not in map.groups and not map.has_deleted(handed.taker, handed.number):
+        return False
+    return all(shard.number != handed.number for shard in map.changing)
+
+
+def lacks_part(rows: Iterable[EntryRow], marks: Mapping[str, Mark]) -> bool:
+    """Return whether these entries gain a part that is missing from a state with these marks."""
+    names = filter(None, (part_gained_by(decode_entry(row.body)) for row in rows))
+    return any(name not in marks or not marks[name].last for name in names)

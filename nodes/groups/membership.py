@@ -1,0 +1,211 @@
+"""Creates, empties and deletes the replicas of a node.
+
+Removal. A node that has left a group keeps its replica for `remove_after_s`, so it has little to catch up if it
+returns. It empties the replica only after a complete configuration without it is ACTIVE, and after promising that
+epoch (R8). Then no older configuration can rely on the replica. The promise stays on disk.
+
+Deletion. A replica stops serving when a map change reports that its group is deleted. Any client can publish such a
+change, so the data is deleted only when the stored map confirms it. The log goes first, then the state; a process that
+dies in between drops the rest at startup. Until then the node creates no replica of a new group with the same id.
+
+A replica from before a forced recovery is deleted too, and the node rejoins as a learner. Its data may exist nowhere
+else, so it is *set aside*: the records are saved to files for `bus-kv load`, and the log entries are reported as
+discarded. `bus-kv oplog --outcome rolled_back` lists those that the group has lost.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.disk import Drop, Load, Mark, SaveRecords
+from bus_kv.core.machine import Note, Publish
+from bus_kv.knobs import SECOND_NS
+from bus_kv.protocol.codec import encode_json
+from bus_kv.protocol.shard_map import GroupState, Member, NodeState, group_from_document
+from nodes.context import TimedComponent
+from nodes.groups.snapshot import Snapshots
+from nodes.kv.store import Recovered
+from nodes.replica import Replica
+from nodes.replication.local_log import Environment
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from bus_kv.core.disk import ReplicaRow
+    from bus_kv.protocol.codec import TraceContext
+    from bus_kv.protocol.shard_map import Group, ShardMap
+    from nodes.context import Context
+    from nodes.groups.transport import Subscriptions, Transport
+
+
+class Membership(TimedComponent):
+    def __init__(
+        self,
+        node: Context,
+        transport: Transport,
+        subscriptions: Subscriptions,
+        beat: Callable[[], None],
+    ) -> None:
+        super().__init__(node)
+        self._transport, self._subscriptions, self._send_heartbeat = transport, subscriptions, beat
+        self.snapshots = Snapshots(node, transport, self.replace)
+        self._deleting: set[str] = set()
+
+    # ---- creation ----
+
+    def restore(self, row: ReplicaRow, recovered: Recovered) -> Replica:
+        """Recreate a replica from disk. The caller replays its log before the node starts."""
+        replica = self.new_replica(group_from_document(row.record), recovered)
+        replica.log.restore(row)
+        return replica
+
+    def create_if_named(self, group: Group) -> None:
+        """Create a replica if this node is a member or learner, and promise the record's epoch (R8)."""
+        assert group.id not in self._node.replicas
+        if self._node.own in (*group.members, *group.learners) and group.id not in self._deleting:
+            log = self.new_replica(group).log
+            log.promise(group.epoch, group.nonce)
+            log.discarded.schedule_report()  # an earlier replica may have been set aside
+            self._send_heartbeat()
+
+    def may_create(self, group: Group) -> bool:
+        """Return whether the group is not deleted, and nothing remains of an earlier group with its id."""
+        has_remains = group.id in self._node.replicas or group.id in self._deleting
+        return not has_remains and not self._node.map.has_deleted(group.id, group.epoch)
+
+    def new_replica(self, group: Group, recovered: Recovered | None = None) -> Replica:
+        """Create a replica and connect it to the node's disk and bus."""
+        node, transport = self._node, self._transport
+        subject = node.config.subjects.failover_event(group.id)
+
+        def resume(callback: Callable[..., None], *result: Any) -> None:
+            node.replicas.try_use(group.id)  # the callback may change the replica
+            callback(*result)
+
+        def trace(name: str, context: TraceContext) -> None:
+            span = node.tracer.begin(name, [context], {"bus_kv.group": group.id})
+            node.when_durable(partial(node.tracer.end, span))
+
+        environment = Environment(
+            query_disk=lambda query, on_rows: node.query_disk(query, partial(resume, on_rows)),
+            clock=lambda: node.now_ns,
+            send=transport.send,
+            request=lambda to, fields, on_reply: transport.request(
+                to, fields, partial(resume, on_reply)
+            ),
+            start_snapshot=partial(self.snapshots.start, group.id),
+            announce=lambda event: node.add_effect(Publish(subject, encode_json(event))),
+            trace=trace,
+        )
+        recovered = replace(recovered or Recovered(), parts=node.parts)
+        replica = Replica(group, node.own, node.knobs, node.sizes, recovered, environment)
+        node.replicas.put(replica)
+        return replica
+
+    def replace(
+        self, old: Replica, mark: Mark, clients: Sequence[tuple[str, int]], base_seq: int
+    ) -> Replica:
+        """Replace a replica with one that has an empty log. `mark` describes its state on disk."""
+        old.log.fail_waiting("the replica is being replaced")
+        replica = self.new_replica(old.log.group, Recovered(mark, clients))
+        replica.log.inherit_from(old.log, base_seq)
+        return replica
+
+    # ---- removal: this node has left the group ----
+
+    def schedule_removal(self, group: str) -> None:
+        """Start or cancel the removal timer after the group's record has changed."""
+        node = self._node
+        if group in node.replicas and self._is_removable(node.replicas[group]):
+            self._timers.start_once(group, node.now_ns + int(node.knobs.remove_after_s * SECOND_NS))
+        else:
+            self._timers.stop(group)
+
+    def _is_removable(self, replica: Replica) -> bool:
+        """Return whether the replica has data that a complete, ACTIVE configuration does not need."""
+        log, group = replica.log, self._node.map.groups.get(replica.id)
+        if group is None or group.state is not GroupState.ACTIVE or log.epoch < group.begun:
+            return False
+        primary = self._node.map.nodes.get(group.primary)
+        if primary is not None and (
+            primary.state is NodeState.DOWN
+            or Member(primary.id, primary.incarnation) not in group.members
+        ):
+            return False  # a forced recovery may need this replica
+        return (
+            log.own not in (*group.members, *group.learners)
+            and len(group.members) >= group.factor
+            and log.may_promise(group.epoch, group.nonce)
+            and bool(log.last[1] or replica.store.flusher.mark.last)
+        )
+
+    def on_deadline(self, now_ns: int) -> None:
+        """Empty the replicas whose removal is due."""
+        node = self._node
+        for id in self._timers.pop_due(now_ns):
+            replica = node.replicas.use(id)
+            if self._is_removable(replica):
+                group = replica.log.group = node.map.groups[id]
+                replica.log.promise(group.epoch, group.nonce)
+                # The log is emptied first. It restarts at the mark, so after a crash it still matches the state.
+                self.replace(replica, Mark(), (), replica.store.flusher.mark.last)
+                clear_state = Load(0, id, "", b"")
+                node.when_durable(
+                    partial(node.query_disk, clear_state, lambda _rows, _failure: None)
+                )
+
+    # ---- deletion: the group was deleted, or recovered without this replica ----
+
+    def on_map(self, map: ShardMap) -> None:
+        """Stop serving deleted groups, and read the stored map to confirm the deletion."""
+        for group in self._deleted_in(map):
+            self._node.replicas.use(group).log.step_down("the group is deleted")
+            self._node.fetch_map()
+
+    def on_stored(self, map: ShardMap) -> None:
+        """Delete the replicas whose deletion the stored map confirms."""
+        for group in self._deleted_in(map):
+            log = self._node.replicas.use(group).log
+            self._deleting.add(group)
+            log.catch_up.stop()
+            self.snapshots.abort(group)
+            self._timers.stop(group)
+            log.step_down("the group is deleted")
+            if map.has_recovered_without(group, log.epoch):
+                query = SaveRecords(0, group, {k.prefix: name for name, k in map.keyspaces.items()})
+                self._node.query_disk(query, partial(self._on_saved, group))
+            else:
+                self._delete(group, f"group {group} is deleted; deleting the local replica")
+
+    def _deleted_in(self, map: ShardMap) -> list[str]:
+        return [
+            group
+            for group, replica in self._node.replicas.items()
+            if group not in self._deleting and map.has_deleted(group, replica.log.epoch)
+        ]
+
+    def _on_saved(self, group: str, paths: list[str], failure: str | None) -> None:
+        if failure is not None:
+            self._deleting.remove(group)
+            self._node.warn(f"the old replica of group {group} cannot be set aside: {failure}")
+            return self._node.fetch_map()  # the stored map triggers a retry
+        where = f"; its records are in {', '.join(paths)}" if paths else ""
+        self._node.warn(f"group {group} was recovered without the local replica{where}")
+        return self._delete(group, f"resetting the replica of group {group}", keep_entries=True)
+
+    def _delete(self, group: str, note: str, keep_entries: bool = False) -> None:
+        node = self._node
+        node.replicas.remove(group)
+        node.forget_replica(group, keep_entries)
+        node.when_durable(lambda: node.query_disk(Drop(0, group), partial(self._on_dropped, group)))
+        node.add_effect(Note(note))
+
+    def _on_dropped(self, group: str, _rows: list[Any], failure: str | None) -> None:
+        assert failure is None, "the state retries a drop until it succeeds"
+        self._deleting.remove(group)
+        self._subscriptions.leave(group)
+        self._send_heartbeat()
+        if successor := self._node.map.groups.get(group):
+            self.create_if_named(successor)

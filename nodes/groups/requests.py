@@ -1,0 +1,613 @@
+"""Requests to the groups of this node: decode, admit, reply.
+
+The Python client and the gateways send the requests for all groups of a node in one message, to `node.<n>.request`.
+Replies that are ready in the same turn share a message too:
+
+    {"requests": [{"group": "g1", "keyspace": "k", "epoch": 3, "batch": …}, …]} -> {"places": [0, …], "answers": […]}
+
+If the subject continues with a keyspace, the node accepts only columnar batches of that keyspace (scope.py).
+
+Other clients send one request to `shard.<s>.request`. The shard stands for its group and keyspace. A request has one of
+five forms:
+
+    {"epoch": 3, "batch": <encoded batch>}                    -> {"batch": {outcomes, epochs, seqs, …}}
+    {"epoch": 3, "ops": [{"op": "put", …}], "request_id": …}  -> {"results": […]}
+    {"epoch": 3, "scan": {start, end, limit, reverse, …}}     -> {"items": […], "next": position or null}
+    {"epoch": 3, "history": {key, limit, before}}             -> {"key", "versions": […], "next": version or null}
+    {"epoch": 3, "receipt": [3, 43]}                          -> {"state": "quorum"}
+
+Any member serves gets without an epoch, at ONE. They arrive on the node's subject or on `shard.<s>.read`.
+
+Replicas store each key with the prefix of its keyspace (a *token*, bus_kv/protocol/ranges.py). This module adds the
+prefixes to requests and strips them from replies.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.counters import OK, Endpoint
+from bus_kv.core.machine import PLAIN, REQUESTS, Publish, Received
+from bus_kv.core.timers import Timers
+from bus_kv.errors import (
+    BusKVError,
+    Forbidden,
+    MalformedRequest,
+    NotPrimary,
+    OutcomeUnknown,
+    Overloaded,
+    ShardUnavailable,
+    ValueTooLarge,
+    WrongShard,
+)
+from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.protocol.batch import (
+    ABORT,
+    DECIDE,
+    HEADERS_BYTES,
+    KIND_NAMES,
+    TXN_STEP,
+    Batch,
+    BatchReply,
+    Sizes,
+    check_batch,
+    decode_batch,
+)
+from bus_kv.protocol.codec import (
+    Codec,
+    Count,
+    TraceContext,
+    codec_of,
+    context_in,
+    decode_body,
+    decode_cbor,
+    encode_body,
+    join_replies,
+    shaped,
+)
+from bus_kv.protocol.floor import below_floor, floor_of, floors_in, highest_floor
+from bus_kv.protocol.messages import failure_headers
+from bus_kv.protocol.ranges import NO_KEYSPACE, PREFIX_BYTES, key_in, position_of, token_range
+from bus_kv.protocol.requests import (
+    VERBS,
+    HistoryRequest,
+    ReceiptRequest,
+    ScanRequest,
+    ShardRequest,
+    cursor_at,
+    parse_common,
+    parse_operations,
+    parse_shard_history,
+    parse_shard_receipt,
+    parse_shard_scan,
+    result_of,
+    within,
+)
+from bus_kv.protocol.transactions import check_steps, step_of
+from bus_kv.subjects import is_id
+from nodes.groups.hand_over import check_given
+from nodes.groups.scope import Scope
+from nodes.kv.request import ReplyTo, Request
+from nodes.samples import UNSERVED
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from bus_kv.protocol.shard_map import Keyspace, ShardMap
+    from nodes.context import Context
+    from nodes.groups.slices import Slices
+    from nodes.replication.log import ReplicatedLog
+
+REPLY_OVERHEAD_BYTES = 64
+"""Upper bound of the framing of one reply in a shared message."""
+_ENDPOINTS = (*VERBS, "shard")
+_FORMS = ("ops", "batch", "scan", "history", "receipt")
+_FIELDS = {
+    *_FORMS, "shard", "group", "keyspace", "epoch", "consistency", "request_id", "atomic", "trace",
+    "handed", "identity",
+}  # fmt: skip
+
+
+class Requests:
+    def __init__(self, node: Context, slices: Slices) -> None:
+        self._node, self.slices = node, slices
+        self.operations = 0
+        """Operations admitted in this turn."""
+        self.replies: dict[tuple[str, Codec], list[tuple[int, bytes]]] = {}
+        """Replies that will share messages at the end of the turn: (subject, codec) -> [(index, body)]."""
+        self._queries = Timers[Request]()
+        """Queries that wait for the disk."""
+        self._last_timer = 0
+        text = f"node {node.config.id} has a full inbox; send it again"
+        self._refusals = [
+            ({codec: encode_body(codec, e.to_body()) for codec in Codec}, failure_headers(e), e)
+            for e in (Overloaded(text), OutcomeUnknown(text))
+        ]
+        """The two replies of `refuse_overloaded`, encoded in advance because refusing has to be cheap."""
+
+    # ---- 1. decode ----
+
+    def on_node_message(self, message: Received) -> None:
+        """Handle a message with requests for several groups."""
+        address = (message.reply, codec_of(message.body), "shard", self._node.now_ns)
+        try:
+            requests = _decode(message.body, _are_batches).get("requests") or ()
+            if type(requests) is not list or not all(type(fields) is dict for fields in requests):
+                raise MalformedRequest(
+                    "a request to a node needs the field requests, a list of maps"
+                )
+            scope = Scope.parse(message.scope) if message.scope else None
+        except BusKVError as error:
+            return self.send(ReplyTo(*address), error)
+        for index, fields in enumerate(requests):
+            reply_to = ReplyTo(*address, index)
+            try:
+                if scope is not None:
+                    scope.set_keyspace(fields)
+                    if "batch" not in fields:
+                        raise Forbidden("this subject accepts only columnar batches; use a verb")
+                self.admit(*self._parse(fields, "epoch" not in fields, reply_to), scope)
+            except BusKVError as error:
+                self.send(reply_to, error)
+
+    def on_shard_message(self, message: Received) -> None:
+        """Handle a message on a shard's subject."""
+        reply_to = ReplyTo(message.reply, codec_of(message.body), "shard", self._node.now_ns)
+        try:
+            fields = _decode(message.body, lambda fields: "batch" in fields)
+            fields["shard"] = message.name
+            if message.headers and (trace := context_in(message.headers)):
+                fields["trace"] = trace
+            self.admit(*self._parse(fields, message.channel == "read", reply_to))
+        except BusKVError as error:
+            self.send(reply_to, error)
+
+    def _parse(
+        self, fields: dict[str, Any], any_member: bool, reply_to: ReplyTo
+    ) -> tuple[str, str, Request]:
+        """Return (group, keyspace, request). Raises BusKVError."""
+        _check_fields(fields, any_member)
+        _, level, request_id = parse_common(fields, "a shard request")
+        node, shard = self._node, None
+        if "shard" not in fields:
+            group, keyspace = fields["group"], fields.get("keyspace", "")
+        elif shard := node.map.shards.get(fields["shard"]):
+            group, keyspace = shard.group, fields.get("keyspace", shard.keyspace)
+        else:
+            node.fetch_map()
+            raise NotPrimary(f"shard {fields['shard']} is not served here; read the map")
+
+        # Use 80 % of the time limit, so that a failure reaches a gateway before the gateway's own deadline.
+        epoch, deadline_ns = fields.get("epoch"), node.now_ns + node.answer_within_ns * 4 // 5
+        if "batch" in fields:
+            raw = fields["batch"]
+            if type(raw) is not bytes:
+                raise MalformedRequest("batch is not a byte string")
+            request = Request(decode_batch(raw), raw, epoch, deadline_ns, self.reply, reply_to)
+            return group, keyspace, request
+
+        known = node.map.keyspaces.get(keyspace)
+        level = level or (known.consistency if known and "receipt" not in fields else "quorum")
+        trace = shaped(fields["trace"], TraceContext) if "trace" in fields else ""
+        if "ops" in fields:
+            batch = parse_operations(fields["ops"])
+            batch.consistency, batch.atomic = level, fields.get("atomic", False)
+            batch.client, number = request_id or node.request_ids.next()
+            batch.numbers, batch.indexes = [number] * len(batch), [*range(len(batch))]
+            batch.traces = [(0, len(batch), trace)] if trace else []
+            reply_to.ops = (batch, node.map.shard_ids(keyspace, batch.keys))
+            request = Request(batch, batch.encode(), epoch, deadline_ns, self.reply, reply_to)
+            return group, keyspace, request
+
+        query: ShardRequest
+        if "receipt" in fields:
+            query = parse_shard_receipt(group, fields["receipt"])
+        elif "history" in fields:
+            query = parse_shard_history(fields["history"])
+        else:
+            query = parse_shard_scan(fields["scan"])
+            if shard is not None:
+                query, _ = within(query, shard.start, shard.end)
+        if known and fields.get("identity", known.identity) != known.identity:
+            node.fetch_map()
+            raise WrongShard(f"keyspace {keyspace} was replaced; read the map")
+        query.consistency = level
+        request = Request.for_query(query, fields["epoch"], deadline_ns, self.reply, trace)
+        request.reply_to = reply_to
+        if "receipt" not in fields:
+            request.deadline_ns = node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS * 4 // 5
+            request.last_hand_over = shaped(fields.get("handed", node.map.handed(group)), Count)
+        return group, keyspace, request
+
+    # ---- 2. admit ----
+
+    def admit(
+        self, group: str, keyspace: str, request: Request, scope: Scope | None = None
+    ) -> None:
+        """Validate a request from the bus or from the local gateway, and submit it to the group's replica."""
+        node = self._node
+        try:
+            if request.query is None:
+                _check_batch(request, node.sizes)
+                if request.batch.atomic and not request.batch.is_bundle and request.raw:
+                    request.deadline_ns += request.batch.extra_time_ns  # as its sender does
+            if scope is not None:
+                scope.check_batch(request.batch)
+            self._observe(group, keyspace, request)
+            replica = node.replicas.try_use(group)
+            if replica is None or (request.epoch is None and not replica.serves_at_one):
+                raise NotPrimary(f"group {group} is not served here; read the map")
+            if keyspace in node.map.reveal_targets and _deletes(request):
+                # A delete_prefix skips the ranges that its group has lost (S7).
+                raise WrongShard(f"a restore is replacing keyspace {keyspace}; read the map")
+            self._check_floor(replica.log, keyspace, request)
+            add_prefixes(request, keyspace, node.map.keyspaces)
+            if len(request.raw) > node.sizes.batch:
+                raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")
+            if replica.log.group.recovered:
+                check_given(replica.log.group, request.batch, node.map)
+            if not request.is_read and node.log_stalled:
+                raise node.cannot_write()
+            if isinstance(request.query, ScanRequest | HistoryRequest):
+                self._admit_page(request, request.query)
+        except BusKVError as refusal:
+            if isinstance(refusal, WrongShard):
+                node.fetch_map()
+            return request.respond(refusal)
+        self.operations += len(request.batch)
+        replica.submit(request)
+
+    def _check_floor(self, log: ReplicatedLog, keyspace: str, request: Request) -> None:
+        """Refuse a request at QUORUM or ALL if too few disks would stand behind its reply (R13).
+
+        Reads and receipts are refused too, because they would vouch for writes that are on too few disks.
+        """
+        map, query, batch = self._node.map, request.query, request.batch
+        is_receipt = isinstance(query, ReceiptRequest)
+        if (batch if query is None else query).consistency == "one" and not is_receipt:
+            return
+        if log.progress is None or not log.is_active or request.epoch != log.group.epoch:
+            return  # `Replica.submit` refuses it
+        group, copies = map.groups.get(log.group.id, log.group), log.group.quorum
+        if silent := log.progress.silent_members(self._node.now_ns):
+            raise ShardUnavailable(below_floor(group, map, copies, silent))
+        if copies >= highest_floor(group, map):
+            return
+        # A step of two-phase commit may have no key. It then stands for the keyspace that decides.
+        names = {*batch.keyspaces, keyspace}
+        names |= {step_of(batch, i).home[0] for i, k in enumerate(batch.kinds) if k == TXN_STEP}
+        floors = [] if is_receipt else [floor_of(name, group, map) for name in names - {""}]
+        if copies < (needed := max(floors or floors_in(group, map))):
+            raise ShardUnavailable(below_floor(group, map, needed))
+
+    def _observe(self, group: str, keyspace: str, request: Request) -> None:
+        """Record how the request is counted, and begin its span if it is traced."""
+        batch, query = request.batch, request.query
+        if query is None:
+            verb, level, count = KIND_NAMES[batch.kinds[0]], batch.consistency, len(batch)
+            contexts = [context for _, _, context in batch.traces]
+        else:
+            verb = "delete_prefix" if _deletes(request) else query.verb
+            level, count = query.consistency or "quorum", 1
+            contexts = [request.trace] if request.trace else []
+        request.counted_as, request.admitted_ns = (verb, level, count), self._node.now_ns
+        if not contexts:
+            return
+        verb = verb if query is not None else _span_verb(batch)
+        shard = _first_traced_shard(self._node.map, keyspace, query or batch)
+        attributes = {
+            "db.operation.name": verb, "db.operation.batch.size": count if count > 1 else None,
+            "db.namespace": keyspace or None, "bus_kv.shard": shard, "bus_kv.group": group,
+            "bus_kv.epoch": request.epoch, "bus_kv.consistency": level,
+        }  # fmt: skip
+        known = {name: value for name, value in attributes.items() if value is not None}
+        request.span = self._node.tracer.begin(f"{verb} {shard or group}", contexts, known)
+        request.trace = request.span.context
+
+    def _admit_page(self, request: Request, query: ScanRequest | HistoryRequest) -> None:
+        """Start the timer of a query that reads the disk. If the disk is late, `on_deadline` replies."""
+        node = self._node
+        if len(self._queries) >= node.knobs.calls_max:
+            raise Overloaded("this node has too many pages in progress; send it again")
+        needs_flush = isinstance(query, HistoryRequest) or query.count_only
+        if (node.flush_stalled and needs_flush) or (node.log_stalled and _deletes(request)):
+            raise node.cannot_write()
+        request.timer = self._last_timer = self._last_timer + 1
+        self._queries.start(request.timer, request.deadline_ns, request)
+
+    # ---- 3. reply ----
+
+    def reply(self, request: Request, result: BatchReply | dict[str, Any] | BusKVError) -> None:
+        """Count a request, deliver its result and end its span. Every admitted request ends here exactly once."""
+        node, reply_to = self._node, request.reply_to
+        assert reply_to is not None
+        if request.timer:
+            self._queries.stop(request.timer)
+            result = strip_prefixes(result)
+
+        if request.counted_as is not None:
+            verb, level, count = request.counted_as
+            took_ns, failed = node.now_ns - request.admitted_ns, 0
+            if isinstance(result, BusKVError):
+                failed = count
+                node.operations[verb, level, result.code].add(took_ns, failed)
+            elif isinstance(result, BatchReply) and result.failures:
+                failed, first = len(result.failures), next(iter(result.failures.values()))
+                node.operations[verb, level, first["code"]].add(took_ns, failed)
+            if failed < count:
+                node.operations[verb, level, OK].add(took_ns, count - failed)
+            if not (isinstance(result, BusKVError) and result.code in UNSERVED):
+                node.samples.pick(request, took_ns)
+
+        if not isinstance(reply_to, ReplyTo):
+            reply_to(result)
+        elif reply_to.ops is not None:
+            self.send(reply_to, _readable(result, *reply_to.ops, node.config.id))
+        elif isinstance(result, BatchReply):
+            # The version lets a client notice that its map is old.
+            fields = {"batch": result.to_wire(), "map_version": node.map.map_version}
+            if request.epoch is None:
+                fields["node"] = node.config.id
+            self.send(reply_to, fields)
+        else:
+            self.send(reply_to, result)
+
+        if request.span is not None:
+            node.tracer.end(request.span, result.code if isinstance(result, BusKVError) else "")
+
+    def send(self, to: ReplyTo, result: dict[str, Any] | bytes | BusKVError) -> None:
+        """Encode a reply and queue it for the end of the turn. The gateway's replies pass here too."""
+        node = self._node
+        body = self._encode(to, result) if isinstance(result, dict) else result
+        failure = body if isinstance(body, BusKVError) else None
+        if isinstance(body, BusKVError):
+            body = encode_body(to.codec, body.to_body())
+        is_delivered = failure is None or "slice" in failure.detail
+        self._count(to.endpoint, node.now_ns - to.arrived_ns, None if is_delivered else failure)
+        if to.subject and to.index is not None:
+            self.replies.setdefault((to.subject, to.codec), []).append((to.index, body))
+        elif to.subject:
+            node.add_effect(
+                Publish(to.subject, body, failure_headers(failure) if failure else None)
+            )
+        if to.span is not None:
+            node.tracer.end(to.span, result.code if isinstance(result, BusKVError) else "")
+
+    def _encode(self, to: ReplyTo, result: dict[str, Any]) -> bytes | BusKVError:
+        room = self._node.payload.own_bytes - HEADERS_BYTES
+        room -= 0 if to.index is None else REPLY_OVERHEAD_BYTES
+        if body := encode_fitting(to.codec, result, room):
+            return body
+        if to.endpoint != "shard":
+            return self.slices.offer(to.codec, result, "the reply")
+        hint = "ask in CBOR" if to.codec is Codec.JSON else "request less data"
+        return ValueTooLarge(f"the reply is too big for one message; {hint}")
+
+    def take_replies(self) -> list[Publish]:
+        """Pack this turn's replies into as few messages as possible."""
+        queued, self.replies = self.replies, {}
+        messages: list[Publish] = []
+        for (subject, codec), replies in queued.items():
+            room = 0
+            packs: list[tuple[list[int], list[bytes]]] = []
+            for index, body in replies:
+                size = len(body) + REPLY_OVERHEAD_BYTES
+                if size > room:
+                    packs.append(([], []))
+                    room = self._node.sizes.message
+                room -= size
+                packs[-1][0].append(index)
+                packs[-1][1].append(body)
+            messages += [Publish(subject, join_replies(codec, *pack)) for pack in packs]
+        return messages
+
+    def _count(self, endpoint: str, took_ns: int, failure: BusKVError | None) -> None:
+        name = endpoint if endpoint in _ENDPOINTS else "other"
+        self._node.endpoints.setdefault(name, Endpoint()).record(took_ns, failure)
+
+    # ---- overload and timeouts ----
+
+    def refuse_overloaded(self, message: Received) -> Publish | None:
+        """Return the reply to a request that found the inbox full, or waited there for too long."""
+        if not message.reply or message.channel not in REQUESTS:
+            return None
+        shard = self._node.map.shards.get(message.name) if message.channel == "shard" else None
+        replica = self._node.replicas.get(shard.group) if shard else None
+        is_definite = replica is None or replica.is_refusal_definite(_epoch_in(message.body))
+        bodies, headers, failure = self._refusals[not is_definite]
+        self._count(message.name if message.channel == PLAIN else "shard", 0, failure)
+        return Publish(message.reply, bodies[codec_of(message.body)], headers)
+
+    @property
+    def is_busy(self) -> bool:
+        return len(self._queries) > 0
+
+    def next_deadline_ns(self) -> int:
+        return self._queries.next_ns
+
+    def on_deadline(self, now_ns: int) -> None:
+        for request in self._queries.pop_due(now_ns):
+            text = f"the disk of node {self._node.config.id} is too slow; send it again"
+            if _deletes(request):
+                request.respond(OutcomeUnknown(f"{text} with the same request_id"))
+            else:
+                request.respond(ShardUnavailable(text))
+
+
+# ---- validation ----
+
+
+def _decode(body: bytes, is_columnar: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+    """Decode a message. The columnar form skips the pass that converts text to bytes."""
+    if codec_of(body) is Codec.CBOR:
+        fields = decode_cbor(body)
+        if is_columnar(fields):
+            return fields
+    return decode_body(body)[1]
+
+
+def _are_batches(fields: dict[str, Any]) -> bool:
+    requests = fields.get("requests")
+    return type(requests) is list and all(type(r) is dict and "batch" in r for r in requests)
+
+
+def _epoch_in(body: bytes) -> int:
+    """Return the epoch that a request names, or 0."""
+    try:
+        epoch = _decode(body, lambda _: True).get("epoch")
+    except BusKVError:
+        return 0
+    return epoch if type(epoch) is int else 0
+
+
+def _check_fields(fields: dict[str, Any], any_member: bool) -> None:
+    unknown = [name for name in fields if name not in _FIELDS]
+    if unknown:
+        raise MalformedRequest(f"a shard request has no field {unknown[0]!r}")
+    if any_member:
+        if fields.keys() & {"epoch", "scan", "history", "receipt"}:
+            raise MalformedRequest("a read of any replica takes ops or batch, and no epoch")
+    elif type(fields.get("epoch")) is not int:
+        raise MalformedRequest("a shard request needs an epoch, which is an integer")
+    if sum(name in fields for name in _FORMS) != 1:
+        raise MalformedRequest(f"a shard request needs one of {', '.join(_FORMS)}")
+    name = fields.get("shard", fields.get("group"))
+    if type(name) is not str or not is_id(name):
+        raise MalformedRequest("each request to a node must name its shard or its group")
+
+
+def _check_batch(request: Request, sizes: Sizes) -> None:
+    batch = request.batch
+    check_batch(batch, sizes)
+    if TXN_STEP in batch.kinds:
+        check_steps(batch)
+    if batch.kinds == bytes([DECIDE, ABORT]) and any(batch.values[1:]):
+        request.last_hand_over = step_of(batch, 1).handed
+    if request.epoch is None:
+        if not batch.is_read:
+            raise MalformedRequest("replicas answer gets only; send writes to the primary")
+        batch.consistency = "one"
+
+
+def _deletes(request: Request) -> bool:
+    return isinstance(request.query, ScanRequest) and request.query.erase is not None
+
+
+# ---- keyspace prefixes ----
+
+
+def add_prefixes(request: Request, keyspace: str, known: Mapping[str, Keyspace]) -> None:
+    """Replace the keys of a request by tokens. Raises WrongShard for an unknown keyspace, and MalformedRequest."""
+    query = request.query
+    try:
+        if query is None:
+            request.batch = request.batch.with_keys(_tokens(request.batch, keyspace, known))
+            if not request.is_read:
+                request.raw = request.batch.encode()
+        elif isinstance(query, HistoryRequest):
+            request.query = replace(query, key=known[keyspace].token_of(query.key))
+        elif isinstance(query, ScanRequest):
+            start, end = token_range(known[keyspace].prefix, query.start, query.end)
+            request.query = replace(query, start=start, end=end)
+    except KeyError as name:
+        raise WrongShard(f"this node knows no keyspace {str(name)[:66]}; read the map") from None
+
+
+def _tokens(batch: Batch, keyspace: str, known: Mapping[str, Keyspace]) -> list[bytes]:
+    if batch.keyspaces:
+        return [known[n].token_of(key) for n, key in zip(batch.keyspaces, batch.keys, strict=True)]
+    if not keyspace:  # a transaction step for the group as a whole, whatever its ranges are
+        if not {*batch.kinds} <= {DECIDE, ABORT, TXN_STEP}:
+            raise MalformedRequest("a request to a group must name its keyspace")
+        return [NO_KEYSPACE + key for key in batch.keys]
+    prefix = known[keyspace].prefix
+    if known[keyspace].policy == "hash":
+        return [prefix + position_of("hash", key) for key in batch.keys]
+    return [prefix + key for key in batch.keys]
+
+
+def strip_prefixes(result: Any) -> Any:
+    """Convert a page's tokens to keys, and its `next` token to a position. Other results pass unchanged."""
+    if isinstance(result, dict):
+        for item in (result, *result.get("items", ())):
+            if "key" in item:
+                item["key"] = key_in(item["key"])
+        if isinstance(result["next"], bytes):
+            result["next"] = result["next"][PREFIX_BYTES:]
+    return result
+
+
+# ---- spans ----
+
+
+def _span_verb(batch: Batch) -> str:
+    if batch.kinds[0] == TXN_STEP:
+        return step_of(batch, 0).kind
+    if batch.kinds[0] == DECIDE:
+        return "decide"
+    return KIND_NAMES[batch.kinds[0]] if len({*batch.kinds}) == 1 else "batch"
+
+
+def _first_traced_shard(map: ShardMap, keyspace: str, request: Batch | ShardRequest) -> str | None:
+    shard = None
+    if isinstance(request, Batch):
+        first = request.traces[0][0]
+        keyspace = request.keyspaces[first] if request.keyspaces else keyspace
+        shard = map.shard_of(keyspace, request.keys[first])
+    elif isinstance(request, HistoryRequest):
+        shard = map.shard_of(keyspace, request.key)
+    elif isinstance(request, ScanRequest):
+        shard = map.shard_at(keyspace, request.start)
+    return shard.id if shard else None
+
+
+# ---- encoding of replies ----
+
+
+def _readable(result: Any, batch: Batch, shards: list[str], node: str) -> Any:
+    """Return the reply to the form `ops`."""
+    if isinstance(result, OutcomeUnknown):
+        result.detail["request_id"] = f"{batch.client}:{batch.numbers[0]}"
+    if isinstance(result, BusKVError):
+        return result
+    return {"results": [result_of(batch, result, i, shard, node) for i, shard in enumerate(shards)]}
+
+
+def encode_fitting(codec: Codec, result: dict[str, Any], bytes_max: int) -> bytes | None:
+    """Encode a reply in at most `bytes_max` bytes, or return None if that is impossible.
+
+    Pages are shortened, and values are dropped from a batch, both in `result` itself. The results of writes stay.
+    """
+    while len(body := encode_body(codec, result)) > bytes_max:
+        items, versions = result.get("items", ()), result.get("versions", ())
+        if "cursor" in result and len(items) > 1:
+            half = len(items) // 2
+            result |= {"items": items[:half], "cursor": cursor_at(items[half]["key"])}
+        elif len(versions) > 1:
+            kept = versions[: len(versions) // 2]
+            epoch, seq = kept[-1]["version"]
+            result |= {"versions": kept, "cursor": f"{epoch}.{seq}"}
+        elif not _drop_large_values(result.get("results", []), codec):
+            return None
+    return body
+
+
+def _drop_large_values(results: list[dict[str, Any]], codec: Codec) -> bool:
+    """Drop the second half of a batch's largest values. Return whether there were any. A get repeats its key too."""
+    sizes = [
+        (len(r.get("key", b"")) + len(r.get("value") or b""), i)
+        for i, r in enumerate(results)
+        if "key" in r or r.get("value") is not None
+    ]
+    if not sizes:
+        return False
+    hint = "ask for it alone" if codec is Codec.CBOR else "ask for it alone, or in CBOR"
+    failure = ValueTooLarge(f"the value does not fit into the reply with the others; {hint}")
+    largest = max(sizes)[0]
+    large = [i for size, i in sizes if 2 * size >= largest]
+    for i in large[len(large) // 2 :]:
+        # Only a get may fail. An incr was applied, so its result stays, without the value.
+        is_get = "key" in results[i]
+        results[i] = failure.to_body() if is_get else {**results[i], "value": None}
+    return True

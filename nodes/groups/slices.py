@@ -1,0 +1,101 @@
+"""Delivers a reply that exceeds a message to a client, in slices (bus_kv/REQUESTS.md).
+
+Even one value may not fit: JSON inflates it, and a cursor contains keys. The node keeps the encoded reply, and refuses
+the request with the name of the first slice. The client asks any node for each slice, on the subject of its request.
+So a slice needs no further rights, and each request still has exactly one reply, as an exported service must.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.timers import Timers
+from bus_kv.errors import BusKVError, Overloaded, ShardUnavailable, ValueTooLarge
+from bus_kv.protocol.codec import Codec, encode_body
+from bus_kv.protocol.requests import SliceRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from nodes.context import Context
+    from nodes.groups.transport import Transport
+
+    Respond = Callable[[dict[str, Any] | BusKVError], None]
+
+
+class Slices:
+    def __init__(self, node: Context, transport: Transport) -> None:
+        self._node, self._transport = node, transport
+        self._waiting: Timers[Respond] = Timers()
+        """The requests for a slice that another node has."""
+        self._last_id = 0
+
+    def offer(
+        self, codec: Codec, reply: dict[str, Any], what: str, **detail: Any
+    ) -> bytes | ValueTooLarge:
+        """Encode a reply that was too large, if it fits with its values in base64. Otherwise offer its first slice."""
+        body = encode_body(codec, reply)
+        if codec is Codec.JSON:
+            body = min(body, encode_body(codec, _in_base64(reply)), key=len)
+        if len(body) <= self._node.sizes.message:
+            return body
+        first = SliceRequest(self._node.config.id, self._transport.keep(body), 0, len(body))
+        advice = "request this error's slice" + (", or ask in CBOR" if codec is Codec.JSON else "")
+        text = f"{what} is too big for one message: {advice}"
+        return ValueTooLarge(text, slice=first.name, **detail)
+
+    def fetch(self, request: SliceRequest, codec: Codec, respond: Respond) -> None:
+        """Reply with a slice and the name of the next, from this node or from the one that has the reply."""
+        node = self._node
+
+        def on_piece(reply: dict[str, Any]) -> None:
+            piece = reply.get("piece")
+            if not piece:
+                return respond(_lost("it has expired, or its node has restarted"))
+            data = piece[: node.sizes.entry // 4 * 3] if codec is Codec.JSON else piece
+            rest = replace(request, start=request.start + len(data))
+            fields = (
+                {"data_b64": b64encode(data).decode()} if codec is Codec.JSON else {"data": data}
+            )
+            return respond({**fields, "slice": rest.name if rest.start < rest.size else None})
+
+        wanted = {"type": "piece", "number": request.number, "from": request.start}
+        if request.node == node.config.id:
+            return self._transport.on_piece_wanted(wanted, on_piece)
+        if len(self._waiting) >= node.knobs.calls_max:
+            return respond(Overloaded("this node has too many slices in progress; send it again"))
+        id = self._last_id = self._last_id + 1
+        self._waiting.start(id, node.now_ns + node.answer_within_ns, respond)
+        return self._transport.request(
+            request.node, wanted, lambda reply: on_piece(reply) if self._waiting.stop(id) else None
+        )
+
+    @property
+    def is_busy(self) -> bool:
+        return len(self._waiting) > 0
+
+    def next_deadline_ns(self) -> int:
+        return self._waiting.next_ns
+
+    def on_deadline(self, now_ns: int) -> None:
+        for respond in self._waiting.pop_due(now_ns):
+            respond(_lost("its node does not answer"))
+
+
+def _lost(reason: str) -> BusKVError:
+    text = f"the slice is lost ({reason}): send the original request again"
+    return ShardUnavailable(text, retriable=False)
+
+
+def _in_base64(item: Any) -> Any:
+    """Convert all values of a reply to base64. As text in JSON, a control character takes six bytes."""
+    if isinstance(item, list):
+        return [*map(_in_base64, item)]
+    if not isinstance(item, dict):
+        return item
+    fields = {name: _in_base64(field) for name, field in item.items()}
+    if isinstance(fields.get("value"), bytes):
+        fields["value_b64"] = b64encode(fields.pop("value")).decode()
+    return fields

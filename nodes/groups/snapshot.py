@@ -1,0 +1,259 @@
+"""Copies a primary's state to a learner when no log reaches back far enough.
+
+The snapshot is the primary's state up to the mark that it had at the first request. Flushes continue while the chunks
+are read. The chunks omit later writes, which follow in the log. The learner writes the mark last, so a learner that
+dies during the transfer starts again from nothing.
+
+Parts that the group has given and the primary still has are copied in the same way, before the mark. If the group gives
+or takes a part while its own chunks are read, the transfer restarts.
+
+Only a learner discards its log, because a member may have acknowledged the entries. A member that needs a snapshot
+reports that in its heartbeat, leaves the configuration and returns as a learner (R8).
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from zlib import crc32
+
+from bus_kv.core.disk import ClientsOf, Drop, Load, Mark, SnapshotRead, mark_of
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.messages import checked_ranges
+from bus_kv.protocol.ranges import is_part
+from nodes.context import TimedComponent
+from nodes.replication.local_log import NOT_PRIMARY, refusal
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from bus_kv.protocol.shard_map import Member
+    from nodes.context import Context
+    from nodes.groups.transport import Transport
+    from nodes.replica import Replica
+    from nodes.replication.local_log import Reply
+
+    Replace = Callable[[Replica, Mark, Sequence[tuple[str, int]], int], Replica]
+    """`Membership.replace`."""
+
+
+@dataclass(slots=True)
+class _Transfer:
+    replica: Replica
+    source: Member
+    attempt: tuple[int, str]
+    """The promised epoch and its nonce. A new epoch restarts the transfer."""
+    whole_seq: int = 0
+    """Highest seq that the source had applied when it read a chunk. Up to here the snapshot may have holes."""
+    mark: Mark | None = None
+    part: str = ""
+    """The part being copied; empty for the group itself."""
+    next_parts: list[str] = field(default_factory=list)
+    cursor: Any = None
+    """Start of the next chunk."""
+    request_number: int = 0
+    """Number of the request in flight. Replies to earlier requests are ignored."""
+
+
+class Snapshots(TimedComponent):
+    def __init__(self, node: Context, transport: Transport, replace: Replace) -> None:
+        super().__init__(node)
+        self._transport, self._replace = transport, replace
+        self._transfers: dict[str, _Transfer] = {}
+
+    # ---- the learner requests a chunk ----
+
+    def start(self, group: str, source: Member) -> None:
+        """Start a transfer, unless the same one is in progress."""
+        replica, running = self._node.replicas.use(group), self._transfers.get(group)
+        if running is None or (running.attempt, running.source) != (replica.log.promised, source):
+            self.abort(group)
+            self._transfers[group] = _Transfer(replica, source, replica.log.promised)
+            self._request_chunk(group)
+
+    def abort(self, group: str) -> None:
+        """Cancel the group's transfer, if any, and delete the chunks that it has written."""
+        self._timers.stop(group)
+        transfer = self._transfers.pop(group, None)
+        if transfer and transfer.mark is not None:
+            self._node.query_disk(Load(0, group, "", b""), lambda _rows, _failure: None)
+        if transfer and transfer.part:
+            self._node.query_disk(Drop(0, transfer.part), lambda _rows, _failure: None)
+
+    def on_deadline(self, now_ns: int) -> None:
+        for group in self._timers.pop_due(now_ns):
+            self._request_chunk(group)
+
+    def _request_chunk(self, group: str) -> None:
+        transfer = self._transfers[group]
+        if not self._may_continue(transfer):
+            return self.abort(group)
+        transfer.request_number += 1
+        request = transfer.replica.log.message(
+            "snapshot",
+            incarnation=transfer.source.incarnation,
+            last=transfer.mark and (transfer.mark.epoch, transfer.mark.last),
+            part=transfer.part,
+            place=transfer.cursor,
+        )
+        on_reply = partial(self._on_reply, transfer, transfer.request_number)
+        self._transport.request(transfer.source.node, request, on_reply)
+        retry_ns = self._node.knobs.snapshot_retry_ms * MILLISECOND_NS
+        return self._timers.start(group, self._node.now_ns + retry_ns)
+
+    def _may_continue(self, transfer: _Transfer) -> bool:
+        """Return whether the replica is still a learner of the same epoch, and so may discard its log (R8)."""
+        replica = transfer.replica
+        is_current = self._node.replicas.try_use(replica.id) is replica
+        return is_current and replica.log.promised == transfer.attempt and replica.log.is_learner
+
+    # ---- the primary reads it ----
+
+    def on_request(self, fields: dict[str, Any], reply: Reply) -> None:
+        node, part, attempt = self._node, fields["part"], (fields["epoch"], fields["nonce"])
+        replica = node.replicas.use_primary(fields["group"])
+        is_same_disk = fields["incarnation"] == node.config.incarnation
+        if replica is None or not is_same_disk or replica.log.promised != attempt:
+            return reply(refusal(NOT_PRIMARY))
+        replica.note_fetch()
+        mark = node.parts.get(part) if part else replica.store.flusher.mark
+        if mark is None:
+            return reply({"type": "trimmed"})
+        last = fields["last"] or (mark.epoch, mark.last)
+        query = SnapshotRead(0, part or replica.id, last, fields["place"], node.sizes.entry)
+        return node.query_disk(query, partial(self._send_chunk, replica, part, mark, reply))
+
+    def _send_chunk(
+        self, replica: Replica, part: str, mark: Mark, reply: Reply, rows: list[Any],
+        failure: str | None,
+    ) -> None:  # fmt: skip
+        parts = self._node.parts
+        if part and part not in parts:
+            return reply({"type": "trimmed"})
+        if not part and mark.handed != replica.store.ranges.handed:
+            failure = "a hand-over is in progress"
+        if failure is not None:
+            return reply(refusal(failure))
+        table, chunk, cursor = rows
+        if not part:  # a concurrent flush may have replaced or removed rows of the chunk
+            mark = replace(mark, whole_seq=replica.store.applied)
+        return reply(
+            {
+                "type": "chunk", "mark": asdict(mark), "table": table, "chunk": chunk,
+                "checksum": crc32(chunk), "place": cursor,
+                "parts": [name for name in parts if parts[name].handed.giver == replica.id],
+            }
+        )  # fmt: skip
+
+    # ---- the learner writes it ----
+
+    def _on_reply(self, transfer: _Transfer, number: int, reply: dict[str, Any]) -> None:
+        group = transfer.replica.id
+        if self._transfers.get(group) is not transfer or transfer.request_number != number:
+            return
+        is_part_gone = reply["type"] == "trimmed" and bool(transfer.part)
+        is_chunk = reply["type"] == "chunk" and crc32(reply["chunk"]) == reply["checksum"]
+        if not (is_part_gone or is_chunk):
+            return  # refused or damaged; the timer retries
+        if not self._may_continue(transfer):
+            return self.abort(group)
+        if is_chunk:
+            checked_ranges(reply["mark"]["ranges"])
+        self._timers.stop(group)
+        transfer.request_number += 1
+        if is_part_gone:  # its gain is committed, so snapshots of the taker contain its rows
+            return self._write(transfer, [Drop(0, transfer.part)], self._next_part)
+        return self._on_chunk(transfer, mark_of(reply["mark"]), reply)
+
+    def _on_chunk(self, transfer: _Transfer, mark: Mark, reply: dict[str, Any]) -> None:
+        name = transfer.part or transfer.replica.id
+        # A Load without a table clears the state, or completes it if it has a mark.
+        loads = [Load(0, name, "", b"", ranges=mark.ranges)] if transfer.cursor is None else []
+        loads += [Load(0, name, reply["table"], reply["chunk"])] if mark.last else []
+        transfer.cursor = reply["place"] if mark.last else None
+        on_done = partial(self._pause, len(reply["chunk"])) if transfer.cursor else self._next_part
+        if transfer.part:
+            if not transfer.cursor:
+                loads.append(Load(0, name, "", b"", mark))
+                on_done = partial(self._on_part_written, mark)
+            return self._write(transfer, loads, on_done)
+
+        transfer.whole_seq = max(transfer.whole_seq, mark.whole_seq)
+        if transfer.mark is None:  # the first chunk: discard the log before touching the state
+            transfer.mark, transfer.next_parts = mark, [*filter(is_part, reply["parts"])]
+            log = transfer.replica.log
+            assert log.is_learner, "R8: only a learner discards its log"
+            # With this base the old state is not ahead of the log after a crash. And a log that ends before its base
+            # accepts no entries, so the replica cannot become a member during the transfer.
+            base_seq = max(mark.last, log.applied_seq, log.base_seq, 1)
+            transfer.replica = self._replace(transfer.replica, Mark(), (), base_seq)
+            return self._node.when_durable(partial(self._write, transfer, loads, on_done))
+        transfer.replica.copied = _fraction_before(transfer.cursor)
+        if _spans_hand_over(transfer.mark, mark):
+            return self.abort(name)
+        return self._write(transfer, loads, on_done)
+
+    def _write(
+        self, transfer: _Transfer, loads: Sequence[Load | Drop], on_done: Callable[[_Transfer], None],
+        _rows: Sequence[Any] = (), failure: str | None = None,
+    ) -> None:  # fmt: skip
+        """Execute `loads` one at a time, then call `on_done`. Stop if the transfer is aborted."""
+        if self._transfers.get(transfer.replica.id) is not transfer:
+            return None
+        if failure is not None:  # unreadable despite its checksum; the next catch-up starts over
+            return self.abort(transfer.replica.id)
+        if not loads:
+            return on_done(transfer)
+        return self._node.query_disk(loads[0], partial(self._write, transfer, loads[1:], on_done))
+
+    def _pause(self, chunk_bytes: int, transfer: _Transfer) -> None:
+        """Delay the next request, to leave capacity for clients."""
+        pause_ns = chunk_bytes * SECOND_NS // self._node.knobs.snapshot_bytes_per_s
+        self._timers.start(transfer.replica.id, self._node.now_ns + pause_ns)
+
+    def _on_part_written(self, mark: Mark, transfer: _Transfer) -> None:
+        self._node.parts[transfer.part] = mark
+        self._next_part(transfer)
+
+    def _next_part(self, transfer: _Transfer) -> None:
+        """Copy the next missing part. After the last one, write the mark that completes the snapshot."""
+        group, transfer.cursor = transfer.replica.id, None
+        missing = [name for name in transfer.next_parts if name not in self._node.parts]
+        transfer.part, *transfer.next_parts = missing or [""]
+        if transfer.part:
+            return self._request_chunk(group)
+        assert transfer.mark is not None
+        if not transfer.mark.last:  # the source has flushed nothing, so its log is complete
+            return self._finish(transfer, [], None)
+        transfer.mark = replace(transfer.mark, whole_seq=transfer.whole_seq)
+        return self._write(transfer, [Load(0, group, "", b"", transfer.mark)], self._read_clients)
+
+    def _read_clients(self, transfer: _Transfer) -> None:
+        self._node.query_disk(ClientsOf(0, transfer.replica.id), partial(self._finish, transfer))
+
+    def _finish(self, transfer: _Transfer, clients: list[Any], failure: str | None) -> None:
+        """Start a replica on the new state. It fetches the log after the mark."""
+        group = transfer.replica.id
+        if self._transfers.get(group) is not transfer:
+            return None
+        if failure is not None or not self._may_continue(transfer):
+            return self.abort(group)
+        assert transfer.mark is not None
+        assert group not in self._timers, "no request is in flight while chunks are written"
+        del self._transfers[group]
+        replica = self._replace(transfer.replica, transfer.mark, clients, transfer.mark.last)
+        replica.log.whole_seq = transfer.whole_seq
+        return None
+
+
+def _fraction_before(cursor: Any) -> float:
+    """Estimate the progress of a transfer, counting the data as one half and its history as the other."""
+    table, index, count, _ = cursor or ("clients", 0, 1, None)
+    start = {"kv": 0.0, "oplog": 0.5}.get(table, 1.0)
+    return min(start + index / count / 2, 1.0)
+
+
+def _spans_hand_over(first: Mark, later: Mark) -> bool:
+    """Return whether chunks could lack rows that the learner must give, or contain rows it has yet to gain."""
+    return first.handed != later.handed

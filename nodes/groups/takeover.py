@@ -1,0 +1,208 @@
+"""A node's side of a takeover, in the order in which it happens.
+
+Every change of a group's primary or members begins a new epoch. A coordinator drives it in four steps:
+
+- New epoch. It writes the group's new configuration to the map. The pair (epoch, random nonce) names this *attempt*.
+  The nonce tells two attempts apart if the map store loses data and assigns an epoch twice.
+- Seal. The old members promise the attempt and report where their logs end. After enough promises the old primary
+  cannot commit, so the newest sealed log, by (epoch, seq), contains every committed entry.
+- Open. The new primary catches up with that log and appends an opening entry. It replies when that entry is durable on
+  W members, a majority.
+- Activate. The coordinator marks the attempt ACTIVE in the map, and the primary starts to serve.
+
+Messages carry the group's configuration in the field `record`.
+
+This module validates each step; `ReplicatedLog.promise`, `open` and `activate` execute it. Any message may arrive late,
+twice, or from a coordinator whose attempt was superseded. R1–R12 are the invariants in nodes/DESIGN.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.shard_map import GroupState, Member, group_to_document
+from nodes.replication.local_log import LEADING, Status, refusal
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from bus_kv.protocol.shard_map import Group
+    from nodes.context import Context
+    from nodes.groups.membership import Membership
+    from nodes.replication.local_log import Reply
+    from nodes.replication.log import ReplicatedLog
+
+MESSAGE_DELAY_MS_MAX = 500
+"""Longest expected delay of a coordinator's message, even under load."""
+NO_REPLICA = "this node does not have the replica"
+SUPERSEDED = "the replica has promised a later attempt"
+
+
+@dataclass(slots=True)
+class _Opening:
+    """An `open` request in progress."""
+
+    log: ReplicatedLog
+    group: Group
+    clock_offset_ms: int
+    """The coordinator's time minus this node's time when the request arrived."""
+    is_time_agreed: bool
+    """Whether a majority of clocks agrees with the coordinator's time."""
+    reply: Reply
+
+
+class Takeover:
+    def __init__(self, node: Context, membership: Membership, beat: Callable[[], None]) -> None:
+        self._node, self._membership, self._send_heartbeat = node, membership, beat
+
+    # ---- seal ----
+
+    def on_seal(self, fields: dict[str, Any], reply: Reply) -> None:
+        """Promise the attempt, and report the end of the log once the promise is durable (R1)."""
+        group: Group = fields["record"]
+        log, attempt = self._use_log(group), (group.epoch, group.nonce)
+        if log is None or fields["incarnation"] != log.incarnation:
+            return reply(refusal(NO_REPLICA))
+        if attempt == log.promised and group.epoch == log.opened_epoch:
+            return None  # a late duplicate must not undo the opening
+        if not log.may_promise(*attempt):
+            return reply(refusal(SUPERSEDED, promised=log.promised))
+        if self._has_map_lost_data(group, log):
+            known = group_to_document(self._node.map.groups.get(group.id, log.group))
+            return reply(
+                refusal("the map lacks an epoch that this replica knows", known_record=known)
+            )
+        if attempt != log.promised:
+            log.promise(*attempt)
+        # The report includes entries that are not durable yet. They are durable before it is sent.
+        report = log.message("sealed", last=log.last)
+        return self._node.when_durable(partial(reply, report))
+
+    def _use_log(self, group: Group) -> ReplicatedLog | None:
+        """Return the local log, unless it predates the group's creation or forced recovery."""
+        replica = self._node.replicas.try_use(group.id)
+        return replica.log if replica and replica.log.epoch >= group.begun else None
+
+    def _has_map_lost_data(self, group: Group, log: ReplicatedLog) -> bool:
+        """Return whether this node knows an attempt or an ACTIVE epoch that the coordinator's map lacks (R10).
+
+        Example: epoch 6 has served writes, and then JetStream is restored from a backup that ends at epoch 5. A seal
+        of epoch 5 would ask the wrong members and could miss those writes.
+        """
+        last = group.last_active
+        if last is None:
+            return False
+        nonces = {last.nonce, group.nonce, *(nonce for _, nonce in group.attempts)}
+        if log.epoch >= last.epoch and log.promised[1] not in nonces:
+            return True
+        known = (log.group, self._node.map.groups.get(group.id, log.group))
+        return any(g.state is GroupState.ACTIVE and g.epoch > last.epoch for g in known)
+
+    # ---- catch up and open ----
+
+    def on_open(self, fields: dict[str, Any], reply: Reply) -> None:
+        """Catch up with the newest sealed log, then open the epoch as its primary."""
+        group: Group = fields["record"]
+        if self._node.own not in group.members:
+            return reply(refusal(NO_REPLICA))
+        log, attempt = self._use_log(group), (group.epoch, group.nonce)
+        if log is None:  # only the first epoch of a group may start without a log (R8)
+            if group.last_active is not None:
+                return reply(refusal("this node does not have the log of the group"))
+            if group.id in self._node.replicas:
+                self._node.fetch_map()  # the stored map triggers the deletion of the old replica
+            if not self._membership.may_create(group):
+                return reply(refusal("a deleted group with this id must be removed first"))
+            log = self._membership.new_replica(group).log
+
+        if attempt == log.promised and log.status in LEADING:  # a duplicate
+            return reply(log.message("opened")) if log.opening_has_quorum else None
+        was_opened = group.epoch <= max(log.opened_epoch, log.last[0])  # R7
+        if was_opened or not log.may_promise(*attempt):
+            return reply(refusal(SUPERSEDED, promised=log.promised))
+        if attempt != log.promised:
+            log.promise(*attempt)
+
+        now_ms = self._node.now_ns // MILLISECOND_NS
+        time_ms, is_time_agreed = fields.get("time", (now_ms, False))
+        opening = _Opening(log, group, time_ms - now_ms, is_time_agreed, reply)
+        newest_end = fields["best"]
+        if log.last >= newest_end:
+            return self._on_caught_up(opening)
+        gap = refusal("the newest log starts after the end of this one", log_gap=[*attempt])
+        return log.catch_up.start(
+            Member(*fields["source"]),
+            goal=newest_end,
+            on_reached=partial(self._on_caught_up, opening),
+            on_failed=partial(reply, gap),
+        )
+
+    def _on_caught_up(self, opening: _Opening) -> None:
+        """Append the opening entry, which replicates like a write."""
+        log, group = opening.log, opening.group
+        if log.promised != (group.epoch, group.nonce) or log.status in LEADING:
+            return  # superseded, or opened by a duplicate request
+        time_ms = self._log_time_ms(opening)
+        log.open(group, time_ms, partial(self._on_opened, opening), opening.is_time_agreed)
+
+    def _on_opened(self, opening: _Opening) -> None:
+        """Report that the opening entry is durable on W members."""
+        assert opening.log.opening_has_quorum
+        opening.reply(opening.log.message("opened"))
+        self._send_heartbeat()
+        if known := self._node.map.groups.get(opening.group.id):
+            self.take_role(known)
+
+    def _log_time_ms(self, opening: _Opening) -> int:
+        """Return the log time at which the epoch starts.
+
+        The coordinator's time is late by the delay of its message. A different delay in each epoch would make keys
+        expire early, so prefer the system clock if it is only slightly ahead.
+        """
+        time_ms = self._node.now_ns // MILLISECOND_NS + opening.clock_offset_ms
+        system_ms = self._node.config.clock()
+        return system_ms if time_ms < system_ms <= time_ms + MESSAGE_DELAY_MS_MAX else time_ms
+
+    # ---- activate ----
+
+    def on_active(self, fields: dict[str, Any], _reply: Reply) -> None:
+        """Handle an ACTIVE record that the coordinator has resent, because this node missed the map change."""
+        if fields["record"].id in self._node.replicas:
+            self.take_role(fields["record"])
+        self._node.fetch_map()
+
+    def take_roles(self, groups: Iterable[Group]) -> None:
+        """Act on the changed group records of a new map."""
+        for group in groups:
+            self.take_role(group)
+            self._membership.schedule_removal(group.id)
+
+    def take_role(self, group: Group) -> None:
+        """Take the role that a group record assigns to this node. An ACTIVE record lets the new primary serve."""
+        node = self._node
+        if group.id not in node.replicas:
+            return self._membership.create_if_named(group)
+        log = self._use_log(group)
+        if log is None:
+            return node.fetch_map()  # the stored map triggers the deletion of the old replica
+        log.members_for_all = min(group.factor, len(node.map.nodes) or group.factor)
+        if group.state is not GroupState.ACTIVE:
+            return None
+        is_primary, attempt = group.primary == log.node, (group.epoch, group.nonce)
+        if (
+            is_primary
+            and attempt == log.promised
+            and log.status is Status.OPENED
+            and log.opening_has_quorum
+        ):
+            log.activate(group)
+            self._send_heartbeat()
+        elif group.epoch > log.epoch:
+            log.step_down("another configuration of the group is active")
+        if not is_primary and log.may_promise(*attempt):
+            log.group = group
+            log.follower.greet_primary()
+        return None

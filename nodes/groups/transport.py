@@ -1,0 +1,217 @@
+"""The replicas' access to the bus: `Transport` sends to other nodes, and `Subscriptions` follows their roles."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.disk import EntryRow, Truncation
+from bus_kv.core.machine import Effect, Publish, Subscribe
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.codec import encode_cbor, encode_json
+from bus_kv.protocol.requests import SLICE_NUMBERS
+from nodes.context import Context, TimedComponent
+from nodes.replication.local_log import Status
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.protocol.shard_map import Shard
+    from nodes.replica import Replica
+
+    OnReply = Callable[[dict[str, Any]], None]
+
+REQUEST_TIMEOUT_NS = 10 * SECOND_NS
+"""Timeout of a request to another node."""
+
+NOTICE_BYTES = 1 << 10
+"""Upper bound of the size of one notice."""
+
+KEPT_NS = 30 * SECOND_NS
+KEPT_MIN = 4
+"""Oversized replies are kept this long. Beyond this number, they take at most `parked_bytes_max`. If one is gone, its
+reader repeats the request."""
+
+
+class Transport:
+    def __init__(self, node: Context) -> None:
+        self._node = node
+        self._notices: dict[str, dict[tuple[str, str], dict[str, Any]]] = {}
+        """Node -> (type, group) -> notice. All notices for a node share a message at the end of the turn."""
+        self._appends: list[Effect] = []
+        """Messages from the local primaries to their backups."""
+        self._calls: dict[int, tuple[int, OnReply]] = {}
+        """Requests to other nodes: correlation -> (deadline, callback), oldest first."""
+        self._kept: dict[int, tuple[int, bytes]] = {}
+        """Oversized replies that wait to be fetched: number -> (end of its time, reply), oldest first."""
+
+    def send(self, node: str, fields: dict[str, Any]) -> None:
+        """Queue a notice, such as an acknowledgement. It replaces an earlier one of the same type and group."""
+        self._notices.setdefault(node, {})[(fields["type"], fields["group"])] = fields
+
+    def request(self, node: str, fields: dict[str, Any], on_reply: OnReply) -> None:
+        """Send a request. `on_reply` is not called if no reply arrives, so the caller retries by itself."""
+        for late in [*takewhile(lambda c: self._calls[c][0] <= self._node.now_ns, self._calls)]:
+            del self._calls[late]
+        correlation = self._node.request_node(node, encode_cbor(fields))
+        self._calls[correlation] = (self._node.now_ns + REQUEST_TIMEOUT_NS, on_reply)
+
+    def take_call(self, correlation: int) -> OnReply | None:
+        """Remove and return the callback for a reply."""
+        call = self._calls.pop(correlation, None)
+        return call[1] if call else None
+
+    def replicate(self, group: str, messages: list[dict[str, Any]]) -> None:
+        """Queue a primary's new entries. One message reaches all backups."""
+        for message in messages:
+            subject = self._node.config.subjects.group_replicate(group)
+            self._appends.append(Publish(subject, encode_cbor(message)))
+
+    def announce_truncations(self, rows: list[EntryRow | Truncation]) -> list[Effect]:
+        """Return an event for each truncation that a takeover has caused."""
+        config = self._node.config
+        return [
+            Publish(
+                config.subjects.failover_event(row.group),
+                encode_json({"group": row.group, "node": config.id, "truncated_after": row.last}),
+            )
+            for row in rows
+            if isinstance(row, Truncation) and row.keep
+        ]
+
+    def take_messages(self) -> list[Effect]:
+        """Return this turn's messages to other nodes."""
+        while self._kept and next(iter(self._kept.values()))[0] <= self._node.now_ns:
+            del self._kept[next(iter(self._kept))]
+        effects, self._appends = self._appends, []
+        notices, self._notices = self._notices, {}
+        for node, queued in notices.items():
+            subject, items = self._node.config.subjects.node_inbox(node), [*queued.values()]
+            count = self._node.sizes.message // NOTICE_BYTES
+            for at in range(0, len(items), count):
+                message = {"type": "notices", "items": items[at : at + count]}
+                effects.append(Publish(subject, encode_cbor(message)))
+        return effects
+
+    # ---- replies that are larger than a message ----
+
+    # A large value may come with a watch's segments, or in JSON for a client (slices.py). And after the NATS server's
+    # max_payload was reduced, a replica that lacks an older, larger entry still has to catch up.
+
+    def fitting(self, body: bytes) -> bytes:
+        """Return the reply if it fits into a message, or else a reference for `fetch_large`."""
+        if len(body) <= self._node.sizes.message:
+            return body
+        where = {"node": self._node.config.id, "number": self.keep(body), "bytes": len(body)}
+        return encode_cbor({"type": "large", **where})
+
+    def keep(self, body: bytes) -> int:
+        """Store a reply and return its number, which is all that a reader needs. So it cannot be guessed.
+
+        Equal replies have the same number, and take memory once.
+        """
+        node, kept = self._node, self._kept
+        digest = blake2b(body, key=node.config.secret, person=b"reply", digest_size=16).digest()
+        number = SLICE_NUMBERS[int.from_bytes(digest) % len(SLICE_NUMBERS)]
+        kept.pop(number, None)
+        kept[number] = (node.now_ns + KEPT_NS, body)
+        excess = sum([len(reply) for _, reply in kept.values()]) - node.knobs.parked_bytes_max
+        while excess > 0 and len(kept) > KEPT_MIN:
+            excess -= len(kept.pop(next(iter(kept)))[1])
+        return number
+
+    def on_piece_wanted(
+        self, fields: dict[str, Any], reply: Callable[[dict[str, Any]], None]
+    ) -> None:
+        (_, body), start = self._kept.get(fields["number"], (0, b"")), fields["from"]
+        reply({"type": "piece", "piece": body[start : start + self._node.sizes.entry]})
+
+    def fetch_large(
+        self, large: dict[str, Any], on_reply: Callable[[bytes], None], have: bytes = b""
+    ) -> None:
+        """Fetch an oversized reply piece by piece, and pass it to `on_reply`."""
+
+        def on_piece(reply: dict[str, Any]) -> None:
+            if reply["type"] != "piece":
+                return
+            body = have + reply["piece"]
+            if len(body) >= large["bytes"]:
+                on_reply(body)
+            elif reply["piece"]:
+                self.fetch_large(large, on_reply, body)
+
+        request = {"type": "piece", "number": large["number"], "from": len(have)}
+        self.request(large["node"], request, on_piece)
+
+
+CHANNELS = {
+    Status.NO_ROLE: ("replicate",),
+    Status.PROMISED: ("replicate", "read"),
+    Status.FOLLOWING: ("replicate", "read"),
+    Status.OPENING: ("replicate",),
+    Status.OPENED: ("replicate", "shard"),
+    Status.ACTIVE: ("shard", "read"),
+}
+"""The channels of a replica in each status.
+
+A primary listens for requests before it is ACTIVE, because clients learn of the activation at the same time. Until
+then it also listens on `replicate`: a group that never was ACTIVE has no members to seal, so this is how it learns
+of a later epoch.
+"""
+
+CHANGES_MAX = 250
+PAUSE_NS = 10 * MILLISECOND_NS
+"""Subscriptions change in steps, so that thousands of shards do not delay a takeover."""
+
+
+class Subscriptions(TimedComponent):
+    def __init__(self, node: Context) -> None:
+        super().__init__(node)
+        self._channels: dict[str, tuple[str, ...]] = {}
+        """The desired channels of each group."""
+        self._shards: dict[str, Shard] | None = None
+        """The shards for which `_changes` was computed. None if the channels have changed since."""
+        self._active: dict[tuple[str, str], None] = {}
+        """(channel, group or shard)"""
+        self._changes: dict[tuple[str, str], bool] = {}
+
+    def update(self, replica: Replica) -> None:
+        """Choose the channels for the replica's current status."""
+        wanted = CHANNELS[replica.log.status] if self._node.is_running else ()
+        if "read" in wanted and not replica.serves_at_one:
+            wanted = tuple([channel for channel in wanted if channel != "read"])
+        if wanted != self._channels.get(replica.id):
+            self._channels[replica.id], self._shards = wanted, None
+
+    def leave(self, group: str) -> None:
+        """Unsubscribe a replica that was removed."""
+        self._channels.pop(group, None)
+        self._shards = None
+
+    def end_turn(self) -> None:
+        map = self._node.map
+        if self._shards is map.shards:
+            return
+        self._shards = map.shards
+        wanted = {
+            (channel, name): None
+            for channel in ("replicate", "shard", "read")  # the most urgent first
+            for group, channels in self._channels.items() if channel in channels
+            for name in ([group] if channel == "replicate" else [s.id for s in map.shards_of(group)])
+        }  # fmt: skip
+        self._changes = {key: True for key in wanted if key not in self._active}
+        self._changes |= {key: False for key in self._active if key not in wanted}
+        self._change_some()
+
+    def on_deadline(self, now_ns: int) -> None:
+        for _ in self._timers.pop_due(now_ns):
+            self._change_some()
+
+    def _change_some(self) -> None:
+        for key in [*islice(self._changes, CHANGES_MAX)]:
+            is_wanted = self._changes.pop(key)
+            self._active.setdefault(key) if is_wanted else self._active.pop(key)
+            self._node.add_effect(Subscribe(*key, is_wanted))
+        if self._changes:
+            self._timers.start("change", self._node.now_ns + PAUSE_NS)

@@ -1,0 +1,525 @@
+"""The machine of a node. It dispatches events to its components, and collects their output at the end of each turn.
+
+A write passes here three times: `step` hands the request to `Requests`, `take_ready` sends the new log entry to the
+backups and the disk, and `_on_durable` reports the fsync to the log.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Truncation
+from bus_kv.core.machine import (
+    REQUESTS,
+    Answered,
+    AppendCompleted,
+    AppendStalled,
+    Checkpointed,
+    FlushStalled,
+    Halt,
+    Ready,
+    Received,
+    Responded,
+    RowsWanted,
+    Stored,
+    Subscribe,
+    notes_of,
+)
+from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
+from bus_kv.protocol.batch import Sizes
+from bus_kv.protocol.codec import codec_of, context_in, decode_body
+from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
+from bus_kv.protocol.messages import decode_change, decode_coordinator_beat, decode_heartbeat
+from bus_kv.protocol.requests import (
+    ROUTED,
+    VERBS,
+    DataRequest,
+    InfoRequest,
+    SliceRequest,
+    SqlRequest,
+    parse_request,
+)
+from bus_kv.protocol.shard_map import (
+    NodeState,
+    ShardMap,
+    apply_delta,
+    are_different_clusters,
+    changed_records,
+    document_change,
+    from_document,
+    stored_map,
+)  # fmt: skip
+from bus_kv.protocol.watch import ChangesRequest
+from nodes.context import Context
+from nodes.dispatch import Control
+from nodes.gateway.gateway import Gateway
+from nodes.gateway.transactions import Transactions
+from nodes.gateway.uploads import Uploads
+from nodes.gateway.watches import Watches
+from nodes.groups.cut import Pauses
+from nodes.groups.hand_over import HandOvers
+from nodes.groups.membership import Membership
+from nodes.groups.requests import Requests
+from nodes.groups.scope import Scope
+from nodes.groups.slices import Slices
+from nodes.groups.takeover import Takeover
+from nodes.groups.transport import Subscriptions, Transport
+from nodes.kv.request import ReplyTo
+from nodes.replication.local_log import Status
+from nodes.sql.query import SqlGateway
+from nodes.status import reports as views
+from nodes.status.heartbeats import Presence, Suspicions
+from nodes.status.map_reader import MapReader
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.core.machine import Event
+    from bus_kv.knobs import Knobs
+    from nodes.context import Component, NodeConfig
+    from nodes.replica import Replica
+
+    Reply = Callable[[dict[str, Any] | BusKVError], None]
+
+VERB_OPERATIONS = 2
+"""A single request counts as this many operations of a batch toward the size of a turn."""
+STRANGERS_MAX = 16
+"""Maximum number of heartbeats kept for nodes that are not in the map yet."""
+
+
+class NodeMachine(Context):
+    def __init__(self, config: NodeConfig, knobs: Knobs) -> None:
+        super().__init__(config, knobs)
+        self._map_reader = MapReader(self)
+        self.fetch_map = self._map_reader.fetch
+        self.transport = Transport(self)
+        self._presence = Presence(self, self._run)
+        self.beat = self._presence.beat
+        self._subscriptions = Subscriptions(self)
+        self.membership = Membership(self, self.transport, self._subscriptions, self.beat)
+        self.takeover = Takeover(self, self.membership, self.beat)
+        self._slices = Slices(self, self.transport)
+        self.requests = Requests(self, self._slices)
+        self.suspicions = Suspicions(self)
+        self.sql = SqlGateway(self, self._map_reader)
+        self.gateway = Gateway(self, self.requests)
+        self._transactions = Transactions(self, self.gateway)
+        self.gateway.start_transaction = self._transactions.start
+        self._uploads = Uploads(self)
+        self._hand_overs = HandOvers(self)
+        self._watches = Watches(self, self.requests, self.transport)
+        pauses = Pauses(self)
+        self._control = Control(
+            self,
+            self.transport,
+            self.takeover,
+            self.membership.snapshots,
+            self._hand_overs,
+            self.sql,
+            self._watches.feeds,
+            pauses,
+        )
+        self.express = self._control.express
+        self._components: list[Component] = [
+            self._presence, self._map_reader, self.gateway, self.sql, self.membership.snapshots,
+            self.membership, self.requests, self.replicas, self.suspicions, self._transactions,
+            self._uploads, self._subscriptions, self._hand_overs, self._watches,
+            self.sql.source, self.sql.results, pauses, self._slices,
+        ]  # fmt: skip
+        self._logged_roles: dict[str, tuple[Status, int]] = {}
+        """Group -> the status and epoch that were last logged for the operator."""
+        self._appended: deque[tuple[int, list[Replica], list[Callable[[], None]]]] = deque()
+        """Appends in flight: (ticket, replicas with rows in it, callbacks)."""
+        self._logged_map = self.map
+        """The map as of the last append."""
+
+    # ---- the turn ----
+
+    def step(self, event: Event, now_ns: int) -> None:
+        self.now_ns = now_ns
+        if now_ns >= self.samples.end_ns:  # heartbeats arrive all the time, so this needs no timer
+            self.samples.close(self.map, now_ns)
+        match event:
+            case Received():
+                self._on_message(event)
+            case AppendCompleted(ticket):
+                if self.log_stalled:
+                    self._stall(log="")
+                self._on_durable(ticket)
+            case Responded(correlation, body):
+                self._on_response(correlation, body)
+            case Stored():
+                self._on_stored(event)
+            case AppendStalled(reason):
+                self._stall(log=reason)
+            case FlushStalled(reason):
+                self._stall(state=reason)
+            case Checkpointed(lasts):
+                for group in [group for group in lasts if group in self.replicas]:
+                    self.replicas.use(group).store.flusher.checkpointed = lasts[group]
+            case Answered(ticket, rows, failure):
+                self._disk_queries.pop(ticket)(rows, failure)
+            case RowsWanted():
+                self.sql.on_rows_wanted(event)
+
+    def _on_message(self, message: Received) -> None:
+        if len(message.body) > self.payload.own_bytes and message.channel in REQUESTS:
+            self.payload.on_oversized(len(message.body), self.now_ns)
+        match message.channel:
+            case "shard" | "read":
+                self.requests.on_shard_message(message)
+            case "requests":
+                self.requests.on_node_message(message)
+            case "replicate":
+                self._control.on_replicate(message)
+            case "verb":
+                self._on_verb(message)
+            case "node":
+                self._control.on_message(message)
+            case "heartbeat":
+                self._on_heartbeat(message)
+            case "coordinator":
+                self._on_coordinator(message)
+            case "map":
+                self._on_delta(message)
+            case "suspect":
+                self.suspicions.on_message(message)
+            case channel:
+                raise AssertionError(f"no such channel: {channel}")
+
+    def _on_response(self, correlation: int, body: bytes | None) -> None:
+        waiting = self.transport.take_call(correlation)
+        if waiting is not None:
+            return self._control.on_reply(waiting, body)
+        if self._presence.on_response(correlation, body):
+            return None
+        if not self.sql.on_response(correlation, body):
+            self.gateway.on_response(correlation, body, self.now_ns)
+        return None
+
+    def take_ready(self, now_ns: int) -> Ready:
+        """End the turn. The new entries of all groups go to their backups, and into one append of the local log."""
+        self.now_ns = now_ns
+        self.gateway.send(now_ns)
+        self.requests.operations = 0
+        entries: list[EntryRow | Truncation] = []
+        rows: list[ReplicaRow] = []
+        appending: list[Replica] = []
+        role_changes: list[str] = []
+        for replica in self.replicas.take_dirty():
+            added, row = replica.log.take_rows()
+            if added or row is not None:
+                appending.append(replica)
+                self._effects += self.transport.announce_truncations(added)
+                entries += added
+                rows += [row] if row is not None else []
+            if (trim := replica.end_turn()) is not None:
+                self._effects.append(trim)
+            self.transport.replicate(replica.id, replica.log.take_messages())
+            self._subscriptions.update(replica)
+            role_changes += self._role_change(replica)
+            self._transactions.watch(replica)
+        self.replicas.end_turn()
+        self._subscriptions.end_turn()
+        self._hand_overs.end_turn()
+
+        append = None
+        is_new_map = self.map is not self._logged_map
+        if entries or rows or self._after_append or is_new_map:
+            map = document_change(self._logged_map, self.map) if is_new_map else None
+            append = Append(self._next_ticket(), entries, rows, map, self._deleted, self._set_aside)
+            self._appended.append((append.ticket, appending, self._after_append))
+            self._logged_map = self.map
+            self._deleted, self._set_aside, self._after_append = [], [], []
+
+        self._effects += self.requests.take_replies()
+        self._effects += self.transport.take_messages()
+        if role_changes:
+            self._effects += notes_of(role_changes)
+        effects, self._effects = self._effects, []
+        return Ready(effects, append)
+
+    def _on_durable(self, ticket: int) -> None:
+        """Report an fsync to the replicas whose rows it covers. A backup acknowledges; a primary may commit."""
+        while self._appended and self._appended[0][0] <= ticket:
+            _, appending, callbacks = self._appended.popleft()
+            for replica in appending:
+                self.replicas.run_deferred_of(replica.id)
+                if replica.log.on_durable():
+                    self.replicas.mark_dirty(replica.id)
+            for callback in callbacks:
+                callback()
+
+    def on_deadline(self, now_ns: int) -> None:
+        self.now_ns = now_ns
+        for component in self._components:
+            component.on_deadline(now_ns)
+
+    def next_deadline_ns(self) -> int:
+        return min([component.next_deadline_ns() for component in self._components])
+
+    def run_deferred(self, now_ns: int) -> bool:
+        self.now_ns = now_ns
+        self.replicas.run_deferred()
+        return bool(self._effects) or bool(self.requests.replies)
+
+    @property
+    def has_deferred(self) -> bool:
+        return bool(self.replicas.deferred)
+
+    @property
+    def is_full(self) -> bool:
+        return self.requests.operations >= self.knobs.turn_operations_max
+
+    def _role_change(self, replica: Replica) -> list[str]:
+        """Return a log line if the replica has become primary or backup of a new epoch."""
+        log, epoch = replica.log, replica.log.promised[0]
+        is_stable = log.status is Status.ACTIVE or log.status is Status.FOLLOWING
+        if not is_stable or self._logged_roles.get(replica.id) == (log.status, epoch):
+            return []
+        self._logged_roles[replica.id] = (log.status, epoch)
+        if log.is_active:
+            return [f"this node is the primary of group {replica.id} in epoch {epoch}"]
+        return [f"this node follows {log.primary} in group {replica.id}, epoch {epoch}"]
+
+    def _stall(self, log: str | None = None, state: str | None = None) -> None:
+        """Record why the log or the state cannot write. An empty reason ends the stall; None changes nothing."""
+        before = self.trouble
+        self.log_stalled = self.log_stalled if log is None else log
+        self.flush_stalled = self.flush_stalled if state is None else state
+        if bool(before) != bool(self.trouble):
+            self.warn(f"this node {self.trouble or 'can write again'}")
+            self.beat()
+
+    # ---- requests to any node: bkv.<verb> ----
+
+    def _on_verb(self, message: Received) -> None:
+        if self.gateway.is_full and message.name in ROUTED:
+            refusal = self.requests.refuse_overloaded(message)  # before the cost of decoding
+            self._effects += [refusal] if refusal else []
+            return None
+        self.requests.operations += VERB_OPERATIONS
+        verb = message.name
+        reply_to = ReplyTo(message.reply, codec_of(message.body), verb, self.now_ns)
+        reply = partial(self.requests.send, reply_to)
+        trace = context_in(message.headers) if message.headers else ""
+        if trace:
+            reply_to.span = self.tracer.begin(
+                f"gateway {verb}", [trace], {"db.operation.name": verb}
+            )
+            trace = reply_to.span.context
+        try:
+            reply_to.codec, fields = decode_body(message.body)
+            scope = Scope.parse(message.scope) if message.scope else None
+            if scope is not None:
+                scope.set_keyspace(fields)
+            request = parse_request(verb, fields, self.sizes)
+            if scope is not None:
+                scope.check_request(request, self.map)
+        except BusKVError as error:
+            return reply(error)
+        if isinstance(request, InfoRequest):
+            return self._describe_cluster(request, scope, reply)
+        if isinstance(request, SliceRequest):
+            return self._slices.fetch(request, reply_to.codec, reply)
+        if isinstance(request, ChangesRequest):
+            return self._watches.start(request, reply_to)
+        if isinstance(request, SqlRequest):
+            return self.sql.start(request, reply_to.codec, reply, trace)
+        if isinstance(request, DataRequest) and request.piece is not None:
+            whole = self._uploads.take(request, reply, scope.keyspace if scope else "")
+            if whole is None:
+                return None
+            request = whole
+        return self.gateway.start(request, self.now_ns, reply, trace)
+
+    def _describe_cluster(self, request: InfoRequest, scope: Scope | None, reply: Reply) -> None:
+        def on_map(map: dict[str, Any] | BusKVError) -> None:
+            reply(scope.filter_map(map) if scope and isinstance(map, dict) else map)
+
+        if request.verb == "health":
+            return self.check_health(self.now_ns, reply)
+        if request.verb == "samples":
+            return reply(views.samples(self, request.since_s))
+        if request.verb == "stats":
+            stats = views.stats(self, self.suspicions.shown())
+            return reply(scope.filter_stats(stats, self.map) if scope else stats)
+        return on_map(self.map.public()) if request.cached else self._map_reader.read(on_map)
+
+    def check_health(self, now_ns: int, reply: Reply) -> None:
+        """Reply to `health` when both the map's store and the other nodes have been checked."""
+        self.now_ns = now_ns
+        if self._presence.is_full:
+            return reply(Overloaded("too many health requests in progress; send it again"))
+        found: dict[str, Any] = {}
+
+        def take(name: str, value: Any) -> None:
+            found[name] = value
+            if len(found) == 2:
+                silent = self.gateway.peers.silent_groups
+                reply(views.health(self, silent, found["store"], found["nodes"]))
+
+        self._map_reader.check(partial(take, "store"))
+        return self._presence.call_roll(partial(take, "nodes"))
+
+    # ---- the shard map ----
+
+    def why_foreign(self, stored: ShardMap) -> str:
+        """Return the message with which the node exits if the stored map is that of another cluster (R12), or ""."""
+        if not are_different_clusters(self.map.cluster, stored.cluster):
+            return ""
+        return (
+            f"the data directory belongs to another cluster (its id is {self.map.cluster}, the stored "
+            f"map has {stored.cluster}): check --root, or move the directory away and start the node "
+            "with an empty one. If the stored map is the wrong one, stop all coordinators and the new "
+            f"nodes, delete the JetStream bucket {self.config.subjects.bucket}, and start the old "
+            "nodes before the coordinators (nodes/TROUBLE.md)"
+        )
+
+    def _on_stored(self, stored: Stored) -> None:
+        try:
+            map = stored_map(stored.document, self.map)
+        except UnusableFormat as error:
+            self.add_effect(Halt(1, str(error)))
+            return
+        if refusal := self.why_foreign(map):
+            self.add_effect(Halt(1, refusal))
+            return
+        self._adopt(map)
+        self._presence.on_stored(map)
+        self.membership.on_stored(map)
+        self._hand_overs.on_stored(map)
+        self._map_reader.on_answer(stored.correlation, stored.failure, map.map_version)
+
+    def _on_delta(self, message: Received) -> None:
+        try:
+            change = decode_change(message.body)
+        except MalformedRequest as error:
+            return self.drop("map", error)
+        is_foreign = are_different_clusters(self.map.cluster, change["cluster"])
+        map = None if is_foreign else apply_delta(self.map, change)
+        if map is None or not can_use(FORMATS, map.format):
+            self.fetch_map()  # any client can publish a change, so only the store can halt the node
+        else:
+            self._adopt(map)
+        return None
+
+    def _adopt(self, map: ShardMap) -> None:
+        if map.map_version <= self.map.map_version or self.map.cluster not in ("", map.cluster):
+            return
+        interval_ns = self._presence.interval_ns
+        old, self.map = self.map, map
+        self.returned.clear()  # a coordinator is active, so the map will show them
+        if interval_ns != self._presence.interval_ns:
+            self.beat()
+        if self.is_running:
+            is_same = old.nodes.keys() == map.nodes.keys()  # else R4 may change for every group
+            groups = changed_records(old.groups, map.groups) if is_same else map.groups
+            self.takeover.take_roles(groups.values())
+            self._presence.on_map(map)
+            self.membership.on_map(map)
+            self._hand_overs.on_map(old, map)
+        self._resize()
+        self.gateway.on_map(map, self.now_ns)
+        self._transactions.on_map(map)
+        self.sql.on_map(old, map)
+        self._watches.on_map(old, map)
+        before, own = old.nodes.get(self.config.id), self.map.nodes.get(self.config.id)
+        if own is not None and own.clock_ahead_ms != (before.clock_ahead_ms if before else 0):
+            self.warn(f"this node {views.clock_trouble(own) or 'has the correct time again'}")
+
+    # ---- heartbeats ----
+
+    def _on_heartbeat(self, message: Received) -> None:
+        try:
+            beat = decode_heartbeat(message.body)
+        except MalformedRequest as error:
+            return self.drop("heartbeat", error)
+        if self.ignores(beat):
+            return None
+        self.loads.on_heartbeat(beat, self.map, self.now_ns)
+        if beat.node != self.config.id:
+            before = self.peers.pop(beat.node, None)
+            self.peers[beat.node] = beat
+            known = self.map.nodes.get(beat.node)
+            if known is not None and known.state is NodeState.DOWN and not beat.leaving:
+                self.returned.add(beat.node)
+            if before is None or before.max_payload != beat.max_payload:
+                self._resize()
+            if len(self.peers) > 2 * len(self.map.nodes) + STRANGERS_MAX:
+                del self.peers[next(iter(self.peers))]  # the oldest heartbeat
+            self.gateway.on_heartbeat(beat)
+            self.suspicions.on_heartbeat(beat)
+        elif beat.run > self.config.run:
+            self._presence.say_hello()  # a newer process with this id, or a forged heartbeat
+        if beat.map_version > self.map.map_version:
+            self.fetch_map()
+
+    # ---- max_payload ----
+
+    def set_max_payload(self, limit_bytes: int) -> None:
+        """Adopt the limit of this node's connection, and tell the other nodes."""
+        if limit_bytes != self.payload.own_bytes:
+            self.payload.own_bytes = limit_bytes
+            self._resize()
+            self.beat()
+
+    def _on_coordinator(self, message: Received) -> None:
+        try:
+            self.payload.on_coordinator(decode_coordinator_beat(message.body), self.now_ns)
+        except MalformedRequest as error:
+            self.drop("coordinator", error)
+
+    def _resize(self) -> None:
+        limit_bytes = self.payload.smallest_bytes(self.peers, self.map)
+        if limit_bytes != self.sizes.max_payload:
+            self.warn(f"the smallest max_payload of the nodes is now {limit_bytes} bytes")
+            self.sizes = self.gateway.sizes = Sizes(limit_bytes)
+            for replica in self.replicas.values():
+                replica.resize(self.sizes)
+
+    # ---- start and shutdown ----
+
+    def restore_map(self, document: dict[str, Any]) -> None:
+        """Adopt the map that the log has stored."""
+        self.map = self._logged_map = self.gateway.map = from_document(document)
+
+    def start(self, now_ns: int) -> None:
+        """Check that no other process has this node's id. `_run` follows."""
+        self.now_ns = now_ns
+        self._presence.start()
+
+    def _run(self) -> None:
+        self.is_running = True
+        id, subjects = self.config.id, self.config.subjects
+        self._effects += [Subscribe("verb", s, True) for s in subjects.verb_patterns(id, VERBS)]
+        self._effects += [Subscribe("requests", s, True) for s in subjects.request_patterns(id)]
+        for group in self.replicas:
+            self.replicas.use(group)  # the end of the turn subscribes it
+        self.takeover.take_roles(self.map.groups.values())
+        self.fetch_map()
+        self.beat()
+        self.suspicions.start()
+
+    def leave(self, now_ns: int) -> None:
+        """Step down and announce the shutdown. The next primaries decide the fate of uncommitted entries."""
+        self.now_ns = now_ns
+        for group in self.replicas:
+            self.replicas.use(group).log.step_down("the node is shutting down")
+        self._watches.leave()
+        if self.is_running:
+            self._presence.leave()
+
+    def reconnected(self, now_ns: int) -> None:
+        """Read the map and send a heartbeat, after the connection to NATS was lost."""
+        self.now_ns = now_ns
+        if self.is_running:
+            self._map_reader.fetch_now()
+            self.beat()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a client is waiting for a reply."""
+        return any(component.is_busy for component in self._components)

@@ -1,0 +1,507 @@
+"""A node's replica of one group: a replicated log, and the key-value store that the log feeds.
+
+`Replica.submit` checks role, epoch and load. The store evaluates the request. The log holds the reply back until the
+request's consistency level is met.
+
+A turn has three phases:
+
+1. Events. Requests append to the log. Acknowledgements commit entries and release replies.
+2. `end_turn`. The node collects the messages and disk writes, and the driver sends them.
+3. `run_deferred`. The replica applies committed entries, and reads for the read-index round that has just left.
+
+So a reply can leave before its write is applied. No request sees that: `Replicas.use` and `Replica.submit` complete
+phase 3 first.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.timers import NEVER_NS
+from bus_kv.errors import (
+    BusKVError,
+    NotPrimary,
+    OutcomeUnknown,
+    Overloaded,
+    StaleEpoch,
+    from_body,
+)
+from bus_kv.knobs import MILLISECOND_NS, TAIL_BYTES_MAX, Knobs
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Batch, BatchReply, Sizes
+from bus_kv.protocol.logged import applied_count
+from bus_kv.protocol.ranges import NO_KEYSPACE, Ranges
+from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest, ShardRequest
+from nodes.kv.changes import Changes
+from nodes.kv.expiry import Expiry
+from nodes.kv.locks import held_by_another
+from nodes.kv.ownership import outside
+from nodes.kv.request import Request, mark_quorum_only, mark_unconfirmed
+from nodes.kv.scan import Scans
+from nodes.kv.shard_sizes import ShardSizes
+from nodes.kv.store import Recovered, Store
+from nodes.replication.log import ReplicatedLog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.core.disk import Trim
+    from bus_kv.protocol.messages import RangesChange
+    from bus_kv.protocol.shard_map import Group, Member
+    from nodes.replication.local_log import Environment
+
+FETCH_TRIES = 4
+"""Another replica counts as fetching until it has been silent for this many retry intervals."""
+
+
+class Replica:
+    def __init__(
+        self, group: Group, own: Member, knobs: Knobs, sizes: Sizes, recovered: Recovered,
+        environment: Environment,
+    ) -> None:  # fmt: skip
+        self.id, self._own, self._knobs = group.id, own, knobs
+        # Members flush at different times, so that a majority is always free to acknowledge.
+        nodes = [member.node for member in (*group.members, *group.learners)]
+        flush_phase = nodes.index(own.node) / len(nodes) if own.node in nodes else 0.0
+        self.store = Store(
+            group.id, recovered, knobs, sizes, environment.query_disk, environment.clock,
+            flush_phase, environment.trace,
+        )  # fmt: skip
+        self.log = ReplicatedLog(
+            group, own, recovered.mark, self.store, knobs, sizes.entry, environment
+        )
+        self.store.log = self.log
+        self._scans = Scans(self.store, environment.clock)
+        self.changes = Changes(self.store)
+        self._expiry = Expiry(self.store)
+        self.shard_sizes = ShardSizes(self.store, environment.clock)
+        self.copied = 0.0
+        """The fraction of a snapshot that has arrived."""
+        self._fetched_until_ns = 0
+        self._to_defer: list[Callable[[], None]] = []
+        """Work that has to wait until this turn's messages are sent. `end_turn` moves it to `_deferred`."""
+        self._deferred: list[Callable[[], None]] = []
+        """Work that `run_deferred` may do now."""
+        self._delete_steps: list[Callable[[], None]] = []
+        """Steps of delete_prefix for the next turn. They append to the log, so they cannot be deferred work."""
+
+    def resize(self, sizes: Sizes) -> None:
+        """Adopt new limits. Lookups do not shrink, because a hold may need the values that it was accepted with."""
+        self.store.sizes, self.log.entry_bytes_max = sizes, sizes.entry
+        loader = self.store.loader
+        loader.values_bytes_max = max(loader.values_bytes_max, sizes.entry)
+
+    # ---- batches ----
+
+    def submit(self, request: Request) -> None:
+        """Execute a validated request. It gets its reply by its deadline."""
+        self.run_deferred()  # a reply's callback may submit before committed entries are applied
+        refusal = self.not_serving(request.epoch) or (None if request.is_read else self._overload())
+        if refusal is not None:
+            request.respond(refusal)
+        elif request.query is not None:
+            self._query(request, request.query)
+        elif not request.is_read:
+            self.store.execute(request, partial(self._on_written, request))
+        elif round := self.log.request_round(request.batch.consistency):
+            # Send the read-index round first, and read while the members confirm it.
+            on_read = partial(self._on_read, request, round)
+            self._to_defer.append(partial(self.store.execute, request, on_read))
+        else:
+            self.store.execute(request, partial(self._on_read, request, 0))
+
+    def _on_written(self, request: Request, reply: BatchReply, is_appended: bool) -> None:
+        """Queue the reply to a write until the log is as durable as the request asks (R3, R4)."""
+        log, level = self.log, request.batch.consistency
+        if level == "all":
+            request.reply_at_quorum = reply
+            members, needed = len(log.group.members), log.members_for_all
+            if members < needed:
+                level = "quorum"
+                mark_quorum_only(reply, f"ALL requires {needed} members; the group has {members}")
+        if level == "one" and applied_count(reply.outcomes) < len(reply.outcomes):
+            # A refusal reveals data, which has to be committed first (R5).
+            silent = log.progress.silent_members(log.now_ns) if log.progress else []
+            if silent and not request.batch.atomic:
+                mark_unconfirmed(reply, silent)  # other callers' writes in the batch go on
+            else:
+                level = "quorum"
+        if is_appended:
+            # The commit of a new entry confirms the epoch, so no read-index round is needed.
+            log.reply_when_durable(level, request.deadline_ns, request.respond, reply)
+        else:
+            log.reply_when_confirmed(
+                level, request.deadline_ns, request.respond, reply, log.last[1], is_read=False
+            )
+
+    def _on_read(self, request: Request, round: int, reply: BatchReply, _: bool) -> None:
+        """Queue the reply to gets until the members have confirmed the epoch (R5). ONE does not wait."""
+        log, level = self.log, request.batch.consistency
+        if level == "one":
+            known_ns = min(log.fresh_ns, self.store.locks.complete_ns(request.batch))
+            reply.read = (log.tail.base[0], log.applied_seq, log.ms_since(known_ns))
+        log.reply_when_confirmed(
+            level, request.deadline_ns, request.respond, reply, log.applied_seq, round=round
+        )
+
+    # ---- refusals ----
+
+    @property
+    def serves_at_one(self) -> bool:
+        """Whether this is the primary, or a member with complete data. Learners and former members do not serve."""
+        if not self.log.has_followed:
+            return self.log.is_active
+        return self.log.is_whole and self._own in self.log.group.members
+
+    def not_serving(self, epoch: int | None) -> BusKVError | None:
+        """Return the reason why this replica cannot serve a request for `epoch`. None stands for a get at ONE."""
+        log = self.log
+        if epoch is None and log.has_followed:
+            return None
+        if epoch is not None and not self.is_refusal_definite(epoch):
+            return OutcomeUnknown(
+                f"another node may serve epoch {epoch} of group {self.id}; read the map"
+            )
+        if not log.is_active:
+            return NotPrimary(f"node {log.node} does not serve group {self.id}; read the map")
+        if epoch is not None and epoch != log.group.epoch:
+            return StaleEpoch(f"group {self.id} is at epoch {log.group.epoch}; read the map")
+        return None
+
+    def is_refusal_definite(self, epoch: int) -> bool:
+        """Return whether no other replica can execute a request for `epoch` that this one refuses.
+
+        During a takeover the old and the new primary both subscribe to a shard's subject, so both may get a request.
+        The refusal is definite if the request names this replica's own epoch, or an epoch that is over. An earlier
+        epoch is over only once this replica is ACTIVE: if its takeover fails, the old primary's log may be chosen.
+        """
+        is_over = epoch < self.log.opened_epoch and self.log.is_active
+        return is_over or epoch == self.log.opened_epoch
+
+    def _overload(self) -> BusKVError | None:
+        log, knobs = self.log, self._knobs
+        if (
+            log.last[1] - log.applied_seq > knobs.tail_operations_max
+            or log.tail.bytes > TAIL_BYTES_MAX
+            or log.waiting_count > knobs.calls_max
+        ):
+            if silent := log.progress and log.progress.silent_members(log.now_ns):
+                names = ", ".join(silent)
+                return Overloaded(
+                    f"group {self.id} holds too many uncommitted writes: start {names}"
+                )
+            return Overloaded(f"group {self.id} has too many writes in progress; send it again")
+        return self.store.overload()
+
+    # ---- the turn ----
+
+    def end_turn(self) -> Trim | None:
+        """Start this turn's disk reads and a flush that is due. Return how far the log may be trimmed."""
+        log = self.log
+        self.release_deferred()
+        self.store.end_turn(log.is_active)
+        log.discarded.report_if_due()
+        return self.store.flusher.trim(log.lowest_match, log.now_ns < self._fetched_until_ns)
+
+    def release_deferred(self) -> None:
+        """Release the work that waited for this turn's messages."""
+        self._deferred += self._to_defer
+        self._to_defer = []
+
+    @property
+    def has_deferred(self) -> bool:
+        return bool(self._deferred) or not self.log.is_applied
+
+    def run_deferred(self) -> None:
+        """Apply committed entries and run the deferred work. This precedes every use of the replica."""
+        self.log.apply_committed()
+        if self._deferred:
+            deferred, self._deferred = self._deferred, []
+            for work in deferred:
+                work()
+
+    def note_fetch(self) -> None:
+        """Keep the log for a while, because another replica is fetching it or a snapshot."""
+        timeout_ns = FETCH_TRIES * self._knobs.snapshot_retry_ms * MILLISECOND_NS
+        self._fetched_until_ns = self.log.now_ns + timeout_ns
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a reply waits for the log, for other replicas or for the disk."""
+        has_work = bool(self._to_defer or self._deferred or self._delete_steps)
+        return self.log.waiting_count > 0 or self.store.is_waiting or has_work
+
+    def next_deadline_ns(self) -> int:
+        if self._to_defer or self._delete_steps:
+            return self.log.now_ns
+        expiry_ns = self._expiry.next_ns() if self.log.is_active else NEVER_NS
+        return min(self.log.next_deadline_ns(), self.store.next_deadline_ns(), expiry_ns)
+
+    def on_deadline(self, now_ns: int) -> None:
+        self.log.on_deadline(now_ns)
+        self.store.on_deadline(now_ns)
+        steps, self._delete_steps = self._delete_steps, []
+        for step in steps:
+            step()
+        if self.log.is_active:
+            self._expiry.expire()
+
+    # ---- queries: scan, history, receipt ----
+
+    def _query(self, request: Request, query: ShardRequest) -> None:
+        log, store, level = self.log, self.store, query.consistency or "quorum"
+        if isinstance(query, ReceiptRequest):
+            if log.waiting_count > self._knobs.calls_max:
+                return request.respond(Overloaded(f"group {self.id} has too many requests"))
+            store.operations += 1
+            on_confirmed = partial(self._reply_to_receipt, request, query.version)
+            return log.reply_when_confirmed(
+                level, request.deadline_ns, on_confirmed, None, log.applied_seq
+            )
+        on_page = partial(self._on_page, request, level, store.ranges.losses)
+        if isinstance(query, HistoryRequest):
+            if not store.ranges.served.has(query.key):
+                return request.respond(outside(self.id))
+            return self._scans.history(query, on_page)
+        assert query.end is not None, "a range of tokens has an end"
+        wanted = Ranges.of([(query.start, query.end)])
+        if query.erase is not None:  # delete_prefix covers whatever the group has of the range
+            wanted &= store.ranges.committed
+        if not all(store.ranges.served.covers(*pair) for pair in wanted.pairs):
+            return request.respond(outside(self.id))
+        if level != "one" and store.locks.committed.has_writes_in(query.start, query.end):
+            return request.respond(held_by_another())
+        if query.erase is not None:
+            return self._find_keys(request, query, wanted.pairs)
+        return self._scans.scan(query, on_page, request.deadline_ns)
+
+    def _on_page(
+        self, request: Request, level: str, losses: int, page: dict[str, Any] | BusKVError
+    ) -> None:
+        """Queue a page until the members have confirmed the epoch (R5). `losses` is the count from before the read."""
+        log, refusal = self.log, self.not_serving(request.epoch)
+        if refusal is None and losses != self.store.ranges.losses:
+            refusal = self.store.unavailable("a shard was moved or deleted")
+        if refusal is not None or isinstance(page, BusKVError):
+            return request.respond(refusal or page)
+        request.read_at = (*log.tail.base, self.store.ranges.committed_version)
+        # The long deadline of a page is for the disk. The members get the usual time.
+        timeout_ns = self._knobs.answer_within_ms * MILLISECOND_NS * 4 // 5
+        deadline_ns = min(request.deadline_ns, log.now_ns + timeout_ns)
+        log.reply_when_confirmed(level, deadline_ns, request.respond, page, log.applied_seq)
+
+    def _reply_to_receipt(
+        self, request: Request, version: tuple[int, int], failure: BusKVError | None
+    ) -> None:
+        """Report the state of a write. It is read after the epoch is confirmed, so it contradicts no earlier reply."""
+        if failure is not None:
+            return request.respond(failure)
+        log, (epoch, seq) = self.log, version
+        inherited = next((past for past in self.store.inherited if past.epoch == epoch), None)
+        if any(opened == epoch for opened, _ in log.lineage):
+            state = log.write_status(version)
+        elif inherited is not None and inherited.first < seq < inherited.end:
+            state = "all" if inherited.gained_seq <= log.fully_replicated_seq else "quorum"
+        else:
+            state = "rolled_back" if inherited is not None and inherited.is_over else "unknown"
+        request.respond({"state": state})
+
+    # ---- delete_prefix: find a page of keys, then delete them in one batch ----
+
+    def _find_keys(
+        self, request: Request, query: ScanRequest, ranges: list[tuple[bytes, bytes]]
+    ) -> None:
+        on_page = partial(self._delete_keys, request, query, ranges[1:])
+        if not ranges:
+            return on_page({"items": [], "next": None})
+        start, end = ranges[0]
+        self._scans.scan(replace(query, start=start, end=end), on_page, request.deadline_ns)
+
+    def _delete_keys(
+        self, request: Request, query: ScanRequest, rest: list[tuple[bytes, bytes]],
+        page: dict[str, Any] | BusKVError,
+    ) -> None:  # fmt: skip
+        """Delete the keys of `page`. If it has none, continue with the ranges in `rest`."""
+        if isinstance(page, BusKVError):
+            return request.respond(page)
+        if rest and not page["items"] and page["next"] is None:
+            # One range per turn: there may be thousands of empty ones.
+            return self._delete_steps.append(partial(self._find_keys, request, query, rest))
+        batch = delete_prefix_batch(query, {**page, "next": rest[0][0]} if rest else page)
+        batch.traces = [(0, len(batch), request.trace)] if request.trace else []
+        may_be_gained = len(batch) > 1 and bool(self.store.inherited)
+
+        def on_deleted(_: Request, reply: BatchReply | BusKVError) -> None:
+            request.respond(delete_prefix_result(query, reply, may_be_gained))
+
+        deletion = Request(batch, batch.encode(), request.epoch, request.deadline_ns, on_deleted)
+        deletion.trace, deletion.last_hand_over = request.trace, request.last_hand_over
+        self.submit(deletion)
+
+    # ---- ranges ----
+
+    def change_ranges(
+        self, change: RangesChange, on_done: Callable[[BusKVError | None], None]
+    ) -> None:
+        """Append a change of ranges, as the active primary, and call `when_changed`."""
+        self.store.change_ranges(change)
+        self.when_changed(on_done)
+
+    def when_changed(self, on_done: Callable[[BusKVError | None], None]) -> None:
+        """Call `on_done` once all changes of ranges in the log are committed, and flushed where they need a flush."""
+
+        def on_committed(failure: BusKVError | None) -> None:
+            if failure is not None:
+                return on_done(failure)
+            if self.log.progress is not None:
+                self.log.progress.request_keepalive()  # backups flush when they learn of the commit
+            self._to_defer.append(on_applied)
+
+        def on_applied() -> None:
+            ranges = self.store.ranges
+            if ranges.stale & (ranges.committed | ranges.handed.ranges):
+                return self.store.flusher.barrier(partial(on_done, None))
+            on_done(None)
+
+        deadline_ns = self.log.now_ns + self._knobs.answer_within_ms * MILLISECOND_NS
+        self.log.reply_when_confirmed("quorum", deadline_ns, on_committed, None, self.log.last[1])
+
+
+def delete_prefix_batch(query: ScanRequest, page: dict[str, Any]) -> Batch:
+    """Return the batch that deletes the keys of a page, under the request's id.
+
+    It begins with a marker that names the prefix. A repeated request finds other keys, so the group recognizes it by
+    the marker and returns the first result (R6). A second marker at the end records that more keys remain.
+    """
+    assert query.erase is not None
+    client, number = query.erase
+    prefix, _ = query.keys or (b"", None)
+    marker = (b.DELETE_PREFIX, NO_KEYSPACE + query.start + prefix)
+    operations = [marker, *[(b.DELETE, item["key"]) for item in page["items"]]]
+    if page["next"] is not None:
+        operations.append(marker)
+    kinds, keys = zip(*operations, strict=True)
+    return Batch(
+        bytes(kinds), [*keys], client=client, numbers=[number] * len(keys),
+        indexes=[*range(len(keys))], consistency=query.consistency or "quorum", atomic=True,
+    )  # fmt: skip
+
+
+def delete_prefix_result(
+    query: ScanRequest, reply: BatchReply | BusKVError, may_be_gained: bool
+) -> dict[str, Any] | BusKVError:
+    """Return the number of deleted keys, the last version, and where to continue.
+
+    `may_be_gained` means that the scan found keys that a hand-over may have brought. If the first execution found none,
+    they are reported as `skipped` and stay, because this may be a late duplicate of the request.
+    """
+    if isinstance(reply, BusKVError):
+        return reply
+    if reply.failures:
+        return from_body(next(iter(reply.failures.values())))
+    versions = [version for version in reply.versions() if version is not None]
+    # A batch with keys ends the request, even if they were all deleted meanwhile. Otherwise two groups would have
+    # such a batch, and after a hand-over a repeat could not tell which of them had ended it.
+    has_keys, deleted = len(reply.outcomes) > 1, reply.outcomes.count(b.DELETED)
+    has_more = has_keys and (reply.outcomes[-1] == b.MISSING or not deleted)
+    return {
+        "deleted": deleted,
+        "version": [*versions[-1]] if versions else None,
+        "next": query.start if has_more else None,
+        **({"skipped": True} if may_be_gained and len(reply.outcomes) == 1 else {}),
+    }
+
+
+class Replicas(dict[str, Replica]):
+    """The replicas of a node, by group.
+
+    A plain look-up is for reading a replica's status. Code that changes a replica or reads its data calls `use`. The
+    end of a turn processes only the replicas that were used, so an idle group costs one check per turn.
+    """
+
+    def __init__(self) -> None:
+        self._dirty: dict[str, None] = {}
+        """The groups that the end of this turn processes."""
+        self.deferred: dict[str, None] = {}
+        """The groups with work deferred from the last turn."""
+        self._deadlines_ns: dict[str, int] = {}
+        """Cache of `Replica.next_deadline_ns`."""
+
+    def put(self, replica: Replica) -> None:
+        self[replica.id] = replica
+        self._share_limits()
+        self.use(replica.id)
+
+    def remove(self, group: str) -> None:
+        for groups in (self, self._dirty, self.deferred, self._deadlines_ns):
+            groups.pop(group, None)
+        self._share_limits()
+
+    def _share_limits(self) -> None:
+        for replica in self.values():
+            replica.store.share_with(len(self))
+
+    def use(self, group: str) -> Replica:
+        """Apply the replica's committed entries, run its deferred work, mark it dirty and return it."""
+        replica = self[group]
+        self.mark_dirty(group)
+        self.deferred.pop(group, None)
+        replica.run_deferred()
+        return replica
+
+    def try_use(self, group: str) -> Replica | None:
+        """Call `use` if this node has a replica of the group."""
+        return self.use(group) if group in self else None
+
+    def use_primary(self, group: str) -> Replica | None:
+        """Call `try_use`, and return the replica only if it is the active primary."""
+        replica = self.try_use(group)
+        return replica if replica is not None and replica.log.is_active else None
+
+    def run_deferred_of(self, group: str) -> None:
+        """Bring a replica up to date before an acknowledgement.
+
+        Unlike `use`, this leaves an up-to-date replica clean, because most acknowledgements only change a number. The
+        caller calls `mark_dirty` if the acknowledgement has further effects.
+        """
+        if group in self.deferred:
+            self.use(group)
+
+    def mark_dirty(self, group: str) -> None:
+        self._dirty[group] = None
+        self._deadlines_ns.pop(group, None)
+
+    # ---- the turn ----
+
+    def take_dirty(self) -> list[Replica]:
+        """Return the replicas that the end of this turn has to process."""
+        for group in [*self.deferred]:
+            self.use(group)
+        dirty, self._dirty = self._dirty, {}
+        for group in dirty:
+            self._deadlines_ns.pop(group, None)
+        return [self[group] for group in dirty]
+
+    def end_turn(self) -> None:
+        self.deferred = {group: None for group, replica in self.items() if replica.has_deferred}
+
+    def run_deferred(self) -> None:
+        for group in [*self.deferred]:
+            self.use(group).store.loader.start_lookup()  # the next turn may be far away
+
+    @property
+    def is_busy(self) -> bool:
+        return any(replica.is_waiting for replica in self.values())
+
+    def next_deadline_ns(self) -> int:
+        for group, replica in self.items():
+            if group not in self._deadlines_ns:
+                self._deadlines_ns[group] = replica.next_deadline_ns()
+        return min(self._deadlines_ns.values(), default=NEVER_NS)
+
+    def on_deadline(self, now_ns: int) -> None:
+        self.next_deadline_ns()
+        for group in [group for group in self if self._deadlines_ns[group] <= now_ns]:
+            self.use(group).on_deadline(now_ns)

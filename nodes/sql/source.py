@@ -1,0 +1,159 @@
+"""A primary's part in an SQL query: it begins a read transaction on its state, and serves scans from it.
+
+The transaction has every write that was acknowledged before the request (Q1). Once it has begun, it depends neither
+on this node's roles nor on the map. The state bounds and expires the transactions (storage/state/read_transactions.py).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.disk import BeginRead, EndRead, ReadChunk
+from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
+from bus_kv.protocol.sql import check_bounds
+from nodes.context import TimedComponent
+from nodes.replication.local_log import refusal
+
+if TYPE_CHECKING:
+    from bus_kv.core.machine import Span
+    from bus_kv.errors import BusKVError
+    from nodes.context import Context
+    from nodes.replica import Replica
+    from nodes.replication.local_log import Reply
+
+BEGINNING_MAX = 256
+POLL_NS = 5 * MILLISECOND_NS
+"""Interval at which the primary checks whether the holds that a query waits for are settled."""
+CHUNK_BYTES = 256 << 10
+"""Size of a chunk on the bus. It is small because replication shares the connection."""
+LOCAL_CHUNK_BYTES = 2 << 20
+GRACE_MS = 1000
+"""How long a read transaction may outlive the timeout of a query."""
+
+
+@dataclass(slots=True)
+class _Beginning:
+    """A read transaction that waits for its groups."""
+
+    request: dict[str, Any]
+    reply: Reply
+    span: Span | None
+    deadline_ns: int
+    unflushed: int
+    """The number of groups that are not ready."""
+    held: list[tuple[Replica, set[str]]] = field(default_factory=list)
+    """The groups that wait for transactions, with the attempts that held keys when the group was confirmed."""
+
+
+class SqlSource(TimedComponent):
+    def __init__(self, node: Context) -> None:
+        super().__init__(node)
+        self._beginning: dict[str, _Beginning] = {}
+
+    # ---- beginning: confirm the epoch, wait for holds, flush ----
+
+    def on_begin(self, request: dict[str, Any], reply: Reply) -> None:
+        node, id, groups = self._node, request["read"], request["groups"]
+        replicas = [replica for group in groups if (replica := node.replicas.use_primary(group))]
+        if len(replicas) < len(groups):
+            return reply(refusal("it is not the active primary"))
+        if node.flush_stalled:
+            return reply(refusal(f"it {node.trouble}"))
+        if id in self._beginning or len(self._beginning) >= BEGINNING_MAX:
+            return reply(refusal("too many queries wait for it"))
+        span = None
+        if "trace" in request:
+            attributes = {"db.operation.name": "sql", "bus_kv.group": groups}
+            span = node.tracer.begin("sql", [request["trace"]], attributes)
+        deadline_ns = node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
+        read = self._beginning[id] = _Beginning(request, reply, span, deadline_ns, len(replicas))
+        self._timers.start(id, deadline_ns)
+        for replica in replicas:  # make sure that no later epoch has begun (R5)
+            log, on_confirmed = replica.log, partial(self._on_confirmed, read, replica)
+            log.reply_when_confirmed("quorum", deadline_ns, on_confirmed, None, log.applied_seq)
+        return None
+
+    def _on_confirmed(self, read: _Beginning, replica: Replica, error: BusKVError | None) -> None:
+        if not self._is_waiting(read):
+            return None
+        if error is not None:
+            return self._refuse(read, error.message.partition(";")[0])
+        # A transaction is acknowledged before its participants apply it (T6).
+        start, end = read.request["settled"]
+        writers = replica.store.locks.committed.writers
+        attempts = {attempt for token, attempt in writers.items() if start <= token < end}
+        if not attempts:
+            return replica.store.flusher.barrier(partial(self._on_flushed, read))
+        read.held.append((replica, attempts))
+        return self._timers.start(read.request["read"], self._node.now_ns + POLL_NS)
+
+    def on_deadline(self, now_ns: int) -> None:
+        for id in self._timers.pop_due(now_ns):
+            read = self._beginning[id]
+            if now_ns >= read.deadline_ns:
+                cause = "an undecided transaction holds keys" if read.held else "its flush is slow"
+                self._refuse(read, cause)
+                continue
+            self._timers.start(id, now_ns + POLL_NS)
+            held, read.held = read.held, []
+            for replica, attempts in held:
+                self._node.replicas.try_use(replica.id)  # apply committed entries first
+                if attempts.isdisjoint(replica.store.locks.committed.writers.values()):
+                    replica.store.flusher.barrier(partial(self._on_flushed, read))
+                else:
+                    read.held.append((replica, attempts))
+
+    def _on_flushed(self, read: _Beginning) -> None:
+        read.unflushed -= 1
+        if read.unflushed or not self._is_waiting(read):
+            return
+        node, request = self._node, read.request
+        self._forget(request["read"])
+
+        def on_begun(rows: list[Any], failure: str | None) -> None:
+            if failure is not None:
+                return self._refuse(read, failure)
+            if read.span is not None:
+                node.tracer.end(read.span, "")
+            begun = {"ranges": rows[0], "map_version": node.map.map_version}
+            return read.reply({"type": "sql_begin", **begun})
+
+        lifetime_ms = min(request["lifetime_ms"], node.knobs.sql_timeout_ms) + GRACE_MS
+        node.query_disk(BeginRead(0, request["read"], request["groups"], lifetime_ms), on_begun)
+
+    def _is_waiting(self, read: _Beginning) -> bool:
+        return self._beginning.get(read.request["read"]) is read
+
+    def _refuse(self, read: _Beginning, reason: str) -> None:
+        if self._is_waiting(read):
+            self._forget(read.request["read"])
+        if read.span is not None:
+            self._node.tracer.end(read.span, "SHARD_UNAVAILABLE")
+        read.reply(refusal(reason))
+
+    def _forget(self, id: str) -> None:
+        self._timers.stop(id)
+        self._beginning.pop(id, None)
+
+    # ---- scans ----
+
+    def on_fetch(self, request: dict[str, Any], reply: Reply, is_remote: bool = True) -> None:
+        """Read the next chunk of a scan. Raises MalformedRequest."""
+        if request["begins"] is not None:
+            check_bounds(request["begins"])
+
+        def on_chunk(rows: list[Any], failure: str | None) -> None:
+            if failure is not None:
+                return reply(refusal(failure))
+            return reply({"type": "sql_fetch", "chunk": rows[0], "ends_piece": rows[1]})
+
+        bytes_max = min(CHUNK_BYTES, self._node.sizes.entry) if is_remote else LOCAL_CHUNK_BYTES
+        position = request["read"], request["scan"], request["number"]
+        read = ReadChunk(0, *position, bytes_max, request["begins"], is_remote)
+        self._node.query_disk(read, on_chunk)
+
+    def on_end(self, request: dict[str, Any], _reply: Reply) -> None:
+        self._forget(request["read"])
+        self._node.query_disk(EndRead(0, request["read"]), lambda _rows, _failure: None)

@@ -1,0 +1,283 @@
+"""Liveness of nodes: this node's heartbeats, and its suspicions that other nodes are down."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.machine import Halt, Publish
+from bus_kv.errors import MalformedRequest
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
+from bus_kv.protocol.codec import encode_cbor, encode_json
+from bus_kv.protocol.messages import (
+    HEARTBEAT_REQUEST,
+    REPLIES,
+    Heartbeat,
+    ReplicaReport,
+    decode,
+    decode_heartbeat,
+    decode_suspicion,
+)
+from bus_kv.protocol.shard_map import settings_of
+from nodes.context import TimedComponent
+from nodes.replication.local_log import Status
+from nodes.replication.log import KEEPALIVE_MISSES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from bus_kv.core.machine import Received
+    from bus_kv.protocol.messages import Suspicion
+    from bus_kv.protocol.shard_map import ShardMap
+    from nodes.context import Context
+    from nodes.replica import Replica
+
+    Beats = dict[str, Heartbeat]
+    """Node -> its heartbeat."""
+
+ROLL_CALL_TIMEOUT_NS = 500 * MILLISECOND_NS
+"""Only a hung node takes this long. For a dead one NATS reports "no responders" at once."""
+HEARTBEAT_PAUSE_NS_MIN = 20 * MILLISECOND_NS
+"""Changes of several groups within this time share one heartbeat."""
+COUNT_INTERVAL_NS = SECOND_NS
+"""Interval at which a primary checks whether its shard sizes need a recount."""
+SUSPICION_SHOWN_MS = 30_000
+NO_KEEPALIVE = "its backups get no keepalives"
+NO_ACKNOWLEDGEMENT = "its primaries get no acknowledgements"
+
+
+class Presence(TimedComponent):
+    def __init__(self, node: Context, on_unique: Callable[[], None]) -> None:
+        """`on_unique` is called after `start` if no other process claims this node's id."""
+        super().__init__(node)
+        self._on_unique = on_unique
+        self._sent_ns = 0
+        self._hello_correlation = 0
+        self._has_joined = False
+        """Whether a map has listed this node since the process started."""
+        self._roll_pending: dict[int, str] = {}
+        """Correlation -> node that has not replied to the roll call."""
+        self._roll_beats: Beats = {}
+        self._roll_callbacks: list[Callable[[Beats], None]] = []
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._roll_callbacks)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._roll_callbacks) >= self._node.knobs.calls_max
+
+    def on_deadline(self, now_ns: int) -> None:
+        for name in self._timers.pop_due(now_ns):
+            if name == "hello":
+                self._on_unique()
+            elif name == "roll":
+                self._end_roll()
+            elif name == "count":
+                self._count_shards()
+            else:
+                self.publish()
+                self._timers.start("heartbeat", now_ns + self.interval_ns)
+
+    def on_response(self, correlation: int, body: bytes | None) -> bool:
+        """Handle a reply to a hello or a roll call. Return False if it is neither."""
+        peer = self._roll_pending.pop(correlation, None)
+        if peer is None and correlation != self._hello_correlation:
+            return False
+        try:
+            if body is not None and peer is not None:
+                if not self._node.ignores(beat := decode_heartbeat(body)):
+                    self._roll_beats[peer] = beat
+            elif body is not None:
+                self._on_duplicate_process(decode(body, REPLIES))
+        except MalformedRequest as error:
+            self._node.drop("answer", error)
+        if peer is not None and not self._roll_pending:
+            self._end_roll()
+        return True
+
+    # ---- one process per node id ----
+
+    def start(self) -> None:
+        self.say_hello()
+        wait_ns = self._node.knobs.hello_wait_ms * MILLISECOND_NS
+        self._timers.start("hello", self._node.now_ns + wait_ns)
+
+    def say_hello(self) -> None:
+        """Check whether another process runs under this node's id."""
+        config = self._node.config
+        body = encode_cbor({"type": "hello", "run": config.run})
+        self._hello_correlation = self._node.request_node(config.id, body)
+
+    def _on_duplicate_process(self, reply: dict[str, Any]) -> None:
+        """Halt if this process has to yield.
+
+        A starting process yields to an older one. A running process yields to a newer one, which started while this
+        one was paused or partitioned.
+        """
+        node, id, run = self._node, self._node.config.id, self._node.config.run
+        other_run = reply.get("run", run)
+        if node.is_running and other_run > run:
+            node.add_effect(Halt(1, f"a newer process runs as node {id}; this one stops"))
+        elif not node.is_running and other_run < run:
+            node.add_effect(Halt(1, f"node {id} is already running; stop it or use another --id"))
+
+    # ---- the roll call of a health request ----
+
+    def call_roll(self, on_done: Callable[[Beats], None]) -> None:
+        """Request a heartbeat from every node of the map. Concurrent callers share one roll call."""
+        node = self._node
+        self._roll_callbacks.append(on_done)
+        if len(self._roll_callbacks) > 1:
+            return
+        self._roll_beats = {node.config.id: heartbeat_of(node, node.replicas.values())}
+        others = [id for id in sorted(node.map.nodes) if id != node.config.id]
+        self._roll_pending = {node.request_node(id, HEARTBEAT_REQUEST): id for id in others}
+        self._timers.start("roll", node.now_ns + (ROLL_CALL_TIMEOUT_NS if others else 0))
+
+    def _end_roll(self) -> None:
+        self._timers.stop("roll")
+        callbacks, self._roll_callbacks = self._roll_callbacks, []
+        for callback in callbacks:
+            callback(self._roll_beats)
+
+    # ---- removal from the cluster ----
+
+    def on_map(self, map: ShardMap) -> None:
+        is_listed = self._node.config.id in map.nodes
+        if self._has_joined and not is_listed:
+            self._node.fetch_map()  # any client can publish a map change, so check the store
+        self._has_joined |= is_listed
+        self._timers.start("count", self._node.now_ns + COUNT_INTERVAL_NS // 10)
+
+    def on_stored(self, map: ShardMap) -> None:
+        """Halt if the stored map confirms that an operator has removed this node."""
+        node, id = self._node, self._node.config.id
+        if self._has_joined and id not in map.nodes and map.map_version >= node.map.map_version:
+            self._has_joined = False
+            node.warn(f"node {id} is removed from the cluster; restart it to join again")
+            self.leave()
+            node.add_effect(Halt(0, "removed"))
+
+    # ---- heartbeats ----
+
+    def beat(self) -> None:
+        """Send the next heartbeat as soon as possible."""
+        if self._node.is_running:
+            earliest_ns = self._sent_ns + min(HEARTBEAT_PAUSE_NS_MIN, self.interval_ns)
+            self._timers.start("heartbeat", max(self._node.now_ns, earliest_ns))
+
+    @property
+    def interval_ns(self) -> int:
+        return int(settings_of(self._node.map, self._node.knobs).heartbeat_interval_s * SECOND_NS)
+
+    def leave(self) -> None:
+        self._node.is_leaving = True
+        self.publish()
+
+    def publish(self) -> None:
+        node = self._node
+        self._sent_ns = node.now_ns
+        self._timers.start_once("count", node.now_ns + COUNT_INTERVAL_NS)
+        beat = heartbeat_of(node, node.replicas.values())
+        node.add_effect(Publish(node.config.subjects.heartbeat(node.config.id), beat.encode()))
+
+    def _count_shards(self) -> None:
+        node = self._node
+        for group in [replica.id for replica in node.replicas.values() if replica.log.is_active]:
+            node.replicas.use(group).shard_sizes.count_if_due(node.map, self.beat)
+            self._timers.start("count", node.now_ns + COUNT_INTERVAL_NS)
+
+
+def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
+    config = node.config
+    cpu, idle_cores = config.cpu()
+    return Heartbeat(
+        config.id, config.incarnation, config.run, zone=config.zone, weight=config.weight,
+        version=config.version, value_bytes_max=node.sizes.value,
+        map_version=node.map.map_version, clock_ms=config.clock(), trouble=node.trouble,
+        groups=[_report(replica, node.map) for replica in replicas], cpu=cpu, idle_cores=idle_cores,
+        leaving=node.is_leaving, cluster=node.map.cluster, forbidden=config.forbidden(),
+        max_payload=node.payload.own_bytes,
+        oversized_bytes=node.payload.oversized_bytes(node.now_ns),
+    )  # fmt: skip
+
+
+def _report(replica: Replica, map: ShardMap) -> ReplicaReport:
+    log, store = replica.log, replica.store
+    status = "needs_snapshot" if log.needs_snapshot else str(log.status)
+    return ReplicaReport(
+        replica.id, *log.promised, status, log.last, log.applied_seq, store.flusher.mark.last,
+        *store.table.sizes, store.operations, log.clock_ms if log.is_active else 0, replica.copied,
+        replica.shard_sizes.report(map) if log.is_active else None,
+    )  # fmt: skip
+
+
+class Suspicions(TimedComponent):
+    """Reports silent replicas, and keeps the reports of all processes for `stats`.
+
+    A suspicion only speeds up failover. A coordinator decides whether a node is down.
+    """
+
+    def __init__(self, node: Context) -> None:
+        super().__init__(node)
+        self._reports: dict[str, tuple[int, Suspicion]] = {}
+        """Suspected node -> time and content of the latest report."""
+
+    def start(self) -> None:
+        self._timers.start("check", self._node.now_ns + SECOND_NS)
+
+    def on_deadline(self, now_ns: int) -> None:
+        for _ in self._timers.pop_due(now_ns):
+            for event in self.find_silent():
+                self._node.add_effect(event)
+            self.start()
+
+    def find_silent(self) -> list[Publish]:
+        """Return a suspicion of each node that is silent in all groups.
+
+        Clients cannot detect the failure of a backup or of an idle primary, so the members watch each other.
+        """
+        node = self._node
+        timeout_ns = KEEPALIVE_MISSES_MAX * node.knobs.keepalive_idle_ms * MILLISECOND_NS
+        silent: dict[str, tuple[str, str]] = {}
+        heard: set[str] = set()
+        for group, replica in node.replicas.items():
+            log = replica.log
+            if log.is_active and log.progress:
+                for backup, heard_ns in log.progress.backups_heard_ns().items():
+                    if node.now_ns - heard_ns < timeout_ns:
+                        heard.add(backup)
+                    else:
+                        silent.setdefault(backup, (group, NO_ACKNOWLEDGEMENT))
+            elif log.status is Status.FOLLOWING and group in node.map.groups:
+                if node.now_ns - log.follower.heard_ns < timeout_ns:
+                    heard.add(log.primary)
+                elif node.map.groups[group].primary == log.primary:
+                    silent.setdefault(log.primary, (group, NO_KEEPALIVE))
+        return [self._event(id, *cause) for id, cause in silent.items() if id not in heard]
+
+    def _event(self, node: str, group: str, reason: str) -> Publish:
+        config = self._node.config
+        report = {"node": node, "group": group, "by": config.id, "reason": reason}
+        return Publish(config.subjects.suspect_event(node), encode_json(report))
+
+    def on_message(self, message: Received) -> None:
+        try:
+            report = decode_suspicion(message.body)
+            if message.name in self._node.map.nodes:
+                self._reports[message.name] = (self._node.now_ns, report)
+        except MalformedRequest as error:
+            self._node.drop("suspect", error)
+
+    def on_heartbeat(self, beat: Heartbeat) -> None:
+        self._reports.pop(beat.node, None)
+
+    def shown(self) -> list[dict[str, Any]]:
+        """Return the recent reports about nodes that have sent no heartbeat since."""
+        shown = []
+        for id, (at_ns, report) in sorted(self._reports.items()):
+            age_ms = (self._node.now_ns - at_ns) // MILLISECOND_NS
+            if id in self._node.map.nodes and age_ms < SUSPICION_SHOWN_MS:
+                shown.append({"node": id, "age_ms": age_ms, **report})
+        return shown

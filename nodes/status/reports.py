@@ -1,0 +1,312 @@
+"""Builds the replies to `health`, `stats` and `samples` from the map and the heartbeats of all nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.floor import below_floor, floors_in, highest_floor
+from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, majority, settings_of
+from nodes.status.heartbeats import heartbeat_of
+from nodes.status.readiness import why_not_ready
+
+if TYPE_CHECKING:
+    from bus_kv.core.loads import Load
+    from bus_kv.protocol.messages import Heartbeat, ReplicaReport
+    from bus_kv.protocol.shard_map import Group, Member, Node
+    from nodes.context import Context
+    from nodes.status.heartbeats import Beats
+
+
+HOT_FACTOR = 2
+"""A shard is hot if its load exceeds the average by this factor."""
+HOT_LOAD_MIN = 100
+"""Operations per second below which HOT_FACTOR does not apply."""
+
+
+def health(
+    node: Context, silent: dict[str, str], store_trouble: str, beats: Beats
+) -> dict[str, Any]:
+    """Return the health report. `serving` means that every group serves requests at QUORUM.
+
+    `warnings` are an operator's choices that weaken a guarantee. They do not change the status.
+    `silent` maps the groups that do not answer this node to the reason. `beats` is the result of a roll call.
+    """
+    groups = node.map.groups.values()
+    short = {g.id: text for g in groups if (text := _lack_of_copies(node, g, beats))}
+    not_served = [reason for group in groups for reason in _primary_reasons(node, group, beats)]
+    not_served += short.values()
+    if not node.map.keyspaces:
+        not_served.append("the cluster has no shards yet")
+    if new := [shard.id for shard in node.map.changing if shard.state is ShardState.NEW]:
+        not_served.append(f"{len(new)} shards are being created: {', '.join(new[:10])}")
+    not_served += [
+        f"group {id} does not answer: {why}"
+        for id, why in silent.items()
+        if node.replicas.use_primary(id) is None
+    ]
+    reasons = [*not_served, *_node_reasons(node, beats)]
+    if few := [g.id for g in groups if len(g.members) < _members_wanted(node, g)]:
+        which = f"{len(few)} groups: " if len(few) > 1 else "group "
+        reasons.append(f"replicas are missing in {which}{', '.join(few[:10])}")
+    reasons += [store_trouble] if store_trouble else []
+    reasons += node.payload.reasons(beats, node.now_ns)
+    return {
+        "status": "degraded" if reasons else "ok",
+        "reasons": reasons,
+        "warnings": _lowered_floors(node),
+        "serving": not not_served,
+        "below_floor": [*short],
+        "node": node.config.id,
+        "not_ready": why_not_ready(node.config.id, node.map, beats, store_trouble),
+        "map_version": node.map.map_version,
+        "shards": len(node.map.shards),
+        "groups": len(node.map.groups),
+        "nodes": len(node.map.nodes),
+        "value_bytes_max": node.sizes.value,
+    }
+
+
+def _lowered_floors(node: Context) -> list[str]:
+    lowered = [
+        f"keyspace {name} has min_copies {k.floor}: QUORUM may be acknowledged by {k.floor} of its "
+        f"{k.replication_factor} replicas, so the loss of a minority of the disks can lose writes"
+        for name, k in sorted(node.map.keyspaces.items())
+        if k.floor < majority(k.replication_factor)
+    ]
+    return lowered[:10]
+
+
+def _node_reasons(node: Context, beats: Beats) -> list[str]:
+    """Return the problems of all nodes, including those that no coordinator has noticed yet."""
+    reasons = []
+    for id, known in sorted(node.map.nodes.items()):
+        beat = beats.get(id)
+        troubles = _troubles(known, beat or node.peers.get(id))
+        if beat is None and known.state is not NodeState.DOWN:
+            troubles.append("does not answer")
+        elif beat is not None and beat.incarnation != known.incarnation:
+            troubles.append("has a new disk")
+        reasons += [f"node {id} {text}" for text in troubles]
+    return reasons
+
+
+def _troubles(known: Node, beat: Heartbeat | None) -> list[str]:
+    """Return a node's problems according to the map and its last heartbeat."""
+    trouble, forbidden = (beat.trouble, beat.forbidden) if beat else ("", "")
+    if known.state is NodeState.DOWN:
+        trouble, forbidden = f"is {known.state}", ""
+    if forbidden:
+        forbidden = f"was forbidden by NATS to {forbidden}, so requests may get no reply"
+    return [text for text in (trouble, forbidden, clock_trouble(known)) if text]
+
+
+def clock_trouble(node: Node) -> str:
+    """Describe a node's clock skew, or return "" if it has none."""
+    off_s = abs(node.clock_ahead_ms) / 1000
+    off = f"{off_s / 86400:,.1f} days" if off_s > 86400 else f"{off_s:,.0f} s"
+    where = "ahead of" if node.clock_ahead_ms > 0 else "behind"
+    return f"has a clock that is {off} {where} most others" if node.clock_ahead_ms else ""
+
+
+def unserved_shards(node: Context) -> int:
+    groups = [
+        group.id for group in node.map.groups.values()
+        if _primary_reasons(node, group, None) or _lack_of_copies(node, group, None)
+    ]  # fmt: skip
+    return sum([len(node.map.shards_of(id)) for id in groups])
+
+
+def missing_replicas(node: Context) -> int:
+    """Return the total number of members that the groups lack."""
+    return sum([_missing(node, group, {}) for group in node.map.groups.values()])
+
+
+def _missing(node: Context, group: Group, beats: Beats) -> int:
+    """Count the members that a group lacks. The map may still list one that is down or has another disk."""
+    up = [m for m in group.members if not _absence(node, m, None)]
+    present = [m for m in up if m.node not in beats or beats[m.node].incarnation == m.incarnation]
+    return max(_members_wanted(node, group) - len(present), 0)
+
+
+def _members_wanted(node: Context, group: Group) -> int:
+    return min(group.factor, len(node.map.nodes))
+
+
+def _primary_reasons(node: Context, group: Group, beats: Beats | None) -> list[str]:
+    """Return why a group has no active primary, according to the map and to the roll call if there is one."""
+    if group.state is not GroupState.ACTIVE:
+        return [f"group {group.id} is {group.state}"]
+    primary = group.member(group.primary)
+    if absence := _absence(node, primary, beats) if primary else "is not a member":
+        return [f"primary {group.primary} of group {group.id} {absence}"]
+    if beats is not None:
+        report = beats[group.primary].report(group.id)
+        if report is None or report.status != "active":
+            return [f"primary {group.primary} of group {group.id} does not serve it yet"]
+    return []
+
+
+def _lack_of_copies(node: Context, group: Group, beats: Beats | None) -> str:
+    """Return why a group has too few members for QUORUM in some keyspace (R13), or "" if it has enough."""
+    absent = [m.node for m in group.members if _absence(node, m, beats)]
+    present = len(group.members) - len(absent)
+    if present >= max(group.quorum, highest_floor(group, node.map)):
+        return ""
+    needed = max(group.quorum, floors_in(group, node.map)[-1])
+    return below_floor(group, node.map, needed, absent) if present < needed else ""
+
+
+def _absence(node: Context, member: Member, beats: Beats | None) -> str:
+    """Return why a member is unavailable, or "" if it is available."""
+    known = node.map.nodes.get(member.node)
+    if known is None or known.state not in (NodeState.UP, NodeState.DRAINING):
+        return "is not up"
+    here = known if beats is None else beats.get(member.node)
+    if here is None:
+        return "does not answer"
+    if here.incarnation != member.incarnation:
+        return "has returned without its data: start it with its former data directory"
+    return ""
+
+
+def samples(node: Context, since_s: int) -> dict[str, Any]:
+    """Return this node's recent load, its use of the machine, and the lag of the replicas that it leads."""
+    # A replica counts as empty until its first acknowledgement in an epoch. That is not its lag.
+    lags = {
+        id: {name: lag for name, lag in replica.log.lags().items() if lag < max(replica.log.last[1], 1)}
+        for id, replica in node.replicas.items() if replica.log.is_active
+    }  # fmt: skip
+    return {
+        "node": node.config.id,
+        "time_ms": node.now_ns // MILLISECOND_NS,
+        **node.config.usage(),
+        "lag": lags,
+        **node.samples.page(since_s, node.sizes.message // 8),  # JSON may be six times as large
+    }
+
+
+def stats(node: Context, suspects: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return totals and the latest report of every node, group and shard. `dropped` counts malformed messages."""
+    beats = node.peers | {node.config.id: heartbeat_of(node, node.replicas.values())}
+    replicas = Counter(
+        m.node for group in node.map.groups.values() for m in (*group.members, *group.learners)
+    )
+    nodes = [_node_stats(node, id, beats.get(id), replicas[id]) for id in sorted(node.map.nodes)]
+    groups = [_group_stats(node, group, beats) for group in node.map.groups.values()]
+    return {
+        "total_nodes": len(nodes),
+        "healthy_nodes": sum(n["state"] == "up" for n in nodes),
+        "total_shards": len(node.map.shards),
+        "total_groups": len(groups),
+        "keys": sum(s["keys"] or 0 for s in groups),
+        "bytes": sum(s["bytes"] or 0 for s in groups),
+        "map_version": node.map.map_version,
+        "average_latency_ms": _average_latency_ms(node),
+        "groups": groups,
+        "shards": _shard_stats(node, beats),
+        "nodes": nodes,
+        "suspects": suspects,
+        "dropped": node.dropped.counts,
+    }
+
+
+def _average_latency_ms(node: Context) -> float | None:
+    """Return this node's mean reply time since it started."""
+    requests = sum(e.requests for e in node.endpoints.values())
+    total_ns = sum(e.processing_ns for e in node.endpoints.values())
+    return round(total_ns / requests / 1e6, 3) if requests else None
+
+
+def _node_stats(node: Context, id: str, beat: Heartbeat | None, replicas: int) -> dict[str, Any]:
+    """Describe a node. `replicas` excludes those of groups that it has left."""
+    known = node.map.nodes[id]
+    return {
+        "id": id,
+        "state": str(known.state),
+        "trouble": "; ".join(_troubles(known, beat)) or None,
+        "zone": known.zone,
+        "version": beat.version if beat else None,
+        "replicas": replicas,
+        "operations": sum(s.operations for s in beat.groups) if beat else None,
+    }
+
+
+def _shard_stats(node: Context, beats: dict[str, Heartbeat]) -> list[dict[str, Any]]:
+    """Return the primaries' estimates per shard. A shard is hot above `split_load` or far above the average."""
+    shards: list[dict[str, Any]] = []
+    for group in node.map.groups.values():
+        primary = group.member(group.primary)
+        report = _report(group, primary, beats) if primary else None
+        sizes = report.shards if report else None
+        for shard in node.map.shards_of(group.id):
+            numbers = (None, None, None) if sizes is None else sizes.get(shard.id, (0, 0, 0))
+            shards.append(
+                {
+                    "id": shard.id, "group": group.id, "primary": group.primary, "epoch": group.epoch,
+                    "state": str(group.state) if shard.state is ShardState.OK else "frozen",
+                    **dict(zip(("keys", "bytes", "operations"), numbers, strict=True)),
+                    "load": _rate(node.loads.of_shard(shard)),
+                }
+            )  # fmt: skip
+    mean = sum([shard["load"] or 0 for shard in shards]) / max(len(shards), 1)
+    busy = max(HOT_FACTOR * mean, HOT_LOAD_MIN)
+    busy = min(settings_of(node.map, node.knobs).split_load or busy, busy)
+    return [{**shard, "hot": (shard["load"] or 0) > busy} for shard in shards]
+
+
+def _rate(load: Load | None) -> float | None:
+    return None if load is None or load.operations_s is None else round(load.operations_s, 1)
+
+
+def _group_stats(node: Context, group: Group, beats: dict[str, Heartbeat]) -> dict[str, Any]:
+    primary = group.member(group.primary)
+    report = _report(group, primary, beats) if primary else None
+    missing = _missing(node, group, beats)
+    return {
+        "id": group.id,
+        "primary": group.primary,
+        "epoch": group.epoch,
+        "state": str(group.state),
+        "members_wanted": _members_wanted(node, group),
+        "missing": missing,
+        "under_replicated": missing > 0,
+        "keys": report and report.keys,
+        "bytes": report and report.bytes,
+        "last_seq": report and report.last[1],
+        "commit_seq": report and report.commit_seq,
+        "flushed_seq": report and report.flushed,
+        "operations": report and report.operations,
+        "load": _rate(node.loads.of(group.id)),
+        "shards": len(node.map.shards_of(group.id)),
+        "replicas": [
+            *(_replica_stats(group, member, report, beats) for member in group.members),
+            *(_replica_stats(group, learner, report, beats) for learner in group.learners),
+        ],
+    }
+
+
+def _replica_stats(
+    group: Group, member: Member, primary: ReplicaReport | None, beats: dict[str, Heartbeat]
+) -> dict[str, Any]:
+    """Describe a replica from its last heartbeat. `lag` counts the committed operations that it lacks."""
+    report = _report(group, member, beats)
+    role = "learner" if member in group.learners else "member"
+    return {
+        "node": member.node,
+        "role": "primary" if member.node == group.primary else role,
+        "status": report and report.status,
+        "last_seq": report and report.last[1],
+        "commit_seq": report and report.commit_seq,
+        "copied": report and report.copied,
+        "lag": max(primary.commit_seq - report.last[1], 0) if primary and report else None,
+    }
+
+
+def _report(group: Group, member: Member, beats: dict[str, Heartbeat]) -> ReplicaReport | None:
+    """Return a member's report of its replica, unless the node now has another disk (R8)."""
+    beat = beats.get(member.node)
+    if beat is None or beat.incarnation != member.incarnation:
+        return None
+    return beat.report(group.id)

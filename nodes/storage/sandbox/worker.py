@@ -1,0 +1,256 @@
+"""`python -m nodes.storage.sandbox.worker <megabytes>`: runs user SQL in processes that can be killed at any time.
+
+The node starts this server with a socket as standard input. The server initializes DuckDB with a single thread and
+then only forks workers, which takes milliseconds. Each worker gets its own socket to the node and runs one query at
+a time. When the node exits, for whatever reason, the socket closes and the server kills all workers.
+
+Three independent defences contain a query:
+
+1. sandbox/check.py accepts only one SELECT over the views, with known functions and bounded complexity.
+2. The DuckDB instance has no file access, no extensions, and a locked configuration.
+3. The worker has only the rows that the node sends. The kernel limits its time (SIGALRM) and memory (RLIMIT_DATA).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import re
+import resource
+import signal
+import socket
+import sys
+import time
+from datetime import datetime
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import duckdb
+import pyarrow as pa
+import pyarrow.dataset
+
+from bus_kv.core.disk import Sql
+from bus_kv.knobs import SECOND_NS, SQL_NICENESS
+from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from bus_kv.protocol.sql import CLUSTER_VIEWS, DATA_VIEWS
+from nodes.storage.sandbox.check import SqlRefused, check, out_of_memory
+from nodes.storage.sandbox.pages import pages
+from nodes.storage.schema import COUNTED, SANDBOX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from duckdb import DuckDBPyConnection
+
+COUNTED_SHARE = 0.75
+"""Share of the memory given to DuckDB's own limit, which does not count all allocations."""
+KEPT_BYTES = 64 << 20
+"""A worker that has grown by more than this exits after its query, to release the memory."""
+ARROW_TYPES = {
+    "BLOB": pa.binary(), "BOOLEAN": pa.bool_(), "BIGINT": pa.int64(), "VARCHAR": pa.string(),
+    "TIMESTAMP": pa.timestamp("us"), "DOUBLE": pa.float64(), "VARCHAR[]": pa.list_(pa.string()),
+}  # fmt: skip
+COLUMNS = CLUSTER_VIEWS | DATA_VIEWS
+"""View -> column -> type."""
+
+
+def main(memory_mb: int) -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a stopping node finishes its queries first
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    os.nice(SQL_NICENESS)
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")  # the OOM killer spares the node
+    control = socket.socket(fileno=sys.stdin.fileno())
+    node = _Node()
+    db = _prepare(node, memory_mb)
+    gc.freeze()
+    with contextlib.suppress(OSError):
+        control.sendall(b"r")
+        while handles := socket.recv_fds(control, 1, 1)[1]:
+            if not os.fork():
+                try:
+                    control.close()
+                    os.dup2(1, 2)  # discard out-of-memory messages
+                    node.connection = Connection(handles[0])
+                    _serve(db, node, memory_mb << 20)
+                finally:
+                    os._exit(0)
+            os.close(handles[0])
+    os.killpg(0, signal.SIGKILL)
+
+
+def _prepare(node: _Node, memory_mb: int) -> DuckDBPyConnection:
+    db = duckdb.connect(
+        ":memory:",
+        config={
+            "threads": 1,
+            "async_threads": 0,
+            "memory_limit": f"{int(memory_mb * COUNTED_SHARE)}MB",
+            "temp_directory": "",
+            **SANDBOX,
+        },
+    )
+    for name, columns in COLUMNS.items():
+        db.register(f"{name}_rows", _View(node, name))
+        db.execute(f"CREATE VIEW {name} AS SELECT {', '.join(columns)} FROM {name}_rows")
+    db.execute("SET enable_external_access = false")
+    db.execute("SET lock_configuration = true")
+    # Warm up, so that workers inherit everything that the first query initializes.
+    text, _ = check(db, "SELECT 1")
+    assert [*pages(db, text, Sql(0, text, "json", False, "", 1 << 16, 1, 1 << 16, 0))]
+    return db
+
+
+def _serve(db: DuckDBPyConnection, node: _Node, memory_bytes: int) -> None:
+    """Run queries until the node disconnects or the process has grown too much."""
+    initial_bytes = _data_bytes()
+    limit = initial_bytes + memory_bytes
+    resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    has_grown = False
+    while not has_grown:
+        fields = decode_cbor(node.connection.recv_bytes())
+        left_s = (fields.pop("deadline_ns") - time.monotonic_ns()) / SECOND_NS
+        signal.setitimer(signal.ITIMER_REAL, max(left_s, 1e-6))
+        reply = _run_query(db, node, Sql(**fields))
+        has_grown = _data_bytes() > initial_bytes + KEPT_BYTES
+        node.connection.send_bytes(encode_cbor({**reply, "is_last": has_grown}))
+        signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def _data_bytes() -> int:
+    """Return the memory of this process that counts towards RLIMIT_DATA."""
+    data_pages = int(Path("/proc/self/statm").read_text().split()[5])
+    return data_pages * os.sysconf("SC_PAGE_SIZE")
+
+
+# ---- one query ----
+
+
+def _run_query(db: DuckDBPyConnection, node: _Node, sql: Sql) -> dict[str, Any]:
+    """Check and run a query, and send its pages. Return an error's `code` and `message`, if any."""
+    try:
+        text, views = check(db, sql.query)
+        node.begin(views)
+        for page in pages(db, text, sql):
+            node.connection.send_bytes(encode_cbor({"page": page}))
+        return {}
+    except SqlRefused as error:
+        return {"code": error.code, "message": error.message}
+    except (duckdb.OutOfMemoryException, MemoryError):
+        failure = out_of_memory()
+    except (duckdb.Error, pa.ArrowException, OSError) as error:  # Arrow wraps DuckDB's errors
+        lines = [line.strip() for line in str(error).splitlines() if line.strip(" ^\t")]
+        failure = SqlRefused("SQL_FAILED", lines[0] if lines else type(error).__name__)
+        if "MemoryError" in str(error) or "Out of Memory" in str(error):
+            failure = out_of_memory()
+    return {"code": failure.code, "message": failure.message}
+
+
+# ---- reading the views from the node ----
+
+
+class _Node:
+    """A worker's connection to the node."""
+
+    def __init__(self) -> None:
+        self.connection: Connection
+        self._scans = 0
+        self._views: list[str] = []
+
+    def begin(self, views: list[str]) -> None:
+        """Prepare for a query that names these views."""
+        self._scans, self._views = 0, views
+
+    def read(self, view: str, schema: Any, conditions: list[Any]) -> Iterator[Any]:
+        """Yield Arrow tables with this schema."""
+        self._scans += 1
+        scan = {"scan": self._scans, "view": view, "columns": schema.names, "views": self._views}
+        request = encode_cbor({**scan, "conditions": conditions})
+        self.connection.send_bytes(request)
+        if view in CLUSTER_VIEWS:
+            columns = decode_cbor(self.connection.recv_bytes())
+            columns["row"] = [True] * len(next(iter(columns.values())))
+            yield pa.table({name: columns[name] for name in schema.names}, schema)
+            return
+        while piece := self.connection.recv_bytes():
+            rows = pa.ipc.open_stream(
+                piece, options=pa.ipc.IpcReadOptions(use_threads=False)
+            ).read_all()
+            rows.validate(full=True)  # it may come from the bus, and DuckDB trusts its offsets
+            if rows.schema != schema:
+                raise ValueError("a node has sent other columns: it runs another release")
+            yield rows
+            self.connection.send_bytes(request)
+
+
+class _View(pyarrow.dataset.Dataset):  # type: ignore[misc]
+    """A view that poses as an Arrow dataset, so that DuckDB pushes columns and filters down to it."""
+
+    def __init__(self, node: _Node, name: str) -> None:
+        self._node, self._name = node, name
+        types = {name: type for name, (type, _) in COUNTED.items()} | COLUMNS[name]
+        self._schema = pa.schema([(name, ARROW_TYPES[type]) for name, type in types.items()])
+
+    @property
+    def schema(self) -> Any:
+        return self._schema
+
+    def scanner(self, columns: list[str], filter: Any = None) -> _Scanner:
+        return _Scanner(self._schema, self._node, self._name, columns, filter)
+
+
+class _Scanner:
+    def __init__(
+        self, schema: Any, node: _Node, view: str, columns: list[str], filter: Any
+    ) -> None:
+        self._schema, self._node, self._view = schema, node, view
+        self._columns, self._filter = columns, filter
+
+    def to_reader(self) -> Any:
+        schema = pa.schema([self._schema.field(name) for name in self._columns])
+        return pa.RecordBatchReader.from_batches(schema, self._batches())
+
+    def _batches(self) -> Iterator[Any]:
+        """Yield the rows that pass the filter. The node may send more than these."""
+        text = "" if self._filter is None else str(self._filter)
+        wanted = {*self._columns, *re.findall(r"\w+", text)}
+        schema = pa.schema([column for column in self._schema if column.name in wanted])
+        for rows in self._node.read(self._view, schema, conditions(text, self._schema)):
+            chosen = rows if self._filter is None else rows.filter(self._filter)
+            yield from chosen.select(self._columns).to_batches()
+
+
+_STRING = r'"(?:[^"\\]|\\.)*"'
+_TERM = re.compile(rf"\((\w+) (==|!=|<=?|>=?) ({_STRING}|[-\w:. ]+)\)|is_valid\(\w+\)", re.DOTALL)
+
+
+def conditions(filter: str, schema: Any) -> list[Any]:
+    """Extract the [column, comparison, constant] conditions that the text of an Arrow filter implies.
+
+    Unrecognized terms are omitted, which only makes the node send more rows.
+    """
+    if not re.fullmatch(r"(?:[(T)]| and )*", _TERM.sub("T", filter)):
+        return []
+    found = []
+    for column, comparison, text in _TERM.findall(filter):
+        with contextlib.suppress(KeyError, ValueError):
+            found.append([column, comparison, _constant(schema.field(column).type, text)])
+    return found
+
+
+def _constant(type: Any, text: str) -> Any:
+    """Parse a constant of a filter. Raises ValueError."""
+    if type == pa.int64():
+        return int(text)
+    if type == pa.timestamp("us"):
+        return datetime.fromisoformat(text).isoformat()
+    if "\\" in text:
+        raise ValueError("it is escaped")
+    return bytes.fromhex(text[1:-1]) if type == pa.binary() else text[1:-1]
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

@@ -1,0 +1,544 @@
+"""The state file: `state.duckdb`, attached as `state` to an empty in-memory DuckDB instance.
+
+A failed write invalidates only the attachment, and reattaching replays the file's write-ahead log (WAL). The
+instance can open no other file, and its configuration is locked.
+
+Only `StateFile.checkpoint` makes checkpoints, so that an interrupted one can always be undone (`Undo`).
+
+DuckDB replays its WAL row by row, which takes many seconds on a large table. So startup discards the WAL if the
+node's log reaches back to the last checkpoint.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import threading
+from dataclasses import dataclass, field, fields
+from itertools import count
+from typing import TYPE_CHECKING, TypeVar
+
+import cbor2
+import duckdb
+import pyarrow as pa
+
+from bus_kv.core.disk import Mark, mark_of
+from bus_kv.protocol.ranges import Ranges, is_part
+from bus_kv.runtime.files import sync_directory
+from nodes.storage.log import DiskError, DiskFull
+from nodes.storage.schema import (
+    HISTORY,
+    KV_COLUMNS,
+    SAMPLE_HASH,
+    SANDBOX,
+    SCHEMA,
+    quoted,
+    scalar,
+    within,
+)
+from nodes.storage.state.layout import Layout, Scope, decode_layout
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+    from typing import TypeAlias
+
+    from duckdb import DuckDBPyConnection
+
+    CanReplay: TypeAlias = Callable[[dict[str, Mark]], bool]
+
+STORAGE_VERSION = "v2.0.0"
+"""DuckDB's file format. Its default follows the installed DuckDB, whose files the previous release may not read."""
+STATE_NAME = "state.duckdb"
+TEMPORARY_NAME = "state.tmp"
+TEMPORARY_SIZE_MAX = "4GB"
+"""Limit on what queries spill to disk, which leaves space for the log."""
+PEEK_NAME = "state.peek"
+ROW_GROUP_ROWS = 30_720
+"""A quarter of DuckDB's default; must be a multiple of 2048. Full row groups of a flush go straight to the file. The
+remainder goes through the WAL, and a checkpoint rewrites it with its neighbours."""
+SLICE_ROWS = 20_000
+"""Dead rows deleted per transaction. Flushes wait for it."""
+HEADERS_BYTES = 3 * 4096
+BLOCK_BYTES = 256 << 10
+"""Block size with which the file is attached."""
+UNDO_SUFFIX = ".undo"
+UNFINISHED_SUFFIX = ".undo.new"
+_ID_BYTES = 8
+WAL_SUFFIXES = (".wal", ".wal.checkpoint", ".wal.recovery")
+SUFFIXES = ("", *WAL_SUFFIXES, UNDO_SUFFIX)
+
+Result = TypeVar("Result")
+
+
+class NoMemory(DiskFull):
+    """DuckDB ran out of memory."""
+
+
+class Invalidated(DiskError):
+    """DuckDB has invalidated the attachment. The file itself may be intact."""
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """The layout after a transaction, and the marks it changed. A removed owner loses its mark."""
+
+    layout: Layout
+    marks: dict[str, Mark] = field(default_factory=dict)
+
+
+class StateFile:
+    """The attached file with its layout and marks. Methods raise duckdb.Error.
+
+    Any thread may call `cursor` and read the attributes. Only one thread may write.
+    """
+
+    def __init__(
+        self, directory: Path, incarnation: str, memory_mb: int, can_replay: CanReplay | None = None
+    ) -> None:
+        """Open or create the file. `can_replay` returns whether the log continues from given marks. Raises
+        DiskError."""
+        self.path = directory / STATE_NAME
+        self._guard = threading.Lock()
+        self.layout = Layout()
+        self.scopes: dict[str, Scope] = {}
+        """The scope of each owner. It is replaced before another owner writes within its reach or rows are purged
+        there. So a read is valid if the scope is the same object afterwards."""
+        self._in_doubt: list[str] = []
+        """Owners that the last transaction tried to clear or remove. A failed commit may still be durable."""
+        self.marks: dict[str, Mark] = {}
+        """The durable mark of each owner."""
+        self.longest: dict[int, int] = {}
+        """Upper bound of the value length, by space."""
+        self.is_hashed = False
+        """Whether the oplog's key_hash matches the hash function of this DuckDB version."""
+        with disk_errors(self.path):
+            _remove_leftovers(directory)
+            if not self.path.exists():
+                _create(directory, incarnation)
+            else:
+                undo_unfinished(self.path)
+                if can_replay is not None and _last_checkpoint_suffices(directory, can_replay):
+                    _drop_wal(directory)
+            self._instance = self._open(directory, memory_mb)
+            self._undo = Undo(self.path)
+        try:
+            with disk_errors(self.path):
+                self._check(incarnation)
+                self._reload()
+                for name, mark in self.marks.items():
+                    if not mark.last:  # an incomplete snapshot
+                        (self.drop if is_part(name) else self.clear)(name)
+                for space in self.layout.owned:
+                    longest = f"SELECT max(value_bytes) FROM state.kv_{space}"
+                    self.longest[space] = scalar(self._instance, longest) or 0
+                last_lot = scalar(self._instance, "SELECT max(lot) FROM state.lots")
+                self.lots = count((last_lot or 0) + 1)
+        except DiskError:
+            self.close()
+            raise
+
+    def _open(self, directory: Path, memory_mb: int) -> DuckDBPyConnection:
+        instance = duckdb.connect(
+            ":memory:",
+            config={
+                # Leave half of the cores to requests.
+                "threads": max((os.cpu_count() or 1) // 2, 1),
+                "memory_limit": f"{memory_mb}MB",
+                "temp_directory": str(directory / TEMPORARY_NAME),
+                "max_temp_directory_size": TEMPORARY_SIZE_MAX,
+                "checkpoint_threshold": "1TB",
+                "preserve_insertion_order": False,
+                "storage_compatibility_version": STORAGE_VERSION,
+                **SANDBOX,
+            },
+        )
+        try:
+            paths = [str(self.path), *(f"{self.path}{suffix}" for suffix in WAL_SUFFIXES)]
+            instance.execute(f"SET allowed_paths = [{', '.join(map(quoted, paths))}]")
+            instance.execute("PRAGMA disable_checkpoint_on_shutdown")
+            instance.execute(self._attach_statement)
+            instance.execute("SET enable_external_access = false")
+            instance.execute("SET lock_configuration = true")
+        except duckdb.Error:
+            instance.close()
+            raise
+        return instance
+
+    @property
+    def _attach_statement(self) -> str:
+        options = f"ROW_GROUP_SIZE {ROW_GROUP_ROWS}, BLOCK_SIZE {BLOCK_BYTES}"
+        return f"ATTACH {quoted(str(self.path))} AS state ({options})"
+
+    def _check(self, incarnation: str) -> None:
+        meta = dict(self._instance.execute("SELECT name, value FROM state.meta").fetchall())
+        if meta.get("incarnation") != incarnation:
+            raise DiskError(f"{self.path} belongs to another log; start with --rebuild")
+        sample = scalar(self._instance, f"SELECT {SAMPLE_HASH}")
+        self.is_hashed = meta.get("key_hash") == str(sample)
+        if not self.is_hashed and "key_hash" in meta:
+            # The file will now mix both hashes, so the other version must not trust them either.
+            self.do(lambda db: db.execute("DELETE FROM state.meta WHERE name = 'key_hash'"))
+
+    def expect(self, scope: Scope, longest: int) -> None:
+        """Raise the bound on the value length in an owner's spaces. Call this before writing the values."""
+        for segment in scope.segments:
+            self.longest[segment.space] = max(self.longest[segment.space], longest)
+
+    def cursor(self) -> DuckDBPyConnection:
+        """Return a new connection for use by one thread."""
+        with self._guard:
+            return self._instance.cursor()
+
+    def change(
+        self, work: Callable[[DuckDBPyConnection], Change], db: DuckDBPyConnection | None = None
+    ) -> None:
+        """Run `work` and store the Change it returns in one transaction, then publish it to readers."""
+        change = transaction(db or self._instance, lambda db: self._store(db, work(db)))
+        marks = {**self.marks, **change.marks}
+        self._publish(change.layout, {name: marks[name] for name in change.layout.owners})
+
+    def _store(self, db: DuckDBPyConnection, change: Change) -> Change:
+        gone = [name for name in self.marks if name not in change.layout.owners]
+        self._in_doubt = gone + [name for name, mark in change.marks.items() if not mark.last]
+        for name in gone:
+            db.execute("DELETE FROM state.marks WHERE name = ?", [name])
+        for name, mark in change.marks.items():
+            encoded = cbor2.dumps({field.name: getattr(mark, field.name) for field in fields(mark)})
+            if name in self.marks:
+                db.execute("UPDATE state.marks SET mark = ? WHERE name = ?", [encoded, name])
+            else:
+                db.execute("INSERT INTO state.marks VALUES (?, ?)", [name, encoded])
+        if change.layout != self.layout:
+            db.execute("UPDATE state.layout SET layout = ?", [change.layout.encode()])
+        return change
+
+    def _publish(self, layout: Layout, marks: dict[str, Mark]) -> None:
+        if layout != self.layout:
+            old, new = self.scopes, {name: layout.scope(name) for name in layout.owners}
+            self.scopes = {n: old[n] if old.get(n) == now else now for n, now in new.items()}
+            self.layout = layout
+        self.marks, self._in_doubt = marks, []
+
+    def clear(self, name: str) -> None:
+        """Create an empty owner, or replace an existing one by it."""
+        self.change(lambda _: Change(self.layout.cleared(name), {name: Mark()}))
+
+    def drop(self, name: str) -> None:
+        """Remove an owner. Its rows become dead."""
+        self.change(lambda _: Change(self.layout.dropped(name)))
+
+    def gain(self, name: str, space: int, ranges: Ranges) -> None:
+        """Give an owner ranges that are free in a space. Create the space if necessary."""
+
+        def work(db: DuckDBPyConnection) -> Change:
+            if space not in self.layout.dead:
+                db.execute(f"CREATE TABLE state.kv_{space} ({KV_COLUMNS})")
+                self.longest[space] = 0
+            return Change(self.layout.gained(name, space, ranges))
+
+        self.change(work)
+
+    def delete_dead(self, space: int, ranges: Ranges) -> None:
+        """Delete a slice of these dead ranges, or the whole space if it has no owners."""
+
+        def work(db: DuckDBPyConnection) -> Change:
+            if space not in self.layout.owned:
+                db.execute(f"DROP TABLE state.kv_{space}")
+                for name in (*HISTORY, "lots"):
+                    db.execute(f"DELETE FROM state.{name} WHERE space = {space}")
+            elif not _delete_slice(db, space, ranges):
+                return Change(self.layout)
+            return Change(self.layout.purged(space, ranges))
+
+        self.change(work)
+
+    def wal_bytes(self) -> int:
+        try:
+            return os.stat(f"{self.path}.wal").st_size
+        except FileNotFoundError:
+            return 0
+
+    def checkpoint(self) -> None:
+        """Move the WAL into the file. An OSError means that the checkpoint has not started."""
+        self._undo.keep(self._instance)
+        self._instance.execute("CHECKPOINT state")
+        self._undo.forget()
+
+    def do(self, work: Callable[[DuckDBPyConnection], object]) -> None:
+        """Run `work` in one transaction."""
+        transaction(self._instance, work)
+
+    def reattach(self) -> None:
+        """Reattach the file after an invalidation. Raises OSError, or duckdb.Error while a query still uses it."""
+        attached = "SELECT count(*) FROM duckdb_databases() WHERE database_name = 'state'"
+        if scalar(self._instance, attached):
+            self._instance.execute("DETACH state")
+        undo_unfinished(self.path)
+        self._instance.execute(self._attach_statement)
+        self._reload()
+
+    def _reload(self) -> None:
+        """Read marks and layout from the file. They may be ahead of memory, but never behind. Raises DiskError."""
+        marks = read_marks(self._instance)
+        for group, mark in self.marks.items():
+            if group not in self._in_doubt and marks.get(group, Mark()).last < mark.last:
+                raise damaged(self.path, f"group {group} has lost flushed data")
+        self._publish(read_layout(self._instance), marks)
+
+    def close(self) -> None:
+        with self._guard:
+            self._instance.close()
+            self._undo.close()
+
+
+def transaction(db: DuckDBPyConnection, work: Callable[[DuckDBPyConnection], Result]) -> Result:
+    """Run `work` in a transaction, and roll back if it raises."""
+    db.execute("BEGIN TRANSACTION")
+    try:
+        result = work(db)
+        db.execute("COMMIT")
+    except BaseException:
+        with contextlib.suppress(duckdb.Error):
+            db.execute("ROLLBACK")
+        raise
+    return result
+
+
+def _delete_slice(db: DuckDBPyConnection, space: int, ranges: Ranges) -> bool:
+    """Delete up to SLICE_ROWS records and history rows of these ranges. Return whether none are left."""
+    room, here = SLICE_ROWS, f"space = {space}"
+    for name, own in {f"kv_{space}": "true", **dict.fromkeys(HISTORY, here)}.items():
+        some = f"SELECT rowid FROM state.{name} WHERE {own} AND {within(ranges)} LIMIT {room}"
+        room -= scalar(db, f"DELETE FROM state.{name} WHERE rowid IN ({some})")
+        if not room:
+            return False
+    # Deleted rows must no longer count towards the size limit of the history.
+    rows = " UNION ALL ".join([f"SELECT lot FROM state.{name} WHERE {here}" for name in HISTORY])
+    kept = f"(SELECT lot, count(*) AS kept FROM ({rows}) GROUP BY lot)"
+    db.execute(f"DELETE FROM state.lots WHERE {here} AND lot NOT IN (SELECT lot FROM {kept})")
+    db.execute(
+        f"UPDATE state.lots SET share = kept / written FROM {kept} AS counted "
+        "WHERE counted.lot = lots.lot AND share <> kept / written"
+    )
+    return True
+
+
+def read_marks(db: DuckDBPyConnection) -> dict[str, Mark]:
+    rows = db.execute("SELECT name, mark FROM state.marks ORDER BY name").fetchall()
+    return {name: mark_of(cbor2.loads(mark)) for name, mark in rows}
+
+
+def read_layout(db: DuckDBPyConnection) -> Layout:
+    return decode_layout(scalar(db, "SELECT layout FROM state.layout"))
+
+
+# ---- undoing a checkpoint ----
+
+
+class Undo:
+    """A copy of the blocks that a checkpoint overwrites in place, kept until the checkpoint is complete.
+
+    DuckDB writes a checkpoint to free blocks and then switches the header, which is crash-safe. Metadata blocks are
+    the exception: they mix live and free slots and are rewritten in place. A kill can tear such a block, and the
+    file becomes unreadable. So these blocks are copied first, with the headers. If the file still has the same
+    headers, no checkpoint has completed since, and `undo_unfinished` restores the blocks.
+
+    The descriptor stays open until the file is detached: closing it would release DuckDB's POSIX lock too.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._state = os.open(path, os.O_RDONLY)
+
+    def keep(self, db: DuckDBPyConnection) -> None:
+        """Copy the metadata blocks durably before a checkpoint. Raises OSError and duckdb.Error."""
+        rows = db.execute("SELECT block_id FROM pragma_metadata_info('state')").fetchall()
+        unfinished = _beside(self._path, UNFINISHED_SUFFIX)
+        try:
+            with unfinished.open("wb") as undo:
+                undo.write(os.pread(self._state, HEADERS_BYTES, 0))
+                for (block_id,) in rows:
+                    block = os.pread(self._state, BLOCK_BYTES, _block_offset(block_id))
+                    if len(block) == BLOCK_BYTES:  # a short block was never written
+                        undo.write(block_id.to_bytes(_ID_BYTES, "little") + block)
+                undo.flush()
+                os.fsync(undo.fileno())
+            unfinished.rename(_beside(self._path, UNDO_SUFFIX))
+            sync_directory(self._path.parent)
+        except OSError:
+            with contextlib.suppress(OSError):
+                unfinished.unlink(missing_ok=True)  # free the space for the log
+            raise
+
+    def forget(self) -> None:
+        """Delete the copy after a checkpoint. If that fails, the copy is ignored, because its headers are stale."""
+        with contextlib.suppress(OSError):
+            _beside(self._path, UNDO_SUFFIX).unlink(missing_ok=True)
+
+    def close(self) -> None:
+        os.close(self._state)
+
+
+def undo_unfinished(path: Path) -> None:
+    """Undo an interrupted checkpoint. The file must not be attached. Raises OSError."""
+    kept = _beside(path, UNDO_SUFFIX)
+    if not kept.exists():
+        return
+    with path.open("r+b") as state, kept.open("rb") as undo:
+        if state.read(HEADERS_BYTES) != undo.read(HEADERS_BYTES):
+            return
+        while block_id := undo.read(_ID_BYTES):
+            state.seek(_block_offset(int.from_bytes(block_id, "little")))
+            state.write(undo.read(BLOCK_BYTES))
+        state.flush()
+        os.fsync(state.fileno())
+
+
+def _block_offset(block_id: int) -> int:
+    return HEADERS_BYTES + block_id * BLOCK_BYTES
+
+
+def _beside(path: Path, suffix: str) -> Path:
+    return path.with_name(path.name + suffix)
+
+
+# ---- the files in the directory ----
+
+
+def _remove_leftovers(directory: Path) -> None:
+    """Remove the temporary files of a killed process. Raises OSError."""
+    directory.mkdir(parents=True, exist_ok=True)
+    shutil.rmtree(directory / TEMPORARY_NAME, ignore_errors=True)
+    (directory / PEEK_NAME).unlink(missing_ok=True)
+    (directory / f"{STATE_NAME}{UNFINISHED_SUFFIX}").unlink(missing_ok=True)
+    for suffix in ("", *WAL_SUFFIXES):
+        (directory / f"{STATE_NAME}.new{suffix}").unlink(missing_ok=True)
+
+
+def _last_checkpoint_suffices(directory: Path, can_replay: CanReplay) -> bool:
+    """Return whether the last checkpoint and the node's log together hold all data. Raises OSError."""
+    if not any((directory / f"{STATE_NAME}{suffix}").exists() for suffix in WAL_SUFFIXES):
+        return False
+    # Under another name, DuckDB opens the file without its WAL.
+    peek = directory / PEEK_NAME
+    os.link(directory / STATE_NAME, peek)
+    try:
+        with duckdb.connect(":memory:") as db:
+            db.execute(f"ATTACH {quoted(str(peek))} AS state (READ_ONLY)")
+            marks = read_marks(db)
+    except duckdb.Error:
+        return False  # the real open reports the error
+    finally:
+        peek.unlink()
+    return can_replay(marks)
+
+
+def _drop_wal(directory: Path) -> None:
+    """Delete the WAL files. The main one goes last, because the others depend on it. Raises OSError."""
+    for suffix in reversed(WAL_SUFFIXES):
+        (directory / f"{STATE_NAME}{suffix}").unlink(missing_ok=True)
+    sync_directory(directory)
+
+
+def _create(directory: Path, incarnation: str) -> None:
+    """Build a new file under a temporary name and rename it, so that a crash leaves no partial file."""
+    path = directory / STATE_NAME
+    for suffix in WAL_SUFFIXES:
+        if (directory / f"{STATE_NAME}{suffix}").exists():
+            raise damaged(path, f"its {suffix[1:]} file is there, but not the file itself")
+    _beside(path, UNDO_SUFFIX).unlink(missing_ok=True)
+    new = directory / f"{STATE_NAME}.new"
+    with duckdb.connect(config={"storage_compatibility_version": STORAGE_VERSION}) as db:
+        db.execute(f"ATTACH {quoted(str(new))} AS state")
+        db.execute(SCHEMA)
+        db.execute("INSERT INTO state.layout VALUES (?)", [Layout().encode()])
+        db.execute(
+            f"INSERT INTO state.meta VALUES ('incarnation', ?), ('key_hash', {SAMPLE_HASH})",
+            [incarnation],
+        )
+        db.execute("CHECKPOINT state")
+        db.execute("DETACH state")
+    new.rename(path)
+    sync_directory(directory)
+
+
+def set_aside(directory: Path) -> Path | None:
+    """Rename the state's files to `state.duckdb.<n>.damaged`, so that the next open creates a new state.
+
+    Returns the new path, or None if there were no files. Raises DiskError.
+    """
+    names = [f"{STATE_NAME}{suffix}" for suffix in SUFFIXES]
+    present = [name for name in names if (directory / name).exists()]
+    if not present:
+        return None
+    number = 1
+    while [*directory.glob(f"{STATE_NAME}.{number}.damaged*")]:
+        number += 1
+    aside = directory / f"{STATE_NAME}.{number}.damaged"
+    with disk_errors(directory / STATE_NAME):
+        for name in present:
+            (directory / name).rename(f"{aside}{name.removeprefix(STATE_NAME)}")
+        sync_directory(directory)
+    return aside
+
+
+# ---- errors ----
+
+
+@contextlib.contextmanager
+def disk_errors(path: Path) -> Iterator[None]:
+    """Raise errors of DuckDB and the file system as DiskError."""
+    try:
+        yield
+    except (duckdb.Error, OSError) as error:
+        raise explain(path, error) from None
+
+
+def damaged(path: Path, reason: str) -> DiskError:
+    return DiskError(
+        f"the state {path} is damaged ({reason}); start with --rebuild to recreate it from the "
+        "log and the other nodes"
+    )
+
+
+_CORRUPT = ("Corrupt database file", "computed checksum", "Could not read enough bytes")
+_NO_MEMORY = ("failed to pin block", "failed to allocate data")
+"""Messages of a commit that ran out of memory. It does not raise OutOfMemoryException."""
+_FULL = ("No space left on device", "Disk quota exceeded", "File too large")
+
+
+def explain(path: Path, error: Exception) -> DiskError:
+    """Translate an error of DuckDB or the file system into a message for the operator."""
+    text = first_line(error)
+    if any(sign in str(error) for sign in _FULL):
+        return DiskFull(f"no space left for {path}")
+    if isinstance(error, duckdb.OutOfMemoryException) or any(n in text for n in _NO_MEMORY):
+        return NoMemory(f"not enough memory to write {path}: {text}")
+    if isinstance(error, duckdb.FatalException) or "has been invalidated" in str(error):
+        return Invalidated(f"the state {path} failed: {text}")
+    if isinstance(error, OSError):
+        return DiskError(f"{path} cannot be used: {error.strerror or error}")
+    if "Could not set lock" in text:
+        return DiskError(f"{path} is in use by another process; stop it")
+    return damaged(path, text)
+
+
+def is_corruption(error: Exception) -> bool:
+    """Return whether the error indicates damaged bytes on disk."""
+    return any(sign in str(error) for sign in _CORRUPT)
+
+
+def is_bad_input(error: Exception) -> bool:
+    """Return whether the rows are at fault: they are malformed, violate a constraint, or do not match the table."""
+    kinds = (
+        duckdb.ConstraintException, duckdb.ConversionException, duckdb.BinderException,
+        duckdb.InvalidInputException, duckdb.OutOfRangeException, duckdb.TypeMismatchException,
+    )  # fmt: skip
+    is_malformed = isinstance(error, pa.ArrowException | KeyError | TypeError | ValueError)
+    return is_malformed or (isinstance(error, kinds) and not is_corruption(error))
+
+
+def first_line(error: Exception) -> str:
+    return next(iter(str(error).splitlines()), repr(error))

@@ -1,0 +1,524 @@
+"""Writes a flush and its mark in one transaction.
+
+Rows reach DuckDB as Arrow tables. Python does as little as possible per row, because the event loop needs the GIL:
+columns are built from whole lists, a piece at a time. Values that are constant or consecutive within a batch are
+run-length encoded, and SQL expands them. SQL also derives the records from the newest operation on each key.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from itertools import accumulate, groupby, pairwise
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from bus_kv.errors import MalformedRequest
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.codec import encode_cbor, split_context
+from bus_kv.protocol.logged import applied_count, returned_values, seqs_taken
+from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
+from bus_kv.protocol.transactions import Step, step_of
+from nodes.storage.schema import (
+    HISTORY,
+    OPERATION_BYTES,
+    ROLLED_BACK,
+    SIZES,
+    index_among,
+    key_hash,
+    scalar,
+    within,
+)
+from nodes.storage.state.file import Change, transaction
+from nodes.storage.state.layout import records_in
+from nodes.storage.state.snapshot import decode_chunk
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from duckdb import DuckDBPyConnection
+
+    from bus_kv.core.disk import Flush, Load, Mark
+    from bus_kv.protocol.logged import LoggedBatch
+    from nodes.storage.state.file import StateFile
+    from nodes.storage.state.layout import Scope, Segment
+
+PIECE_ROWS = 4096
+"""Operations converted at once. This holds the GIL for about 300 us."""
+PIECE_TXNS = 512
+PIECE_PAUSE_S = 0.0005
+"""Pause after each piece, so that a turn of the event loop waits for one piece at most."""
+TOKENS_MAX = 16
+"""Tokens stored per transaction, from which the view derives its shards."""
+_APPLIED = bytes([outcome in b.APPLIED for outcome in range(256)])
+_NO_STEP = Step("", ("", 0), "")
+
+
+def _run(value: Any) -> Any:
+    return pa.run_end_encoded(pa.int32(), value)
+
+
+_NEWEST = pa.schema({"seq": pa.int64()})
+_DELETED = pa.schema({"key": pa.binary()})
+_TRACES = pa.schema(
+    {
+        "epoch": pa.int64(),
+        "seq": pa.int64(),
+        "time_ms": pa.int64(),
+        "key": pa.binary(),
+        "trace_id": pa.string(),
+    }
+)
+_TXNS = pa.schema(
+    {
+        "epoch": pa.int64(), "seq": pa.int64(), "place": pa.int32(), "time_ms": pa.int64(),
+        "client": pa.string(), "number": pa.uint64(), "is_committed": pa.bool_(),
+        "key": pa.binary(), "tokens": pa.list_(pa.binary()), "participants": pa.string(),
+        "took_ms": pa.int64(), "refused": pa.binary(), "trace_id": pa.string(),
+    }
+)  # fmt: skip
+_OPERATIONS = pa.schema(
+    {
+        "place": pa.int32(), "begin": _run(pa.int32()), "epoch": _run(pa.int64()),
+        "first_seq": _run(pa.int64()), "time_ms": _run(pa.int64()), "op": pa.uint8(),
+        "key": pa.binary(), "value": pa.binary(), "expires_at": pa.int64(),
+        "client": _run(pa.string()), "first_number": _run(pa.uint64()),
+        "is_txn": _run(pa.bool_()), "outcome": pa.uint8(),
+    }
+)  # fmt: skip
+"""`place` is the row's index in its piece. `begin`, `first_seq` and `first_number` describe the first row of its
+run. All operations of a transaction have the same request number."""
+_RUNS = (pa.int32(), pa.int64(), pa.uint64(), pa.int64(), pa.int64(), pa.string(), pa.bool_())
+"""Types of begin, first_seq, first_number, epoch, time_ms, client and is_txn."""
+_ROW_INDEXES = pa.array(range(2 * PIECE_ROWS), pa.int32())
+
+_REQUESTS = pa.schema(
+    {
+        "client": pa.string(), "first": pa.uint64(), "last": pa.uint64(), "numbers": pa.binary(),
+        "indexes": pa.binary(), "outcomes": pa.binary(), "digests": pa.binary(),
+        "epoch": pa.int64(), "first_seq": pa.int64(), "time_ms": pa.int64(), "told": pa.binary(),
+    }
+)  # fmt: skip
+
+_SEQ = "first_seq + (place - begin)"
+_LOGGED = f"""
+epoch, {_SEQ}, time_ms, op, key, {key_hash("key")}, value, client,
+first_number + if(is_txn, 0, place - begin)::UBIGINT, is_txn, expires_at
+"""
+_UPSERT = f"""
+INSERT INTO state.kv_{{space}}
+SELECT key, value, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
+WHERE {_SEQ} IN (FROM newest) AND {{is_own}}
+ON CONFLICT (key) DO UPDATE SET
+    value = excluded.value, value_bytes = excluded.value_bytes, epoch = excluded.epoch,
+    seq = excluded.seq, expires_at = excluded.expires_at
+"""
+_DELETE = """
+DELETE FROM state.kv_{space} USING (FROM deleted WHERE {is_own}) AS own WHERE kv_{space}.key = own.key
+"""
+_LOG = f"""
+INSERT INTO state.oplog SELECT {{space}}, {{lot}}, {_LOGGED}, outcome FROM operations WHERE {{is_own}}
+"""
+_LOG_ROLLED_BACK = f"""
+INSERT INTO state.oplog SELECT {{space}}, {{lot}}, {_LOGGED}, {ROLLED_BACK} FROM rolled_back
+WHERE {{is_own}} AND NOT EXISTS (
+    SELECT 1 FROM state.oplog
+    WHERE oplog.space = {{space}} AND oplog.epoch = rolled_back.epoch AND oplog.seq = {_SEQ}
+)
+"""
+"""Skips duplicates, because several replicas may report the same rolled-back operation."""
+_APPEND = "INSERT INTO state.{name} SELECT {space}, {lot}, * FROM {name} WHERE {is_own}"
+_LOT = """
+INSERT INTO state.lots SELECT {space}, {lot}, {head}, count(*), sum(bytes), 1 FROM ({rows}) HAVING count(*) > 0
+"""
+
+
+class _Source:
+    """A table that is registered with DuckDB once and whose rows are replaced (Arrow PyCapsule interface)."""
+
+    def __init__(self, schema: Any) -> None:
+        self._empty = schema.empty_table()
+        self.rows = self._empty
+
+    def clear(self) -> None:
+        self.rows = self._empty
+
+    def __arrow_c_schema__(self) -> Any:
+        return self._empty.schema.__arrow_c_schema__()
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> Any:
+        return self.rows.__arrow_c_stream__(requested_schema)
+
+
+class FlushWriter:
+    """Writes flushes and snapshot chunks on its own cursor."""
+
+    def __init__(self, file: StateFile) -> None:
+        self._file, self._cursor = file, file.cursor()
+        self._sources = {
+            "newest": _Source(_NEWEST), "deleted": _Source(_DELETED),
+            "operations": _Source(_OPERATIONS), "requests": _Source(_REQUESTS),
+            "rolled_back": _Source(_OPERATIONS), "traces": _Source(_TRACES), "txns": _Source(_TXNS),
+        }  # fmt: skip
+        for name, source in self._sources.items():
+            self._cursor.register(name, source)
+
+    def write(self, flush: Flush) -> int:
+        """Write a flush atomically and return the size of its operations in bytes. Raises duckdb.Error."""
+        done, records = flush.batches, flush.records
+        undone = {(logged.epoch, logged.first): logged for logged in flush.rolled_back}.values()
+        newest = [record[2] for record in records.values() if record is not None]
+        deleted = [key for key, record in records.items() if record is None]
+        rows = {
+            "newest": _table(_NEWEST, [newest]), "deleted": _table(_DELETED, [deleted]),
+            "operations": _operations(done), "requests": _requests(done), "txns": _txns(done),
+            "rolled_back": _operations(undone), "traces": _traces([*done, *undone]),
+        }  # fmt: skip
+        scope = self._file.scopes[flush.group]
+        keys, values = rows["operations"]["key"], rows["operations"]["value"]
+        self._file.expect(scope, pc.max(pc.binary_length(values)).as_py() or 0)
+        for name, source in self._sources.items():
+            source.rows = rows[name]
+
+        try:
+            self._file.change(lambda _: self._write(flush, scope), self._cursor)
+            return int(keys.nbytes + values.nbytes + OPERATION_BYTES * len(keys))
+        finally:
+            for source in self._sources.values():
+                source.clear()
+
+    def _write(self, flush: Flush, scope: Scope) -> Change:
+        written = 0
+        for segment in scope.segments:
+            where = {"space": segment.space, "is_own": _is_own(segment)}
+            written += self._execute("newest", _UPSERT.format(**where))
+            self._execute("deleted", _DELETE.format(**where))
+            self._write_history(flush, scope.number, segment)
+        newest = self._sources["newest"].rows.num_rows
+        assert written == newest, "F1, R11: each record is an operation on a key of this group"
+        self._execute(
+            "requests", f"INSERT INTO state.requests SELECT {scope.number}, * FROM requests"
+        )
+        return self._change(flush, records_in(scope.segments))
+
+    def _execute(self, source: str, statement: str) -> int:
+        """Execute the statement unless its source is empty. Return the number of changed rows."""
+        if not self._sources[source].rows.num_rows:
+            return 0
+        return int(scalar(self._cursor, statement))
+
+    def _write_history(self, flush: Flush, number: int, segment: Segment) -> None:
+        lot = {"space": segment.space, "lot": next(self._file.lots)}
+        is_own, sizes, mark = _is_own(segment), [], flush.mark
+        if flush.rolled_back:  # leave out the rows of ranges that the group has lost since
+            ranges = self._file.layout.owners[flush.group].spaces[segment.space]
+            is_own = f"{index_among(ranges)} % 2 = 1"
+        for name, table, statement in (
+            ("rolled_back", "oplog", _LOG_ROLLED_BACK), ("operations", "oplog", _LOG),
+            ("txns", "txns", _APPEND), ("traces", "traces", _APPEND),
+        ):  # fmt: skip
+            own = _is_own(segment) if name == "operations" else is_own
+            if self._execute(name, statement.format(name=name, is_own=own, **lot)):
+                sizes.append(f"SELECT {HISTORY[table]} AS bytes FROM {name} WHERE {own}")
+        if sizes:
+            head = f"{number}, false, {mark.epoch}, {mark.last}, {mark.time_ms}"
+            self._cursor.execute(_LOT.format(head=head, rows=" UNION ALL ".join(sizes), **lot))
+
+    def _change(self, flush: Flush, records: str | None) -> Change:
+        """Return the layout and marks after a flush. Its rows must be written already."""
+        layout, group, mark, marks = self._file.layout, flush.group, flush.mark, {}
+        part = mark.handed.part
+        if flush.recount:
+            mark = self._counted(mark, records, "true")
+        if flush.lost or flush.gives:
+            lost = self._counted(mark, records, within(flush.lost))
+            mark = _plus(mark, -lost.keys, -lost.data_bytes)
+            if flush.gives:
+                marks[part] = replace(lost, ranges=mark.handed.ranges, held=b"")
+                layout = layout.given(group, flush.lost, part, (mark.epoch, mark.last))
+            else:
+                layout = layout.lost(group, flush.lost)
+        if flush.takes:
+            taken = self._file.marks[part]
+            mark = _plus(mark, taken.keys, taken.data_bytes)
+            layout = layout.taken(group, part, (taken.epoch, taken.last))
+        return Change(layout, {group: mark, **marks})
+
+    def _counted(self, mark: Mark, records: str | None, condition: str) -> Mark:
+        statement = f"SELECT {SIZES} FROM {records} WHERE {condition}"
+        keys, data_bytes = self._cursor.execute(statement).fetchall()[0] if records else (0, 0)
+        return replace(mark, keys=keys, data_bytes=data_bytes)
+
+    def load(self, load: Load) -> None:
+        """Write a snapshot chunk atomically. Raises the errors of `decode_chunk`."""
+        scope = self._file.scopes[load.group]
+        rows, longest = decode_chunk(self._cursor, load, scope)
+        self._file.expect(scope, longest)
+        # Register outside the transaction: an aborted transaction could not unregister.
+        self._cursor.register("chunk", rows)
+        try:
+            transaction(self._cursor, lambda db: self._load(db, load.table, rows, scope))
+        finally:
+            self._cursor.unregister("chunk")
+
+    def _load(self, db: DuckDBPyConnection, name: str, rows: Any, scope: Scope) -> None:
+        if name in ("requests", "clients"):
+            db.execute(f"INSERT INTO state.{name} SELECT {scope.number}, * FROM chunk")
+            return
+        if name == "forgotten":
+            db.execute("INSERT INTO state.forgotten FROM chunk")
+            return
+        (segment,) = scope.segments
+        own = f"FROM chunk WHERE {_is_own(segment)}"
+        if name == "kv":
+            if scalar(db, f"INSERT INTO {segment.table} {own}") < rows.num_rows:
+                raise ValueError("it has keys outside the ranges of its snapshot")
+            return
+        lot = next(self._file.lots)
+        local = f"{segment.space} AS space, {lot} AS lot"
+        if name == "oplog":
+            local += f", {key_hash('key')} AS key_hash"
+        db.execute(f"INSERT INTO state.{name} BY NAME SELECT {local}, * {own}")
+        head = f"{scope.number}, true, max(epoch), {int(rows['seq'][-1].as_py())}, max(time_ms)"
+        sizes = f"SELECT epoch, time_ms, {HISTORY[name]} AS bytes {own}"
+        db.execute(_LOT.format(space=segment.space, lot=lot, head=head, rows=sizes))
+
+    def end_load(self, name: str, mark: Mark) -> None:
+        """Complete a snapshot by storing its mark. Raises duckdb.Error."""
+
+        def work(db: DuckDBPyConnection) -> Change:
+            # If log time was set back, older history has future times and would be kept too long.
+            update = "UPDATE state.lots SET time_ms = $1 WHERE owner = $2 AND time_ms > $1"
+            db.execute(update, [mark.time_ms, self._file.scopes[name].number])
+            return Change(self._file.layout, {name: mark})
+
+        self._file.change(work)
+
+    def close(self) -> None:
+        for name in self._sources:
+            self._cursor.unregister(name)
+        self._cursor.close()
+
+
+def _is_own(segment: Segment) -> str:
+    """Return the condition for a segment's rows, in a form that DuckDB does not push down to Arrow."""
+    return "true" if segment.is_alone else f"{index_among(segment.reach)} % 2 = 1"
+
+
+def _plus(mark: Mark, keys: int, data_bytes: int) -> Mark:
+    return replace(mark, keys=mark.keys + keys, data_bytes=mark.data_bytes + data_bytes)
+
+
+# ---- from batches to Arrow tables ----
+
+
+def _operations(batches: Iterable[LoggedBatch]) -> Any:
+    """Build the table of applied operations."""
+    pieces, piece = [], _Piece()
+    for logged in batches:
+        piece.add(logged)
+        if len(piece.keys) >= PIECE_ROWS:
+            pieces.append(piece.rows())
+            piece = _Piece()
+            time.sleep(PIECE_PAUSE_S)
+    return pa.Table.from_batches([*pieces, piece.rows()], _OPERATIONS)
+
+
+class _Piece:
+    """Collects the columns of about PIECE_ROWS operations. A fully applied batch costs no Python work per row."""
+
+    def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        self._values: list[bytes | None] = []
+        self._kinds, self._outcomes = bytearray(), bytearray()
+        self._expires_at: dict[int, int] = {}
+        self._runs: list[tuple[Any, ...]] = []
+        """For each run: its end, then its values for the columns of `_RUNS`."""
+
+    def add(self, logged: LoggedBatch) -> None:
+        batch, applied = logged.batch, logged.outcomes
+        if applied_count(applied) < len(applied):
+            taken = [i for i, outcome in enumerate(applied) if outcome in b.APPLIED]
+            if not taken:
+                return
+            batch, applied = batch.select(taken), bytes([applied[i] for i in taken])
+        begin, count = len(self.keys), len(applied)
+        self.keys += batch.keys
+        self._values += batch.values or [None] * count
+        self._kinds += batch.kinds
+        self._outcomes += applied
+        for i, ttl_ms in batch.ttls_ms.items():
+            self._expires_at[begin + i] = b.expiry_ms(ttl_ms, logged.time_ms)
+        self._add_runs(logged, batch.numbers, begin, count)
+
+    def _add_runs(
+        self, logged: LoggedBatch, numbers: Sequence[int], begin: int, count: int
+    ) -> None:
+        """Add the runs for `count` applied operations with these request numbers."""
+        client, head, seq = logged.batch.client, logged.batch.kinds[0], logged.first
+        runs: list[tuple[int | None, int]]
+        if head == b.TXN_STEP:  # held writes are recorded under the request_id of their transaction
+            client, number = step_of(logged.batch, 0).txn
+            runs = [(number, count)]
+        elif head == b.DECIDE and numbers:
+            runs = [(number, len([*same])) for number, same in groupby(numbers)]
+        elif not numbers or isinstance(numbers, range):
+            runs = [(numbers[0] if numbers else None, count)]
+        else:
+            runs = [(number, 1) for number in numbers]
+        rest = (
+            logged.epoch,
+            logged.time_ms,
+            b.shown_client(client),
+            head in (b.DECIDE, b.TXN_STEP),
+        )
+        for first_number, length in runs:
+            self._runs.append((begin + length, begin, seq, first_number, *rest))
+            begin, seq = begin + length, seq + length
+
+    def rows(self) -> Any:
+        count = len(self.keys)
+        ends, *columns = zip(*self._runs, strict=True) if count else [()] * (1 + len(_RUNS))
+        run_ends = pa.array(ends, pa.int32())
+        begins, seqs, numbers, epochs, times_ms, clients, are_txns = [
+            # from_arrays validates its input and takes forty times as long.
+            pa.Array.from_buffers(
+                _run(type), count, [None], 0, 0, [run_ends, pa.array(column, type)]
+            )
+            for column, type in zip(columns, _RUNS, strict=True)
+        ]
+        expires_at = pa.nulls(count, pa.int64())
+        if self._expires_at:
+            expires_at = pa.array([*map(self._expires_at.get, range(count))], pa.int64())
+        return pa.record_batch(
+            [
+                _row_indexes(count), begins, epochs, seqs, times_ms,
+                _codes(self._kinds), pa.array(self.keys, pa.binary()),
+                pa.array(self._values, pa.binary()), expires_at, clients, numbers, are_txns,
+                _codes(self._outcomes),
+            ], schema=_OPERATIONS,
+        )  # fmt: skip
+
+
+def _row_indexes(count: int) -> Any:
+    return (
+        _ROW_INDEXES.slice(0, count)
+        if count <= len(_ROW_INDEXES)
+        else pa.array(range(count), pa.int32())
+    )
+
+
+def _txns(batches: Iterable[LoggedBatch]) -> Any:
+    """Build the table of decided transactions."""
+    pieces, rows = [], list[tuple[Any, ...]]()
+    for logged in batches:
+        if logged.batch.kinds[0] == b.DECIDE and logged.batch.numbers:
+            rows += _decisions(logged)
+        if len(rows) >= PIECE_TXNS:
+            pieces.append(_rows(_TXNS, rows))
+            rows = []
+            time.sleep(PIECE_PAUSE_S)
+    return pa.concat_tables([*pieces, _rows(_TXNS, rows)])
+
+
+def _decisions(logged: LoggedBatch) -> Iterator[tuple[Any, ...]]:
+    """Yield a row of `txns` for each transaction of a batch that starts with DECIDE.
+
+    A transaction without writes shares the seq of a neighbour, so `place` stores its index in the batch. `key` is
+    the home token. `participants` come from the step; without a step, the view derives them from `key` and `tokens`.
+    `refused` is a user's key, not a token.
+    """
+    batch, outcomes, seq = logged.batch, logged.outcomes, logged.first
+    applied = [0, *accumulate(outcomes.translate(_APPLIED))]
+    client, last = b.shown_client(batch.client), seq + seqs_taken(outcomes) - 1
+    traces = {i: context for first, end, context in batch.traces for i in range(first, end)}
+    begins = [i for i, kind in enumerate(batch.kinds) if kind == b.DECIDE]
+    for begin, end in pairwise([*begins, len(batch)]):
+        if outcomes[begin] != b.REPEATED:
+            step, is_committed = _step_at(batch, begin + 1), outcomes[begin] == b.MISSING
+            yield (
+                logged.epoch, min(seq + applied[begin], last), begin, logged.time_ms, client, batch.numbers[begin],
+                is_committed, batch.keys[begin], [] if step.shards else _sample(batch.keys[begin + 1 : end]),
+                ",".join(step.shards) or None, step.took_ms,
+                None if is_committed else _refused_key(logged, begin, end, step),
+                split_context(traces[begin])[0] if begin in traces else None,
+            )  # fmt: skip
+
+
+def _step_at(batch: b.Batch, i: int) -> Step:
+    """Return the step at index `i`, or an empty step if the transaction stays within one group."""
+    if i < len(batch.kinds) and batch.kinds[i] in (b.ABORT, b.TXN_STEP):
+        try:
+            return step_of(batch, i)
+        except MalformedRequest:
+            pass  # any client may send an ABORT
+    return _NO_STEP
+
+
+def _sample(tokens: list[bytes]) -> list[bytes]:
+    """Return at most TOKENS_MAX tokens, evenly spaced from the lowest to the highest."""
+    if len(tokens) <= TOKENS_MAX:
+        return tokens
+    tokens = sorted(tokens)
+    return [tokens[i * (len(tokens) - 1) // (TOKENS_MAX - 1)] for i in range(TOKENS_MAX)]
+
+
+def _refused_key(logged: LoggedBatch, begin: int, end: int, step: Step) -> bytes | None:
+    """Return the key that caused the transaction in [begin, end) to abort."""
+    token, at = step.refused, logged.outcomes.find(b.REFUSED, begin, end)
+    if at >= 0 and b.ABORT not in logged.batch.kinds[begin:end]:
+        token = logged.batch.keys[at]
+    return key_in(token) if len(token) > PREFIX_BYTES else None
+
+
+def _traces(batches: Iterable[LoggedBatch]) -> Any:
+    """Build the table of applied operations that belong to sampled requests."""
+    rows: list[tuple[Any, ...]] = []
+    for logged in batches:
+        if logged.batch.traces:
+            applied = [i for i, outcome in enumerate(logged.outcomes) if outcome in b.APPLIED]
+            for first, end, context in b.select_traces(logged.batch.traces, applied):
+                keys, trace_id = logged.batch.keys, split_context(context)[0]
+                rows += [
+                    (logged.epoch, logged.first + i, logged.time_ms, keys[applied[i]], trace_id)
+                    for i in range(first, end)
+                ]
+    return _rows(_TRACES, rows)
+
+
+def _requests(batches: Iterable[LoggedBatch]) -> Any:
+    """Build the table from which repeated requests are answered, with one row per batch (R6)."""
+    rows = []
+    for logged in batches:
+        batch, numbers = logged.batch, logged.batch.numbers
+        if batch.client and numbers:
+            indexes = encode_cbor([*batch.indexes]) if batch.indexes else None
+            returned = returned_values(logged)
+            rows.append((
+                batch.client, numbers[0], numbers[-1], _pack_numbers(numbers), indexes, logged.outcomes,
+                logged.digests, logged.epoch, logged.first, logged.time_ms,
+                encode_cbor(returned) if returned else None,
+            ))  # fmt: skip
+    return _rows(_REQUESTS, rows)
+
+
+def _pack_numbers(numbers: Sequence[int]) -> bytes:
+    """Encode request numbers as CBOR. A range needs only its first number, since the outcomes give the count."""
+    if isinstance(numbers, range) and numbers.step == 1:
+        return encode_cbor(numbers[0])
+    return encode_cbor([*numbers])
+
+
+def _codes(codes: bytearray) -> Any:
+    return pa.Array.from_buffers(pa.uint8(), len(codes), [None, pa.py_buffer(bytes(codes))])
+
+
+def _rows(schema: Any, rows: Sequence[tuple[Any, ...]]) -> Any:
+    return _table(schema, [*zip(*rows, strict=True)] if rows else [()] * len(schema))
+
+
+def _table(schema: Any, columns: Sequence[Any]) -> Any:
+    arrays = [pa.array(column, field.type) for field, column in zip(schema, columns, strict=True)]
+    return pa.table(arrays, schema=schema)

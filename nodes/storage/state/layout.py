@@ -1,0 +1,246 @@
+"""The layout maps rows to their owners. A hand-over changes the layout and moves no rows.
+
+An *owner* is a group or a part. A *space* is a kv table with the history of its keys. Within a space a token has one
+owner, or is dead (its rows await deletion), or is free (it has no rows). Replicas on one node lag independently, so
+two owners may have the same token in different spaces.
+
+Requests belong to no key. They are stored under the number of the owner that wrote them, and its heirs refer to
+them. A client's *floor* is its highest request number that retention has deleted.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import TYPE_CHECKING, TypeAlias
+
+import cbor2
+
+from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, is_part
+from nodes.storage.schema import within
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+Position: TypeAlias = tuple[int, int]
+"""(epoch, seq)."""
+
+SPARE_SPACES = 2
+"""Spaces beyond one per group that may be created to avoid waiting for the deletion of dead rows."""
+
+
+@dataclass(frozen=True)
+class Segment:
+    """An owner's rows in one space."""
+
+    space: int
+    reach: Ranges
+    """The owner's tokens, extended over adjacent free ones so that conditions need fewer bounds."""
+
+    @property
+    def table(self) -> str:
+        return f"state.kv_{self.space}"
+
+    @property
+    def is_alone(self) -> bool:
+        return self.reach == ALL_TOKENS
+
+    @cached_property
+    def own_keys(self) -> str:
+        """SQL condition for the segment's records."""
+        return "true" if self.is_alone else within(self.reach)
+
+    @property
+    def own_history(self) -> str:
+        return f"space = {self.space} AND {self.own_keys}"
+
+
+@dataclass(frozen=True)
+class Scope:
+    """The rows that belong to one owner, as statements need to select them. See `Owner` for the fields."""
+
+    number: int
+    segments: tuple[Segment, ...]
+    sources: Mapping[int, Position]
+    floors: tuple[int, ...]
+
+    def between(self, start: bytes, end: bytes | None) -> list[Segment]:
+        """Return the segments that may have tokens in [start, end)."""
+        return [s for s in self.segments if _overlaps(s.reach, start, end or ALL_TOKENS[1])]
+
+    @property
+    def own_requests(self) -> str:
+        """SQL condition for the owner's requests. A request inherited more than once may have several rows."""
+        if not self.sources:
+            return f"owner = {self.number}"
+        # Use lists: there may be hundreds of sources, and DuckDB takes seconds to plan that many ORs.
+        at = f"list_position('{[*self.sources]}'::BIGINT[], owner)"
+        epoch, seq = [
+            f"('{[*c]}'::BIGINT[])[{at}]" for c in zip(*self.sources.values(), strict=True)
+        ]
+        return (
+            f"(owner = {self.number} OR epoch < {epoch} OR epoch = {epoch} AND first_seq <= {seq})"
+        )
+
+    @property
+    def own_floors(self) -> str:
+        return f"owner IN ({', '.join(map(str, [self.number, *self.floors]))})"
+
+
+EMPTY_SCOPE = Scope(0, (), {}, ())
+
+
+def records_in(segments: Iterable[Segment]) -> str | None:
+    """Return an SQL relation with the records of these segments, or None if there are no segments."""
+    selects = [f"FROM {segment.table} WHERE {segment.own_keys}" for segment in segments]
+    return f"({' UNION ALL '.join(selects)})" if selects else None
+
+
+@dataclass(frozen=True)
+class Owner:
+    number: int
+    """Unique number, never reused."""
+    spaces: Mapping[int, Ranges] = field(default_factory=dict)
+    sources: Mapping[int, Position] = field(default_factory=dict)
+    """Inherited requests: owner number -> last position included."""
+    floors: tuple[int, ...] = ()
+    """Numbers of the owners whose floors are inherited. Retention copies these floors before it raises any."""
+
+    @cached_property
+    def ranges(self) -> Ranges:
+        return _union(self.spaces.values())
+
+
+@dataclass(frozen=True)
+class Layout:
+    """All owners and spaces of a file. Immutable: methods return a new layout."""
+
+    owners: Mapping[str, Owner] = field(default_factory=dict)
+    dead: Mapping[int, Ranges] = field(default_factory=dict)
+    """Dead tokens by space. Every space has an entry."""
+    last_number: int = 0
+
+    @cached_property
+    def owned(self) -> dict[int, Ranges]:
+        """Owned tokens by space. Spaces without owners are omitted and will be dropped."""
+        owners = self.owners.values()
+        owned = {at: _union(o.spaces.get(at, NO_TOKENS) for o in owners) for at in self.dead}
+        return _non_empty(owned)
+
+    def scope(self, name: str) -> Scope:
+        owner, segments = self.owners[name], []
+        for space, own in sorted(owner.spaces.items()):
+            others = _union([self.owned[space], self.dead[space], owner.ranges]) - own
+            gaps = [gap for gap in (ALL_TOKENS - others).pairs if _overlaps(own, *gap)]
+            segments.append(Segment(space, Ranges.of(gaps)))
+        return Scope(owner.number, tuple(segments), owner.sources, owner.floors)
+
+    def space_for(self, name: str, ranges: Ranges, is_urgent: bool) -> int:
+        """Choose the space for an owner's new ranges. It may be new, or have dead rows in these ranges.
+
+        Each extra space of a group adds statements to its flushes, and each extra group in a space slows down scans.
+        So the aim is one space per group.
+        """
+        usable = [space for space, owned in self.owned.items() if not owned & ranges]
+        usable.sort(key=lambda space: bool(self.dead[space] & ranges))
+        if own := [space for space in usable if space in self.owners[name].spaces]:
+            return own[0]
+        groups = sum(not is_part(other) for other in self.owners)
+        if usable and self.dead[usable[0]] & ranges:
+            is_reused = len(self.owned) >= groups + SPARE_SPACES
+        else:
+            is_reused = bool(usable) and (is_urgent or len(self.owned) >= groups)
+        return usable[0] if is_reused else max(self.dead, default=0) + 1
+
+    def with_owner(self, name: str, owner: Owner) -> Layout:
+        return replace(self, owners={**self.owners, name: owner})
+
+    def cleared(self, name: str) -> Layout:
+        """Create an empty owner under this name, dropping any previous one."""
+        number = self.last_number + 1
+        return replace(self.dropped(name), last_number=number).with_owner(name, Owner(number))
+
+    def dropped(self, name: str) -> Layout:
+        return self.lost(name, ALL_TOKENS)._without(name) if name in self.owners else self
+
+    def gained(self, name: str, space: int, ranges: Ranges) -> Layout:
+        """Give an owner ranges that are free in this space."""
+        owner = self.owners[name]
+        layout = replace(self, dead={**self.dead, space: self.dead.get(space, NO_TOKENS)})
+        return layout.with_owner(
+            name, replace(owner, spaces=_merged(owner.spaces, {space: ranges}))
+        )
+
+    def lost(self, name: str, ranges: Ranges) -> Layout:
+        layout, spaces = self._cut(name, ranges)
+        return replace(layout, dead=_merged(self.dead, spaces))
+
+    def given(self, name: str, ranges: Ranges, part: str, last: Position) -> Layout:
+        layout, spaces = self.cleared(part)._cut(name, ranges)
+        heir = _heir(layout.owners[part], self.owners[name], spaces, last)
+        return layout.with_owner(part, heir)
+
+    def taken(self, name: str, part: str, last: Position) -> Layout:
+        taker, given = self.owners[name], self.owners[part]
+        assert not taker.ranges & given.ranges, "H5: a log gains only what it does not have"
+        return self._without(part).with_owner(name, _heir(taker, given, given.spaces, last))
+
+    def purged(self, space: int, ranges: Ranges) -> Layout:
+        """Mark dead tokens as free. Remove the space if it has no owners."""
+        dead = {**self.dead, space: self.dead[space] - ranges}
+        if space not in self.owned:
+            del dead[space]
+        return replace(self, dead=dead)
+
+    def _cut(self, name: str, ranges: Ranges) -> tuple[Layout, dict[int, Ranges]]:
+        owner = self.owners[name]
+        left = _non_empty({space: own - ranges for space, own in owner.spaces.items()})
+        cut = _non_empty({space: own & ranges for space, own in owner.spaces.items()})
+        return self.with_owner(name, replace(owner, spaces=left)), cut
+
+    def _without(self, name: str) -> Layout:
+        return replace(self, owners={n: owner for n, owner in self.owners.items() if n != name})
+
+    def encode(self) -> bytes:
+        owners = {n: (o.number, o.spaces, o.sources, o.floors) for n, o in self.owners.items()}
+        return cbor2.dumps([owners, self.dead, self.last_number])
+
+
+def decode_layout(encoded: bytes) -> Layout:
+    def typed(spaces: dict[int, list[bytes]]) -> dict[int, Ranges]:
+        return {space: Ranges(bounds) for space, bounds in spaces.items()}
+
+    fields, dead, last_number = cbor2.loads(encoded)
+    owners = {
+        name: Owner(number, typed(spaces), {n: tuple(at) for n, at in sources.items()}, (*floors,))
+        for name, (number, spaces, sources, floors) in fields.items()
+    }
+    return Layout(owners, typed(dead), last_number)
+
+
+def _heir(owner: Owner, other: Owner, spaces: Mapping[int, Ranges], last: Position) -> Owner:
+    """Return `owner` with these tokens added, and with all requests that `other` knows at `last`."""
+    sources = dict(owner.sources)
+    for number, position in {**other.sources, other.number: last}.items():
+        if number != owner.number:
+            sources[number] = max(position, sources.get(number, position))
+    floors = sorted({*owner.floors, *other.floors, other.number} - {owner.number})
+    return Owner(owner.number, _merged(owner.spaces, spaces), sources, tuple(floors))
+
+
+def _merged(one: Mapping[int, Ranges], other: Mapping[int, Ranges]) -> dict[int, Ranges]:
+    return {**one, **{space: one.get(space, NO_TOKENS) | more for space, more in other.items()}}
+
+
+def _non_empty(spaces: Mapping[int, Ranges]) -> dict[int, Ranges]:
+    return {space: ranges for space, ranges in spaces.items() if ranges}
+
+
+def _union(several: Iterable[Ranges]) -> Ranges:
+    return Ranges.of([pair for ranges in several for pair in ranges.pairs])
+
+
+def _overlaps(ranges: Ranges, start: bytes, end: bytes) -> bool:
+    at = bisect_right(ranges, start)
+    return at % 2 == 1 or at < bisect_left(ranges, end)

@@ -1,0 +1,149 @@
+"""Retention deletes history by age and size, and requests once they leave the deduplication window.
+
+Ages are measured in log time, so a paused node deletes nothing that its groups still rely on (R6).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from nodes.storage.schema import HISTORY
+from nodes.storage.state.changes import note_forgotten
+from nodes.storage.state.file import Change
+
+if TYPE_CHECKING:
+    from duckdb import DuckDBPyConnection
+
+    from nodes.storage.state.file import StateFile
+    from nodes.storage.state.layout import Layout
+
+DEDUPLICATED_MAX = 16
+"""Maximum number of former owners whose requests are deduplicated in one pass. Flushes wait for the pass."""
+_DROPPED_LOTS = """
+SELECT lot FROM (
+    SELECT lot, if(is_loaded, -lot, owner) AS series, time_ms < $oldest_ms
+        OR sum(bytes * share) OVER (ORDER BY time_ms DESC, lot DESC) > $keep_bytes AS is_due
+    FROM state.lots
+) QUALIFY bool_or(is_due) OVER (PARTITION BY series ORDER BY lot DESC)
+"""
+"""A flush's lot is dropped with all earlier lots of its group, because log time may have been set back."""
+_RAISE_FLOORS = """
+INSERT INTO state.clients {}
+ON CONFLICT (owner, client) DO UPDATE SET
+    floor = greatest(floor, excluded.floor), time_ms = greatest(time_ms, excluded.time_ms)
+"""
+_IS_KNOWN = """
+source = requests.owner AND (requests.epoch < last_epoch OR requests.epoch = last_epoch AND first_seq <= last_seq)
+"""
+_FORGET_CLIENTS = """
+DELETE FROM state.clients USING (
+    SELECT owner, client, row_number() OVER (PARTITION BY owner ORDER BY time_ms DESC, client) AS place
+    FROM state.clients
+) AS aged
+WHERE aged.owner = clients.owner AND aged.client = clients.client
+    AND (aged.place > ? OR NOT list_contains(?::BIGINT[], aged.owner))
+"""
+_NO_END = (2**63 - 1, 0)
+
+
+@dataclass(slots=True)
+class Retention:
+    oplog_keep_s: float
+    oplog_keep_bytes: int
+    """Limit for all groups together. The oldest operations are deleted first."""
+    dedup_window_ms: int
+    clients_max: int
+    """Number of clients per group whose floor is kept. The most recent ones stay."""
+    _deduplicated: set[int] = field(default_factory=set)
+    """Former owners whose requests are already deduplicated."""
+
+    def apply(self, file: StateFile) -> None:
+        """Run one pass of retention. Raises duckdb.Error."""
+        # A separate transaction: readers must stop referring to another owner's floors before these rise.
+        file.change(partial(_copy_floors, file.layout))
+        file.change(partial(self._forget, file))
+        owners = file.layout.owners.values()
+        former = {n for owner in owners for n in owner.sources} - {o.number for o in owners}
+        for number in sorted(former - self._deduplicated, reverse=True)[:DEDUPLICATED_MAX]:
+            file.do(partial(_delete_duplicates, file, number))
+            self._deduplicated.add(number)
+        self._deduplicated &= former
+
+    def _forget(self, file: StateFile, db: DuckDBPyConnection) -> Change:
+        self._forget_history(file, db)
+        layout = self._forget_requests(file, db)
+        db.execute(_FORGET_CLIENTS, [self.clients_max, [o.number for o in layout.owners.values()]])
+        return Change(layout)
+
+    def _forget_history(self, file: StateFile, db: DuckDBPyConnection) -> None:
+        now_ms = max([mark.time_ms for mark in file.marks.values()], default=0)
+        oldest_ms = now_ms - int(self.oplog_keep_s * 1000)
+        kept = {"oldest_ms": oldest_ms, "keep_bytes": self.oplog_keep_bytes}
+        # An unfinished snapshot keeps its rows: without its mark, their loss could not be recorded.
+        loading = [file.scopes[name].number for name, mark in file.marks.items() if not mark.last]
+        is_kept = (
+            f"lot IN (SELECT lot FROM state.lots WHERE list_contains({loading}::BIGINT[], owner))"
+        )
+        is_dropped = f"lot IN ({_DROPPED_LOTS}) AND NOT {is_kept}"
+        is_old = f"time_ms < {oldest_ms} AND NOT {is_kept}"  # a chunk's lot has rows of any age
+        for condition, parameters in ((is_dropped, kept), (is_old, {})):
+            note_forgotten(db, file, condition, parameters)
+            for table in HISTORY:
+                db.execute(f"DELETE FROM state.{table} WHERE {condition}", parameters)
+        db.execute(f"DELETE FROM state.lots WHERE {is_dropped}", kept)
+
+    def _forget_requests(self, file: StateFile, db: DuckDBPyConnection) -> Layout:
+        """Delete the requests that have left the window of every owner that knows them, and raise those floors."""
+        layout = file.layout
+        rows = [
+            (owner.number, source, *last, file.marks[name].time_ms - self.dedup_window_ms)
+            for name, owner in layout.owners.items()
+            for source, last in {**owner.sources, owner.number: _NO_END}.items()
+        ] or [(0, 0, 0, 0, 0)]
+        values = ", ".join(map(str, rows))
+        known = f"(VALUES {values}) AS known(knower, source, last_epoch, last_seq, oldest_ms)"
+        is_old = (
+            f"time_ms < {max(row[-1] for row in rows)} "
+            f"AND NOT EXISTS (FROM {known} WHERE {_IS_KNOWN} AND time_ms >= oldest_ms)"
+        )
+        floors = (
+            "SELECT knower, client, max(last), max(time_ms) "
+            f"FROM (FROM state.requests WHERE {is_old}) AS requests JOIN {known} ON {_IS_KNOWN} GROUP BY ALL"
+        )
+        db.execute(_RAISE_FLOORS.format(floors))
+        db.execute(f"DELETE FROM state.requests WHERE {is_old}")
+        db.execute(f"DELETE FROM state.requests WHERE owner NOT IN (SELECT source FROM {known})")
+        used = db.execute(
+            f"SELECT DISTINCT knower, source FROM state.requests JOIN {known} ON {_IS_KNOWN} "
+            "WHERE knower <> source"
+        ).fetchall()
+        for name, owner in layout.owners.items():
+            sources = {n: last for n, last in owner.sources.items() if (owner.number, n) in used}
+            layout = layout.with_owner(name, replace(owner, sources=sources))
+        return layout
+
+
+def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> Change:
+    """Copy inherited floors in one statement, so that no heir gets floors that its giver inherited later."""
+    pairs = [(owner.number, n) for owner in layout.owners.values() for n in owner.floors]
+    if pairs:
+        floors = (
+            "SELECT heir, client, max(floor), max(time_ms) FROM state.clients "
+            f"JOIN (VALUES {', '.join(map(str, pairs))}) AS heirs(heir, owner) USING (owner) GROUP BY ALL"
+        )
+        db.execute(_RAISE_FLOORS.format(floors))
+    owners = {name: replace(owner, floors=()) for name, owner in layout.owners.items()}
+    return Change(replace(layout, owners=owners))
+
+
+def _delete_duplicates(file: StateFile, number: int, db: DuckDBPyConnection) -> None:
+    """Delete a former owner's requests that all its heirs also have elsewhere. Snapshots create such duplicates."""
+    elsewhere = [
+        "EXISTS (FROM state.requests AS other WHERE other.epoch = requests.epoch "
+        f"AND other.first_seq = requests.first_seq AND owner <> {number} AND {heir.own_requests})"
+        for heir in file.scopes.values()
+        if number in heir.sources
+    ]
+    db.execute(f"DELETE FROM state.requests WHERE owner = {number} AND {' AND '.join(elsewhere)}")

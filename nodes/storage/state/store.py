@@ -1,0 +1,554 @@
+"""The state of a node: the data and history of its groups, in DuckDB.
+
+One thread writes flushes, one serves lookups, one serves pages, one serves the scans of SQL queries, and
+SQL_THREADS feed the SQL processes. A commit waits for none of them: acknowledged writes are in the log, and stay in
+memory until their flush is durable.
+
+Between flushes the flush thread does maintenance: retention, deletion of dead rows, and checkpoints. If the disk is
+full, a flush is retried until there is space. A damaged file stops the node.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+import time
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
+
+import duckdb
+
+from bus_kv.core.counters import Durations
+from bus_kv.core.disk import (
+    ClientsOf,
+    Drop,
+    Expiring,
+    Feed,
+    Flush,
+    Load,
+    Lookup,
+    Mark,
+    RequestsOf,
+    ScanStep,
+    Sql,
+)
+from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
+from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
+from bus_kv.runtime.background import NamedThread
+from bus_kv.runtime.clock import Clock
+from nodes.storage.log import STALL_RETRY_S, DiskError, DiskFull
+from nodes.storage.sandbox.check import SqlRefused
+from nodes.storage.sandbox.runner import SqlRunner
+from nodes.storage.state.file import (
+    Invalidated,
+    NoMemory,
+    StateFile,
+    disk_errors,
+    explain,
+    first_line,
+    is_bad_input,
+    is_corruption,
+)
+from nodes.storage.state.flush import FlushWriter
+from nodes.storage.state.queries import NoPart, Reader, clients_of
+from nodes.storage.state.read_transactions import SqlReads
+from nodes.storage.state.retention import Retention
+from nodes.storage.state.views import ScanRefused
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from bus_kv.core.disk import PointQuery, Query
+    from nodes.storage.state.file import CanReplay
+
+    OnEvent: TypeAlias = Callable[[Any], object]
+    OnFailure: TypeAlias = Callable[[DiskError], object]
+
+
+QUERIES_MAX = 4096
+"""Capacity of each reader's queue. Further queries are refused."""
+LOOKUPS = (Lookup, RequestsOf, ClientsOf, Expiring)
+"""Queries that single-key operations wait for. They have their own thread, because a page scans all keys."""
+SQL_THREADS = 2
+SQL_QUERIES_MAX = 16
+EXPIRY_INTERVAL_S = 0.5
+"""Interval at which expired read transactions of SQL queries are ended."""
+FLUSHES_MAX = 1 << 16
+"""Capacity of the flush queue. It is never reached, because each group has at most one flush in progress."""
+RETENTION_INTERVAL_S = 60.0
+IDLE_S = 2.0
+"""Maintenance interval while no flushes arrive."""
+CHECKPOINT_PAUSE = 20
+"""Pause after a checkpoint, as a multiple of its duration. Checkpoints take 5 % of the time, and little is left to
+replay after a crash."""
+CHECKPOINT_IDLE_S = 10.0
+"""Time without flushes that ends the pause after a checkpoint early."""
+CHECKPOINT_BYTES_MIN = 1 << 20
+"""Smallest amount of WAL or of flushed operations that is worth an early checkpoint."""
+CHECKPOINT_MEMORY_SHARE = 8
+"""Rows stay in memory until a checkpoint, so the WAL is limited to the memory divided by this number."""
+CHECKPOINT_RETRY_S = 1.0
+DELETION_PAUSE = 2
+"""Pause after deleting a slice of dead rows, as a multiple of its duration."""
+DELETION_RETRY_S = 2.0
+URGENT_S = 1.0
+"""Delay of maintenance after an urgent flush, because the next step of the hand-over follows soon."""
+POSTPONE_MAX_S = 10.0
+"""Longest delay of maintenance, so that a series of hand-overs cannot starve it."""
+FREED_AT_ONCE = 256
+"""Flushed operations that are freed between two pauses (about 50 us)."""
+FREEING_PAUSE_S = 0.0005
+INTERRUPT_INTERVAL_S = 0.05
+ATTACH_TRIES_MAX = 150
+"""Attempts, STALL_RETRY_S apart. Together they outlast an SQL query that still uses the file."""
+
+log = logging.getLogger("bus_kv.state")
+Item = TypeVar("Item")
+
+
+class _Inbox(Generic[Item]):
+    """A bounded, closable queue between threads."""
+
+    def __init__(self, items_max: int) -> None:
+        self._items: deque[Item] = deque()
+        self._items_max = items_max
+        self._filled = threading.Condition()
+        self.is_closed = False
+
+    def offer(self, item: Item) -> bool:
+        with self._filled:
+            if self.is_closed or len(self._items) >= self._items_max:
+                return False
+            self._items.append(item)
+            self._filled.notify()
+            return True
+
+    def take(self, timeout_s: float | None = None) -> Item | None:
+        """Return the next item, or None on timeout or if the queue is closed."""
+        with self._filled:
+            self._filled.wait_for(lambda: self._items or self.is_closed, timeout_s)
+            return self._items.popleft() if self._items and not self.is_closed else None
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def close(self) -> None:
+        with self._filled:
+            self.is_closed = True
+            self._items.clear()
+            self._filled.notify_all()
+
+
+class StateStore:
+    """Executes the machine's effects on the state file. Not thread-safe.
+
+    Opening raises DiskError if the file is damaged or belongs to another log.
+    """
+
+    def __init__(
+        self, directory: Path, incarnation: str, *, memory_mb: int = 768, oplog_keep_s: float,
+        oplog_keep_bytes: int, dedup_window_ms: int, clients_max: int = 100_000,
+        checkpoint_wal_bytes: int = 64 << 20, checkpoint_interval_s: float = 300.0,
+        sql_memory_mb: int = 1024, can_replay: CanReplay | None = None,
+    ) -> None:  # fmt: skip
+        self._file = StateFile(directory, incarnation, memory_mb, can_replay)
+        self.path = self._file.path
+        self.flushes, self.checkpoints = Durations(), Durations()
+        self._clock = Clock()
+        self._retention = Retention(oplog_keep_s, oplog_keep_bytes, dedup_window_ms, clients_max)
+        self._checkpoint_wal_bytes = min(
+            checkpoint_wal_bytes, (memory_mb << 20) // CHECKPOINT_MEMORY_SHARE
+        )  # fmt: skip
+        self._checkpoint_interval_ns = int(checkpoint_interval_s * SECOND_NS)
+        self._checkpoint_due_ns = self._clock.now_ns() + self._checkpoint_interval_ns
+        self._checkpoint_not_before_ns = 0
+        self._checkpoint_again_ns = 0
+        self._idle_at_ns = 0
+        """Time at which the node counts as idle unless another flush arrives."""
+        self._flushed_bytes = 0
+        """Bytes of operations flushed since the last checkpoint."""
+        self._retention_due_ns = 0
+        self._deletion_due_ns = 0
+        self._urgent_until_ns = 0
+        self._maintained_ns = self._clock.now_ns()
+        self._taken_clients: dict[str, list[Any]] = {}
+        """Clients of the last part taken. A retried flush needs them after the part is gone."""
+        self._writer = FlushWriter(self._file)
+        self._lookup_reader, self._page_reader = Reader(self._file), Reader(self._file)
+        self._flushes: _Inbox[Flush | Load | Drop] = _Inbox(FLUSHES_MAX)
+        self._lookups: _Inbox[PointQuery] = _Inbox(QUERIES_MAX)
+        self._pages: _Inbox[PointQuery] = _Inbox(QUERIES_MAX)
+        self._sqls: _Inbox[tuple[int, Sql]] = _Inbox(SQL_QUERIES_MAX)
+        self._scan_steps: _Inbox[ScanStep] = _Inbox(QUERIES_MAX)
+        self._sql_runner, self._sql_reads = SqlRunner(sql_memory_mb), SqlReads(self._file)
+        self._closing = threading.Event()
+        self._on_event: OnEvent
+        self._on_failure: OnFailure
+        works: list[tuple[str, Callable[[], None]]] = [
+            ("state_flush_all", self._flush_all),
+            ("state_answer_lookups", partial(self._serve, self._lookups, self._lookup_reader)),
+            ("state_answer_pages", partial(self._serve, self._pages, self._page_reader)),
+            ("state_scan_for_sql", self._serve_scans),
+            *[("state_answer_sqls", self._serve_sql)] * SQL_THREADS,
+        ]
+        self._threads = [NamedThread(target=work, name=name, daemon=True) for name, work in works]
+
+    # ---- recovery, before `start` ----
+
+    def marks(self) -> dict[str, Mark]:
+        """Return the mark of each group and part."""
+        return dict(self._file.marks)
+
+    def keep_only(self, groups: set[str]) -> None:
+        """Drop all other groups. Parts are kept. Raises DiskError."""
+        with disk_errors(self.path):
+            for group in sorted(self._file.marks.keys() - groups):
+                if not is_part(group):
+                    self._file.drop(group)
+
+    def clients(self) -> dict[str, list[tuple[str, int]]]:
+        """Return the highest known request number of each client, by group. Raises DiskError."""
+        with disk_errors(self.path), self._file.cursor() as cursor:
+            scopes = self._file.scopes.items()
+            return {id: clients_of(cursor, own) for id, own in scopes if not is_part(id)}
+
+    # ---- the interface of the running store ----
+
+    def start(self, on_event: OnEvent, on_failure: OnFailure) -> None:
+        """Start the threads. They call both callbacks."""
+        self._on_event, self._on_failure = on_event, on_failure
+        for thread in self._threads:
+            thread.start()
+
+    def submit(self, effect: Flush | Load | Drop | Query) -> None:
+        """Queue an effect without blocking. The result arrives as an event; for a flush, once it is durable."""
+        if isinstance(effect, Feed):
+            return self._sql_runner.feed(effect)
+        if isinstance(effect, Flush | Load | Drop):
+            self._note_urgency(effect)
+            taken = self._flushes.offer(effect)
+        elif isinstance(effect, Sql):
+            taken = self._sqls.offer((self._clock.now_ns(), effect))
+        elif isinstance(effect, ScanStep):
+            taken = self._scan_steps.offer(effect)
+        else:
+            queries = self._lookups if isinstance(effect, LOOKUPS) else self._pages
+            taken = queries.offer(effect)
+        if not taken and not self._closing.is_set():
+            self._on_event(Answered(effect.ticket, failure="the state on disk is overloaded"))
+        return None
+
+    def waiting(self) -> dict[str, int]:
+        """Return the length of each queue."""
+        queries = len(self._lookups) + len(self._pages) + len(self._scan_steps)
+        return {"flushes": len(self._flushes), "queries": queries, "sql": len(self._sqls)}
+
+    def close(self, deadline_s: float = 5.0) -> None:
+        """Finish the current flush, checkpoint, and close the file. Queued effects are dropped."""
+        deadline_ns = self._clock.now_ns() + int(deadline_s * SECOND_NS)
+        self._closing.set()
+        for inbox in (self._flushes, self._lookups, self._pages, self._sqls, self._scan_steps):
+            inbox.close()
+        self._sql_runner.close()
+        while any(thread.is_alive() for thread in self._threads):
+            if self._clock.now_ns() >= deadline_ns:
+                return
+            for reader in (self._lookup_reader, self._page_reader):
+                reader.interrupt()  # repeated, because DuckDB ignores it between statements
+            for thread in self._threads:
+                thread.join(INTERRUPT_INTERVAL_S)
+        self._lookup_reader.close()
+        self._page_reader.close()
+        self._writer.close()
+        self._file.close()
+
+    # ---- queries ----
+
+    def _serve(self, queries: _Inbox[PointQuery], reader: Reader) -> None:
+        while (query := queries.take()) is not None:
+            self._on_event(self._execute(query, reader.read))
+
+    def _serve_sql(self) -> None:
+        while (item := self._sqls.take()) is not None:
+            offered_ns, query = item
+            spent_ns = self._clock.now_ns() - offered_ns + query.spent_ms * MILLISECOND_NS
+            if spent_ns > query.timeout_ms * MILLISECOND_NS:
+                # The client has already timed out.
+                busy = "SQL_FAILED: too many queries at once; send it again later"
+                self._on_event(Answered(query.ticket, failure=busy))
+                continue
+            run = partial(self._sql_runner.run, spent_ns=spent_ns, ask=self._on_event)
+            self._on_event(self._execute(query, run))
+
+    def _serve_scans(self) -> None:
+        reads = self._sql_reads
+        if sys.platform == "linux":  # elsewhere the priority belongs to the whole process
+            os.nice(SQL_NICENESS)
+        while not self._scan_steps.is_closed:
+            if step := self._scan_steps.take(EXPIRY_INTERVAL_S if len(reads) else None):
+                self._on_event(self._execute(step, reads.execute))
+            reads.expire()
+        reads.expire(everything=True)
+
+    def _execute(self, query: Any, read: Callable[[Any], list[Any]]) -> Answered:
+        try:
+            return Answered(query.ticket, read(query))
+        except SqlRefused as refused:
+            return Answered(query.ticket, failure=f"{refused.code}: {refused.message}")
+        except ScanRefused as error:
+            return Answered(query.ticket, failure=str(error))
+        except NoPart as error:
+            reason = str(error)
+        except duckdb.Error as error:
+            if is_corruption(error):
+                self._on_failure(explain(self.path, error))
+            reason = first_line(error)
+        except Exception as error:  # otherwise requests would hang on a dead thread
+            log.exception("a query of the state failed")
+            reason = repr(error)
+        return Answered(query.ticket, failure=f"the state on disk cannot be read: {reason}")
+
+    # ---- flushes ----
+
+    def _flush_all(self) -> None:
+        try:
+            while not self._closing.is_set():
+                effect = self._flushes.take(self._idle_s())
+                if effect is not None:
+                    began_ns = self._clock.now_ns()
+                    result = self._write_until_done(effect)
+                    self.flushes.add(self._clock.now_ns() - began_ns)
+                    self._idle_at_ns = self._clock.now_ns() + int(CHECKPOINT_IDLE_S * SECOND_NS)
+                    self._note_urgency(effect)
+                    self._on_event(result)
+                    self._free_batches(effect)
+                self._maintain()
+            if self._file.wal_bytes():
+                self._checkpoint()
+        except _Closed:
+            log.warning("closed while the state %s could not be written", self.path)
+        except DiskError as error:
+            self._on_failure(error)
+        except Exception as error:  # otherwise requests would hang on a dead thread
+            log.exception("the state failed")
+            self._on_failure(DiskError(f"the state {self.path} failed: {error!r}"))
+
+    def _note_urgency(self, effect: Flush | Load | Drop) -> None:
+        if isinstance(effect, Flush) and (effect.is_urgent or effect.gives or effect.takes):
+            self._urgent_until_ns = self._clock.now_ns() + int(URGENT_S * SECOND_NS)
+
+    @property
+    def _is_urgent(self) -> bool:
+        return self._clock.now_ns() < self._urgent_until_ns
+
+    def _idle_s(self) -> float:
+        """Return how long to wait for a flush before the next maintenance."""
+        if not any(self._file.layout.dead.values()):
+            return IDLE_S
+        due_ns = max(self._deletion_due_ns, self._urgent_until_ns)
+        return min(max(due_ns - self._clock.now_ns(), 0) / SECOND_NS, IDLE_S)
+
+    def _write_until_done(self, effect: Flush | Load | Drop) -> Answered:
+        """Write an effect, retrying while space or memory is short.
+
+        An invalid snapshot chunk is reported as a failure and does not stop the node, because another node sent it.
+        """
+        is_chunk = isinstance(effect, Load) and bool(effect.table or effect.mark)
+        stall, result = "", None
+        while result is None:
+            try:
+                result = Answered(effect.ticket, self._write(effect))
+            except Exception as error:
+                if is_chunk and is_bad_input(error):
+                    result = Answered(effect.ticket, failure=first_line(error))
+                    log.warning("invalid snapshot chunk for %s: %s", effect.group, result.failure)
+                elif not isinstance(error, duckdb.Error):
+                    raise
+                elif reason := self._recover(error):
+                    if reason != stall:
+                        stall = reason
+                        self._on_event(FlushStalled(reason))
+                    self._wait()
+        if stall:
+            self._on_event(FlushStalled(""))
+        return result
+
+    def _write(self, effect: Flush | Load | Drop) -> list[Any]:
+        if isinstance(effect, Flush):
+            return self._flush(effect)
+        if isinstance(effect, Drop):
+            self._file.drop(effect.group)
+        else:
+            self._load(effect)
+        return []
+
+    def _load(self, load: Load) -> None:
+        mark = self._file.marks.get(load.group)
+        if not load.table and load.mark is None:
+            self._file.clear(load.group)
+            self._gain(load.group, load.ranges)
+        elif mark is None or (mark.last and mark != load.mark):
+            raise ValueError("its snapshot is no longer in progress")
+        elif load.mark is not None:
+            self._writer.end_load(load.group, load.mark)
+        elif load.chunk:
+            self._writer.load(load)
+
+    def _flush(self, flush: Flush) -> list[Any]:
+        file, group, part = self._file, flush.group, flush.mark.handed.part
+        if group not in file.marks:
+            file.clear(group)
+        if file.marks[group].last < flush.mark.last:  # otherwise a failed attempt was durable
+            self._prepare(flush)
+            self._flushed_bytes += self._writer.write(flush)
+        if flush.takes:
+            return [file.marks[group], self._taken_clients[part]]
+        return [file.marks[group], file.marks[part]] if flush.gives else [file.marks[group]]
+
+    def _prepare(self, flush: Flush) -> None:
+        """Read the clients of a part that the flush takes, and assign a space to its other new ranges."""
+        file, handed = self._file, flush.mark.handed
+        ranges, own = flush.mark.ranges | flush.lost, file.layout.owners[flush.group].ranges
+        if flush.takes:
+            assert file.marks.get(handed.part, Mark()).last, "H5: the taker has the whole part"
+            ranges -= handed.ranges
+            with file.cursor() as cursor:
+                self._taken_clients = {handed.part: clients_of(cursor, file.scopes[handed.part])}
+        if ranges != own:
+            self._gain(flush.group, ranges - own)
+
+    def _gain(self, name: str, ranges: Ranges) -> None:
+        """Assign a space to new, empty ranges. Readers see the new layout before any row is written."""
+        if not ranges:
+            return
+        file = self._file
+        space = file.layout.space_for(name, ranges, self._is_urgent)
+        while dead := file.layout.dead.get(space, NO_TOKENS) & ranges:
+            if self._closing.is_set():
+                raise _Closed
+            file.delete_dead(space, dead)
+        is_new = space not in file.layout.dead
+        file.gain(name, space, ranges)
+        if is_new:
+            self._checkpoint()  # a new table must not depend on WAL replay
+
+    def _free_batches(self, effect: Flush | Load | Drop) -> None:
+        """Free the flushed batches in small steps, so that the event loop gets the GIL in between."""
+        freed = 0
+        while isinstance(effect, Flush) and effect.batches and not self._closing.is_set():
+            freed += len(effect.batches.pop().batch)
+            if freed >= FREED_AT_ONCE and not (self._flushes and self._is_urgent):
+                freed = 0
+                time.sleep(FREEING_PAUSE_S)
+
+    def _recover(self, error: duckdb.Error) -> str:
+        """Prepare a retry. Return the reason to wait for space or memory, or "" to retry now. Raises DiskError."""
+        problem = explain(self.path, error)
+        if isinstance(problem, NoMemory):
+            self._checkpoint()  # lets DuckDB evict rows from memory
+            return str(problem)
+        if isinstance(problem, DiskFull):
+            return str(problem)
+        if isinstance(problem, Invalidated):
+            log.warning("%s; reopening it", problem)
+            self._reattach()
+            return ""
+        raise problem
+
+    def _wait(self) -> None:
+        if self._closing.wait(STALL_RETRY_S):
+            raise _Closed
+
+    def _reattach(self) -> None:
+        """Reattach the file, once the queries on the old attachment have finished or timed out."""
+        for _ in range(ATTACH_TRIES_MAX):
+            try:
+                return self._file.reattach()
+            except duckdb.ResourceInUseException:
+                self._wait()
+            except (duckdb.Error, OSError) as error:
+                raise explain(self.path, error) from None
+        raise DiskError(f"{self.path} is held by a stuck query; restart the node")
+
+    # ---- maintenance ----
+
+    def _maintain(self) -> None:
+        now_ns = self._clock.now_ns()
+        can_wait = now_ns < self._maintained_ns + POSTPONE_MAX_S * SECOND_NS
+        if self._is_urgent and can_wait and self._file.wal_bytes() < 2 * self._checkpoint_wal_bytes:
+            return
+        self._maintained_ns = now_ns
+        if now_ns >= self._retention_due_ns:
+            self._retention_due_ns = now_ns + int(RETENTION_INTERVAL_S * SECOND_NS)
+            try:
+                self._retention.apply(self._file)
+            except duckdb.Error as error:
+                log.warning("retention postponed: %s", first_line(error))
+                self._recover(error)
+        if now_ns >= self._deletion_due_ns:
+            self._delete_dead()
+        wal_bytes = self._file.wal_bytes()
+        # Bulk appends bypass the WAL, so its size alone understates the work of a replay.
+        is_worthwhile = max(wal_bytes, self._flushed_bytes) >= CHECKPOINT_BYTES_MIN
+        pause_is_over = now_ns >= min(self._checkpoint_again_ns, self._idle_at_ns)
+        full = wal_bytes >= self._checkpoint_wal_bytes
+        due = full or (is_worthwhile and pause_is_over) or now_ns >= self._checkpoint_due_ns
+        if due and wal_bytes and now_ns >= self._checkpoint_not_before_ns:
+            self._checkpoint()
+
+    def _delete_dead(self) -> None:
+        """Drop all spaces without owners, and delete one slice of dead rows."""
+        layout, began_ns = self._file.layout, self._clock.now_ns()
+        spaces = [space for space in layout.dead if space not in layout.owned]
+        spaces += [space for space in layout.owned if layout.dead[space]][:1]
+        if not spaces:
+            return
+        try:
+            for space in spaces:
+                self._file.delete_dead(space, layout.dead[space])
+            pause_ns = DELETION_PAUSE * (self._clock.now_ns() - began_ns)
+        except duckdb.Error as error:
+            log.warning("deletion of dead rows postponed: %s", first_line(error))
+            self._recover(error)
+            pause_ns = int(DELETION_RETRY_S * SECOND_NS)
+        self._deletion_due_ns = self._clock.now_ns() + pause_ns
+
+    def _checkpoint(self) -> None:
+        """Move the WAL into the file. Without space or memory it is retried later. Raises DiskError for damage."""
+        began_ns = self._clock.now_ns()
+        wal_bytes = self._file.wal_bytes()
+        try:
+            self._file.checkpoint()
+        except duckdb.TransactionException as error:
+            log.info("checkpoint postponed: %s", first_line(error))
+        except OSError as error:
+            problem = explain(self.path, error)
+            if not isinstance(problem, DiskFull):
+                raise problem from None
+            log.warning("checkpoint postponed: %s", problem)
+        except duckdb.Error as error:
+            if is_corruption(error):
+                raise explain(self.path, error) from None
+            log.warning("checkpoint of %s failed: %s", self.path, first_line(error))
+            self._reattach()
+        else:
+            ended_ns = self._clock.now_ns()
+            self._flushed_bytes = 0
+            self.checkpoints.add(ended_ns - began_ns)
+            took_ms = (ended_ns - began_ns) // MILLISECOND_NS
+            log.debug("checkpoint of %d bytes took %d ms; flushes waited", wal_bytes, took_ms)
+            self._checkpoint_due_ns = ended_ns + self._checkpoint_interval_ns
+            self._checkpoint_again_ns = ended_ns + CHECKPOINT_PAUSE * (ended_ns - began_ns)
+            marks = self._file.marks.items()
+            self._on_event(Checkpointed({id: mark.last for id, mark in marks if not is_part(id)}))
+            return
+        self._checkpoint_not_before_ns = self._clock.now_ns() + int(CHECKPOINT_RETRY_S * SECOND_NS)
+
+
+class _Closed(Exception):
+    """The store is closing, so a stalled write is abandoned."""

@@ -1,0 +1,265 @@
+"""Reads the rows of the SQL views for a query process (sandbox/worker.py) on this or another node.
+
+The process sends column names and simple conditions. Statements are built here, from known names and with constants
+as parameters. DuckDB pins all values of a step, so rows are read in pieces of about PIECE_BYTES.
+
+Tables store only tokens. Conditions on keyspace, shard and key become token ranges, and a row's keyspace and shard
+are derived from its token.
+"""
+
+from __future__ import annotations
+
+import operator
+from bisect import bisect_left, bisect_right
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.disk import ShardBounds
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, position_of
+from nodes.storage.schema import (
+    COUNTED,
+    HELD,
+    USER_KEY,
+    VIEWS,
+    blob,
+    held_in,
+    index_among,
+    indexes_among,
+    quoted,
+    scalar,
+    unexpired,
+    within,
+)
+from nodes.storage.state.file import ROW_GROUP_ROWS, read_layout, read_marks
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from duckdb import DuckDBPyConnection
+
+    from bus_kv.protocol.sql import Condition, Scan
+    from nodes.storage.state.layout import Segment
+
+PIECE_BYTES = 16 << 20
+PIECE_ROWS = 8 * ROW_GROUP_ROWS
+FIRST_ROWS = 2048
+"""Rows in the first piece. It is small because a query with LIMIT may need no more."""
+INDEXED_KEYS_MAX = 16
+"""Maximum number of tokens that are read through the index as one piece. A key has one token per keyspace."""
+COMPARISONS = {
+    "==": operator.eq, "!=": operator.ne, "<": operator.lt, "<=": operator.le, ">": operator.gt,
+    ">=": operator.ge,
+}  # fmt: skip
+"""Allowed operators. Their names are valid SQL."""
+_CONSTANTS = {"BLOB": bytes, "BIGINT": int, "VARCHAR": str, "TIMESTAMP": str}
+_NAMES = ("keyspace", "shard", "group_id")
+_ANY_KEY = (
+    f"if(get_bit(key[:{PREFIX_BYTES}]::BIT, {8 * PREFIX_BYTES - 1}) = 1, "
+    f"{USER_KEY['hash']}, {USER_KEY['range']})"
+)
+
+
+class ScanRefused(Exception):
+    """A scan is invalid, or this node cannot serve it now."""
+
+
+class Scans:
+    """All reads of one query on this node, in one transaction. Every method raises duckdb.Error."""
+
+    def __init__(self, db: DuckDBPyConnection, groups: Sequence[str]) -> None:
+        self._db = db
+        db.execute("BEGIN TRANSACTION READ ONLY")
+        # The first read fixes the state that the transaction sees.
+        self._marks, self._layout = read_marks(db), read_layout(db)
+        self.ranges = {
+            name: mark.ranges
+            for name, mark in self._marks.items()
+            if name in groups and mark.last >= mark.whole_seq
+        }
+        """The tokens of each group whose rows are all here."""
+
+    def read(self, scan: Scan) -> Iterator[Any]:
+        """Yield the scan's rows as Arrow tables. Raises ScanRefused."""
+        _check(scan)
+        for group, bounds in scan["shards"].items():
+            if group not in self.ranges:
+                raise ScanRefused(f"the read transaction does not have group {group}")
+            own = _clipped([*map(ShardBounds._make, bounds)], self.ranges[group])
+            for segment in self._layout.scope(group).segments:
+                yield from self._read_segment(group, own, segment, scan)
+
+    def _read_segment(
+        self, group: str, own: Sequence[ShardBounds], segment: Segment, scan: Scan
+    ) -> Iterator[Any]:
+        view, columns, conditions = scan["view"], scan["columns"], scan["conditions"]
+        mark, ranges = self._marks[group], self._layout.owners[group].spaces[segment.space]
+        shards = _wanted(_clipped(own, ranges), group, view, conditions)
+        if not shards:
+            return
+        names = _expressions(group, view, shards, own, scan["visible"])
+        known = COUNTED | VIEWS[view]
+        listed = [f"CAST({known[c][1].format(**names)} AS {known[c][0]}) AS {c}" for c in columns]
+        source = segment.table if view == "kv" else f"state.{view}"
+        parameters: list[Any] = []
+        chosen = [_in_shards(view, shards, segment, ranges)]
+        if view == "locks":
+            source, parameters = HELD, held_in(mark.held)
+        elif view == "kv":
+            is_live, parameters = unexpired(mark)
+            chosen.append(is_live)
+        for column, comparison, constant in conditions:
+            if column not in _NAMES:
+                type, expression = known[column]
+                chosen.append(f"({expression.format(**names)}) {comparison} CAST(? AS {type})")
+                parameters.append(constant)
+        statement = f"SELECT {', '.join(listed)} FROM {source} WHERE {' AND '.join(chosen)} AND "
+        for piece in self._pieces(view, segment, columns, shards):
+            rows: Any = self._db.sql(statement + piece, params=parameters)
+            yield rows.to_arrow_table()
+
+    def _pieces(
+        self, view: str, segment: Segment, columns: Sequence[str], shards: Sequence[ShardBounds]
+    ) -> Iterator[str]:
+        """Yield conditions that divide the rows of the segment's space into pieces."""
+        if view in ("oplog", "txns"):
+            lots = self._db.execute(
+                f"SELECT min(lot), max(lot) FROM (SELECT lot, sum(bytes) OVER (ORDER BY lot) // {PIECE_BYTES} "
+                f"AS piece FROM state.lots WHERE space = {segment.space}) GROUP BY piece ORDER BY piece",
+            ).fetchall()
+            for first, last in lots:
+                yield f"space = {segment.space} AND lot BETWEEN {first} AND {last}"
+        elif view == "locks" or _are_few_keys(shards):
+            yield "true"
+        else:
+            has_values = "value" in columns or "value_text" in columns
+            yield from self._kv_pieces(segment.table, has_values)
+
+    def _kv_pieces(self, source: str, has_values: bool) -> Iterator[str]:
+        last = scalar(self._db, f"SELECT max(rowid) FROM {source}")
+        start, rows = 0, FIRST_ROWS
+        while last is not None and start <= last:
+            piece = f"rowid >= {start} AND rowid < {start + rows}"
+            if has_values and rows > 1:
+                sizes = f"SELECT sum(value_bytes) FROM {source} WHERE {piece}"
+                if (scalar(self._db, sizes) or 0) > PIECE_BYTES:
+                    rows //= 2
+                    continue
+            yield piece
+            start += rows
+            rows = min(2 * rows, PIECE_ROWS)
+
+
+def _check(scan: Scan) -> None:
+    """Raise ScanRefused unless the view has the columns, and each constant has the type of its column."""
+    try:
+        known = COUNTED | VIEWS[scan["view"]]
+        if not scan["columns"] or len(known.keys() & scan["columns"]) < len(scan["columns"]):
+            raise ValueError
+        for column, comparison, constant in scan["conditions"]:
+            kind = known[column][0]
+            if comparison not in COMPARISONS or type(constant) is not _CONSTANTS[kind]:
+                raise ValueError
+            if kind == "TIMESTAMP":
+                datetime.fromisoformat(str(constant))
+    except (KeyError, ValueError):
+        raise ScanRefused("the scan does not fit its view") from None
+
+
+def _clipped(shards: Sequence[ShardBounds], ranges: Ranges) -> list[ShardBounds]:
+    """Return the intersections of these shards with the ranges."""
+    clipped = []
+    for start, end, *names in shards:
+        first, last = bisect_right(ranges, start), bisect_left(ranges, end)
+        bounds = [start] * (first % 2) + [*ranges[first:last]] + [end] * (last % 2)
+        clipped += [ShardBounds(low, high, *names) for low, high in Ranges(bounds).pairs]
+    return clipped
+
+
+def _wanted(
+    shards: list[ShardBounds], group: str, view: str, conditions: Sequence[Condition]
+) -> list[ShardBounds]:
+    """Narrow the shards to the tokens that can meet the conditions."""
+    for column, comparison, constant in conditions:
+        if column in _NAMES:
+            holds, at = COMPARISONS[comparison], _NAMES.index(column)
+            shards = [s for s in shards if holds((s.keyspace, s.shard, group)[at], constant)]
+        elif column == "key" and view != "txns":
+            shards = [_narrowed(shard, comparison, constant) for shard in shards]
+            shards = [shard for shard in shards if shard.start < shard.end]
+    return shards
+
+
+def _narrowed(shard: ShardBounds, comparison: str, key: bytes) -> ShardBounds:
+    _, policy = keyspace_in(shard.start)
+    if policy == "hash" and comparison != "==":
+        return shard
+    token = shard.start[:PREFIX_BYTES] + position_of(policy, key)
+    start = max(shard.start, token) if comparison in ("==", ">", ">=") else shard.start
+    end = min(shard.end, token + b"\0") if comparison in ("==", "<", "<=") else shard.end
+    return shard._replace(start=start, end=end)
+
+
+def _are_few_keys(shards: Sequence[ShardBounds]) -> bool:
+    return len(shards) <= INDEXED_KEYS_MAX and all(s.end == s.start + b"\0" for s in shards)
+
+
+def _in_shards(view: str, shards: Sequence[ShardBounds], segment: Segment, own: Ranges) -> str:
+    """Return the condition for the rows of these shards."""
+    if _are_few_keys(shards):  # this form uses the index
+        return f"key IN ({', '.join([blob(shard.start) for shard in shards])})"
+    ranges = Ranges.of([shard[:2] for shard in shards])
+    is_all = view in ("kv", "oplog") and ranges == own
+    return segment.own_keys if is_all else within(ranges)
+
+
+def _expressions(
+    group: str, view: str, shards: Sequence[ShardBounds], own: Sequence[ShardBounds],
+    visible: Sequence[str] | None,
+) -> dict[str, str]:  # fmt: skip
+    """Return the placeholders of VIEWS for rows of these shards. `own` lists all shards that the group serves."""
+    policies = {keyspace_in(shard.start)[1] for shard in shards}
+    names = {
+        "group": quoted(group),
+        "keyspace": _named([(shard.start, shard.keyspace) for shard in shards]),
+        "shard": _named([(shard.start, shard.shard) for shard in shards]),
+        "key": USER_KEY[policies.pop()] if len(policies) == 1 else _ANY_KEY,
+    }
+    names["participants"] = "participants"
+    if visible is not None:
+        is_visible = (
+            f"lambda name: contains({quoted(',' + ','.join(visible) + ',')}, ',' || name || ',')"
+        )
+        kept = f"list_filter(string_split(participants, ','), {is_visible})"
+        names["participants"] = f"array_to_string({kept}, ',')"
+    if view == "txns":
+        # The table does not record the keyspace of the refused key.
+        names |= {
+            "key": "refused" if visible is None else "NULL::BLOB",
+            "shards": _participants(own),
+        }
+    return names
+
+
+def _participants(shards: Sequence[ShardBounds]) -> str:
+    """Return an expression for the distinct shards of a transaction: the home first, deleted ones omitted."""
+    if len(shards) == 1:
+        return quoted(shards[0].shard)
+    starts = {b"": ""}
+    for shard in shards:
+        starts |= {shard.start: shard.shard, shard.end: ""}
+    places = indexes_among([*starts], "[key] || list_sort(tokens)")
+    names = f"list_select({_listed(starts.values())}, {places})"
+    is_skipped = "name = '' OR contains(',' || joined || ',', ',' || name || ',')"
+    return f"list_reduce({names}, lambda joined, name: if({is_skipped}, joined, joined || ',' || name))"
+
+
+def _named(starts: Sequence[tuple[bytes, str]]) -> str:
+    """Return an expression that maps a row's token to a name. Each name applies up to the next start."""
+    changes = [now for i, now in enumerate(starts) if not i or now[1] != starts[i - 1][1]]
+    bounds, names = zip(*changes, strict=True)
+    return f"{_listed(names)}[1 + {index_among(bounds[1:])}]"
+
+
+def _listed(ids: Iterable[str]) -> str:
+    """Return an SQL list of these ids. Ids contain no commas."""
+    return f"string_split({quoted(','.join(ids))}, ',')"

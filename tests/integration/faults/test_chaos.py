@@ -1,0 +1,141 @@
+"""Short runs of `bus-kv chaos`, and their reports."""
+
+import asyncio
+import json
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from bus_kv.chaos.faults import FAULTS
+from bus_kv.chaos.run import Plan, Trial
+from bus_kv.local.nats_program import NatsServerMissing
+from tests.support.command import DEADLINE_S, run_module, start_module
+from tests.support.nats import container_servers
+
+pytestmark = pytest.mark.usefixtures("nats_binary")
+
+FAST_DETECTION = ("--knob", "heartbeat_interval_s=0.2", "--knob", "lease_s=1")
+RUN_S = 500.0
+"""Deadline of one run, which can take minutes on a busy machine."""
+SHORT = ("--operations", "2000", "--times", "1", "--seed", "1", *FAST_DETECTION)
+
+
+async def chaos(folder: Path, *arguments: str, code: int = 0) -> Any:
+    ran = await run_module(
+        "bus_kv", "chaos", "--data", str(folder), *arguments, cwd=folder, deadline_s=RUN_S
+    )
+    assert ran.code == code, (ran.text, ran.err)
+    return ran
+
+
+@pytest.mark.parametrize("fault", ["kill-in-turn", "pause-backup", "cut-primary", "wipe-disk"])
+async def test_a_fault_under_load_breaks_no_promise(tmp_path: Path, fault: str):
+    ran = await chaos(tmp_path, "--fault", fault, *SHORT)
+    document = json.loads((tmp_path / "chaos-report.json").read_text())
+    (report,) = document["faults"]
+    assert (document["seed"], report["fault"], report["violations"]) == (1, fault, [])
+    assert report["operations"] >= 2000
+    assert report["acknowledged"] > 1200
+    assert report["disks_counted"] > 600
+    assert len(report["injections"]) == 1
+    assert report["injections"][0]["accepted_s"] > 0
+    assert fault in ran.text
+    assert [path.name for path in tmp_path.iterdir()] == ["chaos-report.json"]
+
+
+async def test_every_shard_of_a_dead_node_is_taken_over(tmp_path: Path):
+    """With this many shards, quadratic work would take minutes."""
+    many = (
+        "--shards",
+        "60",
+        "--groups",
+        "3",
+        "--operations",
+        "1000",
+        "--times",
+        "1",
+        "--seed",
+        "1",
+    )
+    ran = await chaos(tmp_path, "--fault", "kill-primary", *many, *FAST_DETECTION)
+    document = json.loads((tmp_path / "chaos-report.json").read_text())
+    (report,) = document["faults"]
+    assert (document["shards"], report["violations"]) == (60, [])
+    assert report["injections"][0]["accepted_s"] > 0
+    assert "kill-primary" in ran.text
+
+
+async def test_transactions_are_serializable_while_a_primary_is_killed(tmp_path: Path):
+    several = (
+        "--transactions",
+        "--shards",
+        "6",
+        "--groups",
+        "2",
+        "--keys",
+        "40",
+        "--elle",
+        str(tmp_path / "elle"),
+    )
+    await chaos(tmp_path, "--fault", "kill-primary", *several, *SHORT)
+    (report,) = json.loads((tmp_path / "chaos-report.json").read_text())["faults"]
+    assert report["violations"] == []
+    assert report["transactions"] > 0
+    history = tmp_path / "elle" / "kill-primary.jsonl"
+    assert len(history.read_text().splitlines()) > report["transactions"]
+    if adya := shutil.which("adya"):
+        checked = await asyncio.to_thread(subprocess.getoutput, f"{adya} check {history}")
+        assert checked == f"{history}\ttrue"
+
+
+async def test_moves_joins_drains_and_kills_together_break_no_promise(tmp_path: Path):
+    ran = await chaos(tmp_path, "--fault", "reshape", "--transactions", *SHORT)
+    (report,) = json.loads((tmp_path / "chaos-report.json").read_text())["faults"]
+    assert (report["lost"], report["violations"]) == (0, [])
+    assert report["hand_overs"]["disturbed"]["count"] > 0
+    assert "hand-overs" in ran.text
+
+
+async def test_jetstream_may_lose_its_leader(tmp_path: Path) -> None:
+    """The servers run in containers if Docker has the image, and as processes otherwise."""
+    plan = Plan(operations=2000, times=1, keys=16, shards=1, seed=1, knobs={"lease_s": 1})
+    fault = FAULTS["lose-jetstream-leader"]
+    try:
+        async with container_servers(fault.servers) as servers:
+            trial = Trial(tmp_path, fault, plan, lambda _: None, servers)
+            verdict = await trial.run()
+    except NatsServerMissing:
+        trial = Trial(tmp_path, fault, plan, lambda _: None)
+        verdict = await trial.run()
+    report = trial.report
+    assert verdict.violations == []
+    assert len(report.calls) >= 2000
+    (injection,) = report.injections
+    assert injection.targets[0].startswith("nats-")
+    assert injection.accepted_s is not None
+
+
+async def test_an_interrupted_run_keeps_what_it_measured(tmp_path: Path):
+    endless = ("--fault", "kill-backup", "--times", "1000", "--operations", "1000", *FAST_DETECTION)
+    process = await start_module("bus_kv", "chaos", "--data", str(tmp_path), *endless, cwd=tmp_path)
+    assert process.stderr is not None
+    async with asyncio.timeout(DEADLINE_S):
+        while b"1/1000: recovered" not in await process.stderr.readline():
+            assert process.returncode is None
+        process.send_signal(signal.SIGINT)
+        await process.communicate()
+    (report,) = json.loads((tmp_path / "chaos-report.json").read_text())["faults"]
+    assert (report["judged"], report["lost"]) == (False, None)
+    assert report["injections"][0]["accepted_s"] > 0
+    assert report["operations"] > 0
+    assert [path.name for path in tmp_path.iterdir()] == ["chaos-report.json"]
+
+
+async def test_an_unknown_fault_is_refused_with_a_list_of_faults(tmp_path: Path):
+    ran = await chaos(tmp_path, "--fault", "flood", code=2)
+    assert "flood" in ran.err
+    assert "kill-primary" in ran.err

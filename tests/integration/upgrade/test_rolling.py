@@ -1,0 +1,204 @@
+"""A cluster of the last release is upgraded to the present tree under load, goes back, and is upgraded again."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sys
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
+from tests.integration.upgrade.previous import Release, install, isolated_environment, last_release
+from tests.support.cluster import Cluster
+from tests.support.command import DEADLINE_S, environment
+from tests.support.fork import fork_module
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+KNOBS = {
+    "starts_empty": 1, "auto_balance": 0, "heartbeat_misses_max": 20, "flush_interval_ms": 300,
+    "checkpoint_interval_s": 1, "log_keep_bytes": 1,
+}  # fmt: skip
+"""The logs are short, so that each release has to read the other's state, and an empty node needs a snapshot."""
+NODES, COORDINATORS = ("n1", "n2", "n3"), ("c1", "c2")
+
+
+@pytest.fixture
+def previous() -> Release:
+    ref = last_release()
+    if ref is None:
+        pytest.skip("the git history has no release; set BUS_KV_PREVIOUS to test against a commit")
+    return install(ref)
+
+
+NEW_KNOBS = ("--knob=refill_wait_s=",)
+"""Settings of test clusters that the previous release does not have."""
+
+
+class MixedCluster(Cluster):
+    """A cluster whose processes run the previous release if their names are in `old`."""
+
+    previous: Release
+    old: set[str]
+
+    def _start(self, name: str) -> None:
+        if name not in self.old:
+            return super()._start(name)
+        path = self._log_path(name)
+        self._logs_read[name] = path.stat().st_size if path.exists() else 0
+        arguments = [a for a in self._arguments[name] if not a.startswith(NEW_KNOBS)]
+        self._processes[name] = fork_module(
+            arguments, isolated_environment(), self.folder, path, path, fresh=True,
+            python=self.previous.python,
+        )  # fmt: skip
+        return None
+
+    async def replace(self, name: str, *, old: bool, how: str = "stop") -> None:
+        """Replace a process as nodes/RUNNING.md says. `how` may also be "kill", or "wipe" for a new disk."""
+        if how == "kill":
+            self.kill(name)
+        else:
+            code, log = await self.stop(name)
+            assert code == 0, log
+        if how == "wipe":
+            shutil.rmtree(self.data(name))
+        (self.old.add if old else self.old.discard)(name)
+        self.restart(name)
+        await self.until_logged(name, "connected to NATS")
+        if name in COORDINATORS:
+            await self.until_standby()
+        ready = await self.command("upgrade", "status", "--wait", str(DEADLINE_S / 2))
+        assert ready.code == 0, ready.err + self.log(name)
+        assert self.exited() == []
+
+
+@asynccontextmanager
+async def client(
+    cluster: Cluster, python: str, name: str
+) -> AsyncIterator[Callable[[], Awaitable[None]]]:
+    """Run workload.py. Yield a function that returns once the client has made progress and checked all its writes."""
+    errors = cluster.folder / f"{name}.err"
+    with errors.open("wb") as stderr:
+        process = await asyncio.create_subprocess_exec(
+            python, "-P", Path(__file__).with_name("workload.py"), cluster.url, cluster.root, name,
+            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=stderr,
+            env=environment() if python == sys.executable else isolated_environment(),
+            cwd=cluster.folder,
+        )  # fmt: skip
+
+    async def check() -> None:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        process.stdin.write(b"check\n")
+        async with asyncio.timeout(DEADLINE_S):
+            assert await process.stdout.readline(), f"the {name} client: {errors.read_text()}"
+
+    try:
+        yield check
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+
+
+async def test_a_rolling_upgrade_fails_no_write_and_loses_none(
+    previous: Release, nats_url: str, root: str, tmp_path: Path
+) -> None:
+    assert FORMAT_OLDEST <= previous.format <= FORMAT, "V3: raise the format once per release"
+    cluster = MixedCluster(nats_url, root, tmp_path, {**KNOBS, "layout_wait_s": 10})
+    cluster.previous, cluster.old = previous, {*NODES, *COORDINATORS}
+    async with AsyncExitStack() as stack:
+        await cluster.open()
+        stack.push_async_callback(cluster.close)
+        await _form(cluster)
+        pythons = {"old": previous.python, "new": sys.executable}
+        clients = [
+            await stack.enter_async_context(client(cluster, p, n)) for n, p in pythons.items()
+        ]
+
+        async def check() -> None:
+            await asyncio.gather(*[own() for own in clients])
+
+        await check()
+
+        # Forward, nodes first. A shard changes its group while the releases are mixed.
+        for name in (*NODES, *COORDINATORS):
+            await cluster.replace(name, old=False)
+            if name == "n1":
+                await cluster.until_ok("admin.move", shard="s2", group="g1")
+            if name == "c1" and previous.format < FORMAT:
+                await _finish_is_refused(cluster, "coordinator c2")
+            if name in ("n1", "n2", "c2"):
+                await check()
+
+        # Back. The old release reads what a killed new one has left, and copies a snapshot from it.
+        await cluster.until_ok("admin.move", shard="s2", group="g2")
+        for name in (*COORDINATORS, *NODES):
+            await cluster.replace(name, old=True, how="wipe" if name == "n1" else "kill")
+            if name in ("n1", "n3"):
+                await check()
+
+        # Forward again, coordinators first. The new release copies a snapshot from the old one.
+        for name in (*COORDINATORS, *NODES):
+            await cluster.replace(name, old=False, how="wipe" if name == "n1" else "stop")
+            if name == "n2" and previous.format < FORMAT:
+                await _finish_is_refused(cluster, "node n3")
+        await check()
+
+        assert (await cluster.bus.ok("map"))["format"] == previous.format
+        finished = await cluster.command("upgrade", "finish", "--json")
+        assert finished.code == 0, finished.err
+        assert finished.document()["former"] == previous.format
+        assert (await cluster.bus.ok("map"))["format"] == FORMAT
+        await check()
+        if previous.format < FORMAT:
+            await _the_old_release_is_refused(cluster)
+            await check()
+        await cluster.until_doctor_passes()
+
+
+async def _form(cluster: MixedCluster) -> None:
+    """Start all processes, with the keys of each transaction in two groups with different primaries."""
+    for name in COORDINATORS:
+        cluster.start_coordinator(name)
+    for name in NODES:
+        cluster.start_node(name)
+    await cluster.wait_formed()
+    await cluster.until_ok("admin.create_shard", shard="s1", group="g1", end="b")
+    await cluster.until_ok("admin.create_shard", shard="s2", group="g2", start="b", end="m")
+    await cluster.until_ok("admin.create_shard", shard="s3", group="g2", start="m")
+    await cluster.wait_formed()
+
+
+async def _finish_is_refused(cluster: MixedCluster, culprit: str) -> None:
+    refused = await cluster.command("upgrade", "finish")
+    assert refused.code == 1
+    assert f"{culprit} cannot use format {FORMAT}" in refused.err
+    doctor = await cluster.command("doctor")
+    assert doctor.code == 1
+    assert "mixed releases" in doctor.text
+
+
+async def _the_old_release_is_refused(cluster: MixedCluster) -> None:
+    """An old node with its data, an old node without data and an old coordinator each end and say what to install."""
+    await cluster.wait_healthy()
+    await cluster.stop("n1")
+    cluster.old |= {"n1", "n4", "c3"}
+    cluster.restart("n1")
+    cluster.start_node("n4")
+    cluster.start_coordinator("c3")
+    for name, what in (("n1", "the data directory"), ("n4", "the cluster"), ("c3", "the cluster")):
+        code, log = await cluster.wait_exit(name)
+        last = log.splitlines()[-1]
+        assert code == 1
+        assert last.startswith(f"bus-kv: {what}")
+        assert f"has format {FORMAT}" in last
+        assert "install release" in last
+    assert [node["id"] for node in (await cluster.bus.ok("map"))["nodes"]] == [*NODES]
+    cluster.old.clear()
+    cluster.restart("n1")

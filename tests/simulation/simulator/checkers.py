@@ -1,0 +1,235 @@
+"""Checks that need the simulator's view of disks, logs, memory and true time.
+
+The history of the clients goes to the shared checker, bus_kv/chaos/checker.py. Every check here raises Violation.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import repeat
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.chaos.checker import check_history
+from bus_kv.chaos.history import Kind
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
+from nodes.kv.cache import RECORD_BYTES, UNKNOWN
+from nodes.replication.local_log import Status
+from tests.simulation.simulator.logs import identity_of
+from tests.simulation.simulator.shape import KEYS
+from tests.simulation.simulator.world import MILLISECOND_NS, Violation
+
+CLOCKS_MS_MAX = 20_000
+"""Maximum lag of log time behind true time. Clocks are off by seconds, and the last write may be old."""
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from bus_kv.core.disk import EntryRow
+    from nodes.kv.cache import Record, Table
+    from nodes.node import NodeMachine
+    from nodes.replica import Replica
+    from tests.simulation.simulator.logs import Logged, Logs
+    from tests.simulation.simulator.state import Group
+    from tests.simulation.simulator.workload import Call
+
+
+def check_same_entries(log: list[EntryRow], own: list[EntryRow], replica: Replica) -> None:
+    """Check that a member's committed entries equal the primary's, byte for byte (R2)."""
+    known = {row.last: row for row in log}
+    for row in own:
+        if row.last <= replica.log.applied_seq and row != known.get(row.last):
+            raise Violation(
+                f"R2: {replica.log.node} has committed {row}, not {known.get(row.last)}"
+            )
+    if max((row.last for row in own), default=replica.log.base_seq) < replica.log.applied_seq:
+        raise Violation(f"R2: {replica.log.node} has less than it has committed")
+
+
+def raise_first(violations: Iterable[str]) -> None:
+    for violation in violations:
+        raise Violation(violation)
+
+
+def check_calls(logs: Logs, calls: list[Call]) -> None:
+    """Check the history of all workloads against the logs."""
+    log, history = [*_named_log(logs)], [*_named_calls(logs, calls)]
+    check_not_found_expired(history, logs.ended)
+    raise_first(check_history(history, log, logs.by_epoch).violations)
+    check_deleted_ranges(log, history)
+    check_receipts(log, history)
+    check_expired(log, history, logs.cluster.world.now_ns // MILLISECOND_NS)
+
+
+def _name(keyspace: str, key: bytes) -> bytes:
+    return keyspace.encode() + b"/" + key
+
+
+def _named_log(logs: Logs) -> Iterator[Logged]:
+    """Yield the log with "keyspace/key" instead of tokens, and with the times of expiries and losses."""
+    keyspaces = {keyspace.prefix: name for name, keyspace in logs.cluster.store.keyspaces.items()}
+    previous: dict[bytes, tuple[int, int]] = {}
+    for row in logs.log:
+        prefix, effective_ns = row.key[:PREFIX_BYTES], None
+        if row.kind == "loss":
+            effective_ns = logs.ended[row.version]
+        elif row.kind == "expire" and row.key in previous:
+            effective_ns = logs.ended.get(previous[row.key])
+        previous[row.key] = row.version
+        key = _name(keyspaces.get(prefix, prefix.hex()), key_in(row.key))
+        yield replace(row, key=key, effective_ns=effective_ns)
+
+
+def _named_calls(logs: Logs, calls: list[Call]) -> Iterator[Call]:
+    """Yield the calls with "keyspace/key" as keys, and without the guarantees that a deleted shard voids."""
+    dropped = {value for row in logs.log for value in row.dropped} - {row.value for row in logs.log}
+    lost_keys = {
+        (c.identity[0], c.keyspace, c.key) for c in calls if c.identity and c.value in dropped
+    }
+    for call in calls:
+        # A gateway skips ranges that its map lacks. It may not know yet that a range was created again.
+        if call.is_left_out and logs.deleted.has(logs.cluster.token_of(call.key, call.keyspace)):
+            continue
+        # A key that is deleted with its shard while it is held drops out of its transaction.
+        if call.identity and (call.identity[0], call.keyspace, call.key) in lost_keys:
+            call = replace(call, is_atomic=False, is_remote=False)
+        if call.prefix is None:
+            yield replace(call, key=_name(call.keyspace, call.key))
+            continue
+        prefix = _name(call.keyspace, call.prefix)
+        keys = [_name(call.keyspace, key + suffix) for key in KEYS for suffix in (b"", b"#")]
+        yield from (replace(call, key=key, prefix=prefix) for key in keys if key.startswith(prefix))
+
+
+def check_not_found_expired(history: list[Call], ended: dict[tuple[int, int], int]) -> None:
+    """Check that no get finds a record after log time has passed its TTL, even before its EXPIRE is logged (R5)."""
+    for call in history:
+        is_linearizable = call.kind is Kind.GET and call.level != "one"
+        if is_linearizable and call.version in ended and ended[call.version] < call.invoked_ns:
+            raise Violation(f"R5: [{call}] found an expired record")
+
+
+def check_deleted_ranges(log: list[Logged], history: list[Call]) -> None:
+    """Check that no get at ONE finds a record whose deletion with its shard the replica has applied."""
+    losses = [operation for operation in log if operation.kind == "loss"]
+    for call in history:
+        for loss in losses:
+            is_about = call.key == loss.key and call.version and call.version < loss.version
+            if is_about and call.state is not None and loss.version <= call.state[:2]:
+                raise Violation(f"H3: {call} has found what was deleted at {loss.version}")
+
+
+def check_receipts(log: list[Logged], history: list[Call]) -> None:
+    """Check the reported states of receipts against the log."""
+    versions = {operation.version for operation in log}
+    for call in history:
+        wrong = ("rolled_back",) if call.version in versions else ("quorum", "all")
+        if call.version is not None and call.receipt_state in wrong:
+            raise Violation(f"receipt: the log contradicts {call}")
+
+
+def check_expired(log: list[Logged], history: list[Call], now_ms: int) -> None:
+    """Check that records expire neither early nor never, even if some clock is wrong (R5)."""
+    state: dict[bytes, Logged] = {}
+    invoked_ms = {call.value: call.invoked_ns // 1_000_000 for call in history}
+    for operation in log:
+        before = state.get(operation.key)
+        if operation.kind == "expire" and (before is None or before.expires_at is None):
+            raise Violation(f"R5: {operation} expired {before}")
+        if operation.kind == "expire" and before is not None and before.expires_at is not None:
+            lifetime_ms = before.expires_at - before.time_ms
+            if invoked_ms[before.value] + lifetime_ms > now_ms + CLOCKS_MS_MAX:
+                raise Violation(f"R5: {operation} expired {before} long before its time")
+        state[operation.key] = operation
+    late_ms = now_ms - CLOCKS_MS_MAX
+    for operation in state.values():
+        if operation.expires_at is not None and operation.expires_at < late_ms:
+            raise Violation(f"R5: {operation} has not expired")
+
+
+def check_table(log: list[Logged], table: Table, state: Group, ranges: Ranges) -> None:
+    """Check that a replica's cache, layered over its disk, equals the replayed log."""
+    expected = replayed(log)
+    keys = {operation.key for operation in log}
+    for key in filter(ranges.has, sorted(keys)):
+        record = table.get(key)
+        if record is UNKNOWN:
+            record = state.rows[key][1] if key in state.rows else None
+        if record != expected.get(key):
+            raise Violation(f"{key!r} is {record}, the log says {expected.get(key)}")
+    sizes = sum(len(key) - PREFIX_BYTES + len(record[0]) for key, record in expected.items())
+    if (table.keys, table.data_bytes) != (len(expected), sizes):
+        raise Violation(f"{table.keys} keys, {table.data_bytes} bytes are counted, not {sizes}")
+
+
+def check_state(log: list[Logged], state: Group, whole_seq: int) -> None:
+    """Check that the state on disk and its oplog equal the log up to the mark.
+
+    A snapshot without a later flush may lack keys that were overwritten or lost, up to `whole_seq`, while it was
+    read.
+    """
+    flushed = [operation for operation in log if operation.seq <= state.mark.last]
+    again = {op.key for op in log if state.mark.last < op.seq <= whole_seq}
+    rows = {key: record for key, (_, record) in state.rows.items()}
+    expected = replayed(flushed)
+    lacking = {key for key in expected.keys() & again if key not in rows}
+    if rows != {key: record for key, record in expected.items() if key not in lacking}:
+        raise Violation("flush: the state is not what the log says up to its mark")
+    lost = {
+        op.key: i
+        for i, op in enumerate(log)
+        if op.kind == "loss" and op.seq <= max(state.mark.last, whole_seq)
+    }
+    unsure = {key for key, i in lost.items() if i >= len(flushed)}
+    oplog = [row[:2] for row in state.oplog if row[3] not in unsure]
+    if oplog != [op.version for i, op in enumerate(flushed) if i > lost.get(op.key, -1)]:
+        raise Violation("flush: the oplog does not hold every flushed operation once, in order")
+    if state.rolled_back.keys() & {operation.version for operation in log}:
+        raise Violation("flush: the oplog shows a committed operation as rolled back")
+    known = {
+        identity_of(client, number, index)
+        for client, run in state.requests
+        for number, index in zip(run[0], run[1] or repeat(0), strict=False)
+    }
+    for operation in flushed:
+        if operation.identity is not None and operation.identity not in known:
+            raise Violation(f"R6: the state does not know the request {operation.identity}")
+
+
+def replayed(log: list[Logged]) -> dict[bytes, Record]:
+    records: dict[bytes, Record] = {}
+    for operation in log:
+        if operation.value is None:
+            records.pop(operation.key, None)
+        else:
+            records[operation.key] = (operation.value, *operation.version, operation.expires_at)
+    return records
+
+
+def check_no_work_left(node: NodeMachine, replica: Replica) -> None:
+    """Check that a turn left no work undone on a replica that is not marked dirty."""
+    group, replication = replica.log.group.id, replica.log.progress
+    if group in node.replicas._dirty:
+        return  # The next turn processes it.
+    node._subscriptions.update(replica)
+    left: dict[str, Any] = {
+        "rows for the log": replica.log._rows or replica.log._row_changed,
+        "a request to evaluate": replica._to_defer,
+        "a decision without an entry": replica.log._new_entries,
+        "a subscription": node._subscriptions._shards is not node.map.shards,
+        "a deadline": group in node.replicas._deadlines_ns
+        and replica.next_deadline_ns() < node.replicas._deadlines_ns[group],
+    }
+    if replication is not None and replica.log.status is not Status.OPENING:
+        left["entries for the others"] = replication.unsent
+        left["a read-index round"] = replication._round_wanted
+    for what, is_left in left.items():
+        if is_left:
+            raise Violation(f"{node.config.id} has forgotten {what} of group {group}")
+
+
+def check_cache(table: Table) -> None:
+    """Check the byte count that bounds the cache."""
+    records = table.young.items()
+    held = sum(len(key) + RECORD_BYTES + (len(r[0]) if r else 0) for key, r in records)
+    if held != table._young_bytes:
+        raise Violation(f"the cache holds {held} bytes and counts {table._young_bytes}")

@@ -1,0 +1,417 @@
+"""The simulated state on disk. A flush is atomic, and a query sees some moment before its reply."""
+
+from __future__ import annotations
+
+import pickle
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.core.disk import (
+    ChangesRead,
+    ClientsOf,
+    Drop,
+    Expiring,
+    Flush,
+    KeysAfter,
+    Load,
+    Lookup,
+    Mark,
+    MiddleKey,
+    RangeCount,
+    RangeRead,
+    RangeSizes,
+    RequestsOf,
+    SaveRecords,
+    SnapshotRead,
+    Unread,
+)
+from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import decode_batch
+from bus_kv.protocol.ranges import (
+    ALL_TOKENS,
+    HASH_BYTES,
+    PREFIX_BYTES,
+    Ranges,
+    is_part,
+    key_in,
+    keyspace_in,
+)
+from bus_kv.protocol.transactions import read_held
+from nodes.kv.dedup import Run, run_of
+from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from bus_kv.core.disk import Query
+    from nodes.kv.cache import Record
+    from tests.simulation.simulator.disk import Disk
+    from tests.simulation.simulator.world import World
+
+FLUSH_NS = (300 * MICROSECOND_NS, 40 * MILLISECOND_NS)
+URGENT_NS = (300 * MICROSECOND_NS, 10 * MILLISECOND_NS)
+QUERY_NS = (50 * MICROSECOND_NS, 6 * MILLISECOND_NS)
+HEALED_QUERY_NS = (50 * MICROSECOND_NS, MILLISECOND_NS)
+"""Duration of a query after healing. Two fit into the shortest attempt of a request."""
+
+
+class Group:
+    """The state of one group or one part."""
+
+    def __init__(self) -> None:
+        self.mark = Mark()
+        self.rows: dict[bytes, tuple[int, Record]] = {}
+        """Key -> (position in the table, record)."""
+        self.positions = 0
+        self.oplog: list[tuple[Any, ...]] = []
+        """(epoch, seq, kind, key, value, client, number, index, time_ms, outcome, expires_at) of every applied
+        operation, in order."""
+        self.rolled_back: dict[tuple[int, int], bytes] = {}
+        """(epoch, seq) -> key of every operation that the log says was rolled back."""
+        self.requests: list[tuple[str, Run]] = []
+        self.clients: dict[str, int] = {}
+        self._loading = ALL_TOKENS
+
+    def apply(self, flush: Flush, part: Group | None = None) -> list[Any]:
+        """Apply a flush and return its result. A giver's flush fills `part`, and a taker's empties it."""
+        if not (flush.mark.ranges | flush.lost).has_all([*flush.records]):
+            raise Violation(f"R11: group {flush.group} has written a key that it does not have")
+        self._write(flush)
+        self.mark = flush.mark
+        more: list[Any] = []
+        if flush.gives:
+            more = [self._give(part or Group())]
+        if flush.takes:
+            more = [self._take(part or Group())]
+        if flush.lost:
+            self._count(-1, *self._sizes(flush.lost))
+            self.delete_ranges(flush.lost)
+        if flush.recount:
+            keys, size = self._sizes(ALL_TOKENS)
+            self.mark = replace(self.mark, keys=keys, data_bytes=size)
+        return [self.mark, *more]
+
+    def _give(self, part: Group) -> Mark:
+        ranges = self.mark.handed.ranges
+        part.clear()
+        part._add(self)
+        part.delete_ranges(ALL_TOKENS - ranges)
+        keys, size = self._sizes(ranges)
+        part.mark = replace(self.mark, ranges=ranges, keys=keys, data_bytes=size, held=b"")
+        return part.mark
+
+    def _take(self, part: Group) -> list[tuple[str, int]]:
+        if not part.mark.last:
+            raise Violation(f"H5: {self.mark.handed} is gained without its part")
+        if any(map(part.mark.ranges.has, self.rows)):
+            raise Violation(f"H5: {self.mark.handed} is gained over rows of the taker")
+        self._add(part)
+        self._count(1, part.mark.keys, part.mark.data_bytes)
+        clients = [*part.clients.items()]
+        part.clear()
+        return clients
+
+    def _add(self, other: Group) -> None:
+        self._add_rows(other.rows.items())
+        self.oplog += other.oplog
+        self.rolled_back |= other.rolled_back
+        self._add_requests(other.requests)
+
+    def _add_rows(self, rows: Iterable[tuple[bytes, tuple[int, Record]]]) -> None:
+        for key, (_, record) in rows:
+            self.positions += 1
+            self.rows[key] = (self.positions, record)
+
+    def _add_requests(self, requests: list[tuple[str, Run]]) -> None:
+        """A returning part brings requests that the group already has."""
+        known = {(run.epoch, run.first) for _, run in self.requests}
+        self.requests += [(c, run) for c, run in requests if (run.epoch, run.first) not in known]
+        for client, run in requests:
+            self.clients[client] = max(self.clients.get(client, -1), run.numbers[-1])
+
+    def _count(self, sign: int, keys: int, size: int) -> None:
+        keys, size = self.mark.keys + sign * keys, self.mark.data_bytes + sign * size
+        self.mark = replace(self.mark, keys=keys, data_bytes=size)
+
+    def delete_ranges(self, ranges: Ranges) -> None:
+        """Delete the records of these ranges and their history."""
+        self.rows = {key: row for key, row in self.rows.items() if not ranges.has(key)}
+        self.oplog = [row for row in self.oplog if not ranges.has(row[3])]
+
+    def _sizes(self, ranges: Ranges) -> tuple[int, int]:
+        keys = [*filter(ranges.has, self.rows)]
+        return len(keys), sum(len(key) - PREFIX_BYTES + len(self.rows[key][1][0]) for key in keys)
+
+    def _write(self, flush: Flush) -> None:
+        for key, record in flush.records.items():
+            if record is None:
+                self.rows.pop(key, None)
+            else:
+                self.positions += 1
+                position = self.rows[key][0] if key in self.rows else self.positions
+                self.rows[key] = (position, record)
+        for logged in flush.batches:
+            batch, seq = logged.batch, logged.first
+            for i, outcome in enumerate(logged.outcomes):
+                if outcome in b.APPLIED:
+                    value = batch.values[i] if batch.values else None
+                    identity = (batch.client, *batch.identity(i)) if batch.client else ("", 0, 0)
+                    row = (logged.epoch, seq, batch.kinds[i], batch.keys[i], value, *identity)
+                    ttl_ms = batch.ttls_ms.get(i)
+                    ends_ms = None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms)
+                    self.oplog.append((*row, logged.time_ms, outcome, ends_ms))
+                    seq += 1
+            if batch.client:
+                self.requests.append((batch.client, run_of(logged)))
+                newest = self.clients.get(batch.client, -1)
+                self.clients[batch.client] = max(newest, batch.numbers[-1])
+        for logged in flush.rolled_back:
+            seq = logged.first
+            for key, outcome in zip(logged.batch.keys, logged.outcomes, strict=True):
+                if outcome in b.APPLIED:
+                    self.rolled_back[logged.epoch, seq] = key
+                    seq += 1
+
+    def answer(self, query: Query) -> list[Any]:
+        answers: dict[type, Callable[[Any], list[Any]]] = {
+            Lookup: self._lookup, RangeRead: self._range, KeysAfter: self._keys_after,
+            Expiring: self._expiring, RequestsOf: self._requests_of, SaveRecords: self._save,
+            MiddleKey: self._middle, SnapshotRead: self._chunk, ClientsOf: self._chunk,
+            ChangesRead: self._changes,
+            RangeCount: lambda asked: [len(self._asked(asked))],
+            RangeSizes: lambda asked: [self._sizes(Ranges(r)) for r in asked.ranges],
+        }  # fmt: skip
+        return answers[type(query)](query)
+
+    def _changes(self, query: ChangesRead) -> list[Any]:
+        start, end = query.keys
+        rows = [
+            (epoch, seq, token, value, kind, outcome, time_ms, ends_ms)
+            for epoch, seq, kind, token, value, *_, time_ms, outcome, ends_ms in self.oplog
+            if query.after < (epoch, seq) <= query.last and query.ranges.has(token)
+            and start <= key_in(token) and (end is None or key_in(token) < end)
+        ]  # fmt: skip
+        return [[], *sorted(rows)[: query.limit]]
+
+    def _expiring(self, query: Expiring) -> list[Any]:
+        records = [(key, record) for key, (_, record) in self.rows.items() if record[3]]
+        ends = [(ends, k, seq, epoch, len(v)) for k, (v, epoch, seq, ends) in records]
+        return sorted(e for e in ends if e[:2] > query.after)[: query.limit]
+
+    def _save(self, query: SaveRecords) -> list[str]:
+        prefixes = sorted({key[:PREFIX_BYTES] for key in self.rows})
+        names = [query.keyspaces.get(prefix, keyspace_in(prefix)[0]) for prefix in prefixes]
+        return [f"{query.group}-{name}.parquet" for name in names]
+
+    def _middle(self, query: MiddleKey) -> list[bytes]:
+        keys = self._keys(query.start, query.end)
+        return [keys[len(keys) // 2]] if len(keys) > 1 else []
+
+    def _requests_of(self, query: RequestsOf) -> list[Any]:
+        runs = [
+            run for client, run in self.requests
+            if client == query.client and run[0][0] <= query.last and run[0][-1] >= query.first
+        ]  # fmt: skip
+        return [-1, *runs]
+
+    def _keys_after(self, query: KeysAfter) -> list[Any]:
+        order = sorted((position, key) for key, (position, _) in self.rows.items())
+        page = [item for item in order if item[0] > query.after][: query.count]
+        return [(page[-1][0], [key for _, key in page])] if page else []
+
+    def _lookup(self, query: Lookup) -> list[Any]:
+        found: list[Any] = []
+        for key in query.heads:
+            if key in self.rows:
+                value, *rest = self.rows[key][1]
+                found.append((key, Unread(len(value)), *rest))
+        room = query.bytes_max
+        for reached, key in enumerate(query.whole):
+            if room <= 0:
+                return [reached, *found]
+            if key in self.rows:
+                found.append((key, *self.rows[key][1]))
+                room -= len(self.rows[key][1][0])
+        return [len(query.whole), *found]
+
+    def _chunk(self, query: SnapshotRead | ClientsOf) -> list[Any]:
+        """Return a chunk of two keys, or finally the remaining tables. Writes after `last` are omitted."""
+        if isinstance(query, ClientsOf):
+            return [*self.clients.items()]
+        after, keys = query.cursor[3][0] if query.cursor else b"", sorted(self.rows)
+        page = [key for key in keys if key > after][:2]
+        last = tuple(query.last)
+        if page:
+            rows = [(key, self.rows[key]) for key in page if self.rows[key][1][1:3] <= last]
+            return ["rows", pickle.dumps(rows), ["kv", 0, 1, [page[-1]]]]
+        oplog = [row for row in self.oplog if row[:2] <= last]
+        requests = [(c, run) for c, run in self.requests if (run.epoch, run.first) <= last]
+        return ["rest", pickle.dumps((oplog, requests, self.rolled_back)), None]
+
+    def load(self, load: Load) -> None:
+        if load.mark is not None:
+            self.mark = load.mark
+        elif load.table == "rows":
+            self._add_rows(pickle.loads(load.chunk))
+            if not self._loading.has_all([*self.rows]):
+                raise Violation(f"a snapshot of {load.group} has keys outside its ranges")
+        elif load.table == "rest":
+            self.oplog, requests, self.rolled_back = pickle.loads(load.chunk)
+            self._add_requests(requests)
+        else:
+            self.clear()
+            self._loading = load.ranges
+
+    def clear(self) -> None:
+        self.__init__()  # type: ignore[misc]
+
+    def _keys(self, start: bytes, end: bytes | None) -> list[bytes]:
+        return sorted(k for k in self.rows if k >= start and (end is None or k < end))
+
+    def _asked(self, query: RangeRead | RangeCount) -> list[bytes]:
+        held = {
+            key for hold in read_held(self.mark.held).holds for key in decode_batch(hold.batch).keys
+        }
+        keys = [k for k in self._keys(query.start, query.end) if k in held or self._lives(k)]
+        if query.keys is None:
+            return keys
+        (start, end), at = query.keys, PREFIX_BYTES + HASH_BYTES
+        return [k for k in keys if start <= k[at:] and (end is None or k[at:] < end)]
+
+    def _lives(self, key: bytes) -> bool:
+        _, epoch, _, ends_ms = self.rows[key][1]
+        seen = [e.time_ms for e in self.mark.set_back if epoch < e.epoch and e.ranges.has(key)]
+        return ends_ms is None or ends_ms > max([self.mark.time_ms, *seen])
+
+    def _range(self, query: RangeRead) -> list[Any]:
+        keys = self._asked(query)
+        if query.reverse:
+            keys.reverse()
+        page: list[Any] = []
+        room = query.bytes_max
+        for key in keys[: query.limit]:
+            page.append((key, *self.rows[key][1]))
+            room -= len(key) + len(self.rows[key][1][0])
+            if room <= 0:
+                break
+        return page
+
+
+class State:
+    def __init__(self, world: World, name: str, disk: Disk) -> None:
+        self._world, self._disk = world, disk
+        self._random = world.random(f"state/{name}")
+        self.groups: dict[str, Group] = {}
+        self._notify: Callable[[Any], None] = lambda _: None
+        self._flushes: list[Flush | Load | Drop] = []
+        self._life = 0
+        self.query_ns = QUERY_NS
+        self._is_written = False
+        """Whether the oldest flush is durable and only its completion is not reported yet."""
+        self._checkpoint = pickle.dumps(self.groups)
+
+    def open(self, notify: Callable[[Any], None]) -> None:
+        self._notify = notify
+        self._life += 1
+
+    def group(self, id: str) -> Group:
+        return self.groups.get(id) or self.groups.setdefault(id, Group())
+
+    @property
+    def marks(self) -> dict[str, Mark]:
+        return _marks(self.groups)
+
+    @property
+    def parts(self) -> dict[str, Mark]:
+        return {name: mark for name, mark in self.marks.items() if is_part(name)}
+
+    def submit(self, effect: Flush | Load | Drop | Query) -> None:
+        life = self._life
+        if isinstance(effect, Flush | Load | Drop):
+            self._flushes.append(effect)
+            if len(self._flushes) == 1:
+                self._begin_flush()
+            return
+        look_ns = self._random.randint(*self.query_ns)
+        tell_ns = look_ns + self._random.randint(*self.query_ns)
+        name = effect.group  # type: ignore[union-attr]  # no SQL here
+
+        def look() -> None:
+            if life != self._life:
+                return
+            if is_part(name) and name not in self.parts:
+                reply = Answered(effect.ticket, failure="no such part")
+            else:
+                failure = "unreadable just now" if self._random.random() < 0.002 else None
+                reply = Answered(effect.ticket, self.group(name).answer(effect), failure)
+            self._world.after(tell_ns - look_ns, lambda: self._tell(life, reply))
+
+        self._world.after(look_ns, look)
+
+    def _tell(self, life: int, reply: Answered) -> None:
+        if life == self._life:
+            self._notify(reply)
+
+    def _begin_flush(self) -> None:
+        life = self._life
+        is_urgent = any(isinstance(flush, Flush) and flush.is_urgent for flush in self._flushes)
+        delay_ns = self._random.randint(*(URGENT_NS if is_urgent else FLUSH_NS))
+        self._world.after(delay_ns, lambda: self._commit(life))
+
+    def _commit(self, life: int) -> None:
+        """Make the flush durable. Queries see it at once, but its completion is reported a little later."""
+        if life != self._life:
+            return
+        if self._world.now_ns < self._disk.full_until_ns:
+            self._notify(FlushStalled("no space left"))
+            self._world.after(200 * MILLISECOND_NS, lambda: self._commit(life))
+            return
+        effect = self._flushes[0]
+        is_chunk = isinstance(effect, Load) and bool(effect.table)
+        failure = "refused" if is_chunk and self._random.random() < 0.02 else None
+        reply = Answered(effect.ticket, [] if failure else self._write(effect), failure)
+        self._is_written = True
+        self._world.after(self._random.randint(*QUERY_NS), lambda: self._complete(life, reply))
+
+    def _complete(self, life: int, reply: Answered) -> None:
+        if life == self._life:
+            self._notify(FlushStalled(""))
+            self._flushes.pop(0)
+            self._is_written = False
+            self._notify(reply)
+            if self._random.random() < 0.2:
+                self._checkpoint = pickle.dumps(self.groups)
+                lasts = {id: group.mark.last for id, group in self.groups.items()}
+                self._notify(Checkpointed(lasts))
+            if self._flushes:
+                self._begin_flush()
+
+    def crash(self) -> None:
+        """Keep or drop the flush in flight. Flushes after the last checkpoint may have to be replayed from the log."""
+        self._life += 1
+        has_room = self._world.now_ns >= self._disk.full_until_ns
+        if self._flushes and has_room and not self._is_written and self._random.random() < 0.5:
+            self._write(self._flushes[0])
+        self._flushes, self._is_written = [], False
+        checkpoint: dict[str, Group] = pickle.loads(self._checkpoint)
+        if self._random.random() < 0.5 and self._disk.can_replay(_marks(checkpoint)):
+            self.groups = checkpoint
+        for id, group in self.groups.items():
+            if not (group.mark.last and (is_part(id) or id in self._disk.replicas)):
+                group.clear()  # an incomplete snapshot, or a deleted group
+
+    def _write(self, effect: Flush | Load | Drop) -> list[Any]:
+        group = self.group(effect.group)
+        if isinstance(effect, Flush):
+            part = self.group(effect.mark.handed.part) if effect.gives or effect.takes else None
+            return group.apply(effect, part)
+        if isinstance(effect, Drop):
+            group.clear()
+        else:
+            group.load(effect)
+        return []
+
+
+def _marks(groups: dict[str, Group]) -> dict[str, Mark]:
+    return {name: group.mark for name, group in groups.items() if group.mark.last}

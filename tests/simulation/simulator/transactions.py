@@ -1,0 +1,175 @@
+"""A client that runs transactions on lists and accounts. bus_kv/chaos/cycles.py checks them.
+
+Its workers are generators. Each yields a function that sends a request, and receives the outcome.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from bus_kv.chaos.history import Outcome
+from bus_kv.chaos.transactions import Ledger
+from bus_kv.client.session import Session
+from bus_kv.errors import BusKVError
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.codec import encode_cbor
+from tests.simulation.simulator.shape import KEYS
+from tests.simulation.simulator.world import MILLISECOND_NS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Sequence
+
+    from bus_kv.chaos.cycles import Transaction
+    from bus_kv.client.results import Entry
+    from tests.simulation.simulator.cluster import Cluster
+
+    Send: TypeAlias = Callable[[Any, int], Any]
+    """Sends a request, given a handle and the time."""
+    Work: TypeAlias = Generator[Send, Any, None]
+
+NAME = "tx"
+SHARE = 0.5
+"""Fraction of runs with transactions."""
+WORKERS = 6
+LATE_MS = (5, 100, 1000)
+"""Choices for the maximum delay of a duplicate."""
+
+
+class Transactions:
+    def __init__(self, cluster: Cluster) -> None:
+        self._world, self._cluster = cluster.world, cluster
+        self._random = random = cluster.world.random("transactions")
+        lists, accounts = [[key + end for key in random.sample(KEYS, 3)] for end in (b"+", b"$")]
+        self.ledger = Ledger(random, lists, accounts)
+        self.open = 0
+        lasting = [name for name in cluster.shape.keyspaces if name != cluster.shape.doomed]
+        self.keyspaces = {key: random.choice(lasting or ["default"]) for key in self.ledger.keys}
+        self.stopped = random.random() >= SHARE or not lasting
+        self.is_used = not self.stopped
+        if self.is_used:
+            self._process = cluster.start_client(NAME, self._done)
+            for _ in range(WORKERS):
+                self._think()
+
+    # ---- workers ----
+
+    def _think(self) -> None:
+        pause_ns = self._random.randint(0, 40) * MILLISECOND_NS
+        self._world.after(pause_ns // self._cluster.shape.haste, self._next)
+
+    def _next(self) -> None:
+        if not self.stopped:
+            self.open += 1
+            work = self._random.choice([self._change, self._change, self._change, self._snapshot])
+            self._resume(work(), None)
+
+    def _resume(self, work: Work, outcome: Any) -> None:
+        try:
+            send = work.send(outcome)
+        except StopIteration:
+            self.open -= 1
+            return self._think()
+        send(work, self._process.now_ns)
+        return self._process.schedule()
+
+    def _done(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
+        for work, outcome in zip(handles, outcomes, strict=True):
+            self._resume(work, outcome)
+
+    @property
+    def _session(self) -> Session:
+        assert isinstance(self._process.machine, Session)
+        return self._process.machine
+
+    # ---- transactions ----
+
+    def _change(self) -> Work:
+        entries = yield from self._read(self.ledger.choose())
+        if not entries:
+            return
+        values = {key: entry.value for key, entry in entries.items()}
+        txn = self.ledger.begin("change", self._world.now_ns, values)
+        writes = self.ledger.change(txn, values)
+        if len(entries) == len(writes) == 1 and self._random.random() < 0.5:
+            ((key, value),) = writes
+            write = partial(self._session.write, b.PUT, key, value, keyspace=self.keyspaces[key])
+            self._end(txn, (yield partial(write, condition=entries[key].version)))
+            return
+        operations = [
+            {"op": "put", **self._key_fields(key), "value": value} for key, value in writes
+        ]
+        if (doomed := self._cluster.shape.doomed) and self._random.random() < 0.5:
+            # This key may be deleted while it is the home, or held. The others have to stay atomic.
+            key = self._random.choice(KEYS) + b"!"
+            operations.append({"op": "put", "keyspace": doomed, "key": key, "value": b"!"})
+        yield from self._commit(txn, entries, operations)
+
+    def _snapshot(self) -> Work:
+        """Read a consistent snapshot of all keys."""
+        keys = self.ledger.keys
+        if self._random.random() < 0.5:
+            txn = self.ledger.begin("look", self._world.now_ns)
+            yield from self._commit(
+                txn, {}, [{"op": "get", **self._key_fields(key)} for key in keys]
+            )
+            return
+        entries = yield from self._read(keys)
+        if entries:
+            values = {key: entry.value for key, entry in entries.items()}
+            txn = self.ledger.begin("second look", self._world.now_ns, values)
+            yield from self._commit(txn, entries, [])
+
+    def _read(self, keys: Sequence[bytes]) -> Generator[Send, Any, dict[bytes, Entry]]:
+        """Read the keys one by one. Return nothing if any read fails."""
+        entries: dict[bytes, Entry] = {}
+        for key in keys:
+            txn = self.ledger.begin("get", self._world.now_ns)
+            entry = yield partial(
+                self._session.get, key, consistency="quorum", keyspace=self.keyspaces[key]
+            )
+            self._end(txn, entry)
+            if isinstance(entry, BusKVError):
+                return {}
+            entries[key] = entry
+            self.ledger.record_reads(txn, {key: entry.value})
+        return entries
+
+    def _commit(
+        self, txn: Transaction, entries: dict[bytes, Entry], operations: list[dict[str, Any]]
+    ) -> Work:
+        reads = [
+            {**self._key_fields(key), "version": entry.version} for key, entry in entries.items()
+        ]
+        id = f"{NAME}-g:{len(self.ledger.history)}"
+        fields = {"reads": reads, "ops": operations, "request_id": id}
+        is_copied = self._random.random() < 0.3
+        if is_copied:
+            latest_ms = self._random.choice(LATE_MS) // self._cluster.shape.haste
+            subject, body = self._cluster.subjects.verb("txn"), encode_cbor(fields)
+            copy = partial(self._cluster.bus.publish, self._process, subject, body)
+            self._world.after(self._random.randint(0, latest_ms) * MILLISECOND_NS, copy)
+        outcome = yield partial(self._session.call, "txn", fields)
+        self._end(txn, outcome, is_copied)
+        if txn.outcome is Outcome.DONE:
+            results = [*zip(operations, outcome["results"], strict=True)]
+            for operation, result in results:
+                if version := result.get("version"):
+                    self._cluster.check_copies(tuple(version), operation["keyspace"], id)
+            # If a duplicate was executed first, its reads may not be returned.
+            gets = {
+                operation["key"]: result.get("value") for operation, result in results
+                if operation["op"] == "get" and "code" not in result
+            }  # fmt: skip
+            self.ledger.record_reads(txn, gets)
+
+    def _key_fields(self, key: bytes) -> dict[str, Any]:
+        return {"keyspace": self.keyspaces[key], "key": key}
+
+    def _end(self, txn: Transaction, outcome: Any, is_copied: bool = False) -> None:
+        """Record the outcome. With a duplicate in flight, only a final refusal is definite."""
+        txn.returned_ns, txn.outcome = self._world.now_ns, Outcome.DONE
+        if isinstance(outcome, BusKVError):
+            is_over = outcome.is_final if is_copied else outcome.definite
+            txn.outcome = Outcome.REFUSED if is_over else Outcome.UNKNOWN
+        self._world.note(NAME, f"{txn.name} = {txn.outcome} {outcome!r}")

@@ -1,0 +1,714 @@
+"""Compares one replica with a dictionary under writes, reads, scans, lost ranges, flushes and restarts.
+
+The disk handles a query in two steps: it executes the query, and later it delivers the result. Other events may come
+in between. A restart between the steps of a flush finds a mark that the replica has never seen.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+
+from bus_kv.core.disk import EntryRow, Flush, KeysAfter, Lookup
+from bus_kv.errors import BusKVError, ShardUnavailable, WrongShard
+from bus_kv.knobs import Knobs
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Batch, BatchReply, Sizes
+from bus_kv.protocol.commands import TOUCH
+from bus_kv.protocol.messages import RangesChange
+from bus_kv.protocol.ranges import HASH_BYTES, NO_TOKENS, Ranges, token_range
+from bus_kv.protocol.requests import ScanRequest
+from bus_kv.protocol.shard_map import Member
+from nodes.groups.requests import add_prefixes, strip_prefixes
+from nodes.kv.request import Request
+from nodes.kv.store import Recovered
+from nodes.replica import Replica
+from nodes.replication.local_log import Environment
+from tests.simulation.simulator import state
+from tests.support.maps import KEYSPACE, PREFIX, WHOLE, a_group
+from tests.support.trio import calling
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from bus_kv.protocol.requests import KeyRange
+
+KEYS = st.sampled_from([b"a", b"b", b"c", b"ca", b"cc-hash-k", b"d", b"dd-hash-j", b"\xff"])
+"""Two of these have the form of the hashed positions of the keys k and j."""
+FILTERS = st.sampled_from([None, None, (b"", b"k"), (b"k", None), (b"j", b"k")])
+
+
+def is_inside(token: bytes, request: ScanRequest) -> bool:
+    """Return whether a scan or count includes the key."""
+    ranges = [(token, request.start, request.end)]
+    if request.keys is not None:
+        ranges.append((token[HASH_BYTES:], *request.keys))
+    return all(start <= key and (end is None or key < end) for key, start, end in ranges)
+
+
+WRITES = st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=4)), min_size=1, max_size=5)
+OPERATIONS = st.lists(
+    st.tuples(st.sampled_from([b.GET, b.PUT, b.DELETE, TOUCH]), KEYS, st.binary(max_size=4)),
+    min_size=2, max_size=6,
+).filter(lambda operations: {kind for kind, *_ in operations} != {b.GET})  # fmt: skip
+ALL_BYTES = 1 << 20
+TTL_MS = 200_000
+"""Long enough that only `expire_all` makes records expire."""
+LATE_NS = 2**62
+GROUP = a_group(epoch=0, nonce="t", members=(Member("n1", "i"),))
+
+
+class ReplicaMachine(RuleBasedStateMachine):
+    def __init__(self) -> None:
+        super().__init__()
+        self.model: dict[bytes, bytes] = {}
+        self.versions: dict[bytes, b.Version | None] = {}
+        self.mortal: set[bytes] = set()
+        """Keys with a TTL."""
+        self.disk = state.Group()
+        self.log: list[EntryRow] = []
+        self.now_ns = 0
+        self.number = self.losses = 0
+        self.sent: list[tuple[Batch, BatchReply]] = []
+        """Earlier writes and their replies, for repeats."""
+        self.late: list[Batch] = []
+        self.pages: list[dict[str, Any]] = []
+
+    @initialize(
+        cache_bytes=st.sampled_from([1, 700, 1500, 3000, 1 << 20]),
+        runs=st.integers(0, 2),
+        flush_bytes=st.integers(1, 200),
+        lookup_bytes=st.sampled_from([1, 3, ALL_BYTES]),
+    )
+    def start(self, cache_bytes: int, runs: int, flush_bytes: int, lookup_bytes: int) -> None:
+        self.lookup_bytes = lookup_bytes
+        self.knobs = Knobs(
+            cache_bytes=cache_bytes,
+            dedup_runs_max=runs,
+            flush_bytes=flush_bytes,
+            log_keep_bytes=1,
+            log_bytes_max=1,
+            lifetimes_ahead=2,
+            dedup_window_ms=1000 * TTL_MS,
+        )
+        self.restart()
+        self.change(NO_TOKENS, WHOLE)
+
+    @rule()
+    def restart(self) -> None:
+        """Restart the process, losing its memory and all undelivered disk results."""
+        self.asked: list[tuple[Any, Any, Any]] = []
+        recovered = Recovered(self.disk.mark, [*self.disk.clients.items()])
+        environment = Environment(
+            lambda query, on_done: self.asked.append((query, on_done, None)), lambda: self.now_ns
+        )
+        own, sizes = Member("n1", "i"), Sizes(1 << 20)
+        self.replica = Replica(GROUP, own, self.knobs, sizes, recovered, environment)
+        # A low limit, so that a few small values reach it.
+        self.replica.store.loader.values_bytes_max = self.lookup_bytes
+        for row in self.log:
+            if row.last > self.disk.mark.last:
+                self.replica.log.replay(row)
+        epoch = self.replica.log.last[0] + 1
+        group = replace(GROUP, epoch=epoch, nonce=f"t{epoch}")
+        self.replica.log.open(group, self.now_ns // 1_000_000)
+        self.turn()
+        self.replica.log.activate(group)
+        self.turn()
+
+    def turn(self) -> None:
+        rows, row = self.replica.log.take_rows()
+        self.log += [entry for entry in rows if isinstance(entry, EntryRow)]
+        if rows or row:
+            self.replica.log.on_durable()
+        self.replica.run_deferred()
+        trim = self.replica.end_turn()
+        if trim is not None:
+            assert trim.last <= self.disk.mark.last, "the log was cut before the flush"
+            self.log = [row for row in self.log if row.last > trim.last]
+
+    # ---- the disk ----
+
+    @rule(index=st.integers(0, 3))
+    def execute_query(self, index: int) -> None:
+        """Execute one pending query without delivering its result."""
+        waiting = [i for i, (_, _, rows) in enumerate(self.asked) if rows is None]
+        if not waiting:
+            return
+        i = waiting[index % len(waiting)]
+        query, on_done, _ = self.asked[i]
+        if isinstance(query, Flush):
+            self.disk.apply(query)
+            self.asked[i] = (query, on_done, [self.disk.mark])
+        else:
+            self.asked[i] = (query, on_done, self.disk.answer(query))
+
+    @rule(index=st.integers(0, 3))
+    def deliver_result(self, index: int) -> None:
+        ready = [i for i, (_, _, rows) in enumerate(self.asked) if rows is not None]
+        if ready:
+            _, on_done, rows = self.asked.pop(ready[index % len(ready)])
+            on_done(rows, None)
+            self.turn()
+
+    @rule()
+    def flush_overtakes(self) -> None:
+        """Complete a flush while older queries are still pending."""
+        self.time_passes()
+        for i, (query, on_done, rows) in enumerate(self.asked):
+            if isinstance(query, Flush):
+                if rows is None:
+                    self.disk.apply(query)
+                del self.asked[i]
+                on_done(rows or [self.disk.mark], None)
+                return self.turn()
+        return None
+
+    @rule()
+    def wait_for_the_disk(self) -> None:
+        for _ in range(200):
+            if not self.asked:
+                return
+            self.execute_query(0)
+            self.deliver_result(0)
+        raise AssertionError("the disk is asked without end")
+
+    @rule()
+    def time_passes(self) -> None:
+        """Advance the time until a flush is due."""
+        self.now_ns += self.knobs.flush_interval_ms * 1_000_000
+        self.turn()
+
+    @rule(is_restarted=st.booleans())
+    def expire_all(self, is_restarted: bool) -> None:
+        """Let all records with a TTL expire."""
+        self.wait_for_the_disk()
+        self.now_ns += TTL_MS * 1_000_000
+        ended = sorted(self.mortal)
+        for key in ended:
+            del self.model[key], self.versions[key]
+        self.mortal.clear()
+        if is_restarted and ended:
+            self.restart()
+            self.send_gets(ended)  # no EXPIRE is in the log yet
+        while self.replica.store.expiries.next_ms() * 1_000_000 <= self.now_ns:
+            self.replica.on_deadline(self.now_ns)
+            self.turn()
+            self.wait_for_the_disk()
+
+    # ---- ranges ----
+
+    @rule(
+        start=st.sampled_from([b"", b"b", b"ca"]),
+        end=st.sampled_from([None, b"d"]),
+        is_flushed=st.booleans(),
+    )
+    def lose_and_gain(self, start: bytes, end: bytes | None, is_flushed: bool) -> None:
+        """Delete and recreate a shard, regardless of pending queries."""
+        ranges = Ranges(token_range(PREFIX, start, end))
+        self.losses += 1
+        self.change(ranges, NO_TOKENS)
+        for key in [key for key in self.model if ranges.has(PREFIX + key)]:
+            del self.model[key], self.versions[key]
+            self.mortal.discard(key)
+        self.change(NO_TOKENS, ranges)
+        while is_flushed and self.replica.store.ranges.stale:
+            self.flush_overtakes()
+
+    def change(self, lose: Ranges, gain: Ranges) -> None:
+        self.replica.store.change_ranges(RangesChange(self.losses, lose, gain))
+        self.turn()
+
+    # ---- requests ----
+
+    def send(self, request: Request) -> None:
+        """A request may be refused only because of a lost range."""
+        deliver, losses, stale = request.on_reply, self.losses, self.replica.store.ranges.stale
+
+        def on_reply(reply: Any) -> None:
+            may_fail = stale or losses != self.losses
+            if not (may_fail and isinstance(reply, WrongShard | ShardUnavailable)):
+                deliver(request, strip_prefixes(reply))
+
+        request.on_reply = calling(on_reply)
+        add_prefixes(request, "default", {"default": KEYSPACE})
+        self.replica.submit(request)
+
+    @rule(key=KEYS, value=st.binary(max_size=4))
+    def write_with_ttl(self, key: bytes, value: bytes) -> None:
+        batch = self.batch([(key, value)])
+        batch.ttls_ms[0] = TTL_MS
+        self.submit(batch, self.on_first_reply(batch))
+
+    @rule(writes=WRITES)
+    def write(self, writes: list[tuple[bytes, bytes | None]]) -> None:
+        batch = self.batch(writes)
+        self.submit(batch, self.on_first_reply(batch))
+
+    @rule(key=KEYS, value=st.binary(max_size=4))
+    def hold_back(self, key: bytes, value: bytes) -> None:
+        """Delay a write, so that later writes overtake it."""
+        self.late.append(self.batch([(key, value)]))
+
+    @rule()
+    def arrive_late_twice(self) -> None:
+        """Deliver the delayed write and its repeat before the dedup query for the first one returns."""
+        if not self.late:
+            return
+        batch = self.late.pop(0)
+        first = self.on_first_reply(batch)
+        answers: list[BatchReply] = []
+
+        def on_reply(reply: BatchReply | BusKVError) -> None:
+            assert isinstance(reply, BatchReply)
+            if not answers:
+                first(reply)
+            answers.append(reply)
+            assert reply.versions() == answers[0].versions()
+
+        self.submit(batch, on_reply)
+        self.submit(batch, on_reply)
+
+    def batch(self, writes: list[tuple[bytes, bytes | None]]) -> Batch:
+        kinds = bytes([b.DELETE if value is None else b.PUT for _, value in writes])
+        numbers = range(self.number + 1, self.number + 1 + len(writes))
+        self.number += len(writes)
+        values = [value for _, value in writes] if b.PUT in kinds else []
+        return Batch(kinds, [key for key, _ in writes], values, "c", numbers)
+
+    def on_first_reply(self, batch: Batch) -> Callable[[BatchReply | BusKVError], None]:
+        def on_reply(reply: BatchReply | BusKVError) -> None:
+            assert isinstance(reply, BatchReply)
+            evaluated = self.check_write(batch, reply)
+            if evaluated == len(batch):
+                self.sent.append((batch, reply))
+
+        return on_reply
+
+    def check_write(self, batch: Batch, reply: BatchReply) -> int:
+        """Return the number of evaluated operations. Evaluation stops at a value that was not loaded."""
+        for i, (kind, key) in enumerate(zip(batch.kinds, batch.keys, strict=True)):
+            existed, outcome = key in self.model, reply.outcomes[i]
+            if outcome == b.UNANSWERED and kind == TOUCH:
+                assert self.lookup_bytes < ALL_BYTES
+                assert i, "no operation was evaluated"
+                assert {*reply.outcomes[i:]} == {b.UNANSWERED}
+                return i
+            if kind == b.GET:
+                self.check_get(key, i, reply)
+                continue
+            if i in batch.conditions and batch.conditions[i] != self.versions.get(key):
+                assert outcome == b.REFUSED
+                continue
+            self.versions[key] = None if kind == b.DELETE else reply.version(i)
+            self.mortal.discard(key)
+            if kind == b.DELETE:
+                assert outcome == (b.DELETED if existed else b.ABSENT)
+                self.model.pop(key, None)
+            elif kind == TOUCH:
+                assert outcome == (b.REPLACED if existed else b.ABSENT)
+            else:
+                assert outcome == (b.REPLACED if existed else b.CREATED)
+                value = batch.values[i]
+                assert value is not None
+                self.model[key] = value
+                if i in batch.ttls_ms:
+                    self.mortal.add(key)
+        return len(batch)
+
+    def check_get(self, key: bytes, i: int, reply: BatchReply) -> None:
+        value = reply.values[i] if reply.values else None
+        if reply.outcomes[i] == b.UNANSWERED:
+            assert self.lookup_bytes < ALL_BYTES
+            assert (value, reply.version(i)) == (None, None)
+            return
+        assert value == self.model.get(key)
+        assert reply.version(i) == self.versions.get(key)
+        assert reply.outcomes[i] == (b.FOUND if key in self.model else b.MISSING)
+
+    @rule(operations=OPERATIONS)
+    def mix(self, operations: list[tuple[int, bytes, bytes]]) -> None:
+        """A get sees the earlier writes of its batch."""
+        batch = self.batch([(key, value) for _, key, value in operations])
+        batch.kinds = bytes([kind for kind, *_ in operations])
+        puts = [value if kind == b.PUT else None for kind, _, value in operations]
+        batch.values = [*puts] if b.PUT in batch.kinds else []
+        self.submit(batch, self.on_first_reply(batch))
+
+    @rule(key=KEYS, value=st.binary(max_size=4), met=st.booleans())
+    def write_on_condition(self, key: bytes, value: bytes, met: bool) -> None:
+        batch = self.batch([(key, value)])
+        batch.conditions[0] = self.versions.get(key) if met else (1, 1)
+        self.submit(batch, self.on_first_reply(batch))
+
+    @rule(index=st.integers(0, 20))
+    def send_again(self, index: int) -> None:
+        """A repeat gets the first reply and has no effect, even if the keys have changed."""
+        if not self.sent:
+            return
+        batch, first = self.sent[index % len(self.sent)]
+
+        def on_reply(reply: BatchReply | BusKVError) -> None:
+            assert isinstance(reply, BatchReply)
+            for i, kind in enumerate(batch.kinds):
+                if kind == b.GET:
+                    check_found_again(first, reply, i)
+                    continue
+                assert reply.outcomes[i] == first.outcomes[i]
+                assert reply.version(i) == first.version(i)
+                assert code_of(reply, i) == code_of(first, i)
+
+        self.submit(batch, on_reply)
+
+    @rule(index=st.integers(0, 20))
+    def reuse_an_id(self, index: int) -> None:
+        """A different operation under a used id is refused and has no effect."""
+        if not self.sent:
+            return
+        batch, _ = self.sent[index % len(self.sent)]
+        other = replace(batch, keys=[key + b"!" for key in batch.keys])
+
+        def on_reply(reply: BatchReply | BusKVError) -> None:
+            assert isinstance(reply, BatchReply)
+            assert {code_of(reply, i) for i in range(len(batch))} == {"MALFORMED_REQUEST"}
+
+        self.submit(other, on_reply)
+
+    @rule(keys=st.lists(KEYS, min_size=1, max_size=4))
+    def read(self, keys: list[bytes]) -> None:
+        self.send_gets(keys)
+
+    def send_gets(self, keys: list[bytes]) -> list[list[bytes]]:
+        """Send gets. When the reply arrives, the returned list receives the keys that it omits."""
+        left: list[list[bytes]] = []
+
+        def on_reply(reply: BatchReply | BusKVError) -> None:
+            assert isinstance(reply, BatchReply)
+            for i, key in enumerate(keys):
+                self.check_get(key, i, reply)
+            unanswered = [i for i, outcome in enumerate(reply.outcomes) if outcome == b.UNANSWERED]
+            assert len(unanswered) < len(keys), "no get was served"
+            left.append([keys[i] for i in unanswered])
+
+        self.submit(Batch(bytes([b.GET]) * len(keys), keys), on_reply)
+        return left
+
+    @rule(keys=st.lists(KEYS, min_size=1, max_size=6))
+    def read_until_all_is_answered(self, keys: list[bytes]) -> None:
+        """Request omitted values again until all have arrived."""
+        if self.replica.store.ranges.stale:
+            self.wait_for_the_disk()
+        while keys:
+            left = self.send_gets(keys)
+            self.wait_for_the_disk()
+            (keys,) = left
+
+    def submit(self, batch: Batch, on_reply: Any) -> None:
+        epoch = self.replica.log.group.epoch
+        self.send(Request(batch, batch.encode(), epoch, LATE_NS, calling(on_reply)))
+        self.turn()
+
+    @rule(
+        start=st.sampled_from([b"", b"b", b"c"]), end=st.sampled_from([None, b"ca", b"d"]),
+        limit=st.integers(1, 3), reverse=st.booleans(), keys_only=st.booleans(), keys=FILTERS,
+    )  # fmt: skip
+    def scan(
+        self, start: bytes, end: bytes | None, limit: int, reverse: bool, keys_only: bool,
+        keys: KeyRange | None = None,
+    ) -> None:  # fmt: skip
+        request = ScanRequest("default", None, start, end, limit, reverse, keys_only, keys=keys)
+
+        def on_reply(page: dict[str, Any] | BusKVError) -> None:
+            assert isinstance(page, dict)
+            inside = sorted(k for k in self.model if is_inside(k, request))
+            wanted = inside[::-1] if reverse else inside
+            found = [item["key"] for item in page["items"]]
+            assert found == wanted[: len(found)]
+            assert [item.get("value") for item in page["items"]] == [
+                None if keys_only else self.model[key] for key in found
+            ]
+            self.pages.append(page)
+            rest = wanted[len(found) :]
+            position = page["next"]
+            if position is None:
+                assert not rest
+            elif reverse:
+                assert rest == [key for key in inside if key < position][::-1]
+            else:
+                assert rest == [key for key in inside if key >= position]
+
+        self.send(
+            Request.for_query(request, self.replica.log.group.epoch, LATE_NS, calling(on_reply))
+        )
+        self.turn()
+
+    @rule(limit=st.integers(1, 2), reverse=st.booleans())
+    def scan_to_the_end(self, limit: int, reverse: bool) -> None:
+        """Read all pages. Later pages come from the read-ahead."""
+        self.wait_for_the_disk()
+        request = ScanRequest("default", None, limit=limit, reverse=reverse)
+        found: list[bytes] = []
+        pages: list[dict[str, Any]] = [{"next": b""}]
+        while (position := pages[-1]["next"]) is not None:
+            if reverse and position:
+                request = replace(request, end=position)
+            elif position:
+                request = replace(request, start=position)
+            self.send(
+                Request.for_query(
+                    request, self.replica.log.group.epoch, LATE_NS, calling(pages.append)
+                )
+            )
+            self.turn()
+            self.wait_for_the_disk()
+            found += [item["key"] for item in pages[-1]["items"]]
+        assert found == sorted(self.model, reverse=reverse)
+
+    @rule(start=st.sampled_from([b"", b"b"]), end=st.sampled_from([None, b"d"]), keys=FILTERS)
+    def count(self, start: bytes, end: bytes | None, keys: KeyRange | None) -> None:
+        self.wait_for_the_disk()
+        request = ScanRequest("default", None, start, end, count_only=True, keys=keys)
+        inside = [k for k in self.model if is_inside(k, request)]
+
+        def on_reply(page: dict[str, Any] | BusKVError) -> None:
+            assert isinstance(page, dict)
+            counts.append(page["count"])
+
+        counts: list[int] = []
+        self.send(
+            Request.for_query(request, self.replica.log.group.epoch, LATE_NS, calling(on_reply))
+        )
+        self.turn()
+        self.wait_for_the_disk()
+        assert counts == [len(inside)]
+
+    # ---- invariants ----
+
+    @invariant()
+    def the_disk_is_the_log_up_to_its_mark(self) -> None:
+        seqs = [(row[0], row[1]) for row in self.disk.oplog]
+        assert seqs == sorted(set(seqs)), "an operation is in the oplog twice"
+
+    @invariant()
+    def the_counters_are_right(self) -> None:
+        if not hasattr(self, "replica") or self.replica.store.ranges.stale:
+            return  # the flush corrects the totals after a loss
+        if self.replica.log.applied_seq == self.replica.log.last[1]:
+            sizes = sum(len(key) + len(value) for key, value in self.model.items())
+            assert self.replica.store.table.keys == len(self.model)
+            assert self.replica.store.table.data_bytes == sizes
+
+
+def code_of(reply: BatchReply, i: int) -> str | None:
+    return reply.failures[i]["code"] if i in reply.failures else None
+
+
+def check_found_again(first: BatchReply, reply: BatchReply, i: int) -> None:
+    """A repeated get returns its first value or reports that the value is unknown."""
+    if code_of(reply, i) == "OUTCOME_UNKNOWN" or b.UNANSWERED in (
+        first.outcomes[i], reply.outcomes[i],
+    ):  # fmt: skip
+        return
+    assert (reply.outcomes[i], reply.version(i)) == (first.outcomes[i], first.version(i))
+    assert (reply.values and reply.values[i]) == (first.values and first.values[i])
+
+
+ReplicaMachine.TestCase.settings = settings(max_examples=300, stateful_step_count=40, deadline=None)
+TestReplicaModel = ReplicaMachine.TestCase
+
+
+# ---- rare interleavings: a flush ends between the execution of a query and its delivery ----
+
+
+def rig(flush_bytes: int, lookup_bytes: int = ALL_BYTES) -> ReplicaMachine:
+    machine = ReplicaMachine()
+    machine.start(cache_bytes=1, runs=0, flush_bytes=flush_bytes, lookup_bytes=lookup_bytes)
+    machine.wait_for_the_disk()
+    return machine
+
+
+def test_a_page_read_before_a_flush_is_not_used_after_it() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    machine.write([(b"a", b"1")])
+    machine.flush_overtakes()
+    machine.scan(b"", None, 3, False, False)
+    machine.execute_query(0)
+    machine.write([(b"b", b"2")])
+    machine.flush_overtakes()
+    machine.wait_for_the_disk()
+    assert len(machine.pages) == 1
+
+
+def test_runs_read_before_a_flush_are_not_used_after_it() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    machine.hold_back(b"a", b"1")
+    machine.write([(b"b", b"2")])
+    machine.flush_overtakes()
+    machine.arrive_late_twice()
+    machine.execute_query(0)
+    machine.execute_query(0)
+    machine.deliver_result(0)
+    machine.flush_overtakes()
+    machine.wait_for_the_disk()
+    assert [row[5:7] for row in machine.disk.oplog] == [("c", 2), ("c", 1)]
+
+
+def test_keys_that_are_written_while_the_filter_is_built_are_in_it() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    machine.write([(b"a", b"1")])
+    machine.flush_overtakes()
+    machine.restart()
+    machine.execute_query(0)
+    machine.write([(b"b", b"2")])
+    machine.wait_for_the_disk()
+    machine.flush_overtakes()
+    for key in (b"c", b"d"):
+        machine.write([(key, b"3")])
+    machine.flush_overtakes()
+    assert machine.replica.store.table.filter.complete
+    machine.read([b"b"])
+    machine.wait_for_the_disk()
+
+
+def test_a_record_read_before_a_flush_is_not_used_after_it() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    machine.write([(b"a", b"1")])
+    machine.flush_overtakes()
+    machine.restart()
+    machine.read([b"b"])
+    lookup = next(i for i, (query, _, _) in enumerate(machine.asked) if isinstance(query, Lookup))
+    _, deliver, _ = machine.asked.pop(lookup)  # b is absent now; the result is delivered late
+    machine.wait_for_the_disk()
+    assert machine.replica.store.table.filter.complete
+    machine.write([(b"b", b"2")])
+    machine.flush_overtakes()
+    for key in (b"c", b"d"):
+        machine.write([(key, b"3")])
+    machine.flush_overtakes()
+    deliver([], None)
+    machine.turn()
+    machine.wait_for_the_disk()
+
+
+def answer_lookups(machine: ReplicaMachine) -> None:
+    while True:
+        at = next((i for i, (q, _, _) in enumerate(machine.asked) if isinstance(q, Lookup)), None)
+        if at is None:
+            return
+        query, on_done, _ = machine.asked.pop(at)
+        on_done(machine.disk.answer(query), None)
+        machine.turn()
+
+
+def test_a_key_that_was_looked_up_before_it_was_written_is_in_the_filter() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    machine.write([(b"a", b"1")])
+    machine.flush_overtakes()
+    machine.restart()
+    machine.replica.store.table.cache_bytes_max = 5000
+    machine.write([(b"b", b"2")])  # the filter is incomplete, so a lookup comes first
+    machine.wait_for_the_disk()
+    machine.flush_overtakes()
+    for i in range(40):
+        machine.write([(b"x%d" % i, b"")])
+    machine.flush_overtakes()
+    machine.wait_for_the_disk()
+    assert machine.replica.store.table.filter.complete
+    machine.read([b"b"])
+    machine.wait_for_the_disk()
+
+
+def test_two_copies_of_a_delete_prefix_delete_once() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    machine.write([(b"p1", b"v")])
+    machine.flush_overtakes()
+    machine.restart()
+    machine.wait_for_the_disk()
+    request = ScanRequest(
+        "default", None, b"p", b"q", 1000, keys_only=True, erase=("u", 1)
+    )  # fmt: skip
+    answers: list[Any] = []
+    for _ in range(2):
+        machine.send(
+            Request.for_query(
+                request, machine.replica.log.group.epoch, LATE_NS, calling(answers.append)
+            )
+        )
+        machine.turn()
+        answer_lookups(machine)
+    machine.wait_for_the_disk()
+    machine.model.pop(b"p1", None)
+    machine.write([(b"p1", b"new"), (b"p2", b"new")])
+    machine.send(
+        Request.for_query(
+            request, machine.replica.log.group.epoch, LATE_NS, calling(answers.append)
+        )
+    )
+    machine.turn()
+    machine.wait_for_the_disk()
+    machine.read([b"p1", b"p2"])
+    machine.wait_for_the_disk()
+    assert [answer["deleted"] for answer in answers] == [1, 1, 1]
+
+
+def test_runs_are_not_used_after_a_flush_during_a_second_lookup() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    machine.hold_back(b"c", b"late")
+    machine.write([(b"b", b"2")])
+    machine.flush_overtakes()
+    machine.wait_for_the_disk()
+    machine.restart()
+    machine.asked = [entry for entry in machine.asked if not isinstance(entry[0], KeysAfter)]
+    machine.arrive_late_twice()
+    for _ in range(2):
+        machine.execute_query(0)
+        machine.deliver_result(0)
+    at = next(i for i, (query, _, _) in enumerate(machine.asked) if isinstance(query, Lookup))
+    query, on_done, _ = machine.asked.pop(at)
+    on_done(machine.disk.answer(query), None)
+    machine.turn()
+    machine.flush_overtakes()
+    machine.wait_for_the_disk()
+    machine.flush_overtakes()
+    seqs = [row[5:8] for row in machine.disk.oplog]
+    assert len(seqs) == len(set(seqs))
+
+
+@pytest.mark.parametrize("cache_bytes", [1, 1 << 20])
+@pytest.mark.parametrize("is_cold", [False, True])
+def test_nothing_that_was_read_before_a_loss_is_used_after_a_new_gain(
+    cache_bytes: int, is_cold: bool
+) -> None:
+    machine, keys = rig(flush_bytes=1 << 20), [b"a", b"b", b"c", b"ca", b"d"]
+    machine.write([(key, b"old") for key in keys])
+    machine.write_with_ttl(b"c", b"old")
+    machine.flush_overtakes()
+    if is_cold:
+        machine.restart()
+    machine.replica.store.table.cache_bytes_max = cache_bytes
+    machine.read(keys)
+    machine.scan(b"", None, 3, False, False)
+    for _ in machine.asked:
+        machine.execute_query(0)
+    machine.lose_and_gain(b"b", b"d", is_flushed=True)
+    machine.scan_to_the_end(1, reverse=False)
+    machine.read_until_all_is_answered(keys)
+    machine.write([(b"c", b"new")])
+    machine.expire_all(is_restarted=False)
+    machine.scan_to_the_end(1, reverse=True)
+    machine.the_counters_are_right()
+
+
+def test_a_key_written_twice_with_the_same_expiry_gets_its_expire() -> None:
+    machine = rig(flush_bytes=1 << 20)
+    machine.expire_all(is_restarted=False)
+    for value in (b"1", b"2"):
+        machine.write_with_ttl(b"a", value)
+    machine.flush_overtakes()
+    machine.expire_all(is_restarted=False)
+    assert machine.replica.store.table.keys == 0

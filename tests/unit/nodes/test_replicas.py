@@ -1,0 +1,101 @@
+"""Deferred work runs right after its turn, or else in the next turn."""
+
+from __future__ import annotations
+
+import pytest
+
+from bus_kv.core.disk import Lookup
+from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.subjects import Subjects
+from nodes.context import NodeConfig
+from nodes.kv.cache import KeyFilter
+from nodes.node import NodeMachine
+from nodes.replica import Replicas
+from tests.support.trio import Trio
+
+
+@pytest.fixture
+def trio() -> Trio:
+    trio = Trio()
+    trio.serve()
+    return trio
+
+
+def reading(trio: Trio) -> Replicas:
+    """Return the replicas of n1 after a turn with a get of a key that may be on disk."""
+    replica, replicas = trio.nodes["n1"].replica, Replicas()
+    replica.store.table.filter = KeyFilter(1, complete=False)
+    replicas.put(replica)
+    trio.get("n1", b"k")
+    assert replicas.take_dirty() == [replica]
+    replica.end_turn()
+    replicas.end_turn()
+    assert replicas.deferred
+    return replicas
+
+
+def asked_for(trio: Trio) -> list[list[bytes]]:
+    return [query.whole for query, _ in trio.nodes["n1"].asked if isinstance(query, Lookup)]
+
+
+def test_a_read_that_misses_memory_asks_the_disk_without_another_turn(trio: Trio) -> None:
+    replicas = reading(trio)
+    assert asked_for(trio) == []
+    replicas.run_deferred()
+    assert not replicas.deferred
+    assert asked_for(trio) == [[b"k"]]
+
+
+def test_deferred_work_that_has_not_run_runs_in_the_next_turn(trio: Trio) -> None:
+    """The next turn may be about other replicas only."""
+    replicas = reading(trio)
+    (replica,) = replicas.take_dirty()
+    replica.end_turn()
+    assert not replicas.deferred
+    assert asked_for(trio) == [[b"k"]]
+
+
+def test_deferred_work_with_effects_requests_another_turn(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node = NodeMachine(NodeConfig("n1", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
+    assert not node.run_deferred(SECOND_NS)
+    question = Lookup(0, "g1", [], [b"k"], 1000)
+    monkeypatch.setattr(
+        node.replicas, "run_deferred", lambda: node.query_disk(question, lambda *_: None)
+    )
+    assert node.run_deferred(SECOND_NS)
+    assert node.take_ready(SECOND_NS).effects == [question]
+
+
+def acknowledged(trio: Trio) -> Replicas:
+    """Return the replicas of n1 in the turn in which an acknowledgement commits its entry."""
+    replicas = Replicas()
+    replicas.put(trio.nodes["n1"].replica)
+    (replica,) = replicas.take_dirty()
+    replica.end_turn()
+    replicas.end_turn()
+    assert not replicas.deferred
+    trio.put("n1", b"k", b"v")
+    trio.fsync("n1")
+    replicas.run_deferred_of("g1")
+    replica.log.mark_committed(replica.log.last[1])
+    return replicas
+
+
+def test_an_entry_that_an_acknowledgement_commits_is_applied_after_the_turn(trio: Trio) -> None:
+    replicas = acknowledged(trio)
+    assert replicas.take_dirty() == []
+    replicas.end_turn()
+    assert replicas.deferred
+    replicas.run_deferred()
+    assert trio.nodes["n1"].replica.log.applied_seq == trio.nodes["n1"].replica.log.last[1]
+
+
+def test_deferred_work_runs_before_the_next_acknowledgement(trio: Trio) -> None:
+    replicas = acknowledged(trio)
+    replicas.end_turn()
+    replicas.run_deferred_of("g1")
+    replica = replicas["g1"]
+    assert not replica.has_deferred
+    assert replicas.take_dirty() == [replica]

@@ -1,0 +1,188 @@
+"""The taker's state after a hand-over between two stores on one node."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from bus_kv.core.disk import Flush
+from bus_kv.errors import WrongShard
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Batch
+from bus_kv.protocol.messages import RangesChange
+from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges
+from bus_kv.protocol.requests import ScanRequest
+from nodes.kv import cache
+from nodes.kv.expiry import Expiry
+from nodes.kv.request import Request
+from nodes.kv.scan import Scans
+from nodes.kv.store import Recovered
+from nodes.replica import delete_prefix_batch, delete_prefix_result
+from tests.simulation.simulator.state import Group
+from tests.support.maps import PREFIX, WHOLE
+from tests.support.trio import calling
+from tests.unit.nodes.test_store_alone import Alone
+
+A, M, Z = PREFIX + b"a", PREFIX + b"m", PREFIX + b"z"
+LOWER, UPPER = Ranges([WHOLE[0], M]), Ranges([M, WHOLE[1]])
+
+
+class Side(Alone):
+    """A primary whose disk answers at once."""
+
+    def __init__(self, recovered: Recovered, part: Group) -> None:
+        super().__init__(recovered=recovered)
+        self.disk, self._part, self.learns_keys = Group(), part, False
+
+    def work(self) -> None:
+        for _ in range(1000):
+            self.commit()
+            self.store.end_turn(self.learns_keys)
+            if not self.asked:
+                return
+            query, on_done = self.asked.pop(0)
+            is_flush = isinstance(query, Flush)
+            on_done(
+                self.disk.apply(query, self._part) if is_flush else self.disk.answer(query), None
+            )
+        raise AssertionError("the store keeps asking")
+
+    def do(self, batch: Batch, handed: int | None = None) -> Any:
+        replies: list[Any] = []
+        request = Request(
+            batch, batch.encode(), 1, 2**62, calling(replies.append), last_hand_over=handed
+        )
+        self.store.execute(request, lambda reply, _: replies.append(reply))
+        self.work()
+        return replies[0]
+
+    def page(self, request: ScanRequest) -> Any:
+        pages: list[Any] = []
+        Scans(self.store, lambda: 0).scan(request, pages.append)
+        self.work()
+        return pages[0]
+
+    def erase(self, ranges: Ranges, handed: int | None = None) -> Any:
+        """Send a delete_prefix for the group's keys, always with the same request id."""
+        page = self.page(ScanRequest("default", None, start=ranges[0], end=ranges[1]))
+        request = ScanRequest("default", None, start=WHOLE[0], end=WHOLE[1], erase=("c", 9))
+        return delete_prefix_result(
+            request, self.do(delete_prefix_batch(request, page), handed), bool(page["items"])
+        )
+
+    def commit(self) -> None:
+        for entry in self.log.entries[self.committed :]:
+            self.store.apply(entry, [(entry.epoch, 0)])
+        self.committed = len(self.log.entries)
+
+
+@pytest.fixture
+def sides() -> tuple[Side, Side]:
+    recovered, part = Recovered(), Group()
+    giver, taker = Side(recovered, part), Side(recovered, part)
+    giver.store.change_ranges(RangesChange(1, NO_TOKENS, WHOLE))
+    giver.work()
+    return giver, taker
+
+
+def move(giver: Side, taker: Side, ranges: Ranges) -> None:
+    number = taker.log.epoch = max(giver.log.epoch, taker.log.epoch) + 1
+    handed = HandOver(number, "giver", "taker", ranges, giver.log.epoch)
+    giver.store.change_ranges(RangesChange(number, ranges, NO_TOKENS, handed))
+    giver.work()
+    taker.store.change_ranges(RangesChange(number, NO_TOKENS, ranges, handed))
+    taker.commit()
+    taker.store.flusher.hurry()
+    taker.work()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_ranges_move_back_and_forth_while_the_cache_catches_up(
+    sides: tuple[Side, Side], seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cache, "FORGOTTEN_KEYS", 2)
+    random, data, owners = Random(seed), dict[bytes, bytes](), {LOWER: 0, UPPER: 0}
+    for step in range(300):
+        ranges = random.choice([LOWER, UPPER])
+        side, other = sides[owners[ranges]], sides[1 - owners[ranges]]
+        key, side.learns_keys = ranges[0] + b"%d" % random.randrange(6), random.random() < 0.2
+        match random.choice(["put", "put", "delete", "scan", "move", "forget", "forget"]):
+            case "put":
+                data[key] = b"%d" % step
+                side.put(key, data[key])
+            case "delete":
+                data.pop(key, None)
+                side.do(Batch(bytes([b.DELETE]), [key]))
+            case "scan":
+                page = side.page(ScanRequest("default", None, start=ranges[0], end=ranges[1]))
+                found = [(item["key"], item["value"]) for item in page["items"]]
+                assert found == sorted([item for item in data.items() if ranges.has(item[0])])
+            case "move":
+                move(side, other, ranges)
+                owners[ranges] ^= 1
+            case "forget":
+                other.store.table.forget_some()
+        assert sides[owners[ranges]].get(key) == data.get(key)
+        assert sum([each.store.table.keys for each in sides]) == len(data)
+
+
+def test_a_repeat_gets_its_first_result_from_the_taker(sides: tuple[Side, Side]) -> None:
+    giver, taker = sides
+    first = giver.put(Z, b"old", 1).versions()
+    move(giver, taker, UPPER)
+    taker.put(Z, b"new", 2)
+    assert (taker.put(Z, b"old", 1).versions(), taker.get(Z)) == (first, b"new")
+    assert isinstance(giver.put(Z, b"old", 1), WrongShard)
+
+
+def test_expired_records_stay_expired_if_the_takers_time_lags(sides: tuple[Side, Side]) -> None:
+    giver, taker = sides
+    giver.put(Z, b"1", ttls_ms={0: 100})
+    giver.log.clock_ms += 100
+    move(giver, taker, UPPER)
+    taker.put(M, b"1", ttls_ms={0: 50})
+    assert (taker.get(Z), taker.get(M)) == (None, b"1")
+
+
+def test_the_taker_logs_the_expire_of_a_gained_record(sides: tuple[Side, Side]) -> None:
+    giver, taker = sides
+    expiry = Expiry(taker.store)
+    expiry.expire()
+    giver.put(Z, b"1", ttls_ms={0: 100})
+    move(giver, taker, UPPER)
+    taker.log.clock_ms += 100
+    for _ in range(2):
+        expiry.expire()
+        taker.work()
+    assert taker.store.table.keys == 0
+
+
+def test_a_delete_prefix_evaluated_by_two_groups_reports_its_deletions(
+    sides: tuple[Side, Side],
+) -> None:
+    first, second = sides
+    first.put(Z, b"1")
+    move(first, second, UPPER)
+    assert (first.erase(LOWER)["deleted"], second.erase(UPPER)["deleted"]) == (0, 1)
+    move(second, first, UPPER)
+    assert first.erase(WHOLE)["deleted"] == 1
+
+
+def test_a_delete_prefix_leaves_gained_keys_to_the_next_request(sides: tuple[Side, Side]) -> None:
+    giver, taker = sides
+    assert giver.erase(WHOLE)["deleted"] == 0
+    giver.put(Z, b"written later")
+    move(giver, taker, UPPER)
+    assert (taker.erase(UPPER).get("skipped"), taker.get(Z)) == (True, b"written later")
+
+
+def test_a_delete_prefix_with_a_map_from_before_the_move_is_refused(
+    sides: tuple[Side, Side],
+) -> None:
+    giver, taker = sides
+    giver.put(A, b"1")
+    move(giver, taker, UPPER)
+    assert isinstance(giver.erase(LOWER, handed=1), WrongShard)
+    assert giver.erase(LOWER, handed=2)["deleted"] == 1

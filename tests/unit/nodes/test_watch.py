@@ -1,0 +1,147 @@
+"""Parts of a watch: the oplog reader, the record of what retention has deleted, origins and subjects."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from bus_kv.client.watch import Watch
+from bus_kv.core.disk import ChangesRead, Drop, Mark, Origin
+from bus_kv.protocol.messages import RangesChange
+from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges
+from bus_kv.subjects import Subjects
+from nodes.kv.ownership import ORIGINS_MAX, changed_origins
+from tests.support.maps import WHOLE, a_group, a_map, a_node
+from tests.support.state import State, Writer, puts, tokens
+from tests.unit.storage.test_state_snapshot import transfer
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from bus_kv.protocol.shard_map import ShardMap
+
+ALL_KEYS = (b"", None)
+MIDDLE = tokens(b"m")[0]
+
+
+def test_the_oplog_is_read_in_pages_in_the_order_of_versions(tmp_path: Path) -> None:
+    state, writer = State(tmp_path), Writer()
+    for epoch in (3, 5):
+        writer.epoch = epoch
+        state.ask(writer.flush(puts(tokens(b"z", b"a", b"b"), b"v" * 100), expires_at=5000))
+    query = ChangesRead(1, "g1", Ranges([WHOLE[0], MIDDLE]), ALL_KEYS, (3, 2), (5, 6), 10, 10**6)
+
+    def versions(**changes: object) -> list[tuple[int, int]]:
+        return [row[:2] for row in state.ask(replace(query, **changes))[1:]]  # type: ignore[arg-type]
+
+    assert versions() == [(3, 3), (5, 5), (5, 6)]
+    assert versions(last=(5, 5)) == versions(limit=2) == versions(bytes_max=150) == [(3, 3), (5, 5)]
+    assert state.ask(query)[1][2:] == (*tokens(b"b"), b"v" * 100, 1, 1, 1000, 5000)
+    state.store.close()
+
+
+def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: Path) -> None:
+    """The left range came from a group with lower epochs. Its recent rows have lower versions than deleted ones."""
+    origins = (
+        Origin(WHOLE[0], MIDDLE, 1, (4, 9), (7, 9)),
+        Origin(MIDDLE, WHOLE[1], 2, (0, 0), (1, 1)),
+    )
+    state, writer = State(tmp_path), Writer()
+    for epoch, key, time_ms in ((3, b"a", 1000), (7, b"z", 2000), (4, b"a", 9000)):
+        writer.epoch = epoch
+        flush = writer.flush(puts(tokens(key)), time_ms=time_ms)
+        state.ask(replace(flush, mark=replace(flush.mark, origins=origins)))
+    # Only age counts here: the order of these flushes is not that of a real log.
+    with state.cursor() as cursor:
+        cursor.execute("DELETE FROM state.lots")
+    for _ in range(2):  # the second pass deletes nothing, and must keep the record
+        state.store.close()
+        state = State(tmp_path, oplog_keep_s=2)
+        state.ask(Drop(1, "nobody"))
+    state.store.close()
+    state, learner = State(tmp_path), State(tmp_path / "learner")
+    transfer(state, learner, replace(state.store.marks()["g1"], epoch=7), chunk_bytes=2200)
+    for node in (state, learner):
+        forgotten, *rows = node.ask(
+            ChangesRead(1, "g1", WHOLE, ALL_KEYS, (0, 0), (9, 9), 10, 10**6)
+        )
+        assert sorted(forgotten) == [
+            (WHOLE[0], MIDDLE, 1, 3, 1, 1000), (MIDDLE, WHOLE[1], 2, 7, 2, 2000),
+        ]  # fmt: skip
+        assert [row[:2] for row in rows] == [(4, 3)]
+        node.store.close()
+
+
+def test_the_record_of_a_taker_does_not_spread_to_what_the_giver_has_kept(tmp_path: Path) -> None:
+    """The giver's mark still has the origin of the whole range."""
+    whole = (Origin(WHOLE[0], WHOLE[1], 1, (0, 0), (1, 1)),)
+    giver, taker = (
+        Writer("g1", Ranges([WHOLE[0], MIDDLE])),
+        Writer("g2", Ranges([MIDDLE, WHOLE[1]])),
+    )
+    giver.epoch, taker.epoch = 1, 3
+    state = State(tmp_path)
+    for writer, key, time_ms in ((taker, b"z", 1000), (giver, b"a", 9000)):
+        flush = writer.flush(puts(tokens(key)), time_ms=time_ms)
+        state.ask(replace(flush, mark=replace(flush.mark, origins=whole)))
+    for _ in range(3):
+        state.store.close()
+        state = State(tmp_path, oplog_keep_s=2)
+        state.ask(Drop(1, "nobody"))
+    assert state.fetch("FROM state.forgotten") == [(MIDDLE, WHOLE[1], 1, 3, 1, 1000)]
+    state.store.close()
+
+
+def test_origins_stay_bounded_and_cover_the_ranges_after_many_moves() -> None:
+    bounds = tokens(*[b"%04d" % i for i in range(ORIGINS_MAX + 50)])
+    part = Mark(1, 5, origins=(Origin(WHOLE[0], WHOLE[1], 7, (0, 0), (1, 1)),))
+    mark = Mark()
+    for seq, pair in enumerate(pairwise(bounds), 1):
+        gain = Ranges(pair)
+        change = RangesChange(8 + seq, NO_TOKENS, gain, HandOver(seq, "g1", "g2", gain, 1))
+        mark = Mark(
+            ranges=mark.ranges | gain, origins=changed_origins(mark, change, part, (2, seq))
+        )
+    assert len(mark.origins) == ORIGINS_MAX
+    assert Ranges.of([origin[:2] for origin in mark.origins]) == mark.ranges
+    assert {origin.created for origin in mark.origins} == {7}
+    assert mark.origins[-1] == Origin(bounds[-2], bounds[-1], 7, (1, 5), (2, len(bounds) - 1))
+
+
+KEYS = st.lists(
+    st.sampled_from([b".", b"a", b"%", b"2E", b"*", b">", b" ", b"\xff", b"a" * 499]), min_size=1
+)
+
+
+@given(KEYS.map(b"".join), KEYS.map(b"".join))
+def test_every_key_has_a_valid_subject_of_its_own(key: bytes, other: bytes) -> None:
+    subject = Subjects().change("k", key)
+    assert all(token and token.isascii() and token.isprintable() for token in subject.split("."))
+    assert not {*" *>"} & {*subject}
+    assert len(subject) <= len("bkv.change.k.") + 1000
+    assert (subject == Subjects().change("k", other)) == (key == other)
+
+
+def test_the_dots_of_a_key_separate_tokens() -> None:
+    assert Subjects().change("orders", b"eu.17/a") == "bkv.change.orders.eu.17/a"
+    assert Subjects().change("orders", b".a..b.") == "bkv.change.orders.%2Ea.%2Eb%2E"
+
+
+async def test_a_watch_polls_at_a_backup_unless_it_prefers_the_primary() -> None:
+    async def call(_verb: str, _fields: dict[str, Any], node: str = "") -> dict[str, Any]:
+        asked.append(node)
+        return {"cursor": "c", "changes": [], "current": True, "lag_ms": 0}
+
+    async def known_map() -> ShardMap:
+        return a_map(a_group(primary="n2"), nodes=map(a_node, ("n1", "n2", "n3")))
+
+    asked: list[str] = []
+    for prefers_primary in (False, True):
+        watch = await Watch(call, known_map, {"keyspace": "default"}, None, None)
+        watch.prefers_primary = prefers_primary
+        await watch.fetch()
+        assert asked[-1] in (["n2"] if prefers_primary else ["n1", "n3"])

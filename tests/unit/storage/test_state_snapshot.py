@@ -1,0 +1,192 @@
+"""A snapshot, copied chunk by chunk, reproduces the state at the mark where it began."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from bus_kv.core.disk import ClientsOf, HistoryOf, Load, Mark, SnapshotRead
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.logged import LoggedBatch
+from nodes.storage.state import snapshot as state_snapshot
+from tests.support.maps import WHOLE
+from tests.support.state import RandomWriter, State, Writer, puts, tokens
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    from bus_kv.core.disk import Flush
+
+CHUNK_BYTES = 8000
+
+
+@pytest.fixture
+def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[State]:
+    monkeypatch.setattr(state_snapshot, "SECTION_BYTES", 20_000)
+    state = State(tmp_path / "source")
+    yield state
+    state.store.close()
+
+
+@pytest.fixture
+def target(tmp_path: Path) -> Iterator[State]:
+    state = State(tmp_path / "target")
+    # Give the groups different owner numbers than in the source.
+    state.do(Writer("g3").flush(puts([b"first here"])))
+    yield state
+    state.store.close()
+
+
+def transfer(
+    source: State,
+    target: State,
+    mark: Mark,
+    between: Callable[[], None] = lambda: None,
+    chunk_bytes: int = CHUNK_BYTES,
+    name: str = "g1",
+) -> int:
+    """Copy a group or a part as it is at `mark`. Return the number of chunks."""
+    target.ask(Load(1, name, "", b"", ranges=mark.ranges))
+    cursor, chunks, last = None, 0, (mark.epoch, mark.last)
+    while chunks == 0 or cursor is not None:
+        table, chunk, cursor = source.ask(SnapshotRead(1, name, last, cursor, chunk_bytes))
+        target.ask(Load(2, name, table, chunk))
+        chunks += 1
+        between()
+    target.ask(Load(3, name, "", b"", mark))
+    return chunks
+
+
+def test_a_snapshot_copies_the_whole_group(source: State, target: State) -> None:
+    writer = RandomWriter(seed=1)
+    for _ in range(6):
+        source.do(writer.next_flush())
+    source.do(Writer("g2").flush(puts([b"other"])))
+    assert transfer(source, target, writer.on_disk.mark) > 10
+    assert target.contents("g1") == writer.on_disk
+    assert target.contents("g2").kv == {}
+    assert list(target.contents("g3").kv) == [b"first here"]
+    assert len(target.contents("g3").oplog) == 1
+    assert sorted(target.ask(ClientsOf(1, "g1"))) == sorted(source.ask(ClientsOf(1, "g1")))
+
+
+def test_the_target_recomputes_key_hashes(source: State, target: State) -> None:
+    writer = Writer()
+    source.do(writer.flush(puts([b"key"])))
+    with source.cursor() as db:
+        db.execute("UPDATE state.oplog SET key_hash = 1")
+    transfer(source, target, writer.on_disk.mark)
+    assert [row[1] for row in target.ask(HistoryOf(1, "g1", b"key", None, 9, 1000))] == [1]
+
+
+def test_a_chunk_may_end_between_rows_with_the_same_seq(
+    source: State, target: State, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A rolled-back operation and its replacement have the same seq. Chunks of one row try every boundary."""
+    monkeypatch.setattr(state_snapshot, "REMAINDERS_MAX", 0)  # each read relies on its cursor
+    writer = Writer()
+    for n in range(4):
+        lost = [LoggedBatch(puts(tokens(b"lost")), bytes([b.CREATED]), b"", 2, n + 1, 1000)]
+        refused = (puts([b"k"], client=f"r{n}", numbers=range(1)), bytes([b.REFUSED]))
+        taken = puts([b"%d" % n], client="c", numbers=range(n, n + 1))
+        source.do(replace(writer.flush(refused, taken), rolled_back=lost))
+    transfer(source, target, writer.on_disk.mark, chunk_bytes=1)
+    assert target.contents("g1") == source.contents("g1")
+    assert len(target.contents("g1").oplog) == len(target.contents("g1").requests) == 8
+
+
+def test_a_chunk_of_another_format_is_refused(source: State, target: State) -> None:
+    source.do(Writer().flush(puts([b"k"])))
+    with source.cursor() as db:
+        db.execute("ALTER TABLE state.oplog DROP COLUMN outcome")
+    assert target.do(Load(1, "g1", "", b"", ranges=WHOLE)).failure is None
+    cursor: list[Any] | None = ["oplog", 0, 1, None]
+    table, chunk, cursor = source.ask(SnapshotRead(1, "g1", (3, 1), cursor, CHUNK_BYTES))
+    refusal = target.do(Load(2, "g1", table, chunk)).failure
+    assert refusal is not None
+    assert "another release" in refusal
+
+
+def test_a_snapshot_replaces_the_old_contents(source: State, target: State) -> None:
+    target.do(Writer().flush(puts([b"stale", b"key-1"], client="old", numbers=range(2))))
+    writer = RandomWriter(seed=2)
+    source.do(writer.next_flush())
+    transfer(source, target, writer.on_disk.mark)
+    assert target.contents("g1") == writer.on_disk
+
+
+def test_flushes_during_a_snapshot_arrive_with_the_log(source: State, target: State) -> None:
+    """Concurrent writes are left out of the chunks, and arrive with the log after the mark."""
+    writer = RandomWriter(seed=3)
+    for _ in range(4):
+        source.do(writer.next_flush())
+    mark = writer.on_disk.mark
+    later: list[Flush] = []
+
+    def flush() -> None:
+        if len(later) < 6:
+            later.append(writer.next_flush())
+            source.do(later[-1])
+
+    transfer(source, target, mark, flush)
+    for later_flush in later:
+        target.do(later_flush)
+    assert target.contents("g1") == writer.on_disk
+
+
+def test_growth_during_a_snapshot_skips_no_key(source: State, target: State) -> None:
+    """The number of sections must stay fixed. If it followed the size, keys would be skipped."""
+    writer, value = Writer(), b"x" * 600
+    source.do(writer.flush(puts([f"old-{i}".encode() for i in range(100)], value)))
+    mark = writer.on_disk.mark
+    later: list[Flush] = []
+
+    def grow() -> None:
+        if len(later) < 4:
+            at = len(later)
+            keys = [f"new-{at}-{i}".encode() for i in range(100)]
+            later.append(writer.flush(puts(keys, value)))
+            source.do(later[-1])
+
+    transfer(source, target, mark, grow)
+    for later_flush in later:
+        target.do(later_flush)
+    assert target.contents("g1") == writer.on_disk
+
+
+def test_an_incomplete_snapshot_is_discarded(source: State, tmp_path: Path) -> None:
+    writer = RandomWriter(seed=4)
+    source.do(writer.next_flush())
+    half = State(tmp_path / "half")
+    half.do(Load(1, "g1", "", b"", ranges=WHOLE))
+    table, chunk, _ = source.ask(
+        SnapshotRead(1, "g1", (3, writer.on_disk.mark.last), None, CHUNK_BYTES)
+    )
+    half.do(Load(2, "g1", table, chunk))
+    assert half.contents("g1").kv
+    half.store.close()
+    again = State(tmp_path / "half")
+    assert again.contents("g1").kv == {}
+    assert again.store.marks()["g1"] == Mark()
+    again.store.close()
+
+
+def test_an_invalid_chunk_is_refused_and_the_snapshot_can_restart(
+    source: State, target: State
+) -> None:
+    writer = RandomWriter(seed=2)
+    for _ in range(2):
+        source.do(writer.next_flush())
+    last = (3, writer.on_disk.mark.last)
+    _, chunk, _ = source.ask(SnapshotRead(1, "g1", last, None, CHUNK_BYTES))
+    assert target.do(Load(1, "g1", "", b"", ranges=WHOLE)).failure is None
+    assert target.do(Load(2, "g1", "kv", chunk)).failure is None
+    damaged = [("kv", b"no rows"), ("kv", chunk[:-20])]
+    for table, bad in (("kv", chunk), *damaged, ("no table", chunk), ("oplog", chunk)):
+        assert target.do(Load(3, "g1", table, bad)).failure
+    transfer(source, target, writer.on_disk.mark)
+    assert target.contents("g1") == writer.on_disk
+    assert target.failures.empty()

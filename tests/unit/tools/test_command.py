@@ -1,0 +1,41 @@
+"""A command fails early if no node is running."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from bus_kv.runtime.connection import ConnectOptions
+from bus_kv.tools.cli import command
+from bus_kv.tools.cli.command import CommandFailed
+
+
+class Nodes:
+    """A client whose health requests never get a reply."""
+
+    def __init__(self, has_met_a_node: bool) -> None:
+        self.has_met_a_node = has_met_a_node
+
+    async def health(self) -> None:
+        await asyncio.Event().wait()
+
+
+async def run(monkeypatch: pytest.MonkeyPatch, has_met_a_node: bool) -> str:
+    monkeypatch.setattr(command, "PROBE_AFTER_S", 0)
+    monkeypatch.setattr(command, "PROBE_TIMEOUT_S", 0.01)
+    nodes: Any = Nodes(has_met_a_node)
+
+    async def work(_: Any) -> str:
+        await asyncio.sleep(0.05)
+        return "done"
+
+    return await command._run_if_reachable(ConnectOptions(), nodes, work)
+
+
+async def test_a_command_waits_for_busy_nodes(monkeypatch: pytest.MonkeyPatch):
+    assert await run(monkeypatch, has_met_a_node=True) == "done"
+
+
+async def test_a_command_fails_if_no_node_replies(monkeypatch: pytest.MonkeyPatch):
+    with pytest.raises(CommandFailed, match="no node with root"):
+        await run(monkeypatch, has_met_a_node=False)

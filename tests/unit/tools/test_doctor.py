@@ -1,0 +1,31 @@
+"""The findings of `bus-kv doctor`."""
+
+from typing import Any
+
+from bus_kv.tools.cli.doctor import _keyspaces, _moves, _nodes
+
+
+def test_moving_shards_are_reported_as_ok() -> None:
+    (finding,) = _moves({"shards": [{"id": "s1"}, {"id": "s2", "taker": "", "to": "g2"}]})
+    assert (finding.ok, finding.found) == (True, "moving to another group: s2")
+
+
+def test_a_drained_node_is_reported_as_ok() -> None:
+    nodes: list[dict[str, Any]] = [
+        {"id": "n1", "state": "up", "trouble": None},
+        {"id": "n2", "state": "drained", "trouble": None},
+    ]
+    finding = _nodes({"healthy_nodes": 1, "total_nodes": 2, "nodes": nodes})
+    assert (finding.ok, finding.found) == (True, "1 of 2 are up, n2 is drained")
+
+
+def test_a_keyspace_without_a_shard_is_a_problem_and_a_gap_is_a_note() -> None:
+    ranges: dict[str, list[tuple[bytes, bytes | None]]] = {
+        "whole": [(b"", b"m"), (b"m", None)], "empty": [], "head": [(b"a", None)],
+        "middle": [(b"", b"f"), (b"m", None)], "tail": [(b"", b"m")],
+    }  # fmt: skip
+    shards = [{"keyspace": k, "start": s, "end": e} for k, own in ranges.items() for s, e in own]
+    findings = _keyspaces({"keyspaces": ranges, "shards": shards})
+    assert [(f.ok, f.found.partition(": ")[2]) for f in findings] == [
+        (False, "empty"), (True, "head, middle, tail"),
+    ]  # fmt: skip

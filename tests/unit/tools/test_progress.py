@@ -1,0 +1,72 @@
+"""Progress bars of commands that wait for a cluster operation."""
+
+import asyncio
+import sys
+from itertools import cycle
+from typing import Any
+
+import pytest
+
+from bus_kv.tools.cli import progress
+from bus_kv.tools.cli.command import Call
+from bus_kv.tools.cli.output import Output
+
+
+class Db:
+    """A cluster in which a replica moves."""
+
+    def __init__(self, *heard: float) -> None:
+        """`heard` is the copied fraction as each node reports it."""
+        self.is_shown = asyncio.Event()
+        self.heard = {f"n{i}": fraction for i, fraction in enumerate(heard, 1)}
+        self.turns = cycle(self.heard)
+
+    async def map(self) -> dict[str, Any]:
+        groups = [
+            {"id": id, "state": "active", "members": ["n1"], "learners": [], "move": ["n1", "n2"]}
+            for id in ("g1", "g2")
+        ]
+        return {
+            "nodes": [{"id": id, "state": "up"} for id in self.heard],
+            "groups": groups,
+            "shards": [],
+        }
+
+    async def stats(self) -> dict[str, Any]:
+        return await self.call("stats", {}, node=next(self.turns, ""))
+
+    async def call(self, verb: str, fields: dict[str, Any], *, node: str) -> dict[str, Any]:
+        assert (verb, fields) == ("stats", {})
+        asyncio.get_running_loop().call_soon(self.is_shown.set)
+        replicas = [{"node": "n2", "last_seq": 0, "copied": self.heard.get(node, 0)}]
+        return {"groups": [{"id": "g1", "commit_seq": 9, "replicas": replicas}]}
+
+    async def work(self) -> str:
+        await self.is_shown.wait()
+        return "done"
+
+
+@pytest.mark.parametrize(("as_json", "is_terminal"), [(False, True), (True, True), (False, False)])
+async def test_progress_is_shown_only_on_a_terminal(
+    as_json: bool, is_terminal: bool, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    monkeypatch.setattr(progress, "POLL_S", 0)
+    monkeypatch.setenv("TERM", "xterm")
+    db: Any = Db()
+    shows = is_terminal and not as_json
+    if not shows:
+        db.is_shown.set()
+
+    assert await progress.watched(Call(Output(as_json), {}, None), db, db.work(), "g1") == "done"
+
+    shown = capsys.readouterr()
+    assert ("move-g1: copying" in shown.err) is shows
+    assert "move-g2" not in shown.err
+    assert shown.out == ""
+
+
+async def test_progress_does_not_go_backward_when_nodes_disagree() -> None:
+    db: Any = Db(0.48, 0.01)
+    reported = [(await progress.operations_of(db))[0]["progress"] for _ in range(3)]
+    assert reported == [0.48] * 3
