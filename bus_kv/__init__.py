@@ -17,15 +17,7 @@ from bus_kv.errors import BusKVError, Conflict, CursorTooOld, OutcomeUnknown, Pr
 if TYPE_CHECKING:
     from bus_kv.blocking import BlockingTransaction, BlockingWatch, DistributedKVDB
     from bus_kv.client.client import Client, connect
-    from bus_kv.client.results import (
-        ClusterStats,
-        Count,
-        Entry,
-        PastVersion,
-        ReadState,
-        Receipt,
-        Rows,
-    )
+    from bus_kv.client.results import ClusterStats, Count, Entry, PastVersion, ReadState, Receipt, Rows
     from bus_kv.client.transactions import Transaction
     from bus_kv.client.watch import Change, Watch
     from bus_kv.local.cluster import BlockingCluster, LocalCluster
@@ -35,11 +27,33 @@ if TYPE_CHECKING:
 __version__ = "0.3.0.dev0"
 
 __all__ = [
-    "BlockingCluster", "BlockingTransaction", "BlockingWatch", "BusKVError", "Change", "Client", "ClusterStats",
-    "Conflict", "ConnectOptions", "Count", "CursorTooOld", "DistributedKVDB", "Entry", "LocalCluster", "OutcomeUnknown",
-    "PastVersion", "PreconditionFailed", "ReadState", "Receipt", "Rows", "Transaction", "Version", "Watch",
-    "__version__", "connect", "errors",
-]  # fmt: skip
+    "BlockingCluster",
+    "BlockingTransaction",
+    "BlockingWatch",
+    "BusKVError",
+    "Change",
+    "Client",
+    "ClusterStats",
+    "Conflict",
+    "ConnectOptions",
+    "Count",
+    "CursorTooOld",
+    "DistributedKVDB",
+    "Entry",
+    "LocalCluster",
+    "OutcomeUnknown",
+    "PastVersion",
+    "PreconditionFailed",
+    "ReadState",
+    "Receipt",
+    "Rows",
+    "Transaction",
+    "Version",
+    "Watch",
+    "__version__",
+    "connect",
+    "errors",
+]
 
 if not TYPE_CHECKING:  # with __getattr__, a type checker would accept any name
     _WHERE = {

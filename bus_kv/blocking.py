@@ -60,9 +60,7 @@ class DistributedKVDB:
         self._is_empty = False
         """Whether the local cluster has no shard yet. The first use of a key creates one."""
 
-    def initialize(
-        self, node_id: str = "node1", host: str | None = None, port: int = 4222, **connection: Any
-    ) -> None:
+    def initialize(self, node_id: str = "node1", host: str | None = None, port: int = 4222, **connection: Any) -> None:
         """Start a local cluster with one node named `node_id`. With `host`, connect to an existing cluster instead.
 
         A local cluster and its data are deleted by `close`, or when the program exits. `connection` takes the
@@ -159,15 +157,31 @@ class DistributedKVDB:
             await self._create_shard(FIRST_SHARD, if_empty=True)
 
     def watch(
-        self, prefix: Text | None = None, *, key: Text | None = None, since: str | None = None,
-        values: bool = False, keys_only: bool = False, details: bool = False,
-        keyspace: str = "default", timeout_s: float | None = 60.0,
-    ) -> BlockingWatch:  # fmt: skip
+        self,
+        prefix: Text | None = None,
+        *,
+        key: Text | None = None,
+        since: str | None = None,
+        values: bool = False,
+        keys_only: bool = False,
+        details: bool = False,
+        keyspace: str = "default",
+        timeout_s: float | None = 60.0,
+    ) -> BlockingWatch:
         """Begin a watch: `for change in db.watch("jobs/")`. See `Client.watch`."""
-        watch = self._live.run(self._invoke(
-            Client.watch, prefix, key=key, since=since, values=values, keys_only=keys_only,
-            details=details, keyspace=keyspace, timeout_s=timeout_s,
-        ))  # fmt: skip
+        watch = self._live.run(
+            self._invoke(
+                Client.watch,
+                prefix,
+                key=key,
+                since=since,
+                values=values,
+                keys_only=keys_only,
+                details=details,
+                keyspace=keyspace,
+                timeout_s=timeout_s,
+            )
+        )
         return BlockingWatch(watch, self._live)
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
@@ -191,10 +205,7 @@ class DistributedKVDB:
 
     transaction = begin_transaction
 
-    def run(
-        self, work: Callable[[BlockingTransaction], T], *, keyspace: str = "default",
-        timeout_s: float = 10.0,
-    ) -> T:  # fmt: skip
+    def run(self, work: Callable[[BlockingTransaction], T], *, keyspace: str = "default", timeout_s: float = 10.0) -> T:
         """Run `work(tx)` in a transaction, in the calling thread. Retries and errors are as in `Client.run`."""
         background, calls = self._live, SimpleQueue[Any]()
 
@@ -212,16 +223,12 @@ class DistributedKVDB:
             return await asyncio.wrap_future(result)
 
         options = {"keyspace": keyspace, "timeout_s": timeout_s}
-        returned: T = background.run(
-            self._invoke(Client.run, work_in_this_thread, **options), calls
-        )
+        returned: T = background.run(self._invoke(Client.run, work_in_this_thread, **options), calls)
         return returned
 
     # ---- shards ----
 
-    def create_shard(
-        self, shard_id: str, start_key: Text = b"", end_key: Text | None = None
-    ) -> None:
+    def create_shard(self, shard_id: str, start_key: Text = b"", end_key: Text | None = None) -> None:
         """Create a shard for [start_key, end_key). Raises PreconditionFailed on an overlap; use `split_shard` then."""
         self._live.run(self._create_shard(shard_id, start_key, end_key))
 

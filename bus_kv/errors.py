@@ -51,9 +51,7 @@ class BusKVError(Exception):
             self.retriable = retriable
         if len(message) > self.message_chars_max:
             # The middle goes, because the end of a message usually says what to do.
-            message = (
-                f"{message[:_HEAD_CHARS]}…{message[_HEAD_CHARS + 1 - self.message_chars_max :]}"
-            )
+            message = f"{message[:_HEAD_CHARS]}…{message[_HEAD_CHARS + 1 - self.message_chars_max :]}"
         super().__init__(message)
         self.message = message
         self.detail = detail

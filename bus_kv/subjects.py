@@ -35,9 +35,7 @@ class Subjects:
 
     def __post_init__(self) -> None:
         if not _ROOT_PATTERN.match(self.root):
-            raise ValueError(
-                f"root {self.root!r} is not a subject: use letters, digits, '-' and '_' between dots"
-            )
+            raise ValueError(f"root {self.root!r} is not a subject: use letters, digits, '-' and '_' between dots")
 
     @property
     def any_verb(self) -> str:

@@ -23,12 +23,8 @@ from observability.log import set_up_logging
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        prog="bus-kv serve coordinator", description="Run one coordinator."
-    )
-    parser.add_argument(
-        "--id", required=True, help="name of the coordinator, unique in the cluster"
-    )
+    parser = argparse.ArgumentParser(prog="bus-kv serve coordinator", description="Run one coordinator.")
+    parser.add_argument("--id", required=True, help="name of the coordinator, unique in the cluster")
     add_connection(parser)
     add_server_options(parser)
     arguments = parser.parse_args()

@@ -43,9 +43,7 @@ class CoordinatorConfig:
 
 
 class Context:
-    def __init__(
-        self, config: CoordinatorConfig, knobs: Knobs, on_unreachable: Callable[[str], None]
-    ) -> None:
+    def __init__(self, config: CoordinatorConfig, knobs: Knobs, on_unreachable: Callable[[str], None]) -> None:
         self.config = config
         self.knobs = knobs
         self.retry_ns = knobs.step_retry_ms * MILLISECOND_NS
@@ -55,12 +53,15 @@ class Context:
         self.map_is_stale = False
         """Whether the map must be read again before it is changed."""
         self.view = ClusterView(
-            ask=self._ask_with_timeout, request=partial(self._ask_with_timeout, with_refusal=True),
+            ask=self._ask_with_timeout,
+            request=partial(self._ask_with_timeout, with_refusal=True),
             clocks=Clocks(knobs.clock_skew_max_ms),
-            loads=Loads(knobs.load_window_s), dedup_window_ms=knobs.dedup_window_ms,
-            balance_bytes_min=knobs.balance_bytes_min, balance_load_min=knobs.balance_load_min,
+            loads=Loads(knobs.load_window_s),
+            dedup_window_ms=knobs.dedup_window_ms,
+            balance_bytes_min=knobs.balance_bytes_min,
+            balance_load_min=knobs.balance_load_min,
             restart_wait_ns=int(knobs.restart_wait_s * SECOND_NS),
-        )  # fmt: skip
+        )
         self.effects: list[Effect] = []
         self.timers: Timers[Callable[[], None]] = Timers()
         self.dropped = Dropped()
@@ -95,9 +96,7 @@ class Context:
         except MalformedRequest as error:
             self.emit(*self.dropped.note("answer", error))
 
-    def ask(
-        self, node: str, query: dict[str, Any], on_reply: Callable[[dict[str, Any]], None]
-    ) -> int:
+    def ask(self, node: str, query: dict[str, Any], on_reply: Callable[[dict[str, Any]], None]) -> int:
         """Send a query to a node. `on_reply` gets only a valid reply; the caller retries if none arrives."""
 
         def on_body(body: bytes | None) -> None:
@@ -110,9 +109,12 @@ class Context:
         return self.request(node, encode_cbor(query), on_body)
 
     def _ask_with_timeout(
-        self, node: str, query: dict[str, Any], on_done: Callable[[dict[str, Any] | None], None],
+        self,
+        node: str,
+        query: dict[str, Any],
+        on_done: Callable[[dict[str, Any] | None], None],
         with_refusal: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         def on_reply(reply: dict[str, Any]) -> None:
             if self.timers.stop(timer):
                 on_done(reply if with_refusal or reply["type"] == query["type"] else None)

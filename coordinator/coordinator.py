@@ -13,16 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.counters import Endpoint
-from bus_kv.core.machine import (
-    Halt,
-    Publish,
-    Ready,
-    Received,
-    Responded,
-    StoreCas,
-    Stored,
-    StoreGet,
-)
+from bus_kv.core.machine import Halt, Publish, Ready, Received, Responded, StoreCas, Stored, StoreGet
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
@@ -36,24 +27,9 @@ from bus_kv.protocol.messages import (
     decode_suspicion,
     failure_headers,
 )
-from bus_kv.protocol.shard_map import (
-    GroupState,
-    Node,
-    NodeState,
-    ShardMap,
-    delta,
-    settings_of,
-    stored_map,
-    to_document,
-)
+from bus_kv.protocol.shard_map import GroupState, Node, NodeState, ShardMap, delta, settings_of, stored_map, to_document
 from coordinator.admin.operations import Operations, Reporter
-from coordinator.admin.recovery import (
-    collect_maps,
-    finish_restore,
-    map_to_restore,
-    restored_map,
-    with_log_ranges,
-)
+from coordinator.admin.recovery import collect_maps, finish_restore, map_to_restore, restored_map, with_log_ranges
 from coordinator.admin.upgrade import Coordinators
 from coordinator.admin.verbs import PENDING_MAX, STORE_VERBS, WAIT_NS, Admin
 from coordinator.balance.balancer import AutoBalancer, with_balance
@@ -100,9 +76,7 @@ class CoordinatorMachine:
         self._monitor: Monitor = Monitor(context, self._detector, self._on_heartbeat)
         self._takeovers = Takeovers(context)
         self._range_orders = RangeOrders(context)
-        self._hand_overs = HandOverDriver(
-            view, context.ask, lambda: context.now_ns, context.retry_ns
-        )
+        self._hand_overs = HandOverDriver(view, context.ask, lambda: context.now_ns, context.retry_ns)
         self._balancer = AutoBalancer(view, knobs, config.max_payload_bytes)
         self._coordinators = Coordinators(context)
         self._admin = Admin(view, self.operations, knobs, config.max_payload_bytes)
@@ -148,11 +122,7 @@ class CoordinatorMachine:
     def set_max_payload(self, limit_bytes: int) -> None:
         """Adopt the limit of this coordinator's connection. The map must also fit into a reply of every node."""
         self._coordinators.max_payload_bytes = limit_bytes
-        limits = [
-            max(b.max_payload, MAX_PAYLOAD_BYTES_MIN)
-            for b in self._view.beats.values()
-            if b.max_payload
-        ]
+        limits = [max(b.max_payload, MAX_PAYLOAD_BYTES_MIN) for b in self._view.beats.values() if b.max_payload]
         smallest = min([limit_bytes, *limits])
         self._admin.max_payload_bytes = self._balancer.max_payload_bytes = smallest
 
@@ -219,9 +189,11 @@ class CoordinatorMachine:
 
     def next_deadline_ns(self) -> int:
         return min(
-            self._context.timers.next_ns, self.lease.deadline_ns, self._admin.next_ns(),
+            self._context.timers.next_ns,
+            self.lease.deadline_ns,
+            self._admin.next_ns(),
             self._detector.next_deadline_ns(),
-        )  # fmt: skip
+        )
 
     def run_deferred(self, now_ns: int) -> bool:
         del now_ns
@@ -418,9 +390,7 @@ class CoordinatorMachine:
         self._admin.on_request(message.name, message.body, self.map, self._context.now_ns, respond)
         collect_maps(self._context, self._monitor.poll)
 
-    def _respond(
-        self, request: Received, began_ns: int, result: dict[str, Any] | BusKVError
-    ) -> None:
+    def _respond(self, request: Received, began_ns: int, result: dict[str, Any] | BusKVError) -> None:
         failure = headers = None
         if isinstance(result, BusKVError):
             failure, headers, result = result, failure_headers(result), result.to_body()
@@ -506,9 +476,7 @@ def _next_nodes(old: ShardMap, view: ClusterView) -> dict[str, Node]:
         ahead_ms = view.clocks.off.get(id, 0)
         if known is not None and known.clock_ahead_ms and ahead_ms:
             ahead_ms = known.clock_ahead_ms  # measurements jitter; avoid rewriting the map
-        nodes[id] = Node(
-            id, beat.incarnation, state, beat.zone, beat.weight, ahead_ms, beat.version, beat.formats
-        )  # fmt: skip
+        nodes[id] = Node(id, beat.incarnation, state, beat.zone, beat.weight, ahead_ms, beat.version, beat.formats)
     for id, node in old.nodes.items():
         if id in view.down and id not in view.beats and node.state is NodeState.UP:
             nodes[id] = replace(node, state=NodeState.DOWN)

@@ -71,9 +71,12 @@ async def serve_coordinator(options: CoordinatorOptions, stop: asyncio.Event) ->
 
 
 async def _serve(
-    options: CoordinatorOptions, bus: NatsBus, stop: asyncio.Event,
-    on_reconnect: list[Callable[[], None]], stack: contextlib.AsyncExitStack,
-) -> int:  # fmt: skip
+    options: CoordinatorOptions,
+    bus: NatsBus,
+    stop: asyncio.Event,
+    on_reconnect: list[Callable[[], None]],
+    stack: contextlib.AsyncExitStack,
+) -> int:
     subjects, clock = Subjects(options.connection.root), Clock()
     store_timeout_s = options.knobs.store_timeout_ms / 1000
     store = bus.map_store(subjects.bucket, store_timeout_s)
@@ -81,15 +84,18 @@ async def _serve(
         return 0
     await check_cluster_format(store)
     config = CoordinatorConfig(
-        options.id, subjects, lambda: secrets.token_hex(8), system_ms, bus.max_payload_bytes,
-        bus_kv.__version__,
-    )  # fmt: skip
+        options.id, subjects, lambda: secrets.token_hex(8), system_ms, bus.max_payload_bytes, bus_kv.__version__
+    )
     machine = CoordinatorMachine(config, options.knobs)
     source = Source("bus_kv-coordinator", options.id, bus_kv.__version__)
     driver = Driver(
-        machine, bus, clock, inbox_messages_max=options.knobs.inbox_messages_max, store=store,
+        machine,
+        bus,
+        clock,
+        inbox_messages_max=options.knobs.inbox_messages_max,
+        store=store,
         trace=span_exporter(source),
-    )  # fmt: skip
+    )
     read = partial(_readings, machine, driver)
 
     async def why_not_ready() -> list[str]:
@@ -139,9 +145,7 @@ async def _serve(
     return 0
 
 
-async def _replay_takeovers(
-    driver: Driver, bus: NatsBus, subjects: Subjects, timeout_s: float
-) -> None:
+async def _replay_takeovers(driver: Driver, bus: NatsBus, subjects: Subjects, timeout_s: float) -> None:
     """Feed the machine the takeover events that JetStream has kept."""
     stream, events, reason = subjects.failovers_stream, subjects.any_failover, ""
     for _ in range(REPLAY_ATTEMPTS):
@@ -192,9 +196,7 @@ def _readings(machine: CoordinatorMachine, driver: Driver) -> Iterator[Reading]:
         yield c.CLUSTER_OPERATION_DURATION, durations, labels
 
 
-def _service(
-    id: str, subjects: Subjects, machine: CoordinatorMachine, clock: Clock, bus: NatsBus
-) -> Service:
+def _service(id: str, subjects: Subjects, machine: CoordinatorMachine, clock: Clock, bus: NatsBus) -> Service:
     info = ServiceInfo(
         name="bus_kv-coordinator",
         id=f"{id}-{secrets.token_hex(4)}",

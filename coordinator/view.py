@@ -22,9 +22,7 @@ if TYPE_CHECKING:
     Change: TypeAlias = Callable[[ShardMap, "ClusterView", Callable[[], str]], ShardMap]
     """Applies a requested change. Returns the same map if the change is in effect or has to wait."""
 
-Condition: TypeAlias = Literal[
-    "hot shard", "small shards", "busy group", "spare group", "below floor"
-]
+Condition: TypeAlias = Literal["hot shard", "small shards", "busy group", "spare group", "below floor"]
 Action: TypeAlias = Literal["move", "split", "split by load", "merge", "merge again"]
 ALL_MEMBERS_NS = SECOND_NS
 """How long a gain waits for all members of the taker before a majority is enough (H4)."""
@@ -51,11 +49,7 @@ class Clocks:
         if beat.clock_ms:
             ahead_ms = beat.clock_ms - now_ms
             run, _, before_ms = self._offsets.get(beat.node, (beat.run, 0, ahead_ms))
-            self._offsets[beat.node] = (
-                beat.run,
-                before_ms if run == beat.run else ahead_ms,
-                ahead_ms,
-            )
+            self._offsets[beat.node] = (beat.run, before_ms if run == beat.run else ahead_ms, ahead_ms)
 
     def compare(self, own_ahead_ms: int, nodes: int) -> None:
         """Find the wrong clocks in a cluster of this many nodes."""
@@ -67,9 +61,8 @@ class Clocks:
         off = {node: ms - self.ahead_ms for node, ms in ahead_ms.items()}
         # Hysteresis: a clock near the limit must not cause repeated changes of primary.
         self.off = {
-            node: ms for node, ms in off.items()
-            if abs(ms) > self._skew_max_ms // (2 if node in self.off else 1)
-        }  # fmt: skip
+            node: ms for node, ms in off.items() if abs(ms) > self._skew_max_ms // (2 if node in self.off else 1)
+        }
 
     def is_log_off(self, beat: Heartbeat, report: ReplicaReport) -> bool:
         """Return whether a primary's log time differs from the agreed time."""
@@ -215,13 +208,9 @@ class ClusterView:
     down_at_ns: Callable[[str], int] = lambda _: 0
     """Time at which a node was last declared down."""
     downtime_ns: Callable[[str], int] = lambda _: 0
-    ask: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = (
-        lambda *_: None
-    )
+    ask: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = lambda *_: None
     """Sends a query to a node. The callback gets the reply, or None after a refusal or a timeout."""
-    request: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = (
-        lambda *_: None
-    )
+    request: Callable[[str, dict[str, Any], Callable[[dict[str, Any] | None], None]], None] = lambda *_: None
     """Like `ask`, but the callback gets a refusal too."""
     now_ms: int = 0
     """The median time of all clocks."""
@@ -284,11 +273,7 @@ class ClusterView:
 
     def hand_over(self, group: str, map: ShardMap) -> HandOverProgress | None:
         """Return the progress of the hand-over in which a group is the giver or the taker."""
-        return (
-            self.hand_overs.get(hand_over_key(map.moving[group][0], map))
-            if group in map.moving
-            else None
-        )
+        return self.hand_overs.get(hand_over_key(map.moving[group][0], map)) if group in map.moving else None
 
     def remember(self, map: ShardMap) -> None:
         """Keep this map for a restore if it is the newest so far (R10)."""
@@ -316,10 +301,7 @@ class ClusterView:
     def is_up(self, member: Member) -> bool:
         """Return whether the member's node is up with the same disk."""
         beat = self.beats.get(member.node)
-        return (
-            beat is not None and beat.incarnation == member.incarnation
-            and member.node not in self.down
-        )  # fmt: skip
+        return beat is not None and beat.incarnation == member.incarnation and member.node not in self.down
 
     def is_missing(self, member: Member) -> bool:
         """Return whether the member's node is down or has another disk.
@@ -351,9 +333,8 @@ class ClusterView:
         return self.report(group.id, primary) if primary else None
 
     def ask_for_middle(
-        self, shard: Shard, by_load: bool, map: ShardMap,
-        on_reply: Callable[[dict[str, Any] | None], None],
-    ) -> None:  # fmt: skip
+        self, shard: Shard, by_load: bool, map: ShardMap, on_reply: Callable[[dict[str, Any] | None], None]
+    ) -> None:
         """Ask the primary for the key that halves a shard's keys or its load."""
         start, end = map.tokens_of(shard)
         query = {"type": "middle", "group": shard.group, "start": start, "end": end}

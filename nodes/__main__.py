@@ -27,19 +27,15 @@ from observability.log import set_up_logging
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bus-kv serve node", description="Run one node.")
     parser.add_argument("--id", required=True, help="name of the node, unique in the cluster")
+    parser.add_argument("--data", required=True, type=Path, help="directory for the log and the state")
     parser.add_argument(
-        "--data", required=True, type=Path, help="directory for the log and the state"
-    )
-    parser.add_argument(
-        "--zone",
-        help="failure zone; the replicas of a group are spread over zones (also BUS_KV_ZONE, or --config)",
+        "--zone", help="failure zone; the replicas of a group are spread over zones (also BUS_KV_ZONE, or --config)"
     )
     parser.add_argument("--weight", type=int, default=1, help="relative share of the load")
     parser.add_argument("--cache-mb", type=int, help="size of the value cache in MiB (default 256)")
     parser.add_argument(
-        "--rebuild", action="store_true",
-        help="set the state (state.duckdb) aside and rebuild it from the log",
-    )  # fmt: skip
+        "--rebuild", action="store_true", help="set the state (state.duckdb) aside and rebuild it from the log"
+    )
     add_connection(parser)
     add_server_options(parser)
     arguments = parser.parse_args()
@@ -60,9 +56,15 @@ def main() -> int:
             knobs = replace(knobs, cache_bytes=arguments.cache_mb << 20)
         zone = server_option("zone", config=arguments.config, env=os.environ, flag=arguments.zone)
         options = NodeOptions(
-            arguments.id, arguments.data, connection, knobs, str(zone) if zone else None,
-            arguments.weight, arguments.rebuild, metrics_port_of(arguments, os.environ),
-        )  # fmt: skip
+            arguments.id,
+            arguments.data,
+            connection,
+            knobs,
+            str(zone) if zone else None,
+            arguments.weight,
+            arguments.rebuild,
+            metrics_port_of(arguments, os.environ),
+        )
     except (ConnectionConfigError, ValueError) as error:
         print(f"bus-kv: {error}", file=sys.stderr)
         return FAILED

@@ -133,9 +133,7 @@ class Context:
 
     # ---- the disk ----
 
-    def query_disk(
-        self, query: Query | Flush | Load | Drop | LogRead | ReadFailovers, on_rows: OnRows
-    ) -> None:
+    def query_disk(self, query: Query | Flush | Load | Drop | LogRead | ReadFailovers, on_rows: OnRows) -> None:
         """Submit an effect to the state or the log. `on_rows` receives the result."""
         query.ticket = self._next_ticket()
         self._disk_queries[query.ticket] = on_rows

@@ -45,9 +45,16 @@ if TYPE_CHECKING:
 
 class Control:
     def __init__(
-        self, node: Context, transport: Transport, takeover: Takeover, snapshots: Snapshots,
-        hand_overs: HandOvers, sql: SqlGateway, feeds: Feeds, pauses: Pauses,
-    ) -> None:  # fmt: skip
+        self,
+        node: Context,
+        transport: Transport,
+        takeover: Takeover,
+        snapshots: Snapshots,
+        hand_overs: HandOvers,
+        sql: SqlGateway,
+        feeds: Feeds,
+        pauses: Pauses,
+    ) -> None:
         self._node, self._transport = node, transport
         self._handlers: dict[str, Callable[[dict[str, Any], Reply], None]] = {
             "seal": takeover.on_seal,
@@ -136,9 +143,7 @@ class Control:
         """Handle the one-way messages that another node's replicas sent in one turn."""
         replicas = self._node.replicas
         # A newer release may send other types. They must not make this node drop the acknowledgements beside them.
-        known = [
-            i for i in fields["items"] if type(i.get("type")) is not str or i["type"] in NOTICES
-        ]
+        known = [i for i in fields["items"] if type(i.get("type")) is not str or i["type"] in NOTICES]
         for item in [self._check(item, NOTICES) for item in known]:
             replicas.run_deferred_of(item["group"])
             replica = replicas.get(item["group"])
@@ -170,9 +175,7 @@ class Control:
             return reply(refusal("this replica is not in that epoch"))
         replica.note_fetch()
         query = LogRead(0, replica.id, after, self._node.sizes.entry)
-        return self._node.query_disk(
-            query, partial(reply_to_fetch, replica.log, attempt, after, reply)
-        )
+        return self._node.query_disk(query, partial(reply_to_fetch, replica.log, attempt, after, reply))
 
     def _on_rolled_back(self, fields: dict[str, Any], reply: Reply) -> None:
         """Log the entries that a replica of the same epoch has discarded."""
@@ -228,9 +231,13 @@ class Control:
         logs = [replica.log for replica in self._node.replicas.values()]
         copies = [
             {
-                "group": log.group.id, "epoch": log.epoch, "last": log.last,
-                "time_ms": log.time_ms, "is_whole": log.is_whole,
+                "group": log.group.id,
+                "epoch": log.epoch,
+                "last": log.last,
+                "time_ms": log.time_ms,
+                "is_whole": log.is_whole,
             }
-            for log in logs if log.last[1] or log.base_seq
-        ]  # fmt: skip
+            for log in logs
+            if log.last[1] or log.base_seq
+        ]
         reply({"type": "copies", "copies": copies})

@@ -23,9 +23,7 @@ if TYPE_CHECKING:
     from observability.catalogue import Reading
 
 
-def readings(
-    machine: NodeMachine, driver: Driver, log: NodeLog, state: StateStore
-) -> Iterator[Reading]:
+def readings(machine: NodeMachine, driver: Driver, log: NodeLog, state: StateStore) -> Iterator[Reading]:
     yield from common(driver, machine.dropped)
     yield from requests(machine.endpoints)
     for attributes, durations in machine.operations.items():
@@ -69,9 +67,11 @@ def usage(data: Path) -> dict[str, float]:
     except OSError:
         return {}  # the disk's failure is reported by the writes
     return {
-        "cpu_s": round(time.process_time(), 3), "memory_bytes": resident_bytes(),
-        "disk_used_bytes": disk.used, "disk_free_bytes": disk.free,
-    }  # fmt: skip
+        "cpu_s": round(time.process_time(), 3),
+        "memory_bytes": resident_bytes(),
+        "disk_used_bytes": disk.used,
+        "disk_free_bytes": disk.free,
+    }
 
 
 SAMPLE_S = 1.0

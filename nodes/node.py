@@ -32,15 +32,7 @@ from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages import decode_change, decode_coordinator_beat, decode_heartbeat
-from bus_kv.protocol.requests import (
-    ROUTED,
-    VERBS,
-    DataRequest,
-    InfoRequest,
-    SliceRequest,
-    SqlRequest,
-    parse_request,
-)
+from bus_kv.protocol.requests import ROUTED, VERBS, DataRequest, InfoRequest, SliceRequest, SqlRequest, parse_request
 from bus_kv.protocol.shard_map import (
     NodeState,
     ShardMap,
@@ -50,7 +42,7 @@ from bus_kv.protocol.shard_map import (
     document_change,
     from_document,
     stored_map,
-)  # fmt: skip
+)
 from bus_kv.protocol.watch import ChangesRequest
 from nodes.context import Context
 from nodes.dispatch import Control
@@ -123,11 +115,25 @@ class NodeMachine(Context):
         )
         self.express = self._control.express
         self._components: list[Component] = [
-            self._presence, self._map_reader, self.gateway, self.sql, self.membership.snapshots,
-            self.membership, self.requests, self.replicas, self.suspicions, self._transactions,
-            self._uploads, self._subscriptions, self._hand_overs, self._watches,
-            self.sql.source, self.sql.results, pauses, self._slices,
-        ]  # fmt: skip
+            self._presence,
+            self._map_reader,
+            self.gateway,
+            self.sql,
+            self.membership.snapshots,
+            self.membership,
+            self.requests,
+            self.replicas,
+            self.suspicions,
+            self._transactions,
+            self._uploads,
+            self._subscriptions,
+            self._hand_overs,
+            self._watches,
+            self.sql.source,
+            self.sql.results,
+            pauses,
+            self._slices,
+        ]
         self._logged_roles: dict[str, tuple[Status, int]] = {}
         """Group -> the status and epoch that were last logged for the operator."""
         self._appended: deque[tuple[int, list[Replica], list[Callable[[], None]]]] = deque()
@@ -306,9 +312,7 @@ class NodeMachine(Context):
         reply = partial(self.requests.send, reply_to)
         trace = context_in(message.headers) if message.headers else ""
         if trace:
-            reply_to.span = self.tracer.begin(
-                f"gateway {verb}", [trace], {"db.operation.name": verb}
-            )
+            reply_to.span = self.tracer.begin(f"gateway {verb}", [trace], {"db.operation.name": verb})
             trace = reply_to.span.context
         try:
             reply_to.codec, fields = decode_body(message.body)

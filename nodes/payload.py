@@ -34,9 +34,10 @@ class PayloadLimits:
 
     def smallest_bytes(self, peers: Mapping[str, Heartbeat], map: ShardMap) -> int:
         others = [
-            beat.max_payload for id, beat in peers.items()
+            beat.max_payload
+            for id, beat in peers.items()
             if beat.max_payload and id in map.nodes and map.nodes[id].state is not NodeState.DOWN
-        ]  # fmt: skip
+        ]
         # One misconfigured node must not stop the others.
         return min(self.own_bytes, max(min(others, default=self.own_bytes), MAX_PAYLOAD_BYTES_MIN))
 
@@ -57,9 +58,8 @@ class PayloadLimits:
     def reasons(self, beats: Mapping[str, Heartbeat], now_ns: int) -> list[str]:
         """Return the mismatches for `health`. `beats` is the result of a roll call."""
         limits = [(beat.max_payload, id) for id, beat in beats.items()] + [
-            (limit, id) for id, (at_ns, limit) in self._coordinators.items()
-            if now_ns - at_ns < COORDINATOR_SILENCE_NS
-        ]  # fmt: skip
+            (limit, id) for id, (at_ns, limit) in self._coordinators.items() if now_ns - at_ns < COORDINATOR_SILENCE_NS
+        ]
         ids: dict[int, list[str]] = {}
         for limit, id in sorted(limits):
             if limit:
@@ -71,7 +71,11 @@ class PayloadLimits:
         reasons = [f"max_payload differs: {listed}"] if len(ids) > 1 else []
         if ids and min(ids) < MAX_PAYLOAD_BYTES_MIN:
             reasons.append(f"max_payload is below {MAX_PAYLOAD_BYTES_MIN} bytes: {listed}")
-        return reasons + [
-            f"max_payload of a client is larger than that of node {id}: it sent {beat.oversized_bytes} bytes"
-            for id, beat in sorted(beats.items()) if beat.oversized_bytes
-        ][:1]  # fmt: skip
+        return (
+            reasons
+            + [
+                f"max_payload of a client is larger than that of node {id}: it sent {beat.oversized_bytes} bytes"
+                for id, beat in sorted(beats.items())
+                if beat.oversized_bytes
+            ][:1]
+        )

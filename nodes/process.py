@@ -125,19 +125,33 @@ class NodeProcess:
             )
         run = (self._log.next_run(self._clock.now_ns() // 1_000_000), secrets.token_hex(8))
         config = NodeConfig(
-            options.id, self._log.incarnation, run,
-            self._subjects, self._bus.max_payload_bytes, secrets.token_bytes(32),
-            bus_kv.__version__, options.zone, options.weight, system_ms, CpuMeter().read,
-            partial(usage, options.data), lambda: self._bus.forbidden() or self._requests.forbidden(),
-        )  # fmt: skip
+            options.id,
+            self._log.incarnation,
+            run,
+            self._subjects,
+            self._bus.max_payload_bytes,
+            secrets.token_bytes(32),
+            bus_kv.__version__,
+            options.zone,
+            options.weight,
+            system_ms,
+            CpuMeter().read,
+            partial(usage, options.data),
+            lambda: self._bus.forbidden() or self._requests.forbidden(),
+        )
         self._machine = NodeMachine(config, options.knobs)
         self._restore()
         store_timeout_s = options.knobs.store_timeout_ms / 1000
         self._driver = Driver(
-            self._machine, self._bus, self._clock,
+            self._machine,
+            self._bus,
+            self._clock,
             inbox_messages_max=options.knobs.inbox_messages_max,
-            inbox_wait_ms=options.knobs.inbox_wait_ms, requests=self._requests, store=store,
-            log=self._log, state=self._state,
+            inbox_wait_ms=options.knobs.inbox_wait_ms,
+            requests=self._requests,
+            store=store,
+            log=self._log,
+            state=self._state,
             subjects={
                 "verb": (str, QUEUE),
                 "shard": (self._subjects.shard_request, ""),
@@ -150,7 +164,7 @@ class NodeProcess:
             after_turn=Collector().after_turn,
             trace=trace,
             failovers=partial(self._bus.read_events, self._subjects.failovers_stream, store_timeout_s),
-        )  # fmt: skip
+        )
         loop = asyncio.get_running_loop()
         for disk in (self._log, self._state):
             disk.start(
@@ -172,9 +186,7 @@ class NodeProcess:
                 self._restore_replica(row, Recovered(mark, clients.get(row.group, ())))
                 _check_parts(self._log, row.group, marks)
         except (MalformedRequest, AssertionError, KeyError, TypeError, ValueError) as error:
-            raise ProcessError(
-                f"the log {self._log.path} is damaged ({error}); {START_EMPTY}"
-            ) from None
+            raise ProcessError(f"the log {self._log.path} is damaged ({error}); {START_EMPTY}") from None
 
     def _restore_replica(self, row: ReplicaRow, recovered: Recovered) -> None:
         mark = recovered.mark
@@ -185,10 +197,7 @@ class NodeProcess:
             replica.log.replay(entry)
         if self._log.has_discarded(row.group):
             replica.log.discarded.schedule_report()
-        log.info(
-            "group %s restored up to seq %d, %d of them from the state", row.group,
-            replica.log.last[1], mark.last,
-        )  # fmt: skip
+        log.info("group %s restored up to seq %d, %d of them from the state", row.group, replica.log.last[1], mark.last)
 
     async def _listen(self) -> None:
         id, driver, subjects = self._options.id, self._driver, self._subjects
@@ -206,9 +215,7 @@ class NodeProcess:
         self._bus.on_max_payload = self._on_max_payload
         self._on_max_payload(self._bus.max_payload_bytes)
         await self._service().start()
-        checks = asyncio.create_task(
-            self._bus.follow_max_payload(self._options.knobs.max_payload_check_s)
-        )
+        checks = asyncio.create_task(self._bus.follow_max_payload(self._options.knobs.max_payload_check_s))
         turns = asyncio.create_task(self._driver.run())
         stopping = asyncio.create_task(stop.wait())
         await asyncio.wait([turns, stopping], return_when=asyncio.FIRST_COMPLETED)
@@ -257,7 +264,7 @@ class NodeProcess:
             metadata=self._metadata,
             subjects={verb: subjects.verb(verb) for verb in VERBS},
             started_ns=self._clock.now_ns(),
-        )  # fmt: skip
+        )
         return Service(info, lambda: self._machine.endpoints, self._bus)
 
     def _on_max_payload(self, limit_bytes: int) -> None:
@@ -287,12 +294,17 @@ def _open_state(options: NodeOptions, node_log: NodeLog) -> StateStore:
         log.warning("rebuilding the state; the old file is %s", aside or "missing")
     knobs = options.knobs
     return StateStore(
-        options.data, node_log.incarnation, memory_mb=knobs.duckdb_memory_mb,
-        oplog_keep_s=knobs.oplog_keep_s, oplog_keep_bytes=knobs.oplog_keep_mb << 20,
-        dedup_window_ms=knobs.dedup_window_ms, clients_max=knobs.dedup_clients_max,
+        options.data,
+        node_log.incarnation,
+        memory_mb=knobs.duckdb_memory_mb,
+        oplog_keep_s=knobs.oplog_keep_s,
+        oplog_keep_bytes=knobs.oplog_keep_mb << 20,
+        dedup_window_ms=knobs.dedup_window_ms,
+        clients_max=knobs.dedup_clients_max,
         checkpoint_interval_s=knobs.checkpoint_interval_s,
-        sql_memory_mb=knobs.sql_memory_mb, can_replay=partial(_can_replay, node_log),
-    )  # fmt: skip
+        sql_memory_mb=knobs.sql_memory_mb,
+        can_replay=partial(_can_replay, node_log),
+    )
 
 
 def _can_replay(node_log: NodeLog, marks: dict[str, Mark]) -> bool:

@@ -20,14 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.errors import (
-    BusKVError,
-    NotPrimary,
-    OutcomeUnknown,
-    Overloaded,
-    StaleEpoch,
-    from_body,
-)
+from bus_kv.errors import BusKVError, NotPrimary, OutcomeUnknown, Overloaded, StaleEpoch, from_body
 from bus_kv.knobs import MILLISECOND_NS, TAIL_BYTES_MAX, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
@@ -58,20 +51,16 @@ FETCH_TRIES = 4
 
 class Replica:
     def __init__(
-        self, group: Group, own: Member, knobs: Knobs, sizes: Sizes, recovered: Recovered,
-        environment: Environment,
-    ) -> None:  # fmt: skip
+        self, group: Group, own: Member, knobs: Knobs, sizes: Sizes, recovered: Recovered, environment: Environment
+    ) -> None:
         self.id, self._own, self._knobs = group.id, own, knobs
         # Members flush at different times, so that a majority is always free to acknowledge.
         nodes = [member.node for member in (*group.members, *group.learners)]
         flush_phase = nodes.index(own.node) / len(nodes) if own.node in nodes else 0.0
         self.store = Store(
-            group.id, recovered, knobs, sizes, environment.query_disk, environment.clock,
-            flush_phase, environment.trace,
-        )  # fmt: skip
-        self.log = ReplicatedLog(
-            group, own, recovered.mark, self.store, knobs, sizes.entry, environment
+            group.id, recovered, knobs, sizes, environment.query_disk, environment.clock, flush_phase, environment.trace
         )
+        self.log = ReplicatedLog(group, own, recovered.mark, self.store, knobs, sizes.entry, environment)
         self.store.log = self.log
         self._scans = Scans(self.store, environment.clock)
         self.changes = Changes(self.store)
@@ -132,9 +121,7 @@ class Replica:
             # The commit of a new entry confirms the epoch, so no read-index round is needed.
             log.reply_when_durable(level, request.deadline_ns, request.respond, reply)
         else:
-            log.reply_when_confirmed(
-                level, request.deadline_ns, request.respond, reply, log.last[1], is_read=False
-            )
+            log.reply_when_confirmed(level, request.deadline_ns, request.respond, reply, log.last[1], is_read=False)
 
     def _on_read(self, request: Request, round: int, reply: BatchReply, _: bool) -> None:
         """Queue the reply to gets until the members have confirmed the epoch (R5). ONE does not wait."""
@@ -142,9 +129,7 @@ class Replica:
         if level == "one":
             known_ns = min(log.fresh_ns, self.store.locks.complete_ns(request.batch))
             reply.read = (log.tail.base[0], log.applied_seq, log.ms_since(known_ns))
-        log.reply_when_confirmed(
-            level, request.deadline_ns, request.respond, reply, log.applied_seq, round=round
-        )
+        log.reply_when_confirmed(level, request.deadline_ns, request.respond, reply, log.applied_seq, round=round)
 
     # ---- refusals ----
 
@@ -161,9 +146,7 @@ class Replica:
         if epoch is None and log.has_followed:
             return None
         if epoch is not None and not self.is_refusal_definite(epoch):
-            return OutcomeUnknown(
-                f"another node may serve epoch {epoch} of group {self.id}; read the map"
-            )
+            return OutcomeUnknown(f"another node may serve epoch {epoch} of group {self.id}; read the map")
         if not log.is_active:
             return NotPrimary(f"node {log.node} does not serve group {self.id}; read the map")
         if epoch is not None and epoch != log.group.epoch:
@@ -189,9 +172,7 @@ class Replica:
         ):
             if silent := log.progress and log.progress.silent_members(log.now_ns):
                 names = ", ".join(silent)
-                return Overloaded(
-                    f"group {self.id} holds too many uncommitted writes: start {names}"
-                )
+                return Overloaded(f"group {self.id} holds too many uncommitted writes: start {names}")
             return Overloaded(f"group {self.id} has too many writes in progress; send it again")
         return self.store.overload()
 
@@ -257,9 +238,7 @@ class Replica:
                 return request.respond(Overloaded(f"group {self.id} has too many requests"))
             store.operations += 1
             on_confirmed = partial(self._reply_to_receipt, request, query.version)
-            return log.reply_when_confirmed(
-                level, request.deadline_ns, on_confirmed, None, log.applied_seq
-            )
+            return log.reply_when_confirmed(level, request.deadline_ns, on_confirmed, None, log.applied_seq)
         on_page = partial(self._on_page, request, level, store.ranges.losses)
         if isinstance(query, HistoryRequest):
             if not store.ranges.served.has(query.key):
@@ -277,9 +256,7 @@ class Replica:
             return self._find_keys(request, query, wanted.pairs)
         return self._scans.scan(query, on_page, request.deadline_ns)
 
-    def _on_page(
-        self, request: Request, level: str, losses: int, page: dict[str, Any] | BusKVError
-    ) -> None:
+    def _on_page(self, request: Request, level: str, losses: int, page: dict[str, Any] | BusKVError) -> None:
         """Queue a page until the members have confirmed the epoch (R5). `losses` is the count from before the read."""
         log, refusal = self.log, self.not_serving(request.epoch)
         if refusal is None and losses != self.store.ranges.losses:
@@ -292,9 +269,7 @@ class Replica:
         deadline_ns = min(request.deadline_ns, log.now_ns + timeout_ns)
         log.reply_when_confirmed(level, deadline_ns, request.respond, page, log.applied_seq)
 
-    def _reply_to_receipt(
-        self, request: Request, version: tuple[int, int], failure: BusKVError | None
-    ) -> None:
+    def _reply_to_receipt(self, request: Request, version: tuple[int, int], failure: BusKVError | None) -> None:
         """Report the state of a write. It is read after the epoch is confirmed, so it contradicts no earlier reply."""
         if failure is not None:
             return request.respond(failure)
@@ -310,9 +285,7 @@ class Replica:
 
     # ---- delete_prefix: find a page of keys, then delete them in one batch ----
 
-    def _find_keys(
-        self, request: Request, query: ScanRequest, ranges: list[tuple[bytes, bytes]]
-    ) -> None:
+    def _find_keys(self, request: Request, query: ScanRequest, ranges: list[tuple[bytes, bytes]]) -> None:
         on_page = partial(self._delete_keys, request, query, ranges[1:])
         if not ranges:
             return on_page({"items": [], "next": None})
@@ -320,9 +293,8 @@ class Replica:
         self._scans.scan(replace(query, start=start, end=end), on_page, request.deadline_ns)
 
     def _delete_keys(
-        self, request: Request, query: ScanRequest, rest: list[tuple[bytes, bytes]],
-        page: dict[str, Any] | BusKVError,
-    ) -> None:  # fmt: skip
+        self, request: Request, query: ScanRequest, rest: list[tuple[bytes, bytes]], page: dict[str, Any] | BusKVError
+    ) -> None:
         """Delete the keys of `page`. If it has none, continue with the ranges in `rest`."""
         if isinstance(page, BusKVError):
             return request.respond(page)
@@ -342,9 +314,7 @@ class Replica:
 
     # ---- ranges ----
 
-    def change_ranges(
-        self, change: RangesChange, on_done: Callable[[BusKVError | None], None]
-    ) -> None:
+    def change_ranges(self, change: RangesChange, on_done: Callable[[BusKVError | None], None]) -> None:
         """Append a change of ranges, as the active primary, and call `when_changed`."""
         self.store.change_ranges(change)
         self.when_changed(on_done)
@@ -384,9 +354,14 @@ def delete_prefix_batch(query: ScanRequest, page: dict[str, Any]) -> Batch:
         operations.append(marker)
     kinds, keys = zip(*operations, strict=True)
     return Batch(
-        bytes(kinds), [*keys], client=client, numbers=[number] * len(keys),
-        indexes=[*range(len(keys))], consistency=query.consistency or "quorum", atomic=True,
-    )  # fmt: skip
+        bytes(kinds),
+        [*keys],
+        client=client,
+        numbers=[number] * len(keys),
+        indexes=[*range(len(keys))],
+        consistency=query.consistency or "quorum",
+        atomic=True,
+    )
 
 
 def delete_prefix_result(

@@ -40,11 +40,7 @@ UNSERVED = {code for code, cls in CODES.items() if cls.definite and not issubcla
 
 
 class Samples:
-    def __init__(
-        self,
-        operations: Mapping[tuple[str, str, str], Durations],
-        endpoints: Mapping[str, Endpoint],
-    ) -> None:
+    def __init__(self, operations: Mapping[tuple[str, str, str], Durations], endpoints: Mapping[str, Endpoint]) -> None:
         self._operations, self._endpoints = operations, endpoints
         self.end_ns = 0
         """The end of the current interval."""
@@ -100,9 +96,12 @@ class Samples:
             start_s = self.end_ns // SECOND_NS - SAMPLE_S
             served = sum([sum(counts) for counts in latencies.values()])
             sample = {
-                "time_s": start_s, "latencies": latencies, "failed": {**failed},
-                "refused": {**refused}, **self._estimates(map, served),
-            }  # fmt: skip
+                "time_s": start_s,
+                "latencies": latencies,
+                "failed": {**failed},
+                "refused": {**refused},
+                **self._estimates(map, served),
+            }
             self._ring.append((start_s, encode_cbor(sample)))
         self._picks, self._stride, self._skip = [], 1, 0
         self.end_ns = (now_ns // INTERVAL_NS + 1) * INTERVAL_NS
@@ -145,10 +144,7 @@ class Samples:
                 [keyspace, shard, key[:KEY_BYTES_MAX], len(key), *numbers]
                 for keyspace, shard, key, *numbers in top(keys)
             ],
-            "clients": [
-                [shown_client(client), round(count * served / len(self._picks))]
-                for client, count in clients
-            ],
+            "clients": [[shown_client(client), round(count * served / len(self._picks))] for client, count in clients],
         }
 
     def page(self, since_s: int, bytes_max: int) -> dict[str, Any]:

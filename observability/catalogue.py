@@ -45,108 +45,109 @@ def prometheus_label(attribute: str) -> str:
 
 
 OPERATION, LEVEL, OUTCOME, GROUP, KIND = (
-    "db.operation.name", "bus_kv.consistency", "bus_kv.outcome", "bus_kv.group", "bus_kv.kind"
-)  # fmt: skip
+    "db.operation.name",
+    "bus_kv.consistency",
+    "bus_kv.outcome",
+    "bus_kv.group",
+    "bus_kv.kind",
+)
 
 # ---- nodes ----
 
 REQUEST_DURATION = Metric(
-    "bus_kv.request.duration", HISTOGRAM, "s",
+    "bus_kv.request.duration",
+    HISTOGRAM,
+    "s",
     "request latency by verb; the verb `shard` covers requests from gateways and the Python client to a primary",
     (OPERATION, OUTCOME),
-)  # fmt: skip
+)
 OPERATION_DURATION = Metric(
-    "bus_kv.operation.duration", HISTOGRAM, "s",
+    "bus_kv.operation.duration",
+    HISTOGRAM,
+    "s",
     "operation latency in the node's replicas; each operation in a batch counts with the latency of the batch",
     (OPERATION, LEVEL, OUTCOME),
-)  # fmt: skip
-COMMIT_DURATION = Metric(
-    "bus_kv.log.commit.duration", HISTOGRAM, "s", "log commit time, including the fsync"
 )
-FLUSH_DURATION = Metric(
-    "bus_kv.state.flush.duration", HISTOGRAM, "s", "time to flush committed operations to DuckDB"
-)
+COMMIT_DURATION = Metric("bus_kv.log.commit.duration", HISTOGRAM, "s", "log commit time, including the fsync")
+FLUSH_DURATION = Metric("bus_kv.state.flush.duration", HISTOGRAM, "s", "time to flush committed operations to DuckDB")
 CHECKPOINT_DURATION = Metric(
     "bus_kv.state.checkpoint.duration", HISTOGRAM, "s", "DuckDB checkpoint time; blocks flushes"
 )
 LAG = Metric(
-    "bus_kv.replication.lag", GAUGE, "{position}",
-    "log positions by which a replica trails, as seen by its primary", (GROUP, "bus_kv.replica"),
-)  # fmt: skip
-LAG_TIME = Metric(
-    "bus_kv.replication.lag.time", GAUGE, "s",
-    "maximum staleness of the local replica", (GROUP,),
-)  # fmt: skip
-PRIMARY = Metric(
-    "bus_kv.group.primary", GAUGE, "1", "1 on the node that serves as primary, 0 on the others",
-    (GROUP,),
-)  # fmt: skip
+    "bus_kv.replication.lag",
+    GAUGE,
+    "{position}",
+    "log positions by which a replica trails, as seen by its primary",
+    (GROUP, "bus_kv.replica"),
+)
+LAG_TIME = Metric("bus_kv.replication.lag.time", GAUGE, "s", "maximum staleness of the local replica", (GROUP,))
+PRIMARY = Metric("bus_kv.group.primary", GAUGE, "1", "1 on the node that serves as primary, 0 on the others", (GROUP,))
 KEYS = Metric("bus_kv.group.keys", GAUGE, "{key}", "keys in a replica", (GROUP,))
 DATA_SIZE = Metric("bus_kv.group.size", GAUGE, "By", "size of a replica's data", (GROUP,))
 CACHE_READS = Metric("bus_kv.cache.reads", COUNTER, "{operation}", "cache lookups")
-CACHE_MISSES = Metric(
-    "bus_kv.cache.misses", COUNTER, "{key}", "keys that had to be read from DuckDB"
-)
+CACHE_MISSES = Metric("bus_kv.cache.misses", COUNTER, "{key}", "keys that had to be read from DuckDB")
 CACHE_SIZE = Metric("bus_kv.cache.size", GAUGE, "By", "size of the cached values")
 UNSERVED = Metric(
-    "bus_kv.shards.unserved", GAUGE, "{shard}",
-    "shards without an active primary or a majority, as seen by this node",
-)  # fmt: skip
-MISSING = Metric(
-    "bus_kv.replicas.missing", GAUGE, "{replica}",
-    "missing members of all groups, as seen by this node",
-)  # fmt: skip
+    "bus_kv.shards.unserved", GAUGE, "{shard}", "shards without an active primary or a majority, as seen by this node"
+)
+MISSING = Metric("bus_kv.replicas.missing", GAUGE, "{replica}", "missing members of all groups, as seen by this node")
 CLOCK_OFFSET = Metric(
-    "bus_kv.clock.offset", GAUGE, "s",
+    "bus_kv.clock.offset",
+    GAUGE,
+    "s",
     "offset of the node's clock from the majority (positive: ahead); 0 within the tolerance",
-)  # fmt: skip
-DISK_STALLED = Metric(
-    "bus_kv.disk.stalled", GAUGE, "1", "1 while the node cannot write its log or its state"
 )
-DISK_FREE = Metric(
-    "bus_kv.disk.free", GAUGE, "By", "free space on the data directory's file system"
-)
+DISK_STALLED = Metric("bus_kv.disk.stalled", GAUGE, "1", "1 while the node cannot write its log or its state")
+DISK_FREE = Metric("bus_kv.disk.free", GAUGE, "By", "free space on the data directory's file system")
 
 # ---- coordinators ----
 
-ACTIVE = Metric(
-    "bus_kv.coordinator.active", GAUGE, "1", "1 on the coordinator that holds the lease, else 0"
-)
+ACTIVE = Metric("bus_kv.coordinator.active", GAUGE, "1", "1 on the coordinator that holds the lease, else 0")
 FAILOVER_DURATION = Metric(
-    "bus_kv.failover.duration", HISTOGRAM, "s",
+    "bus_kv.failover.duration",
+    HISTOGRAM,
+    "s",
     "duration of the takeovers completed by this coordinator, by phase; `total` covers all phases",
     ("bus_kv.phase",),
-)  # fmt: skip
+)
 CLUSTER_OPERATIONS = Metric(
-    "bus_kv.cluster.operations", GAUGE, "{operation}",
-    "moves, copies, splits, merges and drains in progress; 0 on a standby", (KIND,),
-)  # fmt: skip
+    "bus_kv.cluster.operations",
+    GAUGE,
+    "{operation}",
+    "moves, copies, splits, merges and drains in progress; 0 on a standby",
+    (KIND,),
+)
 CLUSTER_OPERATION_DURATION = Metric(
-    "bus_kv.cluster.operation.duration", HISTOGRAM, "s",
+    "bus_kv.cluster.operation.duration",
+    HISTOGRAM,
+    "s",
     "duration of finished cluster operations; the outcome is `done`, `cancelled` or `given_up`",
     (KIND, OUTCOME),
-)  # fmt: skip
+)
 
 # ---- both ----
 
 QUEUE = Metric(
-    "bus_kv.queue.length", GAUGE, "{item}",
+    "bus_kv.queue.length",
+    GAUGE,
+    "{item}",
     "items waiting for a turn (`inbox`), the disk (`log`, `flushes`, `queries`, `sql`) or other replicas (`commits`)",
     ("bus_kv.queue",),
-)  # fmt: skip
+)
 DROPPED = Metric(
-    "bus_kv.messages.dropped", COUNTER, "{message}", "invalid messages that were dropped",
-    ("bus_kv.message",),
-)  # fmt: skip
+    "bus_kv.messages.dropped", COUNTER, "{message}", "invalid messages that were dropped", ("bus_kv.message",)
+)
 MEMORY = Metric("process.memory.usage", GAUGE, "By", "resident memory of the process")
 
 # ---- the Python client, over the OpenTelemetry API ----
 
 CLIENT_DURATION = Metric(
-    "db.client.operation.duration", HISTOGRAM, "s",
+    "db.client.operation.duration",
+    HISTOGRAM,
+    "s",
     "call latency in the Python client; calls that are batched together count once",
     ("db.system.name", "db.namespace", OPERATION, "error.type"),
-)  # fmt: skip
+)
 
 METRICS = tuple(value for value in [*globals().values()] if isinstance(value, Metric))
 SERVER_METRICS = tuple(metric for metric in METRICS if metric is not CLIENT_DURATION)

@@ -66,9 +66,7 @@ def serve_http(port: int, metrics: WSGIApplication, why_not_ready: Probe) -> Cal
         server = make_server("", port, respond, _Server, _Handler)
     except OSError as error:
         raise ProcessError(f"--metrics-port {port} cannot be used: {error.strerror}") from None
-    threading.Thread(
-        target=server.serve_forever, args=(STOP_POLL_S,), name="http", daemon=True
-    ).start()
+    threading.Thread(target=server.serve_forever, args=(STOP_POLL_S,), name="http", daemon=True).start()
 
     def stop() -> None:
         server.shutdown()

@@ -26,9 +26,7 @@ def set_up_logging(name: str) -> None:
     text = logging.Formatter(f"%(asctime)s {name} %(levelname)s %(message)s")
     handler.setFormatter(text if format == "text" else JsonFormatter(name))
     handler.addFilter(Repeats().admits)
-    logging.basicConfig(
-        level=logging.getLevelNamesMapping().get(level, logging.INFO), handlers=[handler]
-    )
+    logging.basicConfig(level=logging.getLevelNamesMapping().get(level, logging.INFO), handlers=[handler])
     # Libraries report every attempt, some with a traceback; nats_bus and metrics log one line instead.
     for library in ("nats", "opentelemetry"):
         logging.getLogger(library).setLevel(logging.CRITICAL)
@@ -44,9 +42,12 @@ class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         fields = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
-            "level": record.levelname, "process": self._process, "logger": record.name,
-            "message": record.getMessage(), "trace_id": _trace_id(record),
-        }  # fmt: skip
+            "level": record.levelname,
+            "process": self._process,
+            "logger": record.name,
+            "message": record.getMessage(),
+            "trace_id": _trace_id(record),
+        }
         if record.exc_info:
             fields["exception"] = self.formatException(record.exc_info)
         return json.dumps(fields, ensure_ascii=False)
@@ -83,8 +84,5 @@ class Repeats:
         if len(self._known) > REPEATS_MAX:
             del self._known[next(iter(self._known))]
         if suppressed:
-            record.msg, record.args = (
-                f"{key[1]} ({suppressed + 1} times since the last such line)",
-                (),
-            )
+            record.msg, record.args = (f"{key[1]} ({suppressed + 1} times since the last such line)", ())
         return True

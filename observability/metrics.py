@@ -79,9 +79,7 @@ def _labels(source: Source, reading: Reading) -> list[str]:
 # ---- Prometheus ----
 
 
-def _prometheus_app(
-    source: Source, readings: Callable[[], dict[Metric, list[Reading]]]
-) -> WSGIApplication:
+def _prometheus_app(source: Source, readings: Callable[[], dict[Metric, list[Reading]]]) -> WSGIApplication:
     from prometheus_client import CollectorRegistry, make_wsgi_app
     from prometheus_client.registry import Collector
 
@@ -96,11 +94,7 @@ def _prometheus_app(
 
 
 def _family(source: Source, metric: Metric, readings: list[Reading]) -> Any:
-    from prometheus_client.core import (
-        CounterMetricFamily,
-        GaugeMetricFamily,
-        HistogramMetricFamily,
-    )
+    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
     labels = [prometheus_label(name) for name in (PROCESS, *metric.attributes)]
     name, text = metric.prometheus_name, metric.meaning
@@ -108,9 +102,7 @@ def _family(source: Source, metric: Metric, readings: list[Reading]) -> Any:
         histogram = HistogramMetricFamily(name, text, labels=labels)
         for reading in readings:
             assert isinstance(reading[1], Durations)
-            histogram.add_metric(
-                _labels(source, reading), _buckets(reading[1]), reading[1].total_ns / 1e9
-            )
+            histogram.add_metric(_labels(source, reading), _buckets(reading[1]), reading[1].total_ns / 1e9)
         return histogram
     family = CounterMetricFamily if metric.kind == COUNTER else GaugeMetricFamily
     numbers = family(name, text, labels=labels)
@@ -140,9 +132,7 @@ class _Pusher:
         self._resource = resource_of(source)
         interval = os.environ.get("OTEL_METRIC_EXPORT_INTERVAL") or INTERVAL_MS
         if not interval.isdecimal() or not int(interval):
-            raise ProcessError(
-                "OTEL_METRIC_EXPORT_INTERVAL must be a positive number of milliseconds"
-            )
+            raise ProcessError("OTEL_METRIC_EXPORT_INTERVAL must be a positive number of milliseconds")
         self._interval_s = int(interval) / 1000
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._push_all, name="metrics", daemon=True)
@@ -171,9 +161,7 @@ class _Pusher:
 
         metrics = [self._metric(metric, values) for metric, values in self._readings().items()]
         scope = InstrumentationScope("bus_kv", self._source.version)
-        return sdk.MetricsData(
-            [sdk.ResourceMetrics(self._resource, [sdk.ScopeMetrics(scope, metrics, "")], "")]
-        )
+        return sdk.MetricsData([sdk.ResourceMetrics(self._resource, [sdk.ScopeMetrics(scope, metrics, "")], "")])
 
     def _metric(self, metric: Metric, readings: list[Reading]) -> Any:
         from opentelemetry.sdk.metrics import export as sdk
@@ -197,9 +185,7 @@ class _Pusher:
             return sdk.NumberDataPoint(attributes, *when, value)
         counts, total_s = [*value.counts], value.total_ns / 1e9
         unknown: Any = None  # min and max are optional in OTLP
-        return sdk.HistogramDataPoint(
-            attributes, *when, sum(counts), total_s, counts, BOUNDS_S, unknown, unknown
-        )
+        return sdk.HistogramDataPoint(attributes, *when, sum(counts), total_s, counts, BOUNDS_S, unknown, unknown)
 
 
 # ---- readings common to all processes ----

@@ -40,14 +40,18 @@ def _readable(span: Span, resource: Resource) -> ReadableSpan:
         status = Status(StatusCode.ERROR, span.failure)
     is_request = "db.operation.name" in span.attributes
     return ReadableSpan(
-        span.name, _context(span.trace_id, span.id),
+        span.name,
+        _context(span.trace_id, span.id),
         _context(span.trace_id, span.parent_id) if span.parent_id else None,
-        resource, attributes,
+        resource,
+        attributes,
         links=[Link(_context(*split_context(context))) for context in span.links],
-        kind=SpanKind.SERVER if is_request else SpanKind.INTERNAL, status=status,
-        start_time=span.start_ns, end_time=span.end_ns,
+        kind=SpanKind.SERVER if is_request else SpanKind.INTERNAL,
+        status=status,
+        start_time=span.start_ns,
+        end_time=span.end_ns,
         instrumentation_scope=InstrumentationScope("bus_kv", bus_kv.__version__),
-    )  # fmt: skip
+    )
 
 
 def _context(trace_id: str, span_id: str) -> Any:

@@ -34,9 +34,7 @@ class Verdict:
         return not self.violations
 
 
-def check_history(
-    calls: Sequence[Call], log: Sequence[Logged], groups: Mapping[int, object] | None = None
-) -> Verdict:
+def check_history(calls: Sequence[Call], log: Sequence[Logged], groups: Mapping[int, object] | None = None) -> Verdict:
     """Check every guarantee that a client can observe. `groups` maps epochs to their groups, if these are known."""
     log = sorted(log, key=lambda row: row.version)
     calls = [*_with_logged_versions(calls, log)]
@@ -187,9 +185,7 @@ def _check_atomic(calls: Sequence[Call], log: Sequence[Logged]) -> Iterator[str]
             if call.kind in (Kind.PUT, Kind.DELETE):
                 written[call.key] = call.value
             elif (
-                call.kind is Kind.GET
-                and call.outcome is Outcome.DONE
-                and call.read != written.get(call.key, call.read)
+                call.kind is Kind.GET and call.outcome is Outcome.DONE and call.read != written.get(call.key, call.read)
             ):
                 yield f"transaction: [{call}] misses a write of its own batch"
 
@@ -207,9 +203,7 @@ class _KeyHistory:
     Starting at time `gaps_ns`, rows may be missing. For later replies, only the order of versions is checked.
     """
 
-    def __init__(
-        self, key: bytes, calls: list[Call], rows: list[Logged], gaps_ns: int = NEVER_NS
-    ) -> None:
+    def __init__(self, key: bytes, calls: list[Call], rows: list[Logged], gaps_ns: int = NEVER_NS) -> None:
         self._key, self._gaps_ns = key, gaps_ns
         self._calls = sorted(calls, key=lambda call: call.invoked_ns)
         self._states = [Logged((0, 0), "absent", key, None), *rows]
@@ -284,9 +278,7 @@ class _KeyHistory:
                     first_seen[i] = call.returned_ns, call
         return first_seen
 
-    def _assign_writers(
-        self, writers: dict[int, list[Call]], first_seen: dict[int, tuple[int, Call]]
-    ) -> None:
+    def _assign_writers(self, writers: dict[int, list[Call]], first_seen: dict[int, tuple[int, Call]]) -> None:
         """Check that each row has a call of its own, invoked before that state or a later one was seen."""
         assigned: dict[int, int] = {}  # id of a call -> its state
 

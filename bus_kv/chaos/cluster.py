@@ -21,16 +21,7 @@ from bus_kv.local.map_events import MapEvents
 from bus_kv.local.nats_program import NatsServerError
 from bus_kv.local.nats_server import NatsCluster, NatsServer
 from bus_kv.protocol.format import FORMAT
-from bus_kv.protocol.shard_map import (
-    Group,
-    GroupState,
-    Keyspace,
-    Member,
-    Shard,
-    ShardMap,
-    ShardState,
-    to_document,
-)
+from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, Shard, ShardMap, ShardState, to_document
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.subjects import Subjects
@@ -86,9 +77,16 @@ class ChaosCluster(LocalCluster):
     """
 
     def __init__(
-        self, folder: Path, *, servers: Sequence[Server], links: bool = False, nodes: int = 3,
-        shards: int = 1, groups: int = 1, knobs: Mapping[str, float] | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        folder: Path,
+        *,
+        servers: Sequence[Server],
+        links: bool = False,
+        nodes: int = 3,
+        shards: int = 1,
+        groups: int = 1,
+        knobs: Mapping[str, float] | None = None,
+    ) -> None:
         super().__init__(folder, nodes=nodes, connection=ConnectOptions(), knobs=knobs)
         self._servers = servers
         assert len(self._servers) == 1 or not links
@@ -290,9 +288,14 @@ def _first_map(count: int, group_count: int, node: str) -> ShardMap:
     }
     shards = {
         f"s{i}": Shard(
-            f"s{i}", "default", start or b"", end, f"g{group_of(i - 1, count, group_count) + 1}",
-            ShardState.NEW, since=1,
+            f"s{i}",
+            "default",
+            start or b"",
+            end,
+            f"g{group_of(i - 1, count, group_count) + 1}",
+            ShardState.NEW,
+            since=1,
         )
         for i, (start, end) in enumerate(pairwise(bounds), 1)
-    }  # fmt: skip
+    }
     return ShardMap(1, count, "layout", {"default": Keyspace()}, groups, shards, format=FORMAT)

@@ -148,9 +148,8 @@ def _real_time(history: Sequence[Transaction]) -> Iterator[_Edge]:
     """
     invoked = [(t.invoked_ns, 0, i) for i, t in enumerate(history)]
     returned = [
-        (t.returned_ns, 1, i) for i, t in enumerate(history)
-        if t.returned_ns is not None and t.outcome is Outcome.DONE
-    ]  # fmt: skip
+        (t.returned_ns, 1, i) for i, t in enumerate(history) if t.returned_ns is not None and t.outcome is Outcome.DONE
+    ]
     moment = -1
     for _, has_returned, i in sorted([*invoked, *returned]):
         if has_returned:
@@ -230,8 +229,5 @@ def elle_lines(history: Sequence[Transaction]) -> Iterator[str]:
 
 def _value(txn: Transaction, *, is_read: bool) -> list[Any]:
     """Return the transaction's operations in Elle's format, reads first."""
-    reads = [
-        ["r", key.decode(), [*map(int, read)] if is_read else None]
-        for key, read in txn.reads.items()
-    ]
+    reads = [["r", key.decode(), [*map(int, read)] if is_read else None] for key, read in txn.reads.items()]
     return [*reads, *[["append", key.decode(), int(element)] for key, element in txn.appends]]

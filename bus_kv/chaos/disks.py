@@ -60,9 +60,7 @@ class Disks:
     def _newest_first(self) -> list[str]:
         """Return the nodes that have a log. One that is only starting comes last, so it is rarely disturbed."""
         nodes = [path.parent.name for path in self._folder.glob(f"*/{_LOG_NAME}")]
-        return sorted(
-            nodes, key=lambda n: sorted(self._ends.get(n, {}).values())[::-1], reverse=True
-        )
+        return sorted(nodes, key=lambda n: sorted(self._ends.get(n, {}).values())[::-1], reverse=True)
 
     def _read(self, node: str) -> bool:
         """Note where a node's logs end. Return False if its file cannot be read now, as while it is created."""

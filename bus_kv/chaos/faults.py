@@ -91,9 +91,7 @@ async def _coordinator(cluster: ChaosCluster, _: Client, __: random.Random) -> l
     return [await cluster.active_coordinator()]
 
 
-async def _primary_and_coordinator(
-    cluster: ChaosCluster, db: Client, _: random.Random
-) -> list[str]:
+async def _primary_and_coordinator(cluster: ChaosCluster, db: Client, _: random.Random) -> list[str]:
     return [await cluster.primary(db), await cluster.active_coordinator()]
 
 
@@ -272,8 +270,9 @@ async def _slow_disk(cluster: ChaosCluster, names: list[str]) -> AsyncIterator[N
     tracer = await asyncio.create_subprocess_exec(
         *("strace", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync,fsync", "-e", delay),
         *("-p", str(cluster.pids[name])),
-        stdin=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
+        stdin=asyncio.subprocess.DEVNULL,
+        stderr=asyncio.subprocess.PIPE,
+    )
     try:
         yield
         if tracer.returncode is not None:

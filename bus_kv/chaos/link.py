@@ -56,17 +56,12 @@ class Link:
         except (OSError, TimeoutError):
             writer.close()
             return
-        for pump in (
-            self._pump(reader, bus_writer, self._to_bus),
-            self._pump(bus_reader, writer, self._from_bus),
-        ):
+        for pump in (self._pump(reader, bus_writer, self._to_bus), self._pump(bus_reader, writer, self._from_bus)):
             task = asyncio.create_task(pump)
             self._pumps.add(task)
             task.add_done_callback(self._pumps.discard)
 
-    async def _pump(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_open: asyncio.Event
-    ) -> None:
+    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_open: asyncio.Event) -> None:
         """Copy bytes until the reader closes, then close the writer. A cut delays the close as well."""
         with suppress(OSError):
             while piece := await reader.read(_PIECE_BYTES):

@@ -52,9 +52,14 @@ class Load:
     """The workers of all clients. `calls` is their history in order of invocation."""
 
     def __init__(
-        self, keys: int, shards: int, seed: str, plain: int = PLAIN_CLIENTS,
-        extra: Sequence[ExtraLoad] = (), groups: int = 1,
-    ) -> None:  # fmt: skip
+        self,
+        keys: int,
+        shards: int,
+        seed: str,
+        plain: int = PLAIN_CLIENTS,
+        extra: Sequence[ExtraLoad] = (),
+        groups: int = 1,
+    ) -> None:
         self.calls: list[Call] = []
         self.on_reply: Callable[[Call], None] = lambda _: None
         self.is_slow = False
@@ -88,12 +93,10 @@ class Load:
         async with AsyncExitStack() as stack:
             names = [f"chaos-{i}" for i in range(CLIENTS - self._plain)]
             clients = [
-                await stack.enter_async_context(bus_kv.connect(options=options, client_id=name))
-                for name in names
+                await stack.enter_async_context(bus_kv.connect(options=options, client_id=name)) for name in names
             ]
             plain_clients = [
-                await stack.enter_async_context(PlainClient(f"plain-{i}", options))
-                for i in range(self._plain)
+                await stack.enter_async_context(PlainClient(f"plain-{i}", options)) for i in range(self._plain)
             ]
             async with asyncio.TaskGroup() as group:
                 for first, (name, db) in enumerate(zip(names, clients, strict=True)):
@@ -193,9 +196,7 @@ class Load:
         self._returned += len(calls)
         self._has_returned.set()
 
-    def _choose_one(
-        self, name: str, level: str, writes_to: list[bytes], rng: random.Random, value: str
-    ) -> list[Call]:
+    def _choose_one(self, name: str, level: str, writes_to: list[bytes], rng: random.Random, value: str) -> list[Call]:
         kind = _choose_kind(rng)
         if len(self._keys_of) > 1 and rng.random() < 0.5:
             kind = "put"  # Frequent puts measure the shard's recovery time precisely.
@@ -222,9 +223,7 @@ class Load:
         if len({self._group_of[other] for other in keys}) > 1:
             prefix, keys = key, [key]
         now_ns = monotonic_ns()
-        return [
-            Call(name, Kind.DELETE, k, now_ns, shard=self._shard_of[k], prefix=prefix) for k in keys
-        ]
+        return [Call(name, Kind.DELETE, k, now_ns, shard=self._shard_of[k], prefix=prefix) for k in keys]
 
     def _batch(self, rng: random.Random, name: str, level: str, value: str) -> list[Call]:
         """Return a batch that writes each key at most once. An atomic batch stays within one initial group."""
@@ -240,9 +239,7 @@ class Load:
             calls[-1].is_atomic = is_atomic
         return calls
 
-    def _call(
-        self, rng: random.Random, kind: str, name: str, level: str, key: bytes, value: str
-    ) -> Call:
+    def _call(self, rng: random.Random, kind: str, name: str, level: str, key: bytes, value: str) -> Call:
         now_ns, shard = monotonic_ns(), self._shard_of[key]
         known = self._known.get(key)
         if kind == "get":
@@ -252,9 +249,16 @@ class Load:
             return Call(name, Kind.DELETE, key, now_ns, level, if_version=condition, shard=shard)
         condition = known if kind == "put if version" else None
         return Call(
-            name, Kind.PUT, key, now_ns, level, value.encode(),
-            if_absent=kind == "put if absent", if_version=condition, shard=shard,
-        )  # fmt: skip
+            name,
+            Kind.PUT,
+            key,
+            now_ns,
+            level,
+            value.encode(),
+            if_absent=kind == "put if absent",
+            if_version=condition,
+            shard=shard,
+        )
 
 
 def _choose_kind(rng: random.Random) -> str:
@@ -315,6 +319,5 @@ async def _send(db: Client, call: Call) -> Receipt | Entry:
         case _:
             assert call.value is not None
             return await db.put(
-                call.key, call.value, consistency=call.level, if_absent=call.if_absent,
-                if_version=if_version,
-            )  # fmt: skip
+                call.key, call.value, consistency=call.level, if_absent=call.if_absent, if_version=if_version
+            )

@@ -13,13 +13,7 @@ from time import monotonic, monotonic_ns
 from typing import TYPE_CHECKING, Any, Self
 
 from bus_kv.chaos.history import Call, Kind, Outcome
-from bus_kv.errors import (
-    Internal,
-    MalformedRequest,
-    PreconditionFailed,
-    ShardUnavailable,
-    from_body,
-)
+from bus_kv.errors import Internal, MalformedRequest, PreconditionFailed, ShardUnavailable, from_body
 from bus_kv.protocol.codec import decode_body, encode_cbor, encode_json
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import Subjects
@@ -184,9 +178,7 @@ def _record(call: Call, result: dict[str, Any]) -> None:
         return
     if call.prefix is not None and result["more"]:
         return  # The keys span groups, and the reply does not say which were deleted.
-    is_unversioned = result.get("version") is None and (
-        result.get("found") or call.kind is Kind.PUT
-    )
+    is_unversioned = result.get("version") is None and (result.get("found") or call.kind is Kind.PUT)
     if call.is_atomic and is_unversioned:
         # The transaction wrote this key outside its home group, so the reply has no version.
         call.is_remote = call.kind is Kind.PUT

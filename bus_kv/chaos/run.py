@@ -112,22 +112,23 @@ class Report:
         A hand-over is calm if it overlaps no strike. Plain clients are excluded because they pause at random.
         """
         writes = [
-            (c.invoked_ns, c.returned_ns, c.key) for c in self.calls
+            (c.invoked_ns, c.returned_ns, c.key)
+            for c in self.calls
             if c.is_write and c.level == "quorum" and c.number is None and c.returned_ns
-        ]  # fmt: skip
+        ]
         strikes = [(i.began_ns, i.whole_ns or inf) for i in self.injections]
         waits: dict[str, list[list[float]]] = {"calm": [], "disturbed": []}
         for seen in self.hand_overs.values():
             end_ns = seen.ended_ns or inf
-            met = [
-                (a, z, seen.has(key)) for a, z, key in writes if a < end_ns and z > seen.began_ns
-            ]
+            met = [(a, z, seen.has(key)) for a, z, key in writes if a < end_ns and z > seen.began_ns]
             last_ns = max([end_ns, *(z for _, z, _ in met)])
             is_disturbed = any(a < last_ns and z > seen.began_ns for a, z in strikes)
-            waits["disturbed" if is_disturbed else "calm"].append([
-                _seconds(max([z - a for a, z, moves in met if moves is wanted], default=0))
-                for wanted in (True, False)
-            ])  # fmt: skip
+            waits["disturbed" if is_disturbed else "calm"].append(
+                [
+                    _seconds(max([z - a for a, z, moves in met if moves is wanted], default=0))
+                    for wanted in (True, False)
+                ]
+            )
         return {
             name: {
                 "count": len(pairs),
@@ -149,8 +150,7 @@ class Report:
             "transactions": sum(t.outcome is Outcome.DONE for t in self.transactions),
             "accepted_s": {n: percentile(self.accepted_s, p) for n, p in _PERCENTILES.items()},
             "standstill_s_max": max(
-                (i.standstill_s for i in self.injections if i.standstill_s is not None),
-                default=None,
+                (i.standstill_s for i in self.injections if i.standstill_s is not None), default=None
             ),
             "disks_counted": self.disks.counted if self.disks else 0,
             "hand_overs": self.hand_over_waits(),
@@ -173,9 +173,8 @@ class Trial:
     """One fault in one cluster, with its data in `folder`. Without `servers` it starts its own nats-servers."""
 
     def __init__(
-        self, folder: Path, fault: Fault, plan: Plan, note: Callable[[str], None],
-        servers: Sequence[Server] = (),
-    ) -> None:  # fmt: skip
+        self, folder: Path, fault: Fault, plan: Plan, note: Callable[[str], None], servers: Sequence[Server] = ()
+    ) -> None:
         shards = max(plan.shards, SHARDS_MIN if fault.moves_shards else 1)
         groups = max(plan.groups, fault.groups)
         knobs = {"groups": groups, **plan.knobs} if fault.groups else plan.knobs
@@ -213,9 +212,14 @@ class Trial:
     async def _run_cluster(self) -> Evidence | str:
         """Return the evidence from the healed cluster, or the reason why it did not heal."""
         cluster = ChaosCluster(
-            self._folder, servers=self._servers, links=self._fault.links, nodes=self._fault.nodes,
-            shards=self._plan.shards, groups=self._plan.groups, knobs=self._plan.knobs,
-        )  # fmt: skip
+            self._folder,
+            servers=self._servers,
+            links=self._fault.links,
+            nodes=self._fault.nodes,
+            shards=self._plan.shards,
+            groups=self._plan.groups,
+            knobs=self._plan.knobs,
+        )
         self.report.hand_overs = cluster.events.hand_overs
         self.report.disks, self._load.on_reply = cluster.disks, cluster.disks.check
         async with cluster, bus_kv.connect(options=cluster.connection) as db:
@@ -273,9 +277,7 @@ class Trial:
             await self._load.until_more(count)
 
     async def _until_accepted(self, injection: Injection) -> None:
-        failure = (
-            f"after the fault hit {', '.join(injection.targets)}, some shard accepted no write"
-        )
+        failure = f"after the fault hit {', '.join(injection.targets)}, some shard accepted no write"
         async with in_time(failure, ACCEPTED_DEADLINE_S):
             await self._load.until_accepted(injection.struck_ns)
 
@@ -299,9 +301,7 @@ class Trial:
             if accepted_ns is not None:
                 injection.accepted_s = _seconds(accepted_ns - injection.began_ns)
             end_ns = injection.whole_ns or max([injection.began_ns, *returns[-1:]])
-            inside = returns[
-                bisect_left(returns, injection.began_ns) : bisect_left(returns, end_ns)
-            ]
+            inside = returns[bisect_left(returns, injection.began_ns) : bisect_left(returns, end_ns)]
             moments = [injection.began_ns, *inside, end_ns]
             injection.standstill_s = _seconds(max(b - a for a, b in pairwise(moments)))
 

@@ -83,16 +83,16 @@ class TransactionLoad:
     def __init__(self, seed: str) -> None:
         self._random = random.Random(f"{seed}/transactions")
         lists, accounts = [
-            [f"{end}/{kind}{i}".encode() for end in "az" for i in range(2)]
-            for kind in ("list", "account")
+            [f"{end}/{kind}{i}".encode() for end in "az" for i in range(2)] for kind in ("list", "account")
         ]
         self.ledger = Ledger(self._random, lists, accounts)
 
     async def run(self, options: ConnectOptions, stopping: asyncio.Event) -> None:
         async with (
-            bus_kv.connect(options=options) as db, bus_kv.connect(options=options) as other,
+            bus_kv.connect(options=options) as db,
+            bus_kv.connect(options=options) as other,
             asyncio.TaskGroup() as group,
-        ):  # fmt: skip
+        ):
             for _ in range(WORKERS):
                 group.create_task(self._work((db, other), stopping))
 
@@ -147,9 +147,7 @@ class TransactionLoad:
             "request_id": f"chaos-txn:{len(self.ledger.history)}",
         }
         copies = clients[: self._random.choice((1, 1, 2))]
-        replies = await asyncio.gather(
-            *(db.call("txn", fields) for db in copies), return_exceptions=True
-        )
+        replies = await asyncio.gather(*(db.call("txn", fields) for db in copies), return_exceptions=True)
         txn.outcome, txn.returned_ns = _outcome(replies), monotonic_ns()
 
 

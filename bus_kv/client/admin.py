@@ -70,10 +70,17 @@ class Administration:
         return await self.call("map", {})
 
     async def create_keyspace(
-        self, keyspace: str, *, split_at: Iterable[Text] = (), replication_factor: int | None = None,
-        consistency: str | None = None, policy: str | None = None, shards: int | None = None,
-        group: str | None = None, min_copies: int | None = None,
-    ) -> dict[str, Any]:  # fmt: skip
+        self,
+        keyspace: str,
+        *,
+        split_at: Iterable[Text] = (),
+        replication_factor: int | None = None,
+        consistency: str | None = None,
+        policy: str | None = None,
+        shards: int | None = None,
+        group: str | None = None,
+        min_copies: int | None = None,
+    ) -> dict[str, Any]:
         """Create a keyspace. Return its settings and shards once they are served.
 
         It has one shard, plus one for each of the ascending keys in `split_at`. With `policy` "hash", keys are
@@ -84,12 +91,14 @@ class Administration:
         check_scope(keyspace, consistency)
         fields = {"keyspace": keyspace, "split_at": [*map(as_key, as_many(split_at, "split_at"))]}
         given = {
-            "replication_factor": replication_factor, "consistency": consistency, "policy": policy,
-            "shards": shards, "group": group, "min_copies": min_copies,
-        }  # fmt: skip
-        return await self.admin(
-            "create_keyspace", fields | {k: v for k, v in given.items() if v is not None}
-        )
+            "replication_factor": replication_factor,
+            "consistency": consistency,
+            "policy": policy,
+            "shards": shards,
+            "group": group,
+            "min_copies": min_copies,
+        }
+        return await self.admin("create_keyspace", fields | {k: v for k, v in given.items() if v is not None})
 
     async def delete_keyspace(self, keyspace: str, *, force: bool = False) -> dict[str, Any]:
         """Delete a keyspace and its shards. Raises PreconditionFailed if it has keys and `force` is not set.
@@ -99,11 +108,18 @@ class Administration:
         return await self.admin("delete_keyspace", {"keyspace": keyspace, "force": force})
 
     async def stage_keyspace(
-        self, keyspace: str, *, above_epoch: int = 0, split_at: Iterable[Text] = (),
-        replication_factor: int | None = None, consistency: str | None = None,
-        policy: str | None = None, shards: int | None = None, group: str | None = None,
+        self,
+        keyspace: str,
+        *,
+        above_epoch: int = 0,
+        split_at: Iterable[Text] = (),
+        replication_factor: int | None = None,
+        consistency: str | None = None,
+        policy: str | None = None,
+        shards: int | None = None,
+        group: str | None = None,
         min_copies: int | None = None,
-    ) -> str:  # fmt: skip
+    ) -> str:
         """Create a hidden keyspace that `reveal_keyspaces` will name `keyspace`. Return its temporary name.
 
         All writes to it get an epoch above `above_epoch`, which is at most 2,000,000,000. The other arguments are
@@ -112,17 +128,21 @@ class Administration:
         check_scope(keyspace, consistency)
         name = STAGED_PREFIX + secrets.token_hex(6)
         fields = {
-            "keyspace": keyspace, "name": name, "above_epoch": above_epoch,
-            "split_at": [*map(as_key, as_many(split_at, "split_at"))], "policy": policy,
-            "replication_factor": replication_factor, "consistency": consistency, "shards": shards,
-            "group": group, "min_copies": min_copies,
-        }  # fmt: skip
+            "keyspace": keyspace,
+            "name": name,
+            "above_epoch": above_epoch,
+            "split_at": [*map(as_key, as_many(split_at, "split_at"))],
+            "policy": policy,
+            "replication_factor": replication_factor,
+            "consistency": consistency,
+            "shards": shards,
+            "group": group,
+            "min_copies": min_copies,
+        }
         await _repeated(self, "stage_keyspace", {k: v for k, v in fields.items() if v is not None})
         return name
 
-    async def reveal_keyspaces(
-        self, staged: Iterable[str], *, replace: bool | Iterable[str] = False
-    ) -> list[str]:
+    async def reveal_keyspaces(self, staged: Iterable[str], *, replace: bool | Iterable[str] = False) -> list[str]:
         """Give staged keyspaces their final names, all in one step. Return these names.
 
         Raises PreconditionFailed, and changes nothing, if a name is in use, unless `replace` is True or lists it. A
@@ -138,9 +158,14 @@ class Administration:
         return staged_in(await self.map())
 
     async def create_shard(
-        self, shard: str, *, start: Text = b"", end: Text | None = None, keyspace: str = "default",
+        self,
+        shard: str,
+        *,
+        start: Text = b"",
+        end: Text | None = None,
+        keyspace: str = "default",
         group: str | None = None,
-    ) -> dict[str, Any]:  # fmt: skip
+    ) -> dict[str, Any]:
         """Create a shard for [start, end). Return it once it is served. Raises PreconditionFailed on an overlap.
 
         With policy "hash", omit the bounds: the shard gets the unowned hashes. It joins the group of its left
@@ -186,7 +211,7 @@ def staged_in(map: dict[str, Any]) -> list[StagedKeyspace]:
     return [
         StagedKeyspace(name, s["target"], max(time.time() - s["since_ms"] / 1000, 0), s["revealing"])
         for name, s in map.get("staged", {}).items()
-    ]  # fmt: skip
+    ]
 
 
 def visible_keyspaces(map: dict[str, Any]) -> list[str]:
@@ -301,9 +326,7 @@ def _is_replicated(map: dict[str, Any]) -> bool:
     shards = [shard for shard in map["shards"] if shard["keyspace"] == "default"]
     group_ids = {shard["group"] for shard in shards}
     return not any("to" in shard for shard in shards) and all(
-        group["state"] == "active"
-        and not group["learners"]
-        and min(wanted, up) <= len(group["members"]) <= wanted
+        group["state"] == "active" and not group["learners"] and min(wanted, up) <= len(group["members"]) <= wanted
         for group in map["groups"]
         if group["id"] in group_ids
     )

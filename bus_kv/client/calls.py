@@ -6,15 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import BusKVError, ShardUnavailable, from_body
-from bus_kv.knobs import (
-    MILLISECOND_NS,
-    PAGE_TIMEOUT_MS,
-    SECOND_NS,
-    TXN_BYTES_MAX,
-    TXN_KEYS_MAX,
-    Knobs,
-    extra_time_ns,
-)
+from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, TXN_BYTES_MAX, TXN_KEYS_MAX, Knobs, extra_time_ns
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.requests import OPERATIONS
 from bus_kv.routing.pending import Retried

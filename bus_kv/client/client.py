@@ -84,10 +84,15 @@ RESTART_PAUSE_S = 0.01
 
 
 def connect(
-    servers: str | Sequence[str] | None = None, *, root: str | None = None,
-    options: ConnectOptions | None = None, knobs: Knobs | None = None, client_id: str | None = None,
-    load_balance: str | None = None, **connection: Any,
-) -> Client:  # fmt: skip
+    servers: str | Sequence[str] | None = None,
+    *,
+    root: str | None = None,
+    options: ConnectOptions | None = None,
+    knobs: Knobs | None = None,
+    client_id: str | None = None,
+    load_balance: str | None = None,
+    **connection: Any,
+) -> Client:
     """Return a client for the cluster on these NATS servers.
 
     Use `async with bus_kv.connect(url) as db:`, or `db = await bus_kv.connect(url)` and later `await db.close()`.
@@ -123,9 +128,7 @@ class Client(Administration):
     OutcomeUnknown, the write may have been applied.
     """
 
-    def __init__(
-        self, options: ConnectOptions, knobs: Knobs, client_id: str, load_balance: str | None = None
-    ) -> None:
+    def __init__(self, options: ConnectOptions, knobs: Knobs, client_id: str, load_balance: str | None = None) -> None:
         self._options, self._knobs, self._id = options, knobs, client_id
         self._load_balance = load_balance
         self._clock = Clock()
@@ -149,9 +152,7 @@ class Client(Administration):
 
     # ---- get and put ----
 
-    async def get(
-        self, key: Text, *, consistency: str | None = None, keyspace: str = "default"
-    ) -> Entry:
+    async def get(self, key: Text, *, consistency: str | None = None, keyspace: str = "default") -> Entry:
         """Read a key. If it does not exist, the entry's `found` is False. A read at "one" may be stale."""
         encoded = as_key(key)
         if consistency is not None or keyspace != "default":
@@ -162,10 +163,18 @@ class Client(Administration):
         return await future
 
     async def put(
-        self, key: Text, value: Text, *, consistency: str | None = None, ttl_ms: int | None = None,
-        if_absent: bool = False, if_version: Condition = LEFT_OUT, keyspace: str = "default",
-        request_id: str | None = None, expires_at: int | None = None,
-    ) -> Receipt:  # fmt: skip
+        self,
+        key: Text,
+        value: Text,
+        *,
+        consistency: str | None = None,
+        ttl_ms: int | None = None,
+        if_absent: bool = False,
+        if_version: Condition = LEFT_OUT,
+        keyspace: str = "default",
+        request_id: str | None = None,
+        expires_at: int | None = None,
+    ) -> Receipt:
         """Write a key. With `ttl_ms`, the key expires after that many milliseconds.
 
         `expires_at` is an exact expiry time instead, like that of an entry. It cannot be combined with `request_id`.
@@ -182,16 +191,20 @@ class Client(Administration):
         name, encoded = as_key(key), as_bytes(value, "a value")
         if len(encoded) > self._value_bytes_max:
             await self._check_large(encoded)
-        return await self._write(
-            b.PUT, name, encoded, keyspace, consistency, condition, ttl_ms,
-            request_id, expires_at,
-        )  # fmt: skip
+        return await self._write(b.PUT, name, encoded, keyspace, consistency, condition, ttl_ms, request_id, expires_at)
 
     async def _write(
-        self, kind: int, key: bytes, value: bytes | None, keyspace: str, consistency: str | None,
-        condition: Condition, ttl_ms: int | None, request_id: str | None,
+        self,
+        kind: int,
+        key: bytes,
+        value: bytes | None,
+        keyspace: str,
+        consistency: str | None,
+        condition: Condition,
+        ttl_ms: int | None,
+        request_id: str | None,
         expires_at: int | None = None,
-    ) -> Receipt:  # fmt: skip
+    ) -> Receipt:
         if consistency is not None or keyspace != "default":
             check_scope(keyspace, consistency)
         if expires_at is not None:
@@ -202,19 +215,14 @@ class Client(Administration):
         elif ttl_ms is not None:
             check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
         if request_id is not None:
-            fields = {
-                "key": key, "value": value, "keyspace": keyspace, "consistency": consistency,
-                "ttl_ms": ttl_ms,
-            }  # fmt: skip
+            fields = {"key": key, "value": value, "keyspace": keyspace, "consistency": consistency, "ttl_ms": ttl_ms}
             return await self._write_with_id(request_id, b.KIND_NAMES[kind], fields, condition)
         future: asyncio.Future[Receipt] = self._new_future()
         trace = ""
         if self._tracer is not None:
             trace = self._start_span(future, b.KIND_NAMES[kind], keyspace)
         now_ns = self._request_turn()
-        self._session.write(
-            kind, key, value, future, now_ns, keyspace, consistency, condition, ttl_ms, trace
-        )
+        self._session.write(kind, key, value, future, now_ns, keyspace, consistency, condition, ttl_ms, trace)
         try:
             return await future
         except asyncio.CancelledError:
@@ -266,9 +274,7 @@ class Client(Administration):
             else:
                 handle.set_result(outcome)
 
-    def _start_span(
-        self, future: asyncio.Future[Any], operation: str, keyspace: str, count: int = 1
-    ) -> str:
+    def _start_span(self, future: asyncio.Future[Any], operation: str, keyspace: str, count: int = 1) -> str:
         """Start a span that ends with the future, and return its trace context."""
         assert self._tracer is not None
         more = {"db.operation.batch.size": count} if count > 1 else {}
@@ -277,47 +283,59 @@ class Client(Administration):
     # ---- other single-key writes ----
 
     async def delete(
-        self, key: Text, *, consistency: str | None = None, if_version: Condition = LEFT_OUT,
-        keyspace: str = "default", request_id: str | None = None,
-    ) -> Receipt:  # fmt: skip
+        self,
+        key: Text,
+        *,
+        consistency: str | None = None,
+        if_version: Condition = LEFT_OUT,
+        keyspace: str = "default",
+        request_id: str | None = None,
+    ) -> Receipt:
         """Delete a key. If it does not exist, the receipt has `found` False and no version. Options are as in `put`."""
         return await self._write(
-            b.DELETE, as_key(key), None, keyspace, consistency, as_condition(if_version), None,
-            request_id,
-        )  # fmt: skip
+            b.DELETE, as_key(key), None, keyspace, consistency, as_condition(if_version), None, request_id
+        )
 
     async def touch(
-        self, key: Text, ttl_ms: int | None, *, consistency: str | None = None,
-        if_version: Condition = LEFT_OUT, keyspace: str = "default", request_id: str | None = None,
-    ) -> Receipt:  # fmt: skip
+        self,
+        key: Text,
+        ttl_ms: int | None,
+        *,
+        consistency: str | None = None,
+        if_version: Condition = LEFT_OUT,
+        keyspace: str = "default",
+        request_id: str | None = None,
+    ) -> Receipt:
         """Set a key's TTL in milliseconds, or remove it with None. Other options are as in `put`.
 
         If the key does not exist, the receipt has `found` False and no version.
         """
         return await self._write(
-            TOUCH, as_key(key), None, keyspace, consistency, as_condition(if_version), ttl_ms,
-            request_id,
-        )  # fmt: skip
+            TOUCH, as_key(key), None, keyspace, consistency, as_condition(if_version), ttl_ms, request_id
+        )
 
     async def incr(
-        self, key: Text, by: int = 1, *, ttl_ms: int | None = None, consistency: str | None = None,
-        keyspace: str = "default", request_id: str | None = None,
-    ) -> Count:  # fmt: skip
+        self,
+        key: Text,
+        by: int = 1,
+        *,
+        ttl_ms: int | None = None,
+        consistency: str | None = None,
+        keyspace: str = "default",
+        request_id: str | None = None,
+    ) -> Count:
         """Atomically add `by` to a key's value, a decimal integer of any length. An absent key counts as 0.
 
         `ttl_ms` applies only if this call creates the key. Raises PreconditionFailed if the value is not an integer.
         """
         check_kind("by", by, int)
         count = await self._write(
-            INCR, as_key(key), str(by).encode(), keyspace, consistency, LEFT_OUT, ttl_ms,
-            request_id,
-        )  # fmt: skip
+            INCR, as_key(key), str(by).encode(), keyspace, consistency, LEFT_OUT, ttl_ms, request_id
+        )
         assert isinstance(count, Count)
         return count
 
-    async def _write_with_id(
-        self, request_id: str, verb: str, fields: dict[str, Any], condition: Condition
-    ) -> Receipt:
+    async def _write_with_id(self, request_id: str, verb: str, fields: dict[str, Any], condition: Condition) -> Receipt:
         """Send a write with the caller's request_id through a gateway. It cannot share a batch with other writes."""
         check_kind("request_id", request_id, str)
         parse_request_id(request_id)
@@ -329,17 +347,19 @@ class Client(Administration):
         reply = await self.call(verb, given | {"request_id": request_id})
         version = reply["version"] and tuple(reply["version"])
         receipt = (reply["shard"], version, reply["found"], reply["consistency"], self._status)
-        return (
-            Count(*receipt, text=reply["value"].decode()) if "value" in reply else Receipt(*receipt)
-        )
+        return Count(*receipt, text=reply["value"].decode()) if "value" in reply else Receipt(*receipt)
 
     # ---- bulk operations ----
 
     async def put_many(
-        self, items: Mapping[Any, Text] | Iterable[tuple[Text, Text]], *,
-        consistency: str | None = None, ttl_ms: int | None = None, keyspace: str = "default",
+        self,
+        items: Mapping[Any, Text] | Iterable[tuple[Text, Text]],
+        *,
+        consistency: str | None = None,
+        ttl_ms: int | None = None,
+        keyspace: str = "default",
         expires_at: Mapping[Any, int] | None = None,
-    ) -> list[Receipt]:  # fmt: skip
+    ) -> list[Receipt]:
         """Write any number of keys, not atomically. Return the receipts in order.
 
         `expires_at` maps keys to their exact expiry time, in milliseconds since 1970. A key whose time has passed
@@ -379,9 +399,14 @@ class Client(Administration):
         return await self._submit_many(b.DELETE, names, [None] * len(names), keyspace, consistency)
 
     async def _submit_many(
-        self, kind: int, keys: list[bytes], values: Sequence[bytes | None], keyspace: str,
-        consistency: str | None, ttls_ms: Mapping[bytes, int] | None = None,
-    ) -> list[Any]:  # fmt: skip
+        self,
+        kind: int,
+        keys: list[bytes],
+        values: Sequence[bytes | None],
+        keyspace: str,
+        consistency: str | None,
+        ttls_ms: Mapping[bytes, int] | None = None,
+    ) -> list[Any]:
         check_scope(keyspace, consistency)
         if keys:
             b.check_keys(keys)
@@ -393,13 +418,18 @@ class Client(Administration):
                 start, end = end, end + _slice_length(values[end : end + SLICE_OPERATIONS])
                 chunk, trace = _Slice(keys[start:end], self._new_future()), ""
                 if self._tracer is not None:
-                    trace = self._start_span(
-                        chunk.future, b.KIND_NAMES[kind], keyspace, len(chunk.keys)
-                    )
+                    trace = self._start_span(chunk.future, b.KIND_NAMES[kind], keyspace, len(chunk.keys))
                 self._session.submit_many(
-                    kind, chunk.keys, values[start:end], chunk.handles, self._request_turn(),
-                    keyspace, consistency, ttls_ms, trace,
-                )  # fmt: skip
+                    kind,
+                    chunk.keys,
+                    values[start:end],
+                    chunk.handles,
+                    self._request_turn(),
+                    keyspace,
+                    consistency,
+                    ttls_ms,
+                    trace,
+                )
                 in_flight.append(chunk)
                 await asyncio.sleep(0)  # send this slice before preparing the next
                 while len(in_flight) == SLICES_MAX or (in_flight and end >= len(keys)):
@@ -419,10 +449,18 @@ class Client(Administration):
     # ---- scans, history, watches and SQL ----
 
     def scan(
-        self, start: Text | None = None, end: Text | None = None, *, prefix: Text | None = None,
-        limit: int | None = None, reverse: bool = False, keys_only: bool = False,
-        consistency: str | None = None, keyspace: str = "default", page_size: int = 1000,
-    ) -> AsyncIterator[Entry]:  # fmt: skip
+        self,
+        start: Text | None = None,
+        end: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        consistency: str | None = None,
+        keyspace: str = "default",
+        page_size: int = 1000,
+    ) -> AsyncIterator[Entry]:
         """Iterate in key order over [start, end) or a prefix, up to `limit` entries (default: all).
 
         Each page of up to `page_size` entries is a snapshot; the scan as a whole is not. In a keyspace with policy
@@ -438,16 +476,19 @@ class Client(Administration):
         return (Entry.from_wire(item) async for page in replies for item in page["items"])
 
     async def count(
-        self, start: Text | None = None, end: Text | None = None, *, prefix: Text | None = None,
-        consistency: str | None = None, keyspace: str = "default",
-    ) -> int:  # fmt: skip
+        self,
+        start: Text | None = None,
+        end: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        consistency: str | None = None,
+        keyspace: str = "default",
+    ) -> int:
         """Return the number of keys in [start, end) or with a prefix. Like a scan, the count is not a snapshot."""
         fields = range_fields(start, end, prefix, keyspace, consistency)
         return await count_pages(self.call, fields)
 
-    def history(
-        self, key: Text, *, limit: int | None = None, keyspace: str = "default"
-    ) -> AsyncIterator[PastVersion]:
+    def history(self, key: Text, *, limit: int | None = None, keyspace: str = "default") -> AsyncIterator[PastVersion]:
         """Iterate over the retained writes of a key, newest first, up to `limit` (default: all)."""
         check_scope(keyspace, None)
         check_limit(limit)
@@ -456,10 +497,17 @@ class Client(Administration):
         return (PastVersion.from_wire(past) async for page in replies for past in page["versions"])
 
     def watch(
-        self, prefix: Text | None = None, *, key: Text | None = None, since: str | None = None,
-        values: bool = False, keys_only: bool = False, details: bool = False,
-        keyspace: str = "default", timeout_s: float | None = 60.0,
-    ) -> Watch:  # fmt: skip
+        self,
+        prefix: Text | None = None,
+        *,
+        key: Text | None = None,
+        since: str | None = None,
+        values: bool = False,
+        keys_only: bool = False,
+        details: bool = False,
+        keyspace: str = "default",
+        timeout_s: float | None = 60.0,
+    ) -> Watch:
         """Follow the keys with a prefix (default: all), or one `key`: `async for change in db.watch("jobs/")`.
 
         The watch yields every committed change and expiry once, in order per key, across failovers and moves. It
@@ -494,9 +542,7 @@ class Client(Administration):
 
     async def sql_arrow(self, query: str, *, keyspace: str | None = None) -> Any:
         """Like `sql`, but return a `pyarrow.Table`. It keeps the SQL types, and is faster for large results."""
-        return arrow_table(
-            await result_pages(self._call_live_node, query, keyspace, format="arrow")
-        )
+        return arrow_table(await result_pages(self._call_live_node, query, keyspace, format="arrow"))
 
     # ---- batches and transactions ----
 
@@ -515,9 +561,14 @@ class Client(Administration):
         return deleted
 
     async def batch(
-        self, operations: Sequence[dict[str, Any]], *, atomic: bool = False,
-        consistency: str | None = None, keyspace: str = "default", request_id: str | None = None,
-    ) -> list[dict[str, Any]]:  # fmt: skip
+        self,
+        operations: Sequence[dict[str, Any]],
+        *,
+        atomic: bool = False,
+        consistency: str | None = None,
+        keyspace: str = "default",
+        request_id: str | None = None,
+    ) -> list[dict[str, Any]]:
         """Send operations such as `{"op": "put", "key": …, "value": …}` in one request (see REQUESTS.md).
 
         Return one result per operation. A failed operation does not raise; its result has a `code`. The request must
@@ -541,9 +592,8 @@ class Client(Administration):
         return Transaction(self, keyspace)
 
     async def run(
-        self, work: Callable[[Transaction], Awaitable[Result]], *, keyspace: str = "default",
-        timeout_s: float = 10.0,
-    ) -> Result:  # fmt: skip
+        self, work: Callable[[Transaction], Awaitable[Result]], *, keyspace: str = "default", timeout_s: float = 10.0
+    ) -> Result:
         """Run `await work(tx)` in a transaction, commit, and return its result.
 
         `work` runs again after each conflict, so it should have no other side effects. After `timeout_s` seconds of
@@ -560,9 +610,7 @@ class Client(Administration):
         names = [*map(as_key, as_many(keys))]
         return await read_snapshot(self, names, keyspace, timeout_s) if names else []
 
-    def leave_transaction(
-        self, keyspace: str, operations: list[dict[str, Any]], request_id: str
-    ) -> None:
+    def leave_transaction(self, keyspace: str, operations: list[dict[str, Any]], request_id: str) -> None:
         """Record that a transaction that was sent in pieces has an unknown outcome (C11). For internal use."""
         self._session.leave_transaction(keyspace, operations, request_id)
 
@@ -586,9 +634,7 @@ class Client(Administration):
         """
         return await self._send_call(self._session.administer, verb, fields)
 
-    async def _send_call(
-        self, send: Callable[..., Call], verb: str, fields: dict[str, Any]
-    ) -> dict[str, Any]:
+    async def _send_call(self, send: Callable[..., Call], verb: str, fields: dict[str, Any]) -> dict[str, Any]:
         check_kind("verb", verb, str)
         if not isinstance(fields, dict):
             check_kind("fields", fields, dict)
@@ -678,9 +724,7 @@ class Client(Administration):
         self._bus.on_max_payload = self._resize
         self._session.status, self._session.measure = self._status, self._metrics.record
         self._session.peers.use_strategy(self._load_balance)
-        self._driver = Driver(
-            self._session, self._bus, self._clock, inbox_messages_max=self._knobs.inbox_messages_max
-        )
+        self._driver = Driver(self._session, self._bus, self._clock, inbox_messages_max=self._knobs.inbox_messages_max)
         try:
             await self._bus.receive_replies(self._driver.offer)
         except (Forbidden, asyncio.CancelledError):

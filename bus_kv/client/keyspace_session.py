@@ -44,9 +44,7 @@ class KeyspaceSession(Session):
         subject = in_keyspace(subject, self._keyspace, not batches[0].batch.has_writes)
         super()._send_message(subject, fields, batches)
 
-    def _choose_members(
-        self, group: Group, keys: Sequence[bytes], now_ns: int
-    ) -> dict[str, Sequence[int]]:
+    def _choose_members(self, group: Group, keys: Sequence[bytes], now_ns: int) -> dict[str, Sequence[int]]:
         """Choose in turn where NATS would choose, because the subjects of a shard name no keyspace."""
         assert self.map is not None
         chosen = super()._choose_members(group, keys, now_ns)

@@ -19,9 +19,8 @@ if TYPE_CHECKING:
 
 
 async def pages(
-    call: Call, verb: str, fields: dict[str, Any], items: str, limit: int | None,
-    page_size: int = 1000,
-) -> AsyncIterator[dict[str, Any]]:  # fmt: skip
+    call: Call, verb: str, fields: dict[str, Any], items: str, limit: int | None, page_size: int = 1000
+) -> AsyncIterator[dict[str, Any]]:
     """Yield pages until the cursor is None or their `items` fields hold `limit` entries. Pages may be short."""
     left = limit
     while left is None or left > 0:
@@ -46,9 +45,8 @@ async def count_pages(call: Call, fields: dict[str, Any]) -> int:
 
 
 def range_fields(
-    start: Text | None, end: Text | None, prefix: Text | None, keyspace: str,
-    consistency: str | None,
-) -> dict[str, Any]:  # fmt: skip
+    start: Text | None, end: Text | None, prefix: Text | None, keyspace: str, consistency: str | None
+) -> dict[str, Any]:
     """Validate a scan's bounds and return its request fields."""
     check_scope(keyspace, consistency)
     bounds = {"start": start, "end": end, "prefix": prefix}
@@ -96,8 +94,7 @@ class BusStatusClient:
 
 def _rolled_back(receipt: Receipt) -> BusKVError:
     return ConsistencyNotMet(
-        f"{_name(receipt)} was rolled back: its primary was lost before a majority had it; "
-        "write it again",
+        f"{_name(receipt)} was rolled back: its primary was lost before a majority had it; write it again",
         met="rolled_back",
         version=receipt.version,
     )

@@ -123,9 +123,12 @@ class Entry:
             raise from_body(fields)
         version, read = fields.get("version"), fields.get("read")
         return cls(
-            fields["key"], fields.get("value"), version and (version[0], version[1]),
-            fields.get("expires_at"), read and ReadState(read["epoch"], read["seq"], read["age_ms"]),
-        )  # fmt: skip
+            fields["key"],
+            fields.get("value"),
+            version and (version[0], version[1]),
+            fields.get("expires_at"),
+            read and ReadState(read["epoch"], read["seq"], read["age_ms"]),
+        )
 
     @property
     def text(self) -> str | None:
@@ -193,10 +196,16 @@ class ClusterStats(NamedTuple):
     def from_wire(cls, stats: dict[str, Any]) -> ClusterStats:
         under_replicated = sum(g["shards"] for g in stats["groups"] if g["under_replicated"])
         return cls(
-            stats["total_nodes"], stats["healthy_nodes"], stats["total_shards"], under_replicated,
-            stats["keys"], stats["bytes"], stats["average_latency_ms"], stats["map_version"],
+            stats["total_nodes"],
+            stats["healthy_nodes"],
+            stats["total_shards"],
+            under_replicated,
+            stats["keys"],
+            stats["bytes"],
+            stats["average_latency_ms"],
+            stats["map_version"],
             [suspect["node"] for suspect in stats["suspects"]],
-        )  # fmt: skip
+        )
 
 
 class StagedKeyspace(NamedTuple):

@@ -23,15 +23,7 @@ from bus_kv.client.results import Count, Entry, ReadState, Receipt, StatusClient
 from bus_kv.client.unfinished import KeyRef, Unfinished, Write
 from bus_kv.core.machine import Effect, Event, Publish, Ready, Received, Responded, SendRequest
 from bus_kv.core.timers import Timers
-from bus_kv.errors import (
-    BusKVError,
-    Conflict,
-    Forbidden,
-    OutcomeUnknown,
-    Overloaded,
-    ShardUnavailable,
-    from_body,
-)
+from bus_kv.errors import BusKVError, Conflict, Forbidden, OutcomeUnknown, Overloaded, ShardUnavailable, from_body
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, Sizes
@@ -61,15 +53,23 @@ class Session(Router):
     has_deferred = False
 
     def __init__(
-        self, client: str, subjects: Subjects, knobs: Knobs, max_payload_bytes: int,
+        self,
+        client: str,
+        subjects: Subjects,
+        knobs: Knobs,
+        max_payload_bytes: int,
         on_outcomes: Callable[[Sequence[Any], Sequence[Any]], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`client` must be unique in the cluster. `on_outcomes` receives handles and their outcomes."""
         super().__init__(
-            b.shown_client(client) or "", subjects, knobs, Sizes(max_payload_bytes),
-            timeout_ns=int(knobs.client_timeout_s * SECOND_NS), outstanding_max=OUTSTANDING_MAX,
+            b.shown_client(client) or "",
+            subjects,
+            knobs,
+            Sizes(max_payload_bytes),
+            timeout_ns=int(knobs.client_timeout_s * SECOND_NS),
+            outstanding_max=OUTSTANDING_MAX,
             is_gateway=False,
-        )  # fmt: skip
+        )
         self.client, self._client_ids = client, {client}
         self.status: StatusClient | None = None
         self.measure: Callable[[str, str, int, BusKVError | None], None] | None = None
@@ -174,10 +174,17 @@ class Session(Router):
         self._complete(handles, outcomes)
 
     def submit_many(
-        self, kind: int, keys: list[bytes], values: Sequence[bytes | None], handles: list[Any],
-        now_ns: int, keyspace: str, level: str | None, ttls_ms: Mapping[bytes, int] | None,
+        self,
+        kind: int,
+        keys: list[bytes],
+        values: Sequence[bytes | None],
+        handles: list[Any],
+        now_ns: int,
+        keyspace: str,
+        level: str | None,
+        ttls_ms: Mapping[bytes, int] | None,
         trace: str = "",
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Queue many gets or unconditional writes. Keys within one stretch are appended in bulk."""
         lane_kind = READS if kind == b.GET else WRITES
         lane = self._lane_for_key(lane_kind, min(keys), keyspace, level)
@@ -193,9 +200,7 @@ class Session(Router):
                 self.get(key, handle, now_ns, keyspace, level, trace)
             else:
                 ttl_ms = ttls_ms.get(key) if ttls_ms else None
-                self.write(
-                    kind, key, value, handle, now_ns, keyspace, level, b.LEFT_OUT, ttl_ms, trace
-                )
+                self.write(kind, key, value, handle, now_ns, keyspace, level, b.LEFT_OUT, ttl_ms, trace)
 
     def _is_bulk(self, handle: Any) -> bool:
         return type(handle) is tuple and type(handle[0]) is not Collector
@@ -289,9 +294,8 @@ class Session(Router):
         return f"{client}:{number}"
 
     def call(
-        self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "",
-        node: str = "",
-    ) -> Call:  # fmt: skip
+        self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "", node: str = ""
+    ) -> Call:
         """Send a verb to any node, with retries under one request_id. With `node`, send it there once."""
         if verb in WRITING_VERBS and "request_id" not in fields:
             fields = {**fields, "request_id": self.new_request_id()}
@@ -315,9 +319,7 @@ class Session(Router):
             self._begin_call(call, now_ns)
         return call
 
-    def administer(
-        self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = ""
-    ) -> Call:
+    def administer(self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "") -> Call:
         """Send a verb to the active coordinator. A change is not retried, because it could be executed twice."""
         attempt_ns = ADMIN_TIMEOUT_NS
         if verb in ADMIN_READING_VERBS:
@@ -482,9 +484,7 @@ class Session(Router):
             return self._before_send(rest, now_ns) if rest else None
         if not self._unfinished.keys:
             return pending
-        blocked = self._unfinished.schedule_blockers(
-            zip(pending.keyspaces, batch.keys, strict=True)
-        )
+        blocked = self._unfinished.schedule_blockers(zip(pending.keyspaces, batch.keys, strict=True))
         if not blocked:
             return pending
         if batch.atomic:  # postpone whole transactions

@@ -14,9 +14,7 @@ RUNS_MAX = 3
 """How often a query runs if its result is lost before the last page, for example with its node."""
 
 
-async def result_pages(
-    call: Call, query: str, keyspace: str | None, **options: str
-) -> list[dict[str, Any]]:
+async def result_pages(call: Call, query: str, keyspace: str | None, **options: str) -> list[dict[str, Any]]:
     """Run a query and return all replies. They always come from one run."""
     check_kind("query", query, str)
     if not query:

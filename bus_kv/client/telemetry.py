@@ -38,15 +38,21 @@ class CallTracer:
         self._api, url = api, urlsplit(server)
         host, port = url.hostname or "", url.port or 4222
         self._server = {
-            "server.address": host, "server.port": port,
-            "network.peer.address": host, "network.peer.port": port,
-        }  # fmt: skip
+            "server.address": host,
+            "server.port": port,
+            "network.peer.address": host,
+            "network.peer.port": port,
+        }
         self._tracer = api.get_tracer("bus_kv", bus_kv.__version__)
 
     def begin(
-        self, future: asyncio.Future[Any], operation: str, keyspace: str, is_first: bool = True,
+        self,
+        future: asyncio.Future[Any],
+        operation: str,
+        keyspace: str,
+        is_first: bool = True,
         more: Mapping[str, Any] = MappingProxyType({}),
-    ) -> str:  # fmt: skip
+    ) -> str:
         """Start a span that ends with the future. Return its traceparent, or "" if it is not sampled.
 
         Outside a parent span, only the first call of a turn may start a trace, because the SDK's sampling decision
@@ -56,12 +62,16 @@ class CallTracer:
         if not (parent.trace_flags.sampled if parent.is_valid else is_first):
             return ""
         span = self._tracer.start_span(
-            f"{operation} {keyspace}", kind=self._api.SpanKind.CLIENT,
+            f"{operation} {keyspace}",
+            kind=self._api.SpanKind.CLIENT,
             attributes={
-                "db.system.name": "bus_kv", "db.namespace": keyspace,
-                "db.operation.name": operation, **self._server, **more,
+                "db.system.name": "bus_kv",
+                "db.namespace": keyspace,
+                "db.operation.name": operation,
+                **self._server,
+                **more,
             },
-        )  # fmt: skip
+        )
         context = span.get_span_context()
         if not context.trace_flags.sampled:
             return ""
@@ -99,19 +109,17 @@ class ClientMetrics:
         self._clock = clock
         api = sys.modules.get("opentelemetry.metrics")
         self._durations: Any = api and api.get_meter("bus_kv").create_histogram(
-            "db.client.operation.duration", "s", "Duration of database client operations.",
+            "db.client.operation.duration",
+            "s",
+            "Duration of database client operations.",
             explicit_bucket_boundaries_advisory=BOUNDS_S,
-        )  # fmt: skip
+        )
 
-    def record(
-        self, operation: str, keyspace: str, began_ns: int, failure: BusKVError | None
-    ) -> None:
+    def record(self, operation: str, keyspace: str, began_ns: int, failure: BusKVError | None) -> None:
         """Record a duration. A batch counts once, from the start of its first operation."""
         if self._durations is None:
             return
-        attributes = {
-            "db.system.name": "bus_kv", "db.namespace": keyspace, "db.operation.name": operation
-        }  # fmt: skip
+        attributes = {"db.system.name": "bus_kv", "db.namespace": keyspace, "db.operation.name": operation}
         if failure is not None:
             attributes["error.type"] = failure.code
         self._durations.record((self._clock.now_ns() - began_ns) / 1e9, attributes)

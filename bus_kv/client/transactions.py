@@ -14,14 +14,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 from weakref import WeakValueDictionary
 
-from bus_kv.client.arguments import (
-    as_bytes,
-    as_condition,
-    as_key,
-    as_many,
-    check_scope,
-    check_whole,
-)
+from bus_kv.client.arguments import as_bytes, as_condition, as_key, as_many, check_scope, check_whole
 from bus_kv.client.results import Entry
 from bus_kv.errors import (
     BusKVError,
@@ -55,17 +48,13 @@ class Database(Protocol):
         self, keys: Iterable[Text], *, consistency: str | None = None, keyspace: str = "default"
     ) -> list[Entry]: ...
 
-    async def call(
-        self, verb: str, fields: dict[str, Any], *, node: str = ""
-    ) -> dict[str, Any]: ...
+    async def call(self, verb: str, fields: dict[str, Any], *, node: str = "") -> dict[str, Any]: ...
 
     def new_request_id(self) -> str: ...
 
     async def select_replica_nodes(self, count: int) -> list[str]: ...
 
-    def leave_transaction(
-        self, keyspace: str, operations: list[dict[str, Any]], request_id: str
-    ) -> None: ...
+    def leave_transaction(self, keyspace: str, operations: list[dict[str, Any]], request_id: str) -> None: ...
 
 
 UNCOMMITTED = (0, 0)
@@ -122,18 +111,21 @@ class Transaction:
         unique = dict.fromkeys(places)
         missing = [p for p in unique if p not in self._written and p not in self._read]
         if missing:
-            entries = await self._db.get_many(
-                [key for _, key in missing], consistency="quorum", keyspace=keyspace
-            )
+            entries = await self._db.get_many([key for _, key in missing], consistency="quorum", keyspace=keyspace)
             # If another task has read a key meanwhile, keep that earlier result.
             for place, entry in zip(missing, entries, strict=True):
                 self._read.setdefault(place, entry)
         return [self._written.get(ref) or self._read[ref] for ref in places]
 
     def put(
-        self, key: Text, value: Text, *, ttl_ms: int | None = None,
-        if_version: Condition = LEFT_OUT, keyspace: str | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        key: Text,
+        value: Text,
+        *,
+        ttl_ms: int | None = None,
+        if_version: Condition = LEFT_OUT,
+        keyspace: str | None = None,
+    ) -> None:
         """Buffer a put. Options and limits are as in `Client.put`. A key that was read needs no `if_version`."""
         encoded = as_bytes(value, "a value")
         check_values([encoded], self._db.sizes.value)
@@ -143,16 +135,13 @@ class Transaction:
             fields["ttl_ms"] = ttl_ms
         self._write("put", Entry(as_key(key), encoded, UNCOMMITTED), if_version, keyspace, fields)
 
-    def delete(
-        self, key: Text, *, if_version: Condition = LEFT_OUT, keyspace: str | None = None
-    ) -> None:
+    def delete(self, key: Text, *, if_version: Condition = LEFT_OUT, keyspace: str | None = None) -> None:
         """Buffer a delete."""
         self._write("delete", Entry(as_key(key), None, None), if_version, keyspace, {})
 
     def _write(
-        self, op: str, entry: Entry, if_version: Condition, keyspace: str | None,
-        fields: dict[str, Any],
-    ) -> None:  # fmt: skip
+        self, op: str, entry: Entry, if_version: Condition, keyspace: str | None, fields: dict[str, Any]
+    ) -> None:
         self._check_open()
         keyspace = self._keyspace if keyspace is None else keyspace
         check_scope(keyspace, None)
@@ -200,8 +189,9 @@ class Transaction:
             earlier = f"an earlier attempt may have committed it ({failure.message})"
             unknown = OutcomeUnknown(
                 earlier if failure.definite else failure.message,
-                retriable=failure.retriable, request_id=self._request_id,
-            )  # fmt: skip
+                retriable=failure.retriable,
+                request_id=self._request_id,
+            )
             raise unknown.advising("call commit() again to learn the outcome") from failure
 
     async def validate(self) -> None:
@@ -216,9 +206,7 @@ class Transaction:
             for (keyspace, key), entry in self._read.items()
         ]
         db, keyspace = self._db, self._keyspace
-        pieces = [
-            {**piece, "keyspace": keyspace} for piece in _pieces(reads, operations, db.sizes.shared)
-        ]
+        pieces = [{**piece, "keyspace": keyspace} for piece in _pieces(reads, operations, db.sizes.shared)]
         if len(pieces) == 1:
             await db.call("txn", CheckedTxn(pieces[0], request_id=request_id))
             return
@@ -256,9 +244,7 @@ async def run_in_transaction(
         contended = tx.places
 
 
-async def _run_once(
-    tx: Transaction, work: Callable[[Transaction], Awaitable[Result]], backoff: _Backoff
-) -> Result:
+async def _run_once(tx: Transaction, work: Callable[[Transaction], Awaitable[Result]], backoff: _Backoff) -> Result:
     try:
         result = await work(tx)
     except Conflict:
@@ -278,9 +264,7 @@ async def _run_once(
     return result
 
 
-async def read_snapshot(
-    db: Database, keys: list[bytes], keyspace: str, timeout_s: float
-) -> list[Entry]:
+async def read_snapshot(db: Database, keys: list[bytes], keyspace: str, timeout_s: float) -> list[Entry]:
     """Read keys at one point in time: in one request if they fit, otherwise by reading and then validating."""
     backoff, fits = _Backoff(timeout_s), len(keys) <= db.sizes.shared.operations
     fields = {"ops": [{"op": "get", "key": key} for key in keys], "keyspace": keyspace}
@@ -346,9 +330,7 @@ async def _send_pieces(db: Database, pieces: list[dict[str, Any]], request_id: s
     raise failure
 
 
-def _pieces(
-    reads: list[dict[str, Any]], operations: list[dict[str, Any]], sizes: Sizes
-) -> list[dict[str, Any]]:
+def _pieces(reads: list[dict[str, Any]], operations: list[dict[str, Any]], sizes: Sizes) -> list[dict[str, Any]]:
     pieces: list[dict[str, Any]] = [{"reads": [], "ops": []}]
     room, count = sizes.message, 0
     for name, items in (("reads", reads), ("ops", operations)):

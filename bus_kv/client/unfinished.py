@@ -75,9 +75,7 @@ def writes_of_call(
     if written and (verb == "txn" or batch.atomic):
         refs = [(own[i], batch.keys[i]) for i in written]
         return write_of_transaction(request.request_id, refs, keyspaces)
-    return {
-        Write(client, own[i], number, i, batch.keys[i]): [(own[i], batch.keys[i])] for i in written
-    }
+    return {Write(client, own[i], number, i, batch.keys[i]): [(own[i], batch.keys[i])] for i in written}
 
 
 def write_of_transaction(
@@ -173,9 +171,7 @@ class Unfinished:
         self._resolving.update(due)
         return due
 
-    def set_home_keys(
-        self, aborts: Batch, keyspace: str, keyspaces: Mapping[str, Keyspace]
-    ) -> None:
+    def set_home_keys(self, aborts: Batch, keyspace: str, keyspaces: Mapping[str, Keyspace]) -> None:
         """Recompute the home key in each transaction's ABORT.
 
         The home key depends on the keyspace's policy, which may have been unknown when the write was recorded.
@@ -203,16 +199,16 @@ def abort_batches(
     for (client, keyspace), group in groupby(pairs, lambda pair: pair[0][:2]):
         own, left = zip(*group, strict=True)
         aborts = Batch(
-            bytes([ABORT]) * len(own), [write.key for write in own], [], client,
-            [write.number for write in own], [write.operation for write in own],
-        )  # fmt: skip
+            bytes([ABORT]) * len(own),
+            [write.key for write in own],
+            [],
+            client,
+            [write.number for write in own],
+            [write.operation for write in own],
+        )
         for batch in split_batch(aborts, sizes.batch):
             taken, left = left[: len(batch)], left[len(batch) :]
-            batches.append(
-                PendingBatch(
-                    keyspace, taken, [deadline_ns] * len(batch), batch, is_one_request=True
-                )
-            )
+            batches.append(PendingBatch(keyspace, taken, [deadline_ns] * len(batch), batch, is_one_request=True))
     return batches
 
 

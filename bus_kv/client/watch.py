@@ -77,10 +77,13 @@ class Watch:
     """
 
     def __init__(
-        self, call: Callable[..., Awaitable[dict[str, Any]]],
-        known_map: Callable[[], Awaitable[ShardMap]], fields: dict[str, Any], since: str | None,
+        self,
+        call: Callable[..., Awaitable[dict[str, Any]]],
+        known_map: Callable[[], Awaitable[ShardMap]],
+        fields: dict[str, Any],
+        since: str | None,
         timeout_s: float | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._call, self._known_map, self._timeout_s = call, known_map, timeout_s
         self._fields = fields
         self.page_size = CHANGES_MAX
@@ -152,11 +155,17 @@ class Watch:
         reply = _Reply(before, answer["cursor"])
         changes = [
             Change(
-                c["op"], c["key"], c.get("value"), (*c["version"],), c.get("time"),
-                c.get("expires_at"), c.get("details"), reply,
+                c["op"],
+                c["key"],
+                c.get("value"),
+                (*c["version"],),
+                c.get("time"),
+                c.get("expires_at"),
+                c.get("details"),
+                reply,
             )
             for c in answer["changes"]
-        ]  # fmt: skip
+        ]
         reply.last = changes[-1] if changes else None
         self._delivered = self._delivered if self._received else None
         self._received += changes
@@ -189,9 +198,7 @@ class Watch:
             failed.clear()
         if self._node in live and self._node not in failed:
             return self._node
-        groups = [
-            map.groups[id] for id in {s.group for s in map.stretches(self._fields["keyspace"])}
-        ]
+        groups = [map.groups[id] for id in {s.group for s in map.stretches(self._fields["keyspace"])}]
 
         def rank(node: str) -> tuple[int, int]:
             own = [g for g in groups if g.member(node)]

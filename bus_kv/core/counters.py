@@ -13,10 +13,7 @@ from bus_kv.knobs import SECOND_NS
 if TYPE_CHECKING:
     from bus_kv.errors import BusKVError
 
-BOUNDS_S = (
-    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
-    5.0, 10.0,
-)  # fmt: skip
+BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Upper bounds of the histogram's buckets. An additional last bucket is unbounded."""
 _BOUNDS_NS = [int(bound * SECOND_NS) for bound in BOUNDS_S]
 

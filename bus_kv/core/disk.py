@@ -218,9 +218,7 @@ def mark_of(fields: Mapping[str, Any]) -> Mark:
         "set_back": tuple([Ended(e, ms, Ranges(own)) for e, ms, own in fields["set_back"]]),
         "handed": HandOver(number, giver, taker, Ranges(bounds), epoch),
         "inherited": tuple(map(Inherited._make, fields["inherited"])),
-        "origins": tuple(
-            [Origin(s, e, n, tuple(a), tuple(z)) for s, e, n, a, z in fields["origins"]]
-        ),
+        "origins": tuple([Origin(s, e, n, tuple(a), tuple(z)) for s, e, n, a, z in fields["origins"]]),
     }
     known = {name: fields[name] for name in fields if name in Mark.__dataclass_fields__}
     return Mark(**{**known, **typed})
@@ -399,9 +397,7 @@ class ChangesRead:
 
     def goes_on(self, rows: list[Any]) -> bool:
         """Return whether more rows may follow `rows`."""
-        return (
-            len(rows) >= self.limit or sum([len(row[3] or b"") for row in rows]) >= self.bytes_max
-        )
+        return len(rows) >= self.limit or sum([len(row[3] or b"") for row in rows]) >= self.bytes_max
 
 
 @dataclass(slots=True)
@@ -541,8 +537,19 @@ class Drop:
 
 
 PointQuery: TypeAlias = (
-    Lookup | RangeRead | RangeCount | KeysAfter | Expiring | RequestsOf | HistoryOf | SnapshotRead
-    | ClientsOf | MiddleKey | RangeSizes | SaveRecords | ChangesRead
-)  # fmt: skip
+    Lookup
+    | RangeRead
+    | RangeCount
+    | KeysAfter
+    | Expiring
+    | RequestsOf
+    | HistoryOf
+    | SnapshotRead
+    | ClientsOf
+    | MiddleKey
+    | RangeSizes
+    | SaveRecords
+    | ChangesRead
+)
 ScanStep: TypeAlias = BeginRead | ReadChunk | EndRead
 Query: TypeAlias = PointQuery | Sql | Feed | ScanStep

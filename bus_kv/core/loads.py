@@ -88,22 +88,14 @@ class Loads:
         loads |= {id: Load() for id, shard in now.items() if not _is_same(before.get(id), shard)}
 
     def _record_shards(
-        self,
-        group: str,
-        reported: dict[str, tuple[int, int, int]],
-        counter: tuple[Run, int],
-        now_ns: int,
+        self, group: str, reported: dict[str, tuple[int, int, int]], counter: tuple[Run, int], now_ns: int
     ) -> None:
         before = self._by_shard[group]
-        loads = self._by_shard[group] = {
-            id: before.get(id) or replace(before[""]) for id in ("", *reported)
-        }
+        loads = self._by_shard[group] = {id: before.get(id) or replace(before[""]) for id in ("", *reported)}
         for id, load in loads.items():
             self._record(load, reported.get(id, (0, 0, 0)), counter, now_ns)
 
-    def _record(
-        self, load: Load, reported: tuple[int, int, int], counter: tuple[Run, int], now_ns: int
-    ) -> None:
+    def _record(self, load: Load, reported: tuple[int, int, int], counter: tuple[Run, int], now_ns: int) -> None:
         load.keys, load.bytes, count = reported
         if load.counter == counter and load.count <= count:
             passed_s = (now_ns - load.at_ns) / SECOND_NS

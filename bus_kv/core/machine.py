@@ -118,9 +118,16 @@ class RowsWanted:
 
 
 Event: TypeAlias = (
-    Received | Responded | AppendCompleted | AppendStalled | Stored | Answered | FlushStalled
-    | Checkpointed | RowsWanted
-)  # fmt: skip
+    Received
+    | Responded
+    | AppendCompleted
+    | AppendStalled
+    | Stored
+    | Answered
+    | FlushStalled
+    | Checkpointed
+    | RowsWanted
+)
 
 # ---- effects: something to do; those for the disk are in disk.py ----
 
@@ -230,9 +237,24 @@ class Span:
 
 
 Effect: TypeAlias = (
-    Publish | SendRequest | Subscribe | StoreGet | StoreCas | Halt | Warn | Note | Span | Trim | Flush
-    | Load | Drop | LogRead | DiscardedRead | Query | ReadFailovers
-)  # fmt: skip
+    Publish
+    | SendRequest
+    | Subscribe
+    | StoreGet
+    | StoreCas
+    | Halt
+    | Warn
+    | Note
+    | Span
+    | Trim
+    | Flush
+    | Load
+    | Drop
+    | LogRead
+    | DiscardedRead
+    | Query
+    | ReadFailovers
+)
 
 
 @dataclass(slots=True)

@@ -48,9 +48,8 @@ def _of_shards(map: dict[str, Any], reports: dict[str, Any]) -> Iterator[dict[st
 
 
 def _carried(
-    carrier: dict[str, Any], source: dict[str, Any] | None, target: dict[str, Any],
-    report: dict[str, Any],
-) -> float:  # fmt: skip
+    carrier: dict[str, Any], source: dict[str, Any] | None, target: dict[str, Any], report: dict[str, Any]
+) -> float:
     """Return the fraction of the data that has reached the target's new nodes."""
     new = [node for node in target["members"] if not source or node not in source["members"]]
     fractions = [1 if node in carrier["members"] else _progress(report, node) or 0 for node in new]
@@ -80,9 +79,15 @@ def _move_phase(group: dict[str, Any]) -> str:
 
 
 def operation_of(
-    kind: str, about: str, phase: str, group: str | None = None, source: str | None = None,
-    target: str | None = None, progress: float | None = None, replicas_left: int | None = None,
-) -> dict[str, Any]:  # fmt: skip
+    kind: str,
+    about: str,
+    phase: str,
+    group: str | None = None,
+    source: str | None = None,
+    target: str | None = None,
+    progress: float | None = None,
+    replicas_left: int | None = None,
+) -> dict[str, Any]:
     values = (f"{kind}-{about}", kind, group, None, source, target, phase, progress, replicas_left)
     return dict(zip(FIELDS, values, strict=True))
 

@@ -22,9 +22,7 @@ LINKS_MAX = 128
 
 
 class Tracer:
-    def __init__(
-        self, secret: bytes, clock: Callable[[], int], emit: Callable[[Span], None]
-    ) -> None:
+    def __init__(self, secret: bytes, clock: Callable[[], int], emit: Callable[[Span], None]) -> None:
         self._secret, self._clock, self._emit = secret, clock, emit
         self._count = 0
 
@@ -37,39 +35,24 @@ class Tracer:
         """Begin a span as a child of the first context, with links to the others. Without contexts, begin a new
         trace."""
         trace, parent = split_context(contexts[0]) if contexts else (self._new_id(16), "")
-        return Span(
-            name,
-            trace,
-            self._new_id(8),
-            parent,
-            self._clock(),
-            attributes,
-            [*contexts[1 : LINKS_MAX + 1]],
-        )
+        return Span(name, trace, self._new_id(8), parent, self._clock(), attributes, [*contexts[1 : LINKS_MAX + 1]])
 
     def end(self, span: Span, failure: str = "") -> None:
         span.end_ns, span.failure = self._clock(), failure
         self._emit(span)
 
-    def add(
-        self, name: str, contexts: Sequence[str], attributes: dict[str, Any], start_ns: int,
-        end_ns: int,
-    ) -> Span:  # fmt: skip
+    def add(self, name: str, contexts: Sequence[str], attributes: dict[str, Any], start_ns: int, end_ns: int) -> Span:
         """Emit a span with known start and end."""
         span = self.begin(name, contexts, attributes)
         span.start_ns, span.end_ns = start_ns, end_ns
         self._emit(span)
         return span
 
-    def add_phases(
-        self, name: str, attributes: dict[str, Any], begins_ns: dict[str, int], end_ns: int
-    ) -> None:
+    def add_phases(self, name: str, attributes: dict[str, Any], begins_ns: dict[str, int], end_ns: int) -> None:
         """Emit a new trace with one span per phase. Each phase ends when the next one begins."""
         starts_ns = [*begins_ns.values()]
         whole = self.add(name, [], attributes, starts_ns[0], end_ns)
-        for phase, start_ns, next_ns in zip(
-            begins_ns, starts_ns, [*starts_ns[1:], end_ns], strict=True
-        ):
+        for phase, start_ns, next_ns in zip(begins_ns, starts_ns, [*starts_ns[1:], end_ns], strict=True):
             self.add(phase, [whole.context], attributes, start_ns, next_ns)
 
     def ending(

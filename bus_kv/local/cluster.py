@@ -70,15 +70,19 @@ class LocalCluster:
     """
 
     def __init__(
-        self, folder: Path | str | None = None, *, nodes: int | Sequence[str] = 3,
-        connection: ConnectOptions | None = None, root: str = "bkv", port: int | None = None,
-        knobs: Mapping[str, float] | None = None, metrics_port: int | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        folder: Path | str | None = None,
+        *,
+        nodes: int | Sequence[str] = 3,
+        connection: ConnectOptions | None = None,
+        root: str = "bkv",
+        port: int | None = None,
+        knobs: Mapping[str, float] | None = None,
+        metrics_port: int | None = None,
+    ) -> None:
         temporary = Path(tempfile.gettempdir(), f"bus_kv-{secrets.token_hex(8)}")
         self.folder = Path(folder or temporary).absolute()
-        self.node_ids = (
-            [f"n{i}" for i in range(1, nodes + 1)] if isinstance(nodes, int) else [*nodes]
-        )
+        self.node_ids = [f"n{i}" for i in range(1, nodes + 1)] if isinstance(nodes, int) else [*nodes]
         if not self.node_ids:
             raise MalformedRequest("a cluster needs at least one node")
         for id in self.node_ids:
@@ -88,9 +92,7 @@ class LocalCluster:
         self._root, self._knobs = root, {**few, **(knobs or {})}
         factor = self._knobs.get("replication_factor", Knobs().replication_factor)
         self._majority = majority(int(factor))
-        self._has_lowered_floor = (
-            len(self.node_ids) < self._majority and "min_copies" not in self._knobs
-        )
+        self._has_lowered_floor = len(self.node_ids) < self._majority and "min_copies" not in self._knobs
         if self._has_lowered_floor:
             self._knobs["min_copies"] = len(self.node_ids)
         self.metrics_ports: dict[str, int] = {}
@@ -173,12 +175,13 @@ class LocalCluster:
         else:
             argv = module_argv("coordinator", *arguments)
         env = {
-            **module_env(), **self.connection.env(),
+            **module_env(),
+            **self.connection.env(),
             # Developers read these logs directly.
             "BUS_KV_LOG_FORMAT": os.environ.get("BUS_KV_LOG_FORMAT") or "text",
             # Jaeger labels spans with the service name only.
             "OTEL_SERVICE_NAME": id,
-        }  # fmt: skip
+        }
         return Child(id, argv, env, self.folder / f"{id}.log", self._guard)
 
     async def start_console(self, *options: str) -> None:
@@ -200,9 +203,7 @@ class LocalCluster:
             if found := re.search(rb"^console +(http\S+)\n", child.log_path.read_bytes(), re.M):
                 return found[1].decode()
             if time.monotonic() > until_s:
-                raise ClusterError(
-                    f"the console has not started after {deadline_s:.0f} s: see {child.log_path}"
-                )
+                raise ClusterError(f"the console has not started after {deadline_s:.0f} s: see {child.log_path}")
             await asyncio.sleep(_POLL_INTERVAL_S)
         return ""
 
@@ -303,10 +304,7 @@ class LocalCluster:
         return health
 
     async def _until_complete(
-        self,
-        find_problem: Callable[[Client], Awaitable[str]],
-        nodes: Sequence[str],
-        deadline_s: float,
+        self, find_problem: Callable[[Client], Awaitable[str]], nodes: Sequence[str], deadline_s: float
     ) -> None:
         """Poll until `find_problem` returns "". Raises ClusterError at the deadline, or if all `nodes` have exited."""
         problem = "no node has replied"
@@ -419,7 +417,6 @@ def _lock(folder: Path) -> int:
     except OSError:
         os.close(handle)
         raise ClusterError(
-            f"data directory {folder} is in use by another cluster: "
-            "stop it, or use a different --data"
+            f"data directory {folder} is in use by another cluster: stop it, or use a different --data"
         ) from None
     return handle

@@ -118,17 +118,11 @@ class _CommandFailed(Exception):
 
 
 def _run(
-    argv: Sequence[str | Path],
-    *,
-    timeout_s: float,
-    env: Mapping[str, str] | None = None,
-    folder: Path | None = None,
+    argv: Sequence[str | Path], *, timeout_s: float, env: Mapping[str, str] | None = None, folder: Path | None = None
 ) -> str:
     """Run a command and return its stdout. Raises _CommandFailed with the last line of its error output."""
     try:
-        done = subprocess.run(
-            argv, env=env, cwd=folder, timeout=timeout_s, capture_output=True, text=True
-        )
+        done = subprocess.run(argv, env=env, cwd=folder, timeout=timeout_s, capture_output=True, text=True)
     except subprocess.TimeoutExpired:
         raise _CommandFailed(f"timed out after {timeout_s:.0f} s") from None
     except OSError as error:

@@ -10,13 +10,7 @@ import subprocess
 from pathlib import Path
 from typing import Any, Self
 
-from bus_kv.local.nats_program import (
-    NatsServerError,
-    NatsServerMissing,
-    Version,
-    find_nats_server,
-    server_version,
-)
+from bus_kv.local.nats_program import NatsServerError, NatsServerMissing, Version, find_nats_server, server_version
 
 SYNC_ALWAYS_VERSION_MIN = (2, 10, 0)
 """Older servers refuse the option and write to disk once a minute."""
@@ -33,9 +27,7 @@ _STOP_TIMEOUT_S = 10.0
 _POLL_INTERVAL_S = 0.02
 
 
-def write_config(
-    version: Version, *, port: int, store_dir: Path, extra: str = "", sync_always: bool = True
-) -> str:
+def write_config(version: Version, *, port: int, store_dir: Path, extra: str = "", sync_always: bool = True) -> str:
     """Return the configuration of a development server. nats.conf explains the values.
 
     With `port` -1 the server chooses one. `extra` is appended verbatim. Without `sync_always`, and on older servers,
@@ -96,9 +88,15 @@ class NatsServer:
     """
 
     def __init__(
-        self, folder: Path, *, binary: Path | None = None, port: int | None = None,
-        extra: str = "", sync_always: bool = True, config: Path | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        folder: Path,
+        *,
+        binary: Path | None = None,
+        port: int | None = None,
+        extra: str = "",
+        sync_always: bool = True,
+        config: Path | None = None,
+    ) -> None:
         self.folder = folder.absolute()
         self.log_path = self.folder / "nats-server.log"
         self._binary, self._port = binary, port
@@ -153,11 +151,21 @@ class NatsServer:
         with log:
             log_start_bytes = log.tell()
             self._process = await asyncio.create_subprocess_exec(
-                str(binary.absolute()), "--config", str(config), "--addr", _HOST,
-                "--port", str(port), "--ports_file_dir", str(self.folder),
-                cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                str(binary.absolute()),
+                "--config",
+                str(config),
+                "--addr",
+                _HOST,
+                "--port",
+                str(port),
+                "--ports_file_dir",
+                str(self.folder),
+                cwd=self.folder,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
                 start_new_session=True,  # Ctrl-C goes to the parent, which stops the server last
-            )  # fmt: skip
+            )
         try:
             async with asyncio.timeout(_START_TIMEOUT_S):
                 self._port = await self._ready(self._process)
@@ -194,9 +202,12 @@ class NatsServer:
         if self._config is not None:
             return self._config.read_text()
         return write_config(
-            self.version, port=self._port or -1, store_dir=self.folder / "jetstream",
-            extra=self._extra, sync_always=self._sync_always,
-        )  # fmt: skip
+            self.version,
+            port=self._port or -1,
+            store_dir=self.folder / "jetstream",
+            extra=self._extra,
+            sync_always=self._sync_always,
+        )
 
     async def _ready(self, process: asyncio.subprocess.Process) -> int:
         """Wait until this process accepts clients, and return its port."""
@@ -215,8 +226,7 @@ class NatsServer:
             lines = log.read().decode(errors="replace").splitlines()
         complaints = [line for line in lines if "[INF]" not in line] or lines
         reason = "; ".join(
-            re.sub(r"^\[\d+\] \S+ \S+ (\[\w+\] )?", "", line).strip(" ;")
-            for line in complaints[-_LOG_LINES_MAX:]
+            re.sub(r"^\[\d+\] \S+ \S+ (\[\w+\] )?", "", line).strip(" ;") for line in complaints[-_LOG_LINES_MAX:]
         )
         return f"nats-server did not start: {reason or 'it wrote no log'} (log: {self.log_path})"
 
@@ -228,12 +238,9 @@ class NatsCluster:
         ports = _free_ports(size)
         routes = [f"nats://{_HOST}:{port}" for port in ports]
         self.servers = [
-            NatsServer(
-                folder / f"nats-{i}", extra=_route_config(f"nats-{i}", port, routes),
-                sync_always=sync_always,
-            )
+            NatsServer(folder / f"nats-{i}", extra=_route_config(f"nats-{i}", port, routes), sync_always=sync_always)
             for i, port in enumerate(ports, 1)
-        ]  # fmt: skip
+        ]
 
     async def __aenter__(self) -> Self:
         await self.start()

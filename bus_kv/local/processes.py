@@ -53,10 +53,16 @@ class Guard:
         read_end, self._pipe = os.pipe()
         try:
             self._process = await asyncio.create_subprocess_exec(
-                sys.executable, "-I", "-S", guard.__file__, *self._folders,
-                stdin=read_end, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+                sys.executable,
+                "-I",
+                "-S",
+                guard.__file__,
+                *self._folders,
+                stdin=read_end,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
                 start_new_session=True,
-            )  # fmt: skip
+            )
         finally:
             os.close(read_end)
 
@@ -85,9 +91,7 @@ class Guard:
 class Child:
     """A restartable child process that a guard watches."""
 
-    def __init__(
-        self, name: str, argv: list[str], env: Mapping[str, str], log_path: Path, guard: Guard
-    ) -> None:
+    def __init__(self, name: str, argv: list[str], env: Mapping[str, str], log_path: Path, guard: Guard) -> None:
         self.name = name
         self.log_path = log_path
         self._argv, self._env, self._guard = argv, {**os.environ, **env}, guard
@@ -109,10 +113,14 @@ class Child:
         try:
             self._log_start_bytes = os.fstat(log).st_size
             self._process = await asyncio.create_subprocess_exec(
-                *self._argv, env=self._env, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                *self._argv,
+                env=self._env,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
                 # Only the parent receives Ctrl-C. It stops its children in order.
                 start_new_session=True,
-            )  # fmt: skip
+            )
         finally:
             os.close(log)
         self._guard.watch(self._process.pid)

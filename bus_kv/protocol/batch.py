@@ -39,9 +39,17 @@ GET_VERSION = 11
 reads agree, the key did not change between them."""
 
 KIND_NAMES = {
-    GET: "get", PUT: "put", DELETE: "delete", EXPIRE: "expire", DELETE_PREFIX: "erase", CHECK: "check",
-    DECIDE: "txn", ABORT: "abort", TXN_STEP: "lock", GET_VERSION: "get_version",
-}  # fmt: skip
+    GET: "get",
+    PUT: "put",
+    DELETE: "delete",
+    EXPIRE: "expire",
+    DELETE_PREFIX: "erase",
+    CHECK: "check",
+    DECIDE: "txn",
+    ABORT: "abort",
+    TXN_STEP: "lock",
+    GET_VERSION: "get_version",
+}
 KIND_NAMES |= {kind: command.name for kind, command in COMMANDS.items()}
 KINDS = {name: kind for kind, name in KIND_NAMES.items()}
 _CLIENT_KINDS = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, *COMMANDS])
@@ -147,9 +155,18 @@ class Batch:
     def with_keys(self, keys: list[bytes]) -> Batch:
         """Return the same operations with these keys and without keyspace names."""
         batch = Batch(
-            self.kinds, keys, self.values, self.client, self.numbers, self.indexes, self.conditions,
-            self.ttls_ms, self.consistency, self.atomic, self.traces,
-        )  # fmt: skip
+            self.kinds,
+            keys,
+            self.values,
+            self.client,
+            self.numbers,
+            self.indexes,
+            self.conditions,
+            self.ttls_ms,
+            self.consistency,
+            self.atomic,
+            self.traces,
+        )
         batch.steps = self.steps
         return batch
 
@@ -367,17 +384,13 @@ def check_keys(keys: Sequence[bytes]) -> None:
     lengths = [*map(len, keys)]
     _require(min(lengths) > 0, "a key is empty; keys have 1 to 4096 bytes")
     if max(lengths) > knobs.KEY_BYTES_MAX:
-        raise KeyTooLarge(
-            f"a key of {max(lengths)} bytes; keys have at most {knobs.KEY_BYTES_MAX} bytes"
-        )
+        raise KeyTooLarge(f"a key of {max(lengths)} bytes; keys have at most {knobs.KEY_BYTES_MAX} bytes")
 
 
 def check_values(values: Sequence[bytes], value_bytes_max: int) -> None:
     longest = max(map(len, values), default=0)
     if longest > value_bytes_max:
-        raise ValueTooLarge(
-            f"a value of {longest} bytes; this cluster accepts values up to {value_bytes_max} bytes"
-        )
+        raise ValueTooLarge(f"a value of {longest} bytes; this cluster accepts values up to {value_bytes_max} bytes")
 
 
 def _check_values(batch: Batch, kinds: bytes, value_bytes_max: int) -> None:

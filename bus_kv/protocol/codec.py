@@ -32,9 +32,7 @@ _BASE64_FIELDS = {f"{name}_b64": name for name in BYTE_FIELDS}
 
 _DEPTH_MAX = 8
 """Maximum nesting depth of a body. The deepest valid request has four levels."""
-_TAGS = (
-    *range(6), *range(21, 26), *range(28, 38), 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799,
-)  # fmt: skip
+_TAGS = (*range(6), *range(21, 26), *range(28, 38), 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
 """Tags that cbor2 would turn into values; every other tag reaches `tag_hook`."""
 _encode_json = msgspec.json.Encoder(enc_hook=str).encode
 """Values that JSON cannot represent become text. Another process may have sent them in CBOR."""
@@ -194,9 +192,7 @@ def _text_to_bytes(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     return {
-        name: item.encode()
-        if name in BYTE_FIELDS and isinstance(item, str)
-        else _text_to_bytes(item)
+        name: item.encode() if name in BYTE_FIELDS and isinstance(item, str) else _text_to_bytes(item)
         for name, item in value.items()
     }
 
@@ -260,9 +256,7 @@ def shaped(value: Any, shape: type[T]) -> T:
 # ---- trace contexts ----
 
 TRACE_HEADER = "traceparent"
-_W3C = re.compile(
-    r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(?:\Z|-)"
-)
+_W3C = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(?:\Z|-)")
 
 
 def context_in(headers: Mapping[str, str]) -> str:

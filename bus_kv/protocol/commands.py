@@ -61,8 +61,5 @@ def _number(content: Content, what: str) -> Decimal:
     return Decimal(digits.decode())
 
 
-COMMANDS = {
-    TOUCH: Command("touch", _touch, returns_value=False),
-    INCR: Command("incr", _incr, returns_value=True),
-}
+COMMANDS = {TOUCH: Command("touch", _touch, returns_value=False), INCR: Command("incr", _incr, returns_value=True)}
 RETURNS_VALUE = frozenset(kind for kind, command in COMMANDS.items() if command.returns_value)

@@ -52,9 +52,14 @@ class LogEntry:
 
     def encode(self) -> bytes:
         header = [
-            self.group, self.epoch, self.first, self.last, self.previous, self.time_ms,
+            self.group,
+            self.epoch,
+            self.first,
+            self.last,
+            self.previous,
+            self.time_ms,
             [(record.kind, record.seqs, record.header) for record in self.records],
-        ]  # fmt: skip
+        ]
         bodies = [record.body for record in self.records]
         return encode_cbor({"header": header, "bodies": bodies})
 

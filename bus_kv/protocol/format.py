@@ -20,10 +20,7 @@ Formats: TypeAlias = tuple[Count, Count]
 """The oldest and the newest format that a process can use."""
 FORMATS: Formats = (FORMAT_OLDEST, FORMAT)
 
-FIRST_RELEASES = {
-    1: "0.2.0",
-    2: "0.3.0",
-}
+FIRST_RELEASES = {1: "0.2.0", 2: "0.3.0"}
 """Format -> the first release that has it. Map and disk store it, so an older release can say what to install."""
 
 

@@ -51,9 +51,10 @@ def returned_values(logged: LoggedBatch) -> dict[int, bytes]:
         return {}
     operations = enumerate(zip(batch.kinds, logged.outcomes, batch.values, strict=False))
     return {
-        i: value for i, (kind, outcome, value) in operations
+        i: value
+        for i, (kind, outcome, value) in operations
         if value is not None and kind in RETURNS_VALUE and outcome in APPLIED
-    }  # fmt: skip
+    }
 
 
 class _Header(NamedTuple):

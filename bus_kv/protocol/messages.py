@@ -39,7 +39,7 @@ from bus_kv.protocol.shard_map import (
     Settings,
     group_from_document,
     shard_from_public,
-)  # fmt: skip
+)
 from bus_kv.protocol.sql import SQL_REQUESTS
 from bus_kv.protocol.watch import Read, Segment, Wait  # noqa: TC001 (msgspec resolves them)
 
@@ -115,9 +115,7 @@ class Heartbeat:
     """The limit of the node's connection to NATS; 0 if unknown."""
     oversized_bytes: Count = 0
     """The size of a recent request that exceeded `max_payload`, or 0."""
-    _by_id: dict[str, ReplicaReport] | None = field(
-        default=None, init=False, compare=False, repr=False
-    )
+    _by_id: dict[str, ReplicaReport] | None = field(default=None, init=False, compare=False, repr=False)
 
     def report(self, group: str) -> ReplicaReport | None:
         if self._by_id is None:
@@ -222,9 +220,11 @@ class _Snapshot(_Replica):
 
 
 _SnapshotCursor: TypeAlias = tuple[
-    Literal["kv", "oplog", "traces", "txns", "forgotten", "requests", "clients"], Count,
-    Annotated[int, Meta(gt=0, le=2**31)], list[Any] | None,
-]  # fmt: skip
+    Literal["kv", "oplog", "traces", "txns", "forgotten", "requests", "clients"],
+    Count,
+    Annotated[int, Meta(gt=0, le=2**31)],
+    list[Any] | None,
+]
 """The start of a snapshot chunk, as nodes/storage defines it."""
 
 
@@ -240,10 +240,18 @@ class _Items(_Message):
 _Head = TypedDict(
     "_Head",
     {
-        "type": str, "group": Id, "epoch": Count, "nonce": Text, "from": Id, "to": dict[str, str],
-        "round": Count, "at": Count, "fully_replicated": Count, "begun": Count,
+        "type": str,
+        "group": Id,
+        "epoch": Count,
+        "nonce": Text,
+        "from": Id,
+        "to": dict[str, str],
+        "round": Count,
+        "at": Count,
+        "fully_replicated": Count,
+        "begun": Count,
     },
-)  # fmt: skip
+)
 """The fields common to all messages from a primary to its replicas."""
 
 
@@ -474,26 +482,56 @@ Shapes: TypeAlias = dict[str, Any]
 """Type of a message -> its shape."""
 
 NODE_REQUESTS: Shapes = {
-    "hello": _Hello, "seal": _Seal, "open": _Open,
-    "active": _Configuration, "fetch": _Fetch, "rolled_back": _RolledBack, "snapshot": _Snapshot,
-    "notices": _Items, "remembered": _Message, **SQL_REQUESTS,
-    "piece": _FetchPiece, "middle": _FindMiddle, "copies": _Message, "ranges": _ChangeRanges,
-    "count": _CountKeys, "part": _AwaitPart, "changes": _ReadChanges, "wait": _AwaitChange,
-    "drain": _AboutGroup, "stop": _ContinuePause, "resume": _ContinuePause,
-}  # fmt: skip
+    "hello": _Hello,
+    "seal": _Seal,
+    "open": _Open,
+    "active": _Configuration,
+    "fetch": _Fetch,
+    "rolled_back": _RolledBack,
+    "snapshot": _Snapshot,
+    "notices": _Items,
+    "remembered": _Message,
+    **SQL_REQUESTS,
+    "piece": _FetchPiece,
+    "middle": _FindMiddle,
+    "copies": _Message,
+    "ranges": _ChangeRanges,
+    "count": _CountKeys,
+    "part": _AwaitPart,
+    "changes": _ReadChanges,
+    "wait": _AwaitChange,
+    "drain": _AboutGroup,
+    "stop": _ContinuePause,
+    "resume": _ContinuePause,
+}
 """Messages to a node's inbox."""
 APPEND: Shapes = {"append": _Append}
-NOTICES: Shapes = {
-    "ack": _Ack, "read_index": _Head, "here": _AboutGroup, "refused": _PromisedMore,
-}  # fmt: skip
+NOTICES: Shapes = {"ack": _Ack, "read_index": _Head, "here": _AboutGroup, "refused": _PromisedMore}
 """Notices between replicas. One "notices" message carries several."""
 REPLIES: Shapes = {
-    "here": _Hello, "sealed": _Sealed, "opened": _Replica, "refused": _Refused, "ranges": _Ranges,
-    "count": _Count, "part": _PartStored, "changes": _Changes, "woken": _Woken,
-    "remembered": _Remembered, "copies": _Copies, "entries": _Entries, "elsewhere": _Elsewhere, "trimmed": _Message,
-    "noted": _Noted, "middle": _Middle, "chunk": _Chunk, "large": _Large, "piece": _Piece,
-    "drain": _Drained, "stop": _Message, "resume": _Resumed,
-}  # fmt: skip
+    "here": _Hello,
+    "sealed": _Sealed,
+    "opened": _Replica,
+    "refused": _Refused,
+    "ranges": _Ranges,
+    "count": _Count,
+    "part": _PartStored,
+    "changes": _Changes,
+    "woken": _Woken,
+    "remembered": _Remembered,
+    "copies": _Copies,
+    "entries": _Entries,
+    "elsewhere": _Elsewhere,
+    "trimmed": _Message,
+    "noted": _Noted,
+    "middle": _Middle,
+    "chunk": _Chunk,
+    "large": _Large,
+    "piece": _Piece,
+    "drain": _Drained,
+    "stop": _Message,
+    "resume": _Resumed,
+}
 
 
 def decode(body: bytes, shapes: Shapes) -> dict[str, Any]:
@@ -635,7 +673,4 @@ def failure_headers(error: BusKVError) -> dict[str, str]:
     """Return the two error headers of ADR-32. Header text must be one line of ASCII."""
     text = f"{error.code}: {error.message}".encode("ascii", "replace").decode()
     printable = "".join(c if " " <= c <= "~" else " " for c in text)
-    return {
-        "Nats-Service-Error": " ".join(printable.split()),
-        "Nats-Service-Error-Code": str(error.status),
-    }
+    return {"Nats-Service-Error": " ".join(printable.split()), "Nats-Service-Error-Code": str(error.status)}

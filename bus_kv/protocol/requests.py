@@ -72,12 +72,16 @@ class ScanRequest:
 
     def to_wire(self) -> dict[str, Any]:
         return {
-            "start": self.start, "end": self.end, "limit": self.limit,
-            "reverse": self.reverse, "keys_only": self.keys_only,
-            "count_only": self.count_only, "erase": self.erase and [*self.erase],
+            "start": self.start,
+            "end": self.end,
+            "limit": self.limit,
+            "reverse": self.reverse,
+            "keys_only": self.keys_only,
+            "count_only": self.count_only,
+            "erase": self.erase and [*self.erase],
             "keys": self.keys and dict(zip(("start", "end"), self.keys, strict=True)),
             "consistency": self.consistency,
-        }  # fmt: skip
+        }
 
 
 @dataclass(slots=True)
@@ -153,9 +157,7 @@ class SliceRequest:
 PageRequest: TypeAlias = ScanRequest | HistoryRequest
 ShardRequest: TypeAlias = PageRequest | ReceiptRequest
 """Requests that a gateway forwards without batching."""
-Request: TypeAlias = (
-    DataRequest | ShardRequest | ChangesRequest | SqlRequest | InfoRequest | SliceRequest
-)
+Request: TypeAlias = DataRequest | ShardRequest | ChangesRequest | SqlRequest | InfoRequest | SliceRequest
 
 
 # ---- the fields of each verb ----
@@ -295,9 +297,7 @@ class _Receipt(_Fields):
 
 class _Sql(_Fields):
     query: _Text = ""
-    cursor: (
-        Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\.[0-9a-f]{32}\.[0-9]{1,9}\Z")] | None
-    ) = None
+    cursor: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\.[0-9a-f]{32}\.[0-9]{1,9}\Z")] | None = None
     format: Annotated[str, Meta(pattern=r"^(rows|arrow)\Z")] = "rows"
 
 
@@ -313,9 +313,7 @@ class _Map(_Fields):
     cached: bool = False
 
 
-_OPERATIONS: dict[str, type[_Keyed]] = {
-    "get": _Keyed, "put": _Put, "delete": _Write, "touch": _Touch, "incr": _Incr,
-}  # fmt: skip
+_OPERATIONS: dict[str, type[_Keyed]] = {"get": _Keyed, "put": _Put, "delete": _Write, "touch": _Touch, "incr": _Incr}
 OPERATIONS = tuple(_OPERATIONS)
 """Operations that a batch may contain. Each is also a verb."""
 ROUTED = (*OPERATIONS, "batch", "txn", "cancel", "scan", "history", "receipt")
@@ -500,9 +498,14 @@ def _delete_prefix(operations: list[Any], request: DataRequest) -> ScanRequest:
         raise MalformedRequest("delete_prefix needs a prefix")
     b.check_keys([prefix])
     return ScanRequest(
-        request.keyspace, request.consistency, prefix, prefix_end(prefix),
-        knobs.DELETE_PREFIX_KEYS_MAX, keys_only=True, erase=request.request_id or ("", 0),
-    )  # fmt: skip
+        request.keyspace,
+        request.consistency,
+        prefix,
+        prefix_end(prefix),
+        knobs.DELETE_PREFIX_KEYS_MAX,
+        keys_only=True,
+        erase=request.request_id or ("", 0),
+    )
 
 
 def _add_txn(request: DataRequest, txn: _Txn) -> None:
@@ -679,9 +682,7 @@ def result_of(batch: Batch, reply: BatchReply, i: int, shard: str, node: str) ->
     return result
 
 
-def within(
-    request: ScanRequest, start: bytes, end: bytes | None
-) -> tuple[ScanRequest, bytes | None]:
+def within(request: ScanRequest, start: bytes, end: bytes | None) -> tuple[ScanRequest, bytes | None]:
     """Clip a scan to [start, end). Also return the position at which it continues, or None."""
     ends = [bound for bound in (request.end, end) if bound is not None]
     clipped = replace(request, start=max(request.start, start), end=min(ends, default=None))

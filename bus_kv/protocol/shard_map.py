@@ -269,10 +269,11 @@ class Keyspace:
 
     def public(self) -> dict[str, Any]:
         return {
-            "policy": self.policy, "replication_factor": self.replication_factor,
+            "policy": self.policy,
+            "replication_factor": self.replication_factor,
             "consistency": self.consistency,
             **({"min_copies": self.min_copies} if self.min_copies else {}),
-        }  # fmt: skip
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -512,13 +513,17 @@ class ShardMap:
         roles = {id: _roles(group) for id, group in self.groups.items()}
         return [
             {
-                "id": s.id, "keyspace": s.keyspace, "start": s.start, "end": s.end,
-                **roles[s.group], "group": s.group,
+                "id": s.id,
+                "keyspace": s.keyspace,
+                "start": s.start,
+                "end": s.end,
+                **roles[s.group],
+                "group": s.group,
                 **({} if s.state is ShardState.OK else {"state": "frozen", "change": str(s.state)}),
                 **({"taker": s.taker, "to": s.to} if s.taker or s.to else {}),
             }
             for s in shards
-        ]  # fmt: skip
+        ]
 
 
 Owner = TypeVar("Owner", Shard, Stretch)
@@ -535,11 +540,16 @@ def from_public(fields: dict[str, Any]) -> ShardMap:
     """Build a client's map from the CBOR reply to `map`. Raises KeyError, TypeError or ValueError."""
     groups = {
         g["id"]: Group(
-            g["id"], g["epoch"], "", tuple(Member(node, "") for node in g["members"]), g["primary"],
-            GroupState(g["state"]), factor=g["replication_factor"],
+            g["id"],
+            g["epoch"],
+            "",
+            tuple(Member(node, "") for node in g["members"]),
+            g["primary"],
+            GroupState(g["state"]),
+            factor=g["replication_factor"],
         )
         for g in fields["groups"]
-    }  # fmt: skip
+    }
     shards = {s["id"]: shard_from_public(s) for s in fields["shards"]}
     keyspaces = shaped(fields["keyspaces"], dict[str, Keyspace])
     nodes = {node.id: node for node in shaped(fields["nodes"], list[Node])}
@@ -572,27 +582,37 @@ def are_different_clusters(one: str, other: str) -> bool:
 def settings_of(map: ShardMap, knobs: Knobs) -> Settings:
     """Return the map's settings, or the initial settings of a new cluster."""
     return map.settings or Settings(
-        knobs.heartbeat_interval_s, knobs.heartbeat_misses_max, knobs.heartbeat_good_min,
-        auto_balance=bool(knobs.auto_balance), groups=knobs.groups,
-    )  # fmt: skip
+        knobs.heartbeat_interval_s,
+        knobs.heartbeat_misses_max,
+        knobs.heartbeat_good_min,
+        auto_balance=bool(knobs.auto_balance),
+        groups=knobs.groups,
+    )
 
 
 def public_node(node: Node) -> dict[str, Any]:
     clock = {"clock_ahead_ms": node.clock_ahead_ms} if node.clock_ahead_ms else {}
     return {
-        "id": node.id, "incarnation": node.incarnation, "state": str(node.state),
-        "zone": node.zone, "weight": node.weight, "release": node.release,
-        "formats": [*node.formats], **clock,
-    }  # fmt: skip
+        "id": node.id,
+        "incarnation": node.incarnation,
+        "state": str(node.state),
+        "zone": node.zone,
+        "weight": node.weight,
+        "release": node.release,
+        "formats": [*node.formats],
+        **clock,
+    }
 
 
 def public_group(group: Group) -> dict[str, Any]:
     rare = {"move": group.move and [*group.move], "recovered": group.recovered}
     rare["carries"] = group.carries and [*group.carries]
     return {
-        "id": group.id, **_roles(group), "replication_factor": group.factor,
+        "id": group.id,
+        **_roles(group),
+        "replication_factor": group.factor,
         **{name: value for name, value in rare.items() if value},
-    }  # fmt: skip
+    }
 
 
 def _roles(group: Group) -> dict[str, Any]:
@@ -662,16 +682,20 @@ def apply_delta(old: ShardMap, change: dict[str, Any]) -> ShardMap | None:
     if change["previous"] != old.map_version or old.writer not in ("", before):
         return None
     new = ShardMap(
-        change["map_version"], change["last_epoch"], writer,
+        change["map_version"],
+        change["last_epoch"],
+        writer,
         _updated(old.keyspaces, change["keyspaces"], change["removed_keyspaces"]),
         _updated(old.groups, {g.id: g for g in change["groups"]}, change["removed_groups"]),
         _updated(old.shards, {s.id: s for s in change["shards"]}, change["removed"]),
         _updated(old.nodes, {n.id: n for n in change["nodes"]}, change["removed_nodes"]),
-        change["settings"], change["lost_epochs"],
+        change["settings"],
+        change["lost_epochs"],
         old.merged if change["merged"] is None else change["merged"],
-        old.was if change["was"] is None else tuple(change["was"]), change["format"],
+        old.was if change["was"] is None else tuple(change["was"]),
+        change["format"],
         change["cluster"],
-    )  # fmt: skip
+    )
     try:
         return _checked(new)
     except ValueError:
@@ -764,9 +788,12 @@ def _rare(shard: Shard) -> dict[str, Any]:
 def _shard_to_document(shard: Shard) -> dict[str, Any]:
     rare = _rare(shard) | ({} if shard.state is ShardState.OK else {"state": str(shard.state)})
     return {
-        "keyspace": shard.keyspace, "start": _text(shard.start), "end": _text(shard.end),
-        "group": shard.group, **rare,
-    }  # fmt: skip
+        "keyspace": shard.keyspace,
+        "start": _text(shard.start),
+        "end": _text(shard.end),
+        "group": shard.group,
+        **rare,
+    }
 
 
 def _with_bounds(document: dict[str, Any]) -> dict[str, Any]:
@@ -775,14 +802,22 @@ def _with_bounds(document: dict[str, Any]) -> dict[str, Any]:
 
 _REQUIRED: dict[type, tuple[str, ...]] = {
     ShardMap: (
-        "map_version", "last_epoch", "writer", "keyspaces", "groups", "shards", "nodes", "settings",
-        "lost_epochs", "merged", "was", "format", "cluster",
+        "map_version",
+        "last_epoch",
+        "writer",
+        "keyspaces",
+        "groups",
+        "shards",
+        "nodes",
+        "settings",
+        "lost_epochs",
+        "merged",
+        "was",
+        "format",
+        "cluster",
     ),
-    Group: (
-        "last_active", "attempts", "learners", "move", "created", "factor", "reconcile",
-        "recovered", "carries",
-    ),
-}  # fmt: skip
+    Group: ("last_active", "attempts", "learners", "move", "created", "factor", "reconcile", "recovered", "carries"),
+}
 """Fields with a default that every document has. Do not add a new field: older releases do not write it."""
 
 

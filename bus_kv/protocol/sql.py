@@ -18,37 +18,79 @@ _VERSION = {"epoch": "BIGINT", "seq": "BIGINT"}
 DATA_VIEWS = {
     "kv": {**_SHARD, **_KEY, **_VALUE, **_VERSION, "expires_at": "BIGINT", "group_id": "VARCHAR"},
     "oplog": {
-        **_SHARD, **_VERSION, "time": "TIMESTAMP", "op": "VARCHAR", **_KEY, **_VALUE,
-        "client": "VARCHAR", "request_id": "VARCHAR", "txn_id": "VARCHAR", "trace_id": "VARCHAR",
-        "outcome": "VARCHAR", "group_id": "VARCHAR",
+        **_SHARD,
+        **_VERSION,
+        "time": "TIMESTAMP",
+        "op": "VARCHAR",
+        **_KEY,
+        **_VALUE,
+        "client": "VARCHAR",
+        "request_id": "VARCHAR",
+        "txn_id": "VARCHAR",
+        "trace_id": "VARCHAR",
+        "outcome": "VARCHAR",
+        "group_id": "VARCHAR",
     },
     "txns": {
-        "txn_id": "VARCHAR", **_SHARD, **_VERSION, "time": "TIMESTAMP", "duration_ms": "BIGINT",
-        "outcome": "VARCHAR", "participants": "VARCHAR", **_KEY, "trace_id": "VARCHAR",
+        "txn_id": "VARCHAR",
+        **_SHARD,
+        **_VERSION,
+        "time": "TIMESTAMP",
+        "duration_ms": "BIGINT",
+        "outcome": "VARCHAR",
+        "participants": "VARCHAR",
+        **_KEY,
+        "trace_id": "VARCHAR",
         "group_id": "VARCHAR",
     },
     "locks": {
-        "txn_id": "VARCHAR", **_SHARD, "time": "TIMESTAMP", "op": "VARCHAR", **_KEY,
-        "participants": "VARCHAR", "group_id": "VARCHAR",
+        "txn_id": "VARCHAR",
+        **_SHARD,
+        "time": "TIMESTAMP",
+        "op": "VARCHAR",
+        **_KEY,
+        "participants": "VARCHAR",
+        "group_id": "VARCHAR",
     },
-}  # fmt: skip
+}
 """The views of the data, with the type of each column. nodes/storage computes their rows."""
 CLUSTER_VIEWS = {
     "shards": {
-        "keyspace": "VARCHAR", "shard": "VARCHAR", "start_key": "BLOB", "end_key": "BLOB",
-        "state": "VARCHAR", "epoch": "BIGINT", "primary_node": "VARCHAR", "members": "VARCHAR[]",
-        "keys": "BIGINT", "bytes": "BIGINT", "load": "DOUBLE", "group_id": "VARCHAR",
+        "keyspace": "VARCHAR",
+        "shard": "VARCHAR",
+        "start_key": "BLOB",
+        "end_key": "BLOB",
+        "state": "VARCHAR",
+        "epoch": "BIGINT",
+        "primary_node": "VARCHAR",
+        "members": "VARCHAR[]",
+        "keys": "BIGINT",
+        "bytes": "BIGINT",
+        "load": "DOUBLE",
+        "group_id": "VARCHAR",
     },
     "nodes": {
-        "node": "VARCHAR", "state": "VARCHAR", "zone": "VARCHAR", "weight": "BIGINT",
-        "version": "VARCHAR", "replicas": "BIGINT", "primaries": "BIGINT", "trouble": "VARCHAR",
+        "node": "VARCHAR",
+        "state": "VARCHAR",
+        "zone": "VARCHAR",
+        "weight": "BIGINT",
+        "version": "VARCHAR",
+        "replicas": "BIGINT",
+        "primaries": "BIGINT",
+        "trouble": "VARCHAR",
     },
     "failovers": {
-        "time": "TIMESTAMP", "state": "VARCHAR", "cause": "VARCHAR", "old_primary": "VARCHAR",
-        "new_primary": "VARCHAR", "ended_epoch": "BIGINT", "epoch": "BIGINT",
-        "duration_ms": "BIGINT", "group_id": "VARCHAR",
+        "time": "TIMESTAMP",
+        "state": "VARCHAR",
+        "cause": "VARCHAR",
+        "old_primary": "VARCHAR",
+        "new_primary": "VARCHAR",
+        "ended_epoch": "BIGINT",
+        "epoch": "BIGINT",
+        "duration_ms": "BIGINT",
+        "group_id": "VARCHAR",
     },
-}  # fmt: skip
+}
 """The views that describe the cluster, with the type of each column."""
 
 SCANS_MAX = 16
@@ -141,8 +183,6 @@ class _Refused(_Message):
     reason: str
 
 
-SQL_REQUESTS = {
-    "sql_begin": _Begin, "sql_fetch": _Fetch, "sql_end": _AboutRead, "sql_page": _FetchPage,
-}  # fmt: skip
+SQL_REQUESTS = {"sql_begin": _Begin, "sql_fetch": _Fetch, "sql_end": _AboutRead, "sql_page": _FetchPage}
 SQL_REPLIES = {"sql_begin": _Begun, "sql_fetch": _Chunk, "sql_page": _Page, "refused": _Refused}
 """A reply has the type of its request, unless it is a refusal."""

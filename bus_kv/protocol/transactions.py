@@ -144,9 +144,7 @@ class Held(NamedTuple):
     decisions: list[Step] = []  # noqa: RUF012  # never changed
 
     def encode(self) -> bytes:
-        return encode_held(
-            [h.encode() for h in self.holds], [encode_cbor([*d]) for d in self.decisions]
-        )
+        return encode_held([h.encode() for h in self.holds], [encode_cbor([*d]) for d in self.decisions])
 
 
 def encode_held(holds: Sequence[bytes], decisions: Sequence[bytes]) -> bytes:

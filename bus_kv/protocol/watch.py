@@ -140,9 +140,7 @@ class Cursor:
         reached = point_at(later.segments, token)
         assert reached is not None
         bounds = sorted({token + b"\0", *[s.start for s in later.segments]})
-        own = [
-            s for s in cut(self.segments, bounds) if point_at(later.segments, s.start) == reached
-        ]
+        own = [s for s in cut(self.segments, bounds) if point_at(later.segments, s.start) == reached]
         if point_at(self.segments, token) is None:
             own = [s._replace(point=reached) for s in own if s.point is None and s.start <= token]
         else:

@@ -11,14 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from bus_kv.errors import (
-    BusKVError,
-    Conflict,
-    PreconditionFailed,
-    ValueTooLarge,
-    WrongShard,
-    from_body,
-)
+from bus_kv.errors import BusKVError, Conflict, PreconditionFailed, ValueTooLarge, WrongShard, from_body
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import ENVELOPE_BYTES, OPERATION_BYTES, Batch
 from bus_kv.protocol.requests import result_of
@@ -62,9 +55,8 @@ class Collector:
 
 
 def submit_atomic(
-    router: Router, request: DataRequest, id: RequestId, on_done: Callable[[Result], None],
-    now_ns: int,
-) -> Collector | None:  # fmt: skip
+    router: Router, request: DataRequest, id: RequestId, on_done: Callable[[Result], None], now_ns: int
+) -> Collector | None:
     """Send an atomic request to the group that owns its keys. `on_done` receives the reply or the error.
 
     Return None, and send nothing, if the request spans groups or exceeds one batch.
@@ -93,11 +85,7 @@ def submit_atomic(
     batch.atomic = True
     on_results = partial(_on_results, on_done, offset, request.reads if is_txn else None)
     is_small = not batch.extra_time_ns
-    if (
-        is_small
-        and b.may_share(batch.kinds)
-        and all([stretch and stretch.is_ok for stretch in stretches])
-    ):
+    if is_small and b.may_share(batch.kinds) and all([stretch and stretch.is_ok for stretch in stretches]):
         collector = Collector(on_results, now_ns, len(batch))
         if router.submit_transaction(group, request.keyspace, batch, collector.handles(), now_ns):
             return collector
@@ -105,9 +93,14 @@ def submit_atomic(
 
 
 def execute(
-    router: Router, keyspace: str, batch: Batch, on_done: Callable[[list[Any]], None], now_ns: int,
-    group: str = "", extra_time_ns: int = 0,
-) -> Collector:  # fmt: skip
+    router: Router,
+    keyspace: str,
+    batch: Batch,
+    on_done: Callable[[list[Any]], None],
+    now_ns: int,
+    group: str = "",
+    extra_time_ns: int = 0,
+) -> Collector:
     """Send a numbered atomic batch to `group`, or to the owner of its keys. `on_done` gets one result per operation.
 
     The deadline is extended by the batch's own extra time, or by `extra_time_ns` if that is more.
@@ -121,9 +114,7 @@ def execute(
     return collector
 
 
-def _on_results(
-    on_done: Callable[[Result], None], offset: int, reads: int | None, results: list[Any]
-) -> None:
+def _on_results(on_done: Callable[[Result], None], offset: int, reads: int | None, results: list[Any]) -> None:
     """Build the reply. `reads` is the size of a transaction's read set, or None for an atomic batch.
 
     The reply to an atomic batch has one result per operation even if the batch was refused.
@@ -155,13 +146,10 @@ def wire_results(pending: PendingBatch, reply: BatchReply) -> list[Any]:
     """Return the result of each operation in wire format."""
     batch = pending.batch
     results: list[Any] = [
-        result_of(batch, reply, i, shard, pending.replied_by)
-        for i, shard in enumerate(pending.shards())
+        result_of(batch, reply, i, shard, pending.replied_by) for i, shard in enumerate(pending.shards())
     ]
     if pending.is_one_request and b.UNANSWERED in reply.outcomes:
         for i, outcome in enumerate(reply.outcomes):
             if outcome == b.UNANSWERED:
-                results[i] = ValueTooLarge(
-                    "the values do not fit into one reply; ask for fewer keys"
-                )
+                results[i] = ValueTooLarge("the values do not fit into one reply; ask for fewer keys")
     return results

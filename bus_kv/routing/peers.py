@@ -60,9 +60,7 @@ class Peers(defaultdict[str, Peer]):
         """Set the load balancing strategy. With None, `assign` returns ANY and `select` uses round-robin."""
         self.strategy_name, self._strategy = name, STRATEGIES[name or "round_robin"]()
 
-    def assign(
-        self, nodes: Iterable[Node], keys: Sequence[bytes], now_ns: int
-    ) -> dict[str, Sequence[int]]:
+    def assign(self, nodes: Iterable[Node], keys: Sequence[bytes], now_ns: int) -> dict[str, Sequence[int]]:
         """Distribute keys over the nodes. Return the positions in `keys` for each chosen node, or for ANY."""
         candidates = self._candidates(nodes, now_ns) if self.strategy_name else []
         if not candidates:
@@ -86,6 +84,5 @@ class Peers(defaultdict[str, Peer]):
         return [
             Candidate(node.id, node.weight, self[node.id].chosen)
             for node in nodes
-            if node.state in (NodeState.UP, NodeState.DRAINING)
-            and self[node.id].avoid_until_ns <= now_ns
+            if node.state in (NodeState.UP, NodeState.DRAINING) and self[node.id].avoid_until_ns <= now_ns
         ]

@@ -55,9 +55,15 @@ class Columns:
         return len(self.keys)
 
     def extend(
-        self, kind: int, keys: list[bytes], values: Sequence[bytes | None], handles: list[Any],
-        keyspace: str, deadline_ns: int, trace: str,
-    ) -> None:  # fmt: skip
+        self,
+        kind: int,
+        keys: list[bytes],
+        values: Sequence[bytes | None],
+        handles: list[Any],
+        keyspace: str,
+        deadline_ns: int,
+        trace: str,
+    ) -> None:
         if trace:
             self.traces.append((len(self), len(self) + len(keys), trace))
         if kind != b.GET:
@@ -68,9 +74,7 @@ class Columns:
         self.handles += handles
         self.deadlines_ns += [deadline_ns] * len(keys)
 
-    def add_transaction(
-        self, keyspace: str, batch: Batch, handles: list[Any], deadline_ns: int
-    ) -> bool:
+    def add_transaction(self, keyspace: str, batch: Batch, handles: list[Any], deadline_ns: int) -> bool:
         """Append a transaction. Return False if the batch would not have one client and ascending numbers."""
         at, count = len(self.keys), len(batch.keys)
         if at and (batch.client != self.client or batch.numbers[0] <= self.numbers[-1]):
@@ -132,10 +136,19 @@ class Columns:
         kinds = bytes(self.kinds) or bytes([b.GET]) * len(self)
         has_values = b.PUT in kinds or any(self.values)
         return Batch(
-            kinds, self.keys, self.values if has_values else [], self.client, self.numbers,
-            self.indexes, self.conditions, self.ttls_ms, consistency, bool(self.numbers), self.traces,
+            kinds,
+            self.keys,
+            self.values if has_values else [],
+            self.client,
+            self.numbers,
+            self.indexes,
+            self.conditions,
+            self.ttls_ms,
+            consistency,
+            bool(self.numbers),
+            self.traces,
             self.keyspaces if _name_bytes(self.keyspaces) else (),
-        )  # fmt: skip
+        )
 
 
 def _name_bytes(keyspaces: list[str]) -> int:
@@ -386,12 +399,18 @@ class PendingBatch(Retried):
         """Return a batch of the operations at `positions`. They keep their request numbers (C1)."""
         assert self.query is None, "a query cannot be split"
         return PendingBatch(
-            self.keyspace, [self.handles[i] for i in positions],
-            [self.deadlines_ns[i] for i in positions], self.batch.select(positions),
-            at_one=self.at_one, is_one_request=self.is_one_request, only_group=self.only_group,
-            may_be_applied=self.may_be_applied, attempts=self.attempts, map=self.map,
+            self.keyspace,
+            [self.handles[i] for i in positions],
+            [self.deadlines_ns[i] for i in positions],
+            self.batch.select(positions),
+            at_one=self.at_one,
+            is_one_request=self.is_one_request,
+            only_group=self.only_group,
+            may_be_applied=self.may_be_applied,
+            attempts=self.attempts,
+            map=self.map,
             extra_time_ns=self.extra_time_ns,
-        )  # fmt: skip
+        )
 
     def halves(self) -> list[PendingBatch]:
         """Return two batches with these operations, or none if they cannot be divided."""

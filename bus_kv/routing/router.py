@@ -64,9 +64,16 @@ class Router:
     map: ShardMap | None = None
 
     def __init__(
-        self, name: str, subjects: Subjects, knobs: Knobs, sizes: Sizes, *, timeout_ns: int,
-        outstanding_max: int, is_gateway: bool,
-    ) -> None:  # fmt: skip
+        self,
+        name: str,
+        subjects: Subjects,
+        knobs: Knobs,
+        sizes: Sizes,
+        *,
+        timeout_ns: int,
+        outstanding_max: int,
+        is_gateway: bool,
+    ) -> None:
         """A gateway never waits for a batch to fill, and does not retry OVERLOADED or a key without a shard."""
         self._name, self._subjects, self._knobs, self.sizes = name, subjects, knobs, sizes
         self.timeout_ns, self._outstanding_max = timeout_ns, outstanding_max
@@ -92,9 +99,14 @@ class Router:
     # ---- 1. accept operations ----
 
     def get(
-        self, key: bytes, handle: Any, now_ns: int, keyspace: str = "default",
-        consistency: str | None = None, trace: str = "",
-    ) -> None:  # fmt: skip
+        self,
+        key: bytes,
+        handle: Any,
+        now_ns: int,
+        keyspace: str = "default",
+        consistency: str | None = None,
+        trace: str = "",
+    ) -> None:
         """Queue a get. `_deliver` receives `handle` and the outcome exactly once."""
         if self.outstanding >= self._outstanding_max:
             return self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
@@ -110,10 +122,18 @@ class Router:
         waiting.deadlines_ns.append(now_ns + self.timeout_ns)
 
     def write(
-        self, kind: int, key: bytes, value: bytes | None, handle: Any, now_ns: int,
-        keyspace: str = "default", consistency: str | None = None,
-        condition: b.Condition = LEFT_OUT, ttl_ms: int | None = None, trace: str = "",
-    ) -> None:  # fmt: skip
+        self,
+        kind: int,
+        key: bytes,
+        value: bytes | None,
+        handle: Any,
+        now_ns: int,
+        keyspace: str = "default",
+        consistency: str | None = None,
+        condition: b.Condition = LEFT_OUT,
+        ttl_ms: int | None = None,
+        trace: str = "",
+    ) -> None:
         """Queue a put, delete, incr or touch. `_deliver` receives `handle` and the outcome exactly once."""
         if self.outstanding >= self._outstanding_max:
             return self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
@@ -134,9 +154,7 @@ class Router:
         waiting.handles.append(handle)
         waiting.deadlines_ns.append(now_ns + self.timeout_ns)
 
-    def submit_transaction(
-        self, group: str, keyspace: str, batch: Batch, handles: list[Any], now_ns: int
-    ) -> bool:
+    def submit_transaction(self, group: str, keyspace: str, batch: Batch, handles: list[Any], now_ns: int) -> bool:
         """Queue a single-group transaction for a bundle. Return False if it must be sent alone."""
         lane = self._open_lane(Route(group, TRANSACTIONS, batch.consistency))
         if not lane.waiting.add_transaction(keyspace, batch, handles, now_ns + self.timeout_ns):
@@ -229,9 +247,7 @@ class Router:
             self.peers[node].on_chosen(now_ns)
             self._begin_attempt(piece, group, node, now_ns)
 
-    def _choose_members(
-        self, group: Group, keys: Sequence[bytes], now_ns: int
-    ) -> dict[str, Sequence[int]]:
+    def _choose_members(self, group: Group, keys: Sequence[bytes], now_ns: int) -> dict[str, Sequence[int]]:
         """Return the positions in `keys` for each member that should read them, or for ANY."""
         assert self.map is not None
         return self.peers.assign(self.map.nodes_of(group), keys, now_ns)
@@ -314,9 +330,7 @@ class Router:
                 self._on_late_reply(pending, reply, now_ns)
         return True
 
-    def _decode(
-        self, batches: dict[int, PendingBatch], body: bytes | None
-    ) -> tuple[dict[PendingBatch, Reply], int]:
+    def _decode(self, batches: dict[int, PendingBatch], body: bytes | None) -> tuple[dict[PendingBatch, Reply], int]:
         """Return the replies in a response, and the newest map version that they report."""
         if body is None:
             return dict.fromkeys(batches.values()), 0
@@ -396,9 +410,7 @@ class Router:
 
     # ---- failures and retries ----
 
-    def _on_partial_reply(
-        self, pending: PendingBatch, reply: BatchReply, results: list[Any], now_ns: int
-    ) -> None:
+    def _on_partial_reply(self, pending: PendingBatch, reply: BatchReply, results: list[Any], now_ns: int) -> None:
         """Report the operations that succeeded. Retry those that failed or did not fit into the reply."""
         self._on_outcome(pending, None)
         failures = {i: from_body(failure) for i, failure in reply.failures.items()}

@@ -81,9 +81,7 @@ class Background(Generic[T]):
         work.close()
         raise ClientClosed(_FORKED if is_forked else _CLOSED)
 
-    def run(
-        self, work: Coroutine[Any, Any, Result], calls: SimpleQueue[Call | None] | None = None
-    ) -> Result:
+    def run(self, work: Coroutine[Any, Any, Result], calls: SimpleQueue[Call | None] | None = None) -> Result:
         """Run a coroutine and return its result. Meanwhile, execute the functions that it puts into `calls`.
 
         Raises RuntimeError in a future's callback, where the loop's thread would wait for itself.
@@ -159,13 +157,9 @@ class Blocking(Generic[T]):
 
 
 @overload
-def blocking(
-    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Any, P], T]: ...
+def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]: ...
 @overload
-def blocking(
-    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
-) -> Callable[Concatenate[Any, P], Iterator[T]]: ...
+def blocking(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Callable[Concatenate[Any, P], Iterator[T]]: ...
 @overload
 def blocking(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]: ...
 

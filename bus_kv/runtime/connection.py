@@ -86,22 +86,16 @@ class ConnectOptions:
             _check_tokens("js_domain", self.js_domain)
         methods = [name for name in ("creds", "nkey", "user") if getattr(self, name) is not None]
         if len(methods) > 1:
-            raise ConnectionConfigError(
-                f"{' and '.join(methods)} cannot be combined: use one of creds, nkey or user"
-            )
+            raise ConnectionConfigError(f"{' and '.join(methods)} cannot be combined: use one of creds, nkey or user")
         if self.password is not None and methods and methods != ["user"]:
-            raise ConnectionConfigError(
-                f"{methods[0]} and password cannot be combined: a password requires user"
-            )
+            raise ConnectionConfigError(f"{methods[0]} and password cannot be combined: a password requires user")
         for pair in (("user", "password"), ("tls_cert", "tls_key")):
             for present, missing in (pair, pair[::-1]):
                 if getattr(self, present) is not None and getattr(self, missing) is None:
                     raise ConnectionConfigError(f"{present} is given without {missing}: give both")
 
     @classmethod
-    def load(
-        cls, *, config: Path | None, env: Mapping[str, str], flags: Mapping[str, object]
-    ) -> Self:
+    def load(cls, *, config: Path | None, env: Mapping[str, str], flags: Mapping[str, object]) -> Self:
         """Merge flags, `BUS_KV_*` variables, the file and the defaults. Raises ConnectionConfigError.
 
         `config` is the TOML file (default: `BUS_KV_CONFIG`); paths in it are relative to its folder. A flag that is
@@ -110,9 +104,7 @@ class ConnectOptions:
         given = {name: value for name, value in flags.items() if value is not None}
         _check_known(given, "flags", OPTIONS)
         given = _merge(given, _given_env(env, OPTIONS), _given_file(config, env))
-        values: dict[str, Any] = {
-            name: _value(name, given[name]) for name in OPTIONS if name in given
-        }
+        values: dict[str, Any] = {name: _value(name, given[name]) for name in OPTIONS if name in given}
         if "nats" in values:
             values["servers"] = values.pop("nats")
         return cls(**values)
@@ -150,10 +142,7 @@ class ConnectOptions:
 
         This opens every file, so that a bad one fails here and not in an endless reconnect loop.
         """
-        kwargs: dict[str, Any] = {
-            "servers": list(self.servers),
-            "inbox_prefix": self.inbox_prefix.encode(),
-        }
+        kwargs: dict[str, Any] = {"servers": list(self.servers), "inbox_prefix": self.inbox_prefix.encode()}
         if self.name is not None:
             kwargs["name"] = self.name
         if self.uses_tls:
@@ -219,9 +208,7 @@ class ConnectOptions:
         return context
 
 
-def server_option(
-    name: str, *, config: Path | None, env: Mapping[str, str], flag: object
-) -> object:
+def server_option(name: str, *, config: Path | None, env: Mapping[str, str], flag: object) -> object:
     """Return one of SERVER_OPTIONS, or None if it is unset. The precedence is that of `ConnectOptions.load`."""
     flags = {} if flag is None else {name: flag}
     return _merge(flags, _given_env(env, SERVER_OPTIONS), _given_file(config, env)).get(name)
@@ -258,9 +245,7 @@ def _check_known(given: Mapping[str, object], source: str, names: Collection[str
     for name in given:
         if name not in names:
             known = ", ".join(names)
-            raise ConnectionConfigError(
-                f"{source}: unknown option {name!r}; the options are {known}"
-            )
+            raise ConnectionConfigError(f"{source}: unknown option {name!r}; the options are {known}")
 
 
 def _merge(*sources: dict[str, object]) -> dict[str, object]:
@@ -304,9 +289,7 @@ def _server_url(text: str) -> str:
         if url.scheme in ("nats", "tls") and is_host and not extra:
             return f"{url.scheme}://{url.netloc}" + ("" if url.port else f":{_PORT_DEFAULT}")
     shown = text.rpartition("@")[2]  # omit a password
-    raise ConnectionConfigError(
-        f"nats: {shown!r} is not a server address: write nats://host:4222 or tls://host:4222"
-    )
+    raise ConnectionConfigError(f"nats: {shown!r} is not a server address: write nats://host:4222 or tls://host:4222")
 
 
 def _check_tokens(name: str, text: str) -> None:

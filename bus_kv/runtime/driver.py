@@ -68,7 +68,11 @@ class State(Protocol):
 
 class Driver:
     def __init__(
-        self, machine: Machine, bus: NatsBus, clock: Clock, *,
+        self,
+        machine: Machine,
+        bus: NatsBus,
+        clock: Clock,
+        *,
         inbox_messages_max: int,
         inbox_wait_ms: int = 1000,
         requests: NatsBus | None = None,
@@ -81,7 +85,7 @@ class Driver:
         after_turn: Callable[[], None] = lambda: None,
         trace: Callable[[Span], None] = lambda _: None,
         failovers: Callable[[], Awaitable[list[tuple[str, bytes]]]] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Create a driver.
 
         - `requests`: a second connection, for incoming requests.
@@ -138,9 +142,7 @@ class Driver:
         """Schedule a turn, after a direct call to the machine."""
         self._wake.set()
 
-    async def listen(
-        self, channel: str, subject: str, queue: str = "", is_optional: bool = False
-    ) -> Subscription:
+    async def listen(self, channel: str, subject: str, queue: str = "", is_optional: bool = False) -> Subscription:
         """Subscribe to a subject and feed its messages to the machine as `Received` events.
 
         If the subject ends with `>`, the tokens that match it become the event's `scope`.
@@ -333,9 +335,7 @@ class Driver:
             listening = await self.listen(effect.channel, subject(effect.name), queue)
             self._subscriptions[key] = listening
 
-    def _take_subscription(
-        self, channel: str, name: str, taken: dict[NatsBus, list[Subscription]]
-    ) -> None:
+    def _take_subscription(self, channel: str, name: str, taken: dict[NatsBus, list[Subscription]]) -> None:
         subscription = self._subscriptions.pop((channel, name), None)
         if subscription is not None:
             taken.setdefault(self._bus_of(channel), []).append(subscription)

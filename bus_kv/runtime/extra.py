@@ -8,9 +8,18 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 _MODULES = (
-    "duckdb", "opentelemetry.exporter.otlp.proto.http", "opentelemetry.sdk", "prometheus_client", "pyarrow", "rich",
-    "sortedcontainers", "starlette", "typer", "uvicorn", "uvloop",
-)  # fmt: skip
+    "duckdb",
+    "opentelemetry.exporter.otlp.proto.http",
+    "opentelemetry.sdk",
+    "prometheus_client",
+    "pyarrow",
+    "rich",
+    "sortedcontainers",
+    "starlette",
+    "typer",
+    "uvicorn",
+    "uvloop",
+)
 
 
 def missing_extra(user: str) -> str:
@@ -43,9 +52,7 @@ def _install_command() -> str:
     requirement = f"bus_kv[node] @ {url}"
     # An editable installation stays editable.
     is_editable = origin.get("dir_info", {}).get("editable")
-    target = (
-        ["--editable", f"{unquote(urlsplit(url).path)}[node]"] if is_editable else [requirement]
-    )
+    target = ["--editable", f"{unquote(urlsplit(url).path)}[node]"] if is_editable else [requirement]
     prefix = Path(sys.prefix)
     if (prefix / "pipx_metadata.json").exists():
         words = ["pipx", "install", "--force", requirement]

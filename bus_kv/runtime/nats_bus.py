@@ -60,9 +60,12 @@ STREAM_BYTES_MIN = 256 << 10
 """The size of a stream in an account that allows no more. It holds the map of several hundred shards."""
 KEPT_PER_SUBJECT = 30
 KEPT_SIZES = (
-    (StorageType.MEMORY, 16 << 20), (StorageType.MEMORY, 1 << 20), (StorageType.FILE, 1 << 20),
-    (StorageType.MEMORY, STREAM_BYTES_MIN), (StorageType.FILE, STREAM_BYTES_MIN),
-)  # fmt: skip
+    (StorageType.MEMORY, 16 << 20),
+    (StorageType.MEMORY, 1 << 20),
+    (StorageType.FILE, 1 << 20),
+    (StorageType.MEMORY, STREAM_BYTES_MIN),
+    (StorageType.FILE, STREAM_BYTES_MIN),
+)
 """Storage and bytes of a stream of events, best first. On disk it shares a quota with the map, so it stays small."""
 KEPT_AGE_S = 30 * 24 * 3600.0
 WRONG_SEQUENCE_CODES = (10071, 10164)
@@ -71,8 +74,7 @@ WRONG_SEQUENCE_CODES = (10071, 10164)
 # The server allows a vertical tab or form feed in a subject. nats-py takes it for a space and drops the connection, so
 # any client could disconnect a node with its reply subject.
 parser.MSG_RE, parser.HMSG_RE = (
-    re.compile(regex.pattern.replace(rb"[^\s]", rb"[^ \t\r\n]"))
-    for regex in (parser.MSG_RE, parser.HMSG_RE)
+    re.compile(regex.pattern.replace(rb"[^\s]", rb"[^ \t\r\n]")) for regex in (parser.MSG_RE, parser.HMSG_RE)
 )
 
 
@@ -204,9 +206,7 @@ class _Client(NatsClient):
         if self.is_connected:
             await self._send_unsubscribe(subscription._id)
 
-    async def _process_msg(
-        self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes
-    ) -> None:
+    async def _process_msg(self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes) -> None:
         on_message = self.listeners.get(sid)
         if on_message is None:
             return await super()._process_msg(sid, subject, reply, data, headers)
@@ -273,9 +273,8 @@ class NatsBus:
     """A NATS connection that reconnects until it is closed."""
 
     def __init__(
-        self, options: ConnectOptions, on_restored: Callable[[], None] | None = None, *,
-        sends_replies: bool = True,
-    ) -> None:  # fmt: skip
+        self, options: ConnectOptions, on_restored: Callable[[], None] | None = None, *, sends_replies: bool = True
+    ) -> None:
         """Only a connection that never replies accepts messages with any reply subject, such as JetStream's."""
         self._options = options
         self._guarded_root = options.root if sends_replies else ""
@@ -307,9 +306,7 @@ class NatsBus:
                     "the authority of its certificate, and use a host name that the certificate lists"
                 )
             if _is_refusal(error):
-                raise CredentialsRefused(
-                    f"NATS at {self._options.addresses} refused the connection: {error}"
-                )
+                raise CredentialsRefused(f"NATS at {self._options.addresses} refused the connection: {error}")
 
         try:
             async with _timeout(deadline_s) as raise_if_cancelled:
@@ -328,9 +325,7 @@ class NatsBus:
         except TimeoutError:
             await self._abandon(client)
             reason = f": {reason_of(errors[-1])}" if errors else ""
-            raise BusUnreachable(
-                f"no NATS server answers at {self._options.addresses}{reason}"
-            ) from None
+            raise BusUnreachable(f"no NATS server answers at {self._options.addresses}{reason}") from None
         except (CredentialsRefused, asyncio.CancelledError):
             await self._abandon(client)
             raise
@@ -440,9 +435,8 @@ class NatsBus:
     def jetstream(self, timeout_s: float, unacknowledged_max: int = 4000) -> JetStreamContext:
         """Return a JetStream context. `unacknowledged_max` limits the messages that `publish_async` has in flight."""
         return self._client.jetstream(
-            domain=self._options.js_domain, timeout=timeout_s,
-            publish_async_max_pending=unacknowledged_max,
-        )  # fmt: skip
+            domain=self._options.js_domain, timeout=timeout_s, publish_async_max_pending=unacknowledged_max
+        )
 
     async def request(self, subject: str, body: bytes, timeout_s: float) -> bytes:
         """Send a request through nats-py's standard path, for benchmarks. Raises BusError."""
@@ -475,9 +469,8 @@ class NatsBus:
             raise self._rights.inbox_refusal
 
     async def ask(
-        self, correlation: int, subject: str, body: bytes, headers: Mapping[str, str] | None = None,
-        reply: str = "",
-    ) -> None:  # fmt: skip
+        self, correlation: int, subject: str, body: bytes, headers: Mapping[str, str] | None = None, reply: str = ""
+    ) -> None:
         """Send a request. A permission error arrives as a Responded event. So does the reply, unless `reply` is set."""
         if self._rights.inbox_refusal is not None:
             refusal = encode_cbor(self._rights.inbox_refusal.to_body())
@@ -488,18 +481,15 @@ class NatsBus:
         await self.publish(subject, body, reply=reply, headers=headers)
 
     async def publish(
-        self, subject: str, body: bytes, *, reply: str = "",
-        headers: Mapping[str, str] | None = None,
-    ) -> None:  # fmt: skip
+        self, subject: str, body: bytes, *, reply: str = "", headers: Mapping[str, str] | None = None
+    ) -> None:
         """Send a message at most once. Without a connection, drop it."""
         if not self._client.is_connected:
             return
         try:
             await self._client.publish(subject, body, reply, dict(headers) if headers else None)
         except MaxPayloadError:
-            log.error(
-                "a message of %d bytes to %s exceeds max_payload: not sent", len(body), subject
-            )
+            log.error("a message of %d bytes to %s exceeds max_payload: not sent", len(body), subject)
         except (NatsError, OSError) as error:
             log.debug("not sent to %s: %r", subject, error)
 
@@ -552,16 +542,12 @@ class NatsBus:
     def map_store(self, bucket: str, timeout_s: float) -> MapStore:
         return MapStore(self, self._options, bucket, timeout_s)
 
-    async def kept_events(
-        self, stream: str, subject: str, timeout_s: float
-    ) -> list[tuple[str, bytes]]:
+    async def kept_events(self, stream: str, subject: str, timeout_s: float) -> list[tuple[str, bytes]]:
         """Ensure that a stream retains recent events, and return them as (subject, body), oldest first.
 
         The stream is in memory if the account allows that, so it adds no disk writes. Raises BusError.
         """
-        config = StreamConfig(
-            stream, subjects=[subject], max_msgs_per_subject=KEPT_PER_SUBJECT, max_age=KEPT_AGE_S
-        )
+        config = StreamConfig(stream, subjects=[subject], max_msgs_per_subject=KEPT_PER_SUBJECT, max_age=KEPT_AGE_S)
         choices = [
             config.evolve(num_replicas=replicas, storage=storage, max_bytes=size)
             for replicas in (3, 1)
@@ -589,9 +575,7 @@ class NatsBus:
         except NotFoundError:
             return events
         except (NatsError, TimeoutError, OSError) as error:
-            raise BusError(
-                f"JetStream stream {stream} cannot be read: {reason_of(error)}"
-            ) from None
+            raise BusError(f"JetStream stream {stream} cannot be read: {reason_of(error)}") from None
 
     async def close(self) -> None:
         self._closing = True
@@ -605,9 +589,7 @@ class NatsBus:
                 await self._client.close()
 
 
-async def _ensure_stream(
-    bus: NatsBus, choices: list[StreamConfig], timeout_s: float, stop_at: int = 0
-) -> None:
+async def _ensure_stream(bus: NatsBus, choices: list[StreamConfig], timeout_s: float, stop_at: int = 0) -> None:
     """Unless the stream exists, create it with the first configuration that JetStream accepts.
 
     The limits of the account, its tier and the servers are many, and only some can be read. So this asks by trying.
@@ -648,9 +630,12 @@ class Subscription:
 
     async def start(self, client: _Client) -> None:
         handle = await client.subscribe(
-            self._subject, self._queue, cb=self._on_message,
-            pending_msgs_limit=SUBSCRIPTION_MESSAGES_MAX, pending_bytes_limit=1 << 30,
-        )  # fmt: skip
+            self._subject,
+            self._queue,
+            cb=self._on_message,
+            pending_msgs_limit=SUBSCRIPTION_MESSAGES_MAX,
+            pending_bytes_limit=1 << 30,
+        )
         client.listeners[handle._id] = self._on_message
         self.started = client, handle
 
@@ -662,9 +647,7 @@ class Subscription:
 class MapStore:
     """Compare-and-set on JSON documents in a JetStream bucket. A write that reports a failure may have happened."""
 
-    def __init__(
-        self, bus: NatsBus, options: ConnectOptions, bucket: str, timeout_s: float
-    ) -> None:
+    def __init__(self, bus: NatsBus, options: ConnectOptions, bucket: str, timeout_s: float) -> None:
         self._bus, self._options, self._timeout_s = bus, options, timeout_s
         self._bucket, self._stream = bucket, f"KV_{bucket}"
 
@@ -698,10 +681,16 @@ class MapStore:
     async def _try_to_open(self, waits_for_servers: bool) -> tuple[str, int | None]:
         """Open or create the bucket. Return the error text ("" on success) and JetStream's error code."""
         config = StreamConfig(
-            self._stream, "bus_kv shard map and coordinators' lease", [f"$KV.{self._bucket}.>"],
-            max_msgs_per_subject=1, storage=StorageType.FILE, discard=DiscardPolicy.NEW,
-            deny_delete=True, allow_rollup_hdrs=True, allow_direct=False,
-        )  # fmt: skip
+            self._stream,
+            "bus_kv shard map and coordinators' lease",
+            [f"$KV.{self._bucket}.>"],
+            max_msgs_per_subject=1,
+            storage=StorageType.FILE,
+            discard=DiscardPolicy.NEW,
+            deny_delete=True,
+            allow_rollup_hdrs=True,
+            allow_direct=False,
+        )
         # A write needs room for the old map and the new one, and a map is at most one message.
         sizes = (-1, 4 * self._bus.max_payload_bytes, 1 << 20, STREAM_BYTES_MIN)
         choices = [config.evolve(num_replicas=n, max_bytes=size) for n in (3, 1) for size in sizes]
@@ -743,9 +732,7 @@ class MapStore:
             document = None
         return Stored(correlation, message.seq or 0, document if type(document) is dict else {})
 
-    async def cas(
-        self, correlation: int, key: str, revision: int, document: dict[str, Any]
-    ) -> Stored:
+    async def cas(self, correlation: int, key: str, revision: int, document: dict[str, Any]) -> Stored:
         jetstream = self._bus.jetstream(self._timeout_s)
         subject = self._options.bucket_subject(self._bucket, key)
         body = json.dumps(document, separators=(",", ":")).encode()

@@ -48,10 +48,7 @@ def resource_of(source: Source) -> Resource:
     """Describe the process. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES take precedence."""
     from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 
-    own = {
-        "service.name": source.service, "service.instance.id": source.id,
-        "service.version": source.version,
-    }  # fmt: skip
+    own = {"service.name": source.service, "service.instance.id": source.id, "service.version": source.version}
     return Resource.create({**own, **OTELResourceDetector().detect().attributes})
 
 

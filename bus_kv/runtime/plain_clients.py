@@ -83,9 +83,7 @@ class JetStreamKv:
 
 
 @asynccontextmanager
-async def jetstream_kv(
-    options: ConnectOptions, bucket: str, unacknowledged_max: int
-) -> AsyncIterator[JetStreamKv]:
+async def jetstream_kv(options: ConnectOptions, bucket: str, unacknowledged_max: int) -> AsyncIterator[JetStreamKv]:
     """Connect to an existing bucket. NATS errors, including those inside the block, become BusError."""
     async with _connected(options) as bus:
         jetstream = bus.jetstream(_CALL_TIMEOUT_S, unacknowledged_max)
@@ -94,9 +92,7 @@ async def jetstream_kv(
 
 async def create_bucket(options: ConnectOptions, bucket: str, replicas: int) -> None:
     """Create a file-backed bucket with one version per key. Raises BusError after 30 s."""
-    config = KeyValueConfig(
-        bucket, history=1, storage=StorageType.FILE, replicas=replicas, direct=True
-    )
+    config = KeyValueConfig(bucket, history=1, storage=StorageType.FILE, replicas=replicas, direct=True)
     async with _connected(options) as bus, asyncio.timeout(_CREATE_DEADLINE_S):
         while True:
             try:

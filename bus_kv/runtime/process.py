@@ -62,8 +62,7 @@ def run_process(main: Callable[[asyncio.Event], Coroutine[None, None, int]]) -> 
         # An invariant is broken, so it is safer to stop than to keep serving.
         log.debug("internal failure", exc_info=True)
         return _fail(
-            f"internal failure, this process stops: {error!r}; "
-            "please report it with the output of BUS_KV_LOG=debug",
+            f"internal failure, this process stops: {error!r}; please report it with the output of BUS_KV_LOG=debug",
             FAILED,
         )
     finally:
@@ -130,9 +129,12 @@ def add_server_options(parser: argparse.ArgumentParser) -> None:
         help="HTTP port for /metrics, /livez and /readyz (default none; also BUS_KV_METRICS_PORT, or --config)",
     )
     parser.add_argument(
-        "--knob", action="append", default=[], metavar="NAME=VALUE",
+        "--knob",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
         help="a setting from bus_kv/knobs.py, for example heartbeat_interval_s=1",
-    )  # fmt: skip
+    )
 
 
 def metrics_port_of(arguments: argparse.Namespace, env: Mapping[str, str]) -> int | None:
@@ -146,9 +148,7 @@ def metrics_port_of(arguments: argparse.Namespace, env: Mapping[str, str]) -> in
     return int(str(port))
 
 
-def connection_of(
-    arguments: argparse.Namespace, env: Mapping[str, str], name: str
-) -> ConnectOptions:
+def connection_of(arguments: argparse.Namespace, env: Mapping[str, str], name: str) -> ConnectOptions:
     """Raises ConnectionConfigError."""
     flags = {option: getattr(arguments, option) for option in OPTIONS}
     return replace(ConnectOptions.load(config=arguments.config, env=env, flags=flags), name=name)

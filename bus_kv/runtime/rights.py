@@ -65,9 +65,7 @@ class Rights:
             f"NATS does not let {self._user} subscribe to {self._inbox}.*, where replies arrive: set --inbox-prefix "
             "(inbox_prefix) to one that it may use, such as _INBOX_client; see bus-kv permissions"
         )
-        sent = OutcomeUnknown(
-            f"it may have been applied: {self.inbox_refusal.message}", retriable=False
-        )
+        sent = OutcomeUnknown(f"it may have been applied: {self.inbox_refusal.message}", retriable=False)
         return [self._fail(correlation, sent) for correlation in [*self._pending]]
 
     def on_disconnected(self) -> None:
@@ -86,9 +84,7 @@ class Rights:
         return re.sub(r"^(_inbox|_r_|\$[a-z]+)", lambda found: found[0].upper(), subject)
 
     def _on_refused(self, refused: str) -> list[Responded]:
-        pending = {
-            number: name for number, name in self._pending.items() if name.lower() == refused
-        }
+        pending = {number: name for number, name in self._pending.items() if name.lower() == refused}
         if not pending:
             return []
         subject = next(iter(pending.values()))
@@ -96,9 +92,7 @@ class Rights:
         if subject in self._allowed:
             # The permissions have just changed, so earlier requests may have been delivered.
             self._allowed.remove(subject)
-            failure = OutcomeUnknown(
-                f"it may have been applied: {failure.message} any more", retriable=False
-            )
+            failure = OutcomeUnknown(f"it may have been applied: {failure.message} any more", retriable=False)
         elif subject.startswith(self._admin_prefix):
             advice = "connect as the user operator; see bus-kv permissions"
             failure = Forbidden(f"{failure.message}: {advice}")

@@ -33,9 +33,7 @@ class ServiceInfo:
 
 
 class Service:
-    def __init__(
-        self, info: ServiceInfo, counters: Callable[[], Mapping[str, Endpoint]], bus: NatsBus
-    ) -> None:
+    def __init__(self, info: ServiceInfo, counters: Callable[[], Mapping[str, Endpoint]], bus: NatsBus) -> None:
         self._info, self._counters, self._bus = info, counters, bus
 
     async def start(self) -> None:
@@ -47,12 +45,14 @@ class Service:
         info = self._info
         version = info.version.replace(".dev", "-dev")  # NATS tools accept only SemVer
         reply: dict[str, Any] = {
-            "type": f"io.nats.micro.v1.{verb.lower()}_response", "name": info.name, "id": info.id,
-            "version": version, "metadata": info.metadata,
-        }  # fmt: skip
+            "type": f"io.nats.micro.v1.{verb.lower()}_response",
+            "name": info.name,
+            "id": info.id,
+            "version": version,
+            "metadata": info.metadata,
+        }
         endpoints = [
-            {"name": name, "subject": subject, "queue_group": QUEUE}
-            for name, subject in info.subjects.items()
+            {"name": name, "subject": subject, "queue_group": QUEUE} for name, subject in info.subjects.items()
         ]
         if verb == "INFO":
             reply["description"] = info.description

@@ -237,9 +237,7 @@ async def _crash(demo: Demo) -> None:
     if stream.accepted_at is None:
         raise Mismatch("no write that started after the kill was acknowledged")
     waited = sum(duration_s > _LONG_S for duration_s in stream.durations_s)
-    say(
-        f"  writes were accepted again {stream.accepted_at - stream.killed_at:.2f} s after the kill"
-    )
+    say(f"  writes were accepted again {stream.accepted_at - stream.killed_at:.2f} s after the kill")
     say(
         f"  all {stream.acknowledged:,} acknowledged; {waited} were delayed, by at most "
         f"{max(stream.durations_s):.2f} s; the primary is {await _primary(demo)}"
@@ -271,9 +269,7 @@ async def _kill_and_restart(cluster: LocalCluster, primary: str, stream: _Stream
     with suppress(TimeoutError):
         async with asyncio.timeout(_DEAD_S_MAX):
             await stream.accepted.wait()
-    others = (
-        "writes continue without it" if stream.accepted.is_set() else "no write is accepted yet"
-    )
+    others = "writes continue without it" if stream.accepted.is_set() else "no write is accepted yet"
     say(f"  {others}; starting {primary} again")
     await cluster.restart(primary)
 
@@ -333,14 +329,9 @@ async def _grow(demo: Demo) -> None:
         await _watch_growth(demo, await demo.cluster.add_node())
         stop.set()
     slowest_s = max(stream.durations_s)
-    say(
-        f"  {stream.acknowledged:,} writes during the rebalance; the slowest took {slowest_s:.2f} s"
-    )
+    say(f"  {stream.acknowledged:,} writes during the rebalance; the slowest took {slowest_s:.2f} s")
     shards = (await demo.db.map())["shards"]
-    rows = [
-        [s["id"], s["start"].decode(), s["group"], s["primary"], ", ".join(s["members"])]
-        for s in shards
-    ]
+    rows = [[s["id"], s["start"].decode(), s["group"], s["primary"], ", ".join(s["members"])] for s in shards]
     print_table(["shard", "first key", "group", "primary", "members"], rows)
 
 
@@ -356,9 +347,7 @@ async def _watch_growth(demo: Demo, node: str) -> None:
         held = [s for s in map["shards"] if node in s["members"]]
         if held and not any(operations_in(map, {})):
             led = [s["id"] for s in held if s["primary"] == node]
-            return say(
-                f"  {node} holds its share" + (f" and leads {', '.join(led)}" if led else "")
-            )
+            return say(f"  {node} holds its share" + (f" and leads {', '.join(led)}" if led else ""))
         await asyncio.sleep(POLL_S)
 
 

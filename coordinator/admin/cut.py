@@ -110,8 +110,7 @@ class _Cut:
         # A group that this cut does not know could have decided a transaction meanwhile.
         is_same = (now.groups.keys(), now.keyspaces) == (map.groups.keys(), map.keyspaces)
         if not is_same or any(
-            reply["ranges"] != [*map.ranges_of(map.shards_of(group))]
-            or reply["map_version"] > now.map_version
+            reply["ranges"] != [*map.ranges_of(map.shards_of(group))] or reply["map_version"] > now.map_version
             for group, reply in replies.items()
         ):
             return _void("the shard map has changed")
@@ -127,9 +126,12 @@ class _Cut:
             shards = map.ordered(name)
             bounds = [s.start for s in shards[1:] if keyspace.policy == "range" and not s.is_auto]
             keyspaces[name] = {
-                **keyspace.public(), "shards": len(shards), "split_at": bounds,
-                "restored": bool(keyspace.is_restored), "cursor": cursor.replaced(segments).encode(),
-            }  # fmt: skip
+                **keyspace.public(),
+                "shards": len(shards),
+                "split_at": bounds,
+                "restored": bool(keyspace.is_restored),
+                "cursor": cursor.replaced(segments).encode(),
+            }
         recovered = max([group.recovered for group in map.groups.values()], default=0)
         return {"time": self._time_ms, "recovered": recovered, "keyspaces": keyspaces}
 

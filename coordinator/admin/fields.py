@@ -5,13 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.errors import (
-    KeyspaceUnknown,
-    MalformedRequest,
-    NodeUnknown,
-    PreconditionFailed,
-    ShardUnknown,
-)
+from bus_kv.errors import KeyspaceUnknown, MalformedRequest, NodeUnknown, PreconditionFailed, ShardUnknown
 from bus_kv.knobs import REPLICATION_FACTOR_MAX
 from bus_kv.protocol.batch import check_keys
 from bus_kv.protocol.ranges import HASH_BYTES
@@ -23,11 +17,15 @@ if TYPE_CHECKING:
 
 LEVELS = ("one", "quorum", "all")
 CLUSTER_SETTINGS: dict[str, tuple[type, float, float]] = {
-    "heartbeat_interval_s": (float, 0.05, 3600), "heartbeat_misses_max": (int, 1, 1000),
-    "heartbeat_good_min": (int, 1, 1000), "auto_failover": (bool, False, True),
-    "auto_balance": (bool, False, True), "split_mb": (int, 0, 10**9),
-    "split_load": (int, 0, 10**9), "groups": (int, 0, GROUPS_MAX),
-}  # fmt: skip
+    "heartbeat_interval_s": (float, 0.05, 3600),
+    "heartbeat_misses_max": (int, 1, 1000),
+    "heartbeat_good_min": (int, 1, 1000),
+    "auto_failover": (bool, False, True),
+    "auto_balance": (bool, False, True),
+    "split_mb": (int, 0, 10**9),
+    "split_load": (int, 0, 10**9),
+    "groups": (int, 0, GROUPS_MAX),
+}
 """Setting -> (type, minimum, maximum)."""
 KEYSPACE_SETTINGS = ("consistency", "replication_factor", "min_copies")
 SHARDS_MAX = 10_000
@@ -58,9 +56,7 @@ def named_keyspace(fields: dict[str, Any], map: ShardMap) -> str:
 def named_node(fields: dict[str, Any], map: ShardMap) -> str:
     node = fields.get("node")
     if type(node) is not str or node not in map.nodes:
-        raise NodeUnknown(
-            f"there is no node {node!r}; the nodes are {', '.join(sorted(map.nodes))}"
-        )
+        raise NodeUnknown(f"there is no node {node!r}; the nodes are {', '.join(sorted(map.nodes))}")
     return node
 
 
@@ -102,9 +98,7 @@ def keyspace_settings(fields: dict[str, Any], now: Keyspace, nodes: int) -> Keys
         raise MalformedRequest(f"consistency must be one of {', '.join(LEVELS)}")
     factor = changes.get("replication_factor", now.replication_factor)
     if type(factor) is not int or not 1 <= factor <= REPLICATION_FACTOR_MAX:
-        raise MalformedRequest(
-            f"replication_factor must be a whole number from 1 to {REPLICATION_FACTOR_MAX}"
-        )
+        raise MalformedRequest(f"replication_factor must be a whole number from 1 to {REPLICATION_FACTOR_MAX}")
     if "min_copies" in changes:
         if type(copies := changes["min_copies"]) is not int or not 0 <= copies <= majority(factor):
             raise MalformedRequest(
@@ -159,9 +153,7 @@ def bounds_between(fields: dict[str, Any], policy: str) -> tuple[bytes, ...]:
     return tuple((i * hashes // count).to_bytes(HASH_BYTES) for i in range(1, count))
 
 
-def range_of(
-    shard: str, fields: dict[str, Any], keyspace: str, map: ShardMap
-) -> tuple[bytes, bytes | None]:
+def range_of(shard: str, fields: dict[str, Any], keyspace: str, map: ShardMap) -> tuple[bytes, bytes | None]:
     """Return the range of a new shard."""
     start, end = _bound(fields, "start") or b"", _bound(fields, "end")
     if map.keyspaces[keyspace].policy == "range":

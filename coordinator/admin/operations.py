@@ -18,14 +18,7 @@ from bus_kv.core.tracing import Tracer
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import OperationKind
-from bus_kv.protocol.shard_map import (
-    GroupState,
-    NodeState,
-    ShardState,
-    changed_records,
-    public_group,
-    public_node,
-)
+from bus_kv.protocol.shard_map import GroupState, NodeState, ShardState, changed_records, public_group, public_node
 from bus_kv.subjects import is_id
 
 if TYPE_CHECKING:
@@ -49,9 +42,7 @@ ENDED_MAX = 100
 TRUNCATED_MAX = 16
 TIME_MS_MAX = 10**13
 """The latest time that fits into a span."""
-TAKEOVER_PHASES = {
-    "detecting": "detecting", "recovering": "sealing", "sealed": "opening", "opened": "announcing",
-}  # fmt: skip
+TAKEOVER_PHASES = {"detecting": "detecting", "recovering": "sealing", "sealed": "opening", "opened": "announcing"}
 """Step of a timeline -> the phase that begins with it. The step `completed` ends the last phase."""
 
 
@@ -107,9 +98,7 @@ class Operations:
 
     def timelines(self, group: str | None) -> list[Timeline]:
         """Return the timelines of one group or of all groups, newest first."""
-        return sorted(
-            [o["timeline"] for o in self._takeovers_of(group)], key=began_ms, reverse=True
-        )
+        return sorted([o["timeline"] for o in self._takeovers_of(group)], key=began_ms, reverse=True)
 
     def timeline(self, group: str, ended_epoch: int) -> Timeline:
         """Return the timeline of one takeover; it is empty if the takeover is unknown."""
@@ -118,9 +107,7 @@ class Operations:
     def on_failover_event(self, group: str, event: dict[str, Any]) -> None:
         """Store a coordinator's timeline, or a node's report that it truncated its log. Ignore other events."""
         if type(event.get("truncated_after")) is int:
-            newest: Timeline = max(
-                self.timelines(group), key=lambda t: t["ended_epoch"], default={}
-            )
+            newest: Timeline = max(self.timelines(group), key=lambda t: t["ended_epoch"], default={})
             truncated, node = newest.setdefault("truncated", {}), event.get("node")
             if type(node) is str and is_id(node) and len(truncated) < TRUNCATED_MAX:
                 truncated[node] = event["truncated_after"]
@@ -144,9 +131,7 @@ class Operations:
             if any(before.get(name) != now[name] for name in ("phase", "group", "shard")):
                 times = dict(before.get("times_ms", {}))
                 times.setdefault(now["phase"], now_ms)
-                yield self.store(
-                    now | {"state": "under_way", "times_ms": times, "duration_ms": None}
-                )
+                yield self.store(now | {"state": "under_way", "times_ms": times, "duration_ms": None})
 
     def on_tick(self, map: ShardMap, view: ClusterView) -> Iterator[Operation]:
         """Yield the operations that have made progress."""
@@ -156,15 +141,9 @@ class Operations:
             if before is not None and before != before | now:
                 yield self.store(before | now)
 
-    def on_change(
-        self, old: ShardMap, new: ShardMap, now_ns: int, sent_ns: int
-    ) -> Iterator[Operation]:
+    def on_change(self, old: ShardMap, new: ShardMap, now_ns: int, sent_ns: int) -> Iterator[Operation]:
         """Yield the splits and merges in a compare-and-set of this coordinator. They take no other step."""
-        done = [
-            ("merge", id, heir)
-            for id, heir in new.merged.items()
-            if id in old.shards and id not in new.shards
-        ]
+        done = [("merge", id, heir) for id, heir in new.merged.items() if id in old.shards and id not in new.shards]
         for id, shard in changed_records(old.shards, new.shards).items():
             whole = old.shard_at(shard.keyspace, shard.start) if id not in old.shards else None
             if whole is not None and shard.state is ShardState.OK:
@@ -186,9 +165,7 @@ def _shown_by(map: ShardMap, view: ClusterView) -> dict[str, dict[str, Any]]:
     groups = [public_group(group) for _, group in sorted(map.groups.items())]
     nodes = [public_node(node) for _, node in sorted(map.nodes.items())]
     firsts = [shards[0] for shards in (*map.moving.values(), *map.routes.values())]
-    operations = operations_in(
-        {"groups": groups, "nodes": nodes, "shards": map.public_shards(firsts)}, reports
-    )
+    operations = operations_in({"groups": groups, "nodes": nodes, "shards": map.public_shards(firsts)}, reports)
     return {operation["id"]: operation for operation in operations if operation["kind"] in KINDS}
 
 
@@ -199,9 +176,7 @@ def _report(group: Group, view: ClusterView) -> dict[str, Any]:
     primary = known.get(group.primary)
     return {
         "commit_seq": primary and primary.commit_seq,
-        "replicas": [
-            {"node": node, "last_seq": r.last[1], "copied": r.copied} for node, r in known.items()
-        ],
+        "replicas": [{"node": node, "last_seq": r.last[1], "copied": r.copied} for node, r in known.items()],
     }
 
 
@@ -280,9 +255,11 @@ class Reporter:
         for id, node in sorted(new.nodes.items()):
             if known.get(id) != (node.state, node.clock_ahead_ms):
                 event = {
-                    "node": id, "state": str(node.state), "map_version": new.map_version,
+                    "node": id,
+                    "state": str(node.state),
+                    "map_version": new.map_version,
                     "clock_ahead_ms": node.clock_ahead_ms,
-                }  # fmt: skip
+                }
                 emit(Publish(self._subjects.node_event(id), encode_json(event)))
 
     # ---- the timeline of a takeover ----
@@ -293,9 +270,10 @@ class Reporter:
         for group in map.groups.values() if map else ():
             if group.primary == suspicion.node and group.state is GroupState.ACTIVE:
                 timeline = {
-                    "old_primary": group.primary, "suspected": _suspected(suspicion),
+                    "old_primary": group.primary,
+                    "suspected": _suspected(suspicion),
                     "times_ms": {"detecting": suspicion.at_ns // MILLISECOND_NS},
-                }  # fmt: skip
+                }
                 self._publish_timeline(timeline, group.id, group.epoch, state)
 
     def begin_takeover(self, old: Group, new: Group, outage: Outage | None) -> None:
@@ -315,10 +293,12 @@ class Reporter:
         timeline |= {
             "times_ms": {**times, "recovering": now_ns // MILLISECOND_NS},
             "positions": {m.node: [*r.last] for m in old.members if (r := view.report(old.id, m))},
-            "new_primary": new.primary, "choice": _choice(new, view),
-            "members": [m.node for m in new.members], "epoch": new.epoch,
+            "new_primary": new.primary,
+            "choice": _choice(new, view),
+            "members": [m.node for m in new.members],
+            "epoch": new.epoch,
             "attempts": timeline.get("attempts", 0) + 1,
-        }  # fmt: skip
+        }
         self._publish_timeline(timeline, old.id, old.served_epoch, "recovering")
 
     def _cause(self, old: Group, new: Group, outage: Outage | None) -> tuple[str, Outage | None]:

@@ -21,13 +21,7 @@ from bus_kv.protocol.format import check_document
 from bus_kv.protocol.messages import checked_group
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, keyspace_in, token_range
 from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, Shard, ShardState, from_document
-from coordinator.groups.roles import (
-    Roles,
-    is_stopped,
-    next_epoch,
-    reconfigured,
-    with_record,
-)
+from coordinator.groups.roles import Roles, is_stopped, next_epoch, reconfigured, with_record
 from coordinator.shards.layout import next_name
 from coordinator.shards.ranges import AT_REST, confirmation_of, without_records
 
@@ -91,9 +85,7 @@ def map_to_restore(view: ClusterView, old: ShardMap) -> ShardMap | None:
     return newest if view.restoring or (is_lost and _is_confirmed_latest(newest, view)) else None
 
 
-def restored_map(
-    old: ShardMap, newest: ShardMap, view: ClusterView, nonce: Callable[[], str]
-) -> ShardMap:
+def restored_map(old: ShardMap, newest: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Return the remembered map with a version and a `last_epoch` above all known ones.
 
     Promises that the map lacks are added as attempts. They acknowledged no write, or a replica would have reported
@@ -101,9 +93,7 @@ def restored_map(
     """
     versions = [old.map_version, newest.map_version, *(b.map_version for b in view.beats.values())]
     reports = [report for _, beat in sorted(view.beats.items()) for report in beat.groups]
-    last_epoch = EPOCHS_SKIPPED + max(
-        old.last_epoch, newest.last_epoch, view.epoch_floor, *[r.epoch for r in reports]
-    )
+    last_epoch = EPOCHS_SKIPPED + max(old.last_epoch, newest.last_epoch, view.epoch_floor, *[r.epoch for r in reports])
     after, lost = newest.lost_epochs
     lost_epochs = (after if lost else newest.last_epoch, last_epoch)
     groups = _remembered(newest, view)
@@ -150,9 +140,7 @@ def _remembered(newest: ShardMap, view: ClusterView) -> dict[str, Group]:
     """Return the groups of the map, updated with the newer ACTIVE records that replicas have reported."""
     groups = dict(newest.groups)
     for id, record in sorted(view.records.items()):
-        if not newest.has_deleted(id, record.epoch) and (
-            id not in groups or record.epoch > groups[id].served_epoch
-        ):
+        if not newest.has_deleted(id, record.epoch) and (id not in groups or record.epoch > groups[id].served_epoch):
             groups[id] = record
     return groups
 
@@ -165,9 +153,11 @@ def _is_confirmed_latest(newest: ShardMap, view: ClusterView) -> bool:
     """
     groups = _remembered(newest, view)
     held = {
-        report.id for beat in view.beats.values() for report in beat.groups
+        report.id
+        for beat in view.beats.values()
+        for report in beat.groups
         if not newest.has_deleted(report.id, report.epoch)
-    }  # fmt: skip
+    }
     if not groups or held - groups.keys():
         return False
     for group in groups.values():
@@ -210,9 +200,10 @@ def with_log_ranges(map: ShardMap, view: ClusterView) -> ShardMap:
     shards = {s.id: _assigned(s, owners, map) for id in replies for s in map.shards_of(id)}
     map = without_records([map.shards[id] for id, now in shards.items() if not now], map, view)
     map = replace(
-        map, shards=map.shards | {id: now for id, now in shards.items() if now},
+        map,
+        shards=map.shards | {id: now for id, now in shards.items() if now},
         last_epoch=max(map.last_epoch, *[reply.handed.number for reply in replies.values()]),
-    )  # fmt: skip
+    )
     for ranges, fields in owners:
         map = _with_unnamed(ranges - map.ranges_of(map.shards.values()), fields, map)
     for id, reply in replies.items():
@@ -237,9 +228,7 @@ def _owners(replies: dict[str, Confirmed], map: ShardMap) -> list[Ownership]:
         handed = replies[id].handed
         if handed.giver == id and _is_gain_pending(handed, replies, map):
             moving = {"state": ShardState.MOVING, "since": map.map_version + 1, "group": id}
-            owners.append(
-                (handed.ranges, {**moving, "taker": handed.taker, "number": handed.number})
-            )
+            owners.append((handed.ranges, {**moving, "taker": handed.taker, "number": handed.number}))
     return owners
 
 
@@ -325,8 +314,9 @@ class Recovery:
         """List the remaining replicas of each stopped group, and the writes that are known to be missing."""
         groups = [
             {**self._describe(group, self._copies_of(group)), "shards": [s.id for s in map.shards_of(id)]}
-            for id, group in sorted(map.groups.items()) if is_stopped(group, self._view)
-        ]  # fmt: skip
+            for id, group in sorted(map.groups.items())
+            if is_stopped(group, self._view)
+        ]
         lost = sorted({node for group in groups for node in group["lost"]})
         named = [(s["group"], s["epoch"], s["lost"], s["copies"][:1]) for s in groups]
         id = blake2b(encode_json({"plan": named}), digest_size=4).hexdigest()
@@ -339,12 +329,16 @@ class Recovery:
         members = {member.node for member in _last_members(group) if self._view.is_up(member)}
         copies = [
             {
-                "node": node, "last": [*copy["last"]], "time_ms": copy["time_ms"],
+                "node": node,
+                "last": [*copy["last"]],
+                "time_ms": copy["time_ms"],
                 "is_whole": copy["is_whole"] or node in members,
             }
-            for node, reported in sorted(self._copies.items()) if reported for copy in reported["copies"]
+            for node, reported in sorted(self._copies.items())
+            if reported
+            for copy in reported["copies"]
             if copy["group"] == group.id and copy["epoch"] >= group.begun and copy["last"][1]
-        ]  # fmt: skip
+        ]
         return sorted(copies, key=itemgetter("is_whole", "last"), reverse=True)
 
     def _describe(self, group: Group, copies: list[dict[str, Any]]) -> dict[str, Any]:
@@ -352,28 +346,30 @@ class Recovery:
         heard = self._last_reported(group, lost)
         end = copies[0]["last"][1] if copies else 0
         return {
-            "group": group.id, "epoch": group.epoch, "copies": copies,
+            "group": group.id,
+            "epoch": group.epoch,
+            "copies": copies,
             "lost": sorted([member.node for member in lost]),
-            "heard": heard, "missing": max(heard["last"][1] - end, 0) if heard else None,
-        }  # fmt: skip
+            "heard": heard,
+            "missing": max(heard["last"][1] - end, 0) if heard else None,
+        }
 
     def _last_reported(self, group: Group, lost: list[Member]) -> dict[str, Any] | None:
         """Return the greatest log end in the heartbeats of the lost disks. They may have written more since."""
         beats = [*self._view.beats.values(), *self._view.former.values()]
         reported: list[dict[str, Any]] = [
             {"node": beat.node, "last": [*report.last], "time_ms": beat.clock_ms}
-            for beat in beats if Member(beat.node, beat.incarnation) in lost
+            for beat in beats
+            if Member(beat.node, beat.incarnation) in lost
             if (report := beat.report(group.id))
-        ]  # fmt: skip
+        ]
         return max(reported, key=lambda end: (end["last"], end["time_ms"]), default=None)
 
     def accept(self, map: ShardMap, plan: Any, lost: Any) -> None:
         """Accept a plan that an operator has confirmed. Raises PreconditionFailed if it is stale or unusable."""
         now = self.plan(map)
         if not plan or now["plan"] != plan:
-            raise PreconditionFailed(
-                "the plan has changed or is no longer needed: see bus-kv recover"
-            )
+            raise PreconditionFailed("the plan has changed or is no longer needed: see bus-kv recover")
         names = ",".join(now["lost"])
         if type(lost) is not list or sorted([str(node) for node in lost]) != now["lost"]:
             raise PreconditionFailed(f"the plan declares the disks of other nodes lost: {names}")
@@ -384,9 +380,7 @@ class Recovery:
                     f"node {node} was up a moment ago: start it again; if its disk is really lost, send "
                     f"this again in {left_s} s"
                 )
-        self._accepted = {
-            s["group"]: (s["epoch"], s["copies"][0]) for s in now["groups"] if s["copies"]
-        }
+        self._accepted = {s["group"]: (s["epoch"], s["copies"][0]) for s in now["groups"] if s["copies"]}
         self._left = [s["group"] for s in now["groups"] if not s["copies"]]
         if not self._accepted:
             group = next(s["group"] for s in now["groups"] if s["lost"])
@@ -400,9 +394,8 @@ class Recovery:
         groups = {
             id: _recovered(old.groups[id], copy, beat.incarnation, epoch, nonce())
             for epoch, (id, (planned, copy)) in enumerate(self._accepted.items(), next_epoch(old, view))
-            if id in old.groups and old.groups[id].epoch == planned
-            and (beat := view.beats.get(copy["node"]))
-        }  # fmt: skip
+            if id in old.groups and old.groups[id].epoch == planned and (beat := view.beats.get(copy["node"]))
+        }
         if not groups:
             return old
         last_epoch = max([group.epoch for group in groups.values()])
@@ -413,18 +406,17 @@ class Recovery:
         done = [
             {"group": id, "epoch": group.epoch, "node": copy["node"], "last": copy["last"]}
             for id, (planned, copy) in self._accepted.items()
-            if (group := map.groups.get(id)) and group.recovered > planned
+            if (group := map.groups.get(id))
+            and group.recovered > planned
             and group.served_epoch >= group.recovered
             # A restored map may still wait for the groups without a replica.
             and (not group.reconcile or (group.reconcile == "log" and self._left))
-        ]  # fmt: skip
+        ]
         is_done = self._accepted and len(done) == len(self._accepted)
         return {"recovered": done, "left": self._left} if is_done else None
 
 
-def _recovered(
-    group: Group, copy: dict[str, Any], incarnation: str, epoch: int, nonce: str
-) -> Group:
+def _recovered(group: Group, copy: dict[str, Any], incarnation: str, epoch: int, nonce: str) -> Group:
     """Return a record that seals and opens one replica as if it had been the only member.
 
     Replicas that have promised less than `recovered` no longer belong to the group (`Group.begun`), so the two
@@ -434,9 +426,12 @@ def _recovered(
     new = reconfigured(group, Roles(only, copy["node"]), epoch, nonce)
     last = new.last_active
     return replace(
-        new, last_active=last and replace(last, members=only, primary=copy["node"]), recovered=epoch,
-        reconcile=group.reconcile or "map", move=None,
-    )  # fmt: skip
+        new,
+        last_active=last and replace(last, members=only, primary=copy["node"]),
+        recovered=epoch,
+        reconcile=group.reconcile or "map",
+        move=None,
+    )
 
 
 def _last_members(group: Group) -> tuple[Member, ...]:

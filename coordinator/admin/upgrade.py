@@ -63,10 +63,7 @@ class Coordinators:
 
 def upgrade_status(map: ShardMap, view: ClusterView) -> dict[str, Any]:
     """Return the format, the newest one that any process knows, and the release of each process."""
-    nodes = [
-        ("node", id, str(node.state), node.release, node.formats)
-        for id, node in sorted(map.nodes.items())
-    ]
+    nodes = [("node", id, str(node.state), node.release, node.formats) for id, node in sorted(map.nodes.items())]
     coordinators = sorted(
         ("coordinator", id, "standby" if i else "active", beat.release, beat.formats)
         for i, (id, beat) in enumerate(view.coordinators.items())
@@ -82,8 +79,7 @@ def upgrade_status(map: ShardMap, view: ClusterView) -> dict[str, Any]:
 def has_heard_all(map: ShardMap, view: ClusterView) -> bool:
     """Return whether every running process has reported its release. A node's record in the map may be outdated."""
     return view.knows_coordinators and all(
-        id in view.beats or id in view.down or node.state is NodeState.DOWN
-        for id, node in map.nodes.items()
+        id in view.beats or id in view.down or node.state is NodeState.DOWN for id, node in map.nodes.items()
     )
 
 
@@ -93,9 +89,7 @@ def with_newest_format(view: ClusterView, map: ShardMap) -> ShardMap:
     newest = status["newest"]
     if newest <= map.format or not has_heard_all(map, view):
         return map
-    if behind := [
-        f"{p['role']} {p['id']}" for p in status["processes"] if p["formats"][1] < newest
-    ]:
+    if behind := [f"{p['role']} {p['id']}" for p in status["processes"] if p["formats"][1] < newest]:
         more = f" and {len(behind) - NAMED_MAX} more" if len(behind) > NAMED_MAX else ""
         raise PreconditionFailed(
             f"{', '.join(behind[:NAMED_MAX])}{more} cannot use format {newest}: upgrade each, or "
@@ -104,7 +98,5 @@ def with_newest_format(view: ClusterView, map: ShardMap) -> ShardMap:
     assert newest == FORMAT, "this coordinator is one of the processes"
     # Format 1 serves with fewer nodes than the floor. Such a cluster goes on doing so, and `health` warns of it.
     nodes = max(len(map.nodes), 1)
-    lowered = {
-        name: replace(k, min_copies=nodes) for name, k in map.keyspaces.items() if k.floor > nodes
-    }
+    lowered = {name: replace(k, min_copies=nodes) for name, k in map.keyspaces.items() if k.floor > nodes}
     return replace(map, format=newest, keyspaces=map.keyspaces | lowered)

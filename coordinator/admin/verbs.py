@@ -76,13 +76,7 @@ from coordinator.shards.layout import (
     with_split,
     without_node,
 )
-from coordinator.shards.staging import (
-    reveal_fields,
-    revealed_as,
-    staging_of,
-    with_reveal,
-    with_staged,
-)
+from coordinator.shards.staging import reveal_fields, revealed_as, staging_of, with_reveal, with_staged
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -104,18 +98,31 @@ STORE_VERBS = ("check", "recover", "restore")
 """Verbs that need a fresh read of the store, and that work without a map."""
 _NEW_KEYSPACE = {"keyspace", *KEYSPACE_SETTINGS, "split_at", "policy", "shards", "group"}
 _FIELDS = {
-    "failover": {"shard"}, "transfer": {"shard", "to"},
+    "failover": {"shard"},
+    "transfer": {"shard", "to"},
     "config": {"keyspace", *KEYSPACE_SETTINGS, *CLUSTER_SETTINGS},
-    "create_keyspace": _NEW_KEYSPACE, "stage_keyspace": {*_NEW_KEYSPACE, "name", "above_epoch"},
+    "create_keyspace": _NEW_KEYSPACE,
+    "stage_keyspace": {*_NEW_KEYSPACE, "name", "above_epoch"},
     "reveal_keyspaces": {"keyspaces", "replace"},
-    "move": {"shard", "from", "to", "group"}, "drain": {"node"}, "undrain": {"node"},
-    "rebalance": {"dry_run"}, "remove_node": {"node"}, "delete_keyspace": {"keyspace", "force"},
-    "create_shard": {"shard", "keyspace", "start", "end", "group"}, "delete_shard": {"shard", "force"},
-    "split": {"shard", "at", "by_load"}, "merge": {"left", "right"}, "cancel": {"shard"},
-    "recover": {"plan", "lost"}, "restore": set(), "check": set(), "failovers": {"shard"}, "operations": {"id"},
+    "move": {"shard", "from", "to", "group"},
+    "drain": {"node"},
+    "undrain": {"node"},
+    "rebalance": {"dry_run"},
+    "remove_node": {"node"},
+    "delete_keyspace": {"keyspace", "force"},
+    "create_shard": {"shard", "keyspace", "start", "end", "group"},
+    "delete_shard": {"shard", "force"},
+    "split": {"shard", "at", "by_load"},
+    "merge": {"left", "right"},
+    "cancel": {"shard"},
+    "recover": {"plan", "lost"},
+    "restore": set(),
+    "check": set(),
+    "failovers": {"shard"},
+    "operations": {"id"},
     "cut": set(),
     "upgrade": {"finish"},
-}  # fmt: skip
+}
 
 
 @dataclass(slots=True)
@@ -129,9 +136,7 @@ class _Pending:
 
 
 class Admin:
-    def __init__(
-        self, view: ClusterView, operations: Operations, knobs: Knobs, max_payload_bytes: int
-    ) -> None:
+    def __init__(self, view: ClusterView, operations: Operations, knobs: Knobs, max_payload_bytes: int) -> None:
         self._view = view
         self.max_payload_bytes = max_payload_bytes
         self._operations, self._knobs = operations, knobs
@@ -141,9 +146,8 @@ class Admin:
         """The cleanups of the request that is being started."""
 
     def on_request(
-        self, verb: str, body: bytes, map: ShardMap | None, now_ns: int,
-        respond: Callable[[Result], None],
-    ) -> None:  # fmt: skip
+        self, verb: str, body: bytes, map: ShardMap | None, now_ns: int, respond: Callable[[Result], None]
+    ) -> None:
         """Start a request. `respond` is called when it takes effect, is refused, or times out."""
         self._cleanups = []
         try:
@@ -157,9 +161,7 @@ class Admin:
         if len(self._pending) >= PENDING_MAX:
             raise Overloaded("too many administration requests are in progress: retry in a moment")
         if verb not in _FIELDS:
-            raise UnknownVerb(
-                f"unknown administration verb {verb!r}; the verbs are {', '.join(_FIELDS)}"
-            )
+            raise UnknownVerb(f"unknown administration verb {verb!r}; the verbs are {', '.join(_FIELDS)}")
         fields = decode_body(body)[1]
         unknown = sorted(fields.keys() - _FIELDS[verb])
         if unknown:
@@ -168,17 +170,31 @@ class Admin:
         if map is None or not (map.keyspaces or verb in STORE_VERBS):
             raise ShardUnavailable("there is no shard map yet; retry in a moment")
         begin = {
-            "failover": self._failover, "transfer": self._transfer, "config": self._config,
-            "move": self._move, "drain": self._drain, "undrain": self._undrain,
-            "rebalance": self._rebalance, "remove_node": self._remove_node, "create_keyspace": self._create_keyspace,
-            "stage_keyspace": self._stage_keyspace, "reveal_keyspaces": self._reveal_keyspaces,
-            "delete_keyspace": self._delete_keyspace, "create_shard": self._create_shard,
-            "delete_shard": self._delete_shard, "split": self._split, "merge": self._merge,
-            "cancel": self._cancel, "recover": self._recover, "restore": self._restore,
-            "check": self._check, "failovers": self._list_failovers, "operations": self._list_operations,
+            "failover": self._failover,
+            "transfer": self._transfer,
+            "config": self._config,
+            "move": self._move,
+            "drain": self._drain,
+            "undrain": self._undrain,
+            "rebalance": self._rebalance,
+            "remove_node": self._remove_node,
+            "create_keyspace": self._create_keyspace,
+            "stage_keyspace": self._stage_keyspace,
+            "reveal_keyspaces": self._reveal_keyspaces,
+            "delete_keyspace": self._delete_keyspace,
+            "create_shard": self._create_shard,
+            "delete_shard": self._delete_shard,
+            "split": self._split,
+            "merge": self._merge,
+            "cancel": self._cancel,
+            "recover": self._recover,
+            "restore": self._restore,
+            "check": self._check,
+            "failovers": self._list_failovers,
+            "operations": self._list_operations,
             "cut": lambda _fields, _map: self._cuts.request(),
             "upgrade": self._upgrade,
-        }  # fmt: skip
+        }
         check = begin[verb](fields, map)
         self._view.delays.block("move", pinned_shards(verb, fields, map), self._knobs.tidy_after_s)
         return check
@@ -246,9 +262,8 @@ class Admin:
         self._view.requested_failovers.add(group.id)
         self._cleanups.append(partial(self._view.requested_failovers.discard, group.id))
         return partial(
-            _served, fields["shard"], group.id,
-            lambda new: new.epoch > group.epoch and new.primary != group.primary,
-        )  # fmt: skip
+            _served, fields["shard"], group.id, lambda new: new.epoch > group.epoch and new.primary != group.primary
+        )
 
     def _transfer(self, fields: dict[str, Any], map: ShardMap) -> Check:
         group = named_group(fields, map)
@@ -321,26 +336,25 @@ class Admin:
             return bytes(replies[0]["key"][PREFIX_BYTES:])
 
         return self._change(
-            "split", shard.id, _plain(lambda old: with_split(shard.id, middle(), old) if replies else old),
+            "split",
+            shard.id,
+            _plain(lambda old: with_split(shard.id, middle(), old) if replies else old),
             lambda new: _split_at(shard, middle(), new) if replies else None,
-        )  # fmt: skip
+        )
 
     def _merge(self, fields: dict[str, Any], map: ShardMap) -> Check:
         left, gone = named_shard(fields, map, "left").id, fields.get("right")
         if type(gone) is str and gone not in map.shards and map.merged.get(gone) == left:
             return partial(_merged, left, gone)  # already merged
         right = named_shard(fields, map, "right").id
-        return self._change(
-            "merge", right, Merge(left, right).change, partial(_merged, left, right)
-        )
+        return self._change("merge", right, Merge(left, right).change, partial(_merged, left, right))
 
     def _cancel(self, fields: dict[str, Any], map: ShardMap) -> Check:
         group, id = named_group(fields, map).id, fields["shard"]
         done = {"id": id, "shard": id, "group": group}
         return self._change(
-            "cancel", group, _plain(without_targets, id),
-            lambda new: done if without_targets(id, new) is new else None,
-        )  # fmt: skip
+            "cancel", group, _plain(without_targets, id), lambda new: done if without_targets(id, new) is new else None
+        )
 
     def _drain(self, fields: dict[str, Any], map: ShardMap) -> Check:
         node = named_node(fields, map)
@@ -372,9 +386,7 @@ class Admin:
         is_dry = flag_field(fields, "dry_run")
         # A waiting client repeats this request often and does not need the whole plan each time.
         is_repeated = self._view.is_balancing and not is_dry
-        plan = (
-            rebalance_plan(map, self._view, 1) if is_repeated else rebalance_plan(map, self._view)
-        )
+        plan = rebalance_plan(map, self._view, 1) if is_repeated else rebalance_plan(map, self._view)
         if not is_dry:
             self._view.is_balancing, self._view.balanced_version = bool(plan["steps"]), None
         return lambda _: plan
@@ -385,9 +397,8 @@ class Admin:
         if reason:
             raise PreconditionFailed(reason)
         return self._change(
-            "remove_node", node, _plain(without_node, node),
-            lambda new: None if node in new.nodes else {"node": node},
-        )  # fmt: skip
+            "remove_node", node, _plain(without_node, node), lambda new: None if node in new.nodes else {"node": node}
+        )
 
     def _create_shard(self, fields: dict[str, Any], map: ShardMap) -> Check:
         id, keyspace = fields.get("shard"), named_keyspace(fields, map)
@@ -411,34 +422,22 @@ class Admin:
         return self._change("create_shard", id, partial(with_shard, new), created)
 
     def _delete_shard(self, fields: dict[str, Any], map: ShardMap) -> Check:
-        group, id, is_forced = (
-            named_group(fields, map),
-            fields["shard"],
-            flag_field(fields, "force"),
-        )
+        group, id, is_forced = (named_group(fields, map), fields["shard"], flag_field(fields, "force"))
         if id in map.shards:
             find = partial(same_shard, map.shards[id])
             deletion = Deletion(f"shard {id}", find, is_forced, map, self._view)
         elif not is_stopped(group, self._view):
-            raise PreconditionFailed(
-                f"{id} is a group that has not stopped: delete its shards or keyspaces"
-            )
+            raise PreconditionFailed(f"{id} is a group that has not stopped: delete its shards or keyspaces")
         elif not is_forced:
-            raise PreconditionFailed(
-                f"{id} is a group: --force discards the keys of all its shards"
-            )
+            raise PreconditionFailed(f"{id} is a group: --force discards the keys of all its shards")
         else:
-            deletion = Deletion(
-                f"group {id}", lambda now: now.shards_of(id), is_forced, map, self._view, group=id
-            )
+            deletion = Deletion(f"group {id}", lambda now: now.shards_of(id), is_forced, map, self._view, group=id)
         return self._delete("delete_shard", id, deletion, {"shard": id})
 
     def _delete_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Check:
         name = named_keyspace(fields, map)
         if name == "default":
-            raise PreconditionFailed(
-                "keyspace default cannot be deleted; delete its shards instead"
-            )
+            raise PreconditionFailed("keyspace default cannot be deleted; delete its shards instead")
         what, is_forced = f"keyspace {name}", flag_field(fields, "force")
         deletion = Deletion(what, lambda now: now.ordered(name), is_forced, map, self._view, name)
         done = {"keyspace": name, "shards": [shard.id for shard in map.ordered(name)]}
@@ -446,9 +445,11 @@ class Admin:
 
     def _delete(self, verb: str, about: str, deletion: Deletion, done: dict[str, Any]) -> Check:
         return self._change(
-            verb, about, lambda old, _view, nonce: deletion.change(old, nonce),
+            verb,
+            about,
+            lambda old, _view, nonce: deletion.change(old, nonce),
             lambda new: {**done, "keys": deletion.keys} if deletion.is_done(new) else None,
-        )  # fmt: skip
+        )
 
     def _config(self, fields: dict[str, Any], map: ShardMap) -> Check:
         def change(old: ShardMap) -> ShardMap:
@@ -464,9 +465,7 @@ class Admin:
             is_done = change(new) is new
             if is_done and "groups" in fields:
                 expedite_spare_groups(new, self._view)
-            return (
-                {"keyspace": name, **new.keyspaces[name].public(), **cluster} if is_done else None
-            )
+            return {"keyspace": name, **new.keyspaces[name].public(), **cluster} if is_done else None
 
         change(map)  # raises for invalid values
         return self._change("config", named_keyspace(fields, map), _plain(change), check)
@@ -477,9 +476,7 @@ class Admin:
     def _stage_keyspace(self, fields: dict[str, Any], map: ShardMap) -> Check:
         return self._add_keyspace(*staging_of(fields, map, self._view.now_ms), fields, map)
 
-    def _add_keyspace(
-        self, name: str, staging: Staging | None, fields: dict[str, Any], map: ShardMap
-    ) -> Check:
+    def _add_keyspace(self, name: str, staging: Staging | None, fields: dict[str, Any], map: ShardMap) -> Check:
         policy = policy_of(fields)
         bounds = bounds_between(fields, policy)
         default, nodes = map.keyspaces["default"], len(map.nodes)
@@ -575,9 +572,7 @@ class Admin:
             )
         self._view.restoring = True
         self._cleanups.append(partial(setattr, self._view, "restoring", False))
-        return lambda new: (
-            {"map_version": new.map_version} if not self._view.is_behind(new) else None
-        )
+        return lambda new: {"map_version": new.map_version} if not self._view.is_behind(new) else None
 
     def _upgrade(self, fields: dict[str, Any], map: ShardMap) -> Check:
         if not flag_field(fields, "finish"):
@@ -612,9 +607,7 @@ def _split_at(whole: Shard, at: bytes, map: ShardMap) -> dict[str, Any] | None:
     if left is not None and new is not None and new.start == at:
         return dict(zip(("shard", "new"), map.public_shards([left, new]), strict=True))
     if new is None or new.id != whole.id or new.state is ShardState.DELETED:
-        raise PreconditionFailed(
-            f"shard {whole.id} was split, merged or deleted meanwhile: see `bus-kv shards list`"
-        )
+        raise PreconditionFailed(f"shard {whole.id} was split, merged or deleted meanwhile: see `bus-kv shards list`")
     return None
 
 
@@ -635,9 +628,7 @@ def _created(what: str, exists: Callable[[ShardMap], bool], check: Check) -> Che
     def watch(map: ShardMap) -> Result | None:
         nonlocal was_there
         if was_there and not exists(map):
-            return PreconditionFailed(
-                f"{what} was deleted while it was being created: see `bus-kv shards list`"
-            )
+            return PreconditionFailed(f"{what} was deleted while it was being created: see `bus-kv shards list`")
         was_there = exists(map)
         return check(map) if was_there else None
 
@@ -660,9 +651,7 @@ def _set_factor(keyspace: str, factor: int) -> str:
     return f"`bus-kv config set replication_factor {factor} --keyspace {keyspace}`"
 
 
-def _served(
-    asked: str, id: str, as_wanted: Callable[[Group], bool], map: ShardMap
-) -> dict[str, Any] | None:
+def _served(asked: str, id: str, as_wanted: Callable[[Group], bool], map: ShardMap) -> dict[str, Any] | None:
     """Return the roles of a group once it is ACTIVE and satisfies `as_wanted`."""
     group = map.groups.get(id)
     if group is None or group.state is not GroupState.ACTIVE or not as_wanted(group):

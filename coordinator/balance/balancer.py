@@ -176,9 +176,10 @@ class AutoBalancer:
         view.balanced_version = map.map_version if is_balanced else None
         view.is_balancing &= not is_balanced
         loads = {
-            id: load for id, s in map.shards.items()
+            id: load
+            for id, s in map.shards.items()
             if s.state is ShardState.OK and not s.to and (load := view.loads.of_shard(s))
-        }  # fmt: skip
+        }
         for step in [*steps, *self._oversized(loads, map, settings)]:
             if isinstance(step, Split):
                 self._ask_for_middle(map.shards[step.shard], step.by_load, map)
@@ -197,17 +198,17 @@ class AutoBalancer:
         splits += [Split(id, by_load=True) for id in view.delays.sustained("hot shard")]
         return [s for s in splits if may_split(map.shards[s.shard], s.by_load, view)]
 
-    def _small(
-        self, loads: dict[str, Load], map: ShardMap, settings: Settings
-    ) -> list[tuple[Shard, Shard]]:
+    def _small(self, loads: dict[str, Load], map: ShardMap, settings: Settings) -> list[tuple[Shard, Shard]]:
         """Return the automatically split neighbours in one group that were small and idle for `tidy_after_s`."""
         pairs = {
             right.id: (left, right)
-            for group in sorted(map.groups) for left, right in pairwise(map.shards_of(group))
-            if right.is_auto and (left.keyspace, left.end) == (right.keyspace, right.start)
+            for group in sorted(map.groups)
+            for left, right in pairwise(map.shards_of(group))
+            if right.is_auto
+            and (left.keyspace, left.end) == (right.keyspace, right.start)
             and self._view.delays.allows("merge", right.id)
             and _are_small(loads.get(left.id), loads.get(right.id), settings)
-        }  # fmt: skip
+        }
         self._view.delays.observe("small shards", pairs, self._knobs.tidy_after_s)
         return [pairs[id] for id in self._view.delays.sustained("small shards")]
 
@@ -277,9 +278,7 @@ def rebalance_plan(map: ShardMap, view: ClusterView, steps_max: int = STEPS_MAX)
     """
     forecast = Forecast(map, view)
     if not is_healthy(forecast.map, forecast.view):
-        raise ShardUnavailable(
-            "groups are moved only while all their members are up: see `bus-kv status`"
-        )
+        raise ShardUnavailable("groups are moved only while all their members are up: see `bus-kv status`")
     while steps := next_steps(forecast.map, forecast.view):
         if len(forecast.steps) >= steps_max or forecast.work > WORK_MAX:
             break
@@ -321,9 +320,8 @@ class Forecast:
     def __init__(self, map: ShardMap, view: ClusterView) -> None:
         self._loads = _ForecastLoads(view.loads, map)
         self.view = replace(
-            view, is_balancing=True, on_probation=set(), loads=self._loads,
-            delays=deepcopy(view.delays),
-        )  # fmt: skip
+            view, is_balancing=True, on_probation=set(), loads=self._loads, delays=deepcopy(view.delays)
+        )
         self.steps: list[dict[str, Any]] = []
         self.work = 0
         kept = {id: s for id, s in map.shards.items() if s.state is not ShardState.DELETED}
@@ -388,9 +386,13 @@ class Forecast:
             self._add("group", group=step.taker, members=[m.node for m in giver.members])
         size, new = loads.sum_of(ids).bytes, nodes_of(self.map.groups[step.taker]) - nodes_of(giver)
         self._add(
-            "shards", (giver.id, step.taker), shards=[*ids[:NAMED_MAX]], count=len(ids), bytes=size,
+            "shards",
+            (giver.id, step.taker),
+            shards=[*ids[:NAMED_MAX]],
+            count=len(ids),
+            bytes=size,
             copied=size * len(new),
-        )  # fmt: skip
+        )
         self._put_shards([_in_group(self.map.shards[id], step.taker) for id in ids])
         for id in (giver.id, step.taker):
             loads.groups[id] = loads.sum_of([shard.id for shard in self.map.shards_of(id)])

@@ -88,9 +88,8 @@ Step: TypeAlias = MoveReplica | Lead | MoveShards | Split | Count
 def ended_moves(map: ShardMap, view: ClusterView) -> dict[str, Group]:
     """Return the groups whose move has finished or cannot finish, with `move` cleared."""
     return {
-        id: replace(group, move=None) for id, group in map.groups.items()
-        if group.move and _is_over(group, map, view)
-    }  # fmt: skip
+        id: replace(group, move=None) for id, group in map.groups.items() if group.move and _is_over(group, map, view)
+    }
 
 
 def drain(map: ShardMap, view: ClusterView) -> list[Step]:
@@ -101,9 +100,7 @@ def drain(map: ShardMap, view: ClusterView) -> list[Step]:
     load = replica_counts(map.groups.values())
     for id, group in sorted(map.groups.items()):
         for member in () if group.move or id in map.moving else (*group.members, *group.learners):
-            if _is_leaving(member.node, map) and (
-                to := _target(group, member.node, map, view, load)
-            ):
+            if _is_leaving(member.node, map) and (to := _target(group, member.node, map, view, load)):
                 return [MoveReplica(id, member.node, to.id)]
     return []
 
@@ -164,10 +161,7 @@ def spread_over_zones(map: ShardMap, view: ClusterView) -> list[Step]:
     The other balancing planners never make more replicas share a zone, so they do not undo this.
     """
     unfit, load = _unfit(view), replica_counts(map.groups.values())
-    able = [
-        node for id, node in map.nodes.items()
-        if node.state is NodeState.UP and node.zone and id not in unfit
-    ]  # fmt: skip
+    able = [node for id, node in map.nodes.items() if node.state is NodeState.UP and node.zone and id not in unfit]
     able.sort(key=lambda node: preference(node, set(), load))
     for id, group in sorted(map.groups.items()):
         sharing = sharing_a_zone(group.members, map.nodes)
@@ -190,9 +184,7 @@ def even_replicas(map: ShardMap, view: ClusterView) -> list[Step]:
         emptier = {node.id for node in up if (load[node.id] + 1) / node.weight <= rest}
         if not emptier:
             return []
-        for group in sorted(
-            map.groups.values(), key=lambda s: (-s.created, s.primary == full.id, s.id)
-        ):
+        for group in sorted(map.groups.values(), key=lambda s: (-s.created, s.primary == full.id, s.id)):
             target = _target(group, full.id, map, view, load) if group.member(full.id) else None
             if target is None or target.id not in emptier:
                 continue
@@ -235,15 +227,11 @@ def _unfit(view: ClusterView) -> set[str]:
     return view.quarantined | view.on_probation | view.full | view.clocks.off.keys()
 
 
-def _target(
-    group: Group, leaving: str, map: ShardMap, view: ClusterView, load: Counter[str]
-) -> Node | None:
+def _target(group: Group, leaving: str, map: ShardMap, view: ClusterView, load: Counter[str]) -> Node | None:
     """Choose the node that replaces `leaving` in a group."""
     used = {m.node for m in (*group.members, *group.learners)}
     taken = used | _unfit(view)
-    spare = [
-        node for id, node in map.nodes.items() if node.state is NodeState.UP and id not in taken
-    ]  # fmt: skip
+    spare = [node for id, node in map.nodes.items() if node.state is NodeState.UP and id not in taken]
     zones = zones_of(used - {leaving}, map.nodes)
     return min(spare, key=lambda node: preference(node, zones, load), default=None)
 
@@ -289,9 +277,8 @@ def plan_swaps(
 
 
 def _best_swap(
-    full: str, spare: str, sizes: Mapping[str, Mapping[str, float]], weights: Mapping[str, int],
-    can: CanMove,
-) -> tuple[float, list[Swap]]:  # fmt: skip
+    full: str, spare: str, sizes: Mapping[str, Mapping[str, float]], weights: Mapping[str, int], can: CanMove
+) -> tuple[float, list[Swap]]:
     """Return the higher level of two nodes after their best swap, and the moves of that swap."""
     has, lacks = sum(sizes[full].values()), sum(sizes[spare].values())
     coming = [(size, id) for id, size in sizes[spare].items() if can(id, spare, full)]

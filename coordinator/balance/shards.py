@@ -54,10 +54,13 @@ def other_factor(map: ShardMap, view: ClusterView) -> list[Step]:
             continue
         factor = max(wanted.keys() - {giver.factor})
         twins = [
-            group.id for group, own in groups
-            if group.factor == factor and factor in own and nodes_of(group) == nodes_of(giver)
+            group.id
+            for group, own in groups
+            if group.factor == factor
+            and factor in own
+            and nodes_of(group) == nodes_of(giver)
             and _is_ready(group, view)
-        ]  # fmt: skip
+        ]
         if shards := tuple([s.id for s in wanted[factor] if s.state is ShardState.OK]):
             return [MoveShards(shards, giver.id, twins[0] if twins else next(unused_ids(map)))]
     return []
@@ -195,9 +198,10 @@ def cpu_of(node: str, view: ClusterView) -> float:
 def strained_groups(map: ShardMap, view: ClusterView) -> list[str]:
     """Return the groups with significant load whose primaries are not idle."""
     return [
-        id for id, group in sorted(map.groups.items())
+        id
+        for id, group in sorted(map.groups.items())
         if cpu_of(group.primary, view) > CPU_IDLE and _rate(id, view) >= view.balance_load_min
-    ]  # fmt: skip
+    ]
 
 
 def busy_primary(map: ShardMap, view: ClusterView) -> list[Step]:
@@ -254,9 +258,7 @@ def _rate(group: str, view: ClusterView) -> float:
     return (load.operations_s or 0) if load else 0
 
 
-def _share_load(
-    giver: str, taker: str, primary: str, map: ShardMap, view: ClusterView
-) -> list[Step]:
+def _share_load(giver: str, taker: str, primary: str, map: ShardMap, view: ClusterView) -> list[Step]:
     rates, others = rates_of(giver, map, view), rates_of(taker, map, view)
     if rates is None or others is None:
         return [Count(giver if rates is None else taker)]
@@ -286,9 +288,7 @@ def even_group_bytes(map: ShardMap, view: ClusterView) -> list[Step]:
     return []
 
 
-def _share_bytes(
-    giver: str, taker: str, gap: float, groups: list[str], map: ShardMap, view: ClusterView
-) -> list[Step]:
+def _share_bytes(giver: str, taker: str, gap: float, groups: list[str], map: ShardMap, view: ClusterView) -> list[Step]:
     """Move half of the gap. If that would make the load uneven, move only shards without load."""
     sizes, rates = sizes_of(giver, map, view), rates_of(giver, map, view)
     others = rates_of(taker, map, view)
@@ -354,9 +354,7 @@ def pinned_shards(verb: str, fields: Mapping[str, Any], map: ShardMap) -> list[s
 
 def may_move(shard: Shard, view: ClusterView) -> bool:
     """Return whether planners may move a shard. An operator's placement holds for a while, or until `rebalance`."""
-    return view.is_balancing or all(
-        view.delays.allows("move", id) for id in (shard.id, f"{shard.keyspace}/")
-    )
+    return view.is_balancing or all(view.delays.allows("move", id) for id in (shard.id, f"{shard.keyspace}/"))
 
 
 def may_split(shard: Shard, by_load: bool, view: ClusterView) -> bool:
@@ -366,9 +364,8 @@ def may_split(shard: Shard, by_load: bool, view: ClusterView) -> bool:
 
 
 def select_shards(
-    amounts: Mapping[str, float], goal: float, taker: str, map: ShardMap, view: ClusterView,
-    *, by_load: bool = False,
-) -> tuple[str, ...] | Split:  # fmt: skip
+    amounts: Mapping[str, float], goal: float, taker: str, map: ShardMap, view: ClusterView, *, by_load: bool = False
+) -> tuple[str, ...] | Split:
     """Return shards whose amounts add up to about the goal, or the split that is needed first.
 
     `amounts` is in key order. Whole keyspaces are preferred, then adjacent shards, so that transactions and scans

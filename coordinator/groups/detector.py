@@ -205,9 +205,7 @@ class Detector:
         cause = f"no reply to {suspicion.probes} probes"
         self._declare_down(suspicion.node, cause, suspicion.at_ns, now_ns)
 
-    def _declare_down(
-        self, node: str, cause: str, since_ns: int, now_ns: int, is_orderly: bool = False
-    ) -> None:
+    def _declare_down(self, node: str, cause: str, since_ns: int, now_ns: int, is_orderly: bool = False) -> None:
         seen = self._seen[node]
         self.down.add(node)
         self.on_probation.add(node)
@@ -272,9 +270,7 @@ class Detector:
 class Monitor:
     """Sends probes and heartbeat requests, and feeds valid heartbeats to the detector and the cluster view."""
 
-    def __init__(
-        self, context: Context, detector: Detector, on_accepted: Callable[[Heartbeat], None]
-    ) -> None:
+    def __init__(self, context: Context, detector: Detector, on_accepted: Callable[[Heartbeat], None]) -> None:
         self._context, self._detector, self._on_accepted = context, detector, on_accepted
         self.first_heartbeat_ns = NEVER_NS
         self._replaced: dict[str, tuple[str, Run]] = {}

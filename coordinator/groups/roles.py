@@ -47,10 +47,16 @@ def reconfigured(group: Group, roles: Roles, epoch: int, nonce: str) -> Group:
     is_active = group.state is GroupState.ACTIVE
     attempts = () if is_active else (*group.attempts, (group.epoch, group.nonce))
     return replace(
-        group, epoch=epoch, nonce=nonce, members=roles.members, primary=roles.primary,
-        learners=roles.learners, state=GroupState.RECOVERING, last_active=group.served,
+        group,
+        epoch=epoch,
+        nonce=nonce,
+        members=roles.members,
+        primary=roles.primary,
+        learners=roles.learners,
+        state=GroupState.RECOVERING,
+        last_active=group.served,
         attempts=attempts,
-    )  # fmt: skip
+    )
 
 
 def new_epochs(old: ShardMap, new: ShardMap) -> list[Group]:
@@ -81,10 +87,7 @@ def with_group(
 ) -> ShardMap:
     """Add an empty group. It is kept only if a shard refers to it in the same change (H9)."""
     epoch = next_epoch(map, view)
-    group = Group(
-        id, epoch, nonce(), roles.members, roles.primary, GroupState.RECOVERING, created=epoch,
-        factor=factor,
-    )  # fmt: skip
+    group = Group(id, epoch, nonce(), roles.members, roles.primary, GroupState.RECOVERING, created=epoch, factor=factor)
     return with_record(group, map)
 
 
@@ -114,11 +117,7 @@ def during_hand_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | 
     if progress.needs_epoch(giver, group):
         return Roles(group.members, group.primary, group.learners)
     if progress.loss is None:
-        return (
-            grow(group, map, view, giver.members)
-            or _refill(group, map, view)
-            or transfer(group, view)
-        )
+        return grow(group, map, view, giver.members) or _refill(group, map, view) or transfer(group, view)
     have_replied = all(member in progress.parts for member in group.members)
     is_stuck = progress.is_overdue and have_replied and not progress.may_gain(group)
     return _around_part_holders(group, progress, map, view) if is_stuck else None
@@ -141,9 +140,7 @@ def has_kept_copies(taker: Group, map: ShardMap) -> bool:
     return served is not None and served.quorum >= copies_to_keep(map.moving[taker.id], taker, map)
 
 
-def _around_part_holders(
-    taker: Group, progress: HandOverProgress, map: ShardMap, view: ClusterView
-) -> Roles | None:
+def _around_part_holders(taker: Group, progress: HandOverProgress, map: ShardMap, view: ClusterView) -> Roles | None:
     """Make the holders of the part W members that include the primary (H4). If there are none, add one."""
     if holders := progress.holders(taker):
         primary = taker.primary if progress.part_for(taker) else fittest(holders, view)[0].node
@@ -175,11 +172,13 @@ def awaits_restart(group: Group, map: ShardMap, view: ClusterView) -> bool:
     if len(group.members) < max(group.factor - 1, 2):
         return False
     return any(
-        beat.leaving and log_end(beat.report(group.id))[1] > 0
-        and id in map.nodes and map.nodes[id].state is NodeState.DOWN
+        beat.leaving
+        and log_end(beat.report(group.id))[1] > 0
+        and id in map.nodes
+        and map.nodes[id].state is NodeState.DOWN
         and view.downtime_ns(id) < view.restart_wait_ns
         for id, beat in view.beats.items()
-    )  # fmt: skip
+    )
 
 
 def log_end(report: ReplicaReport | None) -> tuple[int, int]:
@@ -206,9 +205,7 @@ def move_replica(group: Group, map: ShardMap, view: ClusterView) -> Roles | None
     left = tuple(m for m in group.members if m.node != source)
     learners = tuple(m for m in group.learners if m.node != source)
     is_done = (left, learners) == (group.members, group.learners)
-    return (
-        None if is_done or is_needed(source, group, map) else Roles(left, group.primary, learners)
-    )
+    return None if is_done or is_needed(source, group, map) else Roles(left, group.primary, learners)
 
 
 def is_needed(node: str, group: Group, map: ShardMap) -> bool:

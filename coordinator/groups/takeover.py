@@ -105,12 +105,7 @@ def next_roles(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         return during_hand_over(group, map, view)
     if group.move and (roles := move_replica(group, map, view)):
         return roles
-    return (
-        drop_surplus_learners(group)
-        or grow(group, map, view)
-        or shrink(group, map)
-        or transfer(group, view)
-    )
+    return drop_surplus_learners(group) or grow(group, map, view) or shrink(group, map) or transfer(group, view)
 
 
 def _primary_is_lost(group: Group, view: ClusterView) -> bool:
@@ -145,9 +140,7 @@ def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
         candidates = [m for m in present if m.node == group.primary]
     if not candidates:
         return None
-    best = max(
-        candidates, key=lambda m: (log_end(view.report(group.id, m)), m.node == group.primary)
-    )
+    best = max(candidates, key=lambda m: (log_end(view.report(group.id, m)), m.node == group.primary))
     # A member that needs a snapshot is sealed with the others, but could never hold the opening entry.
     members = tuple(m for m in present if m == best or not needs_snapshot(group, m, view))
     members = _able_to_commit(members, group, map, view)
@@ -156,9 +149,7 @@ def _take_over(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     return _keeping_floor(group, members, best.node, map, view)
 
 
-def _keeping_floor(
-    group: Group, members: Members, primary: str, map: ShardMap, view: ClusterView
-) -> Roles | None:
+def _keeping_floor(group: Group, members: Members, primary: str, map: ShardMap, view: ClusterView) -> Roles | None:
     """Return the roles with these remaining members, or None if the group has to wait for the lost ones (R13).
 
     A group that keeps its members serves again as soon as a majority of them returns. One that has shrunk to a single
@@ -186,10 +177,12 @@ def groups_below_floor(map: ShardMap, view: ClusterView) -> list[str]:
     """Return the groups that have too few members that can acknowledge a write."""
     below = []
     for id, group in sorted(map.groups.items()):
-        able = sum([
-            view.is_up(m) and m.node not in view.full and not needs_snapshot(group, m, view)
-            for m in (group.served or group).members
-        ])  # fmt: skip
+        able = sum(
+            [
+                view.is_up(m) and m.node not in view.full and not needs_snapshot(group, m, view)
+                for m in (group.served or group).members
+            ]
+        )
         if able < highest_floor(group, map) and able < _members_to_keep(group, map):
             below.append(id)
     return below
@@ -269,9 +262,11 @@ class Attempt:
         sealed = self.sealed or {primary: (0, 0)}
         source = max(sealed, key=lambda member: (sealed[member], member == primary))
         return {
-            "type": "open", "record": group_to_document(self.group), "best": sealed[source],
+            "type": "open",
+            "record": group_to_document(self.group),
+            "best": sealed[source],
             "source": [source.node, source.incarnation],
-        }  # fmt: skip
+        }
 
     def timeout_ns(self, knobs: Knobs) -> int:
         """Return the timeout. It doubles with each attempt, which keeps the list of attempts in the map short."""
@@ -284,9 +279,7 @@ class Attempt:
         refusals = len(self.group.attempts) - IMMEDIATE_RETRIES_MAX
         if refusals < 0:
             return 0
-        return min(
-            (knobs.step_retry_ms * MILLISECOND_NS) << min(refusals, 32), REFUSED_PAUSE_MAX_NS
-        )
+        return min((knobs.step_retry_ms * MILLISECOND_NS) << min(refusals, 32), REFUSED_PAUSE_MAX_NS)
 
 
 class Takeovers:
@@ -425,10 +418,7 @@ def _retry(group: Group, map: ShardMap, view: ClusterView) -> Roles | None:
     The primary's own report is ignored, as it may predate the attempt. If it cannot open, it will refuse.
     """
     primary = group.member(group.primary)
-    present = [
-        m for m in group.members
-        if view.is_up(m) and (m == primary or not needs_snapshot(group, m, view))
-    ]  # fmt: skip
+    present = [m for m in group.members if view.is_up(m) and (m == primary or not needs_snapshot(group, m, view))]
     driven = view.not_to_replace.get(group.id) == (group.epoch, group.nonce)
     if driven and primary in present and len(present) >= group.quorum:
         return None
@@ -459,9 +449,7 @@ def _without_lost_members(group: Group, map: ShardMap, view: ClusterView) -> Rol
     present = tuple(m for m in group.members if view.is_up(m))
     if _awaited(group, view) or not _can_be_sealed(group, present, map, view):
         return None
-    members = tuple(
-        m for m in present if m.node == group.primary or not needs_snapshot(group, m, view)
-    )
+    members = tuple(m for m in present if m.node == group.primary or not needs_snapshot(group, m, view))
     able = _able_to_commit(members, group, map, view)
     members = tuple(m for m in members if m.node == group.primary or m in able)
     return _keeping_floor(group, members, group.primary, map, view)
@@ -479,9 +467,7 @@ def _should_step_down(group: Group, map: ShardMap, view: ClusterView) -> bool:
         return False
     is_unfit = group.primary in view.full or group.primary in view.clocks.off
     proven = [m for m in writing if not {m.node} & (view.on_probation | view.clocks.off.keys())]
-    return bool(proven) and (
-        is_unfit or len(_able_to_commit(group.members, group, map, view)) < len(group.members)
-    )
+    return bool(proven) and (is_unfit or len(_able_to_commit(group.members, group, map, view)) < len(group.members))
 
 
 def _able_to_commit(members: Members, group: Group, map: ShardMap, view: ClusterView) -> Members:

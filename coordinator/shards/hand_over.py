@@ -51,9 +51,7 @@ def destination(shard: Shard) -> str:
     return shard.to or shard.taker or shard.group
 
 
-def with_target(
-    id: str, target: str, map: ShardMap, view: ClusterView, nonce: Callable[[], str]
-) -> ShardMap:
+def with_target(id: str, target: str, map: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Set a shard's target group, creating it if needed. Raises a BusKVError if the shard cannot move there."""
     shard = map.shards.get(id)
     if shard is None or shard.state is ShardState.DELETED:
@@ -193,9 +191,8 @@ def _has_to_carry(carrier: Group, route: tuple[str, str], map: ShardMap) -> bool
 
 
 def _advance_route(
-    giver: Group, taker: Group, target: str, map: ShardMap, view: ClusterView,
-    nonce: Callable[[], str],
-) -> ShardMap:  # fmt: skip
+    giver: Group, taker: Group, target: str, map: ShardMap, view: ClusterView, nonce: Callable[[], str]
+) -> ShardMap:
     if not all(is_free(group, map) and _is_steady(group, map, view) for group in (giver, taker)):
         return map
     if can_hand_over(giver, taker):
@@ -223,9 +220,13 @@ def _begin_hand_over(shards: list[Shard], taker: Group, map: ShardMap) -> ShardM
     assert is_epoch_above(taker, giver.epoch), "H1: the taker has the higher epoch"
     number = map.last_epoch + 1
     return with_shards(
-        shards, replace(map, last_epoch=number), state=ShardState.MOVING, since=map.map_version + 1,
-        taker=taker.id, number=number,
-    )  # fmt: skip
+        shards,
+        replace(map, last_epoch=number),
+        state=ShardState.MOVING,
+        since=map.map_version + 1,
+        taker=taker.id,
+        number=number,
+    )
 
 
 def _advance_carrier(carrier: Group, target: Group, map: ShardMap) -> ShardMap:
@@ -246,9 +247,7 @@ def _advance_carrier(carrier: Group, target: Group, map: ShardMap) -> ShardMap:
 class HandOverDriver:
     """Orders the loss, asks for the part, and orders the gain. Each message is resent until it gets a reply."""
 
-    def __init__(
-        self, view: ClusterView, ask: Ask, now_ns: Callable[[], int], retry_ns: int
-    ) -> None:
+    def __init__(self, view: ClusterView, ask: Ask, now_ns: Callable[[], int], retry_ns: int) -> None:
         self._view, self._ask, self._now_ns, self._retry_ns = view, ask, now_ns, retry_ns
         self._retry_at_ns: dict[tuple[Any, ...], int] = {}
         """(hand-over number, receiver) -> earliest time to resend."""
@@ -292,9 +291,7 @@ class HandOverDriver:
 
     def _is_served(self, group: Group) -> bool:
         primary = group.member(group.primary)
-        return (
-            group.state is GroupState.ACTIVE and primary is not None and self._view.is_up(primary)
-        )
+        return group.state is GroupState.ACTIVE and primary is not None and self._view.is_up(primary)
 
     def _claim_send(self, key: tuple[Any, ...]) -> bool:
         """Return whether a message may be sent now. If so, start its retry interval."""
@@ -302,9 +299,7 @@ class HandOverDriver:
         self._retry_at_ns.setdefault(key, self._now_ns() + self._retry_ns)
         return is_due
 
-    def _order(
-        self, progress: HandOverProgress, group: Group, handed: HandOver, map: ShardMap
-    ) -> None:
+    def _order(self, progress: HandOverProgress, group: Group, handed: HandOver, map: ShardMap) -> None:
         if group.id != handed.giver:
             assert progress.may_gain(group), "H4: the primary and a majority have the part"
             assert is_epoch_above(group, handed.epoch), "H5: the gain has the higher epoch"
@@ -326,12 +321,8 @@ class HandOverDriver:
             progress.has_giver_replied |= not is_gain
             progress.is_gained |= is_gain
 
-    def _on_part(
-        self, progress: HandOverProgress, member: Member, was_overdue: bool, fields: dict[str, Any]
-    ) -> None:
-        if fields["type"] == "part" and progress.is_about(
-            handed := checked_hand_over(fields["handed"])
-        ):
+    def _on_part(self, progress: HandOverProgress, member: Member, was_overdue: bool, fields: dict[str, Any]) -> None:
+        if fields["type"] == "part" and progress.is_about(handed := checked_hand_over(fields["handed"])):
             progress.note_loss(handed, self._now_ns())  # only a committed loss makes a part
             progress.parts[member] = handed
         elif was_overdue:

@@ -26,15 +26,7 @@ from bus_kv.protocol.shard_map import (
     settings_of,
 )
 from bus_kv.subjects import is_id
-from coordinator.groups.roles import (
-    Roles,
-    fittest,
-    is_stopped,
-    preference,
-    replica_counts,
-    unused_ids,
-    with_group,
-)
+from coordinator.groups.roles import Roles, fittest, is_stopped, preference, replica_counts, unused_ids, with_group
 from coordinator.shards.ranges import AT_REST, awaits_logs, with_shards, without_records
 
 if TYPE_CHECKING:
@@ -71,16 +63,12 @@ class NewShard:
     group: str | None = None
 
 
-def first_layout(
-    old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[], str]
-) -> ShardMap:
+def first_layout(old: ShardMap, view: ClusterView, knobs: Knobs, nonce: Callable[[], str]) -> ShardMap:
     """Create the default keyspace of a new cluster, with one shard unless `starts_empty` is set."""
     if any(beat.groups for beat in view.beats.values()):
         # The store has lost groups that nodes still have. A new empty group would hide their data (R10).
         return old
-    settings = Keyspace(
-        replication_factor=knobs.replication_factor, min_copies=knobs.min_copies or None
-    )
+    settings = Keyspace(replication_factor=knobs.replication_factor, min_copies=knobs.min_copies or None)
     newest = min([FORMAT, *[node.formats[1] for node in old.nodes.values()]])  # V1
     format = FORMAT_OLDEST if knobs.starts_in_oldest_format else newest
     map = replace(old, settings=settings_of(old, knobs), format=max(old.format, format))
@@ -95,19 +83,13 @@ def first_layout(
 def new_keyspace_name(fields: dict[str, Any]) -> str:
     name = fields.get("keyspace")
     if type(name) is not str or not is_id(name) or len(name) > KEYSPACE_CHARS_MAX:
-        raise MalformedRequest(
-            f"keyspace must be 1 to {KEYSPACE_CHARS_MAX} letters, digits, '-' and '_'"
-        )
+        raise MalformedRequest(f"keyspace must be 1 to {KEYSPACE_CHARS_MAX} letters, digits, '-' and '_'")
     if name.startswith(STAGED_PREFIX):
-        raise MalformedRequest(
-            f"names that begin with {STAGED_PREFIX} are reserved for restores: choose another name"
-        )
+        raise MalformedRequest(f"names that begin with {STAGED_PREFIX} are reserved for restores: choose another name")
     return name
 
 
-def with_keyspace(
-    name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, nonce: Callable[[], str]
-) -> ShardMap:
+def with_keyspace(name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Add a keyspace and spread its NEW shards over the groups. Raises PreconditionFailed, ShardUnavailable."""
     deleted = [s for s in old.changing if (s.keyspace, s.state) == (name, ShardState.DELETED)]
     exists = name in old.keyspaces and not old.keyspaces[name].is_deleted
@@ -124,9 +106,10 @@ def with_keyspace(
     identity = crc32(" ".join([old.writer, *[n.incarnation for n in old.nodes.values()]]).encode())
     keyspace = replace(new.settings, number=number, identity=identity)
     map = replace(
-        old, keyspaces={**old.keyspaces, name: keyspace},
+        old,
+        keyspaces={**old.keyspaces, name: keyspace},
         last_epoch=max(old.last_epoch, number if name != "default" else 0),
-    )  # fmt: skip
+    )
     in_order = sorted(same, key=lambda known: known.start)
     cuts = [right.start for left, right in pairwise(in_order) if left.group != right.group]
     ranges = [*pairwise((b"", *sorted({*new.bounds, *cuts} - {b""}), None))]
@@ -140,9 +123,7 @@ def with_keyspace(
     return _added(shards, keyspace, map, view, nonce)
 
 
-def with_shard(
-    new: NewShard, old: ShardMap, view: ClusterView, nonce: Callable[[], str]
-) -> ShardMap:
+def with_shard(new: NewShard, old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Add a NEW shard, preferably to the group of a neighbour. Raises PreconditionFailed, ShardUnavailable."""
     known, keyspace = old.shards.get(new.id), old.keyspaces.get(new.keyspace)
     if keyspace is None or keyspace.is_deleted:
@@ -151,18 +132,13 @@ def with_shard(
     if known is not None and known.state is not ShardState.DELETED:
         same = NewShard(new.id, known.keyspace, known.start, known.end, new.group and known.group)
         if new != same:
-            raise PreconditionFailed(
-                f"shard {new.id} already exists with another range or group: choose another id"
-            )
+            raise PreconditionFailed(f"shard {new.id} already exists with another range or group: choose another id")
         return old
-    if _has_to_wait(
-        [s for s in (known, *owners) if s and s.state is ShardState.DELETED], old, view
-    ):
+    if _has_to_wait([s for s in (known, *owners) if s and s.state is ShardState.DELETED], old, view):
         return old
     if owners:
         raise PreconditionFailed(
-            f"shard {owners[0].id} owns keys of this range: split it instead (bus-kv shards split "
-            f"{owners[0].id})"
+            f"shard {owners[0].id} owns keys of this range: split it instead (bus-kv shards split {owners[0].id})"
         )
     others = [s for s in old.stretches(new.keyspace) if not is_stopped(old.groups[s.group], view)]
     factor = keyspace.replication_factor
@@ -191,9 +167,7 @@ def check_running(groups: Iterable[str], map: ShardMap, view: ClusterView) -> No
 
 
 def _overlap(known: Shard | DeletedRange, new: NewShard) -> bool:
-    return (known.end is None or new.start < known.end) and (
-        new.end is None or known.start < new.end
-    )
+    return (known.end is None or new.start < known.end) and (new.end is None or known.start < new.end)
 
 
 def _required_group(new: NewShard, keyspace: Keyspace, was: list[DeletedRange]) -> str | None:
@@ -242,9 +216,8 @@ def _best_groups(factor: int, map: ShardMap, view: ClusterView) -> list[str]:
 
 
 def _added(
-    new: list[tuple[NewShard, str]], keyspace: Keyspace, map: ShardMap, view: ClusterView,
-    nonce: Callable[[], str],
-) -> ShardMap:  # fmt: skip
+    new: list[tuple[NewShard, str]], keyspace: Keyspace, map: ShardMap, view: ClusterView, nonce: Callable[[], str]
+) -> ShardMap:
     """Add the shards and their missing groups. The member that leads the fewest groups becomes primary."""
     assert not awaits_logs(map), "R10: no shard is created until every log has reported its ranges"
     check_running([group for _, group in new], map, view)
@@ -256,14 +229,11 @@ def _added(
         led = Counter(group.primary for group in map.groups.values())
         primary = min(fittest(members, view), key=lambda m: (led[m.node], m.node))
         if led[primary.node] >= GROUPS_MAX:
-            raise PreconditionFailed(
-                "the nodes have too many groups: name one of `bus-kv groups list`"
-            )
+            raise PreconditionFailed("the nodes have too many groups: name one of `bus-kv groups list`")
         roles = Roles(members, primary.node)
         map = with_group(id, roles, keyspace.replication_factor, map, view, nonce)
     shards = {
-        s.id: Shard(s.id, s.keyspace, s.start, s.end, group, ShardState.NEW, map.map_version + 1)
-        for s, group in new
+        s.id: Shard(s.id, s.keyspace, s.start, s.end, group, ShardState.NEW, map.map_version + 1) for s, group in new
     }
     merged = {id: heir for id, heir in map.merged.items() if id not in shards}
     return replace(map, shards={**map.shards, **shards}, merged=merged)
@@ -300,9 +270,7 @@ def with_merge(left: str, right: str, map: ShardMap) -> ShardMap:
     if heir is None or gone is None:
         return map
     if (heir.keyspace, heir.end) != (gone.keyspace, gone.start):
-        raise PreconditionFailed(
-            f"shard {right} does not begin where {left} ends; see `bus-kv shards list`"
-        )
+        raise PreconditionFailed(f"shard {right} does not begin where {left} ends; see `bus-kv shards list`")
     if heir.group != gone.group or (heir.state, gone.state) != (ShardState.OK, ShardState.OK):
         return map
     shards = {**map.shards, left: replace(heir, end=gone.end)}
@@ -318,9 +286,7 @@ def is_inside(shard: Shard, at: bytes) -> bool:
 def next_name(keyspace: str, map: ShardMap) -> tuple[str, int]:
     """Return an unused shard id and its number, which must become the map's `last_epoch`."""
     names = ((_shard_id(keyspace, number, map), number) for number in count(map.last_epoch + 1))
-    return next(
-        named for named in names if named[0] not in map.shards and named[0] not in map.merged
-    )
+    return next(named for named in names if named[0] not in map.shards and named[0] not in map.merged)
 
 
 def _shard_id(keyspace: str, number: int, map: ShardMap) -> str:
@@ -374,9 +340,7 @@ def same_shard(shard: Shard, map: ShardMap) -> list[Shard]:
     """Return the shard's current record, if any. Raises PreconditionFailed if its range has changed."""
     now = map.shards.get(shard.id)
     if shard.id in map.merged or (now and (now.start, now.end) != (shard.start, shard.end)):
-        raise PreconditionFailed(
-            f"shard {shard.id} was split or merged meanwhile: see `bus-kv shards list`"
-        )
+        raise PreconditionFailed(f"shard {shard.id} was split or merged meanwhile: see `bus-kv shards list`")
     return [now] if now else []
 
 
@@ -394,9 +358,15 @@ class Deletion:
     """Deletes shards after their primaries have counted the keys. Heartbeats carry only estimates."""
 
     def __init__(
-        self, what: str, find: Callable[[ShardMap], list[Shard]], is_forced: bool, map: ShardMap,
-        view: ClusterView, keyspace: str = "", group: str = "",
-    ) -> None:  # fmt: skip
+        self,
+        what: str,
+        find: Callable[[ShardMap], list[Shard]],
+        is_forced: bool,
+        map: ShardMap,
+        view: ClusterView,
+        keyspace: str = "",
+        group: str = "",
+    ) -> None:
         """Count the keys of the shards that `find` returns. `keyspace` and a stopped `group` are deleted too."""
         self._what, self._find, self._is_forced = what, find, is_forced
         self._view, self._keyspace = view, keyspace
@@ -444,9 +414,7 @@ class Deletion:
             map = with_shards(shards, map, **AT_REST | deleted)
         keyspace = map.keyspaces.get(self._keyspace)
         if keyspace is not None and not keyspace.is_deleted:
-            map = replace(
-                map, keyspaces={**map.keyspaces, self._keyspace: replace(keyspace, is_deleted=True)}
-            )
+            map = replace(map, keyspaces={**map.keyspaces, self._keyspace: replace(keyspace, is_deleted=True)})
         for id in self._given_up(map):
             if all(shard.state is ShardState.DELETED for shard in map.shards_of(id)):
                 map = _without_group(id, map, self._view, nonce)
@@ -456,9 +424,10 @@ class Deletion:
         """Return whether a hand-over must end first. Raises ShardUnavailable if it cannot."""
         ids = {shard.id for shard in shards}
         leaving = [
-            id for id in self._given_up(map)
+            id
+            for id in self._given_up(map)
             if all(s.id in ids or s.state is ShardState.DELETED for s in map.shards_of(id))
-        ]  # fmt: skip
+        ]
         moving = [shard for shard in shards if shard.taker and shard.group not in leaving]
         for id in sorted({id for shard in moving for id in (shard.group, shard.taker)}):
             if is_stopped(map.groups[id], self._view):
@@ -484,9 +453,7 @@ class Deletion:
 
     def _check(self, shards: list[Shard], map: ShardMap) -> None:
         if map.ranges_of(shards) - self._ranges:
-            raise PreconditionFailed(
-                f"{self._what} has gained other ranges meanwhile: see `bus-kv shards list`"
-            )
+            raise PreconditionFailed(f"{self._what} has gained other ranges meanwhile: see `bus-kv shards list`")
         if self._is_forced:
             return
         if self.keys is None:

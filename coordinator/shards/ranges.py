@@ -100,9 +100,7 @@ def order_for(group: Group, map: ShardMap) -> dict[str, Any]:
     return order_of(group, map, *_to_lose_and_gain(group, map, map.map_version), NO_HAND_OVER)
 
 
-def order_of(
-    group: Group, map: ShardMap, lose: Ranges, gain: Ranges, handed: HandOver
-) -> dict[str, Any]:
+def order_of(group: Group, map: ShardMap, lose: Ranges, gain: Ranges, handed: HandOver) -> dict[str, Any]:
     """Build an order. It carries the version of its map, so a log can refuse an outdated one (H2)."""
     assert group.state is GroupState.ACTIVE, "H2: only a serving primary gets orders"
     change = [map.map_version, [*lose], [*gain], [*handed[:3], [*handed.ranges], handed.epoch]]
@@ -180,9 +178,7 @@ def without_records(gone: Collection[Shard], map: ShardMap, view: ClusterView) -
     until_ms = view.now_ms + view.dedup_window_ms
     for s in gone:
         known = map.keyspaces[s.keyspace]
-        was.append(
-            DeletedRange(s.keyspace, known.number, known.policy, s.start, s.end, s.group, until_ms)
-        )
+        was.append(DeletedRange(s.keyspace, known.number, known.policy, s.start, s.end, s.group, until_ms))
     ids = {shard.id for shard in gone}
     shards = {id: shard for id, shard in map.shards.items() if id not in ids}
     merged = {id: heir for id, heir in map.merged.items() if heir not in ids}
@@ -194,10 +190,7 @@ def _outside(was: DeletedRange, gone: Collection[Shard], map: ShardMap) -> list[
     prefix = prefix_of(was.number, was.policy)
     others = map.ranges_of([s for s in gone if s.keyspace == was.keyspace and s.group != was.group])
     rest = Ranges(token_range(prefix, was.start, was.end)) - others
-    return [
-        replace(was, start=start[PREFIX_BYTES:], end=end[PREFIX_BYTES:] or None)
-        for start, end in rest.pairs
-    ]
+    return [replace(was, start=start[PREFIX_BYTES:], end=end[PREFIX_BYTES:] or None) for start, end in rest.pairs]
 
 
 def _joined(entries: list[DeletedRange]) -> tuple[DeletedRange, ...]:
@@ -226,9 +219,7 @@ def without_unused(map: ShardMap, view: ClusterView) -> ShardMap:
     now_ms = view.now_ms if all(id in view.beats or id in view.down for id in map.nodes) else 0
     was = tuple([w for w in map.was if w.until_ms > now_ms and w.group in map.groups])
     map = map if was == map.was else replace(map, was=was)
-    keyspaces = {
-        name: k for name, k in map.keyspaces.items() if not k.is_deleted or map.ordered(name)
-    }
+    keyspaces = {name: k for name, k in map.keyspaces.items() if not k.is_deleted or map.ordered(name)}
     # After a restore, a group that looks empty may turn out to be the taker of a hand-over.
     named = {*map.groups} if awaits_logs(map) else named_groups(map)
     groups = {id: group for id, group in map.groups.items() if id in named}

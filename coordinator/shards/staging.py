@@ -45,9 +45,7 @@ def staging_of(fields: dict[str, Any], map: ShardMap, now_ms: int) -> tuple[str,
     return name, staging
 
 
-def with_staged(
-    name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, nonce: Callable[[], str]
-) -> ShardMap:
+def with_staged(name: str, new: NewKeyspace, old: ShardMap, view: ClusterView, nonce: Callable[[], str]) -> ShardMap:
     """Add a staged keyspace, and raise `last_epoch` (S2). Raises PreconditionFailed, ShardUnavailable."""
     assert new.settings.staging is not None
     if revealed_as(name, old):
@@ -81,17 +79,14 @@ def reveal_fields(fields: dict[str, Any]) -> tuple[list[str], bool | list[str]]:
 
 
 def with_reveal(
-    names: list[str], replaces: bool | list[str], map: ShardMap, view: ClusterView,
-    _nonce: Callable[[], str],
-) -> ShardMap:  # fmt: skip
+    names: list[str], replaces: bool | list[str], map: ShardMap, view: ClusterView, _nonce: Callable[[], str]
+) -> ShardMap:
     """Record a reveal, or wait for an earlier one with the same targets. Raises a BusKVError to refuse it."""
     staged = {name: map.staged[name] for name in names if name in map.staged}
     for name in names:
         is_staged = name in staged and not map.keyspaces[name].is_deleted
         if not is_staged and not revealed_as(name, map):
-            raise KeyspaceUnknown(
-                f"there is no staged keyspace {name[:66]!r}; see `bus-kv keyspaces list`"
-            )
+            raise KeyspaceUnknown(f"there is no staged keyspace {name[:66]!r}; see `bus-kv keyspaces list`")
     targets = {staging.target for staging in staged.values()}
     if len(targets) < len(staged):
         raise MalformedRequest("two of the staged keyspaces would get the same name")
@@ -104,15 +99,11 @@ def with_reveal(
         return map
     for target in existing:
         if replaces is not True and target not in (replaces or ()):
-            raise PreconditionFailed(
-                f"keyspace {target} exists: replace it, or restore under another name"
-            )
+            raise PreconditionFailed(f"keyspace {target} exists: replace it, or restore under another name")
     for name in staged:
         kept = [shard for shard in map.ordered(name) if shard.state is not ShardState.DELETED]
         if map.ranges_of(kept) != Ranges(token_range(map.keyspaces[name].prefix)):
-            raise PreconditionFailed(
-                f"a shard of the staged keyspace {name} was deleted: delete it, and restore again"
-            )
+            raise PreconditionFailed(f"a shard of the staged keyspace {name} was deleted: delete it, and restore again")
     number = map.last_epoch + 1
     return _with_staging([*staged], replace(map, last_epoch=number), reveal=number)
 
@@ -154,10 +145,12 @@ def _advanced(names: list[str], map: ShardMap, view: ClusterView) -> ShardMap:
     shards = {id: shard for id, shard in map.shards.items() if id not in gone}
     shards |= {shard.id: replace(shard, keyspace=targets[shard.keyspace]) for shard in new}
     return replace(
-        map, keyspaces=keyspaces, shards=shards,
+        map,
+        keyspaces=keyspaces,
+        shards=shards,
         merged={id: heir for id, heir in map.merged.items() if heir not in gone},
         was=tuple([was for was in map.was if was.keyspace not in unused]),
-    )  # fmt: skip
+    )
 
 
 def _is_lost(shard: Shard, map: ShardMap, view: ClusterView) -> bool:
@@ -183,8 +176,5 @@ def _groups(shards: list[Shard]) -> set[str]:
 
 
 def _with_staging(names: list[str], map: ShardMap, **fields: Any) -> ShardMap:
-    changed = {
-        name: replace(map.keyspaces[name], staging=replace(map.staged[name], **fields))
-        for name in names
-    }
+    changed = {name: replace(map.keyspaces[name], staging=replace(map.staged[name], **fields)) for name in names}
     return replace(map, keyspaces=map.keyspaces | changed)

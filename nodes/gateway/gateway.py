@@ -11,13 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.core.machine import Publish, SendRequest
-from bus_kv.errors import (
-    BusKVError,
-    Overloaded,
-    PreconditionFailed,
-    ShardUnavailable,
-    WrongShard,
-)  # fmt: skip
+from bus_kv.errors import BusKVError, Overloaded, PreconditionFailed, ShardUnavailable, WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import LEFT_OUT, split_batch
 from bus_kv.protocol.requests import DataRequest, ScanRequest, locate
@@ -57,10 +51,14 @@ class Call:
 class Gateway(Router):
     def __init__(self, node: Context, requests: Requests) -> None:
         super().__init__(
-            node.config.id, node.config.subjects, node.knobs, node.sizes,
-            timeout_ns=node.answer_within_ns, outstanding_max=2 * node.knobs.calls_max,
+            node.config.id,
+            node.config.subjects,
+            node.knobs,
+            node.sizes,
+            timeout_ns=node.answer_within_ns,
+            outstanding_max=2 * node.knobs.calls_max,
             is_gateway=True,
-        )  # fmt: skip
+        )
         self.map = node.map
         self._node, self._requests = node, requests
         self._bytes = 0
@@ -69,15 +67,12 @@ class Gateway(Router):
         """The adaptive limit of concurrent operations."""
         self._reduced_ns = 0
         """Time of the last reduction. Refusals of older requests do not reduce the limit again."""
-        self.start_transaction: Callable[
-            [DataRequest, tuple[str, int], Callable[[Result], None]], None
-        ]
+        self.start_transaction: Callable[[DataRequest, tuple[str, int], Callable[[Result], None]], None]
         """Starts a transaction that spans groups. Set by the node."""
 
     def start(
-        self, request: DataRequest | ShardRequest, now_ns: int, respond: Callable[[Result], None],
-        trace: str = "",
-    ) -> None:  # fmt: skip
+        self, request: DataRequest | ShardRequest, now_ns: int, respond: Callable[[Result], None], trace: str = ""
+    ) -> None:
         """Route a request. `respond` is called exactly once."""
         if self.is_full:
             return respond(Overloaded("this node has too many requests in progress; send it again"))
@@ -109,9 +104,7 @@ class Gateway(Router):
             return self.get(key, call, now_ns, *scope, trace)
         value = batch.values[0] if batch.values else None
         condition, ttl_ms = batch.conditions.get(0, LEFT_OUT), batch.ttls_ms.get(0)
-        return self.write(
-            batch.kinds[0], key, value, call, now_ns, *scope, condition, ttl_ms, trace
-        )
+        return self.write(batch.kinds[0], key, value, call, now_ns, *scope, condition, ttl_ms, trace)
 
     def _start_atomic(self, request: DataRequest, call: Call, now_ns: int, trace: str) -> None:
         """Execute an atomic request as one batch if possible, otherwise as a distributed transaction."""
@@ -138,18 +131,14 @@ class Gateway(Router):
         handles: list[Any] = [call]
         if request.verb == "batch":
             batch.indexes = [*range(count)]
-            collector = Collector(
-                lambda results: self._respond(call, {"results": results}), now_ns, count
-            )
+            collector = Collector(lambda results: self._respond(call, {"results": results}), now_ns, count)
             handles = collector.handles()
         # Gets in a batch with writes go to the primary, because they must see those writes.
         at_one = batch.consistency == "one" and batch.kinds.count(b.GET) == count
         deadlines_ns = [now_ns + self.timeout_ns] * count
         for piece in split_batch(batch, self.sizes.batch):
             own, handles = handles[: len(piece)], handles[len(piece) :]
-            pending = PendingBatch(
-                request.keyspace, own, deadlines_ns[: len(piece)], piece, at_one=at_one
-            )
+            pending = PendingBatch(request.keyspace, own, deadlines_ns[: len(piece)], piece, at_one=at_one)
             pending.is_one_request = request.verb == "batch"
             self.submit(pending, now_ns)
 
@@ -162,9 +151,7 @@ class Gateway(Router):
                 call.respond(result)
 
         deadline_ns = now_ns + self.timeout_ns
-        pending = PendingBatch(
-            page.request.keyspace, [Call(respond, now_ns)], [deadline_ns], query=page
-        )
+        pending = PendingBatch(page.request.keyspace, [Call(respond, now_ns)], [deadline_ns], query=page)
         self.submit(pending, self._node.now_ns)
 
     # ---- load ----
@@ -210,9 +197,7 @@ class Gateway(Router):
             self._node.request_ids.retire((pending.request_id or "").rpartition(":")[0])
 
     def _on_unreadable(self, error: Exception) -> None:
-        self._node.drop(
-            "answer", error if isinstance(error, BusKVError) else BusKVError(repr(error))
-        )
+        self._node.drop("answer", error if isinstance(error, BusKVError) else BusKVError(repr(error)))
 
     def _submit_locally(self, pending: PendingBatch) -> bool:
         node, reply = self._node, self._requests.reply
@@ -233,9 +218,7 @@ class Gateway(Router):
         self._requests.admit(pending.group, pending.keyspace, request)
         return True
 
-    def _on_local_reply(
-        self, pending: PendingBatch, id: int, reply: BatchReply | dict[str, Any] | BusKVError
-    ) -> None:
+    def _on_local_reply(self, pending: PendingBatch, id: int, reply: BatchReply | dict[str, Any] | BusKVError) -> None:
         if pending.id != id:  # the attempt was abandoned
             return
         if isinstance(reply, dict | BusKVError):

@@ -6,13 +6,7 @@ from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from bus_kv.errors import MalformedRequest, NoShard, ShardUnknown
 from bus_kv.protocol.codec import Count, Position, shaped
-from bus_kv.protocol.requests import (
-    HistoryRequest,
-    ReceiptRequest,
-    ScanRequest,
-    make_cursor,
-    within,
-)
+from bus_kv.protocol.requests import HistoryRequest, ReceiptRequest, ScanRequest, make_cursor, within
 from bus_kv.routing.router import being_replaced
 
 if TYPE_CHECKING:
@@ -120,10 +114,7 @@ class Page:
 
     def fields(self) -> dict[str, Any]:
         request = self.group_request
-        fields: dict[str, Any] = {
-            request.verb: request.to_wire(),
-            "consistency": request.consistency,
-        }
+        fields: dict[str, Any] = {request.verb: request.to_wire(), "consistency": request.consistency}
         fields |= {} if self.handed is None else {"handed": self.handed}
         fields |= {} if self._identity is None else {"identity": self._identity}
         return fields | {"trace": self.trace} if self.trace else fields

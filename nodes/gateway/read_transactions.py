@@ -70,9 +70,7 @@ class ReadOnlyTransactions:
         compare = partial(self._compare, reading, versions, gets)
         self._send_reads([(b.GET_VERSION, reading.keys)], reading.trace, compare)
 
-    def _compare(
-        self, reading: _Reading, before: list[Any], gets: list[Any], versions: list[Any]
-    ) -> None:
+    def _compare(self, reading: _Reading, before: list[Any], gets: list[Any], versions: list[Any]) -> None:
         assert len(before) == len(versions) == len(reading.batch), "T8: every key is read twice"
         failures = [result for result in before + versions if "code" in result]
         failures += [result for result in gets if result.get("retry")]
@@ -95,9 +93,8 @@ class ReadOnlyTransactions:
         return reading.respond({"results": results})
 
     def _send_reads(
-        self, wanted: Sequence[tuple[int, Sequence[QualifiedKey]]], trace: str,
-        on_results: Callable[[list[Any]], None],
-    ) -> None:  # fmt: skip
+        self, wanted: Sequence[tuple[int, Sequence[QualifiedKey]]], trace: str, on_results: Callable[[list[Any]], None]
+    ) -> None:
         """Read each (kind, keys) at QUORUM from any groups. `on_results` gets one result per key, in order."""
         now_ns, sizes = self._node.now_ns, self._node.sizes
         reads = [(kind, *key) for kind, keys in wanted for key in keys]

@@ -48,7 +48,7 @@ from bus_kv.protocol.transactions import (
     fingerprint,
     home_of,
     written,
-)  # fmt: skip
+)
 from bus_kv.routing.atomic import FIRST_INDEX, committed, execute, failure_of
 from bus_kv.routing.router import shard_of
 from nodes.context import TimedComponent
@@ -238,9 +238,7 @@ class Transactions(TimedComponent):
         on_vote = partial(self._on_vote, attempt, group, pieces)
         self._send(group, joined(head, held), on_vote, txn=attempt.txn)
 
-    def _on_vote(
-        self, attempt: _Attempt, group: GroupId, pieces: list[list[int]], results: list[Any]
-    ) -> None:
+    def _on_vote(self, attempt: _Attempt, group: GroupId, pieces: list[list[int]], results: list[Any]) -> None:
         assert attempt.votes < len(attempt.held), "T2: each participant votes once"
         refusal = failure_of(results, 1)
         if refusal is None:
@@ -255,9 +253,7 @@ class Transactions(TimedComponent):
             return None
         return self._commit(attempt) if attempt.refusal is None else self._abort(attempt)
 
-    def _record_refusal(
-        self, attempt: _Attempt, refusal: BusKVError, cause: Any, indexes: list[int]
-    ) -> None:
+    def _record_refusal(self, attempt: _Attempt, refusal: BusKVError, cause: Any, indexes: list[int]) -> None:
         attempt.refusal, batch = refusal, attempt.txn.request.batch
         if type(cause) is int and 0 <= cause < len(indexes):
             i = indexes[cause]
@@ -275,9 +271,7 @@ class Transactions(TimedComponent):
         if attempt.at_home:
             batch = joined(batch, request.batch.select(attempt.at_home))
         batch.indexes = [0, 1, *(FIRST_INDEX + i for i in attempt.at_home)]
-        self._send(
-            step.groups[0], batch, partial(self._on_commit_reply, attempt), step.txn, attempt.txn
-        )
+        self._send(step.groups[0], batch, partial(self._on_commit_reply, attempt), step.txn, attempt.txn)
 
     def _decision(self, attempt: _Attempt, kind: str) -> Step:
         took_ms = (self._node.now_ns - attempt.txn.since_ns) // MILLISECOND_NS
@@ -314,9 +308,7 @@ class Transactions(TimedComponent):
             step = self._decision(attempt, ABORTED)
             self._abort_unless_decided(step, partial(self._on_abort_reply, attempt))
 
-    def _abort_unless_decided(
-        self, step: Step, on_decision: Callable[[str | None, BusKVError | None], None]
-    ) -> None:
+    def _abort_unless_decided(self, step: Step, on_decision: Callable[[str | None, BusKVError | None], None]) -> None:
         """Query the decision. If there is none, the home group records an abort (T5).
 
         `on_decision` gets the winner and the failure of the query, if any. The winner is the id of the committed
@@ -337,9 +329,7 @@ class Transactions(TimedComponent):
         batch.traces = step.traces(2)
         self._send(group, batch, on_results, step.txn)
 
-    def _on_abort_reply(
-        self, attempt: _Attempt, winner: str | None, failure: BusKVError | None
-    ) -> None:
+    def _on_abort_reply(self, attempt: _Attempt, winner: str | None, failure: BusKVError | None) -> None:
         if isinstance(failure, WrongShard | NoShard):
             return self._restart(attempt)
         if failure is not None:
@@ -365,9 +355,7 @@ class Transactions(TimedComponent):
             self._to_restart.append(attempt.txn)
             self._timers.start_once(RETRY_TIMER, node.now_ns + RETRY_NS)
         else:
-            self._reply(
-                attempt, WrongShard("a shard of the transaction is changing; send it again")
-            )
+            self._reply(attempt, WrongShard("a shard of the transaction is changing; send it again"))
         self._settle(attempt, commit=False)
 
     # ---- step 3: reply ----
@@ -480,9 +468,7 @@ class Transactions(TimedComponent):
         seen_ns[step.attempt] = now_ns - idle_ns + timeout_ns
         return step.attempt not in self._attempts
 
-    def _on_recovered_decision(
-        self, group: str, step: Step, winner: str | None, failure: BusKVError | None
-    ) -> None:
+    def _on_recovered_decision(self, group: str, step: Step, winner: str | None, failure: BusKVError | None) -> None:
         is_orphan = isinstance(failure, NoShard | KeyspaceUnknown)
         if is_orphan and (step.took_ms < ORPHAN_MS or self._exists(step.groups[0])):
             return
@@ -529,10 +515,13 @@ class Transactions(TimedComponent):
         map, (name, key), original = self._node.map, step.home, step.groups[0]
         shard = map.shard_of(name, key)
         former = [
-            was.group for was in map.was
-            if was.keyspace == name and was.group in map.groups
-            and was.start <= (at := position_of(was.policy, key)) and (not was.end or at < was.end)
-        ]  # fmt: skip
+            was.group
+            for was in map.was
+            if was.keyspace == name
+            and was.group in map.groups
+            and was.start <= (at := position_of(was.policy, key))
+            and (not was.end or at < was.end)
+        ]
         former.sort(key=lambda id: id != original[0])
         id = shard.group if shard else next(iter(former), "")
         is_old = step.took_ms > self._node.knobs.dedup_window_ms * 0.9
@@ -546,9 +535,13 @@ class Transactions(TimedComponent):
         return known is not None and known.created == group[1]
 
     def _send(
-        self, group: GroupId, batch: Batch, on_results: Callable[[list[Any]], None],
-        id: tuple[str, int] | None = None, txn: _Transaction | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        group: GroupId,
+        batch: Batch,
+        on_results: Callable[[list[Any]], None],
+        id: tuple[str, int] | None = None,
+        txn: _Transaction | None = None,
+    ) -> None:
         """Send an atomic batch to a group under `id`, or under a new request id. A deleted group yields NO_SHARD.
 
         The batch may use up the extra time that `txn` has left.

@@ -44,9 +44,7 @@ class Uploads(TimedComponent):
         super().__init__(node)
         self._uploads: dict[str, _Upload] = {}
 
-    def take(
-        self, request: DataRequest, respond: Respond, keyspace: str = ""
-    ) -> DataRequest | None:
+    def take(self, request: DataRequest, respond: Respond, keyspace: str = "") -> DataRequest | None:
         """Store a piece. Return the transaction if it is complete; otherwise reply to the piece and return None.
 
         `keyspace` is the one in the piece's subject, if any. Pieces with different ones never belong together (K1).
@@ -77,9 +75,7 @@ class Uploads(TimedComponent):
     def _refusal(self, upload: _Upload) -> BusKVError | None:
         is_long = upload.operations > OPERATIONS_PER_KEY * TXN_KEYS_MAX
         if is_long or len(upload.keys) > TXN_KEYS_MAX or upload.bytes > TXN_BYTES_MAX:
-            return ValueTooLarge(
-                f"a transaction may have up to {TXN_KEYS_MAX} keys and {TXN_BYTES_MAX >> 20} MB"
-            )
+            return ValueTooLarge(f"a transaction may have up to {TXN_KEYS_MAX} keys and {TXN_BYTES_MAX >> 20} MB")
         if sum([u.memory for u in self._uploads.values()]) > self._node.knobs.parked_bytes_max:
             return Overloaded("this node is receiving too many large transactions; send it again")
         return None
@@ -92,11 +88,14 @@ class Uploads(TimedComponent):
 def _assemble(pieces: Sequence[DataRequest]) -> DataRequest:
     """Join the pieces. The reply to the request will omit the results, which might exceed a message."""
     first, batch = pieces[0], joined(*[piece.batch for piece in pieces])
-    keyspaces = [
-        name for piece in pieces for name in piece.keyspaces or [piece.keyspace] * len(piece.batch)
-    ]
+    keyspaces = [name for piece in pieces for name in piece.keyspaces or [piece.keyspace] * len(piece.batch)]
     is_one = len({*keyspaces}) == 1
     return DataRequest(
-        first.verb, keyspaces[0] if is_one else first.keyspace, first.consistency, first.request_id,
-        batch, len(batch), () if is_one else keyspaces,
-    )  # fmt: skip
+        first.verb,
+        keyspaces[0] if is_one else first.keyspace,
+        first.consistency,
+        first.request_id,
+        batch,
+        len(batch),
+        () if is_one else keyspaces,
+    )

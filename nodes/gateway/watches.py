@@ -15,13 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import to_builtins
 
 from bus_kv.core.timers import Timers
-from bus_kv.errors import (
-    BusKVError,
-    CursorTooOld,
-    MalformedRequest,
-    Overloaded,
-    ShardUnavailable,
-)
+from bus_kv.errors import BusKVError, CursorTooOld, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import encode_body
 from bus_kv.protocol.ranges import PREFIX_BYTES, token_range
@@ -201,9 +195,8 @@ class Watches:
         values = request.values or request.cursor is not None
         segments = leg.segments[:1] if values and leg.segments[0].point is None else leg.segments
         poll.read = read = Read(
-            group.id, segments, request.keys, values, request.limit, request.keys_only,
-            request.details,
-        )  # fmt: skip
+            group.id, segments, request.keys, values, request.limit, request.keys_only, request.details
+        )
         is_for_primary = segments[0].point is None or failures % 2 == 1
         poll.node = member = self._member(group, is_for_primary, poll.id + failures // 2)
         on_answer = partial(self._on_answer, poll, read, member)
@@ -212,9 +205,7 @@ class Watches:
             return self.feeds.read(read, lambda result: on_answer(as_message(result)))
         timeout_ns = node.knobs.suspect_after_ms * MILLISECOND_NS << min(failures, 3)
         self._timers.start(poll.id, min(node.now_ns + timeout_ns, poll.give_up_ns), poll)
-        return self._transport.request(
-            member, {"type": "changes", "read": _to_wire(read)}, on_answer
-        )
+        return self._transport.request(member, {"type": "changes", "read": _to_wire(read)}, on_answer)
 
     def _member(self, group: Group, is_for_primary: bool, turn: int) -> str:
         """Choose the member to read from: this node, or else a backup, so that the primary has time for writers."""
@@ -224,10 +215,10 @@ class Watches:
         if group.member(own):
             return own
         backups = [
-            n.id for n in self._node.map.nodes_of(group)
-            if n.id != group.primary and n.state is not NodeState.DOWN
-            and self._avoid_until_ns.get(n.id, 0) <= now_ns
-        ]  # fmt: skip
+            n.id
+            for n in self._node.map.nodes_of(group)
+            if n.id != group.primary and n.state is not NodeState.DOWN and self._avoid_until_ns.get(n.id, 0) <= now_ns
+        ]
         return backups[turn % len(backups)] if backups else group.primary
 
     def _on_answer(self, poll: _Poll, read: Read, member: str, answer: dict[str, Any]) -> None:
@@ -303,11 +294,7 @@ class Watches:
         for poll, segments in shared.polls:
             # Only a poll that still waits since the same sweep is at these segments.
             if poll.clients and not poll.give_up_ns and any(s is segments for *_, s in poll.swept):
-                skipped = [
-                    s._replace(point=max(s.point, (*quiet, s.point[2])))
-                    for s in segments
-                    if s.point
-                ]
+                skipped = [s._replace(point=max(s.point, (*quiet, s.point[2]))) for s in segments if s.point]
                 poll.cursor = poll.cursor.replaced(skipped)
                 self._due[poll] = None
 
@@ -316,9 +303,7 @@ class Watches:
 
         def is_gone(group: str, member: str) -> bool:
             known, node = map.groups.get(group), map.nodes.get(member)
-            return not (
-                known and known.member(member) and node and node.state is not NodeState.DOWN
-            )
+            return not (known and known.member(member) and node and node.state is not NodeState.DOWN)
 
         self._waits = {k: w for k, w in self._waits.items() if not is_gone(k[0], w.member)}
         changed = {k for k in old.keyspaces if old.stretches(k) != map.stretches(k)}
@@ -379,9 +364,7 @@ class Watches:
                 bodies[client.codec] = self._encode(poll, answer, client.codec)
             self._requests.send(client, bodies[client.codec])
 
-    def _encode(
-        self, poll: _Poll, answer: dict[str, Any] | BusKVError, codec: Codec
-    ) -> bytes | BusKVError:
+    def _encode(self, poll: _Poll, answer: dict[str, Any] | BusKVError, codec: Codec) -> bytes | BusKVError:
         """Encode as many changes as fit into a message, but at least one. JSON may inflate a value sixfold."""
         if isinstance(answer, BusKVError):
             return answer
@@ -417,9 +400,7 @@ def _cursor_of(request: ChangesRequest, map: ShardMap) -> Cursor:
         return Cursor(scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), point)])
     cursor = Cursor.decode(request.cursor)
     if cursor.scope != scope:
-        raise MalformedRequest(
-            "cursor must come from a watch of the same keyspace and prefix or key"
-        )
+        raise MalformedRequest("cursor must come from a watch of the same keyspace and prefix or key")
     return cursor
 
 
@@ -431,17 +412,10 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
     if request.keyspace in map.reveal_targets:
         raise being_replaced(request.keyspace)
     if (keyspace.prefix, keyspace.identity) != (cursor.prefix, cursor.identity):
-        anew = Cursor(
-            cursor.scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), BEGINNING)]
-        )
-        raise _too_old(
-            "the cursor is from a deleted or replaced keyspace of this name, or from another cluster",
-            anew,
-        )
+        anew = Cursor(cursor.scope, keyspace.identity, [Segment(*token_range(keyspace.prefix), BEGINNING)])
+        raise _too_old("the cursor is from a deleted or replaced keyspace of this name, or from another cluster", anew)
     low, high = watched_tokens(keyspace.prefix, request.keys)
-    stretches = [
-        token_range(keyspace.prefix, s.start, s.end) for s in map.stretches(request.keyspace)
-    ]
+    stretches = [token_range(keyspace.prefix, s.start, s.end) for s in map.stretches(request.keyspace)]
     bounds = [bound for pair in stretches for bound in pair if low < bound < high]
     if any(not low < segment.start < high for segment in joined(cursor.segments)[1:]):
         raise MalformedRequest("cursor must be the cursor of an earlier reply")
@@ -466,9 +440,7 @@ def _plan(request: ChangesRequest, cursor: Cursor, map: ShardMap) -> tuple[Curso
 
 def _is_answer_to(read: Read, segments: list[Segment]) -> bool:
     """Return whether the segments cover the tokens of the read. Only those after a page may lack a point."""
-    tokens, asked = [
-        joined([s._replace(point=None) for s in own]) for own in (segments, read.segments)
-    ]
+    tokens, asked = [joined([s._replace(point=None) for s in own]) for own in (segments, read.segments)]
     return tokens == asked and segments[0].point is not None
 
 

@@ -91,9 +91,7 @@ class Feeds:
             return replica.changes.read(read, partial(self._on_changes, replica, read, respond))
         return self._read_primary(replica, read, respond)
 
-    def _on_changes(
-        self, replica: Replica, read: Read, respond: Respond, result: dict[str, Any] | BusKVError
-    ) -> None:
+    def _on_changes(self, replica: Replica, read: Read, respond: Respond, result: dict[str, Any] | BusKVError) -> None:
         if self._node.replicas.get(replica.id) is not replica:  # its rows may have been deleted
             return respond(NotPrimary(f"this node has left group {replica.id}"))
         if isinstance(result, dict) and "lost" in result and "since" not in result:
@@ -134,20 +132,14 @@ class Feeds:
 
     def wait(self, wait: Wait, reply: Reply) -> None:
         """Reply once the keys may have changed, or the time is over. `quiet` says up to where they have not."""
-        node, replica, waiting = (
-            self._node,
-            self._up_to_date(wait.group),
-            self._waiting.get(wait.group),
-        )
+        node, replica, waiting = (self._node, self._up_to_date(wait.group), self._waiting.get(wait.group))
         is_replaced = waiting is not None and waiting.replica is not replica
         if replica is None or is_replaced or self.waiting_count >= node.knobs.calls_max:
             return reply({"type": "woken", "quiet": wait.after})
         self._watch(replica)
         waiting = self._waiting.setdefault(wait.group, _Waiters(replica, wait.after))
         deadline_ns = node.now_ns + min(wait.duration_ns, self.stale_ns)
-        waiting.waiters.append(
-            _Waiter(Keys.of(wait.prefix, wait.keys), wait.after, deadline_ns, reply)
-        )
+        waiting.waiters.append(_Waiter(Keys.of(wait.prefix, wait.keys), wait.after, deadline_ns, reply))
         waiting.seen = min(waiting.seen, wait.after)
         waiting.deadline_ns = min(waiting.deadline_ns, deadline_ns)
         self.waiting_count += 1
@@ -186,9 +178,7 @@ class Feeds:
             waiter.reply({"type": "woken", "quiet": waiter.quiet})
 
 
-def _read_values(
-    replica: Replica, read: Read, tokens: tuple[bytes, bytes], deadline_ns: int, respond: Respond
-) -> None:
+def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], deadline_ns: int, respond: Respond) -> None:
     """Scan a page of the first segment at QUORUM. The tokens of the page get the position at which it was read."""
 
     def on_page(request: Request, page: dict[str, Any] | BusKVError) -> None:
@@ -208,6 +198,4 @@ def _read_values(
 
 def as_message(result: dict[str, Any] | BusKVError) -> dict[str, Any]:
     """Return the result of a read as a reply between nodes."""
-    return (
-        refusal(result.message) if isinstance(result, BusKVError) else {"type": "changes", **result}
-    )
+    return refusal(result.message) if isinstance(result, BusKVError) else {"type": "changes", **result}

@@ -78,9 +78,11 @@ class Pauses(TimedComponent):
             return reply(refusal("its pause has ended early"))
         log, point = pause.replica.log, pause.point
         result = {
-            "type": "resume", "point": point, "ranges": [*pause.replica.store.ranges.end],
+            "type": "resume",
+            "point": point,
+            "ranges": [*pause.replica.store.ranges.end],
             "map_version": node.map.map_version,
-        }  # fmt: skip
+        }
 
         def on_confirmed(error: BusKVError | None) -> None:
             reply(result if error is None else refusal(error.message.partition(";")[0]))

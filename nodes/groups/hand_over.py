@@ -255,9 +255,10 @@ class HandOvers(TimedComponent):
 
     def _unused_parts(self, map: ShardMap) -> list[str]:
         return [
-            name for name, mark in self._node.parts.items()
+            name
+            for name, mark in self._node.parts.items()
             if _has_ended(mark.handed, map) and not self._is_needed(mark.handed, map)
-        ]  # fmt: skip
+        ]
 
     def _is_needed(self, handed: HandOver, map: ShardMap) -> bool:
         """Return whether the local replica of the taker has yet to adopt the part (H7)."""

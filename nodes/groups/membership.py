@@ -42,11 +42,7 @@ if TYPE_CHECKING:
 
 class Membership(TimedComponent):
     def __init__(
-        self,
-        node: Context,
-        transport: Transport,
-        subscriptions: Subscriptions,
-        beat: Callable[[], None],
+        self, node: Context, transport: Transport, subscriptions: Subscriptions, beat: Callable[[], None]
     ) -> None:
         super().__init__(node)
         self._transport, self._subscriptions, self._send_heartbeat = transport, subscriptions, beat
@@ -92,9 +88,7 @@ class Membership(TimedComponent):
             query_disk=lambda query, on_rows: node.query_disk(query, partial(resume, on_rows)),
             clock=lambda: node.now_ns,
             send=transport.send,
-            request=lambda to, fields, on_reply: transport.request(
-                to, fields, partial(resume, on_reply)
-            ),
+            request=lambda to, fields, on_reply: transport.request(to, fields, partial(resume, on_reply)),
             start_snapshot=partial(self.snapshots.start, group.id),
             announce=lambda event: node.add_effect(Publish(subject, encode_json(event))),
             trace=trace,
@@ -104,9 +98,7 @@ class Membership(TimedComponent):
         node.replicas.put(replica)
         return replica
 
-    def replace(
-        self, old: Replica, mark: Mark, clients: Sequence[tuple[str, int]], base_seq: int
-    ) -> Replica:
+    def replace(self, old: Replica, mark: Mark, clients: Sequence[tuple[str, int]], base_seq: int) -> Replica:
         """Replace a replica with one that has an empty log. `mark` describes its state on disk."""
         old.log.fail_waiting("the replica is being replaced")
         replica = self.new_replica(old.log.group, Recovered(mark, clients))
@@ -130,8 +122,7 @@ class Membership(TimedComponent):
             return False
         primary = self._node.map.nodes.get(group.primary)
         if primary is not None and (
-            primary.state is NodeState.DOWN
-            or Member(primary.id, primary.incarnation) not in group.members
+            primary.state is NodeState.DOWN or Member(primary.id, primary.incarnation) not in group.members
         ):
             return False  # a forced recovery may need this replica
         return (
@@ -152,9 +143,7 @@ class Membership(TimedComponent):
                 # The log is emptied first. It restarts at the mark, so after a crash it still matches the state.
                 self.replace(replica, Mark(), (), replica.store.flusher.mark.last)
                 clear_state = Load(0, id, "", b"")
-                node.when_durable(
-                    partial(node.query_disk, clear_state, lambda _rows, _failure: None)
-                )
+                node.when_durable(partial(node.query_disk, clear_state, lambda _rows, _failure: None))
 
     # ---- deletion: the group was deleted, or recovered without this replica ----
 

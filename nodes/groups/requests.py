@@ -104,9 +104,18 @@ REPLY_OVERHEAD_BYTES = 64
 _ENDPOINTS = (*VERBS, "shard")
 _FORMS = ("ops", "batch", "scan", "history", "receipt")
 _FIELDS = {
-    *_FORMS, "shard", "group", "keyspace", "epoch", "consistency", "request_id", "atomic", "trace",
-    "handed", "identity",
-}  # fmt: skip
+    *_FORMS,
+    "shard",
+    "group",
+    "keyspace",
+    "epoch",
+    "consistency",
+    "request_id",
+    "atomic",
+    "trace",
+    "handed",
+    "identity",
+}
 
 
 class Requests:
@@ -134,9 +143,7 @@ class Requests:
         try:
             requests = _decode(message.body, _are_batches).get("requests") or ()
             if type(requests) is not list or not all(type(fields) is dict for fields in requests):
-                raise MalformedRequest(
-                    "a request to a node needs the field requests, a list of maps"
-                )
+                raise MalformedRequest("a request to a node needs the field requests, a list of maps")
             scope = Scope.parse(message.scope) if message.scope else None
         except BusKVError as error:
             return self.send(ReplyTo(*address), error)
@@ -163,9 +170,7 @@ class Requests:
         except BusKVError as error:
             self.send(reply_to, error)
 
-    def _parse(
-        self, fields: dict[str, Any], any_member: bool, reply_to: ReplyTo
-    ) -> tuple[str, str, Request]:
+    def _parse(self, fields: dict[str, Any], any_member: bool, reply_to: ReplyTo) -> tuple[str, str, Request]:
         """Return (group, keyspace, request). Raises BusKVError."""
         _check_fields(fields, any_member)
         _, level, request_id = parse_common(fields, "a shard request")
@@ -222,9 +227,7 @@ class Requests:
 
     # ---- 2. admit ----
 
-    def admit(
-        self, group: str, keyspace: str, request: Request, scope: Scope | None = None
-    ) -> None:
+    def admit(self, group: str, keyspace: str, request: Request, scope: Scope | None = None) -> None:
         """Validate a request from the bus or from the local gateway, and submit it to the group's replica."""
         node = self._node
         try:
@@ -297,10 +300,14 @@ class Requests:
         verb = verb if query is not None else _span_verb(batch)
         shard = _first_traced_shard(self._node.map, keyspace, query or batch)
         attributes = {
-            "db.operation.name": verb, "db.operation.batch.size": count if count > 1 else None,
-            "db.namespace": keyspace or None, "bus_kv.shard": shard, "bus_kv.group": group,
-            "bus_kv.epoch": request.epoch, "bus_kv.consistency": level,
-        }  # fmt: skip
+            "db.operation.name": verb,
+            "db.operation.batch.size": count if count > 1 else None,
+            "db.namespace": keyspace or None,
+            "bus_kv.shard": shard,
+            "bus_kv.group": group,
+            "bus_kv.epoch": request.epoch,
+            "bus_kv.consistency": level,
+        }
         known = {name: value for name, value in attributes.items() if value is not None}
         request.span = self._node.tracer.begin(f"{verb} {shard or group}", contexts, known)
         request.trace = request.span.context
@@ -368,9 +375,7 @@ class Requests:
         if to.subject and to.index is not None:
             self.replies.setdefault((to.subject, to.codec), []).append((to.index, body))
         elif to.subject:
-            node.add_effect(
-                Publish(to.subject, body, failure_headers(failure) if failure else None)
-            )
+            node.add_effect(Publish(to.subject, body, failure_headers(failure) if failure else None))
         if to.span is not None:
             node.tracer.end(to.span, result.code if isinstance(result, BusKVError) else "")
 

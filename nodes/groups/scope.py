@@ -50,13 +50,9 @@ class Scope(NamedTuple):
         elif isinstance(request, ScanRequest):
             self._check_writes(request.erase is not None)
         elif isinstance(request, InfoRequest) and request.verb == "samples":
-            raise Forbidden(
-                "samples name keys of all keyspaces; use the subject without a keyspace"
-            )
+            raise Forbidden("samples name keys of all keyspaces; use the subject without a keyspace")
         elif isinstance(request, ReceiptRequest):
-            shard = map.shards.get(request.shard) or map.shards.get(
-                map.merged.get(request.shard, "")
-            )
+            shard = map.shards.get(request.shard) or map.shards.get(map.merged.get(request.shard, ""))
             if shard is not None and shard.keyspace != self.keyspace:
                 raise Forbidden(f"shard {request.shard} is not in the keyspace {self.keyspace}")
 
@@ -66,8 +62,7 @@ class Scope(NamedTuple):
         self._check_writes(batch.has_writes)
         # A step acts on the transaction that it names, whatever the keyspace of its key (K3).
         has_abort_step = ABORT in batch.kinds and any(
-            kind == ABORT and value is not None
-            for kind, value in zip(batch.kinds, batch.values, strict=False)
+            kind == ABORT and value is not None for kind, value in zip(batch.kinds, batch.values, strict=False)
         )
         if TXN_STEP in batch.kinds or has_abort_step:
             raise Forbidden("only nodes send the steps of a transaction")

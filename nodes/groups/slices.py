@@ -32,9 +32,7 @@ class Slices:
         """The requests for a slice that another node has."""
         self._last_id = 0
 
-    def offer(
-        self, codec: Codec, reply: dict[str, Any], what: str, **detail: Any
-    ) -> bytes | ValueTooLarge:
+    def offer(self, codec: Codec, reply: dict[str, Any], what: str, **detail: Any) -> bytes | ValueTooLarge:
         """Encode a reply that was too large, if it fits with its values in base64. Otherwise offer its first slice."""
         body = encode_body(codec, reply)
         if codec is Codec.JSON:
@@ -56,9 +54,7 @@ class Slices:
                 return respond(_lost("it has expired, or its node has restarted"))
             data = piece[: node.sizes.entry // 4 * 3] if codec is Codec.JSON else piece
             rest = replace(request, start=request.start + len(data))
-            fields = (
-                {"data_b64": b64encode(data).decode()} if codec is Codec.JSON else {"data": data}
-            )
+            fields = {"data_b64": b64encode(data).decode()} if codec is Codec.JSON else {"data": data}
             return respond({**fields, "slice": rest.name if rest.start < rest.size else None})
 
         wanted = {"type": "piece", "number": request.number, "from": request.start}

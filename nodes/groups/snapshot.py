@@ -125,9 +125,8 @@ class Snapshots(TimedComponent):
         return node.query_disk(query, partial(self._send_chunk, replica, part, mark, reply))
 
     def _send_chunk(
-        self, replica: Replica, part: str, mark: Mark, reply: Reply, rows: list[Any],
-        failure: str | None,
-    ) -> None:  # fmt: skip
+        self, replica: Replica, part: str, mark: Mark, reply: Reply, rows: list[Any], failure: str | None
+    ) -> None:
         parts = self._node.parts
         if part and part not in parts:
             return reply({"type": "trimmed"})
@@ -140,11 +139,15 @@ class Snapshots(TimedComponent):
             mark = replace(mark, whole_seq=replica.store.applied)
         return reply(
             {
-                "type": "chunk", "mark": asdict(mark), "table": table, "chunk": chunk,
-                "checksum": crc32(chunk), "place": cursor,
+                "type": "chunk",
+                "mark": asdict(mark),
+                "table": table,
+                "chunk": chunk,
+                "checksum": crc32(chunk),
+                "place": cursor,
                 "parts": [name for name in parts if parts[name].handed.giver == replica.id],
             }
-        )  # fmt: skip
+        )
 
     # ---- the learner writes it ----
 
@@ -195,9 +198,13 @@ class Snapshots(TimedComponent):
         return self._write(transfer, loads, on_done)
 
     def _write(
-        self, transfer: _Transfer, loads: Sequence[Load | Drop], on_done: Callable[[_Transfer], None],
-        _rows: Sequence[Any] = (), failure: str | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        transfer: _Transfer,
+        loads: Sequence[Load | Drop],
+        on_done: Callable[[_Transfer], None],
+        _rows: Sequence[Any] = (),
+        failure: str | None = None,
+    ) -> None:
         """Execute `loads` one at a time, then call `on_done`. Stop if the transfer is aborted."""
         if self._transfers.get(transfer.replica.id) is not transfer:
             return None

@@ -72,9 +72,7 @@ class Takeover:
             return reply(refusal(SUPERSEDED, promised=log.promised))
         if self._has_map_lost_data(group, log):
             known = group_to_document(self._node.map.groups.get(group.id, log.group))
-            return reply(
-                refusal("the map lacks an epoch that this replica knows", known_record=known)
-            )
+            return reply(refusal("the map lacks an epoch that this replica knows", known_record=known))
         if attempt != log.promised:
             log.promise(*attempt)
         # The report includes entries that are not durable yet. They are durable before it is sent.
@@ -192,12 +190,7 @@ class Takeover:
         if group.state is not GroupState.ACTIVE:
             return None
         is_primary, attempt = group.primary == log.node, (group.epoch, group.nonce)
-        if (
-            is_primary
-            and attempt == log.promised
-            and log.status is Status.OPENED
-            and log.opening_has_quorum
-        ):
+        if is_primary and attempt == log.promised and log.status is Status.OPENED and log.opening_has_quorum:
             log.activate(group)
             self._send_heartbeat()
         elif group.epoch > log.epoch:

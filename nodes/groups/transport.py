@@ -121,15 +121,11 @@ class Transport:
             excess -= len(kept.pop(next(iter(kept)))[1])
         return number
 
-    def on_piece_wanted(
-        self, fields: dict[str, Any], reply: Callable[[dict[str, Any]], None]
-    ) -> None:
+    def on_piece_wanted(self, fields: dict[str, Any], reply: Callable[[dict[str, Any]], None]) -> None:
         (_, body), start = self._kept.get(fields["number"], (0, b"")), fields["from"]
         reply({"type": "piece", "piece": body[start : start + self._node.sizes.entry]})
 
-    def fetch_large(
-        self, large: dict[str, Any], on_reply: Callable[[bytes], None], have: bytes = b""
-    ) -> None:
+    def fetch_large(self, large: dict[str, Any], on_reply: Callable[[bytes], None], have: bytes = b"") -> None:
         """Fetch an oversized reply piece by piece, and pass it to `on_reply`."""
 
         def on_piece(reply: dict[str, Any]) -> None:
@@ -197,9 +193,10 @@ class Subscriptions(TimedComponent):
         wanted = {
             (channel, name): None
             for channel in ("replicate", "shard", "read")  # the most urgent first
-            for group, channels in self._channels.items() if channel in channels
+            for group, channels in self._channels.items()
+            if channel in channels
             for name in ([group] if channel == "replicate" else [s.id for s in map.shards_of(group)])
-        }  # fmt: skip
+        }
         self._changes = {key: True for key in wanted if key not in self._active}
         self._changes |= {key: False for key in self._active if key not in wanted}
         self._change_some()

@@ -106,9 +106,7 @@ class Table:
         is_unfiltered = self.unfiltered and self.unfiltered.has(key)
         return UNKNOWN if is_unfiltered or self.filter.may_hold(key) else None
 
-    def apply(
-        self, writes: Writes, logged: Sequence[LoggedBatch], keys: int, data_bytes: int
-    ) -> None:
+    def apply(self, writes: Writes, logged: Sequence[LoggedBatch], keys: int, data_bytes: int) -> None:
         """Make the writes of one committed entry visible. `keys` and `data_bytes` are the changes of the totals."""
         self.keys += keys
         self.data_bytes += data_bytes
@@ -190,9 +188,11 @@ class Table:
         if not deleted:
             later = ()
         deleted_again = {
-            key for logged in later for key, outcome in zip(logged.batch.keys, logged.outcomes, strict=True)
+            key
+            for logged in later
+            for key, outcome in zip(logged.batch.keys, logged.outcomes, strict=True)
             if outcome == DELETED
-        }  # fmt: skip
+        }
         deleted_again &= deleted
         for key, record in records.items():
             if key in dirty and dirty[key] == record and key not in deleted_again:
@@ -257,9 +257,7 @@ class Table:
             keys = self.order.range(start, end, reverse)
             return (key for key in keys if key in dirty or key in frozen)
         if self._unflushed_new:
-            self._unflushed_sorted.update(
-                [key for key in self._unflushed_new if key not in self._unflushed_sorted]
-            )
+            self._unflushed_sorted.update([key for key in self._unflushed_new if key not in self._unflushed_sorted])
             self._unflushed_new = {}
         return self._unflushed_sorted.irange(start, end, inclusive=(True, False), reverse=reverse)
 

@@ -98,9 +98,17 @@ class Changes:
         if after >= (flushed.epoch, flushed.last):
             return store.flusher.barrier(on_flushed)  # the changes are neither here nor on disk
         query = ChangesRead(
-            0, store.group, tokens_of(read), read.keys, after, _section_end(flushed, after),
-            read.limit, store.sizes.page, not read.keys_only, read.details,
-        )  # fmt: skip
+            0,
+            store.group,
+            tokens_of(read),
+            read.keys,
+            after,
+            _section_end(flushed, after),
+            read.limit,
+            store.sizes.page,
+            not read.keys_only,
+            read.details,
+        )
         return store.query_disk(query, on_rows)
 
 
@@ -123,15 +131,11 @@ def _in_memory(store: Store, read: Read, after: Version) -> tuple[Iterator[Any],
         if writes >= MEMORY_WRITES_MAX:
             chunks, reached = chunks[: at + 1], chunk.last
             break
-    rows = (
-        chunk.row(number, read.details) for chunk in chunks for number in chunk.find(keys, after)
-    )
+    rows = (chunk.row(number, read.details) for chunk in chunks for number in chunk.find(keys, after))
     return rows, reached
 
 
-def _reply(
-    store: Store, read: Read, segments: list[Segment], rows: Iterable[Any], reached: Version
-) -> dict[str, Any]:
+def _reply(store: Store, read: Read, segments: list[Segment], rows: Iterable[Any], reached: Version) -> dict[str, Any]:
     """Build a reply from the rows up to `reached`, or from as many as fit. Skip those that were delivered (W1)."""
     mark, room = store.flusher.end, store.sizes.page
     changes: list[dict[str, Any]] = []
@@ -154,10 +158,13 @@ def _reply(
         if read.details:
             request_id, is_txn, trace_id = details
             change["details"] = {
-                "op": b.KIND_NAMES[kind], "outcome": b.OUTCOME_NAMES[outcome],
-                "request_id": request_id, "txn_id": request_id if is_txn else None,
-                "trace_id": trace_id, "group": store.group,
-            }  # fmt: skip
+                "op": b.KIND_NAMES[kind],
+                "outcome": b.OUTCOME_NAMES[outcome],
+                "request_id": request_id,
+                "txn_id": request_id if is_txn else None,
+                "trace_id": trace_id,
+                "group": store.group,
+            }
         changes.append(change)
 
     lag_ms = 0
@@ -214,9 +221,7 @@ def _section_end(flushed: Mark, after: Version) -> Version:
     return epoch, min(first + SECTION_SEQS, end - 1)
 
 
-def _missing(
-    read: Read, segments: list[Segment], mark: Mark, forgotten: list[Forgotten]
-) -> dict[str, Any] | None:
+def _missing(read: Read, segments: list[Segment], mark: Mark, forgotten: list[Forgotten]) -> dict[str, Any] | None:
     """Return `lost_changes` if retention has deleted changes after a segment's point."""
     low, high = watched_tokens(read.segments[0].start[:PREFIX_BYTES], read.keys)
     kept, times_ms = [], []
@@ -230,9 +235,7 @@ def _missing(
     if not times_ms:
         return None
     age_s = max(mark.time_ms - max(times_ms), 0) // 1000
-    reason = (
-        f"the oplog reaches back only to {max(times_ms)} ms since 1970, {age_s:,} s before its end"
-    )
+    reason = f"the oplog reaches back only to {max(times_ms)} ms since 1970, {age_s:,} s before its end"
     return lost_changes(read, kept, reason) | {"since": max(times_ms)}
 
 

@@ -63,8 +63,9 @@ class Run(NamedTuple):
         identities = zip(self.numbers, indexes, self.outcomes, strict=False)
         return {
             (number, index): FirstResult(self, at)
-            for at, (number, index, outcome) in enumerate(identities) if outcome != REPEATED
-        }  # fmt: skip
+            for at, (number, index, outcome) in enumerate(identities)
+            if outcome != REPEATED
+        }
 
 
 class FirstResult(NamedTuple):
@@ -98,9 +99,15 @@ class FirstResult(NamedTuple):
 def run_of(logged: LoggedBatch) -> Run:
     batch = logged.batch
     return Run(
-        batch.numbers, batch.indexes, logged.outcomes, logged.digests, logged.epoch, logged.first,
-        logged.time_ms, returned_values(logged),
-    )  # fmt: skip
+        batch.numbers,
+        batch.indexes,
+        logged.outcomes,
+        logged.digests,
+        logged.epoch,
+        logged.first,
+        logged.time_ms,
+        returned_values(logged),
+    )
 
 
 @dataclass(slots=True)

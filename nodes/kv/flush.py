@@ -61,10 +61,17 @@ class Committed:
 
 class Flusher:
     def __init__(
-        self, group: str, mark: Mark, table: Table, expiries: ExpiryQueue, ranges: Ownership,
-        knobs: Knobs, query_disk: Callable[[Any, Any], None], phase: float = 0.0,
+        self,
+        group: str,
+        mark: Mark,
+        table: Table,
+        expiries: ExpiryQueue,
+        ranges: Ownership,
+        knobs: Knobs,
+        query_disk: Callable[[Any, Any], None],
+        phase: float = 0.0,
         on_handed: Callable[[Flush, Any], None] = lambda _flush, _result: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Start at `mark`. `on_handed` receives the result of a flush that gives or takes a part.
 
         `phase`, from 0 to 1, shifts this node's flushes within the interval. The members thus flush at different
@@ -83,9 +90,7 @@ class Flusher:
         self._table, self._expiries, self._knobs = table, expiries, knobs
         self._query_disk = query_disk
         self._waiting: deque[Committed] = deque()
-        self._flush_bytes_max = min(
-            2 * knobs.flush_bytes, (knobs.duckdb_memory_mb << 20) // FLUSH_MEMORY_SHARE
-        )  # fmt: skip
+        self._flush_bytes_max = min(2 * knobs.flush_bytes, (knobs.duckdb_memory_mb << 20) // FLUSH_MEMORY_SHARE)
         self.end = mark
         """The mark of the last committed entry."""
         self._since_ns: int | None = None
@@ -173,18 +178,23 @@ class Flusher:
         else:
             # The table has only the newest record of each key, which may belong to an entry after this flush.
             records = logged_writes(*batches)
-            self._table.freeze(
-                records, [logged for entry in self._waiting for logged in entry.batches]
-            )
+            self._table.freeze(records, [logged for entry in self._waiting for logged in entry.batches])
         # A snapshot may lack rows that its source lost during the transfer, so keys are recounted at `whole_seq`.
         end, whole_seq = taken[-1].end, self.mark.whole_seq
         flush = Flush(
-            0, self._group, records, batches,
+            0,
+            self._group,
+            records,
+            batches,
             replace(end, whole_seq=whole_seq) if end.last < whole_seq else end,
-            [logged for entry in taken for logged in entry.discarded], taken[-1].lost,
-            taken[-1].gives, taken[-1].takes, self._is_urgent,
-            recount=0 < whole_seq <= end.last, size=flushed_bytes,
-        )  # fmt: skip
+            [logged for entry in taken for logged in entry.discarded],
+            taken[-1].lost,
+            taken[-1].gives,
+            taken[-1].takes,
+            self._is_urgent,
+            recount=0 < whole_seq <= end.last,
+            size=flushed_bytes,
+        )
         self._is_urgent &= bool(self._waiting)
         self._query_disk(flush, partial(self._on_flushed, flush))
 
@@ -192,11 +202,7 @@ class Flusher:
         """Remove as many of the oldest entries as fit into one flush. Return them and their size."""
         taken = [self._waiting.popleft()]
         size = taken[0].size
-        while (
-            self._waiting
-            and not taken[-1].ends_flush
-            and size + self._waiting[0].size <= self._flush_bytes_max
-        ):
+        while self._waiting and not taken[-1].ends_flush and size + self._waiting[0].size <= self._flush_bytes_max:
             taken.append(self._waiting.popleft())
             size += taken[-1].size
         return taken, size
@@ -207,9 +213,7 @@ class Flusher:
         self.mark = mark = rows[0]
         assert mark.last == flush.mark.last, "F1: the state is the log up to the mark"
         if flush.lost or flush.takes or flush.recount:
-            self._correct_sizes(
-                flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes
-            )
+            self._correct_sizes(flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes)
         self.bytes -= flush.size
         records = self._table.flushed()
         self._expiries.flushed((mark.epoch, mark.last), records)
@@ -232,9 +236,7 @@ class Flusher:
         self._table.data_bytes -= data_bytes
         for committed in self._waiting:
             end = committed.end
-            committed.end = replace(
-                end, keys=end.keys - keys, data_bytes=end.data_bytes - data_bytes
-            )
+            committed.end = replace(end, keys=end.keys - keys, data_bytes=end.data_bytes - data_bytes)
 
     def trim(self, lowest_match: int, is_fetched: bool = False) -> Trim | None:
         """Release the oldest flushed entries beyond `log_keep_bytes`, and return the effect that deletes them.

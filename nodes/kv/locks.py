@@ -120,9 +120,7 @@ class LockTable:
         blocked, blocked_keys = [], set()
         for i, (kind, key) in enumerate(zip(batch.kinds, batch.keys, strict=True)):
             readers = () if kind in _READING else self._readers.get(key, ())
-            is_held = self.writers.get(key, attempt) != attempt or any(
-                r != attempt for r in readers
-            )
+            is_held = self.writers.get(key, attempt) != attempt or any(r != attempt for r in readers)
             # A get must see an earlier write of its batch, so it waits with that write.
             if (is_held or key in blocked_keys) and kind not in _NEVER_BLOCKED:
                 blocked.append(i)

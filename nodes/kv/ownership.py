@@ -149,9 +149,7 @@ def changed_origins(
     """Return the origins after a change of ranges at this position. `part` is the part that it gains, if any."""
     gained = change.gain - before.ranges
     # The ranges of a part stay until the next change, because the part's mark is a copy of the giver's.
-    origins = clipped_origins(
-        before.origins, before.ranges if change.hand_over.number else before.ranges - change.lose
-    )
+    origins = clipped_origins(before.origins, before.ranges if change.hand_over.number else before.ranges - change.lose)
     if part is not None:
         left = part.epoch, part.last
         inherited = clipped_origins(part.origins, gained)
@@ -161,9 +159,10 @@ def changed_origins(
     origins.sort()
     while len(origins) > ORIGINS_MAX:
         neighbours = [
-            (max(one.arrived, other.arrived), i) for i, (one, other) in enumerate(pairwise(origins))
+            (max(one.arrived, other.arrived), i)
+            for i, (one, other) in enumerate(pairwise(origins))
             if (one.end, one.created) == (other.start, other.created)
-        ]  # fmt: skip
+        ]
         if not neighbours:
             break
         _, i = min(neighbours)
@@ -194,7 +193,5 @@ class KeySample:
         """Return the key that best halves the range's load, or None if one side would get less than a quarter."""
         keys = sorted([key for key, _ in self._sample if start <= key < end])
         count = len(keys)
-        firsts = [
-            i for i in range(1, count) if keys[i] != keys[i - 1] and abs(2 * i - count) <= count / 2
-        ]
+        firsts = [i for i in range(1, count) if keys[i] != keys[i - 1] and abs(2 * i - count) <= count / 2]
         return keys[min(firsts, key=lambda i: abs(2 * i - count))] if firsts else None

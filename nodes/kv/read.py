@@ -39,11 +39,7 @@ _NO_RECORD = (None, 0, 0, None)
 
 
 def get_reply(
-    batch: Batch,
-    records: list[Known | None],
-    blocked: list[int],
-    bytes_max: int,
-    last_delete: b.Version,
+    batch: Batch, records: list[Known | None], blocked: list[int], bytes_max: int, last_delete: b.Version
 ) -> BatchReply:
     """Build the reply to a batch of GET or GET_VERSION. The `blocked` operations fail with a retriable conflict."""
     if blocked:
@@ -89,9 +85,7 @@ def fit_values(reply: BatchReply, bytes_max: int, keep: int = 0) -> None:
     assert isinstance(seqs, list)
     room = bytes_max - READ_BYTES * len(values)
     types = {*map(type, values)}
-    sizes = (
-        [*map(len, values)] if types == {bytes} else [0 if v is None else len(v) for v in values]
-    )
+    sizes = [*map(len, values)] if types == {bytes} else [0 if v is None else len(v) for v in values]
     if sum(sizes) <= room and Unread not in types:
         return
     outcomes = bytearray(reply.outcomes)
@@ -136,9 +130,7 @@ class Loader:
     A read is repeated if a flush ends while it is in flight (F3).
     """
 
-    def __init__(
-        self, group: str, table: Table, query_disk: QueryDisk, reply_bytes_max: int
-    ) -> None:
+    def __init__(self, group: str, table: Table, query_disk: QueryDisk, reply_bytes_max: int) -> None:
         self._group, self._table, self._query_disk = group, table, query_disk
         self.values_bytes_max = reply_bytes_max
         self._misses: list[_Miss] = []
@@ -148,9 +140,7 @@ class Loader:
         self._busy_clients: set[str] = set()
         """Clients with a query in flight."""
 
-    def load_records(
-        self, batch: Batch, cold: Container[bytes], resume: Resume, is_open: Callable[[], bool]
-    ) -> None:
+    def load_records(self, batch: Batch, cold: Container[bytes], resume: Resume, is_open: Callable[[], bool]) -> None:
         """Queue the batch's `cold` keys for a lookup. They are skipped if `is_open` is false by then."""
         operations = [*zip(batch.kinds, batch.keys, strict=True)]
         heads = [key for kind, key in operations if kind != GET and key in cold]
@@ -180,9 +170,7 @@ class Loader:
         lookup = Lookup(0, self._group, [*heads], [*whole], self.values_bytes_max)
         self._query_disk(lookup, partial(self._on_rows, taken, lookup, self._table.flushes))
 
-    def _on_rows(
-        self, taken: list[_Miss], lookup: Lookup, flushes: int, rows: list[Any], failure: str | None
-    ) -> None:
+    def _on_rows(self, taken: list[_Miss], lookup: Lookup, flushes: int, rows: list[Any], failure: str | None) -> None:
         self._busy = False
         if failure is None and flushes != self._table.flushes:
             self._misses = taken + self._misses
@@ -211,16 +199,16 @@ class Loader:
         get = self._table.get
         self._table.learn(
             {
-                key: record for key, record in loaded.items()
+                key: record
+                for key, record in loaded.items()
                 if (record is None or type(record[0]) is not Unread) and get(key) is UNKNOWN
             }
-        )  # fmt: skip
+        )
         return loaded
 
     def load_requests(
-        self, batch: Batch, resume: Callable[[DiskRuns | str], None],
-        is_open: Callable[[], bool] = lambda: True,
-    ) -> None:  # fmt: skip
+        self, batch: Batch, resume: Callable[[DiskRuns | str], None], is_open: Callable[[], bool] = lambda: True
+    ) -> None:
         """Load the runs that the batch may repeat (R6).
 
         One query per client is in flight. Otherwise a client that repeats many requests could outpace the disk.
@@ -248,9 +236,8 @@ class Loader:
         self._query_disk(query, partial(self._on_requests, client, taken, self._table.flushes))
 
     def _on_requests(
-        self, client: str, taken: list[_DedupQuery], flushes: int, rows: list[Any],
-        failure: str | None,
-    ) -> None:  # fmt: skip
+        self, client: str, taken: list[_DedupQuery], flushes: int, rows: list[Any], failure: str | None
+    ) -> None:
         self._busy_clients.discard(client)
         if failure is None and flushes != self._table.flushes:
             self._table.reads_repeated = True

@@ -103,11 +103,16 @@ class Chunk:
         batch, i = logged.batch, applied[offset]
         ttl_ms = batch.ttls_ms.get(i)
         return (
-            logged.epoch, logged.first + offset, batch.keys[i],
-            batch.values[i] if batch.values else None, batch.kinds[i], logged.outcomes[i],
-            logged.time_ms, None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms),
+            logged.epoch,
+            logged.first + offset,
+            batch.keys[i],
+            batch.values[i] if batch.values else None,
+            batch.kinds[i],
+            logged.outcomes[i],
+            logged.time_ms,
+            None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms),
             *(_details(batch, i) if details else ()),
-        )  # fmt: skip
+        )
 
 
 def _details(batch: b.Batch, i: int) -> tuple[str | None, bool, str | None]:

@@ -70,9 +70,13 @@ class Request:
 
     @classmethod
     def for_query(
-        cls, query: ShardRequest, epoch: int, deadline_ns: int,
-        on_reply: Callable[[Request, Any], None], trace: str = "",
-    ) -> Request:  # fmt: skip
+        cls,
+        query: ShardRequest,
+        epoch: int,
+        deadline_ns: int,
+        on_reply: Callable[[Request, Any], None],
+        trace: str = "",
+    ) -> Request:
         return cls(Batch(b"", []), b"", epoch, deadline_ns, on_reply, query=query, trace=trace)
 
     @property
@@ -106,6 +110,4 @@ def mark_unconfirmed(reply: BatchReply, missing: list[str]) -> None:
     """Report OUTCOME_UNKNOWN for each operation that changed nothing, while the group cannot commit that result."""
     text = f"an operation that changes nothing needs a majority (missing: {', '.join(missing)})"
     failure = OutcomeUnknown(f"{text}; send it again with the same request_id").to_body()
-    reply.failures |= {
-        i: failure for i, outcome in enumerate(reply.outcomes) if outcome not in APPLIED
-    }
+    reply.failures |= {i: failure for i, outcome in enumerate(reply.outcomes) if outcome not in APPLIED}

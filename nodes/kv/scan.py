@@ -69,9 +69,7 @@ class _Buffer:
         if _kind(source) != _kind(request):
             return None
         if request.reverse:
-            is_within = source.end is None or (
-                request.end is not None and request.end <= source.end
-            )
+            is_within = source.end is None or (request.end is not None and request.end <= source.end)
             if request.start != source.start or not is_within:
                 return None
             at = len(keys) if request.end is None else bisect_left(keys, request.end)
@@ -117,9 +115,7 @@ class Scans:
         self._store.key_sample.add([request.start])
         if request.count_only:
             query = RangeCount(0, self._store.group, request.start, request.end, request.keys)
-            return self._query_flushed(
-                query, lambda rows: {"count": rows[0], "next": None}, respond
-            )
+            return self._query_flushed(query, lambda rows: {"count": rows[0], "next": None}, respond)
         try:
             return self._respond(request, _cached(self._store.table, request), None, respond)
         except _NotCached:
@@ -140,9 +136,7 @@ class Scans:
         query = HistoryOf(0, store.group, request.key, request.before, request.limit, size)
         self._query_flushed(query, partial(_history_page, request, size), respond)
 
-    def _query_flushed(
-        self, query: RangeCount | HistoryOf, to_page: Callable[[Any], Any], respond: Respond
-    ) -> None:
+    def _query_flushed(self, query: RangeCount | HistoryOf, to_page: Callable[[Any], Any], respond: Respond) -> None:
         """Run a query as soon as all writes committed so far are on disk."""
 
         def on_rows(rows: list[Any], failure: str | None) -> None:
@@ -189,9 +183,16 @@ class Scans:
             count = min(request.limit, self._store.sizes.page // mean_bytes + 1) + 1
             bytes_max = 0
         query = RangeRead(
-            0, self._store.group, request.start, request.end, count,
-            max(bytes_max, self._store.sizes.page), request.reverse, not request.keys_only, request.keys,
-        )  # fmt: skip
+            0,
+            self._store.group,
+            request.start,
+            request.end,
+            count,
+            max(bytes_max, self._store.sizes.page),
+            request.reverse,
+            not request.keys_only,
+            request.keys,
+        )
         self._is_reading = True
         self._query_disk(query, partial(self._on_rows, query, table.flushes))
 
@@ -226,9 +227,8 @@ class Scans:
         return buffer
 
     def _respond(
-        self, request: ScanRequest, records: Iterator[tuple[bytes, Any]], end: bytes | None,
-        respond: Respond,
-    ) -> None:  # fmt: skip
+        self, request: ScanRequest, records: Iterator[tuple[bytes, Any]], end: bytes | None, respond: Respond
+    ) -> None:
         """Reply with as many records as fit. `end` is the position after all `records`, if the range continues.
 
         A position is the lowest key of the next page or, in reverse, its exclusive upper bound.
@@ -284,9 +284,7 @@ def _wanted(request: ScanRequest, tokens: Iterator[bytes]) -> Iterator[bytes]:
     return (t for t in tokens if t[at:] >= start and (end is None or t[at:] < end))
 
 
-def _merged(
-    table: Table, request: ScanRequest, rows: Rows, bound: bytes | None
-) -> Iterator[tuple[bytes, Any]]:
+def _merged(table: Table, request: ScanRequest, rows: Rows, bound: bytes | None) -> Iterator[tuple[bytes, Any]]:
     """Merge rows from disk with unflushed records, in scan order. `bound` is the position where the rows end."""
     start, end = request.start, request.end
     if bound is not None:
@@ -311,9 +309,7 @@ def _history_page(request: HistoryRequest, page_bytes: int, rows: list[Any]) -> 
         if room < 0 and versions:
             break
         id = None if client is None else f"{client}:{number}"
-        versions.append(
-            {"version": [epoch, seq], "op": op, "value": value, "time": time_ms, "request_id": id}
-        )
+        versions.append({"version": [epoch, seq], "op": op, "value": value, "time": time_ms, "request_id": id})
     has_more = len(versions) < len(rows) or len(rows) >= request.limit or value_bytes >= page_bytes
     next_version = [*versions[-1]["version"]] if has_more else None
     return {"key": request.key, "versions": versions, "next": next_version}

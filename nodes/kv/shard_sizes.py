@@ -44,10 +44,7 @@ class ShardSizes:
             sizes = {id: table.sizes for *_, id in self._bounds[:1]}
         if sizes is None:
             return None
-        return {
-            id: (*sizes.get(id, (0, 0)), round(self._operations.get(id, 0)))
-            for id in [*sizes, *self._operations]
-        }
+        return {id: (*sizes.get(id, (0, 0)), round(self._operations.get(id, 0))) for id in [*sizes, *self._operations]}
 
     def count_if_due(self, map: ShardMap, on_counted: Callable[[], None]) -> None:
         """Start a count if one is due. Call `on_counted` after the first count with new bounds."""

@@ -44,14 +44,7 @@ from nodes.kv.ownership import (
 from nodes.kv.read import Loader, get_reply
 from nodes.kv.recent import Recent
 from nodes.kv.ttl import NEVER_MS, ExpiryQueue, is_expired
-from nodes.kv.write import (
-    Evaluation,
-    Evaluator,
-    data_bytes_added,
-    evaluate_plain_puts,
-    logged_writes,
-    rewritten,
-)
+from nodes.kv.write import Evaluation, Evaluator, data_bytes_added, evaluate_plain_puts, logged_writes, rewritten
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -138,10 +131,16 @@ class Store:
     """The log. The owner sets it before the first request."""
 
     def __init__(
-        self, group: str, recovered: Recovered, knobs: Knobs, sizes: Sizes,
-        query_disk: Callable[[Any, Any], None], clock: Callable[[], int], phase: float = 0.0,
+        self,
+        group: str,
+        recovered: Recovered,
+        knobs: Knobs,
+        sizes: Sizes,
+        query_disk: Callable[[Any, Any], None],
+        clock: Callable[[], int],
+        phase: float = 0.0,
         trace: Callable[[str, TraceContext], None] = lambda _name, _context: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Start from the state on disk. See `Flusher` for `phase`, and `Environment` for the callbacks."""
         mark = recovered.mark
         self.group, self.knobs, self.sizes = group, knobs, sizes
@@ -151,15 +150,7 @@ class Store:
         self.ranges = Ownership(mark)
         self.locks = Locks(mark.held)
         self.flusher = Flusher(
-            group,
-            mark,
-            self.table,
-            self.expiries,
-            self.ranges,
-            knobs,
-            self._send_flush,
-            phase,
-            self._on_handed,
+            group, mark, self.table, self.expiries, self.ranges, knobs, self._send_flush, phase, self._on_handed
         )
         self.loader = Loader(group, self.table, query_disk, sizes.entry)
         self._filter_builder = FilterBuilder(group, self.table, query_disk)
@@ -222,9 +213,7 @@ class Store:
         if last_hand_over is not None and last_hand_over < self.ranges.last_number:
             return False
         served = self.ranges.served
-        return served.has_all(batch.keys) or all(
-            served.has(key) or key.startswith(NO_KEYSPACE) for key in batch.keys
-        )
+        return served.has_all(batch.keys) or all(served.has(key) or key.startswith(NO_KEYSPACE) for key in batch.keys)
 
     def _execute_read(self, request: Request, on_reply: OnReply) -> None:
         batch = request.batch
@@ -256,9 +245,7 @@ class Store:
             last_delete = max([last_delete, *[(r[1], r[2]) for r in gone]])
         return get_reply(batch, present, blocked, self.sizes.entry, last_delete)
 
-    def _execute_write(
-        self, request: Request, on_reply: OnReply, batch: Batch, disk: DiskRuns | None
-    ) -> None:
+    def _execute_write(self, request: Request, on_reply: OnReply, batch: Batch, disk: DiskRuns | None) -> None:
         has_held_writes = batch is not request.batch
         raw = batch.encode() if has_held_writes else request.raw
         if disk is not None and disk.flushes != self.table.flushes:
@@ -279,9 +266,7 @@ class Store:
             evaluation.reply.cut(len(request.batch))
         return on_reply(evaluation.reply, is_new)
 
-    def _evaluate(
-        self, batch: Batch, records: list[Known | None], disk: DiskRuns | None
-    ) -> Evaluation:
+    def _evaluate(self, batch: Batch, records: list[Known | None], disk: DiskRuns | None) -> Evaluation:
         """Compute the outcomes of a batch whose keys have these records at the end of the log."""
         assert disk is None or disk.flushes == self.table.flushes, "F3: no flush since the read"
         seen = self._dedup.seen(batch, disk)
@@ -317,9 +302,15 @@ class Store:
         """Append an evaluated batch to the log. Later writes see it at once; reads see it after the commit."""
         log = self.log
         logged = LoggedBatch(
-            batch, evaluation.outcomes, b.digests(batch), log.epoch, log.last[1] + 1,
-            log.clock_ms, evaluation.data_bytes, trace,
-        )  # fmt: skip
+            batch,
+            evaluation.outcomes,
+            b.digests(batch),
+            log.epoch,
+            log.last[1] + 1,
+            log.clock_ms,
+            evaluation.data_bytes,
+            trace,
+        )
         if evaluation.replacement is not None:
             logged = rewritten(logged, evaluation.replacement)
             batch, raw = logged.batch, logged.batch.encode()
@@ -398,10 +389,21 @@ class Store:
             self._apply_change(committed, change, entry)
         table, ranges = self.table, self.ranges
         committed.end = Mark(
-            entry.epoch, entry.last, entry.time_ms, table.keys, table.data_bytes, tuple(lineage),
-            ranges.committed, ranges.committed_version, self._created, self.locks.encoded,
-            self._set_back, ranges.handed, self.inherited, self._origins,
-        )  # fmt: skip
+            entry.epoch,
+            entry.last,
+            entry.time_ms,
+            table.keys,
+            table.data_bytes,
+            tuple(lineage),
+            ranges.committed,
+            ranges.committed_version,
+            self._created,
+            self.locks.encoded,
+            self._set_back,
+            ranges.handed,
+            self.inherited,
+            self._origins,
+        )
         self.flusher.add(committed, self._clock())
 
     def _apply_batches(self, batches: list[LoggedBatch], entry: LogEntry) -> None:
@@ -552,19 +554,19 @@ class Store:
         is_due = is_expired(key, record, self._time_ms, self._set_back)
         return is_due and not self.locks.committed.holds_key(key)
 
-    def _expire_before(
-        self, keys: Sequence[bytes], records: list[Known | None]
-    ) -> list[Known | None]:
+    def _expire_before(self, keys: Sequence[bytes], records: list[Known | None]) -> list[Known | None]:
         """Log the EXPIRE of expired records before a batch uses their keys (R5). Return `records` with these absent."""
         first_ms = self.expiries.first_ms
         if not self._set_back and (first_ms == NEVER_MS or self.log.clock_ms < first_ms):
             return records
         time_ms = self.log.clock_ms
         expired = {
-            key: record for key, record in zip(keys, records, strict=True)
-            if record is not None and is_expired(key, record, time_ms, self._set_back)
+            key: record
+            for key, record in zip(keys, records, strict=True)
+            if record is not None
+            and is_expired(key, record, time_ms, self._set_back)
             and not self.locks.end.holds_key(key)
-        }  # fmt: skip
+        }
         if not expired:
             return records
         self.expire(expired)

@@ -28,9 +28,7 @@ def is_expired(key: bytes, record: Known, time_ms: int, set_back: Sequence[Ended
     _, epoch, _, expires_at = record
     return expires_at is not None and (
         expires_at <= time_ms
-        or any(
-            [epoch < p.epoch and expires_at <= p.time_ms and p.ranges.has(key) for p in set_back]
-        )
+        or any([epoch < p.epoch and expires_at <= p.time_ms and p.ranges.has(key) for p in set_back])
     )
 
 
@@ -73,9 +71,7 @@ class ExpiryQueue:
             self._find_first()
 
     def _next_ms(self) -> int:
-        return min(
-            [known[0][0] for known in (self._unflushed, self._stored) if known], default=NEVER_MS
-        )
+        return min([known[0][0] for known in (self._unflushed, self._stored) if known], default=NEVER_MS)
 
     def _find_first(self) -> None:
         self.first_ms = 0 if self._postponed else min(self.reach[0], self._next_ms())
@@ -148,8 +144,9 @@ class ExpiryQueue:
 def _expirations(writes: Writes) -> list[Expiration]:
     return [
         (record[3], key, record[2], record[1], len(record[0]))
-        for key, record in writes.items() if record is not None and record[3] is not None
-    ]  # fmt: skip
+        for key, record in writes.items()
+        if record is not None and record[3] is not None
+    ]
 
 
 def _is_newest(item: Expiration, records: Writes) -> bool:

@@ -9,24 +9,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Unread
-from bus_kv.errors import (
-    BusKVError,
-    MalformedRequest,
-    OutcomeUnknown,
-    Overloaded,
-    PreconditionFailed,
-    from_body,
-)
+from bus_kv.errors import BusKVError, MalformedRequest, OutcomeUnknown, Overloaded, PreconditionFailed, from_body
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import (
-    ENVELOPE_BYTES,
-    RESULT_BYTES,
-    RESULT_VALUE_BYTES,
-    Batch,
-    BatchReply,
-    operation_bytes,
-)
+from bus_kv.protocol.batch import ENVELOPE_BYTES, RESULT_BYTES, RESULT_VALUE_BYTES, Batch, BatchReply, operation_bytes
 from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, Content
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.transactions import HOLD, SETTLE, step_of
@@ -63,9 +49,7 @@ class Evaluation:
     """The batch to log instead of the client's bytes; see `rewritten`."""
 
 
-def evaluate_plain_puts(
-    batch: Batch, records: list[Known | None], epoch: int, first: int
-) -> Evaluation:
+def evaluate_plain_puts(batch: Batch, records: list[Known | None], epoch: int, first: int) -> Evaluation:
     """Evaluate new puts without conditions or TTLs, in bulk. `records` has the current record of each key."""
     before = dict(zip(batch.keys, records, strict=True))
     outcomes = bytes([b.REPLACED]) * len(records)
@@ -74,8 +58,7 @@ def evaluate_plain_puts(
         if len(before) < len(records):  # only the first put of a key can create it
             first_at: dict[bytes, int] = {}
             outcomes = bytes(
-                outcomes[i] if first_at.setdefault(key, i) == i else b.REPLACED
-                for i, key in enumerate(batch.keys)
+                outcomes[i] if first_at.setdefault(key, i) == i else b.REPLACED for i, key in enumerate(batch.keys)
             )
     writes = _plain_writes(batch, epoch, first)
     added = data_bytes_added(writes, before)
@@ -86,9 +69,14 @@ class Evaluator:
     """Evaluates one batch: conditions, TTLs, deletes, gets, commands, transactions and repeats."""
 
     def __init__(
-        self, batch: Batch, records: list[Known | None], position: tuple[int, int, int],
-        seen: dict[int, FirstResult | None], locks: LockTable, sizes: Sizes,
-    ) -> None:  # fmt: skip
+        self,
+        batch: Batch,
+        records: list[Known | None],
+        position: tuple[int, int, int],
+        seen: dict[int, FirstResult | None],
+        locks: LockTable,
+        sizes: Sizes,
+    ) -> None:
         """Prepare to evaluate the batch at `position` in the log: epoch, first seq and time.
 
         `records` and `locks` are the state at that position. `seen` is the result of `DedupWindow.seen`.
@@ -343,9 +331,7 @@ class Evaluator:
         batch, first, is_abort = self.batch, self.seen[i], self.batch.kinds[i] == b.ABORT
         if first is None:
             id = f"{batch.client}:{batch.numbers[i]}"
-            message = (
-                f"request {id} is older than the dedup window; read the key to learn its outcome"
-            )
+            message = f"request {id} is older than the dedup window; read the key to learn its outcome"
             self._fail([i], OutcomeUnknown(message, retriable=False))
         elif first.digest != digest and not is_abort:
             is_cancelled = first.digest == b.digests(Batch(bytes([b.ABORT]), [batch.keys[i]]))

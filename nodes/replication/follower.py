@@ -169,11 +169,17 @@ class Follower:
             self.fresh_ns = max(self.fresh_ns, self._primary_commit_ns)
         epoch, nonce = log.promised
         acknowledgement = {
-            "type": "ack", "group": log.group.id, "epoch": epoch, "nonce": nonce,
-            "node": log.node, "incarnation": log.incarnation, "match": match,
-            "round": self._round, "heard": self._primary_clock_ns,
+            "type": "ack",
+            "group": log.group.id,
+            "epoch": epoch,
+            "nonce": nonce,
+            "node": log.node,
+            "incarnation": log.incarnation,
+            "match": match,
+            "round": self._round,
+            "heard": self._primary_clock_ns,
             "at": (self._first_ack_ns, log.now_ns),
-        }  # fmt: skip
+        }
         if log.now_ns < log.watched_until_ns:
             acknowledgement["watched"] = True
         log.environment.send(self.primary, acknowledgement)
@@ -232,9 +238,7 @@ class CatchUp:
     flight at a time.
     """
 
-    def __init__(
-        self, log: LocalLog, append: Callable[[Position, list[bytes]], Position | None]
-    ) -> None:
+    def __init__(self, log: LocalLog, append: Callable[[Position, list[bytes]], Position | None]) -> None:
         self._log, self._append = log, append
         self._fetch: _Fetch | None = None
         self._request_number = 0
@@ -314,9 +318,8 @@ class CatchUp:
 
 
 def reply_to_fetch(
-    log: LocalLog, attempt: tuple[int, str], after: Position, reply: Reply, rows: list[Any],
-    failure: str | None,
-) -> None:  # fmt: skip
+    log: LocalLog, attempt: tuple[int, str], after: Position, reply: Reply, rows: list[Any], failure: str | None
+) -> None:
     """Send the result of a `LogRead` to a replica that is catching up. This runs on the source."""
     if failure is None and log.promised != attempt:
         failure = "another epoch has begun"  # the log may have been truncated before the read
@@ -382,8 +385,12 @@ class Discarded:
         lost = [decode_entry(bodies[i]) for i in reply["lost"] if i < len(bodies)]
         if versions := [(e.epoch, seq) for e in lost for seq in range(e.first, e.last + 1)]:
             event = {
-                "group": log.group.id, "type": "rolled_back", "node": log.node, "epoch": log.epoch,
-                "versions": versions[:VERSIONS_MAX], "count": len(versions),
-            }  # fmt: skip
+                "group": log.group.id,
+                "type": "rolled_back",
+                "node": log.node,
+                "epoch": log.epoch,
+                "versions": versions[:VERSIONS_MAX],
+                "count": len(versions),
+            }
             log.environment.announce(event)
         self._reported, self._retry_ns = row, 0

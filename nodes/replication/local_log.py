@@ -141,9 +141,15 @@ class Tail:
 
 class LocalLog:
     def __init__(
-        self, group: Group, own: Member, applied: Mark, store: StateMachine, knobs: Knobs,
-        entry_bytes_max: int, environment: Environment,
-    ) -> None:  # fmt: skip
+        self,
+        group: Group,
+        own: Member,
+        applied: Mark,
+        store: StateMachine,
+        knobs: Knobs,
+        entry_bytes_max: int,
+        environment: Environment,
+    ) -> None:
         self.group = group
         self.own, self.node, self.incarnation = own, own.node, own.incarnation
         self.knobs, self.entry_bytes_max, self.environment = knobs, entry_bytes_max, environment

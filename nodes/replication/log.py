@@ -21,14 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import EntryRow, ReplicaRow, Truncation
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.errors import (
-    BusKVError,
-    ConsistencyNotMet,
-    MalformedRequest,
-    NotPrimary,
-    OutcomeUnknown,
-    ShardUnavailable,
-)
+from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, NotPrimary, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, LogEntry, LogRecord, decode_entry
@@ -53,9 +46,15 @@ KEEPALIVE_MISSES_MAX = 3
 
 class ReplicatedLog(LocalLog):
     def __init__(
-        self, group: Group, own: Member, applied: Mark, store: StateMachine, knobs: Knobs,
-        entry_bytes_max: int, environment: Environment,
-    ) -> None:  # fmt: skip
+        self,
+        group: Group,
+        own: Member,
+        applied: Mark,
+        store: StateMachine,
+        knobs: Knobs,
+        entry_bytes_max: int,
+        environment: Environment,
+    ) -> None:
         super().__init__(group, own, applied, store, knobs, entry_bytes_max, environment)
         self.progress: Progress | None = None
         """Set while this replica is the primary."""
@@ -97,9 +96,8 @@ class ReplicatedLog(LocalLog):
             self.status = Status.NO_ROLE
 
     def open(
-        self, group: Group, time_ms: int, on_opened: Callable[[], None] | None = None,
-        is_time_agreed: bool = False,
-    ) -> None:  # fmt: skip
+        self, group: Group, time_ms: int, on_opened: Callable[[], None] | None = None, is_time_agreed: bool = False
+    ) -> None:
         """Become the primary and append the opening entry. Call `on_opened` when it is durable on W members.
 
         Log time continues from `time_ms`. It may go back only if a majority of clocks agrees on that time (R5).
@@ -127,9 +125,7 @@ class ReplicatedLog(LocalLog):
     def activate(self, group: Group) -> None:
         """Start serving: the map has marked this attempt ACTIVE. This commits the entries of earlier epochs."""
         assert self.progress is not None
-        assert self.opening_has_quorum, (
-            "R3: serve only after the opening entry is durable on W members"
-        )
+        assert self.opening_has_quorum, "R3: serve only after the opening entry is durable on W members"
         assert (group.epoch, group.nonce) == self.promised, "R7: only the promised attempt serves"
         assert self.opened_epoch == group.epoch, "R7: only the replica that opened an epoch serves"
         self.group = self.progress.group = group
@@ -165,13 +161,9 @@ class ReplicatedLog(LocalLog):
         self.tail.bytes += size
         return first
 
-    def reply_when_durable(
-        self, level: str, deadline_ns: int, respond: Callable[[Any], None], reply: Any
-    ) -> None:
+    def reply_when_durable(self, level: str, deadline_ns: int, respond: Callable[[Any], None], reply: Any) -> None:
         """Call `respond(reply)` once everything appended so far is as durable as `level` requires (R3, R4)."""
-        assert level != "all" or len(self.group.members) >= self.members_for_all, (
-            "R4: ALL requires a complete group"
-        )
+        assert level != "all" or len(self.group.members) >= self.members_for_all, "R4: ALL requires a complete group"
         queues = {"one": self._await_disk, "quorum": self._await_commit, "all": self._await_all}
         queues[level].add(Waiting(self.last[1], 0, deadline_ns, respond, reply, is_read=False))
 
@@ -220,9 +212,7 @@ class ReplicatedLog(LocalLog):
             self.durable_seq = seq
         if self.progress is None:
             return self.follower.acknowledge()
-        is_opening_durable = (
-            self.status is Status.OPENING and self.durable_seq >= self.progress.opening
-        )
+        is_opening_durable = self.status is Status.OPENING and self.durable_seq >= self.progress.opening
         if is_opening_durable:
             assert self.durable_promise == self.promised, "R1: the promise precedes the opening"
             self.status = Status.OPENED
@@ -266,10 +256,7 @@ class ReplicatedLog(LocalLog):
             round = progress.quorum(progress.rounds)
             has_replied |= self._await_round.release(self._commit_seq, round)
         all_seq = min(self._commit_seq, progress.all(progress.match))
-        if (
-            all_seq > self.fully_replicated_seq
-            and len(progress.group.members) >= self.members_for_all
-        ):
+        if all_seq > self.fully_replicated_seq and len(progress.group.members) >= self.members_for_all:
             self.fully_replicated_seq = all_seq
         if self._await_all:
             has_replied |= self._await_all.release(all_seq, progress.all(progress.rounds))
@@ -292,9 +279,15 @@ class ReplicatedLog(LocalLog):
         return progress.schedule_round(of_all=level == "all")
 
     def reply_when_confirmed(
-        self, level: str, deadline_ns: int, respond: Callable[[Any], None], reply: Any,
-        seq: int, is_read: bool = True, round: int = 0,
-    ) -> None:  # fmt: skip
+        self,
+        level: str,
+        deadline_ns: int,
+        respond: Callable[[Any], None],
+        reply: Any,
+        seq: int,
+        is_read: bool = True,
+        round: int = 0,
+    ) -> None:
         """Call `respond(reply)` once `seq` is committed and a read-index round has completed (R5).
 
         In a round the members confirm that they have promised no later epoch. It must begin after the request has
@@ -321,10 +314,14 @@ class ReplicatedLog(LocalLog):
     def next_deadline_ns(self) -> int:
         may_send = self.status is not Status.OPENING
         return min(
-            self._await_disk.next_ns, self._await_commit.next_ns, self._await_round.next_ns,
-            self._await_all.next_ns, self.catch_up.retry_ns, self.discarded.next_ns(),
+            self._await_disk.next_ns,
+            self._await_commit.next_ns,
+            self._await_round.next_ns,
+            self._await_all.next_ns,
+            self.catch_up.retry_ns,
+            self.discarded.next_ns(),
             self.progress.next_ns() if self.progress is not None and may_send else NEVER_NS,
-        )  # fmt: skip
+        )
 
     def on_deadline(self, now_ns: int) -> None:
         for queue in self._queues:
@@ -398,9 +395,7 @@ class ReplicatedLog(LocalLog):
     def lags(self) -> dict[str, int]:
         """Return the log positions by which each other replica trails. Only an active primary knows them."""
         match = self.progress.match if self.progress and self.is_active else {}
-        return {
-            node: max(self.last[1] - seq, 0) for node, seq in match.items() if node != self.node
-        }
+        return {node: max(self.last[1] - seq, 0) for node, seq in match.items() if node != self.node}
 
     @property
     def lowest_match(self) -> int:
@@ -528,9 +523,7 @@ class Progress:
             room -= len(body) + ENTRY_BYTES
 
         is_idle = (
-            not unsent
-            and commit_seq == log.last[1] == self.all(self.match)
-            and self.quorum(self.rounds) == self.round
+            not unsent and commit_seq == log.last[1] == self.all(self.match) and self.quorum(self.rounds) == self.round
         )
         idle_ms = log.knobs.keepalive_idle_ms
         self._pause_ms = log.knobs.keepalive_ms if unsent else min(2 * self._pause_ms, idle_ms)
@@ -556,10 +549,17 @@ class Progress:
         log, group = self._log, self.group
         assert (group.epoch, group.nonce) == log.promised, "R1: a sealed primary sends nothing"
         return {
-            "type": type, "group": group.id, "epoch": group.epoch, "nonce": group.nonce,
-            "from": log.node, "to": self.incarnations, "round": self.round, "at": now_ns,
-            "fully_replicated": log.fully_replicated_seq, "begun": group.begun,
-        }  # fmt: skip
+            "type": type,
+            "group": group.id,
+            "epoch": group.epoch,
+            "nonce": group.nonce,
+            "from": log.node,
+            "to": self.incarnations,
+            "round": self.round,
+            "at": now_ns,
+            "fully_replicated": log.fully_replicated_seq,
+            "begun": group.begun,
+        }
 
     def _freshness(self, now_ns: int) -> dict[str, tuple[int, int]]:
         """Return, in each replica's clock, its first acknowledgement and a time when the commit seq was current."""

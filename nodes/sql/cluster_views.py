@@ -23,12 +23,16 @@ def shards(node: Context, keyspace: str | None) -> Rows:
         if keyspace in (None, shard.keyspace):
             rows.append(
                 {
-                    **report, "keyspace": shard.keyspace, "shard": shard.id,
-                    "start_key": shard.start, "end_key": shard.end, "primary_node": report["primary"],
+                    **report,
+                    "keyspace": shard.keyspace,
+                    "shard": shard.id,
+                    "start_key": shard.start,
+                    "end_key": shard.end,
+                    "primary_node": report["primary"],
                     "members": [member.node for member in node.map.groups[shard.group].members],
                     "group_id": shard.group,
                 }
-            )  # fmt: skip
+            )
     return sorted(rows, key=lambda row: (row["keyspace"], row["start_key"]))
 
 
@@ -66,7 +70,9 @@ def failovers(events: list[bytes]) -> Rows:
         name = event["group"], event["ended_epoch"]
         if rows.get(name, {}).get("state") != "completed":
             rows[name] = {
-                **event, "time": 1000 * min(event["times_ms"].values(), default=0),
-                "duration_ms": event.get("duration_ms", {}).get("total"), "group_id": event["group"],
-            }  # fmt: skip
+                **event,
+                "time": 1000 * min(event["times_ms"].values(), default=0),
+                "duration_ms": event.get("duration_ms", {}).get("total"),
+                "group_id": event["group"],
+            }
     return [*rows.values()]

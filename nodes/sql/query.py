@@ -153,14 +153,19 @@ class SqlGateway(TimedComponent):
         if not node.map.keyspaces:
             return self._finish(query, ShardUnavailable("no shards exist yet; send it again"))
         if request.keyspace and request.keyspace not in node.map.keyspaces:
-            return self._finish(
-                query, KeyspaceUnknown(f"there is no keyspace {request.keyspace!r}")
-            )
+            return self._finish(query, KeyspaceUnknown(f"there is no keyspace {request.keyspace!r}"))
         sql = Sql(
-            0, request.query, query.codec.value, request.is_arrow,
-            f"{node.config.id}.{self._new_secret()}", node.sizes.entry, knobs.sql_rows_max,
-            knobs.sql_result_mb << 20, knobs.sql_timeout_ms, self._spent_ms(query),
-        )  # fmt: skip
+            0,
+            request.query,
+            query.codec.value,
+            request.is_arrow,
+            f"{node.config.id}.{self._new_secret()}",
+            node.sizes.entry,
+            knobs.sql_rows_max,
+            knobs.sql_result_mb << 20,
+            knobs.sql_timeout_ms,
+            self._spent_ms(query),
+        )
         attempt = _Attempt(query, sql, self._new_secret(), node.map, is_map_current)
         node.query_disk(sql, partial(self._on_ended, attempt))
         self._attempts[sql.ticket] = attempt
@@ -269,11 +274,12 @@ class SqlGateway(TimedComponent):
         keyspace = query.request.keyspace
         tokens = token_range(map.keyspaces[keyspace].prefix) if keyspace else (*ALL_TOKENS,)
         request = {
-            "type": "sql_begin", "read": attempt.read,
+            "type": "sql_begin",
+            "read": attempt.read,
             "settled": tokens if "kv" in views or "oplog" in views else (b"", b""),
             "lifetime_ms": max(self._node.knobs.sql_timeout_ms - self._spent_ms(query), 0),
             **({"trace": query.trace} if query.trace else {}),
-        }  # fmt: skip
+        }
         if not groups:
             self._assign_shards(attempt)
         for id, own in attempt.primaries.items():
@@ -347,16 +353,21 @@ class SqlGateway(TimedComponent):
             if stream.is_fetching or len(scan.pieces) >= PIECES_AHEAD or attempt.failure:
                 continue
             request: dict[str, Any] = {
-                "type": "sql_fetch", "read": attempt.read, "scan": wanted.scan,
-                "number": stream.number, "begins": None,
-            }  # fmt: skip
+                "type": "sql_fetch",
+                "read": attempt.read,
+                "scan": wanted.scan,
+                "number": stream.number,
+                "begins": None,
+            }
             if not stream.number:
                 is_confined = attempt.query.request.keyspace
                 request["begins"] = {
-                    "view": wanted.view, "columns": wanted.columns, "conditions": wanted.conditions,
+                    "view": wanted.view,
+                    "columns": wanted.columns,
+                    "conditions": wanted.conditions,
                     "shards": attempt.shards[id],
                     "visible": [s.id for s in attempt.shards_in_scope()] if is_confined else None,
-                }  # fmt: skip
+                }
                 if len(encode_cbor(request)) > node.sizes.message:
                     request["begins"]["conditions"] = []  # the process applies them anyway
             stream.number, stream.is_fetching = stream.number + 1, True
@@ -385,9 +396,7 @@ class SqlGateway(TimedComponent):
 
         def on_page(reply: dict[str, Any]) -> None:
             if reply.get("reason") == NO_ANSWER:
-                respond(
-                    ShardUnavailable(f"node {id} has the result, but {NO_ANSWER}; send it again")
-                )
+                respond(ShardUnavailable(f"node {id} has the result, but {NO_ANSWER}; send it again"))
             elif not reply.get("body"):
                 causes = "it has expired, its node has stopped, or the keyspace or encoding differs"
                 respond(SqlFailed(f"the cursor has no result ({causes}): run the query again"))
@@ -405,9 +414,10 @@ class SqlGateway(TimedComponent):
         """Send a request to a node, which may be this one. Silence becomes a refusal."""
         if id == self._node.config.id:
             handlers: dict[str, Callable[[dict[str, Any], Reply], None]] = {
-                "sql_begin": self.source.on_begin, "sql_page": self.results.on_page,
+                "sql_begin": self.source.on_begin,
+                "sql_page": self.results.on_page,
                 "sql_fetch": partial(self.source.on_fetch, is_remote=False),
-            }  # fmt: skip
+            }
             return handlers[request["type"]](request, on_reply)
         correlation = self._node.request_node(id, encode_cbor(request))
         self._calls[correlation] = id, request["type"], on_reply

@@ -193,24 +193,43 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
     config = node.config
     cpu, idle_cores = config.cpu()
     return Heartbeat(
-        config.id, config.incarnation, config.run, zone=config.zone, weight=config.weight,
-        version=config.version, value_bytes_max=node.sizes.value,
-        map_version=node.map.map_version, clock_ms=config.clock(), trouble=node.trouble,
-        groups=[_report(replica, node.map) for replica in replicas], cpu=cpu, idle_cores=idle_cores,
-        leaving=node.is_leaving, cluster=node.map.cluster, forbidden=config.forbidden(),
+        config.id,
+        config.incarnation,
+        config.run,
+        zone=config.zone,
+        weight=config.weight,
+        version=config.version,
+        value_bytes_max=node.sizes.value,
+        map_version=node.map.map_version,
+        clock_ms=config.clock(),
+        trouble=node.trouble,
+        groups=[_report(replica, node.map) for replica in replicas],
+        cpu=cpu,
+        idle_cores=idle_cores,
+        leaving=node.is_leaving,
+        cluster=node.map.cluster,
+        forbidden=config.forbidden(),
         max_payload=node.payload.own_bytes,
         oversized_bytes=node.payload.oversized_bytes(node.now_ns),
-    )  # fmt: skip
+    )
 
 
 def _report(replica: Replica, map: ShardMap) -> ReplicaReport:
     log, store = replica.log, replica.store
     status = "needs_snapshot" if log.needs_snapshot else str(log.status)
     return ReplicaReport(
-        replica.id, *log.promised, status, log.last, log.applied_seq, store.flusher.mark.last,
-        *store.table.sizes, store.operations, log.clock_ms if log.is_active else 0, replica.copied,
+        replica.id,
+        *log.promised,
+        status,
+        log.last,
+        log.applied_seq,
+        store.flusher.mark.last,
+        *store.table.sizes,
+        store.operations,
+        log.clock_ms if log.is_active else 0,
+        replica.copied,
         replica.shard_sizes.report(map) if log.is_active else None,
-    )  # fmt: skip
+    )
 
 
 class Suspicions(TimedComponent):

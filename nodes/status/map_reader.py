@@ -112,9 +112,7 @@ class MapReader(TimedComponent):
 
     def _trouble(self, failure: str | None, version: int) -> str:
         if failure is not None:
-            return (
-                f"the store of the shard map does not answer, so failover does not work: {failure}"
-            )
+            return f"the store of the shard map does not answer, so failover does not work: {failure}"
         if version >= self._known_version:
             return ""
         has = f"has only version {version}" if version else "has lost it"

@@ -25,9 +25,7 @@ HOT_LOAD_MIN = 100
 """Operations per second below which HOT_FACTOR does not apply."""
 
 
-def health(
-    node: Context, silent: dict[str, str], store_trouble: str, beats: Beats
-) -> dict[str, Any]:
+def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Beats) -> dict[str, Any]:
     """Return the health report. `serving` means that every group serves requests at QUORUM.
 
     `warnings` are an operator's choices that weaken a guarantee. They do not change the status.
@@ -42,9 +40,7 @@ def health(
     if new := [shard.id for shard in node.map.changing if shard.state is ShardState.NEW]:
         not_served.append(f"{len(new)} shards are being created: {', '.join(new[:10])}")
     not_served += [
-        f"group {id} does not answer: {why}"
-        for id, why in silent.items()
-        if node.replicas.use_primary(id) is None
+        f"group {id} does not answer: {why}" for id, why in silent.items() if node.replicas.use_primary(id) is None
     ]
     reasons = [*not_served, *_node_reasons(node, beats)]
     if few := [g.id for g in groups if len(g.members) < _members_wanted(node, g)]:
@@ -112,9 +108,10 @@ def clock_trouble(node: Node) -> str:
 
 def unserved_shards(node: Context) -> int:
     groups = [
-        group.id for group in node.map.groups.values()
+        group.id
+        for group in node.map.groups.values()
         if _primary_reasons(node, group, None) or _lack_of_copies(node, group, None)
-    ]  # fmt: skip
+    ]
     return sum([len(node.map.shards_of(id)) for id in groups])
 
 
@@ -176,8 +173,9 @@ def samples(node: Context, since_s: int) -> dict[str, Any]:
     # A replica counts as empty until its first acknowledgement in an epoch. That is not its lag.
     lags = {
         id: {name: lag for name, lag in replica.log.lags().items() if lag < max(replica.log.last[1], 1)}
-        for id, replica in node.replicas.items() if replica.log.is_active
-    }  # fmt: skip
+        for id, replica in node.replicas.items()
+        if replica.log.is_active
+    }
     return {
         "node": node.config.id,
         "time_ms": node.now_ns // MILLISECOND_NS,
@@ -190,9 +188,7 @@ def samples(node: Context, since_s: int) -> dict[str, Any]:
 def stats(node: Context, suspects: list[dict[str, Any]]) -> dict[str, Any]:
     """Return totals and the latest report of every node, group and shard. `dropped` counts malformed messages."""
     beats = node.peers | {node.config.id: heartbeat_of(node, node.replicas.values())}
-    replicas = Counter(
-        m.node for group in node.map.groups.values() for m in (*group.members, *group.learners)
-    )
+    replicas = Counter(m.node for group in node.map.groups.values() for m in (*group.members, *group.learners))
     nodes = [_node_stats(node, id, beats.get(id), replicas[id]) for id in sorted(node.map.nodes)]
     groups = [_group_stats(node, group, beats) for group in node.map.groups.values()]
     return {
@@ -244,12 +240,15 @@ def _shard_stats(node: Context, beats: dict[str, Heartbeat]) -> list[dict[str, A
             numbers = (None, None, None) if sizes is None else sizes.get(shard.id, (0, 0, 0))
             shards.append(
                 {
-                    "id": shard.id, "group": group.id, "primary": group.primary, "epoch": group.epoch,
+                    "id": shard.id,
+                    "group": group.id,
+                    "primary": group.primary,
+                    "epoch": group.epoch,
                     "state": str(group.state) if shard.state is ShardState.OK else "frozen",
                     **dict(zip(("keys", "bytes", "operations"), numbers, strict=True)),
                     "load": _rate(node.loads.of_shard(shard)),
                 }
-            )  # fmt: skip
+            )
     mean = sum([shard["load"] or 0 for shard in shards]) / max(len(shards), 1)
     busy = max(HOT_FACTOR * mean, HOT_LOAD_MIN)
     busy = min(settings_of(node.map, node.knobs).split_load or busy, busy)

@@ -109,9 +109,7 @@ class NodeLog:
         self._closing = False
         self._thread = NamedThread(target=self._work, name="log", daemon=True)
 
-    def start(
-        self, on_event: Callable[[Any], object], on_failure: Callable[[DiskError], object]
-    ) -> None:
+    def start(self, on_event: Callable[[Any], object], on_failure: Callable[[DiskError], object]) -> None:
         """Start the log thread. It calls both callbacks."""
         self._on_event, self._on_failure = on_event, on_failure
         self._thread.start()
@@ -209,14 +207,15 @@ class NodeLog:
             if truncation.keep:
                 self._db.execute(
                     "INSERT INTO discarded SELECT group_id, last, epoch, checksum, body FROM entries "
-                    "WHERE group_id = ? AND last > ?", after,
-                )  # fmt: skip
+                    "WHERE group_id = ? AND last > ?",
+                    after,
+                )
             self._db.execute("DELETE FROM entries WHERE group_id = ? AND last > ?", after)
         self._db.execute(
             "DELETE FROM discarded WHERE rowid IN (SELECT place FROM (SELECT rowid AS place, "
             "sum(length(body)) OVER (ORDER BY rowid DESC) AS size FROM discarded) WHERE size > ?)",
             (DISCARDED_BYTES_MAX,),
-        )  # fmt: skip
+        )
 
     def _put_map(self, change: dict[str, Any]) -> None:
         """Apply a change of the shard map. The record of a removed shard is None."""
@@ -291,8 +290,7 @@ class NodeLog:
     def _read_entries(self, read: LogRead) -> list[Any]:
         epoch, seq = read.after
         query = (
-            "SELECT epoch, last FROM entries WHERE group_id = ? AND last <= ? AND epoch <= ? "
-            "ORDER BY last DESC LIMIT 1"
+            "SELECT epoch, last FROM entries WHERE group_id = ? AND last <= ? AND epoch <= ? ORDER BY last DESC LIMIT 1"
         )
         with _disk_errors(self.path):
             have = self._db.execute(query, (read.group, seq, epoch)).fetchone()
@@ -355,8 +353,7 @@ class NodeLog:
             raise _damaged(self.path, "it names no node")
         if meta["node"] != node:
             raise DiskError(
-                f"{self.path.parent} belongs to node {meta['node']}, not {node}; "
-                "use that --id or another --data"
+                f"{self.path.parent} belongs to node {meta['node']}, not {node}; use that --id or another --data"
             )
         return str(meta["incarnation"])
 
@@ -421,10 +418,7 @@ class NodeLog:
 
     def entries(self, group: str, after: int = 0) -> Iterator[EntryRow]:
         """Yield the group's entries after seq `after` in order, and verify their checksums."""
-        query = (
-            "SELECT last, epoch, checksum, body FROM entries WHERE group_id = ? AND last > ? "
-            "ORDER BY last"
-        )
+        query = "SELECT last, epoch, checksum, body FROM entries WHERE group_id = ? AND last > ? ORDER BY last"
         with _disk_errors(self.path):
             for last, epoch, checksum, body in self._db.execute(query, (group, after)):
                 if _checksum(group, last, epoch, body) != checksum:
@@ -497,8 +491,7 @@ def _lock(directory: Path) -> int:
 
 def _damaged(path: Path, reason: str) -> DiskError:
     return DiskError(
-        f"the log {path} is damaged ({reason}); move the data directory away and start the node "
-        "with an empty one"
+        f"the log {path} is damaged ({reason}); move the data directory away and start the node with an empty one"
     )
 
 

@@ -39,8 +39,7 @@ def main() -> int:
     timing = Timing(arguments.warmup, arguments.seconds)
     try:
         floors = [
-            measure(arguments.directory, _body(count, arguments), count, timing)
-            for count in arguments.entry_operations
+            measure(arguments.directory, _body(count, arguments), count, timing) for count in arguments.entry_operations
         ]
     except (DiskError, OSError) as error:
         print(f"bus-kv: {error}", file=sys.stderr)

@@ -113,8 +113,13 @@ WHERE (traces.space, traces.epoch, traces.seq) = (oplog.space, oplog.epoch, oplo
 """Few writes are traced, and an oplog column would make every flush 5 % slower."""
 REQUEST_ID = "client || ':' || number"
 _EXPRESSIONS = {
-    "keyspace": "{keyspace}", "shard": "{shard}", "group_id": "{group}", "key": "{key}",
-    "key_text": "TRY(decode({key}))", "value_text": "TRY(decode(value))", "op": OP_NAME,
+    "keyspace": "{keyspace}",
+    "shard": "{shard}",
+    "group_id": "{group}",
+    "key": "{key}",
+    "key_text": "TRY(decode({key}))",
+    "value_text": "TRY(decode(value))",
+    "op": OP_NAME,
     "time": "make_timestamp_ms(time_ms)",
     "oplog.request_id": REQUEST_ID,
     "oplog.txn_id": f"CASE WHEN is_txn THEN {REQUEST_ID} END",
@@ -125,7 +130,7 @@ _EXPRESSIONS = {
     "txns.outcome": "if(is_committed, 'committed', 'aborted')",
     "txns.participants": "coalesce({participants}, {shards})",
     "locks.participants": "{participants}",
-}  # fmt: skip
+}
 """The columns of one view or of all views that are not stored under their own name."""
 VIEWS = {
     view: {

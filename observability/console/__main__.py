@@ -43,7 +43,7 @@ async def console(
     https_key: Annotated[Path | None, _option("FILE", "the certificate's key")] = None,
     jaeger: Annotated[str, _option("URL", "link writes to their traces in this Jaeger")] = "",
     backups: Annotated[str, _option("FOLDER", "allow backups into this path or s3:// address")] = "",
-) -> None:  # fmt: skip
+) -> None:
     """Serve a web page that shows the cluster, its load and its data, and runs SQL and operations.
 
     Whoever can open the page acts as this command's NATS user. So the page is on loopback, unless you give --login
@@ -64,9 +64,7 @@ async def console(
     try:
         proxies = [ipaddress.ip_network(text) for text in proxy or ()]
     except ValueError as error:
-        raise UsageError(
-            f"--proxy: {error}: give an address like 10.0.0.5 or 10.0.0.0/24"
-        ) from None
+        raise UsageError(f"--proxy: {error}: give an address like 10.0.0.5 or 10.0.0.0/24") from None
     names = {"localhost", *[text.lower() for text in (host, *(name or ()))]}
     rules = Rules(names, proxies, os.fsencode(f"{login}:{password}") if login else b"")
 
@@ -101,25 +99,27 @@ def _listener(host: str, port: int | None) -> socket.socket:
             reason = str(error).partition(" (while")[0]
             if getattr(error, "errno", None) != errno.EADDRINUSE:
                 break  # a name that does not resolve would be looked up for each port
-    raise CommandFailed(
-        "LISTEN", f"cannot listen on {host}: {reason}: choose another --host or --port"
-    )
+    raise CommandFailed("LISTEN", f"cannot listen on {host}: {reason}: choose another --host or --port")
 
 
 def _server(app: Guard, cert: Path | None, key: Path | None) -> uvicorn.Server:
     # Event streams never end, so the shutdown cancels them. uvicorn would log each with a traceback.
     logging.getLogger("uvicorn").setLevel(logging.CRITICAL)
     config = uvicorn.Config(
-        app, log_config=None, lifespan="off", ws="none", server_header=False, timeout_graceful_shutdown=0,
+        app,
+        log_config=None,
+        lifespan="off",
+        ws="none",
+        server_header=False,
+        timeout_graceful_shutdown=0,
         proxy_headers=False,  # the guard checks the real peer
-        ssl_certfile=cert, ssl_keyfile=key,
-    )  # fmt: skip
+        ssl_certfile=cert,
+        ssl_keyfile=key,
+    )
     try:
         config.load()
     except OSError as error:
-        raise CommandFailed(
-            "FILE", f"--https-cert or --https-key cannot be used: {error}"
-        ) from None
+        raise CommandFailed("FILE", f"--https-cert or --https-key cannot be used: {error}") from None
     server = uvicorn.Server(config)
     server.capture_signals = nullcontext  # type: ignore[method-assign,assignment]
     return server
@@ -127,9 +127,11 @@ def _server(app: Guard, cert: Path | None, key: Path | None) -> uvicorn.Server:
 
 if __name__ == "__main__":
     commands = typer.Typer(
-        add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="markdown",
+        add_completion=False,
+        pretty_exceptions_enable=False,
+        rich_markup_mode="markdown",
         context_settings={"help_option_names": ["-h", "--help"]},
-    )  # fmt: skip
+    )
     add_command(commands, "console", console)
     add_command(commands, "top", top)
     sys.exit(main(commands))

@@ -26,13 +26,21 @@ if TYPE_CHECKING:
 log = logging.getLogger("bus_kv.console")
 
 FEEDS: dict[str, Callable[[Console, Mapping[str, str]], AsyncIterator[Any]]] = {
-    "cluster": feeds.cluster, "shards": feeds.shards, "load": feeds.load, "keys": data.keys,
-    "key": data.key, "views": sql.views,
-}  # fmt: skip
+    "cluster": feeds.cluster,
+    "shards": feeds.shards,
+    "load": feeds.load,
+    "keys": data.keys,
+    "key": data.key,
+    "views": sql.views,
+}
 """A feed yields the whole of its part of the page, each time that it changes."""
 ACTIONS: dict[str, Callable[[Console, Any], Awaitable[Any]]] = {
-    "sql": sql.run, "csv": sql.export, "plan": plans.show, "run": plans.run, "write": data.write,
-}  # fmt: skip
+    "sql": sql.run,
+    "csv": sql.export,
+    "plan": plans.show,
+    "run": plans.run,
+    "write": data.write,
+}
 """The annotation of an action's parameter `body` is the schema of its request."""
 READING_ACTIONS = ("sql", "csv", "plan")
 BODY_BYTES_MAX = 64 << 20

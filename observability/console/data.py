@@ -79,9 +79,12 @@ async def keys(console: Console, parameters: Mapping[str, str]) -> AsyncIterator
 def _row(found: Entry | Change) -> dict[str, Any]:
     value = found.value or b""
     return {
-        "key": escaped(found.key), "preview": shown_value(value[:PREVIEW_BYTES])[0], "size": len(value),
-        "version": version_text(found.version), "expires_at": found.expires_at,
-    }  # fmt: skip
+        "key": escaped(found.key),
+        "preview": shown_value(value[:PREVIEW_BYTES])[0],
+        "size": len(value),
+        "version": version_text(found.version),
+        "expires_at": found.expires_at,
+    }
 
 
 async def key(console: Console, parameters: Mapping[str, str]) -> AsyncIterator[Any]:
@@ -100,16 +103,22 @@ async def key(console: Console, parameters: Mapping[str, str]) -> AsyncIterator[
         text, is_escaped = shown_value(entry.value or b"")
         history = [
             {
-                "version": version_text(v.version), "op": v.op, "time_ms": v.time_ms,
-                "client": v.request_id and v.request_id.partition(":")[0], "trace": traces.get(v.version),
+                "version": version_text(v.version),
+                "op": v.op,
+                "time_ms": v.time_ms,
+                "client": v.request_id and v.request_id.partition(":")[0],
+                "trace": traces.get(v.version),
                 "text": None if v.value is None else shown_value(v.value[:VERSION_BYTES_MAX])[0],
                 "is_cut": len(v.value or b"") > VERSION_BYTES_MAX,
             }
             for v in past
-        ]  # fmt: skip
+        ]
         shown = _row(entry) | {
-            "text": text, "is_escaped": is_escaped, "history": history, "has_more": len(past) > VERSIONS_MAX,
-        }  # fmt: skip
+            "text": text,
+            "is_escaped": is_escaped,
+            "history": history,
+            "has_more": len(past) > VERSIONS_MAX,
+        }
         yield shown
         # Only a key that keeps changing gets the long pause. An edit by hand appears without delay.
         await asyncio.sleep(PAUSE_S)
@@ -160,9 +169,8 @@ async def write(console: Console, body: Write) -> Any:
         else:
             value = unescaped(body.value) if body.is_escaped else body.value
             receipt = await db.put(
-                key, value, if_version=version, ttl_ms=body.ttl_ms, expires_at=body.expires_at,
-                keyspace=keyspace,
-            )  # fmt: skip
+                key, value, if_version=version, ttl_ms=body.ttl_ms, expires_at=body.expires_at, keyspace=keyspace
+            )
     except PreconditionFailed:
         entry = await db.get(key, consistency="quorum", keyspace=keyspace)
         return {"conflict": _row(entry) | {"text": shown_value(entry.value or b"")[0]}}

@@ -73,12 +73,17 @@ class History:
         operations = []
         for name, whole in sorted(total.latencies.items(), key=lambda item: -sum(item[1])):
             series = [interval.latencies.get(name, []) for interval in intervals]
-            operations.append({
-                "name": name, "count": sum(whole), "p50": _quantile_ms(whole, 0.5), "p99": _quantile_ms(whole, 0.99),
-                "rates": [sum(counts) / SAMPLE_S for counts in series],
-                "p50s": [_quantile_ms(counts, 0.5) for counts in series],
-                "p99s": [_quantile_ms(counts, 0.99) for counts in series],
-            })  # fmt: skip
+            operations.append(
+                {
+                    "name": name,
+                    "count": sum(whole),
+                    "p50": _quantile_ms(whole, 0.5),
+                    "p99": _quantile_ms(whole, 0.99),
+                    "rates": [sum(counts) / SAMPLE_S for counts in series],
+                    "p50s": [_quantile_ms(counts, 0.5) for counts in series],
+                    "p99s": [_quantile_ms(counts, 0.99) for counts in series],
+                }
+            )
         shards = _ranked(total.shards, ("shard",), count)
         keys = _ranked(total.keys, ("keyspace", "shard", "key", "length"), count)
         for ranked in keys.values():
@@ -86,7 +91,10 @@ class History:
                 row.update(key=escaped(row["key"]), is_cut=row["length"] > len(row["key"]))
         failed, refused, clients = (total.counts[n] for n in ("failed", "refused", "clients"))
         view = self._views[window_s] = {
-            "times": [*times], "operations": operations, "shards": shards, "keys": keys,
+            "times": [*times],
+            "operations": operations,
+            "shards": shards,
+            "keys": keys,
             "clients": [
                 {"client": id, "count": n, "share": min(n / count, 1)} for id, n in clients.most_common(ROWS_MAX)
             ],
@@ -94,7 +102,7 @@ class History:
                 {"code": code, "operations": failed[code], "requests": refused[code]}
                 for code, _ in (failed + refused).most_common()
             ],
-        }  # fmt: skip
+        }
         return view
 
 

@@ -163,9 +163,7 @@ class Monitor:
                 self._health_due_s = 0
             self.stats, self.problem = stats, ""
         except TimeoutError:
-            self.problem = (
-                f"no node with root {self.root!r} answers: check --root, NATS and the nodes"
-            )
+            self.problem = f"no node with root {self.root!r} answers: check --root, NATS and the nodes"
         except BusKVError as error:
             self.problem = error.message
         self.show()
@@ -302,10 +300,14 @@ class Monitor:
                 self.takeovers.pop(id, None)
             elif state == "completed" or self.takeovers.get(id, {}).get("state") != "completed":
                 self.takeovers[id] = {
-                    "group": id[0], "epoch": id[1], "state": state, "title": titles[state],
-                    "time_ms": began_ms(timeline), "steps": [(int(ms), text) for ms, text in steps(timeline)],
+                    "group": id[0],
+                    "epoch": id[1],
+                    "state": state,
+                    "title": titles[state],
+                    "time_ms": began_ms(timeline),
+                    "steps": [(int(ms), text) for ms, text in steps(timeline)],
                     "aftermath": [*aftermath(timeline)] if state == "completed" else [],
-                }  # fmt: skip
+                }
             if len(self.takeovers) > TAKEOVERS_MAX:
                 del self.takeovers[min(self.takeovers, key=lambda i: self.takeovers[i]["time_ms"])]
             self.show()

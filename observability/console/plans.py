@@ -94,9 +94,7 @@ async def _move(cluster: _Cluster, asked: Operation) -> Plan:
     new = [node for node in (target or shard)["members"] if node not in shard["members"]]
     steps = [
         *([] if target else [f"Group {to} is created on {ids_text(shard['members'])}."]),
-        f"The data is copied to {ids_text(new)}."
-        if new
-        else "No data is copied: the nodes have it.",
+        f"The data is copied to {ids_text(new)}." if new else "No data is copied: the nodes have it.",
         f"Group {shard['group']} hands shard {shard['id']} over to group {to}.",
     ]
     effect = f"The shard has {_size(shard)}. Its requests pause briefly at the hand-over."
@@ -108,9 +106,7 @@ async def _replica(cluster: _Cluster, asked: Operation) -> Plan:
     group, source, to = cluster.find("group", asked.group), asked.node, asked.to
     id, members = group["id"], group["members"]
     if source not in members or to in members or cluster.find("node", to)["state"] != "up":
-        raise MalformedRequest(
-            f"move from one of {ids_text(members)} to another node that is up and not drained"
-        )
+        raise MalformedRequest(f"move from one of {ids_text(members)} to another node that is up and not drained")
     steps = [
         f"{to} copies the data of group {id} and becomes a member.",
         *([f"{source} hands the primary over."] if source == group["primary"] else []),
@@ -130,9 +126,7 @@ async def _drain(cluster: _Cluster, asked: Operation) -> Plan:
     others = sum(n["state"] == "up" and n["id"] != id for n in cluster.map["nodes"])
     needed = max([k["replication_factor"] for k in cluster.map["keyspaces"].values()], default=0)
     if others < needed:
-        raise PreconditionFailed(
-            f"a group has {needed} members, but only {others} would remain: add a node first"
-        )
+        raise PreconditionFailed(f"a group has {needed} members, but only {others} would remain: add a node first")
     held = [cluster.find("group", g["id"]) for g in cluster.map["groups"] if id in g["members"]]
     steps = [
         f"The {'primary' if group['primary'] == id else 'replica'} of group {group['id']} moves to another node."
@@ -166,9 +160,7 @@ async def _upgrade(cluster: _Cluster, _asked: Operation) -> Plan:
     status = await cluster.console.db.admin("upgrade", {})
     summary = summary_of(status)
     if summary.is_mixed or not summary.advice:
-        raise PreconditionFailed(
-            f"{summary.found}: {summary.advice or 'there is nothing to finish'}"
-        )
+        raise PreconditionFailed(f"{summary.found}: {summary.advice or 'there is nothing to finish'}")
     steps = [
         f"Now {summary.found}: {ids_text([process['id'] for process in status['processes']])}.",
         f"The cluster switches to format {status['newest']}.",
@@ -227,9 +219,14 @@ async def _backup(cluster: _Cluster, _asked: Operation) -> Plan:
 
 
 PLANS = {
-    "split": _split, "move": _move, "replica": _replica, "drain": _drain, "failover": _failover,
-    "backup": _backup, "upgrade": _upgrade,
-}  # fmt: skip
+    "split": _split,
+    "move": _move,
+    "replica": _replica,
+    "drain": _drain,
+    "failover": _failover,
+    "backup": _backup,
+    "upgrade": _upgrade,
+}
 
 
 async def _plan(console: Console, asked: Operation) -> Plan:

@@ -37,9 +37,7 @@ async def run(console: Console, body: Query) -> Any:
 
 def _cell(cell: Any) -> Any:
     """Keep NULL and the numbers that JavaScript holds exactly. Everything else becomes printable text."""
-    is_exact = (
-        math.isfinite(cell) if type(cell) is float else type(cell) is int and abs(cell) < 2**53
-    )
+    is_exact = math.isfinite(cell) if type(cell) is float else type(cell) is int and abs(cell) < 2**53
     return cell if cell is None or is_exact else cell_text(cell)
 
 

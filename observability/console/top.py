@@ -24,18 +24,11 @@ WINDOW_S = 60
 ONCE_S = 30.0
 """After this time, a single screen is printed with whatever has arrived."""
 SPARKS = " ▁▂▃▄▅▆▇█"
-STYLES = {
-    "healthy": "green",
-    "degraded": "yellow",
-    "up": "",
-    "draining": "yellow",
-    "drained": "dim",
-}
+STYLES = {"healthy": "green", "degraded": "yellow", "up": "", "draining": "yellow", "drained": "dim"}
 
 
 async def top(
-    call: Call,
-    once: Annotated[bool, typer.Option("--once", help="print one screen and exit")] = False,
+    call: Call, once: Annotated[bool, typer.Option("--once", help="print one screen and exit")] = False
 ) -> None:
     """Show the cluster and its load live in the terminal. Press Ctrl-C to stop.
 
@@ -53,9 +46,7 @@ async def top(
             live = Live(console=terminal, screen=True, auto_refresh=False)
             with suppress(asyncio.CancelledError), live:
                 async for _ in monitor.changes():
-                    live.update(
-                        Group(*_screen(monitor, terminal.height, terminal.width)), refresh=True
-                    )
+                    live.update(Group(*_screen(monitor, terminal.height, terminal.width)), refresh=True)
             return
         until_s = time.monotonic() + ONCE_S
         async for _ in monitor.changes():
@@ -81,15 +72,22 @@ def _screen(monitor: Monitor, height: int, width: int) -> Iterator[RenderableTyp
 
     nodes = sorted(cluster["nodes"], key=lambda node: node["state"] == "up" and not node["trouble"])
     shown = max(height // 5, 3)
-    yield _table("node state >cpu >memory >disk_free >lag primary_of trouble", [
+    yield _table(
+        "node state >cpu >memory >disk_free >lag primary_of trouble",
         [
-            n["id"], Text(n["state"], STYLES.get(n["state"], "bold red")), _percent(n["cpu"]),
-            _bytes(n["memory_bytes"]), _bytes(n["disk_free_bytes"]),
-            max([r["lag"] for r in n["replicas"] if r["lag"] is not None], default=None),
-            ",".join([r["group"] for r in n["replicas"] if r["role"] == "primary"]), n["trouble"],
-        ]
-        for n in nodes[:shown]
-    ])  # fmt: skip
+            [
+                n["id"],
+                Text(n["state"], STYLES.get(n["state"], "bold red")),
+                _percent(n["cpu"]),
+                _bytes(n["memory_bytes"]),
+                _bytes(n["disk_free_bytes"]),
+                max([r["lag"] for r in n["replicas"] if r["lag"] is not None], default=None),
+                ",".join([r["group"] for r in n["replicas"] if r["role"] == "primary"]),
+                n["trouble"],
+            ]
+            for n in nodes[:shown]
+        ],
+    )
     yield _line(f"and {len(nodes) - shown} more" if len(nodes) > shown else "")
     for o in cluster["operations"][:shown]:
         left = _percent(o["progress"]) or ""
@@ -100,25 +98,22 @@ def _screen(monitor: Monitor, height: int, width: int) -> Iterator[RenderableTyp
             yield from [_line(f"{ms:>8,} ms  {text}") for ms, text in takeover["steps"]]
             yield Text()
 
-    yield _table("operation >per_second last_minute >p50_ms >p99_ms", [
-        [o["name"], round(o["rates"][-1]), _sparks(o["rates"]), o["p50"], o["p99"]]
-        for o in load["operations"][: shown + 1]
-    ])  # fmt: skip
+    yield _table(
+        "operation >per_second last_minute >p50_ms >p99_ms",
+        [
+            [o["name"], round(o["rates"][-1]), _sparks(o["rates"]), o["p50"], o["p99"]]
+            for o in load["operations"][: shown + 1]
+        ],
+    )
     tables = {
         "hottest_shard >share >mean_ms": [
             [s["shard"], _percent(s["share"]), s["mean_ms"]] for s in load["shards"]["hottest"]
         ],
         "hottest_key >share >mean_ms": [
-            [
-                _shortened(f"{k['keyspace']}: {k['key']}", width - 52),
-                _percent(k["share"]),
-                k["mean_ms"],
-            ]
+            [_shortened(f"{k['keyspace']}: {k['key']}", width - 52), _percent(k["share"]), k["mean_ms"]]
             for k in load["keys"]["hottest"]
         ],
-        "client >share": [
-            [c["client"] or "(reads)", _percent(c["share"])] for c in load["clients"]
-        ],
+        "client >share": [[c["client"] or "(reads)", _percent(c["share"])] for c in load["clients"]],
         "refusal >operations >requests": [[*refusal.values()] for refusal in load["refusals"]],
     }
     parts = [_table(columns, rows[: max(height // 8, 3)]) for columns, rows in tables.items()]

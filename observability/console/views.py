@@ -49,16 +49,22 @@ def cluster_view(monitor: Monitor) -> dict[str, Any]:
 
     # A suspicion may end without an event, for example with its coordinator.
     epochs = {(group["id"], group["epoch"]) for group in groups}
-    takeovers = [
-        t for i, t in monitor.takeovers.items() if t["state"] != "detecting" or i in epochs
-    ]
+    takeovers = [t for i, t in monitor.takeovers.items() if t["state"] != "detecting" or i in epochs]
     return {
-        "now_ms": round(time.time() * 1000), "root": monitor.root, "status": status, "reasons": reasons,
-        "nodes": [*nodes.values()], "groups": groups, "shards": len(map["shards"]),
-        "keys": stats.get("keys"), "bytes": stats.get("bytes"), "keyspaces": visible_keyspaces(map),
-        "operations": [*operations_in(map, reports)], "backlogs": monitor.backlogs,
+        "now_ms": round(time.time() * 1000),
+        "root": monitor.root,
+        "status": status,
+        "reasons": reasons,
+        "nodes": [*nodes.values()],
+        "groups": groups,
+        "shards": len(map["shards"]),
+        "keys": stats.get("keys"),
+        "bytes": stats.get("bytes"),
+        "keyspaces": visible_keyspaces(map),
+        "operations": [*operations_in(map, reports)],
+        "backlogs": monitor.backlogs,
         "takeovers": sorted(takeovers, key=lambda takeover: -takeover["time_ms"]),
-    }  # fmt: skip
+    }
 
 
 def _node(monitor: Monitor, node: dict[str, Any]) -> dict[str, Any]:
@@ -71,10 +77,15 @@ def _node(monitor: Monitor, node: dict[str, Any]) -> dict[str, Any]:
     if reply and (passed_ms := probed.cpu[-1][0] - probed.cpu[0][0]) > 0:
         cpu = round((probed.cpu[-1][1] - probed.cpu[0][1]) * 1000 / passed_ms, 2)
     return {
-        "id": node["id"], "state": state, "zone": node["zone"], "release": node["release"], "cpu": cpu,
+        "id": node["id"],
+        "state": state,
+        "zone": node["zone"],
+        "release": node["release"],
+        "cpu": cpu,
         **{name: reply.get(name) for name in ("memory_bytes", "disk_used_bytes", "disk_free_bytes")},
-        "trouble": "" if probed.silent_since_s else probed.refusal, "replicas": [],
-    }  # fmt: skip
+        "trouble": "" if probed.silent_since_s else probed.refusal,
+        "replicas": [],
+    }
 
 
 def shards_view(map: dict[str, Any], stats: dict[str, Any]) -> list[dict[str, Any]]:

@@ -41,9 +41,7 @@ async def main(folder: Path, rounds: int, seconds: float) -> None:
             async with jetstream_kv(options, "bench", len(DATA)) as kv:
                 await kv.put_many(DATA.items())
             print(ROW.format("language", "call", "callers", *CLIENTS, "x alone", "x jetstream"))
-            for language, callers, verb in itertools.product(
-                ("node", "go"), (256, 1), ("put", "get")
-            ):
+            for language, callers, verb in itertools.product(("node", "go"), (256, 1), ("put", "get")):
                 rates: dict[str, list[float]] = {client: [] for client in CLIENTS}
                 for round, client in itertools.product(range(rounds), CLIENTS):
                     url = servers.urls[round % len(servers.urls)]

@@ -33,11 +33,18 @@ def shown(item: Any) -> Fields:
     if get("code"):
         return failure(item)
     return {
-        "key": (get("key") or b"").hex(), "value": (get("value") or b"").hex(), "op": get("op"),
-        "revision": get("version"), "expires": bool(get("expires_at")), "cursor": get("cursor"),
-        "found": get("found"), "expires_at": get("expires_at"), "time": get("time_ms"),
-        "shard": get("shard"), "request_id": get("request_id"),
-    }  # fmt: skip
+        "key": (get("key") or b"").hex(),
+        "value": (get("value") or b"").hex(),
+        "op": get("op"),
+        "revision": get("version"),
+        "expires": bool(get("expires_at")),
+        "cursor": get("cursor"),
+        "found": get("found"),
+        "expires_at": get("expires_at"),
+        "time": get("time_ms"),
+        "shard": get("shard"),
+        "request_id": get("request_id"),
+    }
 
 
 def failure(body: Fields) -> Fields:
@@ -87,9 +94,7 @@ class Runner:
                 count = await db.incr(**given)
                 return {"sum": count.value, "digits": count.text}
             case "history":
-                versions = [
-                    shown(past) | {"key": call["key"]} async for past in db.history(**given)
-                ]
+                versions = [shown(past) | {"key": call["key"]} async for past in db.history(**given)]
                 return {"entries": versions[::-1]}
             case "delete_all":
                 async with db.transaction(keyspace=self.keyspace) as tx:
@@ -102,8 +107,7 @@ class Runner:
                 return {"results": [*map(shown, await db.batch(operations, **given))]}
             case "txn":
                 reads = [
-                    {"key": bytes.fromhex(read["key"]), "version": read["revision"]}
-                    for read in call.get("reads", ())
+                    {"key": bytes.fromhex(read["key"]), "version": read["revision"]} for read in call.get("reads", ())
                 ]
                 reply = await db.call("txn", {"reads": reads, "ops": operations, **given})
                 return {"results": [*map(shown, reply["results"])]}

@@ -37,10 +37,7 @@ from tests.support.console import chromium, page_of
 PARTS = ("idle", "deaths", "writes", "samples")
 KEYS = [f"order/{i:05}" for i in range(10_000)]
 VALUE = "x" * 100
-PAGES = {
-    "Data": (f"#data?keyspace=shop&prefix=order/&key={KEYS[0]}", "Version"),
-    "Cluster": ("#cluster", "Takeovers"),
-}
+PAGES = {"Data": (f"#data?keyspace=shop&prefix=order/&key={KEYS[0]}", "Version"), "Cluster": ("#cluster", "Takeovers")}
 """Name -> the address, and a text that shows that the page has loaded. Load sends the same requests as Cluster."""
 IDLE_S = 60
 """Each node trims its oplog once a minute, which costs more than the page. So each round must include that once."""
@@ -196,11 +193,7 @@ def samples(map: ShardMap) -> None:
         for _ in range(SAMPLES_KEPT // 3 + 1):
             pick_us.append(1e6 * _took_s(partial(pick, requests)) / count)
             close_ms.append(1e3 * _took_s(close))
-        row(
-            f"`Samples.pick` per request of {size}, at {size * count // 5:,} operations/s",
-            pick_us,
-            "µs",
-        )
+        row(f"`Samples.pick` per request of {size}, at {size * count // 5:,} operations/s", pick_us, "µs")
     row("`Samples.close`, every 5 s", close_ms, "ms")
 
     reply, page_ms = {"next_s": 0, "more": True}, []
@@ -222,11 +215,7 @@ async def bench_of(browser: Browser, shards: int, rounds: int) -> AsyncIterator[
 
 async def main(parts: list[str], rounds: int) -> None:
     print("| CPU time in percent of a core, or time | median (range) |\n|---|---|")
-    async with (
-        chromium() as browser,
-        bench_of(browser, 4, rounds) as small,
-        bench_of(browser, 1000, rounds) as large,
-    ):
+    async with chromium() as browser, bench_of(browser, 4, rounds) as small, bench_of(browser, 1000, rounds) as large:
         if "idle" in parts:
             # Idle clusters leave the cores almost free, so both can be measured at once.
             for what, figures in itertools.chain(*await asyncio.gather(small.idle(), large.idle())):

@@ -28,10 +28,20 @@ GROUPS, SHARDS, KEYS = 40, 1000, 5000
 KEYSPACE, HOT_KEY = "users", "user/0"
 LOAD_S = 30
 KNOBS = {
-    "heartbeat_interval_s": 15, "heartbeat_misses_max": 20, "keepalive_idle_ms": 5000, "probes_max": 10,
-    "lease_s": 60, "step_retry_ms": 2000, "attempt_timeout_ms": 30_000, "store_timeout_ms": 20_000,
-    "inbox_wait_ms": 5000, "flush_interval_ms": 30_000, "auto_balance": 0, "starts_empty": 1, "groups": GROUPS,
-}  # fmt: skip
+    "heartbeat_interval_s": 15,
+    "heartbeat_misses_max": 20,
+    "keepalive_idle_ms": 5000,
+    "probes_max": 10,
+    "lease_s": 60,
+    "step_retry_ms": 2000,
+    "attempt_timeout_ms": 30_000,
+    "store_timeout_ms": 20_000,
+    "inbox_wait_ms": 5000,
+    "flush_interval_ms": 30_000,
+    "auto_balance": 0,
+    "starts_empty": 1,
+    "groups": GROUPS,
+}
 """Every node reads every heartbeat, and all share a few cores. So they beat slowly and are patient."""
 
 
@@ -69,9 +79,14 @@ async def replies(db: Client, killed: str) -> dict[str, Any]:
             samples[id] = await db.call("samples", {}, node=id)
             assert not samples[id]["more"]
     return {
-        "time_ms": round(time.time() * 1000), "killed": killed, "samples": samples, "map": await db.map(),
-        "stats": await db.stats(), "health": await db.health(), "failovers": await db.admin("failovers", {}),
-    }  # fmt: skip
+        "time_ms": round(time.time() * 1000),
+        "killed": killed,
+        "samples": samples,
+        "map": await db.map(),
+        "stats": await db.stats(),
+        "health": await db.health(),
+        "failovers": await db.admin("failovers", {}),
+    }
 
 
 async def main(folder: Path, keep_s: float) -> None:

@@ -41,16 +41,12 @@ class Replay:
         self.pages: list[tuple[str, int]] = []
         """(node, number of samples) of each reply that had samples."""
         shift_s = int(time.time() - self.recorded["time_ms"] / 1000) // SAMPLE_S * SAMPLE_S
-        self._replies = {
-            verb: cbor2.dumps(self.recorded[verb]) for verb in ("map", "stats", "health")
-        }
+        self._replies = {verb: cbor2.dumps(self.recorded[verb]) for verb in ("map", "stats", "health")}
         self._replies["failovers"] = cbor2.dumps(_shifted(self.recorded["failovers"], shift_s))
         self.rings: dict[str, list[tuple[int, dict[str, Any]]]] = {}
         """Node -> (start, recorded sample)."""
         replies = self.recorded["samples"]
-        lenders = itertools.cycle(
-            [reply["samples"] for reply in replies.values() if reply["samples"]]
-        )
+        lenders = itertools.cycle([reply["samples"] for reply in replies.values() if reply["samples"]])
         for id, reply in replies.items():
             samples, end_s = reply["samples"], reply["next_s"] + shift_s
             self.rings[id] = [(sample["time_s"] + shift_s, sample) for sample in samples]
@@ -72,8 +68,10 @@ class Replay:
     def _samples(self, node: str, since_s: int) -> dict[str, Any]:
         now_s, ring = time.time(), self.rings[node]
         reply = self.recorded["samples"][node] | {
-            "time_ms": round(now_s * 1000), "next_s": int(now_s) // SAMPLE_S * SAMPLE_S, "samples": [],
-        }  # fmt: skip
+            "time_ms": round(now_s * 1000),
+            "next_s": int(now_s) // SAMPLE_S * SAMPLE_S,
+            "samples": [],
+        }
         if ring and since_s <= ring[-1][0]:
             newer = [(start_s, sample) for start_s, sample in ring if start_s >= since_s]
             count = PAGE_BYTES // len(cbor2.dumps(newer[0][1]))

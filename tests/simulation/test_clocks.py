@@ -118,14 +118,10 @@ def test_a_log_that_is_ahead_goes_back_with_the_next_epoch() -> None:
     story.until(lambda: apple(story) is None)
 
 
-def test_a_primary_that_trusts_its_own_clock_loses_the_record(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_primary_that_trusts_its_own_clock_loses_the_record(monkeypatch: pytest.MonkeyPatch) -> None:
     begin = ReplicatedLog.open
 
-    def by_own_clock(
-        self: ReplicatedLog, group: Any, time_ms: int, opened: Any, is_agreed: bool
-    ) -> None:
+    def by_own_clock(self: ReplicatedLog, group: Any, time_ms: int, opened: Any, is_agreed: bool) -> None:
         del time_ms, is_agreed
         begin(self, group, self.now_ns // 1_000_000, opened)
 

@@ -24,8 +24,10 @@ def writes_do_not_stop(patch: pytest.MonkeyPatch) -> None:
     """Each primary takes its position, but only commits of transactions wait."""
     honest = Store.hold_back
     patch.setattr(
-        Store, "hold_back", lambda self, waits: honest(self, waits and pauses.is_commit)  # type: ignore[attr-defined]
-    )  # fmt: skip
+        Store,
+        "hold_back",
+        lambda self, waits: honest(self, waits and pauses.is_commit),  # type: ignore[attr-defined]
+    )
 
 
 def commits_are_not_drained(patch: pytest.MonkeyPatch) -> None:
@@ -60,9 +62,11 @@ def resumes_before_all_have_stopped(patch: pytest.MonkeyPatch) -> None:
 
 
 BUGS: dict[Callable[[pytest.MonkeyPatch], None], int] = {
-    writes_do_not_stop: 23, commits_are_not_drained: 8, commits_go_on: 12,
+    writes_do_not_stop: 23,
+    commits_are_not_drained: 8,
+    commits_go_on: 12,
     resumes_before_all_have_stopped: 12,
-}  # fmt: skip
+}
 """Planted bug -> the first seed that catches it."""
 
 

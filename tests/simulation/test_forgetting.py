@@ -12,14 +12,7 @@ from bus_kv.core.machine import AppendCompleted, Publish, Received
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
-from bus_kv.protocol.shard_map import (
-    GroupState,
-    Keyspace,
-    Member,
-    ShardMap,
-    group_to_document,
-    to_document,
-)
+from bus_kv.protocol.shard_map import GroupState, Keyspace, Member, ShardMap, group_to_document, to_document
 from bus_kv.subjects import Subjects
 from coordinator.admin import recovery
 from coordinator.coordinator import next_map
@@ -75,9 +68,12 @@ def test_an_activation_that_only_one_replica_knows_is_restored() -> None:
     map = a_map(group, version=5, keyspace=Keyspace(replication_factor=1))
     active = replace(group, state=GroupState.ACTIVE)
     view = ClusterView(
-        beats={"n1": Heartbeat("n1", "i1", (1, "r"), map_version=5)}, lost_from_map={"g1"},
-        restoring=True, newest=map, records={"g1": active},
-    )  # fmt: skip
+        beats={"n1": Heartbeat("n1", "i1", (1, "r"), map_version=5)},
+        lost_from_map={"g1"},
+        restoring=True,
+        newest=map,
+        records={"g1": active},
+    )
     restored = next_map(map, view, Knobs(), lambda: "nonce")
     assert restored.groups["g1"] == replace(active, reconcile="log")
     assert restored.map_version > map.map_version
@@ -95,11 +91,14 @@ def restoring_view(map: ShardMap, *promises: tuple[str, int, str], **fields: Any
     """Return the view of a coordinator that restores `map`, given each node's promise for g1."""
     beats = {
         node: Heartbeat(
-            node, f"i{node[1:]}", (1, "r"), map_version=map.map_version,
+            node,
+            f"i{node[1:]}",
+            (1, "r"),
+            map_version=map.map_version,
             groups=[ReplicaReport("g1", epoch, nonce, "promised", (5, 9), 0, 0, 0, 0, 0)],
         )
         for node, epoch, nonce in promises
-    }  # fmt: skip
+    }
     return ClusterView(beats, lost_from_map={"g1"}, restoring=True, newest=map, **fields)
 
 
@@ -110,8 +109,10 @@ def test_a_forgotten_attempt_is_restored_although_a_later_one_was_begun_without_
     restored = next_map(map, view, Knobs(), lambda: "nonce").groups["g1"]
     assert restored.last_active == map.groups["g1"].last_active
     assert {*restored.attempts, (restored.epoch, restored.nonce)} == {
-        (7, "t7"), (8, "t8"), (recovery.EPOCHS_SKIPPED + 9, "nonce"),
-    }  # fmt: skip
+        (7, "t7"),
+        (8, "t8"),
+        (recovery.EPOCHS_SKIPPED + 9, "nonce"),
+    }
 
 
 def test_a_forgotten_active_configuration_is_the_one_to_seal() -> None:
@@ -125,18 +126,14 @@ def test_a_forgotten_active_configuration_is_the_one_to_seal() -> None:
     assert restored.epoch == recovery.EPOCHS_SKIPPED + 9
 
 
-@pytest.mark.parametrize(
-    ("promised", "answer"), [((5, "t5"), "sealed"), ((6, "t6"), "sealed"), ((7, "t7"), "refused")]
-)
+@pytest.mark.parametrize(("promised", "answer"), [((5, "t5"), "sealed"), ((6, "t6"), "sealed"), ((7, "t7"), "refused")])
 def test_a_replica_refuses_a_map_that_does_not_know_what_it_has_promised(
     promised: tuple[int, str], answer: str
 ) -> None:
     assert sealed_after(promised)["type"] == answer
 
 
-def test_a_replica_that_does_not_notice_seals_for_a_map_that_has_forgotten(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_replica_that_does_not_notice_seals_for_a_map_that_has_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     planted.forgetting_is_not_noticed(monkeypatch)
     assert sealed_after((7, "t7"))["type"] == "sealed"
 
@@ -187,9 +184,7 @@ def test_a_node_whose_disk_is_lost_does_not_count_as_the_member_that_it_was() ->
     assert lose_two_of_three().replies[-1].value == b"1"
 
 
-def test_a_wiped_node_that_keeps_its_incarnation_loses_what_was_acknowledged(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_wiped_node_that_keeps_its_incarnation_loses_what_was_acknowledged(monkeypatch: pytest.MonkeyPatch) -> None:
     planted.wiped_node_keeps_its_incarnation(monkeypatch)
     with pytest.raises(Violation, match="R3"):
         lose_two_of_three()
@@ -227,9 +222,7 @@ def test_a_write_is_not_acknowledged_before_the_primary_has_it_on_disk() -> None
     assert not primary_goes_on_alone()
 
 
-def test_a_write_without_the_primary_s_disk_is_lost_when_it_goes_on_alone(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_write_without_the_primary_s_disk_is_lost_when_it_goes_on_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     planted.commits_without_the_primary_s_disk(monkeypatch)
     with pytest.raises(Violation, match="R3"):
         primary_goes_on_alone()
@@ -269,12 +262,8 @@ def recover_and_return() -> Story:
     assert "n1 was up a moment ago" in early["message"]
     story.rest(60_000)
     assert (plan["lost"], plan["groups"][0]["missing"]) == (["n1", "n2"], 5)
-    assert (
-        request(story, "recover", plan="other", lost=plan["lost"])["code"] == "PRECONDITION_FAILED"
-    )
-    assert (
-        request(story, "recover", plan=plan["plan"], lost=["n1"])["code"] == "PRECONDITION_FAILED"
-    )
+    assert request(story, "recover", plan="other", lost=plan["lost"])["code"] == "PRECONDITION_FAILED"
+    assert request(story, "recover", plan=plan["plan"], lost=["n1"])["code"] == "PRECONDITION_FAILED"
     (done,) = request(story, "recover", plan=plan["plan"], lost=plan["lost"])["recovered"]
     assert done["node"] == "n3"
     (reply, *_) = request(story, "failovers")["failovers"]
@@ -299,9 +288,7 @@ def test_replicas_from_before_a_forced_recovery_adopt_the_new_history() -> None:
         assert story.replies[-1].value == value
 
 
-def test_accepting_a_replica_from_before_a_recovery_is_caught(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_accepting_a_replica_from_before_a_recovery_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     planted.replicas_before_a_recovery_count(monkeypatch)
     with pytest.raises((AssertionError, Violation)):
         test_replicas_from_before_a_forced_recovery_adopt_the_new_history()
@@ -333,9 +320,7 @@ def recover_from_n3(story: Story) -> list[dict[str, Any]]:
     """Recover from n3, restart n1 and n2, and check the three keys. Return the best replica of each group."""
     plan, dead = plan_with_n3(story), story.cluster.nodes[:2]
     done = request(story, "recover", plan=plan["plan"], lost=plan["lost"])
-    assert {group["group"] for group in done.get("recovered", ())} == {
-        *story.cluster.map().groups
-    }, done
+    assert {group["group"] for group in done.get("recovered", ())} == {*story.cluster.map().groups}, done
     for node in dead:
         story.cluster.start_node(node)
     story.until(lambda: story.cluster.is_at_rest, seconds=300)  # keepalives are rare in a story
@@ -443,8 +428,7 @@ def test_a_restored_map_follows_the_ranges_of_the_logs() -> None:
 
 
 @pytest.mark.parametrize(
-    ("epochs", "is_restored"),
-    [((5, 5, 5), True), ((5, 5, 6), True), ((5, 6, 6), False), ((5,), False)],
+    ("epochs", "is_restored"), [((5, 5, 5), True), ((5, 5, 6), True), ((5, 6, 6), False), ((5,), False)]
 )
 def test_a_lost_map_is_restored_without_an_operator_if_no_later_epoch_can_have_served(
     epochs: tuple[int, ...], is_restored: bool

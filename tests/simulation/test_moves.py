@@ -44,9 +44,7 @@ class Move(Stage):
         self.first = self.request("put", **FIRST)["version"]
 
     def _filter(self, sender: str, process: Process, life: int, event: Any) -> None:
-        if not (
-            self.is_lost and event.body and self.is_lost(process.name, decode_body(event.body)[1])
-        ):
+        if not (self.is_lost and event.body and self.is_lost(process.name, decode_body(event.body)[1])):
             self._deliver(sender, process, life, event)
 
     def order(self, group: str = "g2", shard: str = "s2") -> None:
@@ -75,9 +73,7 @@ class Move(Stage):
         cluster = self.cluster
         for id in cluster.map().groups:
             cluster.order(self.client, "transfer", shard=id, to=node)
-        self.until(
-            lambda: all(g.primary == node for g in cluster.map().groups.values()), "transfers"
-        )
+        self.until(lambda: all(g.primary == node for g in cluster.map().groups.values()), "transfers")
         self.until(lambda: cluster.is_at_rest, "the new epochs")
 
     def trim(self) -> None:
@@ -285,9 +281,7 @@ def test_a_recovered_taker_that_has_missed_the_gain_takes_its_part() -> None:
     assert stage.value() == b"first"
 
 
-def test_a_recovered_giver_that_has_missed_the_loss_saves_its_records(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_recovered_giver_that_has_missed_the_loss_saves_its_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """These records are the last copy of the shard."""
     saved: list[bytes] = []
 
@@ -354,17 +348,14 @@ def kill_at(name: str, factor: int, step: int) -> bool:
         stage.order()
     stage.end()
     version = cluster.map().map_version
-    stage.until(
-        lambda: stage.request("map", cached=True)["map_version"] >= version, stage.last_line
-    )
+    stage.until(lambda: stage.request("map", cached=True)["map_version"] >= version, stage.last_line)
     assert stage.request("incr", key="q", request_id="someone:2")["value"] == b"1", stage.last_line
     assert [stage.value(), stage.value("q")] == [b"first", b"1"], stage.last_line
     return steps[0] >= step
 
 
 @pytest.mark.parametrize(
-    ("victim", "factor"),
-    [("n1", 3), ("n2", 3), ("n3", 3), ("c1", 3), ("n1", 1), ("n2", 1), ("c1", 1)],
+    ("victim", "factor"), [("n1", 3), ("n2", 3), ("n3", 3), ("c1", 3), ("n1", 1), ("n2", 1), ("c1", 1)]
 )
 def test_a_move_survives_a_kill_at_any_step(victim: str, factor: int) -> None:
     """With one replica each the groups are on different nodes, so the shard travels in a carrier."""

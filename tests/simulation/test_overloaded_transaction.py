@@ -10,9 +10,7 @@ from tests.simulation.test_transaction_kills import Stage
 
 
 @pytest.mark.parametrize("group", ["g1", "g2"], ids=["home", "participant"])
-def test_the_client_retries_until_the_transaction_commits(
-    group: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_client_retries_until_the_transaction_commits(group: str, monkeypatch: pytest.MonkeyPatch) -> None:
     stage, refusals = Stage(), [Overloaded("full")]
     stage.connect()
 

@@ -68,9 +68,7 @@ def gain_without_the_part(monkeypatch: pytest.MonkeyPatch) -> None:
 def gain_with_one_part(monkeypatch: pytest.MonkeyPatch) -> None:
     """A backup gains without the part, and the coordinator waits only for the primary's part."""
     gain_without_the_part(monkeypatch)
-    monkeypatch.setattr(
-        cluster_view.HandOverProgress, "may_gain", cluster_view.HandOverProgress.part_for
-    )
+    monkeypatch.setattr(cluster_view.HandOverProgress, "may_gain", cluster_view.HandOverProgress.part_for)
 
 
 def parts_dropped_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,19 +161,14 @@ CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str
     request_ids_stay_behind: (to_and_fro, "applied twice"),
     gain_in_an_older_epoch: (to_and_fro, "versions do not grow"),
     ended_before_the_gain: (partial(late_part, ["n3"], 1800), "R11"),
-    moved_again_during_a_hand_over: (
-        stories.test_a_shard_gets_another_target_between_loss_and_gain,
-        "R11",
-    ),
+    moved_again_during_a_hand_over: (stories.test_a_shard_gets_another_target_between_loss_and_gain, "R11"),
     loss_does_not_wait_for_holds: (partial(unsettled, "s3"), "half of a transaction"),
     loss_does_not_wait_for_decisions: (partial(unsettled, "s2"), "half of a transaction"),
 }
 
 
 @pytest.mark.parametrize("plant", CAUGHT)
-def test_a_planted_bug_is_caught(
-    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     story, promise = CAUGHT[plant]
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=promise):

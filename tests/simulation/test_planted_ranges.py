@@ -53,9 +53,7 @@ def old_records_under_a_new_version(monkeypatch: pytest.MonkeyPatch) -> None:
 def refused_from_the_commit_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """A group accepts writes to a range until its loss is committed."""
     append = Ownership.append
-    monkeypatch.setattr(
-        Ownership, "append", lambda self, change: append(self, change._replace(lose=NO_TOKENS))
-    )
+    monkeypatch.setattr(Ownership, "append", lambda self, change: append(self, change._replace(lose=NO_TOKENS)))
 
 
 def the_map_decides(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,9 +77,7 @@ def ok_before_it_is_gained(monkeypatch: pytest.MonkeyPatch) -> None:
     def with_confirmed_ranges(map: ShardMap, view: ClusterView) -> ShardMap:
         new = [shard for shard in map.changing if map.was and shard.state is ShardState.NEW]
         served = {s.id: replace(s, state=ShardState.OK, since=0) for s in new}
-        return ranges.with_confirmed_ranges(
-            replace(map, shards=map.shards | served) if new else map, view
-        )
+        return ranges.with_confirmed_ranges(replace(map, shards=map.shards | served) if new else map, view)
 
     monkeypatch.setattr(coordinator, "with_confirmed_ranges", with_confirmed_ranges)
 
@@ -165,9 +161,7 @@ def test_a_planted_bug_is_caught(
         stories.test_a_shard_is_not_merged_while_it_is_deleted,
     ],
 )
-def test_a_wrong_merge_is_caught(
-    story: Callable[[], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_wrong_merge_is_caught(story: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
     any_neighbours_are_merged(monkeypatch)
     with pytest.raises(Violation, match="R11"):
         story()
@@ -191,6 +185,4 @@ def test_another_group_applies_a_late_duplicate_again(
 ) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError, match="applied twice"):
-        stories.test_a_late_duplicate_is_not_applied_to_a_range_that_was_created_again(
-            "shard", "g2"
-        )
+        stories.test_a_late_duplicate_is_not_applied_to_a_range_that_was_created_again("shard", "g2")

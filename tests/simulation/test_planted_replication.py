@@ -161,11 +161,7 @@ def report_leaves_out_what_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None
 
     def short(self: Takeover, fields: dict[str, Any], reply: Callable) -> None:
         held = self._node.replicas.try_use(fields["record"].id)
-        durable = (
-            [e.end for e in held.log.tail.entries if e.end[1] <= held.log.durable_seq]
-            if held
-            else []
-        )
+        durable = [e.end for e in held.log.tail.entries if e.end[1] <= held.log.durable_seq] if held else []
 
         def tell(answer: dict[str, Any]) -> None:
             if answer["type"] == "sealed" and held is not None:
@@ -216,9 +212,7 @@ def promise_forgotten_at_restart(monkeypatch: pytest.MonkeyPatch) -> None:
 def newest_heartbeat_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     """The new primary opens with its own log instead of the longest one."""
     open = Attempt._open_message
-    monkeypatch.setattr(
-        Attempt, "_open_message", lambda self, to: {**open(self, to), "best": (0, 0)}
-    )
+    monkeypatch.setattr(Attempt, "_open_message", lambda self, to: {**open(self, to), "best": (0, 0)})
 
 
 def read_from_the_tail(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -238,9 +232,15 @@ def read_without_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """A QUORUM read is answered by a primary that may have been replaced."""
 
     def at_once(
-        self: ReplicatedLog, level: str, deadline_ns: int, respond: Callable, reply: Any, seq: int,
-        is_read: bool = True, round: int = 0,
-    ) -> None:  # fmt: skip
+        self: ReplicatedLog,
+        level: str,
+        deadline_ns: int,
+        respond: Callable,
+        reply: Any,
+        seq: int,
+        is_read: bool = True,
+        round: int = 0,
+    ) -> None:
         if is_read:
             return respond(reply)
         return confirm(self, level, deadline_ns, respond, reply, seq, is_read, round)

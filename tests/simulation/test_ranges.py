@@ -16,11 +16,7 @@ from tests.simulation.simulator.world import SECOND_NS
 from tests.simulation.test_transaction_kills import Stage
 
 OLD = {"keyspace": "k", "key": "pz", "value": "old", "request_id": "someone:1"}
-DELETE_PREFIX = {
-    "keyspace": "k",
-    "ops": [{"op": "delete_prefix", "prefix": "p"}],
-    "request_id": "e:1",
-}
+DELETE_PREFIX = {"keyspace": "k", "ops": [{"op": "delete_prefix", "prefix": "p"}], "request_id": "e:1"}
 
 
 def stage_with(group: str, **knobs: Any) -> Stage:
@@ -52,9 +48,7 @@ def value(stage: Stage, key: str = "pz") -> Any:
 
 @pytest.mark.parametrize("group", ["g1", "g2"])
 @pytest.mark.parametrize("what", ["shard", "keyspace"])
-def test_a_late_duplicate_is_not_applied_to_a_range_that_was_created_again(
-    what: str, group: str
-) -> None:
+def test_a_late_duplicate_is_not_applied_to_a_range_that_was_created_again(what: str, group: str) -> None:
     stage = stage_with(group)
     first = stage.request("put", **OLD)
     delete_and_create(stage, what)
@@ -98,17 +92,14 @@ def test_a_late_duplicate_of_delete_prefix_does_not_go_on_to_the_next_group() ->
     assert value(stage) == b"new"
 
 
-def test_a_delete_prefix_ends_in_the_group_whose_keys_were_deleted_meanwhile(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_delete_prefix_ends_in_the_group_whose_keys_were_deleted_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     """If it went on to the next group, a repeat after a move could visit a third one and delete newer keys."""
     stage, honest = stage_with("g2"), replica.delete_prefix_batch
     stage.request("put", **OLD)
     gone = {"key": stage.cluster.token_of(b"pa", "k")}
     monkeypatch.setattr(
-        replica, "delete_prefix_batch",
-        lambda query, page: honest(query, {**page, "items": page["items"] or [gone]}),
-    )  # fmt: skip
+        replica, "delete_prefix_batch", lambda query, page: honest(query, {**page, "items": page["items"] or [gone]})
+    )
     (result,) = stage.request("batch", **DELETE_PREFIX)["results"]
     assert (result["deleted"], result["more"], value(stage)) == (0, True, b"old")
 

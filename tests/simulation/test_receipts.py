@@ -154,9 +154,7 @@ def _differ(before: Query, after: Query) -> bool:
 def check_last(seed: int, cluster: Cluster, queries: list[Query]) -> None:
     log = {op.version for op in Logs(cluster).log}
     for one in queries:
-        if one.state not in (*COMMITTED, "rolled_back") or (
-            (one.state in COMMITTED) is not (one.version in log)
-        ):
+        if one.state not in (*COMMITTED, "rolled_back") or ((one.state in COMMITTED) is not (one.version in log)):
             raise Violation(f"seed {seed}: {one}, in the log: {one.version in log}")
 
 
@@ -200,16 +198,20 @@ def test_a_write_of_a_primary_that_was_cut_off_is_reported_as_rolled_back_by_eve
     assert story() == ["rolled_back"] * 20
 
 
-def test_a_primary_that_replies_without_confirmation_is_caught(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_primary_that_replies_without_confirmation_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """The old primary keeps reporting a write that other nodes report as rolled back."""
     honest = ReplicatedLog.reply_when_confirmed
 
     def answer(
-        self: ReplicatedLog, level: str, deadline_ns: int, respond: Callable[[Any], None],
-        reply: Any, seq: int, is_read: bool = True, round: int = 0,
-    ) -> None:  # fmt: skip
+        self: ReplicatedLog,
+        level: str,
+        deadline_ns: int,
+        respond: Callable[[Any], None],
+        reply: Any,
+        seq: int,
+        is_read: bool = True,
+        round: int = 0,
+    ) -> None:
         if reply is None:
             return respond(None)
         return honest(self, level, deadline_ns, respond, reply, seq, is_read, round)

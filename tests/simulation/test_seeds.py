@@ -67,9 +67,13 @@ def test_a_seed_replays_bit_for_bit_whatever_the_hash_seed() -> None:
 def _digest_in_a_process_of_its_own(seed: int, hash_seed: str) -> str:
     program = f"from tests.simulation.simulator.run import run; print(run({seed}).digest)"
     result = subprocess.run(
-        [sys.executable, "-c", program], env={**os.environ, "PYTHONHASHSEED": hash_seed},
-        capture_output=True, text=True, check=True, timeout=60,
-    )  # fmt: skip
+        [sys.executable, "-c", program],
+        env={**os.environ, "PYTHONHASHSEED": hash_seed},
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+    )
     return result.stdout.strip()
 
 
@@ -88,9 +92,7 @@ def test_skipping_clean_replicas_changes_no_run(seed: int, monkeypatch: pytest.M
 def ack_before_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     """The reply is sent before the log is durable."""
 
-    def answer(
-        self: ReplicatedLog, level: str, deadline_ns: int, respond: Callable, reply: Any
-    ) -> None:
+    def answer(self: ReplicatedLog, level: str, deadline_ns: int, respond: Callable, reply: Any) -> None:
         respond(reply)
 
     monkeypatch.setattr(ReplicatedLog, "reply_when_durable", answer)
@@ -173,9 +175,7 @@ def restarted_primary_resumes_its_epoch(monkeypatch: pytest.MonkeyPatch) -> None
 
     def resume(self: Takeover, group: Group) -> None:
         replica = self._node.replicas.try_use(group.id)
-        own = group.primary == self._node.config.id and group.epoch == (
-            replica and replica.log.opened_epoch
-        )
+        own = group.primary == self._node.config.id and group.epoch == (replica and replica.log.opened_epoch)
         if replica is not None and replica.log.status is Status.NO_ROLE and own:
             replication = Progress(replica.log, 1)
             replication.match = dict.fromkeys(replication.match, replica.log.last[1])
@@ -194,15 +194,9 @@ def expiry_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """A record expires a second early."""
     take = ExpiryQueue.take_expired
     early_ms = 1000
+    monkeypatch.setattr(ExpiryQueue, "take_expired", lambda self, time_ms, count: take(self, time_ms + early_ms, count))
     monkeypatch.setattr(
-        ExpiryQueue,
-        "take_expired",
-        lambda self, time_ms, count: take(self, time_ms + early_ms, count),
-    )
-    monkeypatch.setattr(
-        store,
-        "is_expired",
-        lambda key, record, time_ms, back: is_expired(key, record, time_ms + early_ms, back),
+        store, "is_expired", lambda key, record, time_ms, back: is_expired(key, record, time_ms + early_ms, back)
     )
 
 
@@ -210,11 +204,7 @@ def late_expirations(monkeypatch: pytest.MonkeyPatch) -> None:
     """Delay the background expiry. This is no bug by itself."""
     take, next_ms, late_ms = ExpiryQueue.take_expired, ExpiryQueue.next_ms, 300
     monkeypatch.setattr(ExpiryQueue, "next_ms", lambda self: min(next_ms(self) + late_ms, NEVER_MS))
-    monkeypatch.setattr(
-        ExpiryQueue,
-        "take_expired",
-        lambda self, time_ms, count: take(self, time_ms - late_ms, count),
-    )
+    monkeypatch.setattr(ExpiryQueue, "take_expired", lambda self, time_ms, count: take(self, time_ms - late_ms, count))
 
 
 def reads_by_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -274,17 +264,38 @@ def unfinished_writes_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 FIRST = {
-    "all_is_every_reachable_member": 6, "any_single_member_is_sealed": 47, "condition_ignored": 2,
-    "created_again_in_any_group": 14, "cut_below_commit_seq": 16, "decided_twice": 2, "dedup_lost_at_takeover": 3,
-    "dedup_lost_in_a_snapshot": 2, "dedup_not_shared_while_uncommitted": 2, "deleted_records_stay_cached": 39,
-    "deleted_rows_stay": 2, "done_before_it_is_decided": 3, "expiry_too_early": 4,
-    "freshness_taken_from_the_arrival": 15, "holds_do_not_block_writes": 8, "holds_lost_in_a_restart": 11,
-    "loaded_records_replace_newer_ones": 14, "mark_behind_the_flush": 5, "ok_before_it_is_gained": 24,
-    "old_records_under_a_new_version": 60, "reads_are_not_checked": 3, "reads_by_the_clock": 18,
-    "reads_do_not_wait": 3, "refusals_forgotten": 2, "refusals_of_a_retry_are_definite": 14,
-    "refused_from_the_commit_only": 13, "request_ids_on_disk_ignored": 4, "the_map_decides": 3,
-    "unfinished_writes_forgotten": 11, "versions_read_once": 20, "written_without_an_expiration": 16,
-}  # fmt: skip
+    "all_is_every_reachable_member": 6,
+    "any_single_member_is_sealed": 47,
+    "condition_ignored": 2,
+    "created_again_in_any_group": 14,
+    "cut_below_commit_seq": 16,
+    "decided_twice": 2,
+    "dedup_lost_at_takeover": 3,
+    "dedup_lost_in_a_snapshot": 2,
+    "dedup_not_shared_while_uncommitted": 2,
+    "deleted_records_stay_cached": 39,
+    "deleted_rows_stay": 2,
+    "done_before_it_is_decided": 3,
+    "expiry_too_early": 4,
+    "freshness_taken_from_the_arrival": 15,
+    "holds_do_not_block_writes": 8,
+    "holds_lost_in_a_restart": 11,
+    "loaded_records_replace_newer_ones": 14,
+    "mark_behind_the_flush": 5,
+    "ok_before_it_is_gained": 24,
+    "old_records_under_a_new_version": 60,
+    "reads_are_not_checked": 3,
+    "reads_by_the_clock": 18,
+    "reads_do_not_wait": 3,
+    "refusals_forgotten": 2,
+    "refusals_of_a_retry_are_definite": 14,
+    "refused_from_the_commit_only": 13,
+    "request_ids_on_disk_ignored": 4,
+    "the_map_decides": 3,
+    "unfinished_writes_forgotten": 11,
+    "versions_read_once": 20,
+    "written_without_an_expiration": 16,
+}
 """Planted bug -> a seed that catches it. The search starts there to save time."""
 
 
@@ -307,10 +318,7 @@ FIRST = {
         (freshness_taken_from_the_arrival, "age"),
         (log_cut_before_the_flush, "the log is trimmed"),
         (mark_behind_the_flush, "flush|liveness"),
-        (
-            loaded_records_replace_newer_ones,
-            "linearizability|durability|the log says|are counted",
-        ),
+        (loaded_records_replace_newer_ones, "linearizability|durability|the log says|are counted"),
     ],
 )
 def test_a_planted_bug_is_caught(

@@ -52,10 +52,12 @@ async def commit(stage: Stage, items: Iterable[tuple[str, bytes]]) -> None:
         return stage.outcomes[handle]
 
     db = SimpleNamespace(
-        sizes=Sizes(1 << 20), call=call, new_request_id=session.new_request_id,
+        sizes=Sizes(1 << 20),
+        call=call,
+        new_request_id=session.new_request_id,
         select_replica_nodes=lambda _: asyncio.sleep(0, [stage.executor.name]),
         leave_transaction=lambda *_: None,
-    )  # fmt: skip
+    )
     transaction = Transaction(cast("Any", db), "default")
     for key, value in items:
         transaction.put(key, value)

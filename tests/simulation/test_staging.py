@@ -72,9 +72,7 @@ class Restore:
         self.client.machine.call(verb, fields, on_outcome, self.client.now_ns)
         self.client.schedule()
 
-    def until(
-        self, condition: Callable[[], Any], repeat: Callable[[], None] = lambda: None
-    ) -> None:
+    def until(self, condition: Callable[[], Any], repeat: Callable[[], None] = lambda: None) -> None:
         for _ in range(200):
             repeat()
             self.world.poll_until(self.world.now_ns + 300 * MILLISECOND_NS, condition)
@@ -103,21 +101,21 @@ class Restore:
         accounts = [{"op": "get", "key": key} for key in ("a", "z", "total")]
         transfer = [incr("a", 1), incr("z", -1)]
         fields: Any
-        kind, verb, fields = self.random.choice([
-            ("put", "put", {"key": key, "value": ""}),
-            ("get", "get", {"key": "total"}),
-            ("scan", "scan", {"prefix": "total"}),
-            ("audit", "txn", {"ops": accounts}),
-            ("transfer", "txn", {"ops": transfer}),
-            ("wide", "txn", {"ops": [*transfer, incr("a", 1, "other"), incr("z", -1, "other")]}),
-        ])  # fmt: skip
+        kind, verb, fields = self.random.choice(
+            [
+                ("put", "put", {"key": key, "value": ""}),
+                ("get", "get", {"key": "total"}),
+                ("scan", "scan", {"prefix": "total"}),
+                ("audit", "txn", {"ops": accounts}),
+                ("transfer", "txn", {"ops": transfer}),
+                ("wide", "txn", {"ops": [*transfer, incr("a", 1, "other"), incr("z", -1, "other")]}),
+            ]
+        )
 
         def on_outcome(outcome: Any) -> None:
             self.world.after(self.random.randint(0, 20 * MILLISECOND_NS), self.work)
             if isinstance(outcome, BusKVError):
-                is_repeat = (
-                    isinstance(outcome, MalformedRequest) and "request_id" in outcome.message
-                )
+                is_repeat = isinstance(outcome, MalformedRequest) and "request_id" in outcome.message
                 assert outcome.retriable or isinstance(outcome, Conflict) or is_repeat, outcome
             elif kind == "put":
                 self.puts[key] = was_new, tuple(outcome["version"])
@@ -193,9 +191,7 @@ class Restore:
 
 
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
-def test_clients_see_the_old_keyspace_and_then_the_new_one(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_clients_see_the_old_keyspace_and_then_the_new_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def drop(node: NodeMachine, kind: str, error: BusKVError) -> None:
         # A node that has missed the skipped epochs refuses messages until it has read the map.
         assert "far beyond" in error.message, (node.config.id, kind, error)
@@ -213,9 +209,7 @@ def staged_in(group: str, **fields: Any) -> Stage:
     stage.connect()
     stage.request("txn", **fill("default", 0))
     cluster = stage.cluster
-    cluster.order(
-        stage.client, "stage_keyspace", keyspace="default", name=STAGED, group=group, **fields
-    )
+    cluster.order(stage.client, "stage_keyspace", keyspace="default", name=STAGED, group=group, **fields)
     stage.until(lambda: STAGED in cluster.map().keyspaces and cluster.is_at_rest, "staging")
     stage.request("txn", **fill(STAGED, 100))
     return stage
@@ -226,9 +220,7 @@ def reveal(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("waits", [True, False], ids=["as it is", "planted: no wait"])
-def test_a_commit_at_a_replaced_key_reaches_its_other_keyspace(
-    waits: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_commit_at_a_replaced_key_reaches_its_other_keyspace(waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The driver dies after the decision. The new owner of the home key would not know it."""
     if not waits:
         monkeypatch.setattr(HandOvers, "_has_transactions", lambda *_: False)
@@ -269,9 +261,7 @@ def test_a_gateway_with_the_old_map_deletes_and_scans_the_new_keyspace(policy: s
 
 @pytest.mark.parametrize("changes", range(1, 6))
 @pytest.mark.parametrize("loss", ["coordinator", "map"])
-def test_a_reveal_ends_without_its_client_whenever_it_is_interrupted(
-    loss: str, changes: int
-) -> None:
+def test_a_reveal_ends_without_its_client_whenever_it_is_interrupted(loss: str, changes: int) -> None:
     stage = staged_in("g2", above_epoch=ABOVE_EPOCH)
     cluster, world = stage.cluster, stage.world
     version = cluster.map().map_version + changes

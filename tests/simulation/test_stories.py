@@ -115,9 +115,7 @@ def test_a_forward_that_is_lost_just_before_a_new_epoch_is_sent_again() -> None:
     assert world.now_ns < sent_ns + SECOND_NS
 
 
-def test_a_replica_catches_up_although_an_entry_exceeds_max_payload(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_replica_catches_up_although_an_entry_exceeds_max_payload(monkeypatch: pytest.MonkeyPatch) -> None:
     """The entry was accepted when max_payload was larger."""
 
     def carry(max_payload_bytes: int) -> None:
@@ -154,9 +152,7 @@ def test_a_standby_does_not_bring_back_a_removed_node_that_it_has_heard_before()
     (spare,) = [n for n in cluster.nodes if not cluster.map().groups["g1"].member(n.name)]
     spare.crash()
     for verb in ("drain", "remove_node"):
-        cluster.order(
-            cluster.nodes[0] if spare.name != "n1" else cluster.nodes[1], verb, node=spare.name
-        )
+        cluster.order(cluster.nodes[0] if spare.name != "n1" else cluster.nodes[1], verb, node=spare.name)
         wait(1)
     assert spare.name not in cluster.map().nodes
     (active,) = [c for c in cluster.coordinators if cast("Any", c.machine).lease.active]

@@ -117,9 +117,7 @@ def kill_at(stage: Stage, role: str, step: int) -> bool:
     fields = {"ops": operations, "request_id": f"txn-{role}:{step}"}
     first = stage.send("txn", fields, only=stage.executor.name)
     stage.world.on_trace = count
-    stage.until(
-        lambda: not victim.alive or (first in stage.outcomes and not stage.is_held), "an end"
-    )
+    stage.until(lambda: not victim.alive or (first in stage.outcomes and not stage.is_held), "an end")
     stage.world.on_trace = None
     if victim.alive:
         return False
@@ -216,9 +214,7 @@ def test_two_transactions_do_not_both_write_what_the_other_has_read() -> None:
     assert any(isinstance(stage.outcomes[handle], Conflict) for handle in handles), "write skew"
 
 
-def test_a_request_that_is_forgotten_has_an_unknown_outcome(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_request_that_is_forgotten_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     """A duplicate of a committed transaction arrives when the result is no longer stored."""
     stage = Stage(dedup_runs_max=0, flush_interval_ms=100)
     stage.begin("home")
@@ -256,17 +252,13 @@ def test_a_held_key_is_deleted() -> None:
     for i in range(60):
         cluster.order(client, "delete_shard", shard=shard, force=True)
         stage.world.run_until(stage.world.now_ns + i * MILLISECOND_NS // 2)
-        replied = stage.request(
-            "txn", ops=[{"op": "put", "key": key, "value": f"{i}"} for key in "anz"]
-        )
+        replied = stage.request("txn", ops=[{"op": "put", "key": key, "value": f"{i}"} for key in "anz"])
         committed.add(isinstance(replied, dict))
         stage.until(lambda: shard not in cluster.map().shards, "the deletion")
         cluster.order(client, "create_shard", shard=shard, start="x")
         stage.until(lambda: shard in cluster.map().shards and cluster.is_at_rest, "the new shard")
         found = [stage.request("get", key=key).get("value") == b"%d" % i for key in "anz"]
-        assert found == [isinstance(replied, dict)] * 2 + [False], (
-            f"{i}: contradicts the reply: {replied}"
-        )
+        assert found == [isinstance(replied, dict)] * 2 + [False], f"{i}: contradicts the reply: {replied}"
     assert committed == {True, False}
     assert any(op.dropped for op in check_groups(cluster).log)
 
@@ -302,9 +294,7 @@ def hold_dropped_without_a_decision(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def drop(self: Transactions, *hold: Any) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(
-                Transactions, "_abort_unless_decided", lambda *asked: asked[-1](None, None)
-            )
+            patch.setattr(Transactions, "_abort_unless_decided", lambda *asked: asked[-1](None, None))
             resolve(self, *hold)
 
     monkeypatch.setattr(Transactions, "_recover", drop)

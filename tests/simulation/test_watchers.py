@@ -40,9 +40,7 @@ def page_at_an_earlier_position(patch: pytest.MonkeyPatch) -> None:
         def early(page: Any) -> None:
             if isinstance(page, dict):
                 done = page["segments"][0]
-                page["segments"][0] = done._replace(
-                    point=(done.point[0], done.point[1] - 1, done.point[2])
-                )
+                page["segments"][0] = done._replace(point=(done.point[0], done.point[1] - 1, done.point[2]))
             respond(page)
 
         honest(replica, read, tokens, deadline_ns, early)
@@ -55,9 +53,13 @@ def buffer_across_a_gain(patch: pytest.MonkeyPatch) -> None:
     """The buffer claims to have the changes that came with a part."""
     honest = Recent.restart
     patch.setattr(Recent, "restart", lambda self, at: None if self.until_ns else honest(self, at))
-    patch.setattr(changes, "_by_origin", lambda _, segments, mark: [
-        (segment, mark.origins[0]._replace(created=0, left=(0, 0), arrived=(0, 0))) for segment in segments
-    ])  # fmt: skip
+    patch.setattr(
+        changes,
+        "_by_origin",
+        lambda _, segments, mark: [
+            (segment, mark.origins[0]._replace(created=0, left=(0, 0), arrived=(0, 0))) for segment in segments
+        ],
+    )
 
 
 def gain_skips_the_giver(patch: pytest.MonkeyPatch) -> None:
@@ -93,22 +95,29 @@ def waiter_overlooks_a_change(patch: pytest.MonkeyPatch) -> None:
 def refused_write_is_told(patch: pytest.MonkeyPatch) -> None:
     """The buffer takes operations that changed nothing."""
     honest = Chunk.add
-    patch.setattr(Chunk, "add", lambda self, logged: honest(self, replace(logged, outcomes=bytes(
-        [outcome if outcome in (1, 2, 3) else 3 for outcome in logged.outcomes]
-    ))))  # fmt: skip
+    patch.setattr(
+        Chunk,
+        "add",
+        lambda self, logged: honest(
+            self,
+            replace(logged, outcomes=bytes([outcome if outcome in (1, 2, 3) else 3 for outcome in logged.outcomes])),
+        ),
+    )
 
 
 PLANTED: dict[Any, int] = {
-    page_at_an_earlier_position: 4, buffer_across_a_gain: 9, gain_skips_the_giver: 2,
-    recreation_is_not_noticed: 13, waiter_overlooks_a_change: 7, refused_write_is_told: 3,
-}  # fmt: skip
+    page_at_an_earlier_position: 4,
+    buffer_across_a_gain: 9,
+    gain_skips_the_giver: 2,
+    recreation_is_not_noticed: 13,
+    waiter_overlooks_a_change: 7,
+    refused_write_is_told: 3,
+}
 """Each bug with the seed at which the search begins."""
 
 
 @pytest.mark.parametrize("plant", PLANTED)
-def test_a_planted_bug_is_caught(
-    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
 
     def run_seeds() -> None:

@@ -106,9 +106,14 @@ class World:
             led = [group for group in self.map.groups.values() if group.primary == node]
             rate = self.numbers(*[s for group in led for s in self.map.shards_of(group.id)])[2]
             beat = self.view.beats[node] = Heartbeat(
-                node, "i", (1, "r"), map_version=self.map.map_version, groups=[*map(self._report, led)],
-                cpu=min(rate / NODE_OPERATIONS_S, 1), idle_cores=self.idle_cores,
-            )  # fmt: skip
+                node,
+                "i",
+                (1, "r"),
+                map_version=self.map.map_version,
+                groups=[*map(self._report, led)],
+                cpu=min(rate / NODE_OPERATIONS_S, 1),
+                idle_cores=self.idle_cores,
+            )
             self.view.loads.on_heartbeat(beat, self.map, self._now_s * SECOND_NS)
 
     def _report(self, group: Group) -> ReplicaReport:
@@ -119,9 +124,7 @@ class World:
             result[shard.id] = (keys, size, self._counts[shard.id])
         keys, size, _ = self.numbers(*shards)
         count = self._counts[group.id]
-        return ReplicaReport(
-            group.id, group.epoch, "", "active", (1, 1), 1, 1, keys, size, count, shards=result
-        )
+        return ReplicaReport(group.id, group.epoch, "", "active", (1, 1), 1, 1, keys, size, count, shards=result)
 
     def _between(self, start: bytes, end: bytes) -> list[bytes]:
         return self._tokens[bisect_left(self._tokens, start) : bisect_left(self._tokens, end)]

@@ -61,9 +61,7 @@ class Reply:
         return text
 
 
-def assert_failure(
-    reply: Reply, code: str, status: int, *, retry: bool = False, says: str = ""
-) -> None:
+def assert_failure(reply: Reply, code: str, status: int, *, retry: bool = False, says: str = "") -> None:
     """Assert that the body and both ADR-32 headers report this failure."""
     assert reply.code == code, reply.fields
     assert reply.fields["retry"] is retry
@@ -100,9 +98,7 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
         replies = "\n".join(_latest_replies)
-        raise AssertionError(
-            f"not true within {DEADLINE_S} s; latest replies:\n{replies}"
-        ) from None
+        raise AssertionError(f"not true within {DEADLINE_S} s; latest replies:\n{replies}") from None
 
 
 def encode(fields: Mapping[str, Any], codec: str) -> bytes:
@@ -147,9 +143,7 @@ class Bus:
         async def ignore(_: Exception) -> None:
             """Discard the errors that nats-py reports when a test kills the server."""
 
-        client = await nats.connect(
-            url, error_cb=ignore, max_reconnect_attempts=-1, reconnect_time_wait=0.1
-        )
+        client = await nats.connect(url, error_cb=ignore, max_reconnect_attempts=-1, reconnect_time_wait=0.1)
         return cls(client, root)
 
     async def ask_raw(self, subject: str, body: bytes, timeout_s: float = 5.0) -> Reply:
@@ -159,9 +153,7 @@ class Bus:
         _latest_replies.append(f"{subject} {body[:200]!r}: {str(reply.fields)[:2000]}")
         return reply
 
-    async def ask(
-        self, subject: str, *, codec: str = "json", timeout_s: float = 5.0, **fields: Any
-    ) -> Reply:
+    async def ask(self, subject: str, *, codec: str = "json", timeout_s: float = 5.0, **fields: Any) -> Reply:
         """Encode the fields, send them to a subject below the root, and return the reply."""
         return await self.ask_raw(subject, encode(fields, codec), timeout_s)
 
@@ -192,9 +184,7 @@ class Bus:
 class Cluster:
     """The processes under one root subject. Their logs and data are in `folder`. `close` kills them all."""
 
-    def __init__(
-        self, url: str, root: str, folder: Path, knobs: Mapping[str, float] | None = None
-    ) -> None:
+    def __init__(self, url: str, root: str, folder: Path, knobs: Mapping[str, float] | None = None) -> None:
         self.url, self.root, self.folder = url, root, folder
         self.bus: Bus
         self.fresh = False
@@ -391,9 +381,7 @@ class Cluster:
         async def are_members() -> bool:
             map = (await self.bus.ask("map", timeout_s=1.0)).fields
             states = [
-                (s["state"], sorted(s["members"]), s["learners"])
-                for s in map.get("shards", ())
-                if s["id"] == shard
+                (s["state"], sorted(s["members"]), s["learners"]) for s in map.get("shards", ()) if s["id"] == shard
             ]
             return states == [("active", sorted(nodes), [])]
 
@@ -457,9 +445,15 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster_on(
-    url: str, folder: Path, *, nodes: int = 1, root: str | None = None,
-    groups_at: Sequence[str] = (), fresh: bool = False, **knobs: float,
-) -> AsyncIterator[Cluster]:  # fmt: skip
+    url: str,
+    folder: Path,
+    *,
+    nodes: int = 1,
+    root: str | None = None,
+    groups_at: Sequence[str] = (),
+    fresh: bool = False,
+    **knobs: float,
+) -> AsyncIterator[Cluster]:
     """Run a healthy cluster of nodes n1, n2, … and coordinator c1 under a unique root.
 
     With `nodes=0` no process is started. Each key of `groups_at` starts a shard in a separate group (s2 in g2, and
@@ -480,9 +474,7 @@ async def cluster_on(
             for i in range(nodes):
                 cluster.start_node(f"n{i + 1}")
             await cluster.wait_formed()
-        for i, (start, end) in (
-            enumerate(itertools.pairwise(["", *groups_at, None]), 1) if groups_at else ()
-        ):
+        for i, (start, end) in enumerate(itertools.pairwise(["", *groups_at, None]), 1) if groups_at else ():
             bounds = {"start": start} | ({"end": end} if end else {})
             await cluster.admin("create_shard", shard=f"s{i}", group=f"g{i}", **bounds)
             await cluster.wait_healthy()

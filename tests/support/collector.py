@@ -117,16 +117,23 @@ def running_collector() -> Iterator[Collector]:
 def _read(request: ExportTraceServiceRequest) -> list[Span]:
     return [
         Span(
-            resource["service.name"], resource.get("service.instance.id", ""), span.name,
-            span.trace_id.hex(), span.span_id.hex(), span.parent_span_id.hex(),
-            span.start_time_unix_nano, span.end_time_unix_nano, _attributes(span.attributes),
-            [link.trace_id.hex() for link in span.links], span.status.code == 2,
+            resource["service.name"],
+            resource.get("service.instance.id", ""),
+            span.name,
+            span.trace_id.hex(),
+            span.span_id.hex(),
+            span.parent_span_id.hex(),
+            span.start_time_unix_nano,
+            span.end_time_unix_nano,
+            _attributes(span.attributes),
+            [link.trace_id.hex() for link in span.links],
+            span.status.code == 2,
         )
         for group in request.resource_spans
         for resource in [_attributes(group.resource.attributes)]
         for scope in group.scope_spans
         for span in scope.spans
-    ]  # fmt: skip
+    ]
 
 
 def _attributes(pairs: Any) -> dict[str, Any]:

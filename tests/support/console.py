@@ -52,17 +52,13 @@ async def chromium(*flags: str) -> AsyncIterator[Browser]:
     offline = ["--disable-background-networking", "--disable-component-update", "--disable-quic"]
     async with (
         async_playwright() as playwright,
-        await playwright.chromium.launch(
-            executable_path=program, args=[*offline, *flags]
-        ) as browser,
+        await playwright.chromium.launch(executable_path=program, args=[*offline, *flags]) as browser,
     ):
         yield browser
 
 
 @asynccontextmanager
-async def page_of(
-    browser: Browser, url: str, *, may_log: tuple[str, ...] = (), **context: Any
-) -> AsyncIterator[Page]:
+async def page_of(browser: Browser, url: str, *, may_log: tuple[str, ...] = (), **context: Any) -> AsyncIterator[Page]:
     """Open a page. It must load nothing from another origin, and log only messages that start with `may_log`."""
     problems: list[str] = []
 

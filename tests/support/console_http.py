@@ -63,21 +63,13 @@ class Http:
 
     @asynccontextmanager
     async def open(
-        self, path: str, headers: Mapping[str, str] | None = None, method: str = "GET",
-        body: bytes = b"",
-    ) -> AsyncIterator[Response]:  # fmt: skip
+        self, path: str, headers: Mapping[str, str] | None = None, method: str = "GET", body: bytes = b""
+    ) -> AsyncIterator[Response]:
         """Send a request and yield the head of the response. HTTP/1.0 spares us chunks."""
         url = urlsplit(self.url)
-        fields = {
-            "host": url.netloc,
-            "content-length": len(body),
-            **self.headers,
-            **(headers or {}),
-        }
+        fields = {"host": url.netloc, "content-length": len(body), **self.headers, **(headers or {})}
         head = [f"{method} {path} HTTP/1.0", *[f"{name}: {text}" for name, text in fields.items()]]
-        reader, writer = await asyncio.open_connection(
-            url.hostname, url.port, ssl=self.tls, limit=1 << 24
-        )
+        reader, writer = await asyncio.open_connection(url.hostname, url.port, ssl=self.tls, limit=1 << 24)
         try:
             writer.write("\r\n".join([*head, "", ""]).encode() + body)
             received = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), DEADLINE_S)
@@ -88,9 +80,8 @@ class Http:
             writer.transport.abort()
 
     async def get(
-        self, path: str, headers: Mapping[str, str] | None = None, method: str = "GET",
-        body: bytes = b"",
-    ) -> Response:  # fmt: skip
+        self, path: str, headers: Mapping[str, str] | None = None, method: str = "GET", body: bytes = b""
+    ) -> Response:
         """Return a whole response, or only the head of an event stream."""
         async with self.open(path, headers, method, body) as response:
             if size := response.headers.get("content-length"):
@@ -118,9 +109,7 @@ class Http:
             assert stream.status == 200
             yield stream
 
-    async def shown(
-        self, feed: str, condition: Callable[[Any], object] = bool, /, **parameters: str
-    ) -> Any:
+    async def shown(self, feed: str, condition: Callable[[Any], object] = bool, /, **parameters: str) -> Any:
         """Open a page, and return the first value of the feed that satisfies the condition."""
         async with self.events(feed, **parameters) as stream:
             return await stream.until(feed, condition)

@@ -21,9 +21,15 @@ FORK_SERVER.set_forkserver_preload([__name__, "tests.support.preload"])
 
 
 def fork_module(
-    argv: Sequence[str], env: Mapping[str, str], cwd: Path, out: Path, err: Path, *, fresh: bool,
+    argv: Sequence[str],
+    env: Mapping[str, str],
+    cwd: Path,
+    out: Path,
+    err: Path,
+    *,
+    fresh: bool,
     python: str = sys.executable,
-) -> BaseProcess:  # fmt: skip
+) -> BaseProcess:
     """Start the equivalent of `python -m *argv >>out 2>>err`. With `fresh`, execute the interpreter `python`."""
     out.touch()
     err.touch()
@@ -34,9 +40,7 @@ def fork_module(
     return process
 
 
-def _run(
-    argv: Sequence[str], env: Mapping[str, str], cwd: Path, out: Path, err: Path, python: str | None
-) -> None:
+def _run(argv: Sequence[str], env: Mapping[str, str], cwd: Path, out: Path, err: Path, python: str | None) -> None:
     os.setsid()
     os.chdir(cwd)
     os.environ.clear()

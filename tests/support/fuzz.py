@@ -14,9 +14,36 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 JUNK: list[Any] = [
-    None, True, False, 0, -1, 1.5, 2**31, 2**53, 2**62, 2**63 - 1, 2**63, 2**64 - 1, -(2**63), "", "x", "a b",
-    "x" * 300, "\0", "one", b"", b"\xff\0", b"x" * 5000, [], {}, [[]], [None], [[0, -1]], {"a": 1}, {"type": []},
-]  # fmt: skip
+    None,
+    True,
+    False,
+    0,
+    -1,
+    1.5,
+    2**31,
+    2**53,
+    2**62,
+    2**63 - 1,
+    2**63,
+    2**64 - 1,
+    -(2**63),
+    "",
+    "x",
+    "a b",
+    "x" * 300,
+    "\0",
+    "one",
+    b"",
+    b"\xff\0",
+    b"x" * 5000,
+    [],
+    {},
+    [[]],
+    [None],
+    [[0, -1]],
+    {"a": 1},
+    {"type": []},
+]
 INNER = ("batch", "entries", "bodies")
 """Fields that contain nested CBOR."""
 SAMPLES_MAX = 30
@@ -45,9 +72,7 @@ class Fuzzer:
 
     def next(self) -> tuple[str, bytes]:
         while True:
-            subject, body = self._random.choice(
-                self._samples[self._random.choice([*self._samples])]
-            )
+            subject, body = self._random.choice(self._samples[self._random.choice([*self._samples])])
             damaged = self._damaged(body)
             if not self._is_valid_but_harmful(_decoded(damaged)):
                 return subject, damaged
@@ -91,11 +116,7 @@ class Fuzzer:
         if isinstance(value, list) and value and not here:
             at = self._random.randrange(len(value))
             changed = self._changed(value[at], name)
-            return [
-                *value[:at],
-                *([changed] * self._random.choice([1, 1, 1, 0, 2])),
-                *value[at + 1 :],
-            ]
+            return [*value[:at], *([changed] * self._random.choice([1, 1, 1, 0, 2])), *value[at + 1 :]]
         inner = _decoded(value) if name in INNER and isinstance(value, bytes) else None
         if isinstance(inner, dict) and not here:
             return _encoded(self._changed(inner))

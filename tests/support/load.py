@@ -19,9 +19,7 @@ from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
 _TICK_S = 0.002
-_REPLY = re.compile(
-    rb"(H?)MSG _INBOX\.\w+\.(\d+) 1 [^\r]*\r\n(?:NATS/1\.0\r\nNats-Service-Error: ?([A-Z_]+))?"
-)
+_REPLY = re.compile(rb"(H?)MSG _INBOX\.\w+\.(\d+) 1 [^\r]*\r\n(?:NATS/1\.0\r\nNats-Service-Error: ?([A-Z_]+))?")
 
 
 @dataclass
@@ -61,9 +59,8 @@ def _percentiles(times_s: list[float]) -> str:
 
 
 def run_load(
-    url: str, subject: str, body: str, *, seconds: float, rate: float = 0.0, window: int = 0,
-    timeout_s: float = 5.0,
-) -> Report:  # fmt: skip
+    url: str, subject: str, body: str, *, seconds: float, rate: float = 0.0, window: int = 0, timeout_s: float = 5.0
+) -> Report:
     """Send requests for `seconds`, then wait up to `timeout_s` for the remaining replies.
 
     `%d` in `body` is the request number. With `rate`, send this many requests per second. Otherwise keep `window`

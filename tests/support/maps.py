@@ -39,9 +39,7 @@ def members_of(names: str, incarnation: str = "i") -> tuple[Member, ...]:
     return tuple(Member(node, incarnation) for node in names.split())
 
 
-def a_node(
-    id: str, state: NodeState = NodeState.UP, *, incarnation: str = "i", **more: Any
-) -> Node:
+def a_node(id: str, state: NodeState = NodeState.UP, *, incarnation: str = "i", **more: Any) -> Node:
     return Node(id, incarnation, state, **more)
 
 
@@ -50,44 +48,45 @@ def nodes_of(members: Iterable[Member]) -> dict[str, Node]:
     return {m.node: a_node(m.node, incarnation=m.incarnation) for m in members}
 
 
-def a_configuration(
-    epoch: int, nonce: str, members: tuple[Member, ...], primary: str = ""
-) -> Configuration:
+def a_configuration(epoch: int, nonce: str, members: tuple[Member, ...], primary: str = "") -> Configuration:
     return Configuration(epoch, nonce, members, primary)
 
 
 def a_group(
-    id: str = "g1", *, epoch: int = 1, members: tuple[Member, ...] = members_of("n1 n2 n3"),
-    primary: str = "", nonce: str = "", state: GroupState = GroupState.ACTIVE, **more: Any,
-) -> Group:  # fmt: skip
+    id: str = "g1",
+    *,
+    epoch: int = 1,
+    members: tuple[Member, ...] = members_of("n1 n2 n3"),
+    primary: str = "",
+    nonce: str = "",
+    state: GroupState = GroupState.ACTIVE,
+    **more: Any,
+) -> Group:
     """Return a group. By default its first member is the primary."""
-    return Group(
-        id, epoch, nonce or f"t{epoch}", members, primary or members[0].node, state, **more
-    )
+    return Group(id, epoch, nonce or f"t{epoch}", members, primary or members[0].node, state, **more)
 
 
 def a_shard(
-    id: str = "s1", start: bytes = b"", end: bytes | None = None, *, group: str = "g1",
-    keyspace: str = "default", **more: Any,
-) -> Shard:  # fmt: skip
+    id: str = "s1",
+    start: bytes = b"",
+    end: bytes | None = None,
+    *,
+    group: str = "g1",
+    keyspace: str = "default",
+    **more: Any,
+) -> Shard:
     return Shard(id, keyspace, start, end, group, **more)
 
 
 def a_deleted_range(
-    start: bytes,
-    end: bytes | None,
-    *,
-    group: str = "g1",
-    policy: str = "range",
-    until_ms: int = 10**12,
+    start: bytes, end: bytes | None, *, group: str = "g1", policy: str = "range", until_ms: int = 10**12
 ) -> DeletedRange:
     return DeletedRange("default", KEYSPACE.number, policy, start, end, group, until_ms)
 
 
 def a_map(
-    *records: Group | Shard, version: int = 1, keyspace: Keyspace = KEYSPACE,
-    nodes: Iterable[Node] = (), **more: Any,
-) -> ShardMap:  # fmt: skip
+    *records: Group | Shard, version: int = 1, keyspace: Keyspace = KEYSPACE, nodes: Iterable[Node] = (), **more: Any
+) -> ShardMap:
     """Return a map with the keyspace `default`. Groups that the shards name are added. Without shards, each group gets
     one, and the first has all keys below b"\\xff"."""
     groups = {r.id: r for r in records if isinstance(r, Group)}
@@ -97,10 +96,13 @@ def a_map(
     shards = shards or [
         a_shard(f"s{i}", start, end, group=id)
         for i, (id, start, end) in enumerate(zip(groups, [b"", *bounds], [*bounds, None], strict=False), 1)
-    ]  # fmt: skip
+    ]
     known = {
-        "last_epoch": max((group.epoch for group in groups.values()), default=0), "writer": "w",
-        "keyspaces": {"default": keyspace}, "shards": {shard.id: shard for shard in shards},
-        "format": FORMAT, **more,
-    }  # fmt: skip
+        "last_epoch": max((group.epoch for group in groups.values()), default=0),
+        "writer": "w",
+        "keyspaces": {"default": keyspace},
+        "shards": {shard.id: shard for shard in shards},
+        "format": FORMAT,
+        **more,
+    }
     return ShardMap(version, groups=groups, nodes={node.id: node for node in nodes}, **known)

@@ -85,10 +85,7 @@ class ContainerServer:
         if len(all_names) > 1:
             routes = ",".join(f"nats://{other}:{_ROUTE_PORT}" for other in all_names)
             # Clients are outside the container network and cannot reach advertised addresses.
-            command += (
-                f" --cluster_name bus_kv --cluster nats://0.0.0.0:{_ROUTE_PORT} --no_advertise"
-                f" --routes {routes}"
-            )
+            command += f" --cluster_name bus_kv --cluster nats://0.0.0.0:{_ROUTE_PORT} --no_advertise --routes {routes}"
         image = os.environ.get("BUS_KV_TEST_NATS_IMAGE", IMAGE)
         self._container = (
             DockerContainer(image)

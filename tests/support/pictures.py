@@ -68,9 +68,7 @@ async def visit(db: bus_kv.Client) -> None:
         case "order":
             status = random.choice(["paid", "packed", "shipped"])
             is_twice = random.random() < 0.03  # a double click, which the cluster refuses
-            await db.put(
-                f"orders/{number}", order(number, status), if_absent=is_twice, keyspace="shop"
-            )
+            await db.put(f"orders/{number}", order(number, status), if_absent=is_twice, keyspace="shop")
         case "session":
             await db.put(session, '{"cart": []}', ttl_ms=900_000, keyspace="sessions")
         case "leave":
@@ -96,9 +94,7 @@ async def busy_shop() -> AsyncIterator[tuple[bus_kv.LocalCluster, bus_kv.Client,
         url = await stack.enter_async_context(console_on(cluster.url, "bkv"))
         changes = {"paid": {}, "packed": {"carrier": "DHL"}, "shipped": {"carrier": "UPS"}}
         for client, (status, more) in zip(clients[1:], changes.items(), strict=True):
-            await client.put(
-                f"orders/{SHOWN_ORDER}", order(SHOWN_ORDER, status, **more), keyspace="shop"
-            )
+            await client.put(f"orders/{SHOWN_ORDER}", order(SHOWN_ORDER, status, **more), keyspace="shop")
         for client in clients[:1] * 4 + clients[1:] + clients[1:2] * 2:
             stack.callback(asyncio.create_task(visitor(client)).cancel)
         yield cluster, db, url
@@ -132,9 +128,7 @@ async def main() -> None:
             await asyncio.sleep(1.5)  # a spare node starts to copy the data
             await expect(page.locator(".verdict .badge")).to_have_text("degraded")
             assert len(cluster.obituaries()) == 1, cluster.obituaries()
-            await expect(
-                page.get_by_text("3 of 4")
-            ).to_be_visible()  # on two cores, copying stalls nodes
+            await expect(page.get_by_text("3 of 4")).to_be_visible()  # on two cores, copying stalls nodes
             await expect(page.locator(".shards .bad")).to_have_count(0)
             await page.screenshot(path=FOLDER / "cluster.png", animations="disabled")
     print(f"make pictures: see {FOLDER.relative_to(REPOSITORY)}", file=sys.stderr)

@@ -64,9 +64,7 @@ def assert_gapless(operations: list[Operation], rolled_back: int) -> None:
 def entries_in_log(data: Path) -> tuple[int, int, int]:
     """Return the number of entries in a node's log, and the seqs at which the first and the last one end."""
     with contextlib.closing(sqlite3.connect(f"file:{data / 'log.sqlite'}?mode=ro", uri=True)) as db:
-        count, first, last = db.execute(
-            "SELECT count(*), min(last), max(last) FROM entries"
-        ).fetchone()
+        count, first, last = db.execute("SELECT count(*), min(last), max(last) FROM entries").fetchone()
     return count, first, last
 
 
@@ -83,18 +81,14 @@ class Recorder:
     acknowledged.
     """
 
-    def __init__(
-        self, cluster: Cluster, tasks: int = 6, keys: int = 8, levels: Sequence[str] = ("quorum",)
-    ) -> None:
+    def __init__(self, cluster: Cluster, tasks: int = 6, keys: int = 8, levels: Sequence[str] = ("quorum",)) -> None:
         self.done: dict[str, Operation] = {}
         """The acknowledged writes by request id."""
         self.expiring: set[str] = set()
         """Keys that were written once, with a TTL."""
         self._cluster, self._keys = cluster, keys
         self._stopping = False
-        self._tasks = [
-            asyncio.create_task(self._write(f"w{i}", levels[i % len(levels)])) for i in range(tasks)
-        ]
+        self._tasks = [asyncio.create_task(self._write(f"w{i}", levels[i % len(levels)])) for i in range(tasks)]
 
     async def _write(self, client: str, level: str) -> None:
         choose, number, present = random.Random(client), 0, set[str]()
@@ -123,9 +117,7 @@ class Recorder:
         fields = {"key": key, "request_id": request_id, "consistency": level, **more}
         if value is not None:
             fields["value"] = value
-        reply: dict[str, Any] = await self._cluster.until_ok(
-            op, or_code="CONSISTENCY_NOT_MET", **fields
-        )
+        reply: dict[str, Any] = await self._cluster.until_ok(op, or_code="CONSISTENCY_NOT_MET", **fields)
         epoch, seq = reply["version"]
         self.done[request_id] = Operation((epoch, seq), op, key, value, _shown(request_id))
         return reply
@@ -172,9 +164,7 @@ class Recorder:
             if last[key].op == "delete":
                 assert result["found"] is False, key
             else:
-                assert (tuple(result["version"]), result["value"]) == (
-                    last[key].version, last[key].value,
-                )  # fmt: skip
+                assert (tuple(result["version"]), result["value"]) == (last[key].version, last[key].value)
 
     async def assert_oplog(self) -> None:
         """Assert that the oplog has each acknowledged write once, and otherwise only expirations."""
@@ -200,8 +190,7 @@ class Recorder:
         while True:
             page = await self._cluster.until_ok("history", key=key, limit=200, **cursor)
             found += [
-                Operation(tuple(v["version"]), v["op"], key, v["value"], v["request_id"])
-                for v in page["versions"]
+                Operation(tuple(v["version"]), v["op"], key, v["value"], v["request_id"]) for v in page["versions"]
             ]
             if page["cursor"] is None:
                 return found

@@ -27,11 +27,7 @@ if TYPE_CHECKING:
 NODES = ("n1", "n2", "n3")
 LEVELS = ("quorum", "quorum", "all")
 """Consistency levels for the tasks of a `Recorder`."""
-FAST_DETECTION: dict[str, Any] = {
-    "heartbeat_interval_s": 0.2,
-    "heartbeat_misses_max": 10,
-    "probes_max": 10,
-}
+FAST_DETECTION: dict[str, Any] = {"heartbeat_interval_s": 0.2, "heartbeat_misses_max": 10, "probes_max": 10}
 """Settings with which a node is down after two seconds of silence. A busy machine causes shorter stalls."""
 NO_DETECTION: dict[str, Any] = {"heartbeat_misses_max": 1000, "probes_max": 1_000_000}
 """Settings that disable failure detection, so that only an operator replaces a dead node."""
@@ -53,9 +49,7 @@ def log_of(cluster: Cluster, node: str) -> list[Row]:
 
 def discarded_of(cluster: Cluster, node: str) -> list[LogEntry]:
     """Return the entries that were truncated from a node's log after a takeover."""
-    return [
-        decode_entry(body) for (body,) in _rows(cluster.data(node), "SELECT body FROM discarded")
-    ]
+    return [decode_entry(body) for (body,) in _rows(cluster.data(node), "SELECT body FROM discarded")]
 
 
 async def until_logs_equal(cluster: Cluster, *nodes: str) -> list[Row]:
@@ -126,9 +120,7 @@ def _is_flushed(report: dict[str, Any]) -> bool:
 
 def state_of(cluster: Cluster, node: str) -> Contents:
     """Return the contents of a stopped node's state."""
-    [(incarnation,)] = _rows(
-        cluster.data(node), "SELECT value FROM meta WHERE name = 'incarnation'"
-    )
+    [(incarnation,)] = _rows(cluster.data(node), "SELECT value FROM meta WHERE name = 'incarnation'")
     state = State(cluster.data(node), incarnation=incarnation)
     try:
         return state.contents("g1")

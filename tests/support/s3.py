@@ -23,9 +23,7 @@ KEY, SECRET = "test-key", "test-secret"
 
 def _free_ports(count: int) -> list[int]:
     with ExitStack() as stack:
-        servers = [
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
-        ]
+        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
         return [server.getsockname()[1] for server in servers]
 
 
@@ -35,14 +33,18 @@ def _command(folder: Path, port: int, others: list[int]) -> list[str]:
     credentials = [{"accessKey": KEY, "secretKey": SECRET}]
     user = {"name": "test", "credentials": credentials, "actions": ["Admin"]}
     (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
-    names = [
-        f"{part}.port{kind}" for part in ("master", "volume", "filer") for kind in ("", ".grpc")
-    ]
+    names = [f"{part}.port{kind}" for part in ("master", "volume", "filer") for kind in ("", ".grpc")]
     return [
-        weed, "server", f"-dir={folder}", "-ip=127.0.0.1", "-master.volumeSizeLimitMB=64", "-s3",
-        f"-s3.port={port}", f"-s3.config={folder}/s3.json",
+        weed,
+        "server",
+        f"-dir={folder}",
+        "-ip=127.0.0.1",
+        "-master.volumeSizeLimitMB=64",
+        "-s3",
+        f"-s3.port={port}",
+        f"-s3.config={folder}/s3.json",
         *[f"-{name}={other}" for name, other in zip([*names, "s3.port.grpc"], others, strict=True)],
-    ]  # fmt: skip
+    ]
 
 
 @asynccontextmanager
@@ -55,9 +57,13 @@ async def s3_server(folder: Path, bucket: str) -> AsyncIterator[dict[str, str]]:
         )
     url = f"http://127.0.0.1:{port}"
     fs = pyarrow.fs.S3FileSystem(
-        access_key=KEY, secret_key=SECRET, region="us-east-1", endpoint_override=url,
-        allow_bucket_creation=True, retry_strategy=pyarrow.fs.AwsStandardS3RetryStrategy(1),
-    )  # fmt: skip
+        access_key=KEY,
+        secret_key=SECRET,
+        region="us-east-1",
+        endpoint_override=url,
+        allow_bucket_creation=True,
+        retry_strategy=pyarrow.fs.AwsStandardS3RetryStrategy(1),
+    )
 
     async def has_bucket() -> bool:
         assert process.returncode is None, (folder / "s3.log").read_text()[-2000:]
@@ -70,9 +76,11 @@ async def s3_server(folder: Path, bucket: str) -> AsyncIterator[dict[str, str]]:
     try:
         await until(has_bucket)
         yield {
-            "AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_REGION": "us-east-1",
+            "AWS_ACCESS_KEY_ID": KEY,
+            "AWS_SECRET_ACCESS_KEY": SECRET,
+            "AWS_REGION": "us-east-1",
             "AWS_ENDPOINT_URL": url,
-        }  # fmt: skip
+        }
     finally:
         process.kill()
         await process.wait()

@@ -155,9 +155,7 @@ async def nkey_nats(folder: Path) -> AsyncIterator[SecureNats]:
     """
     async with running(folder, config) as server:
         options = {
-            name: ConnectOptions(
-                servers=(server.url,), nkey=_write(folder / f"{name}.nk", key.seed + "\n")
-            )
+            name: ConnectOptions(servers=(server.url,), nkey=_write(folder / f"{name}.nk", key.seed + "\n"))
             for name, key in (("node", node), ("client", client), ("refused", refused))
         }
         yield SecureNats(
@@ -185,9 +183,7 @@ async def jwt_nats(folder: Path) -> AsyncIterator[SecureNats]:
         resolver_preload: {{ {system.public}: {system_jwt}, {account.public}: {account_jwt} }}
     """
     async with running(folder, config) as server:
-        node = ConnectOptions(
-            servers=(server.url,), creds=write_creds(folder / "node.creds", account)
-        )
+        node = ConnectOptions(servers=(server.url,), creds=write_creds(folder / "node.creds", account))
         client = write_creds(folder / "client.creds", account, limited=True)
         write_creds(folder / "short.creds", account, expires_s=SHORT_S)
         yield SecureNats(
@@ -212,10 +208,7 @@ async def tls_nats(folder: Path) -> AsyncIterator[SecureNats]:
     async with running(folder, config) as server:
         cert, key = _write_cert(ca, folder, "node@bus-kv.example")
         node = ConnectOptions(
-            servers=(server.url.replace("nats:", "tls:"),),
-            tls_ca=folder / "ca.pem",
-            tls_cert=cert,
-            tls_key=key,
+            servers=(server.url.replace("nats:", "tls:"),), tls_ca=folder / "ca.pem", tls_cert=cert, tls_key=key
         )
         _write_ca(other, folder / "other.pem")
         cert, key = _write_cert(other, folder, "refused@bus-kv.example")
@@ -255,9 +248,7 @@ class Key:
         public = nkeys.from_seed(bytearray(seed)).public_key
         return cls(seed.decode(), public.decode().rstrip("="))
 
-    def jwt(
-        self, subject: "Key", name: str, nats: dict[str, Any], *, expires_s: int | None = None
-    ) -> str:
+    def jwt(self, subject: "Key", name: str, nats: dict[str, Any], *, expires_s: int | None = None) -> str:
         """Return a NATS JWT for `subject`, signed with this key. `expires_s` counts from now."""
         now_s = int(time.time())
         claims = {"iss": self.public, "sub": subject.public, "name": name, "iat": now_s}
@@ -270,9 +261,7 @@ class Key:
         return f"{text}.{_base64url(signature)}"
 
 
-def write_creds(
-    path: Path, account: Key, *, limited: bool = False, expires_s: int | None = None
-) -> Path:
+def write_creds(path: Path, account: Key, *, limited: bool = False, expires_s: int | None = None) -> Path:
     """Write a `.creds` file for a new user of `account`, with a client's rights if `limited`."""
     user = Key.make("user")
     rights: dict[str, Any] = {"pub": {}, "sub": {}}

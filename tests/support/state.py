@@ -137,9 +137,13 @@ class State:
         self.store.submit(Feed(wanted.ticket, bytes(next(self._scans[wanted.scan], b""))))
 
     def pieces(
-        self, view: str, *columns: str, conditions: Any = (),
-        shards: Sequence[ShardBounds] = (S1,), visible: list[str] | None = None,
-    ) -> list[list[Any]]:  # fmt: skip
+        self,
+        view: str,
+        *columns: str,
+        conditions: Any = (),
+        shards: Sequence[ShardBounds] = (S1,),
+        visible: list[str] | None = None,
+    ) -> list[list[Any]]:
         """Return the tables in which a view is read."""
         with self.cursor() as cursor:
             scans = Scans(cursor, [id for id in self.store.marks() if not is_part(id)])
@@ -192,12 +196,7 @@ class Writer:
         self.epoch = 3
         self._tickets = 0
 
-    def flush(
-        self,
-        *batches: Batch | tuple[Batch, bytes],
-        time_ms: int = 1000,
-        expires_at: int | None = None,
-    ) -> Flush:
+    def flush(self, *batches: Batch | tuple[Batch, bytes], time_ms: int = 1000, expires_at: int | None = None) -> Flush:
         """Return a flush of these batches. Without outcomes, every operation is applied."""
         kv: dict[bytes, Any] = dict(self.on_disk.kv)
         logged, seq = [], self.on_disk.mark.last
@@ -208,9 +207,7 @@ class Writer:
                 assert expires_at > time_ms, "a negative TTL would mean an absolute time"
                 lives = dict.fromkeys(range(len(batch)), expires_at - time_ms)
                 batch = replace(batch, ttls_ms=lives)
-            logged.append(
-                LoggedBatch(batch, outcomes, b.digests(batch), self.epoch, seq + 1, time_ms)
-            )
+            logged.append(LoggedBatch(batch, outcomes, b.digests(batch), self.epoch, seq + 1, time_ms))
             for i, outcome in enumerate(outcomes):
                 if outcome in b.APPLIED:
                     seq += 1
@@ -223,21 +220,13 @@ class Writer:
             seq = logged[-1].first + seqs_taken(outcomes) - 1
         self.on_disk.kv = {key: record for key, record in kv.items() if record is not None}
         self.on_disk.requests += [_request(item) for item in logged if item.batch.client]
-        data_bytes = sum(
-            len(key[PREFIX_BYTES:]) + len(record[0]) for key, record in self.on_disk.kv.items()
-        )
+        data_bytes = sum(len(key[PREFIX_BYTES:]) + len(record[0]) for key, record in self.on_disk.kv.items())
         mark = Mark(self.epoch, seq, time_ms, len(self.on_disk.kv), data_bytes, ranges=self.ranges)
         self.on_disk.mark = mark
         self._tickets += 1
         return Flush(self._tickets, self.group, written, logged, mark)
 
-    def change(
-        self,
-        *batches: Batch,
-        lose: Ranges = NO_TOKENS,
-        gain: Ranges = NO_TOKENS,
-        time_ms: int = 1000,
-    ) -> Flush:
+    def change(self, *batches: Batch, lose: Ranges = NO_TOKENS, gain: Ranges = NO_TOKENS, time_ms: int = 1000) -> Flush:
         """Return a flush of these batches, followed by a change of the ranges."""
         flush, on_disk = self.flush(*batches, time_ms=time_ms), self.on_disk
         self.ranges = (self.ranges - lose) | gain
@@ -251,11 +240,7 @@ class Writer:
         client = b.shown_client(batch.client)
         identity = (client, batch.numbers[i]) if client else (None, None)
         value = batch.values[i] if batch.values else None
-        self.on_disk.oplog.append(
-            (
-                self.epoch, seq, time_ms, batch.kinds[i], batch.keys[i], value, *identity, outcome,
-            )
-        )  # fmt: skip
+        self.on_disk.oplog.append((self.epoch, seq, time_ms, batch.kinds[i], batch.keys[i], value, *identity, outcome))
 
 
 def _outcomes(batch: Batch, kv: dict[bytes, Any]) -> bytes:
@@ -273,10 +258,7 @@ def _outcomes(batch: Batch, kv: dict[bytes, Any]) -> bytes:
 
 def _request(logged: LoggedBatch) -> tuple[Any, ...]:
     numbers = logged.batch.numbers
-    return (
-        logged.batch.client, numbers[0], numbers[-1], logged.outcomes, logged.epoch, logged.first,
-        logged.time_ms,
-    )  # fmt: skip
+    return (logged.batch.client, numbers[0], numbers[-1], logged.outcomes, logged.epoch, logged.first, logged.time_ms)
 
 
 class RandomWriter(Writer):
@@ -299,9 +281,7 @@ class RandomWriter(Writer):
         kinds = bytes(randomness.choices([b.PUT, b.DELETE], [4, 1], k=count))
         keys = [PREFIX + b"key-%d" % randomness.randrange(400) for _ in range(count)]
         values = [randomness.randbytes(randomness.choice([3, 300])) for _ in range(count)]
-        batch = Batch(
-            kinds, keys, [v if k == b.PUT else None for k, v in zip(kinds, values, strict=True)]
-        )  # fmt: skip
+        batch = Batch(kinds, keys, [v if k == b.PUT else None for k, v in zip(kinds, values, strict=True)])
         if randomness.random() < 0.3:
             lasting = randomness.sample(range(count), count // 3)
             batch.ttls_ms = {i: randomness.randint(1, 99) for i in lasting if kinds[i] == b.PUT}
@@ -317,9 +297,7 @@ class RandomWriter(Writer):
         return batch
 
 
-def flush_for_ever(
-    directory: Path, seed: int, checkpoint_wal_bytes: int, parent: Connection
-) -> None:
+def flush_for_ever(directory: Path, seed: int, checkpoint_wal_bytes: int, parent: Connection) -> None:
     """Keep flushing from where the state on disk ends. Send each seq that is reported as flushed."""
     logging.disable()
     state = State(directory, checkpoint_wal_bytes=checkpoint_wal_bytes)

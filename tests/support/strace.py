@@ -53,23 +53,12 @@ class Trace:
         return next(at for at, match in self._matches() if match >= seq)
 
     def _matches(self) -> list[tuple[float, int]]:
-        result = [
-            (at, cbor2.loads(body)) for at, subject, body in self.messages if ".node." in subject
-        ]
-        return [
-            (at, item["match"])
-            for at, fields in result
-            for item in _items(fields)
-            if item.get("type") == "ack"
-        ]
+        result = [(at, cbor2.loads(body)) for at, subject, body in self.messages if ".node." in subject]
+        return [(at, item["match"]) for at, fields in result for item in _items(fields) if item.get("type") == "ack"]
 
     def replied_at(self, seq: int) -> float:
         """Return when the reply to the put with this seq was sent. Replies to probes are skipped."""
-        result = [
-            (at, cbor2.loads(body)["answers"])
-            for at, _, body in self.messages
-            if b"outcomes" in body
-        ]
+        result = [(at, cbor2.loads(body)["answers"]) for at, _, body in self.messages if b"outcomes" in body]
         return next(at for at, replies in result if replies[0]["batch"]["seqs"] == seq)
 
 
@@ -88,7 +77,7 @@ async def traced(pid: int, path: Path) -> AsyncIterator[Trace]:
         *(program, "-f", "-y", "-ttt", "-T", "-xx", "-s", str(_STRING_BYTES_MAX)),
         *("-e", f"trace={_CALLS}", "-o", str(path), "-p", str(pid)),
         stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
+    )
     assert tracer.stderr is not None
     async with asyncio.timeout(DEADLINE_S):
         said = (await tracer.stderr.readline()).decode()

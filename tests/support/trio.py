@@ -70,10 +70,12 @@ class Trio:
         asked: list[Any] = []
         events: list[Any] = []
         environment = Environment(
-            lambda query, then: asked.append((query, then)), lambda: self.now_ns,
+            lambda query, then: asked.append((query, then)),
+            lambda: self.now_ns,
             lambda to, fields: tells.append((to, fields)),
-            lambda to, fields, then: calls.append((to, fields, then)), announce=events.append,
-        )  # fmt: skip
+            lambda to, fields, then: calls.append((to, fields, then)),
+            announce=events.append,
+        )
         own, sizes = Member(name, "i"), Sizes(1 << 20)
         replica = Replica(self.group, own, self.knobs, sizes, EMPTY, environment)
         return Node(name, replica, tells=tells, calls=calls, asked=asked, events=events)
@@ -92,9 +94,14 @@ class Trio:
         last = a_configuration(base.epoch, base.nonce, base.members)
         chosen = tuple(Member(name, "i") for name in members)
         return replace(
-            base, epoch=epoch, nonce=f"t{epoch}", primary=primary, members=chosen,
-            state=GroupState.RECOVERING, last_active=last,
-        )  # fmt: skip
+            base,
+            epoch=epoch,
+            nonce=f"t{epoch}",
+            primary=primary,
+            members=chosen,
+            state=GroupState.RECOVERING,
+            last_active=last,
+        )
 
     def open(self, group: Group) -> None:
         self[group.primary].open(group, 0)
@@ -130,9 +137,7 @@ class Trio:
             for entry in rows:
                 if isinstance(entry, Truncation):
                     gone = [row for row in node.log if row.last > entry.last and entry.keep]
-                    node.discarded += enumerate(
-                        gone, node.discarded[-1][0] + 1 if node.discarded else 1
-                    )
+                    node.discarded += enumerate(gone, node.discarded[-1][0] + 1 if node.discarded else 1)
                     node.log = [kept for kept in node.log if kept.last <= entry.last]
                 else:
                     node.log.append(entry)
@@ -188,15 +193,10 @@ class Trio:
             node.calls.remove(fetches[0])
             to, fields, then = fetches[0]
             source, after = self.nodes[to], fields["after"]
-            have = [
-                (e.epoch, e.last) for e in source.log
-                if e.last <= after[1] and e.epoch <= after[0]
-            ]  # fmt: skip
+            have = [(e.epoch, e.last) for e in source.log if e.last <= after[1] and e.epoch <= after[0]]
             rows = [entry for entry in source.log if not have or entry.last > after[1]]
             answer = [have[-1] if have else None, rows]
-            reply_to_fetch(
-                source.replica.log, source.replica.log.promised, after, then, answer, None
-            )
+            reply_to_fetch(source.replica.log, source.replica.log.promised, after, then, answer, None)
             fetches = [call for call in node.calls if call[1]["type"] == "fetch"]
 
     def read_discarded(self, name: str) -> None:
@@ -235,9 +235,7 @@ class Trio:
 
     # ---- the client ----
 
-    def put(
-        self, primary: str, key: bytes, value: bytes, level: str = "quorum", **ids: Any
-    ) -> list[Any]:
+    def put(self, primary: str, key: bytes, value: bytes, level: str = "quorum", **ids: Any) -> list[Any]:
         """Submit a put. The returned list receives the reply."""
         batch = Batch(bytes([b.PUT]), [key], [value], consistency=level, **ids)
         return self._submit(primary, batch)
@@ -249,9 +247,7 @@ class Trio:
         """Read a key at ONE from any replica."""
         return self._submit(name, Batch(bytes([b.GET]), [key], consistency="one"), is_for_any=True)
 
-    def _submit(
-        self, primary: str, batch: Batch, is_for_any: bool = False
-    ) -> list[BatchReply | BusKVError]:
+    def _submit(self, primary: str, batch: Batch, is_for_any: bool = False) -> list[BatchReply | BusKVError]:
         answers: list[BatchReply | BusKVError] = []
         epoch = None if is_for_any else self[primary].group.epoch
         request = Request(batch, batch.encode(), epoch, LATE_NS, calling(answers.append))

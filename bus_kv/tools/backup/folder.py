@@ -31,10 +31,18 @@ LAYOUT = 1
 _ID = re.compile(r"(\d{8}T\d{6}\.\d{3}Z)-([0-9a-f]{16})\Z")
 CACHED_MAX = 1000
 _TIME = pa.timestamp("ms", "UTC")
-_SCHEMA = pa.schema([
-    ("keyspace", pa.string()), ("key", pa.binary()), ("value", pa.binary()), ("op", pa.string()),
-    ("epoch", pa.int64()), ("seq", pa.int64()), ("expires_at", _TIME), ("time", _TIME),
-])  # fmt: skip
+_SCHEMA = pa.schema(
+    [
+        ("keyspace", pa.string()),
+        ("key", pa.binary()),
+        ("value", pa.binary()),
+        ("op", pa.string()),
+        ("epoch", pa.int64()),
+        ("seq", pa.int64()),
+        ("expires_at", _TIME),
+        ("time", _TIME),
+    ]
+)
 
 
 class BackupError(Exception):
@@ -160,8 +168,7 @@ class Folder:
         matching = [id for id in ids if at in (None, id) or (type(at) is int and time_of(id) <= at)]
         if not matching:
             raise BackupError(
-                f"{self.name} has no such backup; they reach from {ids[0]} to {ids[-1]}: see "
-                "`bus-kv backup list`"
+                f"{self.name} has no such backup; they reach from {ids[0]} to {ids[-1]}: see `bus-kv backup list`"
             )
         return self.manifest(matching[-1])
 
@@ -205,9 +212,8 @@ class Folder:
         columns = [[keyspace] * len(rows), *zip(*rows, strict=True)]
         sink = pa.BufferOutputStream()
         pyarrow.parquet.write_table(
-            pa.table(columns, schema=_SCHEMA), sink, compression="zstd",
-            use_dictionary=["keyspace", "op", "epoch"],
-        )  # fmt: skip
+            pa.table(columns, schema=_SCHEMA), sink, compression="zstd", use_dictionary=["keyspace", "op", "epoch"]
+        )
         data = sink.getvalue()
         self._write(path, data)
         return DataFile(path, data.size, len(rows), sha256(data).hexdigest())
@@ -263,9 +269,7 @@ class Folder:
 
     def _list(self, path: str, recursive: bool = False) -> list[Any]:
         with self._failing(f"list {path}"):
-            selector = pyarrow.fs.FileSelector(
-                f"{self._root}/{path}", allow_not_found=True, recursive=recursive
-            )
+            selector = pyarrow.fs.FileSelector(f"{self._root}/{path}", allow_not_found=True, recursive=recursive)
             return [*self._fs.get_file_info(selector)]
 
     def _read(self, path: str) -> bytes:

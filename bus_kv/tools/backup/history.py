@@ -52,15 +52,16 @@ def _owned(cursor: str) -> Ranges:
     return Ranges.of([(start, end) for start, end, point in segments if point != BEGINNING])
 
 
-def usable_chains(
-    folder: Folder, previous: Manifest, now: AtCut, note: Callable[[str], None]
-) -> dict[str, Saved]:
+def usable_chains(folder: Folder, previous: Manifest, now: AtCut, note: Callable[[str], None]) -> dict[str, Saved]:
     """Return the keyspaces of `previous` whose chains an incremental backup should continue."""
     usable = {
-        name: saved for name, saved in previous.keyspaces.items()
-        if name in now and _is_same(saved, now[name]) and saved.chain.backups < CHAIN_BACKUPS_MAX
+        name: saved
+        for name, saved in previous.keyspaces.items()
+        if name in now
+        and _is_same(saved, now[name])
+        and saved.chain.backups < CHAIN_BACKUPS_MAX
         and saved.chain.change_bytes <= max(saved.chain.full_bytes, CHAIN_BYTES_MIN)
-    }  # fmt: skip
+    }
     try:
         _check_presence(folder, previous)
     except Damaged as error:

@@ -32,9 +32,14 @@ class Restored:
 
 
 async def restore(
-    db: Client, folder: Folder, manifest: Manifest, names: Mapping[str, str], *, replace: bool,
+    db: Client,
+    folder: Folder,
+    manifest: Manifest,
+    names: Mapping[str, str],
+    *,
+    replace: bool,
     advance: Callable[[float, int], None],
-) -> dict[str, Restored]:  # fmt: skip
+) -> dict[str, Restored]:
     """Restore the keyspaces in `names`, each under its new name there. All of them appear, or none.
 
     `advance` receives the number of rows that are done, and their total. Raises BackupError and BusKVError.
@@ -54,11 +59,15 @@ async def restore(
         for name, target in names.items():
             saved = manifest.keyspaces[name]
             staging = db.stage_keyspace(
-                target, above_epoch=above_epoch, policy=saved.policy, consistency=saved.consistency,
-                replication_factor=saved.replication_factor, split_at=saved.split_at,
+                target,
+                above_epoch=above_epoch,
+                policy=saved.policy,
+                consistency=saved.consistency,
+                replication_factor=saved.replication_factor,
+                split_at=saved.split_at,
                 shards=max(saved.shards, 1) if saved.policy == "hash" else None,
                 min_copies=min_copies_for(saved.replication_factor, map),
-            )  # fmt: skip
+            )
             staged[name] = asyncio.ensure_future(staging)
             await asyncio.shield(staged[name])  # after Ctrl-C the cleanup needs its name
         for name, target in names.items():
@@ -110,9 +119,11 @@ async def _put(db: Client, keyspace: str, rows: list[Row], result: Restored) -> 
     now_ms = time.time() * 1000
     live = [row for row in rows if row.expires_at is None or row.expires_at > now_ms]
     await db.put_many(
-        [(row.key, row.value or b"") for row in live], keyspace=keyspace, consistency="quorum",
+        [(row.key, row.value or b"") for row in live],
+        keyspace=keyspace,
+        consistency="quorum",
         expires_at={row.key: row.expires_at for row in live if row.expires_at is not None},
-    )  # fmt: skip
+    )
     result.keys += len(live)
     result.expired += len(rows) - len(live)
 
@@ -147,7 +158,5 @@ async def _epoch_floor(db: Client, folder: Folder, manifest: Manifest, replace: 
             return int(own)
     newest = await asyncio.to_thread(folder.newest_readable) or manifest
     cursors = [Cursor.decode(saved.cursor) for saved in (*known, *newest.keyspaces.values())]
-    epochs = [
-        segment.point[0] for cursor in cursors for segment in cursor.segments if segment.point
-    ]
+    epochs = [segment.point[0] for cursor in cursors for segment in cursor.segments if segment.point]
     return max([int(own), *[epoch + EPOCH_MARGIN for epoch in epochs]])

@@ -20,9 +20,7 @@ class Verified(NamedTuple):
     """The newest backup that can be restored."""
 
 
-def chains(
-    folder: Folder, manifest: Manifest, keyspaces: Collection[str] = ()
-) -> dict[str, list[DataFile]]:
+def chains(folder: Folder, manifest: Manifest, keyspaces: Collection[str] = ()) -> dict[str, list[DataFile]]:
     """Return the files of these keyspaces (default: all) back to their full backups, newest first."""
     if unknown := [name for name in keyspaces if name not in manifest.keyspaces]:
         known = ", ".join(manifest.keyspaces)

@@ -123,12 +123,8 @@ class Backup:
         if unknown := [name for name in names if name not in existing]:
             advice = "see `bus-kv keyspaces list`"
             raise KeyspaceUnknown(f"there is no keyspace {unknown[0]!r}; {advice}")
-        if self._previous and (
-            reason := objection(self._previous, existing, names, self._is_forced)
-        ):
-            raise BackupError(
-                f"this must not become the newest backup in {self._folder.name}: {reason}"
-            )
+        if self._previous and (reason := objection(self._previous, existing, names, self._is_forced)):
+            raise BackupError(f"this must not become the newest backup in {self._folder.name}: {reason}")
         for name in self._streams.keys() - names:
             await self._discard(name)
         for name in names:
@@ -162,8 +158,9 @@ class Backup:
         async for page in pages(self._db.call, "scan", fields, "items", None, SCAN_LIMIT_MAX):
             rows = [
                 Row(item["key"], item["value"], "put", epoch, seq, item.get("expires_at"), None)
-                for item in page["items"] for epoch, seq in [item["version"]]
-            ]  # fmt: skip
+                for item in page["items"]
+                for epoch, seq in [item["version"]]
+            ]
             await self._add(stream, rows)
         stream.is_scanned = True
 
@@ -220,9 +217,17 @@ class Backup:
             previous, base, old = self._previous.id, stream.continues.base, stream.continues.chain
             chain = Chain(old.backups + 1, old.full_bytes, old.change_bytes + size)
         return Saved(
-            at_cut["policy"], at_cut["replication_factor"], at_cut["consistency"], at_cut["shards"],
-            at_cut["split_at"], at_cut["cursor"], stream.files, previous, base, chain,
-        )  # fmt: skip
+            at_cut["policy"],
+            at_cut["replication_factor"],
+            at_cut["consistency"],
+            at_cut["shards"],
+            at_cut["split_at"],
+            at_cut["cursor"],
+            stream.files,
+            previous,
+            base,
+            chain,
+        )
 
 
 def _has_reached(cursor: Cursor, end: Cursor) -> bool:

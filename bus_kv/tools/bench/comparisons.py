@@ -15,16 +15,7 @@ import bus_kv
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.tools.bench import cpu
 from bus_kv.tools.bench.measure import P50, RATE, Spread, compare, in_turn, run_callers
-from bus_kv.tools.bench.workloads import (
-    FIXED_LAYOUT,
-    Rows,
-    Setup,
-    Workload,
-    load,
-    load_into,
-    private_cluster,
-    run,
-)
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Rows, Setup, Workload, load, load_into, private_cluster, run
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,10 +35,7 @@ async def measure_shards(plan: Plan, setup: Setup) -> Rows:
     data = plan.data()
     layouts = [
         *((count, "shards", "hash", _create_shards) for count in plan.shards),
-        *(
-            (min(count, plan.keys), "shards by splits", "range", _split_shards)
-            for count in plan.shards
-        ),
+        *((min(count, plan.keys), "shards by splits", "range", _split_shards) for count in plan.shards),
         (plan.keyspaces, "keyspaces", "range", _create_keyspaces),
         (plan.groups, "groups", "hash", _create_groups),
     ]
@@ -62,9 +50,7 @@ async def measure_shards(plan: Plan, setup: Setup) -> Rows:
             sides = await _distribute(db, keyspaces, data), await _distribute(db, [ONE], data)
             for workload in plan.workloads:
                 many, one = (_key_round(db, workload, side, data.value, plan) for side in sides)
-                rows.append(
-                    head | {"name": str(workload)} | await _compare_layouts(many, one, plan)
-                )
+                rows.append(head | {"name": str(workload)} | await _compare_layouts(many, one, plan))
     return rows
 
 
@@ -99,9 +85,7 @@ async def _distribute(db: Client, keyspaces: list[str], data: Data) -> list[tupl
     return [(homes[key], key) for key in data.picked]
 
 
-def _key_round(
-    db: Client, workload: Workload, picked: list[tuple[str, bytes]], value: bytes, plan: Plan
-) -> Round:
+def _key_round(db: Client, workload: Workload, picked: list[tuple[str, bytes]], value: bytes, plan: Plan) -> Round:
     async def call(pick: tuple[str, bytes]) -> None:
         keyspace, key = pick
         if workload is Workload.PUT:
@@ -129,9 +113,7 @@ async def measure_doubled(plan: Plan, setup: Setup) -> Rows:
             picked = await _distribute(db, await _create_groups(db, groups, data), data)
         used = {node for group in (await large.map())["groups"] for node in group["members"]}
         for workload in plan.workloads:
-            many, one = (
-                _key_round(db, workload, picked, data.value, plan) for db in (large, small)
-            )
+            many, one = (_key_round(db, workload, picked, data.value, plan) for db in (large, small))
             head = {"count": len(used), "of": "nodes in two groups", "name": str(workload)}
             rows.append(head | await _compare_layouts(many, one, plan))
     return rows
@@ -205,12 +187,7 @@ async def measure_transactions(plan: Plan, setup: Setup) -> Rows:
 
 
 async def _transaction_rounds(
-    db: Client,
-    keyspace: str,
-    pairs: list[tuple[bytes, bytes]],
-    callers: int,
-    data: Data,
-    plan: Plan,
+    db: Client, keyspace: str, pairs: list[tuple[bytes, bytes]], callers: int, data: Data, plan: Plan
 ) -> list[tuple[Result, Result]]:
     async def transact(pair: tuple[bytes, bytes]) -> None:
         async def write(tx: Transaction) -> None:

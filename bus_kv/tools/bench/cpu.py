@@ -80,9 +80,7 @@ async def measure_profile(plan: Plan, setup: Setup) -> Rows:
         return profiles
 
 
-async def _profile(
-    cluster: LocalCluster, db: Client, workload: Workload, data: Data, plan: Plan
-) -> dict[str, Any]:
+async def _profile(cluster: LocalCluster, db: Client, workload: Workload, data: Data, plan: Plan) -> dict[str, Any]:
     callers = plan.callers_of(workload)
     await run(db, workload, data, callers, Timing(0.0, plan.timing.warmup_s))
     pids = {"client": os.getpid(), **cluster.pids}

@@ -49,9 +49,7 @@ class _Caller:
         return await future
 
 
-async def measure_floors(
-    options: ConnectOptions, folder: Path, plan: Plan, key_bytes: int
-) -> dict[str, Any]:
+async def measure_floors(options: ConnectOptions, folder: Path, plan: Plan, key_bytes: int) -> dict[str, Any]:
     """Measure both floors for the callers and sizes of a plan. Raises ClusterError, BusUnreachable."""
     body_bytes, callers = key_bytes + plan.value_bytes, [*dict.fromkeys([1, plan.callers])]
     entries = [*dict.fromkeys([1, plan.callers, MANY])]
@@ -72,9 +70,7 @@ def with_ratios(result: dict[str, Any], floor: dict[str, Any], plan: Plan) -> di
     }
 
 
-def _ratio(
-    result: dict[str, Any], floors: list[dict[str, Any]], field: str, wanted: int | None
-) -> float | None:
+def _ratio(result: dict[str, Any], floors: list[dict[str, Any]], field: str, wanted: int | None) -> float | None:
     rates = [f["operations_per_s"] for f in floors if f[field] == wanted]
     return round(result["operations_per_s"] / rates[0], 3) if rates else None
 
@@ -98,9 +94,7 @@ async def _measure_echo(
                     await asyncio.sleep(_READY_POLL_INTERVAL_S)
             deadline_s = timing.warmup_s + timing.seconds + _READY_DEADLINE_S
             async with asyncio.timeout(deadline_s * len(callers)):
-                return [
-                    await run_callers(caller, [body], callers=n, timing=timing) for n in callers
-                ]
+                return [await run_callers(caller, [body], callers=n, timing=timing) for n in callers]
         except TimeoutError:
             reason = responder.obituary() or "it does not reply"
             raise ClusterError(f"cannot measure the echo: {reason}") from None
@@ -117,16 +111,24 @@ async def _measure_log(
     Each result is `Result.to_json()` plus `entry_operations`.
     """
     argv = module_argv(
-        "nodes.storage.log_bench", "--directory", str(folder), "--seconds", str(timing.seconds),
-        "--warmup", str(timing.warmup_s), "--key-bytes", str(key_bytes),
-        "--value-bytes", str(value_bytes), "--entry-operations", *map(str, entry_operations),
-    )  # fmt: skip
+        "nodes.storage.log_bench",
+        "--directory",
+        str(folder),
+        "--seconds",
+        str(timing.seconds),
+        "--warmup",
+        str(timing.warmup_s),
+        "--key-bytes",
+        str(key_bytes),
+        "--value-bytes",
+        str(value_bytes),
+        "--entry-operations",
+        *map(str, entry_operations),
+    )
     timeout_s = (timing.warmup_s + timing.seconds + _READY_DEADLINE_S) * len(entry_operations)
     env = os.environ | module_env()
     try:
-        done = await asyncio.to_thread(
-            subprocess.run, argv, env=env, capture_output=True, text=True, timeout=timeout_s
-        )
+        done = await asyncio.to_thread(subprocess.run, argv, env=env, capture_output=True, text=True, timeout=timeout_s)
     except subprocess.TimeoutExpired:
         raise ClusterError(f"measuring the log timed out after {timeout_s:.0f} s") from None
     if done.returncode:

@@ -22,16 +22,7 @@ from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.plain_clients import create_bucket, jetstream_kv, plain_kv
 from bus_kv.tools.bench import cpu
 from bus_kv.tools.bench.measure import P50, RATE, Result, compare, in_turn
-from bus_kv.tools.bench.workloads import (
-    FIXED_LAYOUT,
-    MANY,
-    MANY_CALLERS_MAX,
-    Rows,
-    Setup,
-    Workload,
-    load,
-    run,
-)
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, MANY, MANY_CALLERS_MAX, Rows, Setup, Workload, load, run
 
 if TYPE_CHECKING:
     from bus_kv.tools.bench.workloads import Plan
@@ -81,9 +72,7 @@ async def measure_jetstream(plan: Plan, setup: Setup, is_plain: bool = False) ->
         for theirs in options:
             await create_bucket(theirs, _BUCKET, REPLICAS)
         # Start the cluster last: JetStream is now ready to give the map's bucket three replicas too.
-        cluster = LocalCluster(
-            setup.folder / "ours", nodes=setup.nodes, connection=ours, knobs=FIXED_LAYOUT
-        )
+        cluster = LocalCluster(setup.folder / "ours", nodes=setup.nodes, connection=ours, knobs=FIXED_LAYOUT)
         await stack.enter_async_context(cluster)
         pids = [*cluster.pids.values(), *usual.pids.values()]
 

@@ -77,13 +77,10 @@ class Spread:
         return f"{self.median:,.{digits}f} ({self.min:,.{digits}f}–{self.max:,.{digits}f})"
 
 
-def compare(
-    rounds: Sequence[tuple[Result, Result]], first: str, second: str, unit: str = RATE
-) -> dict[str, Spread]:
+def compare(rounds: Sequence[tuple[Result, Result]], first: str, second: str, unit: str = RATE) -> dict[str, Spread]:
     """Return the table columns of a comparison: each side under its name, and the ratio first / second."""
     pairs = [
-        [result.latency_ms(50) if unit == P50 else result.operations_per_s for result in results]
-        for results in rounds
+        [result.latency_ms(50) if unit == P50 else result.operations_per_s for result in results] for results in rounds
     ]
     return {
         first: Spread.of([a for a, _ in pairs]),
@@ -116,9 +113,13 @@ def pick(count: int, distribution: str, seed: int, picks: int = PICKS) -> list[i
 
 
 async def run_callers(
-    call: Callable[[Any], Awaitable[Any]], arguments: Sequence[Any], *, callers: int,
-    timing: Timing, operations_per_call: int = 1,
-) -> Result:  # fmt: skip
+    call: Callable[[Any], Awaitable[Any]],
+    arguments: Sequence[Any],
+    *,
+    callers: int,
+    timing: Timing,
+    operations_per_call: int = 1,
+) -> Result:
     """Run `call(argument)` in a loop from `callers` tasks, each starting at its own offset in `arguments`.
 
     Calls that start after the warm-up are counted, at least one per caller. The measured time ends when the last

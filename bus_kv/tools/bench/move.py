@@ -40,10 +40,7 @@ async def measure_moves(plan: Plan, setup: Setup, *, is_far: bool = False) -> Ro
     """
     data, events, rounds = plan.data(), MapEvents(), []
     size = len(data.keys) * (len(data.keys[0]) + len(data.value))
-    async with private_cluster(setup.folder, 2 * setup.nodes if is_far else setup.nodes) as (
-        cluster,
-        db,
-    ):
+    async with private_cluster(setup.folder, 2 * setup.nodes if is_far else setup.nodes) as (cluster, db):
         await _lay_out(db, is_far)
         setup.note(f"loading {plan.keys:,} keys")
         await load_into(db, _MOVING, data.keys, data.value)
@@ -130,9 +127,7 @@ async def _phases(db: Client) -> Figures:
     move = next(o for o in operations if o["kind"] == "shards" and o["duration_ms"] is not None)
     begins = sorted(move["times_ms"].items(), key=lambda phase: phase[1])
     figures: Figures = {"whole move, ms": (move["duration_ms"], None)}
-    for (phase, at_ms), (_, end_ms) in pairwise(
-        [*begins, ("", begins[0][1] + move["duration_ms"])]
-    ):
+    for (phase, at_ms), (_, end_ms) in pairwise([*begins, ("", begins[0][1] + move["duration_ms"])]):
         figures[f"phase {phase}, ms"] = end_ms - at_ms, None
     return figures
 

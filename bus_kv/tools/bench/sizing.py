@@ -23,10 +23,7 @@ CALLERS = 256
 
 
 async def measure(keys: int, value_bytes: int) -> None:
-    async with (
-        LocalCluster(nodes=3, knobs=FIXED_LAYOUT) as cluster,
-        bus_kv.connect(options=cluster.connection) as db,
-    ):
+    async with LocalCluster(nodes=3, knobs=FIXED_LAYOUT) as cluster, bus_kv.connect(options=cluster.connection) as db:
         primary = (await db.map())["groups"][0]["primary"]
         backup = next(id for id in cluster.node_ids if id != primary)
         pids = [cluster.pids[name] for name in (primary, backup, "nats-server")]

@@ -57,9 +57,13 @@ async def measure_watchers(plan: Plan, setup: Setup) -> Rows:
 
 
 async def _compare(
-    name: str, watched: tuple[LocalCluster, Client], alone: tuple[LocalCluster, Client],
-    watchers: Child, plan: Plan, data: Data,
-) -> Rows:  # fmt: skip
+    name: str,
+    watched: tuple[LocalCluster, Client],
+    alone: tuple[LocalCluster, Client],
+    watchers: Child,
+    plan: Plan,
+    data: Data,
+) -> Rows:
     cpu_us: dict[Client, list[float]] = {watched[1]: [], alone[1]: []}
 
     async def put(cluster: LocalCluster, db: Client) -> Result:
@@ -101,11 +105,7 @@ async def _latency(db: Client, plan: Plan, data: Data) -> dict[str, object]:
         lambda _: run(db, Workload.PUT, data, 1, plan.timing),
         plan.rounds,
     )
-    return {
-        "watchers": "1, until it hears",
-        "unit": P50,
-        **compare(rounds, "watched", "alone", P50),
-    }
+    return {"watchers": "1, until it hears", "unit": P50, **compare(rounds, "watched", "alone", P50)}
 
 
 # ---- the watchers' process ----

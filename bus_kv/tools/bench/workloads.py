@@ -184,6 +184,4 @@ async def _run_scan(db: Client, keys: Sequence[bytes], callers: int, timing: Tim
             left -= len(page["items"])
             fields = {"start": start, "cursor": page["cursor"]}
 
-    return await run_callers(
-        read, [keys[i] for i in starts], callers=callers, timing=timing, operations_per_call=count
-    )
+    return await run_callers(read, [keys[i] for i in starts], callers=callers, timing=timing, operations_per_call=count)

@@ -20,9 +20,7 @@ if TYPE_CHECKING:
     from bus_kv.client.client import Client
 
 ShardId = Annotated[str, typer.Argument(metavar="SHARD", help="shard id", show_default=False)]
-ShardOrGroup = Annotated[
-    str, typer.Argument(metavar="SHARD", help="shard id or group id", show_default=False)
-]
+ShardOrGroup = Annotated[str, typer.Argument(metavar="SHARD", help="shard id or group id", show_default=False)]
 NodeId = Annotated[str, typer.Argument(metavar="NODE", help="node id", show_default=False)]
 Keyspace = Annotated[str, typer.Option(metavar="NAME", help="keyspace name")]
 
@@ -129,9 +127,7 @@ def _setting_text(name: str, settings: dict[str, Any]) -> str | None:
 
 async def config_set(
     call: Call,
-    name: Annotated[
-        Setting, typer.Argument(metavar="NAME", help=" or ".join(Setting), show_default=False)
-    ],
+    name: Annotated[Setting, typer.Argument(metavar="NAME", help=" or ".join(Setting), show_default=False)],
     value: Annotated[str, typer.Argument(metavar="VALUE", show_default=False)],
     keyspace: Keyspace = "default",
 ) -> None:
@@ -195,10 +191,7 @@ def _parse_setting(name: Setting, text: str) -> str | float | bool:
 # ---- shards ----
 
 Force = Annotated[bool, typer.Option("--force", help="delete even if it contains keys")]
-InGroup = Annotated[
-    str | None,
-    typer.Option(metavar="ID", help="group to use, created if it does not exist"),
-]
+InGroup = Annotated[str | None, typer.Option(metavar="ID", help="group to use, created if it does not exist")]
 
 
 _STEPS = {
@@ -215,12 +208,9 @@ _STEPS = {
 async def shards_create(
     call: Call,
     shard: ShardId,
-    start: Annotated[
-        str, typer.Option(metavar="KEY", help="start of the range (default: the lowest key)")
-    ] = "",
+    start: Annotated[str, typer.Option(metavar="KEY", help="start of the range (default: the lowest key)")] = "",
     end: Annotated[
-        str | None,
-        typer.Option(metavar="KEY", help="end of the range, exclusive (default: no end)"),
+        str | None, typer.Option(metavar="KEY", help="end of the range, exclusive (default: no end)")
     ] = None,
     keyspace: Keyspace = "default",
     group: InGroup = None,
@@ -234,7 +224,7 @@ async def shards_create(
     - `bus-kv shards create logs-2 --start 2027 --keyspace logs --group g2`
     """
     reply = await call.with_client(
-        lambda db: db.create_shard(shard, start=start, end=end, keyspace=keyspace, group=group),
+        lambda db: db.create_shard(shard, start=start, end=end, keyspace=keyspace, group=group)
     )
     _print_roles(call, reply)
 
@@ -243,8 +233,7 @@ async def shards_split(
     call: Call,
     shard: ShardId,
     at: Annotated[
-        str | None,
-        typer.Option(metavar="KEY", help="first key of the new shard (default: the median key)"),
+        str | None, typer.Option(metavar="KEY", help="first key of the new shard (default: the median key)")
     ] = None,
 ) -> None:
     """Split a shard in two. A new shard takes the upper range.
@@ -270,15 +259,9 @@ async def shards_split(
 async def shards_move(
     call: Call,
     shard: ShardOrGroup,
-    group: Annotated[
-        str | None, typer.Option(metavar="ID", help="target group, created if it does not exist")
-    ] = None,
-    source: Annotated[
-        str | None, typer.Option("--from", metavar="NODE", help="source node")
-    ] = None,
-    to: Annotated[
-        str | None, typer.Option(metavar="NODE", help="target node, not yet in the group")
-    ] = None,
+    group: Annotated[str | None, typer.Option(metavar="ID", help="target group, created if it does not exist")] = None,
+    source: Annotated[str | None, typer.Option("--from", metavar="NODE", help="source node")] = None,
+    to: Annotated[str | None, typer.Option(metavar="NODE", help="target node, not yet in the group")] = None,
 ) -> None:
     """Move a shard to another group, or move a replica of its group to another node.
 
@@ -409,14 +392,11 @@ async def shards_rebalance(
         call.out.line("the cluster is balanced: nothing to move")
     else:
         steps = moves["steps"]
-        rows = [
-            [i, _step_text(step), step["bytes"], step["copied"]] for i, step in enumerate(steps, 1)
-        ]
+        rows = [[i, _step_text(step), step["bytes"], step["copied"]] for i, step in enumerate(steps, 1)]
         call.out.table(["step", "action", "bytes", "copied"], rows)
         state = "done" if waits else "started: see bus-kv operations list"
         call.out.line(
-            f"{len(steps)} step(s), {moves['copied']:,} bytes to copy; "
-            f"{'nothing was changed' if dry_run else state}"
+            f"{len(steps)} step(s), {moves['copied']:,} bytes to copy; {'nothing was changed' if dry_run else state}"
         )
 
 
@@ -442,16 +422,14 @@ async def keyspaces_list(call: Call) -> None:
     keyspaces = [
         {"keyspace": name, **settings, "shards": [s["id"] for s in map["shards"] if s["keyspace"] == name]}
         for name, settings in map["keyspaces"].items()
-    ]  # fmt: skip
+    ]
     staged = map.get("staged", {})
     for keyspace in keyspaces:
         if keyspace["keyspace"] in staged:
             keyspace["staged"] = staged[keyspace["keyspace"]]
     call.out.document({"keyspaces": keyspaces})
     columns = ["keyspace", "policy", "replication_factor", "consistency"]
-    rows = [
-        [*(keyspace[name] for name in columns), len(keyspace["shards"])] for keyspace in keyspaces
-    ]
+    rows = [[*(keyspace[name] for name in columns), len(keyspace["shards"])] for keyspace in keyspaces]
     for row in rows:
         row[0] += f" (staged for {staged[row[0]]['target']})" if row[0] in staged else ""
     call.out.table([*columns, "shards"], rows)
@@ -461,19 +439,12 @@ async def keyspaces_create(
     call: Call,
     name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)],
     split_at: Annotated[
-        list[str] | None,
-        typer.Option(metavar="KEY", help="boundary between two shards; repeatable"),
+        list[str] | None, typer.Option(metavar="KEY", help="boundary between two shards; repeatable")
     ] = None,
-    policy: Annotated[
-        Policy, typer.Option(help="range keeps keys in order; hash spreads them evenly")
-    ] = Policy.RANGE,
-    shards: Annotated[
-        int | None, typer.Option(help="initial number of shards of a hash keyspace")
-    ] = None,
+    policy: Annotated[Policy, typer.Option(help="range keeps keys in order; hash spreads them evenly")] = Policy.RANGE,
+    shards: Annotated[int | None, typer.Option(help="initial number of shards of a hash keyspace")] = None,
     replication_factor: Annotated[int | None, typer.Option(help="replicas per key")] = None,
-    min_copies: Annotated[
-        int | None, typer.Option(help="disks that quorum needs, if fewer than a majority")
-    ] = None,
+    min_copies: Annotated[int | None, typer.Option(help="disks that quorum needs, if fewer than a majority")] = None,
     consistency: Annotated[Level | None, typer.Option(help="default level of requests")] = None,
     group: InGroup = None,
 ) -> None:
@@ -487,20 +458,24 @@ async def keyspaces_create(
     - `bus-kv keyspaces create people --split-at h --split-at p`
     - `bus-kv keyspaces create users --policy hash --shards 8`
     """
-    created = await call.with_client(lambda db: db.create_keyspace(
-            name, split_at=sorted(split_at or []), replication_factor=replication_factor,
-            consistency=consistency and str(consistency), policy=str(policy), shards=shards,
-            group=group, min_copies=min_copies,
-        ),
-    )  # fmt: skip
+    created = await call.with_client(
+        lambda db: db.create_keyspace(
+            name,
+            split_at=sorted(split_at or []),
+            replication_factor=replication_factor,
+            consistency=consistency and str(consistency),
+            policy=str(policy),
+            shards=shards,
+            group=group,
+            min_copies=min_copies,
+        )
+    )
     call.out.document(created)
     call.out.line(f"created keyspace {name} with shards {ids_text(created['shards'])}")
 
 
 async def keyspaces_delete(
-    call: Call,
-    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)],
-    force: Force = False,
+    call: Call, name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)], force: Force = False
 ) -> None:
     """Delete a keyspace and its shards.
 

@@ -65,8 +65,7 @@ def _print_version(is_asked: bool) -> None:
 @app.callback()
 def _options(
     _: Annotated[
-        bool,
-        typer.Option("--version", callback=_print_version, is_eager=True, help="print the version"),
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="print the version")
     ] = False,
 ) -> None:
     pass
@@ -94,11 +93,30 @@ def _add_group(name: str, help: str, *commands: Command, **settings: Any) -> typ
 
 
 _COMMANDS: list[Command] = [
-    up.up, data.get, data.put, data.delete, data.incr, data.touch, data.scan, data.batch, load.load,
-    dump.dump, backup.restore, watch.watch, watch.publish,
-    query.sql, query.history, query.oplog, cluster.status, doctor.doctor, doctor.recover,
-    permissions.permissions, bench.bench, chaos.chaos, version,
-]  # fmt: skip
+    up.up,
+    data.get,
+    data.put,
+    data.delete,
+    data.incr,
+    data.touch,
+    data.scan,
+    data.batch,
+    load.load,
+    dump.dump,
+    backup.restore,
+    watch.watch,
+    watch.publish,
+    query.sql,
+    query.history,
+    query.oplog,
+    cluster.status,
+    doctor.doctor,
+    doctor.recover,
+    permissions.permissions,
+    bench.bench,
+    chaos.chaos,
+    version,
+]
 for _body in _COMMANDS:
     add_command(app, _body.__name__, _body)
 
@@ -160,10 +178,7 @@ _add_group(
 _add_group("failover", "Replace the primary of a group.", admin.failover_run)
 _add_group("config", "Show or change settings.", admin.config_get, admin.config_set)
 _add_group(
-    "upgrade",
-    "Follow and finish an upgrade to another release.",
-    upgrade.upgrade_status,
-    upgrade.upgrade_finish,
+    "upgrade", "Follow and finish an upgrade to another release.", upgrade.upgrade_status, upgrade.upgrade_finish
 )
 _add_group("explain", "Explain a past event step by step.", operations.explain_failover)
 

@@ -16,14 +16,7 @@ import typer
 from bus_kv.errors import BusKVError
 from bus_kv.knobs import Knobs
 from bus_kv.runtime.process import FAILED, OK
-from bus_kv.tools.cli.command import (
-    Call,
-    CommandFailed,
-    UsageError,
-    in_thread,
-    is_confirmed,
-    stop_on_sigterm,
-)
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, in_thread, is_confirmed, stop_on_sigterm
 from bus_kv.tools.cli.data import duration_ms
 from bus_kv.tools.cli.output import ids_text, time_text
 from bus_kv.tools.cli.progress import counting_bar
@@ -37,20 +30,16 @@ KNOBS = Knobs(client_timeout_s=60.0)
 RETRY_S = 60.0
 """With --every, a failed backup is repeated after this time at the latest."""
 
-Location = Annotated[
-    str, typer.Argument(metavar="FOLDER", help="a path, or s3://BUCKET/PREFIX", show_default=False)
-]
-Keyspaces = Annotated[
-    list[str] | None, typer.Option(help="only this keyspace; repeatable", show_default="all")
-]
+Location = Annotated[str, typer.Argument(metavar="FOLDER", help="a path, or s3://BUCKET/PREFIX", show_default=False)]
+Keyspaces = Annotated[list[str] | None, typer.Option(help="only this keyspace; repeatable", show_default="all")]
 At = Annotated[
     str | None,
     typer.Option(
-        metavar="TIME", show_default="the newest",
-        help="the last backup up to a time (2026-03-01T14:05Z; local without a zone) or an age (2h), "
-        "or a backup's id",
+        metavar="TIME",
+        show_default="the newest",
+        help="the last backup up to a time (2026-03-01T14:05Z; local without a zone) or an age (2h), or a backup's id",
     ),
-]  # fmt: skip
+]
 
 
 def _duration(help: str) -> Any:
@@ -124,9 +113,7 @@ async def backup_create(
         return None
 
 
-async def _back_up(
-    call: Call, folder: Folder, keyspaces: list[str], full: bool, keep_ms: int | None
-) -> None:
+async def _back_up(call: Call, folder: Folder, keyspaces: list[str], full: bool, keep_ms: int | None) -> None:
     from bus_kv.tools.backup.folder import BackupError
     from bus_kv.tools.backup.history import prune
     from bus_kv.tools.backup.take import Backup
@@ -164,11 +151,13 @@ async def _back_up(
 def described(manifest: Manifest) -> dict[str, Any]:
     kinds = {"incremental" if saved.previous else "full" for saved in manifest.keyspaces.values()}
     return {
-        "id": manifest.id, "time": time_text(manifest.time_ms),
-        "kind": kinds.pop() if len(kinds) == 1 else "mixed", "keyspaces": [*manifest.keyspaces],
+        "id": manifest.id,
+        "time": time_text(manifest.time_ms),
+        "kind": kinds.pop() if len(kinds) == 1 else "mixed",
+        "keyspaces": [*manifest.keyspaces],
         "rows": sum(file.rows for file in manifest.files),
         "bytes": sum(file.bytes for file in manifest.files),
-    }  # fmt: skip
+    }
 
 
 async def backup_list(
@@ -195,10 +184,7 @@ async def backup_list(
     call.out.document({"backups": backups, "count": len(ids)})
     call.out.table(
         ["id", "time", "kind", "rows", "bytes", "keyspaces"],
-        [
-            [b["id"], b["time"], b["kind"], b.get("rows"), b.get("bytes"), ids_text(b["keyspaces"])]
-            for b in backups
-        ],
+        [[b["id"], b["time"], b["kind"], b.get("rows"), b.get("bytes"), ids_text(b["keyspaces"])] for b in backups],
     )
     if len(ids) > last:
         call.out.note(f"{len(ids):,} backups since {time_text(time_of(ids[0]))}; see --last")
@@ -215,8 +201,7 @@ async def backup_verify(
     call: Call,
     location: Location,
     at: Annotated[
-        str | None,
-        typer.Option(metavar="TIME", show_default="all", help="only this backup: see restore --at"),
+        str | None, typer.Option(metavar="TIME", show_default="all", help="only this backup: see restore --at")
     ] = None,
 ) -> int:
     """Check every file against its checksum, and build the newest state as a restore would. No cluster is needed.
@@ -228,15 +213,7 @@ async def backup_verify(
     with opened(location) as folder, counting_bar(call, "bytes") as show:
         ids = await in_thread(lambda: [folder.find(moment(at)).id] if at else folder.require_ids())
         keys, problems, intact = await in_thread(lambda: verify(folder, ids, show))
-    call.out.document(
-        {
-            "backups": len(ids),
-            "newest": ids[-1],
-            "keys": keys,
-            "problems": problems,
-            "intact": intact,
-        }
-    )
+    call.out.document({"backups": len(ids), "newest": ids[-1], "keys": keys, "problems": problems, "intact": intact})
     for problem in problems:
         call.out.line(problem)
     if problems:
@@ -252,9 +229,7 @@ async def restore(
     location: Location,
     at: At = None,
     keyspace: Keyspaces = None,
-    name: Annotated[
-        str | None, typer.Option("--as", metavar="NAME", help="another name for the one keyspace")
-    ] = None,
+    name: Annotated[str | None, typer.Option("--as", metavar="NAME", help="another name for the one keyspace")] = None,
     replace: Annotated[
         bool, typer.Option("--replace", help="replace keyspaces that exist, with all their keys")
     ] = False,
@@ -282,21 +257,16 @@ async def restore(
         taken = time_text(manifest.time_ms)
         question = f"Replace all keys of {ids_text([*names.values()])} by those of {taken}?"
         if replace and not yes and not is_confirmed(question):
-            raise CommandFailed(
-                "NOT_CONFIRMED", "nothing was changed; use --yes to skip the prompt"
-            )
+            raise CommandFailed("NOT_CONFIRMED", "nothing was changed; use --yes to skip the prompt")
         stop_on_sigterm()
         started_s = time.monotonic()
         with counting_bar(call, "rows") as show:
             results = await call.with_client(
-                lambda db: restore(db, folder, manifest, names, replace=replace, advance=show),
-                KNOBS,
+                lambda db: restore(db, folder, manifest, names, replace=replace, advance=show), KNOBS
             )
     seconds = time.monotonic() - started_s
     keyspaces = {target: asdict(result) for target, result in results.items()}
-    call.out.document(
-        {"id": manifest.id, "time": taken, "keyspaces": keyspaces, "seconds": round(seconds, 3)}
-    )
+    call.out.document({"id": manifest.id, "time": taken, "keyspaces": keyspaces, "seconds": round(seconds, 3)})
     for target, result in results.items():
         expired = f"; {result.expired:,} more have expired since" if result.expired else ""
         call.out.line(f"keyspace {target}: {result.keys:,} keys{expired}")

@@ -22,22 +22,8 @@ from bus_kv.tools.bench.measure import Timing
 from bus_kv.tools.bench.move import measure_moves
 from bus_kv.tools.bench.sql import measure_sql
 from bus_kv.tools.bench.watch import measure_watchers
-from bus_kv.tools.bench.workloads import (
-    FIXED_LAYOUT,
-    Distribution,
-    Plan,
-    Rows,
-    Setup,
-    Workload,
-    measure_all,
-)
-from bus_kv.tools.cli.command import (
-    Call,
-    CommandFailed,
-    UsageError,
-    file_failure,
-    stop_on_sigterm,
-)
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Distribution, Plan, Rows, Setup, Workload, measure_all
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, stop_on_sigterm
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -68,9 +54,7 @@ _MODES = {
     "--doubled": _Mode("doubled", comparisons.measure_doubled, _PUT_GET),
     "--transactions": _Mode("transactions", comparisons.measure_transactions, [Workload.PUT]),
 }
-_SLOW_PYTHON = (
-    "this Python was built without --enable-optimizations; an optimized build is 25-50% faster"
-)
+_SLOW_PYTHON = "this Python was built without --enable-optimizations; an optimized build is 25-50% faster"
 
 
 async def bench(
@@ -79,9 +63,7 @@ async def bench(
     callers: Annotated[int, typer.Option(min=1, max=4096, help="concurrent calls")] = 256,
     keys: Annotated[int, typer.Option(min=1, max=10_000_000, help="keys to preload")] = 100_000,
     value_bytes: Annotated[int, typer.Option(min=1, help="value size")] = 100,
-    distribution: Annotated[
-        Distribution, typer.Option(help="distribution of key accesses")
-    ] = Distribution.UNIFORM,
+    distribution: Annotated[Distribution, typer.Option(help="distribution of key accesses")] = Distribution.UNIFORM,
     seconds: Annotated[float, typer.Option(min=0.05, help="duration of each measurement")] = 3.0,
     warmup: Annotated[float, typer.Option(min=0.0, help="warm-up time in seconds")] = 1.0,
     nodes: Annotated[int, typer.Option(min=1, max=64, help="nodes in the private cluster")] = 3,
@@ -90,34 +72,19 @@ async def bench(
     flush: Annotated[
         bool, typer.Option("--flush", help="compare a node that flushes with one that never does")
     ] = False,
-    jetstream: Annotated[
-        bool, typer.Option("--jetstream", help="compare with JetStream KV (three replicas)")
-    ] = False,
-    plain: Annotated[
-        bool, typer.Option("--plain", help="like --jetstream, but with plain NATS requests")
-    ] = False,
-    profile: Annotated[
-        bool, typer.Option("--profile", help="show CPU time by process and thread")
-    ] = False,
+    jetstream: Annotated[bool, typer.Option("--jetstream", help="compare with JetStream KV (three replicas)")] = False,
+    plain: Annotated[bool, typer.Option("--plain", help="like --jetstream, but with plain NATS requests")] = False,
+    profile: Annotated[bool, typer.Option("--profile", help="show CPU time by process and thread")] = False,
     shards: Annotated[
-        list[int],
-        typer.Option(min=1, max=5000, help="compare this many shards with one; repeatable"),
+        list[int], typer.Option(min=1, max=5000, help="compare this many shards with one; repeatable")
     ] = [],  # noqa: B006
-    keyspaces: Annotated[
-        int, typer.Option(min=0, max=1000, help="compare this many keyspaces with one")
-    ] = 0,
-    groups: Annotated[
-        int, typer.Option(min=0, max=GROUPS_MAX, help="compare this many groups with one")
-    ] = 0,
-    idle_shards: Annotated[
-        int, typer.Option(min=0, max=5000, help="measure the cost of this many idle shards")
-    ] = 0,
+    keyspaces: Annotated[int, typer.Option(min=0, max=1000, help="compare this many keyspaces with one")] = 0,
+    groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="compare this many groups with one")] = 0,
+    idle_shards: Annotated[int, typer.Option(min=0, max=5000, help="measure the cost of this many idle shards")] = 0,
     doubled: Annotated[
         bool, typer.Option("--doubled", help="compare twice the nodes in two groups with one group")
     ] = False,
-    watchers: Annotated[
-        int, typer.Option(min=0, max=5000, help="measure what this many watchers cost writers")
-    ] = 0,
+    watchers: Annotated[int, typer.Option(min=0, max=5000, help="measure what this many watchers cost writers")] = 0,
     other_nodes: Annotated[
         bool, typer.Option("--other-nodes", help="move the shard to a group on other nodes")
     ] = False,
@@ -201,9 +168,18 @@ async def bench(
         raise UsageError("--idle-shards kills a node: use --nodes 3 or more")
 
     plan = Plan(
-        workloads, callers, keys, value_bytes, distribution, Timing(warmup, seconds), rounds,
-        [idle_shards] if idle_shards else shards, keyspaces, groups, watchers,
-    )  # fmt: skip
+        workloads,
+        callers,
+        keys,
+        value_bytes,
+        distribution,
+        Timing(warmup, seconds),
+        rounds,
+        [idle_shards] if idle_shards else shards,
+        keyspaces,
+        groups,
+        watchers,
+    )
     settings = {"private_cluster": not call.names_nats, "plan": plan}
     stop_on_sigterm()
     if not is_optimized():
@@ -236,9 +212,7 @@ async def _measure_with_floors(call: Call, plan: Plan, setup: Setup) -> tuple[di
             await stack.enter_async_context(cluster)
             call.options = cluster.connection
         data = plan.data(f"bench-{secrets.token_hex(4)}/")
-        results = await call.with_client(
-            lambda db: measure_all(db, plan, data, setup.note, is_shared=is_shared)
-        )
+        results = await call.with_client(lambda db: measure_all(db, plan, data, setup.note, is_shared=is_shared))
         setup.note("measuring the floors: NATS echo, log commit")
         floor = await measure_floors(call.options, setup.folder, plan, len(data.keys[0]))
         return floor, [with_ratios(result, floor, plan) for result in results]
@@ -250,9 +224,7 @@ def _print_comparison(call: Call, rows: Rows) -> None:
 
 def _print_profiles(call: Call, profiles: Rows) -> None:
     for p in profiles:
-        call.out.line(
-            f"{p['workload']}, {p['callers']} callers: {p['operations_per_s']:,.0f} keys/s"
-        )
+        call.out.line(f"{p['workload']}, {p['callers']} callers: {p['operations_per_s']:,.0f} keys/s")
         rows = [[*part.values()] for part in p["parts"]]
         rows += [["sum", None, None, p["cpu_us"], p["cores"]]]
         call.out.table(["process", "role", "thread", "CPU us/key", "cores"], rows)
@@ -261,10 +233,7 @@ def _print_profiles(call: Call, profiles: Rows) -> None:
 def _print_with_floors(call: Call, floor: dict[str, Any], results: Rows) -> None:
     rows = [[r["workload"], *_row(r), r["echo_ratio"], r["log_ratio"]] for r in results]
     rows += [["floor: echo", *_row(r), None, None] for r in floor["echo"]]
-    rows += [
-        [f"floor: log, {r['entry_operations']:,} per commit", *_row(r), None, None]
-        for r in floor["log"]
-    ]
+    rows += [[f"floor: log, {r['entry_operations']:,} per commit", *_row(r), None, None] for r in floor["log"]]
     latencies = ["p50 ms", "p90 ms", "p99 ms", "max ms"]
     call.out.table(["workload", "callers", "keys/s", *latencies, "x echo", "x log"], rows)
 

@@ -16,12 +16,7 @@ import typer
 
 from bus_kv.protocol.shard_map import GROUPS_MAX
 from bus_kv.runtime.process import FAILED, OK, knobs_of
-from bus_kv.tools.cli.command import (
-    Call,
-    UsageError,
-    file_failure,
-    stop_on_sigterm,
-)
+from bus_kv.tools.cli.command import Call, UsageError, file_failure, stop_on_sigterm
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,34 +30,21 @@ _VIOLATIONS_SHOWN_MAX = 5
 async def chaos(
     call: Call,
     fault: Annotated[list[str], typer.Option(help="inject only this fault; repeatable")] = [],  # noqa: B006
-    operations: Annotated[
-        int, typer.Option(min=100, help="minimum operations per fault")
-    ] = 100_000,
+    operations: Annotated[int, typer.Option(min=100, help="minimum operations per fault")] = 100_000,
     times: Annotated[int, typer.Option(min=1, help="injections per fault")] = 3,
-    keys: Annotated[
-        int, typer.Option(min=1, max=999, help="number of hot keys; at least one per shard")
-    ] = 64,
+    keys: Annotated[int, typer.Option(min=1, max=999, help="number of hot keys; at least one per shard")] = 64,
     shards: Annotated[int, typer.Option(min=1, max=999, help="number of shards")] = 1,
-    groups: Annotated[
-        int,
-        typer.Option(min=1, max=GROUPS_MAX, help="number of groups"),
-    ] = 1,
-    plain: Annotated[
-        int, typer.Option(min=0, max=4, help="how many of the 4 clients use plain NATS requests")
-    ] = 2,
-    transactions: Annotated[
-        bool, typer.Option("--transactions", help="also run cross-shard transactions")
-    ] = False,
+    groups: Annotated[int, typer.Option(min=1, max=GROUPS_MAX, help="number of groups")] = 1,
+    plain: Annotated[int, typer.Option(min=0, max=4, help="how many of the 4 clients use plain NATS requests")] = 2,
+    transactions: Annotated[bool, typer.Option("--transactions", help="also run cross-shard transactions")] = False,
     seed: Annotated[int | None, typer.Option(help="schedule seed (default: random)")] = None,
     report: Annotated[Path, typer.Option(help="JSON report file")] = Path("chaos-report.json"),
     elle: Annotated[
-        Path | None,
-        typer.Option(help="directory for transaction histories (Elle, adya), one per fault"),
+        Path | None, typer.Option(help="directory for transaction histories (Elle, adya), one per fault")
     ] = None,
     data: Annotated[Path, typer.Option(help="directory for temporary data; avoid tmpfs")] = Path(),
     knob: Annotated[
-        list[str],
-        typer.Option(metavar="NAME=VALUE", help="set a knob (bus_kv/knobs.py) in every process"),
+        list[str], typer.Option(metavar="NAME=VALUE", help="set a knob (bus_kv/knobs.py) in every process")
     ] = [],  # noqa: B006
 ) -> int:
     """Inject faults into a private cluster under load and check its guarantees.
@@ -131,9 +113,7 @@ async def chaos(
         document["faults"].append(result.to_json() | {"data": kept and str(kept)})
         _write("--report", report, json.dumps(document, indent=1) + "\n")
         if elle is not None:
-            _write(
-                "--elle", elle / f"{result.fault}.jsonl", "".join(elle_lines(result.transactions))
-            )
+            _write("--elle", elle / f"{result.fault}.jsonl", "".join(elle_lines(result.transactions)))
 
     for chosen in faults:
         if chosen.is_possible:
@@ -152,9 +132,7 @@ def _knobs(texts: list[str]) -> dict[str, float]:
     return {name: getattr(knobs, name) for name in (text.partition("=")[0] for text in texts)}
 
 
-async def _run(
-    call: Call, fault: Fault, plan: Plan, parent: Path, save: Callable[[Report, Path | None], None]
-) -> None:
+async def _run(call: Call, fault: Fault, plan: Plan, parent: Path, save: Callable[[Report, Path | None], None]) -> None:
     """Run one fault and save its report, even if interrupted. Keep the cluster's data after a violation."""
     from bus_kv.chaos.run import Trial
 
@@ -191,20 +169,19 @@ def _print_report(call: Call, document: dict[str, Any], path: Path) -> None:
     names = ["fault", "operations", "acknowledged", "unmet", "refused", "indefinite"]
     times = ["accepted p50 s", "p99", "max", "standstill max s"]
     rows = [
-        [*(f[n] for n in names), *f["accepted_s"].values(), f["standstill_s_max"], f["lost"],
-         len(f["violations"])]
+        [*(f[n] for n in names), *f["accepted_s"].values(), f["standstill_s_max"], f["lost"], len(f["violations"])]
         for f in document["faults"]
-    ]  # fmt: skip
+    ]
     call.out.table([*names, *times, "lost", "violations"], rows)
     rows = [
         [f["fault"], name, *waits.values()]
-        for f in document["faults"] for name, waits in f["hand_overs"].items() if waits["count"]
-    ]  # fmt: skip
+        for f in document["faults"]
+        for name, waits in f["hand_overs"].items()
+        if waits["count"]
+    ]
     if rows:
         call.out.line()
-        call.out.table(
-            ["fault", "hand-overs", "count", "wait p50 s", "max", "other keys max"], rows
-        )
+        call.out.table(["fault", "hand-overs", "count", "wait p50 s", "max", "other keys max"], rows)
     for fault in document["faults"]:
         for text in fault["violations"][:_VIOLATIONS_SHOWN_MAX]:
             call.out.line(f"{fault['fault']}: {text}")

@@ -41,9 +41,7 @@ async def status(call: Call) -> None:
     _show_replicas(call, stats["groups"])
     for suspect in stats["suspects"]:
         ago_s = suspect["age_ms"] / 1000
-        call.out.line(
-            f"suspected: {suspect['node']}, by {suspect['by']} {ago_s:,.1f} s ago: {suspect['reason']}"
-        )
+        call.out.line(f"suspected: {suspect['node']}, by {suspect['by']} {ago_s:,.1f} s ago: {suspect['reason']}")
 
 
 async def _health_and_stats(db: Client) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -57,9 +55,7 @@ def _show_replicas(call: Call, groups: list[dict[str, Any]]) -> None:
     rows = [_replicas_row(group) for group in [*degraded, *healthy][:STATUS_GROUPS_MAX]]
     if rows:
         call.out.line()
-        call.out.table(
-            ["group", "shards", "primary", "members", "learners", "missing", "lag"], rows
-        )
+        call.out.table(["group", "shards", "primary", "members", "learners", "missing", "lag"], rows)
     if len(groups) > STATUS_GROUPS_MAX:
         call.out.note(f"to see all {len(groups)} groups, run bus-kv groups list")
 
@@ -68,9 +64,14 @@ def _replicas_row(report: dict[str, Any]) -> list[Any]:
     members = [replica["node"] for replica in report["replicas"] if replica["role"] != "learner"]
     learners = ",".join(_in_role(report, "learner")) or None
     return [
-        report["id"], report["shards"], report["primary"], ",".join(members), learners,
-        report.get("missing"), _lag_text(report),
-    ]  # fmt: skip
+        report["id"],
+        report["shards"],
+        report["primary"],
+        ",".join(members),
+        learners,
+        report.get("missing"),
+        _lag_text(report),
+    ]
 
 
 def _in_role(report: dict[str, Any], role: str) -> list[str]:
@@ -98,9 +99,7 @@ async def shards_list(call: Call) -> None:
     reports = {report["id"]: report for report in stats["shards"]}
     groups = {report["id"]: report for report in stats["groups"]}
     shards = [
-        shard
-        | _pick(reports.get(shard["id"], {}), *_NUMBERS, "hot")
-        | _replication(groups.get(shard["group"], {}))
+        shard | _pick(reports.get(shard["id"], {}), *_NUMBERS, "hot") | _replication(groups.get(shard["group"], {}))
         for shard in map["shards"]
     ]
     call.out.document({"shards": shards})

@@ -89,9 +89,7 @@ class Call:
         given = self.flags["nats"] or os.environ.get("BUS_KV_NATS")
         return bool(given) or self.options.servers != ConnectOptions().servers
 
-    async def with_client(
-        self, work: Callable[[Client], Awaitable[T]], knobs: Knobs | None = None
-    ) -> T:
+    async def with_client(self, work: Callable[[Client], Awaitable[T]], knobs: Knobs | None = None) -> T:
         """Connect, run `work(client)` and disconnect.
 
         Raises BusUnreachable without a NATS server, CommandFailed if no node replies, and BusKVError for error replies.
@@ -136,8 +134,7 @@ def _shared() -> list[inspect.Parameter]:
     config_help = "TOML file with the options below"
     config = Annotated[Path | None, typer.Option(help=config_help, rich_help_panel=_PANEL)]
     connection = {
-        name: Annotated[str | None, typer.Option(help=OPTIONS[name], rich_help_panel=_PANEL)]
-        for name in OPTIONS
+        name: Annotated[str | None, typer.Option(help=OPTIONS[name], rich_help_panel=_PANEL)] for name in OPTIONS
     }
     keyword = inspect.Parameter.KEYWORD_ONLY
     return [
@@ -211,9 +208,7 @@ async def in_thread(work: Callable[[], T]) -> T:
     return await asyncio.wrap_future(outcome)
 
 
-async def _run_if_reachable(
-    options: ConnectOptions, db: Client, work: Callable[[Client], Awaitable[T]]
-) -> T:
+async def _run_if_reachable(options: ConnectOptions, db: Client, work: Callable[[Client], Awaitable[T]]) -> T:
     """Run `work`, but fail early if no node replies. The client alone would keep retrying until its timeout."""
     task = asyncio.ensure_future(work(db))
     try:

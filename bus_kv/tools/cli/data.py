@@ -56,31 +56,22 @@ def _if_version(text: str) -> dict[str, Any]:
 
 
 Key = Annotated[str, typer.Argument(help="1 byte to 4 KiB", show_default=False)]
-Ttl = Annotated[
-    Any,
-    typer.Option(parser=duration_ms, metavar="DURATION", help="TTL: 500ms, 60s, 5m, 2h, 7d"),
-]
+Ttl = Annotated[Any, typer.Option(parser=duration_ms, metavar="DURATION", help="TTL: 500ms, 60s, 5m, 2h, 7d")]
 TtlMs = Annotated[int | None, typer.Option(min=1, help="TTL in milliseconds")]
 Keyspace = Annotated[str, typer.Option(help="keyspace name")]
-Consistency = Annotated[
-    Level | None, typer.Option(help="consistency level (default: the keyspace's setting)")
-]
+Consistency = Annotated[Level | None, typer.Option(help="consistency level (default: the keyspace's setting)")]
 IfVersion = Annotated[
     Any,
     typer.Option(
-        parser=_if_version, metavar="EPOCH,SEQ",
-        help="require this version; null requires the key to be absent",
+        parser=_if_version, metavar="EPOCH,SEQ", help="require this version; null requires the key to be absent"
     ),
-]  # fmt: skip
+]
 RequestId = Annotated[
-    str | None,
-    typer.Option(metavar="CLIENT:N", help="a repeat with the same id is not executed twice"),
+    str | None, typer.Option(metavar="CLIENT:N", help="a repeat with the same id is not executed twice")
 ]
 
 
-async def get(
-    call: Call, key: Key, keyspace: Keyspace = "default", consistency: Consistency = None
-) -> int:
+async def get(call: Call, key: Key, keyspace: Keyspace = "default", consistency: Consistency = None) -> int:
     """Print the value of a key. Exits with 1 if the key is absent.
 
     The value is written to stdout unchanged. A newline is added only on a terminal.
@@ -202,9 +193,7 @@ async def scan(
     limit: Annotated[int, typer.Option(min=1, help="maximum items")] = SCAN_LIMIT_DEFAULT,
     reverse: Annotated[bool, typer.Option("--reverse", help="in descending order")] = False,
     keys_only: Annotated[bool, typer.Option("--keys-only", help="omit the values")] = False,
-    cursor: Annotated[
-        str | None, typer.Option(help="resume an earlier scan with the same options")
-    ] = None,
+    cursor: Annotated[str | None, typer.Option(help="resume an earlier scan with the same options")] = None,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
 ) -> None:
@@ -215,10 +204,7 @@ async def scan(
     - `bus-kv scan --prefix user/ --limit 20`
     - `bus-kv scan --start a --end m --reverse --keys-only`
     """
-    fields = _given(
-        keyspace=keyspace, reverse=reverse, keys_only=keys_only, consistency=consistency,
-        cursor=cursor,
-    )  # fmt: skip
+    fields = _given(keyspace=keyspace, reverse=reverse, keys_only=keys_only, consistency=consistency, cursor=cursor)
     bounds = _given(start=start, end=end, prefix=prefix)
     fields |= {name: os.fsencode(text) for name, text in bounds.items()}
     items, cursor = await call.with_client(lambda db: up_to(limit, db, "scan", fields, "items"))
@@ -257,9 +243,7 @@ def _fields(key: str, keyspace: str, consistency: Level | None) -> dict[str, Any
     return _given(key=os.fsencode(key), keyspace=keyspace, consistency=consistency)
 
 
-async def _write(
-    call: Call, verb: str, fields: dict[str, Any], request_id: str | None
-) -> dict[str, Any]:
+async def _write(call: Call, verb: str, fields: dict[str, Any], request_id: str | None) -> dict[str, Any]:
     with _repeatable(request_id) as id:
         return await call.with_client(lambda db: db.call(verb, fields | {"request_id": id}))
 
@@ -294,9 +278,7 @@ _BATCH_BYTES_MAX = 256 * 1024
 async def batch(
     call: Call,
     file: Annotated[str, typer.Argument(help="'-' reads stdin", show_default=False)],
-    atomic: Annotated[
-        bool, typer.Option("--atomic", help="all or nothing; the batch must fit in one message")
-    ] = False,
+    atomic: Annotated[bool, typer.Option("--atomic", help="all or nothing; the batch must fit in one message")] = False,
     keyspace: Keyspace = "default",
     consistency: Consistency = None,
     request_id: RequestId = None,
@@ -345,10 +327,7 @@ def _batch_row(operation: dict[str, Any], result: dict[str, Any]) -> list[Any]:
     op, key = operation["op"], operation["key"]
     if "code" in result:
         return [op, key, f"{result['code']}: {result['message']}", None]
-    words = {
-        "put": ("created", "replaced"), "delete": ("was absent", "deleted"),
-        "touch": ("is absent", "touched"),
-    }  # fmt: skip
+    words = {"put": ("created", "replaced"), "delete": ("was absent", "deleted"), "touch": ("is absent", "touched")}
     outcome = words[op][result["found"]] if op in words else result.get("value", "is absent")
     return [op, key, outcome, version_text(result.get("version"))]
 

@@ -26,8 +26,7 @@ COORDINATOR_WAIT_S = 3.0
 """Timeout for coordinator requests. A standby coordinator never replies."""
 _RESTORE_FLOOR = "to require a majority again: bus-kv config set min_copies 0 --keyspace NAME"
 _REACH_FLOOR = (
-    "start the missing nodes, or add one; to accept fewer copies: "
-    "bus-kv config set min_copies 1 --keyspace NAME"
+    "start the missing nodes, or add one; to accept fewer copies: bus-kv config set min_copies 1 --keyspace NAME"
 )
 _QUESTION = (
     "Restore the newest shard map stored on the nodes? Do this only if JetStream has lost the "
@@ -45,10 +44,7 @@ class Finding:
 
 async def doctor(
     call: Call,
-    restore_map: Annotated[
-        bool,
-        typer.Option("--restore-map", help="restore the shard map from the nodes"),
-    ] = False,
+    restore_map: Annotated[bool, typer.Option("--restore-map", help="restore the shard map from the nodes")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="skip the confirmation prompt")] = False,
 ) -> int:
     """Check the cluster and suggest a fix for each problem. Exits with 1 if there is a problem.
@@ -61,9 +57,7 @@ async def doctor(
     """
     if restore_map:
         if not yes and not is_confirmed(_QUESTION):
-            raise CommandFailed(
-                "NOT_CONFIRMED", "nothing was changed; use --yes to skip the prompt"
-            )
+            raise CommandFailed("NOT_CONFIRMED", "nothing was changed; use --yes to skip the prompt")
         reply = await call.admin("restore", {})
         call.out.document(reply)
         call.out.line(f"restored: map version {reply['map_version']} is in effect")
@@ -106,9 +100,7 @@ def _nodes(stats: dict[str, Any]) -> Finding:
         return Finding("nodes", True, found)
     advice = "start stopped nodes (bus-kv serve node), free up full disks, synchronize clocks"
     if any("forbidden" in trouble for trouble in troubles):
-        advice = (
-            "give the nodes the rights of bus-kv permissions, and callers an inbox that these allow"
-        )
+        advice = "give the nodes the rights of bus-kv permissions, and callers an inbox that these allow"
     return Finding("nodes", False, f"{found}; {', '.join(troubles)}", advice)
 
 
@@ -177,9 +169,7 @@ def _steps_to_restore(plan: dict[str, Any], map: dict[str, Any]) -> list[str]:
     """Return the commands that bring back the groups of which no replica is left. They spare other keyspaces."""
     gone = [group["group"] for group in plan["groups"] if group["lost"] and not group["copies"]]
     keyspaces = {shard["keyspace"] for shard in map["shards"] if shard["group"] in gone}
-    options = "".join(
-        [f" --keyspace {name}" for name in sorted(keyspaces - {*map.get("staged", ())})]
-    )
+    options = "".join([f" --keyspace {name}" for name in sorted(keyspaces - {*map.get("staged", ())})])
     restore = [f"`bus-kv restore FOLDER --replace{options}`"] if options else []
     return [*[f"`bus-kv shards delete {id} --force`" for id in gone], *restore]
 
@@ -242,9 +232,7 @@ def _staged(keyspace: StagedKeyspace) -> Finding:
 def _zones(stats: dict[str, Any]) -> Finding:
     """Check for replicas that share a zone although a node in an unused zone is available."""
     zones = {node["id"]: node["zone"] for node in stats["nodes"]}
-    available = {n["zone"] for n in stats["nodes"] if n["state"] == "up" and not n["trouble"]} - {
-        None
-    }
+    available = {n["zone"] for n in stats["nodes"] if n["state"] == "up" and not n["trouble"]} - {None}
     sharing: list[str] = []
     for group in stats["groups"]:
         members = [r["node"] for r in group["replicas"] if r["role"] != "learner"]
@@ -264,12 +252,8 @@ def _zones(stats: dict[str, Any]) -> Finding:
 
 async def recover(
     call: Call,
-    plan: Annotated[
-        str | None, typer.Option(metavar="ID", help="execute this plan without confirmation")
-    ] = None,
-    lost: Annotated[
-        str | None, typer.Option(metavar="NODES", help="nodes whose disks are lost, like n2,n3")
-    ] = None,
+    plan: Annotated[str | None, typer.Option(metavar="ID", help="execute this plan without confirmation")] = None,
+    lost: Annotated[str | None, typer.Option(metavar="NODES", help="nodes whose disks are lost, like n2,n3")] = None,
 ) -> None:
     """Restart groups from their best remaining replica after permanent disk loss.
 
@@ -294,14 +278,10 @@ async def recover(
         plan, names = found["plan"], found["lost"]
         _print_plan(call, found, await call.with_client(lambda db: db.map()))
         if not any(group["copies"] for group in found["groups"]):
-            raise CommandFailed(
-                "PRECONDITION_FAILED", "no group can be recovered; nothing was changed"
-            )
+            raise CommandFailed("PRECONDITION_FAILED", "no group can be recovered; nothing was changed")
         call.out.line("To recover the groups that have a replica in a script, use:")
         call.out.line(f"bus-kv recover --plan {plan} --lost {','.join(names)}")
-        if not is_confirmed(
-            f"Discard the writes stored only on {', '.join(names)}, and continue from these replicas?"
-        ):
+        if not is_confirmed(f"Discard the writes stored only on {', '.join(names)}, and continue from these replicas?"):
             raise CommandFailed("NOT_CONFIRMED", "nothing was changed")
     else:
         names = lost.split(",")
@@ -309,9 +289,7 @@ async def recover(
     call.out.document(reply)
     for group in reply["recovered"]:
         epoch, seq = group["last"]
-        call.out.line(
-            f"recovered group {group['group']} from node {group['node']} at ({epoch}, {seq})"
-        )
+        call.out.line(f"recovered group {group['group']} from node {group['node']} at ({epoch}, {seq})")
     call.out.line("requests at quorum wait until a majority has a copy again: see bus-kv status")
     if reply["left"]:
         call.out.line(f"not recovered: {', '.join(reply['left'])}; run bus-kv recover again")
@@ -333,9 +311,7 @@ def _print_plan(call: Call, found: dict[str, Any], map: dict[str, Any]) -> None:
     call.out.line()
     call.out.line("If one of these disks still exists, start its node instead.")
     if unasked := found.get("unasked"):
-        call.out.line(
-            f"Nodes that are down may have a better replica: start {', '.join(unasked)} first."
-        )
+        call.out.line(f"Nodes that are down may have a better replica: start {', '.join(unasked)} first.")
     if steps := _steps_to_restore(found, map):
         call.out.line(
             "A group without a usable replica can only come back from a backup. Save the data directories and run:"

@@ -34,10 +34,7 @@ KNOBS = Knobs(client_timeout_s=60.0)
 
 async def dump(
     call: Call,
-    output: Annotated[
-        Path | None,
-        typer.Option("--output", "-o", help="file to write", show_default="stdout"),
-    ] = None,
+    output: Annotated[Path | None, typer.Option("--output", "-o", help="file to write", show_default="stdout")] = None,
     keyspace: Annotated[
         list[str] | None, typer.Option(help="only this keyspace; repeatable", show_default="all")
     ] = None,
@@ -90,9 +87,7 @@ def _opened(output: Path | None) -> Iterator[DumpWriter]:
         raise file_failure(f"cannot write {output}", error) from None
 
 
-async def write_dump(
-    call: Call, writer: DumpWriter, contents: Contents, rows: AsyncIterable[DumpRow]
-) -> None:
+async def write_dump(call: Call, writer: DumpWriter, contents: Contents, rows: AsyncIterable[DumpRow]) -> None:
     """Write a whole dump from any source, with a progress bar. The rows of a keyspace should be adjacent."""
     # A pipe can block indefinitely, so all writes run in a thread.
     await in_thread(partial(writer.begin, contents))
@@ -110,9 +105,7 @@ async def write_dump(
     await in_thread(writer.end)
 
 
-async def _from_backup(
-    call: Call, writer: DumpWriter, location: str, at: str | None, names: list[str]
-) -> None:
+async def _from_backup(call: Call, writer: DumpWriter, location: str, at: str | None, names: list[str]) -> None:
     from bus_kv.tools.backup.state import chains, state
 
     async def rows() -> AsyncIterator[DumpRow]:
@@ -127,11 +120,10 @@ async def _from_backup(
         manifest = await in_thread(lambda: folder.find(backup.moment(at)))
         files = await in_thread(lambda: chains(folder, manifest, names))
         keyspaces = {
-            name: Settings(
-                s.policy, s.replication_factor, s.consistency, s.shards if s.policy == "hash" else None
-            )
-            for name, s in manifest.keyspaces.items() if name in files
-        }  # fmt: skip
+            name: Settings(s.policy, s.replication_factor, s.consistency, s.shards if s.policy == "hash" else None)
+            for name, s in manifest.keyspaces.items()
+            if name in files
+        }
         estimate = sum(file.rows for chain in files.values() for file in chain)
         await write_dump(call, writer, Contents(keyspaces, estimate), rows())
 
@@ -145,9 +137,7 @@ async def _contents(db: Client, names: list[str] | None) -> Contents:
             raise KeyspaceUnknown(f"there is no keyspace {name!r}; see `bus-kv keyspaces list`")
         known = map["keyspaces"][name]
         count = shards[name] if known["policy"] == "hash" else None
-        keyspaces[name] = Settings(
-            known["policy"], known["replication_factor"], known["consistency"], count
-        )
+        keyspaces[name] = Settings(known["policy"], known["replication_factor"], known["consistency"], count)
     wanted = {shard["id"] for shard in map["shards"] if shard["keyspace"] in keyspaces}
     stats = await db.stats()
     estimate = sum(shard["keys"] or 0 for shard in stats["shards"] if shard["id"] in wanted)
@@ -164,9 +154,7 @@ async def _scanned(db: Client, keyspaces: list[str]) -> AsyncIterator[DumpRow]:
                 yield DumpRow(name, item["key"], item["value"], item["version"], expires_at)
 
 
-async def create_keyspaces(
-    call: Call, db: Client, keyspaces: dict[str, Settings], rename: str | None
-) -> None:
+async def create_keyspaces(call: Call, db: Client, keyspaces: dict[str, Settings], rename: str | None) -> None:
     """Create the keyspaces of a dump that do not exist (D4). `rename` is a new name for its only keyspace."""
     if rename is not None:
         if len(keyspaces) > 1:
@@ -181,9 +169,13 @@ async def create_keyspaces(
         factor, level = settings.replication_factor, settings.consistency
         if name not in existing:
             await db.create_keyspace(
-                name, policy=settings.policy, replication_factor=factor, consistency=level,
-                shards=settings.shards, min_copies=min_copies_for(factor, map),
-            )  # fmt: skip
+                name,
+                policy=settings.policy,
+                replication_factor=factor,
+                consistency=level,
+                shards=settings.shards,
+                min_copies=min_copies_for(factor, map),
+            )
             call.out.note(f"created keyspace {name}")
             continue
         now, changes = existing[name], {"replication_factor": factor, "consistency": level}
@@ -195,6 +187,4 @@ async def create_keyspaces(
                 call.out.note(f"keyspace default: replication_factor {factor}, consistency {level}")
         for setting, value in {"policy": settings.policy, **changes}.items():
             if now[setting] != value:
-                call.out.warning(
-                    f"keyspace {name} exists and keeps its {setting} {now[setting]}; the dump has {value}"
-                )
+                call.out.warning(f"keyspace {name} exists and keeps its {setting} {now[setting]}; the dump has {value}")

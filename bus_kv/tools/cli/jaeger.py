@@ -19,10 +19,7 @@ HOST, PAGE_PORT, OTLP_PORT = "127.0.0.1", 16686, 4318
 ENDPOINT = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", f"http://{HOST}:{OTLP_PORT}/v1/traces")
 """The environment variable that directs a program's spans to Jaeger, and its value."""
 IMAGE = "jaegertracing/jaeger:2.13.0"
-_INSTALL_HINT = (
-    "download it from https://www.jaegertracing.io/download/ and put jaeger on PATH, "
-    "or start Docker"
-)
+_INSTALL_HINT = "download it from https://www.jaegertracing.io/download/ and put jaeger on PATH, or start Docker"
 _START_S = 60.0
 """Startup timeout, long enough to pull the image."""
 _POLL_S = 0.1

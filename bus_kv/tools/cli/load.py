@@ -16,14 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.tools.cli.command import (
-    Call,
-    CommandFailed,
-    UsageError,
-    file_failure,
-    in_thread,
-    stop_on_sigterm,
-)
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, in_thread, stop_on_sigterm
 from bus_kv.tools.cli.data import Consistency
 from bus_kv.tools.cli.dump import KNOBS, create_keyspaces
 from bus_kv.tools.cli.load_bucket import BucketCopy, ExtraKeys
@@ -43,47 +36,33 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CHUNKS_IN_FLIGHT_MAX = 8
-_SUFFIXES = {f".{format}": format for format in Format} | dict.fromkeys(
-    (".ndjson", ".json"), Format.JSONL
-)
+_SUFFIXES = {f".{format}": format for format in Format} | dict.fromkeys((".ndjson", ".json"), Format.JSONL)
 
 
 async def load(
     call: Call,
-    file: Annotated[
-        str | None, typer.Argument(help="'-' reads JSONL from stdin", show_default=False)
-    ] = None,
-    format: Annotated[
-        Format | None, typer.Option(help="file format (default: from the file extension)")
-    ] = None,
+    file: Annotated[str | None, typer.Argument(help="'-' reads JSONL from stdin", show_default=False)] = None,
+    format: Annotated[Format | None, typer.Option(help="file format (default: from the file extension)")] = None,
     key_column: Annotated[str, typer.Option(help="column that holds the keys")] = "key",
     value_column: Annotated[str, typer.Option(help="column that holds the values")] = "value",
-    json_value: Annotated[
-        bool, typer.Option("--json-value", help="store the whole row as a JSON object")
-    ] = False,
+    json_value: Annotated[bool, typer.Option("--json-value", help="store the whole row as a JSON object")] = False,
     skip_bad: Annotated[bool, typer.Option("--skip-bad", help="name and skip bad rows")] = False,
     progress: Annotated[
-        Path | None,
-        typer.Option(help="file that records the progress", show_default="FILE.bus_kv-progress"),
+        Path | None, typer.Option(help="file that records the progress", show_default="FILE.bus_kv-progress")
     ] = None,
     restart: Annotated[bool, typer.Option("--restart", help="ignore recorded progress")] = False,
     from_bucket: Annotated[
         str | None, typer.Option(metavar="NAME", help="copy this JetStream KV bucket, not a file")
     ] = None,
-    follow: Annotated[
-        bool, typer.Option("--follow", help="apply the bucket's changes until stopped")
-    ] = False,
+    follow: Annotated[bool, typer.Option("--follow", help="apply the bucket's changes until stopped")] = False,
     extra_keys: Annotated[
-        ExtraKeys | None,
-        typer.Option(help="what to do with keys that the bucket lacks", show_default="stop"),
+        ExtraKeys | None, typer.Option(help="what to do with keys that the bucket lacks", show_default="stop")
     ] = None,
     bucket_config: Annotated[
-        Path | None,
-        typer.Option(help="like --config, for a bucket that needs another server or user"),
+        Path | None, typer.Option(help="like --config, for a bucket that needs another server or user")
     ] = None,
     keyspace: Annotated[
-        str | None,
-        typer.Option(help="keyspace to write to", show_default="as in the dump, or default"),
+        str | None, typer.Option(help="keyspace to write to", show_default="as in the dump, or default")
     ] = None,
     consistency: Consistency = None,
 ) -> None:
@@ -121,9 +100,7 @@ async def load(
         if file or format or progress or restart or not shape.is_plain:
             raise UsageError("--from-bucket cannot be combined with a file or the options of files")
         where["keyspace"] = keyspace or "default"
-        return await _load_bucket(
-            call, from_bucket, bucket_config, follow, skip_bad, extra_keys, where
-        )
+        return await _load_bucket(call, from_bucket, bucket_config, follow, skip_bad, extra_keys, where)
     if follow or bucket_config or extra_keys:
         raise UsageError("--follow, --extra-keys and --bucket-config need --from-bucket")
     if file is None:
@@ -133,9 +110,7 @@ async def load(
         raise typer.BadParameter(f"cannot infer the format of {file}: use --format")
     source = "stdin" if file == "-" else file
     with _opened(file) as stream:
-        saved = _progress_file(
-            call, file, stream, progress, {"format": str(kind), **vars(shape), **where}
-        )
+        saved = _progress_file(call, file, stream, progress, {"format": str(kind), **vars(shape), **where})
         if restart and saved is not None:
             saved.remove()
         loader = _Loader(call, stream, kind, shape, skip_bad, saved, where)
@@ -158,18 +133,21 @@ async def load(
     skipped = f", skipped {bad:,} bad rows" if bad else ""
     skipped += f", skipped {expired:,} expired rows" if expired else ""
     if skipped and not loader.done.rows:
-        raise CommandFailed(
-            "BAD_ROW", f"{source}: loaded no row{skipped}; check the file and the options"
-        )
+        raise CommandFailed("BAD_ROW", f"{source}: loaded no row{skipped}; check the file and the options")
     call.out.document({**counts, "seconds": round(seconds, 3), "rows_per_s": round(rate, 1)})
     call.out.line(f"loaded {rows:,} rows in {seconds:,.1f} s, {rate:,.0f} rows/s{skipped}")
     return None
 
 
 async def _load_bucket(
-    call: Call, name: str, config: Path | None, follow: bool, skip_bad: bool,
-    extra_keys: ExtraKeys | None, where: dict[str, Any],
-) -> None:  # fmt: skip
+    call: Call,
+    name: str,
+    config: Path | None,
+    follow: bool,
+    skip_bad: bool,
+    extra_keys: ExtraKeys | None,
+    where: dict[str, Any],
+) -> None:
     if not re.fullmatch(r"[A-Za-z0-9_-]+", name):
         raise UsageError(f"{name!r} is not the name of a bucket; see `nats kv ls`")
     options = ConnectOptions.load(config=config, env={}, flags={}) if config else call.options
@@ -182,9 +160,7 @@ async def _load_bucket(
     if skipped and not copy.rows:
         raise CommandFailed("BAD_ROW", f"bucket {name}: loaded no row{skipped}; change the entries")
     call.out.document({**counts, "seconds": round(copy.seconds, 3)})
-    call.out.line(
-        f"loaded {copy.rows:,} rows and {copy.deleted:,} deletes in {copy.seconds:,.1f} s{skipped}"
-    )
+    call.out.line(f"loaded {copy.rows:,} rows and {copy.deleted:,} deletes in {copy.seconds:,.1f} s{skipped}")
 
 
 @contextlib.contextmanager
@@ -274,9 +250,7 @@ class _Loader:
                 await self._put_all(db, reader, advance)
                 self.is_finished = True
             finally:
-                if self.saved is not None and (
-                    self.is_finished or self.done.position == Position()
-                ):
+                if self.saved is not None and (self.is_finished or self.done.position == Position()):
                     self.saved.remove()
         if dump and dump.is_partial_scan:
             self.call.out.warning(
@@ -314,9 +288,7 @@ class _Loader:
                 "use --restart to start over"
             )
 
-    async def _put_all(
-        self, db: Client, reader: Iterator[Chunk], advance: Callable[[], None]
-    ) -> None:
+    async def _put_all(self, db: Client, reader: Iterator[Chunk], advance: Callable[[], None]) -> None:
         try:
             async with asyncio.TaskGroup() as group:
                 while isinstance(chunk := await self._read(lambda: _next(reader)), Chunk):
@@ -350,9 +322,7 @@ class _Loader:
         chunk.drop_expired(int(time() * 1000))
         for ttl_ms, pairs in chunk.by_ttl().items():
             expires_at = chunk.expires_at if ttl_ms is None else None
-            await db.put_many(
-                pairs, ttl_ms=ttl_ms, expires_at=expires_at, keyspace=keyspace, consistency=level
-            )
+            await db.put_many(pairs, ttl_ms=ttl_ms, expires_at=expires_at, keyspace=keyspace, consistency=level)
 
     def _keyspace_of(self, chunk: Chunk) -> str:
         return self.where["keyspace"] or chunk.keyspace or "default"

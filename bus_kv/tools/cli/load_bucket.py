@@ -75,9 +75,11 @@ class BucketCopy:
                 count += await self._copy_chunk(db)
                 self.seconds = perf_counter() - started_s
                 bar.update(
-                    bar.task_ids[0], completed=count, total=count + self.bucket.pending,
+                    bar.task_ids[0],
+                    completed=count,
+                    total=count + self.bucket.pending,
                     description=f"{self.rows:,} rows, {self.rows / self.seconds:,.0f} rows/s",
-                )  # fmt: skip
+                )
         if self.follow:
             await self._follow(db, started_s)
 
@@ -144,9 +146,7 @@ class BucketCopy:
         receipts = await db.delete_many(keys, **self.where)
         if found := [key for key, receipt in zip(keys, receipts, strict=True) if receipt.found]:
             self.deleted += len(found)
-            self.call.out.warning(
-                f"deleted {len(found):,} keys that bucket {self.bucket.name} lacks: {_named(found)}"
-            )
+            self.call.out.warning(f"deleted {len(found):,} keys that bucket {self.bucket.name} lacks: {_named(found)}")
 
     def _stop_on_signals(self) -> None:
         """Make the first signal end the loop in `run`. A second one, or a timeout, cancels it."""

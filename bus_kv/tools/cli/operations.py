@@ -40,9 +40,7 @@ async def operations_list(call: Call) -> None:
 
 async def operations_show(
     call: Call,
-    id: Annotated[
-        str, typer.Argument(help="Operation id, from bus-kv operations list.", show_default=False)
-    ],
+    id: Annotated[str, typer.Argument(help="Operation id, from bus-kv operations list.", show_default=False)],
 ) -> None:
     """Show a current or recent operation, and when each of its phases began.
 
@@ -54,8 +52,7 @@ async def operations_show(
     found = (await call.admin("operations", {"id": id}))["operations"]
     if not found:
         raise CommandFailed(
-            "OPERATION_UNKNOWN",
-            f"no operation {id!r} is in progress or ended recently; see `bus-kv operations list`",
+            "OPERATION_UNKNOWN", f"no operation {id!r} is in progress or ended recently; see `bus-kv operations list`"
         )
     call.out.document(found[0])
     for line in _phase_lines(found[0]):
@@ -92,8 +89,7 @@ async def operations_cancel(call: Call, shard: ShardOrGroup) -> None:
 async def explain_failover(
     call: Call,
     shard: Annotated[
-        str | None,
-        typer.Argument(metavar="[SHARD]", help="Shard id or group id.", show_default=False),
+        str | None, typer.Argument(metavar="[SHARD]", help="Shard id or group id.", show_default=False)
     ] = None,
 ) -> None:
     """Explain the last takeover: its cause, its steps, and the choice of the new primary.

@@ -29,10 +29,7 @@ ROLES = {
     "coordinator": "used by bus-kv serve coordinator",
 }
 _COLUMNS = 120
-_NSC_FLAGS = {
-    "allow-pub": "publish", "deny-pub": "publish_not", "allow-sub": "subscribe",
-    "deny-sub": "subscribe_not",
-}  # fmt: skip
+_NSC_FLAGS = {"allow-pub": "publish", "deny-pub": "publish_not", "allow-sub": "subscribe", "deny-sub": "subscribe_not"}
 _VERBS = [verb for verb in VERBS if verb != "samples"]
 """The verbs that work on the subjects of one keyspace."""
 
@@ -46,20 +43,13 @@ class Shared(NamedTuple):
 
 async def permissions(
     call: Call,
-    account: Annotated[
-        str | None, typer.Option(metavar="NAME", help="put bus_kv into this account of its own")
-    ] = None,
-    team: Annotated[
-        str | None, typer.Option(metavar="ACCOUNT", help="print the imports of this other account")
-    ] = None,
+    account: Annotated[str | None, typer.Option(metavar="NAME", help="put bus_kv into this account of its own")] = None,
+    team: Annotated[str | None, typer.Option(metavar="ACCOUNT", help="print the imports of this other account")] = None,
     nsc: Annotated[bool, typer.Option("--nsc", help="print nsc commands (operator mode)")] = False,
     keyspace: Annotated[
-        str | None,
-        typer.Option(metavar="NAME", help="the only keyspace of --team, or of an added --user"),
+        str | None, typer.Option(metavar="NAME", help="the only keyspace of --team, or of an added --user")
     ] = None,
-    read_only: Annotated[
-        bool, typer.Option("--read-only", help="that team or user may not write")
-    ] = False,
+    read_only: Annotated[bool, typer.Option("--read-only", help="that team or user may not write")] = False,
 ) -> None:
     """Print the NATS permissions that protect a cluster from other NATS clients, and them from it.
 
@@ -108,8 +98,7 @@ async def permissions(
     if keyspace is not None:
         if user is None or user in ROLES or not is_id(user):
             raise UsageError(
-                "--keyspace needs a --team, or a --user that is not a role and has 1 to 64 letters, "
-                "digits, _ and -"
+                "--keyspace needs a --team, or a --user that is not a role and has 1 to 64 letters, digits, _ and -"
             )
         inbox = keyspace_inbox(options.inbox_prefix, keyspace, user)
         rights[user] = keyspace_rights(replace(options, inbox_prefix=inbox), keyspace, read_only)
@@ -141,9 +130,11 @@ def shared(options: ConnectOptions) -> Shared:
 
 def _requests(subjects: Subjects, verbs: Iterable[str]) -> list[str]:
     return [
-        *subjects.verb_patterns("*", verbs), *subjects.request_patterns("*"),
-        subjects.shard_request("*"), subjects.shard_read("*"),
-    ]  # fmt: skip
+        *subjects.verb_patterns("*", verbs),
+        *subjects.request_patterns("*"),
+        subjects.shard_request("*"),
+        subjects.shard_read("*"),
+    ]
 
 
 def rights_of(options: ConnectOptions) -> dict[str, Rights]:
@@ -165,56 +156,73 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
         own = [f"$SRV.*.bus_kv-{role}{id}" for role in roles for id in ("", ".*")]
         return ["$SRV.PING", "$SRV.INFO", "$SRV.STATS", *own]
 
-    queries = [
-        subjects.verb(verb, node)
-        for verb in ("sql", "changes", "map", "health")
-        for node in ("", "*")
-    ]
+    queries = [subjects.verb(verb, node) for verb in ("sql", "changes", "map", "health") for node in ("", "*")]
     publish = {
         "client": use,
         "analyst": [*queries, *[in_keyspace(subject, ">") for subject in queries]],
         "operator": [
-            *use, subjects.any_admin, subjects.any_change(),
+            *use,
+            subjects.any_admin,
+            subjects.any_change(),
             *[f"{view.js_api}.STREAM.LIST" for view in views],
-            *streams("INFO DELETE", bucket), *discovery("node", "coordinator"),
+            *streams("INFO DELETE", bucket),
+            *discovery("node", "coordinator"),
         ],
         # A node replies to all users, so it may publish to their inboxes. It reads the map and never writes it.
         "node": [
-            *inboxes.values(), keyspace_inbox(options.inbox_prefix, ">"), *callers,
-            subjects.node_request("*"), subjects.shard_read("*"), subjects.group_replicate("*"),
-            subjects.node_inbox("*"), subjects.any_heartbeat, subjects.any_suspect,
-            subjects.any_failover, *streams("INFO", bucket), *streams("MSG.GET", bucket, failovers),
+            *inboxes.values(),
+            keyspace_inbox(options.inbox_prefix, ">"),
+            *callers,
+            subjects.node_request("*"),
+            subjects.shard_read("*"),
+            subjects.group_replicate("*"),
+            subjects.node_inbox("*"),
+            subjects.any_heartbeat,
+            subjects.any_suspect,
+            subjects.any_failover,
+            *streams("INFO", bucket),
+            *streams("MSG.GET", bucket, failovers),
         ],
         "coordinator": [
-            inboxes["operator"], *callers, subjects.node_inbox("*"), subjects.map_event,
-            subjects.any_failover, subjects.any_node_event, subjects.any_operation,
-            subjects.coordinator_heartbeat("*"), *streams("INFO CREATE MSG.GET", bucket, failovers),
+            inboxes["operator"],
+            *callers,
+            subjects.node_inbox("*"),
+            subjects.map_event,
+            subjects.any_failover,
+            subjects.any_node_event,
+            subjects.any_operation,
+            subjects.coordinator_heartbeat("*"),
+            *streams("INFO CREATE MSG.GET", bucket, failovers),
             *[view.bucket_subject(subjects.bucket, "*") for view in views],
         ],
-    }  # fmt: skip
+    }
     events = f"{options.root}.event.>"
     subscribe = {
         "client": [subjects.map_event, subjects.any_change()],
         "analyst": [],
         "operator": [events, subjects.any_change()],
         "node": [
-            *_requests(subjects, VERBS), subjects.node_inbox("*"), subjects.group_replicate("*"),
-            events, *discovery("node"),
+            *_requests(subjects, VERBS),
+            subjects.node_inbox("*"),
+            subjects.group_replicate("*"),
+            events,
+            *discovery("node"),
         ],
         "coordinator": [subjects.any_admin, events, *discovery("coordinator")],
-    }  # fmt: skip
+    }
     sql = [subjects.verb("sql"), subjects.verb("sql", "*")]
     publish_not = {"client": [*sql, *[in_keyspace(subject, ">") for subject in sql]]}
     # For NATS, the right to subscribe to `bkv.*` includes `bkv.>`.
     subscribe_not = {"node": [subjects.any_admin, subjects.any_change()]}
     return {
         role: {
-            "publish": publish[role], "publish_not": publish_not.get(role, []),
+            "publish": publish[role],
+            "publish_not": publish_not.get(role, []),
             "subscribe": [inboxes[role], *subscribe[role]],
             "subscribe_not": subscribe_not.get(role, []),
         }
         for role in ROLES
-    }  # fmt: skip
+    }
 
 
 def keyspace_rights(options: ConnectOptions, keyspace: str, is_read_only: bool) -> Rights:
@@ -265,9 +273,13 @@ def _users(rights: dict[str, Rights], comments: dict[str, str]) -> Iterator[str]
 
 def _wrapped(start: str, text: str, newline: str = "\n") -> str:
     lines = textwrap.wrap(
-        text, _COLUMNS, initial_indent=start, subsequent_indent=" " * (len(start) + 1),
-        break_long_words=False, break_on_hyphens=False,
-    )  # fmt: skip
+        text,
+        _COLUMNS,
+        initial_indent=start,
+        subsequent_indent=" " * (len(start) + 1),
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
     return newline.join(lines)
 
 
@@ -285,9 +297,7 @@ def _nsc_account(account: str, rights: dict[str, Rights], exports: Shared) -> It
         yield f"nsc add export --account {account} --private --subject {shlex.quote(subject)}"
     for user, subjects in rights.items():
         flags = [
-            f"--{flag} {shlex.quote(','.join(subjects[name]))}"
-            for flag, name in _NSC_FLAGS.items()
-            if subjects[name]
+            f"--{flag} {shlex.quote(','.join(subjects[name]))}" for flag, name in _NSC_FLAGS.items() if subjects[name]
         ]
         yield f"# {ROLES[user]}"
         yield " \\\n  ".join([f"nsc add user --account {account} --name {user}", *flags])

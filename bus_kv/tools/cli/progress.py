@@ -36,9 +36,7 @@ def load_bar(call: Call, total: int | None, *, is_hidden: bool = False) -> Progr
 
 
 @contextlib.contextmanager
-def counting_bar(
-    call: Call, unit: str, *, is_hidden: bool = False
-) -> Iterator[Callable[[float, int | None], None]]:
+def counting_bar(call: Call, unit: str, *, is_hidden: bool = False) -> Iterator[Callable[[float, int | None], None]]:
     """Show a bar with a count and its rate. Yield a function that takes the count, and the total if it is known."""
     started_s = perf_counter()
     with load_bar(call, None, is_hidden=is_hidden) as bar:
@@ -92,6 +90,4 @@ def _show(bars: Progress, operations: list[dict[str, Any]]) -> None:
         progress, left = operation["progress"], operation["replicas_left"]
         what = operation["phase"] if left is None else f"{left} replicas left"
         total = None if progress is None else 100
-        bars.add_task(
-            f"{operation['id']}: {what}", total=total, completed=round(100 * (progress or 0))
-        )
+        bars.add_task(f"{operation['id']}: {what}", total=total, completed=round(100 * (progress or 0)))

@@ -138,9 +138,7 @@ class Publisher:
             del missing[i]
         for stream in unsure:
             stream.last_seq = None
-        self._chain_max = (
-            max(self._chain_max // 4, 2) if broken else min(2 * self._chain_max, CHAIN_MAX)
-        )
+        self._chain_max = max(self._chain_max // 4, 2) if broken else min(2 * self._chain_max, CHAIN_MAX)
 
     def _plan_round(self, missing: dict[int, Message]) -> list[tuple[int, _Stream | None, Message]]:
         """Return the number, the stream and the headers of each message to send now. A chain is contiguous."""
@@ -185,16 +183,12 @@ class Publisher:
 
     async def _list_streams(self) -> None:
         body = json.dumps({"subject": self._subjects}).encode()
-        listed = await _jetstream_reply(
-            await self._ask(f"{self._api}.STREAM.LIST", body), "JetStream"
-        )
+        listed = await _jetstream_reply(await self._ask(f"{self._api}.STREAM.LIST", body), "JetStream")
         if absent := [*(listed.get("missing") or ()), *(listed.get("offline") or ())]:
             raise BusError(f"the stream {absent[0]} is unavailable")
         configs = [stream["config"] for stream in listed.get("streams") or ()]
         self.streams = {
-            c["name"]: _Stream.of(c, self._subjects, self._bus.server_version)
-            for c in configs
-            if not c.get("no_ack")
+            c["name"]: _Stream.of(c, self._subjects, self._bus.server_version) for c in configs if not c.get("no_ack")
         }
         self._listed_s = asyncio.get_running_loop().time()
 
@@ -243,6 +237,4 @@ def _matches(pattern: str, subject: str) -> bool:
     wanted, tokens = pattern.split("."), subject.split(".")
     if wanted[-1] == ">" and len(tokens) >= len(wanted):
         wanted, tokens = wanted[:-1], tokens[: len(wanted) - 1]
-    return len(wanted) == len(tokens) and all(
-        w in ("*", t) for w, t in zip(wanted, tokens, strict=True)
-    )
+    return len(wanted) == len(tokens) and all(w in ("*", t) for w, t in zip(wanted, tokens, strict=True))

@@ -73,9 +73,7 @@ async def sql(
     except UnicodeDecodeError:
         raise typer.BadParameter("the query on stdin is not valid UTF-8") from None
     if format is Format.PARQUET:
-        return write_parquet(
-            await call.with_client(lambda db: db.sql_arrow(text, keyspace=keyspace))
-        )
+        return write_parquet(await call.with_client(lambda db: db.sql_arrow(text, keyspace=keyspace)))
     found = await call.with_client(lambda db: db.sql(text, keyspace=keyspace))
     if call.out.as_json:
         return call.out.document({"columns": found.columns, "rows": found.rows})
@@ -94,15 +92,10 @@ async def history(
     - `bus-kv history apple --limit 5 --json`
     """
     fields = {"key": os.fsencode(key), "keyspace": keyspace}
-    versions, cursor = await call.with_client(
-        lambda db: up_to(limit, db, "history", fields, "versions")
-    )
+    versions, cursor = await call.with_client(lambda db: up_to(limit, db, "history", fields, "versions"))
     call.out.document({"key": fields["key"], "versions": versions, "cursor": cursor})
     columns = ["time", "version", "op", "value", "request_id"]
-    rows = [
-        [time_text(v["time"]), version_text(v["version"]), *map(v.get, columns[2:])]
-        for v in versions
-    ]
+    rows = [[time_text(v["time"]), version_text(v["version"]), *map(v.get, columns[2:])] for v in versions]
     call.out.table(columns, rows)
     if cursor is not None:
         call.out.note("more results: increase --limit")
@@ -117,25 +110,32 @@ VALUE_BYTES_SHOWN = 200
 """Length of the value prefix that is fetched for text output. JSON output has whole values."""
 
 COLUMNS = (
-    "time", "keyspace", "shard", "epoch", "seq", "op", "key", "value", "request_id", "txn_id",
-    "trace_id", "outcome", "group_id",
-)  # fmt: skip
+    "time",
+    "keyspace",
+    "shard",
+    "epoch",
+    "seq",
+    "op",
+    "key",
+    "value",
+    "request_id",
+    "txn_id",
+    "trace_id",
+    "outcome",
+    "group_id",
+)
 
 
 async def oplog(
     call: Call,
     limit: Annotated[int, typer.Option(min=1, help="maximum operations")] = LIMIT_DEFAULT,
     key: Annotated[str | None, typer.Option(help="filter by key")] = None,
-    op: Annotated[
-        str | None, typer.Option(help="filter by type: put, delete, incr, touch, expire")
-    ] = None,
+    op: Annotated[str | None, typer.Option(help="filter by type: put, delete, incr, touch, expire")] = None,
     outcome: Annotated[
-        str | None,
-        typer.Option(help="filter by outcome: created, replaced, deleted, absent, rolled_back"),
+        str | None, typer.Option(help="filter by outcome: created, replaced, deleted, absent, rolled_back")
     ] = None,
     since: Annotated[
-        Any,
-        typer.Option(parser=duration_ms, metavar="DURATION", help="maximum age: 60s, 10m, 2h"),
+        Any, typer.Option(parser=duration_ms, metavar="DURATION", help="maximum age: 60s, 10m, 2h")
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", help="keep printing new operations")] = False,
 ) -> None:
@@ -159,9 +159,7 @@ async def oplog(
             raise UsageError("--follow shows only committed operations: leave out --follow")
         wanted = {name: value for name, value in (("op", op), ("outcome", outcome)) if value}
         stop = stop_event()
-        await call.with_client(
-            lambda db: unless_stopped(_follow(call, db, query, key, wanted), stop)
-        )
+        await call.with_client(lambda db: unless_stopped(_follow(call, db, query, key, wanted), stop))
         return
     rows = await call.with_client(lambda db: _newest(db, query))
     call.out.document({"columns": COLUMNS, "rows": [[*row.values()] for row in rows]})
@@ -181,9 +179,7 @@ def literal(value: str | bytes | int | datetime) -> str:
             return str(value)
 
 
-def conditions(
-    key: str | None, op: str | None, outcome: str | None, since_ms: int | None, now_ms: int
-) -> list[str]:
+def conditions(key: str | None, op: str | None, outcome: str | None, since_ms: int | None, now_ms: int) -> list[str]:
     """Translate --key, --op, --outcome and --since into SQL conditions."""
     found = []
     if key is not None:
@@ -212,9 +208,7 @@ async def _newest(db: Client, query: str) -> list[dict[str, Any]]:
     return rows[::-1]
 
 
-async def _follow(
-    call: Call, db: Client, query: str, key: str | None, wanted: dict[str, str]
-) -> None:
+async def _follow(call: Call, db: Client, query: str, key: str | None, wanted: dict[str, str]) -> None:
     """Show the newest operations, then watch every keyspace until cancelled. `wanted` filters by columns."""
     watch = partial(db.watch, key=key and os.fsencode(key), details=True, timeout_s=PATIENCE_S)
     # The watches begin before the query, so nothing falls between them. Both may have an operation.
@@ -235,9 +229,7 @@ async def _follow(
             except KeyspaceUnknown:
                 return call.out.warning(f"the keyspace {name} was deleted")
             except CursorTooOld as error:
-                call.out.warning(
-                    f"operations of {name} are skipped: {error.message.partition(': ')[0]}"
-                )
+                call.out.warning(f"operations of {name} are skipped: {error.message.partition(': ')[0]}")
                 changes, received = watch(keyspace=name, since=error.cursor), []
                 await asyncio.sleep(KEYSPACES_INTERVAL_S)
             for row in [_as_row(name, change) for change in received if change.version not in seen]:
@@ -264,9 +256,14 @@ def _as_row(keyspace: str, change: Change) -> dict[str, Any]:
     """Return a change as a row of the view `oplog`."""
     details, (epoch, seq) = change.details or {}, change.version
     known = {
-        "time": time_text(change.time_ms or 0), "keyspace": keyspace, "epoch": epoch, "seq": seq, "key": change.key,
-        "value": change.value, "group_id": details["group"],
-    }  # fmt: skip
+        "time": time_text(change.time_ms or 0),
+        "keyspace": keyspace,
+        "epoch": epoch,
+        "seq": seq,
+        "key": change.key,
+        "value": change.value,
+        "group_id": details["group"],
+    }
     return {name: (details | known)[name] for name in COLUMNS}
 
 
@@ -282,15 +279,12 @@ def shown(row: dict[str, Any]) -> list[str | None]:
 
 # ---- txns ----
 
-TXN_COLUMNS = (
-    "time", "txn_id", "outcome", "duration_ms", "participants", "keyspace", "key", "trace_id"
-)  # fmt: skip
+TXN_COLUMNS = ("time", "txn_id", "outcome", "duration_ms", "participants", "keyspace", "key", "trace_id")
 LOCK_COLUMNS = ("time", "txn_id", "participants", "keyspace", "shard", "op", "key")
 
 
 async def txns_list(
-    call: Call,
-    limit: Annotated[int, typer.Option(min=1, help="maximum transactions")] = LIMIT_DEFAULT,
+    call: Call, limit: Annotated[int, typer.Option(min=1, help="maximum transactions")] = LIMIT_DEFAULT
 ) -> None:
     """List the most recent transactions, newest first.
 
@@ -306,8 +300,7 @@ async def txns_list(
 
 
 async def txns_show(
-    call: Call,
-    id: Annotated[str, typer.Argument(help="txn_id or request_id", show_default=False)],
+    call: Call, id: Annotated[str, typer.Argument(help="txn_id or request_id", show_default=False)]
 ) -> None:
     """Show the outcome of a transaction and its applied or pending writes.
 
@@ -334,16 +327,13 @@ async def txns_show(
 async def newest_txns(db: Client, limit: int) -> list[dict[str, Any]]:
     """Return the newest transactions. An undecided one is described by its oldest lock."""
     undecided = (
-        "SELECT DISTINCT ON (txn_id) *, 'undecided' AS outcome FROM locks "
-        "ANTI JOIN txns USING (txn_id) ORDER BY time"
+        "SELECT DISTINCT ON (txn_id) *, 'undecided' AS outcome FROM locks ANTI JOIN txns USING (txn_id) ORDER BY time"
     )
     both = f"(FROM txns UNION ALL BY NAME ({undecided}))"
     return await _rows(db, TXN_COLUMNS, f"{both} ORDER BY time DESC, seq DESC LIMIT {limit}")
 
 
-async def find_txn(
-    db: Client, where: str
-) -> tuple[Any, list[dict[str, Any]], list[dict[str, Any]]]:
+async def find_txn(db: Client, where: str) -> tuple[Any, list[dict[str, Any]], list[dict[str, Any]]]:
     """Return the matching transaction or None, its applied operations, and its locks."""
     held = await _rows(db, LOCK_COLUMNS, f"locks WHERE {where} ORDER BY time")
     decided = await _rows(db, TXN_COLUMNS, f"txns WHERE {where}")

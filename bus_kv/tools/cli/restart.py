@@ -28,8 +28,7 @@ ROUNDS_MIN = 2
 async def nodes_wait(
     call: Call,
     node: Annotated[
-        str | None,
-        typer.Argument(metavar="[NODE]", help="wait only for this node", show_default=False),
+        str | None, typer.Argument(metavar="[NODE]", help="wait only for this node", show_default=False)
     ] = None,
     timeout_s: Annotated[
         float, typer.Option("--timeout", metavar="SECONDS", min=0.1, help="fail after this time")
@@ -51,9 +50,7 @@ async def nodes_wait(
     call.out.line(f"node {node} is ready" if node else "all nodes are ready")
 
 
-async def until_ready(
-    call: Call, timeout_s: float, node: str | None = None, coordinators: int = 1
-) -> None:
+async def until_ready(call: Call, timeout_s: float, node: str | None = None, coordinators: int = 1) -> None:
     """Wait for one node, or for all and for this many coordinators. Raises CommandFailed after `timeout_s`."""
     reasons = ["no node has replied"]
     with contextlib.suppress(TimeoutError):
@@ -71,9 +68,7 @@ async def until_ready(
                 call.out.warning(text)
             return
     found_text = f"after {timeout_s:g} s: {'; '.join(reasons)}"
-    raise CommandFailed(
-        "NOT_READY", f"{found_text}; do not stop another process, and run bus-kv doctor"
-    )
+    raise CommandFailed("NOT_READY", f"{found_text}; do not stop another process, and run bus-kv doctor")
 
 
 def coordinators_in(status: dict[str, Any]) -> list[str]:
@@ -85,9 +80,7 @@ def _warnings(map: dict[str, Any]) -> Iterator[str]:
     """Yield what stopping a node interrupts although all nodes are ready."""
     if lone := [f"{g['id']} on {g['primary']}" for g in map["groups"] if len(g["members"]) == 1]:
         yield f"while its only member is stopped, a group does not serve: {ids_text(lone)}"
-    groups = [
-        g for g in map["groups"] if 1 < len(g["members"]) <= majority(g["replication_factor"])
-    ]
+    groups = [g for g in map["groups"] if 1 < len(g["members"]) <= majority(g["replication_factor"])]
     if groups:
         names = ids_text([group["id"] for group in groups])
         yield f"while a member is stopped, these groups have no majority for QUORUM: {names}"
@@ -108,9 +101,7 @@ async def _reasons(db: Client, only: str | None, coordinators: int) -> list[str]
                 running = coordinators_in(await db.admin("upgrade", {}))
                 if len(running) < coordinators:
                     count = f"{len(running)} of {coordinators}"
-                    return [
-                        f"{count} coordinators are running (see --coordinators): {ids_text(running)}"
-                    ]
+                    return [f"{count} coordinators are running (see --coordinators): {ids_text(running)}"]
     except Forbidden:
         raise
     except (BusKVError, TimeoutError):

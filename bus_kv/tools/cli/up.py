@@ -22,9 +22,8 @@ from bus_kv.tools.cli.jaeger import ENDPOINT, running_jaeger
 
 DEFAULT_URL = "nats://127.0.0.1:4222"
 METRICS_PORT = typer.Option(
-    envvar="BUS_KV_METRICS_PORT", min=1, max=65_000,
-    help="Prometheus port of c1; n1, n2, … use the following ports",
-)  # fmt: skip
+    envvar="BUS_KV_METRICS_PORT", min=1, max=65_000, help="Prometheus port of c1; n1, n2, … use the following ports"
+)
 
 
 async def up(
@@ -32,9 +31,7 @@ async def up(
     nodes: Annotated[int, typer.Option(min=1, max=64, help="number of nodes")] = 3,
     data: Annotated[Path, typer.Option(help="directory for data and logs")] = Path("bus_kv-data"),
     metrics_port: Annotated[int | None, METRICS_PORT] = None,
-    traces: Annotated[
-        bool, typer.Option("--traces", help="also run Jaeger and trace sample requests")
-    ] = False,
+    traces: Annotated[bool, typer.Option("--traces", help="also run Jaeger and trace sample requests")] = False,
     console: Annotated[bool, typer.Option(help="serve the console on loopback")] = True,
 ) -> None:
     """Run a development cluster in the foreground: nats-server, a coordinator, nodes and the console.
@@ -53,9 +50,7 @@ async def up(
         cluster = LocalCluster(data, nodes=nodes, connection=options, metrics_port=metrics_port)
     else:
         await in_thread(lambda: get_nats_server(call.out.note))
-        cluster = LocalCluster(
-            data, nodes=nodes, root=options.root, port=next_free_port(), metrics_port=metrics_port
-        )
+        cluster = LocalCluster(data, nodes=nodes, root=options.root, port=next_free_port(), metrics_port=metrics_port)
     stop = stop_event()
     async with contextlib.AsyncExitStack() as stack:
         jaeger_url = ""
@@ -74,9 +69,7 @@ async def up(
 
 async def _monitor(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
     """Report when the cluster is healthy and when a process exits. `jaeger_url` is Jaeger's URL, or empty."""
-    await asyncio.gather(
-        cluster.watch(call.out.warning), _announce_health(call, cluster, jaeger_url)
-    )
+    await asyncio.gather(cluster.watch(call.out.warning), _announce_health(call, cluster, jaeger_url))
 
 
 def _print_summary(call: Call, cluster: LocalCluster) -> None:
@@ -133,14 +126,13 @@ async def _trace_examples(cluster: LocalCluster) -> None:
         process = await asyncio.create_subprocess_exec(
             *module_argv("bus_kv", *arguments, *cluster.connection.argv()),
             env=os.environ | module_env() | cluster.connection.env(),
-            stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL,
-        )  # fmt: skip
+            stdout=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.DEVNULL,
+        )
         await process.wait()
 
     query = "SELECT key_text, trace_id FROM oplog LIMIT 10"
-    await asyncio.gather(
-        run("put", "apple", "fruit"), run("get", "apple"), run("scan"), run("sql", query)
-    )
+    await asyncio.gather(run("put", "apple", "fruit"), run("get", "apple"), run("scan"), run("sql", query))
 
 
 def _suggest(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:

@@ -37,14 +37,9 @@ def summary_of(status: dict[str, Any]) -> Summary:
 async def upgrade_status(
     call: Call,
     wait: Annotated[
-        float,
-        typer.Option(
-            min=0, metavar="SECONDS", help="wait until another process may be replaced, or fail"
-        ),
+        float, typer.Option(min=0, metavar="SECONDS", help="wait until another process may be replaced, or fail")
     ] = 0,
-    coordinators: Annotated[
-        int, typer.Option(min=1, metavar="N", help="how many coordinators the cluster has")
-    ] = 2,
+    coordinators: Annotated[int, typer.Option(min=1, metavar="N", help="how many coordinators the cluster has")] = 2,
 ) -> None:
     """Show the release of every node and coordinator, and the next step of an upgrade.
 

@@ -32,9 +32,7 @@ async def watch(
     prefix: Annotated[str, typer.Argument(help="default: all keys", show_default=False)] = "",
     key: Annotated[str | None, typer.Option(help="watch only this key")] = None,
     values: Values = False,
-    since: Annotated[
-        str | None, typer.Option(metavar="CURSOR", help="continue there, or at 'beginning'")
-    ] = None,
+    since: Annotated[str | None, typer.Option(metavar="CURSOR", help="continue there, or at 'beginning'")] = None,
     limit: Annotated[int | None, typer.Option(min=1, help="end after this many changes")] = None,
     keys_only: Annotated[bool, typer.Option("--keys-only", help="omit the values")] = False,
     keyspace: Keyspace = "default",
@@ -53,10 +51,14 @@ async def watch(
 
     async def follow(db: Client) -> None:
         changes = db.watch(
-            os.fsencode(prefix) or None, key=None if key is None else os.fsencode(key),
+            os.fsencode(prefix) or None,
+            key=None if key is None else os.fsencode(key),
             since=None if since == "now" else since,
-            values=values, keys_only=keys_only, keyspace=keyspace, timeout_s=PATIENCE_S,
-        )  # fmt: skip
+            values=values,
+            keys_only=keys_only,
+            keyspace=keyspace,
+            timeout_s=PATIENCE_S,
+        )
         await _begin(changes)
         call.out.note("watching; Ctrl-C ends it")
         left, cursor = limit, changes.cursor
@@ -112,13 +114,16 @@ def _with_options(error: CursorTooOld) -> CursorTooOld:
 def _print(call: Call, change: Change) -> None:
     if not call.out.as_json:
         value = "" if change.value is None else f"  {show(change.value)}"
-        return call.out.line(
-            f"{version_text(change.version)}  {change.op}  {show(change.key)}{value}"
-        )
+        return call.out.line(f"{version_text(change.version)}  {change.op}  {show(change.key)}{value}")
     fields = {
-        "op": change.op, "key": change.key, "value": change.value, "version": change.version,
-        "time": change.time_ms, "expires_at": change.expires_at, "cursor": change.cursor,
-    }  # fmt: skip
+        "op": change.op,
+        "key": change.key,
+        "value": change.value,
+        "version": change.version,
+        "time": change.time_ms,
+        "expires_at": change.expires_at,
+        "cursor": change.cursor,
+    }
     return call.out.document({name: value for name, value in fields.items() if value is not None})
 
 
@@ -136,10 +141,7 @@ async def publish(
     keyspace: Annotated[str, typer.Argument(help="the keyspace to publish")] = "default",
     values: Values = False,
     since: Annotated[
-        str | None,
-        typer.Option(
-            metavar="CURSOR", help="ignore the stored cursor: a cursor, 'now' or 'beginning'"
-        ),
+        str | None, typer.Option(metavar="CURSOR", help="ignore the stored cursor: a cursor, 'now' or 'beginning'")
     ] = None,
 ) -> None:
     """Publish every change of a keyspace on `bkv.change.<keyspace>.<key>`, until Ctrl-C.
@@ -194,10 +196,13 @@ async def publish(
 def _message(subjects: Subjects, keyspace: str, change: Change) -> Message:
     epoch, seq = change.version
     headers: dict[str, Any] = {
-        "Nats-Msg-Id": f"{epoch}.{seq}", "Bkv-Op": change.op, "Bkv-Key": quote(change.key, "/:@,=+"),
-        "Bkv-Version": f"{epoch},{seq}", "Bkv-Time": change.time_ms,
+        "Nats-Msg-Id": f"{epoch}.{seq}",
+        "Bkv-Op": change.op,
+        "Bkv-Key": quote(change.key, "/:@,=+"),
+        "Bkv-Version": f"{epoch},{seq}",
+        "Bkv-Time": change.time_ms,
         "Bkv-Expires-At": change.expires_at,
-    }  # fmt: skip
+    }
     known = {name: str(value) for name, value in headers.items() if value is not None}
     return Message(subjects.change(keyspace, change.key), change.value or b"", known)
 
@@ -222,18 +227,14 @@ class _StoredCursor:
     async def save(self, cursor: str | None, is_first: bool = False) -> bool:
         """Store the cursor. Return False during an outage. Raises CommandFailed if another publisher has begun."""
         db, key, value = self._db, self._keyspace, f"{self._id} {cursor}"
-        replaced = CommandFailed(
-            "REPLACED", f"another bus-kv publish {key} has begun and replaces this one"
-        )
+        replaced = CommandFailed("REPLACED", f"another bus-kv publish {key} has begun and replaces this one")
         if is_first:
             return bool(await db.put(key, value, keyspace=CURSORS, consistency="quorum"))
         try:
             entry = await db.get(key, keyspace=CURSORS, consistency="quorum")
             if entry.found and not (entry.text or "").startswith(self._id):
                 raise replaced
-            await db.put(
-                key, value, keyspace=CURSORS, consistency="quorum", if_version=entry.version
-            )
+            await db.put(key, value, keyspace=CURSORS, consistency="quorum", if_version=entry.version)
         except BusKVError as error:
             if not (error.retriable or isinstance(error, PreconditionFailed)):
                 raise

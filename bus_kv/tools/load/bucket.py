@@ -40,7 +40,7 @@ CONSUMER_IDLE_NS = 120 * SECOND_NS
 """The server removes an unused consumer after this time, for example if this process was killed."""
 STREAM_NOT_FOUND, NOT_ENABLED = 10059, (10039, 10076)
 """JetStream's error codes."""
-_UNIT_NS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}  # fmt: skip
+_UNIT_NS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
 
 
 class BucketError(BusError):
@@ -186,9 +186,7 @@ class Bucket:
     async def _start_consumer(self) -> None:
         info = await self._call(f"STREAM.INFO.{self._stream}", {})
         created_s = datetime.fromisoformat(info["created"]).timestamp()
-        is_other = (
-            abs(created_s - self._created_s) > 1 or info["state"]["last_seq"] < self._sequence
-        )
+        is_other = abs(created_s - self._created_s) > 1 or info["state"]["last_seq"] < self._sequence
         if self._config and is_other:
             raise BucketError(f"bucket {self.name} was created again: repeat the command")
         self._skips_history = self._is_new_pass and info["config"]["max_msgs_per_subject"] != 1
@@ -201,10 +199,15 @@ class Bucket:
         name = f"bus_kv_{secrets.token_hex(8)}"
         keys = (self._config.get("subjects") or ["$KV.>"])[0]  # a mirror has no subjects
         config = {
-            "name": name, "filter_subject": keys, "deliver_policy": "last_per_subject",
-            "ack_policy": "none", "inactive_threshold": CONSUMER_IDLE_NS, "mem_storage": True,
-            "num_replicas": 1, "headers_only": self._is_listing,
-        }  # fmt: skip
+            "name": name,
+            "filter_subject": keys,
+            "deliver_policy": "last_per_subject",
+            "ack_policy": "none",
+            "inactive_threshold": CONSUMER_IDLE_NS,
+            "mem_storage": True,
+            "num_replicas": 1,
+            "headers_only": self._is_listing,
+        }
         if not self._skips_history:
             config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": self._sequence + 1}
         subject = f"CONSUMER.CREATE.{self._stream}.{name}.{keys}"
@@ -247,9 +250,7 @@ class Bucket:
             raise failure(f"JetStream cannot read bucket {self.name}: {error.get('description')}")
         return reply
 
-    async def _send(
-        self, subject: str, fields: dict[str, Any] | None, is_pull: bool = False
-    ) -> None:
+    async def _send(self, subject: str, fields: dict[str, Any] | None, is_pull: bool = False) -> None:
         self._correlation += 1
         reply = self._pull_inbox if is_pull else ""
         self._received = asyncio.Queue()
@@ -269,9 +270,7 @@ class Bucket:
         needed = ("STREAM.INFO.{}", "CONSUMER.CREATE.{}.>", "CONSUMER.MSG.NEXT.{}.*")
         subjects = ", ".join(f"{self._api}.{subject.format(self._stream)}" for subject in needed)
         # JetStream replies in JSON, so this is the connection's report of a missing permission.
-        self._received.put_nowait(
-            _NoRights(f"{decode_cbor(response.body)['message']}; it needs {subjects}")
-        )
+        self._received.put_nowait(_NoRights(f"{decode_cbor(response.body)['message']}; it needs {subjects}"))
 
     async def _receive(self) -> Any:
         if self._received.empty():
@@ -279,9 +278,7 @@ class Bucket:
                 async with asyncio.timeout(TIMEOUT_S):
                     message = await self._received.get()
             except TimeoutError:
-                raise BusUnreachable(
-                    f"JetStream at {self._options.addresses} does not answer"
-                ) from None
+                raise BusUnreachable(f"JetStream at {self._options.addresses} does not answer") from None
         else:
             message = self._received.get_nowait()
         if isinstance(message, BusKVError):

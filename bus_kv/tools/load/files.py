@@ -205,9 +205,7 @@ class Csv:
             named = {} if self._problem else dict(zip(self.columns, cells, strict=True))
             yield Record(line, end, named, self._problem)
         if end == self._header and end.line > 1:
-            raise RowsError(
-                f"lines 1 to {end.line} are the header and no row follows: check its quotes"
-            )
+            raise RowsError(f"lines 1 to {end.line} are the header and no row follows: check its quotes")
 
     def _lost(self, line: int, reason: str) -> RowsError:
         return RowsError(

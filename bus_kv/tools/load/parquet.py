@@ -51,9 +51,7 @@ class ParquetRows:
     def __init__(self, stream: BinaryIO, wanted: Sequence[str] | None) -> None:
         try:
             self._file, self._fine = (
-                pq.ParquetFile(
-                    stream, coerce_int96_timestamp_unit=unit, page_checksum_verification=True
-                )
+                pq.ParquetFile(stream, coerce_int96_timestamp_unit=unit, page_checksum_verification=True)
                 for unit in ("ms", "ns")
             )
             self.columns: list[str] = self._file.schema_arrow.names
@@ -75,18 +73,10 @@ class ParquetRows:
         needs_duckdb = self._is_from_duckdb or "(Variant(" in str(self._file.schema)
         try:
             for batch, fine in (self._by_duckdb if needs_duckdb else self._by_arrow)(number):
-                columns = dict(
-                    zip(
-                        batch.schema.names,
-                        map(self._values, batch.schema, batch, fine),
-                        strict=True,
-                    )
-                )
+                columns = dict(zip(batch.schema.names, map(self._values, batch.schema, batch, fine), strict=True))
                 for cells in _objects(columns) if self._is_whole else _zipped(columns):
                     number += 1
-                    yield Record(
-                        number, Position(self._size_bytes * number // total, number), cells
-                    )
+                    yield Record(number, Position(self._size_bytes * number // total, number), cells)
         except _ERRORS as error:
             raise RowsError(f"cannot read past row {number}: {error}") from None
 
@@ -97,8 +87,7 @@ class ParquetRows:
             count = self._file.metadata.row_group(group).num_rows
             if skipped < count:
                 batches, fine_batches = (
-                    file.iter_batches(_BATCH_ROWS, [group], self._read)
-                    for file in (self._file, self._fine)
+                    file.iter_batches(_BATCH_ROWS, [group], self._read) for file in (self._file, self._fine)
                 )
                 for batch in batches:
                     fine = next(fine_batches) if has_int96 else batch
@@ -144,9 +133,7 @@ class ParquetRows:
             lengths = array.value_lengths().to_pylist()
             return [None if count is None else [*islice(items, count)] for count in lengths]
         if types.is_interval(kind):
-            return [
-                i and f"P{i.months}M{i.days}DT{_seconds(i.nanoseconds)}S" for i in array.to_pylist()
-            ]
+            return [i and f"P{i.months}M{i.days}DT{_seconds(i.nanoseconds)}S" for i in array.to_pylist()]
         if types.is_temporal(kind):
             return self._times(array, fine)
         try:

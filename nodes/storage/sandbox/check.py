@@ -336,11 +336,7 @@ class _Check:
         if name not in TABLE_FUNCTIONS:
             raise refused(f"table function {name!r} is not allowed: query {', '.join(VIEWS)}")
         rest = {k: v for k, v in node.items() if k not in ("function", "type")}
-        return self._sum(
-            [rest, function.get("arguments"), function.get("children")],
-            RELATION_WEIGHT,
-            RELATION_COLUMNS,
-        )
+        return self._sum([rest, function.get("arguments"), function.get("children")], RELATION_WEIGHT, RELATION_COLUMNS)
 
     def _show_ref(self, node: dict[str, Any]) -> _Size:
         if not node.get("query") or node.get("table_name"):
@@ -380,8 +376,6 @@ class _Check:
 def _plain_name(node: dict[str, Any], field: str) -> str:
     """Return a name in lower case. Refuse names qualified by a catalog or schema."""
     path = (node.get("qualified_name") or {}).get("path", [])
-    if len(path) > 1 or any(
-        node.get(k) for k in ("catalog", "schema", "catalog_name", "schema_name")
-    ):
+    if len(path) > 1 or any(node.get(k) for k in ("catalog", "schema", "catalog_name", "schema_name")):
         raise refused(f"{'.'.join(path)!r} names a catalog or schema: use the bare name")
     return str(node[field]).lower()

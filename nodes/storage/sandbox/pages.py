@@ -93,18 +93,14 @@ def _arrow_chunks(relation: Any, sql: Sql, room: int) -> Iterator[bytes]:
     yield from iter(lambda: sink.read(room), b"")
 
 
-def _row_lists(
-    db: DuckDBPyConnection, relation: Any, text: str, sql: Sql, room: int
-) -> Iterator[bytes]:
+def _row_lists(db: DuckDBPyConnection, relation: Any, text: str, sql: Sql, room: int) -> Iterator[bytes]:
     """Yield the rows as encoded lists of at most `room` bytes."""
     kinds, is_json = [str(kind) for kind in relation.types], sql.codec == "json"
     if not text.startswith("EXPLAIN"):
         readable = ", ".join(_readable(position + 1, kind) for position, kind in enumerate(kinds))
         text = relation.project(readable).sql_query()
     db.execute(text)
-    converted = [
-        (at, _is_nested(kind)) for at, kind in enumerate(kinds) if kind not in _PLAIN_KINDS
-    ]
+    converted = [(at, _is_nested(kind)) for at, kind in enumerate(kinds) if kind not in _PLAIN_KINDS]
     encode, has_bytes = _ENCODERS[sql.codec], bool(converted) or "BLOB" in kinds
     is_deep = not is_json and any(is_nested for _, is_nested in converted)
 
@@ -114,9 +110,7 @@ def _row_lists(
             if is_deep:
                 decode_cbor(b"\xa1" + cbor2.dumps("rows") + encoded)  # as a client does
         except MalformedRequest:
-            raise SqlRefused(
-                "SQL_FAILED", "a value is nested too deeply: cast it to JSON"
-            ) from None
+            raise SqlRefused("SQL_FAILED", "a value is nested too deeply: cast it to JSON") from None
         return encoded
 
     rows: list[bytes] = []

@@ -33,8 +33,9 @@ if TYPE_CHECKING:
 COMMAND = (sys.executable, "-P", "-m", "nodes.storage.sandbox.worker")
 ENVIRONMENT = {
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
-    "MALLOC_MMAP_THRESHOLD_": str(1 << 30), "MALLOC_TRIM_THRESHOLD_": str(1 << 40),
-}  # fmt: skip
+    "MALLOC_MMAP_THRESHOLD_": str(1 << 30),
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 40),
+}
 """Keeps the process single-threaded for fork. Makes malloc keep freed memory, which halves the time of large scans."""
 GRACE_S = 1.0
 """How long to wait for a worker after its deadline."""
@@ -82,9 +83,8 @@ class SqlRunner:
         return pages
 
     def _serve(
-        self, process: Connection, sql: Sql, deadline_ns: int, ask: Callable[[RowsWanted], object],
-        pages: list[bytes],
-    ) -> dict[str, Any]:  # fmt: skip
+        self, process: Connection, sql: Sql, deadline_ns: int, ask: Callable[[RowsWanted], object], pages: list[bytes]
+    ) -> dict[str, Any]:
         """Send a query, relay its rows and collect its pages. Return the worker's last message."""
 
         def left_s() -> float:
@@ -159,9 +159,12 @@ class SqlRunner:
         inherited = {n: value for n, value in os.environ.items() if not n.startswith("BUS_KV")}
         with theirs:  # the server does not inherit the node's credentials
             self._server = subprocess.Popen(
-                [*COMMAND, str(self._memory_mb)], stdin=theirs.fileno(), stdout=subprocess.DEVNULL,
-                env={**inherited, **ENVIRONMENT}, start_new_session=True,
-            )  # fmt: skip
+                [*COMMAND, str(self._memory_mb)],
+                stdin=theirs.fileno(),
+                stdout=subprocess.DEVNULL,
+                env={**inherited, **ENVIRONMENT},
+                start_new_session=True,
+            )
         self._control.recv(1)  # wait until the server is ready
 
     def _kill_server(self) -> None:

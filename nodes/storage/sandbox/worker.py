@@ -49,9 +49,14 @@ COUNTED_SHARE = 0.75
 KEPT_BYTES = 64 << 20
 """A worker that has grown by more than this exits after its query, to release the memory."""
 ARROW_TYPES = {
-    "BLOB": pa.binary(), "BOOLEAN": pa.bool_(), "BIGINT": pa.int64(), "VARCHAR": pa.string(),
-    "TIMESTAMP": pa.timestamp("us"), "DOUBLE": pa.float64(), "VARCHAR[]": pa.list_(pa.string()),
-}  # fmt: skip
+    "BLOB": pa.binary(),
+    "BOOLEAN": pa.bool_(),
+    "BIGINT": pa.int64(),
+    "VARCHAR": pa.string(),
+    "TIMESTAMP": pa.timestamp("us"),
+    "DOUBLE": pa.float64(),
+    "VARCHAR[]": pa.list_(pa.string()),
+}
 COLUMNS = CLUSTER_VIEWS | DATA_VIEWS
 """View -> column -> type."""
 
@@ -176,9 +181,7 @@ class _Node:
             yield pa.table({name: columns[name] for name in schema.names}, schema)
             return
         while piece := self.connection.recv_bytes():
-            rows = pa.ipc.open_stream(
-                piece, options=pa.ipc.IpcReadOptions(use_threads=False)
-            ).read_all()
+            rows = pa.ipc.open_stream(piece, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
             rows.validate(full=True)  # it may come from the bus, and DuckDB trusts its offsets
             if rows.schema != schema:
                 raise ValueError("a node has sent other columns: it runs another release")
@@ -203,9 +206,7 @@ class _View(pyarrow.dataset.Dataset):  # type: ignore[misc]
 
 
 class _Scanner:
-    def __init__(
-        self, schema: Any, node: _Node, view: str, columns: list[str], filter: Any
-    ) -> None:
+    def __init__(self, schema: Any, node: _Node, view: str, columns: list[str], filter: Any) -> None:
         self._schema, self._node, self._view = schema, node, view
         self._columns, self._filter = columns, filter
 

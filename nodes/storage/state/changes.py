@@ -6,16 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Forgotten, clipped_origins
 from bus_kv.protocol.ranges import keyspace_in
-from nodes.storage.schema import (
-    REQUEST_ID,
-    ROLLED_BACK,
-    TRACE_ID,
-    USER_KEY,
-    between,
-    in_range,
-    index_among,
-    within,
-)
+from nodes.storage.schema import REQUEST_ID, ROLLED_BACK, TRACE_ID, USER_KEY, between, in_range, index_among, within
 from nodes.storage.state.snapshot import rows_of
 
 if TYPE_CHECKING:
@@ -44,9 +35,7 @@ def read_changes(
     last = db.execute(find_last, keys).fetchone()
     if last is None:
         return []
-    columns = (
-        f"epoch, seq, key, {'value' if query.values else 'NULL'}, op, outcome, time_ms, expires_at"
-    )
+    columns = f"epoch, seq, key, {'value' if query.values else 'NULL'}, op, outcome, time_ms, expires_at"
     if query.details:
         columns += f", {REQUEST_ID}, is_txn, {TRACE_ID}"
     wanted = between((epoch, seq + 1), (last[0], last[1]))
@@ -59,9 +48,7 @@ def read_forgotten(db: DuckDBPyConnection, ranges: Ranges) -> list[Forgotten]:
     return [*map(Forgotten._make, db.execute(statement, [ranges[-1], ranges[0]]).fetchall())]
 
 
-def note_forgotten(
-    db: DuckDBPyConnection, file: StateFile, condition: str, parameters: Any
-) -> None:
+def note_forgotten(db: DuckDBPyConnection, file: StateFile, condition: str, parameters: Any) -> None:
     """Record the newest version of the oplog rows that meet a condition, before they are deleted.
 
     There is one record per origin. Versions of different origins do not order their rows by age: a taker's rows from
@@ -72,9 +59,7 @@ def note_forgotten(
     for name, mark in file.marks.items():
         if not mark.last:  # a snapshot is being loaded, and has brought or will bring its records
             ranges = file.layout.owners[name].ranges
-            after |= {
-                row for row in before if ranges and ranges[0] < row.high and row.low < ranges[-1]
-            }
+            after |= {row for row in before if ranges and ranges[0] < row.high and row.low < ranges[-1]}
         oplog = rows_of(file.scopes[name], "oplog")
         origins = clipped_origins(mark.origins, mark.ranges)
         if oplog is None or not origins:
@@ -95,6 +80,4 @@ def note_forgotten(
         db.execute("DELETE FROM state.forgotten")
     if after and after != {*before}:
         columns = [[*column] for column in zip(*after, strict=True)]
-        db.execute(
-            f"INSERT INTO state.forgotten SELECT {', '.join(['unnest(?)'] * len(columns))}", columns
-        )
+        db.execute(f"INSERT INTO state.forgotten SELECT {', '.join(['unnest(?)'] * len(columns))}", columns)

@@ -27,16 +27,7 @@ from bus_kv.core.disk import Mark, mark_of
 from bus_kv.protocol.ranges import Ranges, is_part
 from bus_kv.runtime.files import sync_directory
 from nodes.storage.log import DiskError, DiskFull
-from nodes.storage.schema import (
-    HISTORY,
-    KV_COLUMNS,
-    SAMPLE_HASH,
-    SANDBOX,
-    SCHEMA,
-    quoted,
-    scalar,
-    within,
-)
+from nodes.storage.schema import HISTORY, KV_COLUMNS, SAMPLE_HASH, SANDBOX, SCHEMA, quoted, scalar, within
 from nodes.storage.state.layout import Layout, Scope, decode_layout
 
 if TYPE_CHECKING:
@@ -94,9 +85,7 @@ class StateFile:
     Any thread may call `cursor` and read the attributes. Only one thread may write.
     """
 
-    def __init__(
-        self, directory: Path, incarnation: str, memory_mb: int, can_replay: CanReplay | None = None
-    ) -> None:
+    def __init__(self, directory: Path, incarnation: str, memory_mb: int, can_replay: CanReplay | None = None) -> None:
         """Open or create the file. `can_replay` returns whether the log continues from given marks. Raises
         DiskError."""
         self.path = directory / STATE_NAME
@@ -191,9 +180,7 @@ class StateFile:
         with self._guard:
             return self._instance.cursor()
 
-    def change(
-        self, work: Callable[[DuckDBPyConnection], Change], db: DuckDBPyConnection | None = None
-    ) -> None:
+    def change(self, work: Callable[[DuckDBPyConnection], Change], db: DuckDBPyConnection | None = None) -> None:
         """Run `work` and store the Change it returns in one transaction, then publish it to readers."""
         change = transaction(db or self._instance, lambda db: self._store(db, work(db)))
         marks = {**self.marks, **change.marks}
@@ -454,10 +441,7 @@ def _create(directory: Path, incarnation: str) -> None:
         db.execute(f"ATTACH {quoted(str(new))} AS state")
         db.execute(SCHEMA)
         db.execute("INSERT INTO state.layout VALUES (?)", [Layout().encode()])
-        db.execute(
-            f"INSERT INTO state.meta VALUES ('incarnation', ?), ('key_hash', {SAMPLE_HASH})",
-            [incarnation],
-        )
+        db.execute(f"INSERT INTO state.meta VALUES ('incarnation', ?), ('key_hash', {SAMPLE_HASH})", [incarnation])
         db.execute("CHECKPOINT state")
         db.execute("DETACH state")
     new.rename(path)
@@ -498,8 +482,7 @@ def disk_errors(path: Path) -> Iterator[None]:
 
 def damaged(path: Path, reason: str) -> DiskError:
     return DiskError(
-        f"the state {path} is damaged ({reason}); start with --rebuild to recreate it from the "
-        "log and the other nodes"
+        f"the state {path} is damaged ({reason}); start with --rebuild to recreate it from the log and the other nodes"
     )
 
 
@@ -533,9 +516,13 @@ def is_corruption(error: Exception) -> bool:
 def is_bad_input(error: Exception) -> bool:
     """Return whether the rows are at fault: they are malformed, violate a constraint, or do not match the table."""
     kinds = (
-        duckdb.ConstraintException, duckdb.ConversionException, duckdb.BinderException,
-        duckdb.InvalidInputException, duckdb.OutOfRangeException, duckdb.TypeMismatchException,
-    )  # fmt: skip
+        duckdb.ConstraintException,
+        duckdb.ConversionException,
+        duckdb.BinderException,
+        duckdb.InvalidInputException,
+        duckdb.OutOfRangeException,
+        duckdb.TypeMismatchException,
+    )
     is_malformed = isinstance(error, pa.ArrowException | KeyError | TypeError | ValueError)
     return is_malformed or (isinstance(error, kinds) and not is_corruption(error))
 

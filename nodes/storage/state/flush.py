@@ -21,16 +21,7 @@ from bus_kv.protocol.codec import encode_cbor, split_context
 from bus_kv.protocol.logged import applied_count, returned_values, seqs_taken
 from bus_kv.protocol.ranges import PREFIX_BYTES, key_in
 from bus_kv.protocol.transactions import Step, step_of
-from nodes.storage.schema import (
-    HISTORY,
-    OPERATION_BYTES,
-    ROLLED_BACK,
-    SIZES,
-    index_among,
-    key_hash,
-    scalar,
-    within,
-)
+from nodes.storage.schema import HISTORY, OPERATION_BYTES, ROLLED_BACK, SIZES, index_among, key_hash, scalar, within
 from nodes.storage.state.file import Change, transaction
 from nodes.storage.state.layout import records_in
 from nodes.storage.state.snapshot import decode_chunk
@@ -63,31 +54,42 @@ def _run(value: Any) -> Any:
 _NEWEST = pa.schema({"seq": pa.int64()})
 _DELETED = pa.schema({"key": pa.binary()})
 _TRACES = pa.schema(
-    {
-        "epoch": pa.int64(),
-        "seq": pa.int64(),
-        "time_ms": pa.int64(),
-        "key": pa.binary(),
-        "trace_id": pa.string(),
-    }
+    {"epoch": pa.int64(), "seq": pa.int64(), "time_ms": pa.int64(), "key": pa.binary(), "trace_id": pa.string()}
 )
 _TXNS = pa.schema(
     {
-        "epoch": pa.int64(), "seq": pa.int64(), "place": pa.int32(), "time_ms": pa.int64(),
-        "client": pa.string(), "number": pa.uint64(), "is_committed": pa.bool_(),
-        "key": pa.binary(), "tokens": pa.list_(pa.binary()), "participants": pa.string(),
-        "took_ms": pa.int64(), "refused": pa.binary(), "trace_id": pa.string(),
+        "epoch": pa.int64(),
+        "seq": pa.int64(),
+        "place": pa.int32(),
+        "time_ms": pa.int64(),
+        "client": pa.string(),
+        "number": pa.uint64(),
+        "is_committed": pa.bool_(),
+        "key": pa.binary(),
+        "tokens": pa.list_(pa.binary()),
+        "participants": pa.string(),
+        "took_ms": pa.int64(),
+        "refused": pa.binary(),
+        "trace_id": pa.string(),
     }
-)  # fmt: skip
+)
 _OPERATIONS = pa.schema(
     {
-        "place": pa.int32(), "begin": _run(pa.int32()), "epoch": _run(pa.int64()),
-        "first_seq": _run(pa.int64()), "time_ms": _run(pa.int64()), "op": pa.uint8(),
-        "key": pa.binary(), "value": pa.binary(), "expires_at": pa.int64(),
-        "client": _run(pa.string()), "first_number": _run(pa.uint64()),
-        "is_txn": _run(pa.bool_()), "outcome": pa.uint8(),
+        "place": pa.int32(),
+        "begin": _run(pa.int32()),
+        "epoch": _run(pa.int64()),
+        "first_seq": _run(pa.int64()),
+        "time_ms": _run(pa.int64()),
+        "op": pa.uint8(),
+        "key": pa.binary(),
+        "value": pa.binary(),
+        "expires_at": pa.int64(),
+        "client": _run(pa.string()),
+        "first_number": _run(pa.uint64()),
+        "is_txn": _run(pa.bool_()),
+        "outcome": pa.uint8(),
     }
-)  # fmt: skip
+)
 """`place` is the row's index in its piece. `begin`, `first_seq` and `first_number` describe the first row of its
 run. All operations of a transaction have the same request number."""
 _RUNS = (pa.int32(), pa.int64(), pa.uint64(), pa.int64(), pa.int64(), pa.string(), pa.bool_())
@@ -96,11 +98,19 @@ _ROW_INDEXES = pa.array(range(2 * PIECE_ROWS), pa.int32())
 
 _REQUESTS = pa.schema(
     {
-        "client": pa.string(), "first": pa.uint64(), "last": pa.uint64(), "numbers": pa.binary(),
-        "indexes": pa.binary(), "outcomes": pa.binary(), "digests": pa.binary(),
-        "epoch": pa.int64(), "first_seq": pa.int64(), "time_ms": pa.int64(), "told": pa.binary(),
+        "client": pa.string(),
+        "first": pa.uint64(),
+        "last": pa.uint64(),
+        "numbers": pa.binary(),
+        "indexes": pa.binary(),
+        "outcomes": pa.binary(),
+        "digests": pa.binary(),
+        "epoch": pa.int64(),
+        "first_seq": pa.int64(),
+        "time_ms": pa.int64(),
+        "told": pa.binary(),
     }
-)  # fmt: skip
+)
 
 _SEQ = "first_seq + (place - begin)"
 _LOGGED = f"""
@@ -158,10 +168,14 @@ class FlushWriter:
     def __init__(self, file: StateFile) -> None:
         self._file, self._cursor = file, file.cursor()
         self._sources = {
-            "newest": _Source(_NEWEST), "deleted": _Source(_DELETED),
-            "operations": _Source(_OPERATIONS), "requests": _Source(_REQUESTS),
-            "rolled_back": _Source(_OPERATIONS), "traces": _Source(_TRACES), "txns": _Source(_TXNS),
-        }  # fmt: skip
+            "newest": _Source(_NEWEST),
+            "deleted": _Source(_DELETED),
+            "operations": _Source(_OPERATIONS),
+            "requests": _Source(_REQUESTS),
+            "rolled_back": _Source(_OPERATIONS),
+            "traces": _Source(_TRACES),
+            "txns": _Source(_TXNS),
+        }
         for name, source in self._sources.items():
             self._cursor.register(name, source)
 
@@ -172,10 +186,14 @@ class FlushWriter:
         newest = [record[2] for record in records.values() if record is not None]
         deleted = [key for key, record in records.items() if record is None]
         rows = {
-            "newest": _table(_NEWEST, [newest]), "deleted": _table(_DELETED, [deleted]),
-            "operations": _operations(done), "requests": _requests(done), "txns": _txns(done),
-            "rolled_back": _operations(undone), "traces": _traces([*done, *undone]),
-        }  # fmt: skip
+            "newest": _table(_NEWEST, [newest]),
+            "deleted": _table(_DELETED, [deleted]),
+            "operations": _operations(done),
+            "requests": _requests(done),
+            "txns": _txns(done),
+            "rolled_back": _operations(undone),
+            "traces": _traces([*done, *undone]),
+        }
         scope = self._file.scopes[flush.group]
         keys, values = rows["operations"]["key"], rows["operations"]["value"]
         self._file.expect(scope, pc.max(pc.binary_length(values)).as_py() or 0)
@@ -198,9 +216,7 @@ class FlushWriter:
             self._write_history(flush, scope.number, segment)
         newest = self._sources["newest"].rows.num_rows
         assert written == newest, "F1, R11: each record is an operation on a key of this group"
-        self._execute(
-            "requests", f"INSERT INTO state.requests SELECT {scope.number}, * FROM requests"
-        )
+        self._execute("requests", f"INSERT INTO state.requests SELECT {scope.number}, * FROM requests")
         return self._change(flush, records_in(scope.segments))
 
     def _execute(self, source: str, statement: str) -> int:
@@ -216,9 +232,11 @@ class FlushWriter:
             ranges = self._file.layout.owners[flush.group].spaces[segment.space]
             is_own = f"{index_among(ranges)} % 2 = 1"
         for name, table, statement in (
-            ("rolled_back", "oplog", _LOG_ROLLED_BACK), ("operations", "oplog", _LOG),
-            ("txns", "txns", _APPEND), ("traces", "traces", _APPEND),
-        ):  # fmt: skip
+            ("rolled_back", "oplog", _LOG_ROLLED_BACK),
+            ("operations", "oplog", _LOG),
+            ("txns", "txns", _APPEND),
+            ("traces", "traces", _APPEND),
+        ):
             own = _is_own(segment) if name == "operations" else is_own
             if self._execute(name, statement.format(name=name, is_own=own, **lot)):
                 sizes.append(f"SELECT {HISTORY[table]} AS bytes FROM {name} WHERE {own}")
@@ -353,9 +371,7 @@ class _Piece:
             self._expires_at[begin + i] = b.expiry_ms(ttl_ms, logged.time_ms)
         self._add_runs(logged, batch.numbers, begin, count)
 
-    def _add_runs(
-        self, logged: LoggedBatch, numbers: Sequence[int], begin: int, count: int
-    ) -> None:
+    def _add_runs(self, logged: LoggedBatch, numbers: Sequence[int], begin: int, count: int) -> None:
         """Add the runs for `count` applied operations with these request numbers."""
         client, head, seq = logged.batch.client, logged.batch.kinds[0], logged.first
         runs: list[tuple[int | None, int]]
@@ -368,12 +384,7 @@ class _Piece:
             runs = [(numbers[0] if numbers else None, count)]
         else:
             runs = [(number, 1) for number in numbers]
-        rest = (
-            logged.epoch,
-            logged.time_ms,
-            b.shown_client(client),
-            head in (b.DECIDE, b.TXN_STEP),
-        )
+        rest = (logged.epoch, logged.time_ms, b.shown_client(client), head in (b.DECIDE, b.TXN_STEP))
         for first_number, length in runs:
             self._runs.append((begin + length, begin, seq, first_number, *rest))
             begin, seq = begin + length, seq + length
@@ -384,9 +395,7 @@ class _Piece:
         run_ends = pa.array(ends, pa.int32())
         begins, seqs, numbers, epochs, times_ms, clients, are_txns = [
             # from_arrays validates its input and takes forty times as long.
-            pa.Array.from_buffers(
-                _run(type), count, [None], 0, 0, [run_ends, pa.array(column, type)]
-            )
+            pa.Array.from_buffers(_run(type), count, [None], 0, 0, [run_ends, pa.array(column, type)])
             for column, type in zip(columns, _RUNS, strict=True)
         ]
         expires_at = pa.nulls(count, pa.int64())
@@ -394,20 +403,26 @@ class _Piece:
             expires_at = pa.array([*map(self._expires_at.get, range(count))], pa.int64())
         return pa.record_batch(
             [
-                _row_indexes(count), begins, epochs, seqs, times_ms,
-                _codes(self._kinds), pa.array(self.keys, pa.binary()),
-                pa.array(self._values, pa.binary()), expires_at, clients, numbers, are_txns,
+                _row_indexes(count),
+                begins,
+                epochs,
+                seqs,
+                times_ms,
+                _codes(self._kinds),
+                pa.array(self.keys, pa.binary()),
+                pa.array(self._values, pa.binary()),
+                expires_at,
+                clients,
+                numbers,
+                are_txns,
                 _codes(self._outcomes),
-            ], schema=_OPERATIONS,
-        )  # fmt: skip
+            ],
+            schema=_OPERATIONS,
+        )
 
 
 def _row_indexes(count: int) -> Any:
-    return (
-        _ROW_INDEXES.slice(0, count)
-        if count <= len(_ROW_INDEXES)
-        else pa.array(range(count), pa.int32())
-    )
+    return _ROW_INDEXES.slice(0, count) if count <= len(_ROW_INDEXES) else pa.array(range(count), pa.int32())
 
 
 def _txns(batches: Iterable[LoggedBatch]) -> Any:
@@ -439,12 +454,20 @@ def _decisions(logged: LoggedBatch) -> Iterator[tuple[Any, ...]]:
         if outcomes[begin] != b.REPEATED:
             step, is_committed = _step_at(batch, begin + 1), outcomes[begin] == b.MISSING
             yield (
-                logged.epoch, min(seq + applied[begin], last), begin, logged.time_ms, client, batch.numbers[begin],
-                is_committed, batch.keys[begin], [] if step.shards else _sample(batch.keys[begin + 1 : end]),
-                ",".join(step.shards) or None, step.took_ms,
+                logged.epoch,
+                min(seq + applied[begin], last),
+                begin,
+                logged.time_ms,
+                client,
+                batch.numbers[begin],
+                is_committed,
+                batch.keys[begin],
+                [] if step.shards else _sample(batch.keys[begin + 1 : end]),
+                ",".join(step.shards) or None,
+                step.took_ms,
                 None if is_committed else _refused_key(logged, begin, end, step),
                 split_context(traces[begin])[0] if begin in traces else None,
-            )  # fmt: skip
+            )
 
 
 def _step_at(batch: b.Batch, i: int) -> Step:
@@ -496,11 +519,21 @@ def _requests(batches: Iterable[LoggedBatch]) -> Any:
         if batch.client and numbers:
             indexes = encode_cbor([*batch.indexes]) if batch.indexes else None
             returned = returned_values(logged)
-            rows.append((
-                batch.client, numbers[0], numbers[-1], _pack_numbers(numbers), indexes, logged.outcomes,
-                logged.digests, logged.epoch, logged.first, logged.time_ms,
-                encode_cbor(returned) if returned else None,
-            ))  # fmt: skip
+            rows.append(
+                (
+                    batch.client,
+                    numbers[0],
+                    numbers[-1],
+                    _pack_numbers(numbers),
+                    indexes,
+                    logged.outcomes,
+                    logged.digests,
+                    logged.epoch,
+                    logged.first,
+                    logged.time_ms,
+                    encode_cbor(returned) if returned else None,
+                )
+            )
     return _rows(_REQUESTS, rows)
 
 

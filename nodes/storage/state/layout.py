@@ -76,12 +76,8 @@ class Scope:
             return f"owner = {self.number}"
         # Use lists: there may be hundreds of sources, and DuckDB takes seconds to plan that many ORs.
         at = f"list_position('{[*self.sources]}'::BIGINT[], owner)"
-        epoch, seq = [
-            f"('{[*c]}'::BIGINT[])[{at}]" for c in zip(*self.sources.values(), strict=True)
-        ]
-        return (
-            f"(owner = {self.number} OR epoch < {epoch} OR epoch = {epoch} AND first_seq <= {seq})"
-        )
+        epoch, seq = [f"('{[*c]}'::BIGINT[])[{at}]" for c in zip(*self.sources.values(), strict=True)]
+        return f"(owner = {self.number} OR epoch < {epoch} OR epoch = {epoch} AND first_seq <= {seq})"
 
     @property
     def own_floors(self) -> str:
@@ -168,9 +164,7 @@ class Layout:
         """Give an owner ranges that are free in this space."""
         owner = self.owners[name]
         layout = replace(self, dead={**self.dead, space: self.dead.get(space, NO_TOKENS)})
-        return layout.with_owner(
-            name, replace(owner, spaces=_merged(owner.spaces, {space: ranges}))
-        )
+        return layout.with_owner(name, replace(owner, spaces=_merged(owner.spaces, {space: ranges})))
 
     def lost(self, name: str, ranges: Ranges) -> Layout:
         layout, spaces = self._cut(name, ranges)

@@ -34,16 +34,7 @@ from bus_kv.core.disk import (
 )
 from bus_kv.knobs import NUMBER_MAX
 from bus_kv.protocol.ranges import PREFIX_BYTES, is_part, keyspace_in, token_range
-from nodes.storage.schema import (
-    OP_NAME,
-    ROLLED_BACK,
-    SIZES,
-    USER_KEY,
-    in_range,
-    index_among,
-    key_hash,
-    unexpired,
-)
+from nodes.storage.schema import OP_NAME, ROLLED_BACK, SIZES, USER_KEY, in_range, index_among, key_hash, unexpired
 from nodes.storage.state.changes import read_changes, read_forgotten
 from nodes.storage.state.layout import EMPTY_SCOPE, Scope, records_in
 from nodes.storage.state.snapshot import ChunkReader
@@ -126,12 +117,20 @@ class Reader:
         Readers take no lock. Instead, the query is repeated if the group's scope changed while it ran.
         """
         handlers: dict[type, Callable[[Any], list[Any]]] = {
-            Lookup: self._lookup, RangeRead: self._range, RangeCount: self._count,
-            KeysAfter: self._keys_after, Expiring: self._expiring, RequestsOf: self._requests_of,
-            HistoryOf: self._history_of, SnapshotRead: self._chunk, MiddleKey: self._middle,
-            SaveRecords: self._save, RangeSizes: self._sizes, ChangesRead: self._changes,
+            Lookup: self._lookup,
+            RangeRead: self._range,
+            RangeCount: self._count,
+            KeysAfter: self._keys_after,
+            Expiring: self._expiring,
+            RequestsOf: self._requests_of,
+            HistoryOf: self._history_of,
+            SnapshotRead: self._chunk,
+            MiddleKey: self._middle,
+            SaveRecords: self._save,
+            RangeSizes: self._sizes,
+            ChangesRead: self._changes,
             ClientsOf: lambda _: clients_of(self._cursor, self._holding),
-        }  # fmt: skip
+        }
         while True:
             self._holding = self.file.scopes.get(query.group, EMPTY_SCOPE)
             try:
@@ -236,9 +235,7 @@ class Reader:
             lambda row: len(row[0]) + len(row[1] or b""),
         )
 
-    def _range_piece(
-        self, query: RangeRead, table: str, after: Row | None, rows_max: int
-    ) -> list[Row]:
+    def _range_piece(self, query: RangeRead, table: str, after: Row | None, rows_max: int) -> list[Row]:
         """Read the next rows of a range. The table is unordered, so this scans all keys.
 
         For a large LIMIT DuckDB would sort all rows, and for several tables it would read all values. In these cases
@@ -312,8 +309,7 @@ class Reader:
         where, keys = in_range(query.start, query.end)
         own = f"SELECT key FROM {table} WHERE {where}"
         middle, least = self._fetch(
-            f"SELECT quantile_disc(key, 0.5), min(key) FROM ({own}) USING SAMPLE {SAMPLE_KEYS} ROWS",
-            keys,
+            f"SELECT quantile_disc(key, 0.5), min(key) FROM ({own}) USING SAMPLE {SAMPLE_KEYS} ROWS", keys
         )[0]
         if middle == least:  # the median of two keys is the first one
             sql = f"SELECT min(key) FROM {table} WHERE {where} AND key > ?"
@@ -326,9 +322,7 @@ class Reader:
         if table is None or not mark.last:
             return []
         paths, records = [], f"FROM {table}"
-        for (prefix,) in self._fetch(
-            f"SELECT DISTINCT key[:{PREFIX_BYTES}] {records} ORDER BY 1", []
-        ):
+        for (prefix,) in self._fetch(f"SELECT DISTINCT key[:{PREFIX_BYTES}] {records} ORDER BY 1", []):
             number, policy = keyspace_in(prefix)
             name = f"{query.group}-{query.keyspaces.get(prefix, number)}-{mark.epoch}-{mark.last}"
             paths.append(self.file.path.with_name(f"{name}.parquet"))
@@ -386,8 +380,7 @@ class Reader:
         once = "DISTINCT ON (epoch, first_seq)" if scope.sources else ""
         with self._transaction():
             floors = self._fetch(
-                f"SELECT max(floor) FROM state.clients WHERE {scope.own_floors} AND client = ?",
-                [query.client],
+                f"SELECT max(floor) FROM state.clients WHERE {scope.own_floors} AND client = ?", [query.client]
             )
             rows = self._fetch(
                 f"SELECT {once} numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, told "
@@ -429,15 +422,9 @@ class Reader:
         # Read the records last, so that they cover all that retention has deleted during the read.
         return [read_forgotten(self._cursor, query.ranges), *rows]
 
-    def _read_oplog(
-        self, query: HistoryOf | ChangesRead, piece: Callable[[Row | None, int], list[Row]]
-    ) -> list[Row]:
-        piece_rows = min(query.bytes_max, PIECE_BYTES) // (
-            self._mean_bytes(query.group) + ROW_BYTES
-        )
-        return read_page(
-            piece, piece_rows, query.limit, query.bytes_max, lambda row: len(row[3] or b"")
-        )
+    def _read_oplog(self, query: HistoryOf | ChangesRead, piece: Callable[[Row | None, int], list[Row]]) -> list[Row]:
+        piece_rows = min(query.bytes_max, PIECE_BYTES) // (self._mean_bytes(query.group) + ROW_BYTES)
+        return read_page(piece, piece_rows, query.limit, query.bytes_max, lambda row: len(row[3] or b""))
 
 
 def read_page(

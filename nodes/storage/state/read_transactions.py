@@ -57,9 +57,7 @@ class _Stream:
             self.buffered_bytes = self._rows.get_total_buffer_size()
             self._rows_per_piece = 1 + len(self._rows) * PIECE_BYTES // (1 + self.buffered_bytes)
         if not self._piece and len(self._rows):
-            self._piece = memoryview(
-                encode_rows(self._rows.slice(0, self._rows_per_piece), self._compression)
-            )
+            self._piece = memoryview(encode_rows(self._rows.slice(0, self._rows_per_piece), self._compression))
             self._rows = self._rows.slice(self._rows_per_piece)
         chunk, self._piece = self._piece[:bytes_max], self._piece[bytes_max:]
         return [bytes(chunk), not self._piece]

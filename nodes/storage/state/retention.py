@@ -83,9 +83,7 @@ class Retention:
         kept = {"oldest_ms": oldest_ms, "keep_bytes": self.oplog_keep_bytes}
         # An unfinished snapshot keeps its rows: without its mark, their loss could not be recorded.
         loading = [file.scopes[name].number for name, mark in file.marks.items() if not mark.last]
-        is_kept = (
-            f"lot IN (SELECT lot FROM state.lots WHERE list_contains({loading}::BIGINT[], owner))"
-        )
+        is_kept = f"lot IN (SELECT lot FROM state.lots WHERE list_contains({loading}::BIGINT[], owner))"
         is_dropped = f"lot IN ({_DROPPED_LOTS}) AND NOT {is_kept}"
         is_old = f"time_ms < {oldest_ms} AND NOT {is_kept}"  # a chunk's lot has rows of any age
         for condition, parameters in ((is_dropped, kept), (is_old, {})):
@@ -116,8 +114,7 @@ class Retention:
         db.execute(f"DELETE FROM state.requests WHERE {is_old}")
         db.execute(f"DELETE FROM state.requests WHERE owner NOT IN (SELECT source FROM {known})")
         used = db.execute(
-            f"SELECT DISTINCT knower, source FROM state.requests JOIN {known} ON {_IS_KNOWN} "
-            "WHERE knower <> source"
+            f"SELECT DISTINCT knower, source FROM state.requests JOIN {known} ON {_IS_KNOWN} WHERE knower <> source"
         ).fetchall()
         for name, owner in layout.owners.items():
             sources = {n: last for n, last in owner.sources.items() if (owner.number, n) in used}

@@ -28,10 +28,14 @@ SECTION_RUNS = 32
 REMAINDERS_MAX = 4
 """Cached remainders, and thus the number of snapshots that can be read concurrently at full speed."""
 _ORDER = {
-    "kv": ("key",), "oplog": ("epoch", "seq"), "traces": ("epoch", "seq"),
-    "txns": ("epoch", "seq", "place"), "forgotten": ("low", "high", "created", "epoch", "seq"),
-    "requests": ("epoch", "first_seq"), "clients": ("client",),
-}  # fmt: skip
+    "kv": ("key",),
+    "oplog": ("epoch", "seq"),
+    "traces": ("epoch", "seq"),
+    "txns": ("epoch", "seq", "place"),
+    "forgotten": ("low", "high", "created", "epoch", "seq"),
+    "requests": ("epoch", "first_seq"),
+    "clients": ("client",),
+}
 """The sort key of each table. `forgotten` follows `oplog`, and `clients` follows `requests`, because they record
 what retention deletes meanwhile."""
 TABLES = tuple(_ORDER)
@@ -77,9 +81,7 @@ class ChunkReader:
             following = cursor
         return [cursor.table, chunk, following and [*following]]
 
-    def _read_section(
-        self, scope: Scope, last: Position, cursor: _Cursor
-    ) -> tuple[Any, _Cursor | None]:
+    def _read_section(self, scope: Scope, last: Position, cursor: _Cursor) -> tuple[Any, _Cursor | None]:
         """Return the rows from the cursor to the end of its section, and the cursor after them."""
         name, section, sections, after = cursor
         following, wanted = None, "true"
@@ -103,9 +105,7 @@ class ChunkReader:
             rows = self._db.sql(statement, params=after or []).to_arrow_table()
         return rows, following or self._next_table(scope, name)
 
-    def _section_end(
-        self, scope: Scope, name: str, first: Position, last: Position
-    ) -> Position | None:
+    def _section_end(self, scope: Scope, name: str, first: Position, last: Position) -> Position | None:
         """Return the end of the section that follows `first`, or None if it is the last section."""
         start = (first[0], first[1] + 1)
         if name == "requests":

@@ -22,19 +22,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 import duckdb
 
 from bus_kv.core.counters import Durations
-from bus_kv.core.disk import (
-    ClientsOf,
-    Drop,
-    Expiring,
-    Feed,
-    Flush,
-    Load,
-    Lookup,
-    Mark,
-    RequestsOf,
-    ScanStep,
-    Sql,
-)
+from bus_kv.core.disk import ClientsOf, Drop, Expiring, Feed, Flush, Load, Lookup, Mark, RequestsOf, ScanStep, Sql
 from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
@@ -151,19 +139,26 @@ class StateStore:
     """
 
     def __init__(
-        self, directory: Path, incarnation: str, *, memory_mb: int = 768, oplog_keep_s: float,
-        oplog_keep_bytes: int, dedup_window_ms: int, clients_max: int = 100_000,
-        checkpoint_wal_bytes: int = 64 << 20, checkpoint_interval_s: float = 300.0,
-        sql_memory_mb: int = 1024, can_replay: CanReplay | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        directory: Path,
+        incarnation: str,
+        *,
+        memory_mb: int = 768,
+        oplog_keep_s: float,
+        oplog_keep_bytes: int,
+        dedup_window_ms: int,
+        clients_max: int = 100_000,
+        checkpoint_wal_bytes: int = 64 << 20,
+        checkpoint_interval_s: float = 300.0,
+        sql_memory_mb: int = 1024,
+        can_replay: CanReplay | None = None,
+    ) -> None:
         self._file = StateFile(directory, incarnation, memory_mb, can_replay)
         self.path = self._file.path
         self.flushes, self.checkpoints = Durations(), Durations()
         self._clock = Clock()
         self._retention = Retention(oplog_keep_s, oplog_keep_bytes, dedup_window_ms, clients_max)
-        self._checkpoint_wal_bytes = min(
-            checkpoint_wal_bytes, (memory_mb << 20) // CHECKPOINT_MEMORY_SHARE
-        )  # fmt: skip
+        self._checkpoint_wal_bytes = min(checkpoint_wal_bytes, (memory_mb << 20) // CHECKPOINT_MEMORY_SHARE)
         self._checkpoint_interval_ns = int(checkpoint_interval_s * SECOND_NS)
         self._checkpoint_due_ns = self._clock.now_ns() + self._checkpoint_interval_ns
         self._checkpoint_not_before_ns = 0

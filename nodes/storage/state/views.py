@@ -47,15 +47,18 @@ FIRST_ROWS = 2048
 INDEXED_KEYS_MAX = 16
 """Maximum number of tokens that are read through the index as one piece. A key has one token per keyspace."""
 COMPARISONS = {
-    "==": operator.eq, "!=": operator.ne, "<": operator.lt, "<=": operator.le, ">": operator.gt,
+    "==": operator.eq,
+    "!=": operator.ne,
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
     ">=": operator.ge,
-}  # fmt: skip
+}
 """Allowed operators. Their names are valid SQL."""
 _CONSTANTS = {"BLOB": bytes, "BIGINT": int, "VARCHAR": str, "TIMESTAMP": str}
 _NAMES = ("keyspace", "shard", "group_id")
 _ANY_KEY = (
-    f"if(get_bit(key[:{PREFIX_BYTES}]::BIT, {8 * PREFIX_BYTES - 1}) = 1, "
-    f"{USER_KEY['hash']}, {USER_KEY['range']})"
+    f"if(get_bit(key[:{PREFIX_BYTES}]::BIT, {8 * PREFIX_BYTES - 1}) = 1, {USER_KEY['hash']}, {USER_KEY['range']})"
 )
 
 
@@ -72,9 +75,7 @@ class Scans:
         # The first read fixes the state that the transaction sees.
         self._marks, self._layout = read_marks(db), read_layout(db)
         self.ranges = {
-            name: mark.ranges
-            for name, mark in self._marks.items()
-            if name in groups and mark.last >= mark.whole_seq
+            name: mark.ranges for name, mark in self._marks.items() if name in groups and mark.last >= mark.whole_seq
         }
         """The tokens of each group whose rows are all here."""
 
@@ -88,9 +89,7 @@ class Scans:
             for segment in self._layout.scope(group).segments:
                 yield from self._read_segment(group, own, segment, scan)
 
-    def _read_segment(
-        self, group: str, own: Sequence[ShardBounds], segment: Segment, scan: Scan
-    ) -> Iterator[Any]:
+    def _read_segment(self, group: str, own: Sequence[ShardBounds], segment: Segment, scan: Scan) -> Iterator[Any]:
         view, columns, conditions = scan["view"], scan["columns"], scan["conditions"]
         mark, ranges = self._marks[group], self._layout.owners[group].spaces[segment.space]
         shards = _wanted(_clipped(own, ranges), group, view, conditions)
@@ -124,7 +123,7 @@ class Scans:
         if view in ("oplog", "txns"):
             lots = self._db.execute(
                 f"SELECT min(lot), max(lot) FROM (SELECT lot, sum(bytes) OVER (ORDER BY lot) // {PIECE_BYTES} "
-                f"AS piece FROM state.lots WHERE space = {segment.space}) GROUP BY piece ORDER BY piece",
+                f"AS piece FROM state.lots WHERE space = {segment.space}) GROUP BY piece ORDER BY piece"
             ).fetchall()
             for first, last in lots:
                 yield f"space = {segment.space} AND lot BETWEEN {first} AND {last}"
@@ -175,9 +174,7 @@ def _clipped(shards: Sequence[ShardBounds], ranges: Ranges) -> list[ShardBounds]
     return clipped
 
 
-def _wanted(
-    shards: list[ShardBounds], group: str, view: str, conditions: Sequence[Condition]
-) -> list[ShardBounds]:
+def _wanted(shards: list[ShardBounds], group: str, view: str, conditions: Sequence[Condition]) -> list[ShardBounds]:
     """Narrow the shards to the tokens that can meet the conditions."""
     for column, comparison, constant in conditions:
         if column in _NAMES:
@@ -213,9 +210,8 @@ def _in_shards(view: str, shards: Sequence[ShardBounds], segment: Segment, own: 
 
 
 def _expressions(
-    group: str, view: str, shards: Sequence[ShardBounds], own: Sequence[ShardBounds],
-    visible: Sequence[str] | None,
-) -> dict[str, str]:  # fmt: skip
+    group: str, view: str, shards: Sequence[ShardBounds], own: Sequence[ShardBounds], visible: Sequence[str] | None
+) -> dict[str, str]:
     """Return the placeholders of VIEWS for rows of these shards. `own` lists all shards that the group serves."""
     policies = {keyspace_in(shard.start)[1] for shard in shards}
     names = {
@@ -226,17 +222,12 @@ def _expressions(
     }
     names["participants"] = "participants"
     if visible is not None:
-        is_visible = (
-            f"lambda name: contains({quoted(',' + ','.join(visible) + ',')}, ',' || name || ',')"
-        )
+        is_visible = f"lambda name: contains({quoted(',' + ','.join(visible) + ',')}, ',' || name || ',')"
         kept = f"list_filter(string_split(participants, ','), {is_visible})"
         names["participants"] = f"array_to_string({kept}, ',')"
     if view == "txns":
         # The table does not record the keyspace of the refused key.
-        names |= {
-            "key": "refused" if visible is None else "NULL::BLOB",
-            "shards": _participants(own),
-        }
+        names |= {"key": "refused" if visible is None else "NULL::BLOB", "shards": _participants(own)}
     return names
 
 

@@ -166,9 +166,7 @@ def test_blocking_calls_raise_in_callbacks_and_forked_processes() -> None:
         assert failures.get(timeout=DEADLINE_S) == "RuntimeError"
         context = get_context("fork")
         replies = context.Queue()
-        child = context.Process(
-            target=lambda: replies.put([failure_of(lambda: db.get("k")), failure_of(db.close)])
-        )
+        child = context.Process(target=lambda: replies.put([failure_of(lambda: db.get("k")), failure_of(db.close)]))
         child.start()
         assert replies.get(timeout=DEADLINE_S) == ["ClientClosed", "None"]
         child.join(DEADLINE_S)

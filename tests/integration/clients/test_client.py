@@ -31,9 +31,7 @@ WRONG_VERSIONS: tuple[Any, ...] = ("1,2", 7, {})
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def options(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[ConnectOptions]:
+async def options(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ConnectOptions]:
     async with cluster_on(nats_url, tmp_path_factory.mktemp("client"), nodes=1) as cluster:
         yield ConnectOptions(servers=(nats_url,), root=cluster.root)
 
@@ -48,9 +46,7 @@ async def db(options: ConnectOptions) -> AsyncIterator[Client]:
 
 
 @pytest.mark.parametrize("names_requests", [False, True])
-async def test_no_increment_of_a_key_that_was_absent_is_lost(
-    db: Client, key: str, names_requests: bool
-) -> None:
+async def test_no_increment_of_a_key_that_was_absent_is_lost(db: Client, key: str, names_requests: bool) -> None:
     async def increment() -> None:
         while True:
             entry = await db.get(key)
@@ -240,9 +236,8 @@ async def test_a_malformed_request_is_also_a_value_error(db: Client) -> None:
 
 @pytest.mark.parametrize("breaks", ["take_ready", "step", "_send_waiting"])
 async def test_an_internal_error_fails_pending_calls_and_the_client_recovers(
-    db: Client, key: str, breaks: str, monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-) -> None:  # fmt: skip
+    db: Client, key: str, breaks: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     """This includes operations that were being moved between queues."""
 
     def fail(*_: Any) -> Any:
@@ -266,9 +261,7 @@ async def test_an_internal_error_fails_pending_calls_and_the_client_recovers(
     assert errors[0].exc_info is None
 
 
-async def test_a_retry_loop_ends_when_the_client_is_closed(
-    options: ConnectOptions, key: str
-) -> None:
+async def test_a_retry_loop_ends_when_the_client_is_closed(options: ConnectOptions, key: str) -> None:
     """The client may close during a call or between two calls."""
 
     async def put_for_ever() -> bool:

@@ -36,9 +36,7 @@ KEYSPACE = "cases"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("cases")
     async with cluster_on(nats_url, folder, nodes=3, groups_at=["m"], **NO_DETECTION) as cluster:
         async with bus_kv.connect(cluster.url, root=cluster.root) as db:

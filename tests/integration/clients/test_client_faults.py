@@ -14,9 +14,7 @@ from tests.support.replicas import FAST_DETECTION
 KEY = b"n".hex()
 
 
-async def test_every_job_is_done_once_while_the_primary_is_killed(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_every_job_is_done_once_while_the_primary_is_killed(nats_url: str, tmp_path: Path) -> None:
     commands = [command(language, "worker") for language in LANGUAGES]
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -61,12 +59,7 @@ async def test_every_job_is_done_once_while_the_primary_is_killed(
 
 
 async def test_a_paused_node_delays_calls_but_fails_none(cluster: Cluster) -> None:
-    target = {
-        "url": cluster.url,
-        "root": cluster.root,
-        "keyspace": "default",
-        "timeout_ms": 120_000,
-    }
+    target = {"url": cluster.url, "root": cluster.root, "keyspace": "default", "timeout_ms": 120_000}
     increment = {"call": "incr", "key": KEY, "by": 1}
 
     async def count(runner: Process) -> list[int]:

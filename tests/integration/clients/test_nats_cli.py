@@ -18,9 +18,7 @@ COMMAND_S = 30
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     async with cluster_on(nats_url, tmp_path_factory.mktemp("cli"), nodes=2) as cluster:
         yield cluster
 
@@ -56,9 +54,13 @@ class Command:
     def _run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [self._cli, f"--server={self._url}", *arguments],
-            capture_output=True, text=True, timeout=COMMAND_S, stdin=subprocess.DEVNULL,
-            env={"HOME": str(self._home), "XDG_CONFIG_HOME": str(self._home)}, check=False,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_S,
+            stdin=subprocess.DEVNULL,
+            env={"HOME": str(self._home), "XDG_CONFIG_HOME": str(self._home)},
+            check=False,
+        )
 
 
 async def test_request_and_reply(nats: Command, cluster: Cluster) -> None:
@@ -97,9 +99,18 @@ async def test_a_service_is_queried_by_name(nats: Command) -> None:
 
 async def test_a_monitor_checks_health(nats: Command, cluster: Cluster) -> None:
     checked = await nats(
-        "server", "check", "request", "--subject", f"{cluster.root}.health", "--payload", "{}",
-        "--match-payload", '"status":"ok"', "--response-critical", "1s",
-    )  # fmt: skip
+        "server",
+        "check",
+        "request",
+        "--subject",
+        f"{cluster.root}.health",
+        "--payload",
+        "{}",
+        "--match-payload",
+        '"status":"ok"',
+        "--response-critical",
+        "1s",
+    )
     assert checked.startswith("OK")
 
 
@@ -112,13 +123,16 @@ async def test_the_map_is_readable_in_its_bucket(nats: Command, cluster: Cluster
     assert leader["holder"] == "c1"
 
 
-async def test_the_bench_counts_every_reply_as_a_success(
-    nats: Command, cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_the_bench_counts_every_reply_as_a_success(nats: Command, cluster: Cluster, tmp_path: Path) -> None:
     payload = tmp_path / "payload"
     for verb, body in (("put", '{"key":"b","value":"1"}'), ("get", '{"key":"b"}'), ("stats", "{}")):
         payload.write_text(body)
         await nats(
-            "bench", "service", "request", f"{cluster.root}.{verb}", "--msgs=50",
-            f"--payload={payload}", "--no-progress",
-        )  # fmt: skip
+            "bench",
+            "service",
+            "request",
+            f"{cluster.root}.{verb}",
+            "--msgs=50",
+            f"--payload={payload}",
+            "--no-progress",
+        )

@@ -69,9 +69,7 @@ async def test_a_cancelled_write_does_not_undo_the_next_one(cluster: Cluster) ->
         assert [entry.key for entry in await db.get_many(keys) if entry.text != "new"] == []
 
 
-async def test_a_write_of_a_closed_client_does_not_undo_that_of_the_next_one(
-    cluster: Cluster,
-) -> None:
+async def test_a_write_of_a_closed_client_does_not_undo_that_of_the_next_one(cluster: Cluster) -> None:
     async with client(cluster) as db:
         await db.put("k", "0")
         paused = await cluster.primary()
@@ -87,9 +85,7 @@ async def test_a_write_of_a_closed_client_does_not_undo_that_of_the_next_one(
         assert (await db.get("k")).text == "new"
 
 
-async def test_a_named_request_can_be_repeated_after_the_client_was_closed(
-    cluster: Cluster,
-) -> None:
+async def test_a_named_request_can_be_repeated_after_the_client_was_closed(cluster: Cluster) -> None:
     async with client(cluster) as db:
         await db.put("k", "0")
         paused = await cluster.primary()
@@ -115,9 +111,7 @@ async def test_any_client_can_cancel_a_request(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("group", ["g1", "g2"])
-async def test_a_cancelled_transaction_over_two_shards_never_happens(
-    cluster: Cluster, group: str
-) -> None:
+async def test_a_cancelled_transaction_over_two_shards_never_happens(cluster: Cluster, group: str) -> None:
     await cluster.admin("create_keyspace", keyspace="other", group=group)
     put = {"op": "put", "value": "1"}
     ops = [{**put, "key": "a"}, {**put, "key": "z", "keyspace": "other"}]

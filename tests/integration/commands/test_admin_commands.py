@@ -61,9 +61,11 @@ async def test_shards_transfer_makes_a_member_the_primary(cluster: Cluster) -> N
 async def test_without_a_coordinator_the_exit_code_is_3(cluster: Cluster) -> None:
     cluster.kill("c1")
     for words in (
-        ("failover", "run", "s1"), ("shards", "transfer", "s1", "--to", "n2"),
-        ("config", "set", "consistency", "one"), ("doctor", "--restore-map", "--yes"),
-    ):  # fmt: skip
+        ("failover", "run", "s1"),
+        ("shards", "transfer", "s1", "--to", "n2"),
+        ("config", "set", "consistency", "one"),
+        ("doctor", "--restore-map", "--yes"),
+    ):
         ran = await cluster.command(*words)
         assert (ran.code, ran.out) == (3, b"")
         assert ran.err.startswith("bus-kv: UNREACHABLE: no coordinator answers")
@@ -79,11 +81,19 @@ async def test_without_a_coordinator_the_exit_code_is_3(cluster: Cluster) -> Non
 async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -> None:
     shown = (await cluster.command("config", "get", "--json")).document()
     assert shown == {
-        "keyspace": "default", "policy": "range", "consistency": "quorum", "replication_factor": 3,
-        "heartbeat_interval_s": 0.5, "heartbeat_misses_max": 3, "heartbeat_good_min": 3,
-        "auto_failover": True, "auto_balance": True, "split_mb": 256,
-        "split_load": 5000, "groups": 1,
-    }  # fmt: skip
+        "keyspace": "default",
+        "policy": "range",
+        "consistency": "quorum",
+        "replication_factor": 3,
+        "heartbeat_interval_s": 0.5,
+        "heartbeat_misses_max": 3,
+        "heartbeat_good_min": 3,
+        "auto_failover": True,
+        "auto_balance": True,
+        "split_mb": 256,
+        "split_load": 5000,
+        "groups": 1,
+    }
     ran = await cluster.command("config", "set", "consistency", "one", "--keyspace", "default")
     assert ran.text == "consistency of keyspace default is one\n"
     put = (await cluster.command("put", "k", "v", "--json")).document()
@@ -113,8 +123,10 @@ async def test_status_and_shards_list_show_the_replicas(cluster: Cluster) -> Non
     await cluster.command("put", "k", "v")
     (shard,) = (await cluster.command("shards", "list", "--json")).document()["shards"]
     assert {replica["node"]: replica["role"] for replica in shard["replicas"]} == {
-        "n1": "primary", "n2": "member", "n3": "member",
-    }  # fmt: skip
+        "n1": "primary",
+        "n2": "member",
+        "n3": "member",
+    }
     assert (shard["members_wanted"], shard["under_replicated"]) == (3, False)
     assert all(
         replica.keys() == {"node", "role", "status", "last_seq", "commit_seq", "copied", "lag"}
@@ -154,9 +166,14 @@ async def test_a_group_with_too_few_members_is_shown(cluster: Cluster) -> None:
 
     await until(has_no_lag)
     assert row == {
-        "group": "g1", "shards": "1", "primary": "n1", "members": "n1,n2", "learners": "-",
-        "missing": "1", "lag": "-",
-    }  # fmt: skip
+        "group": "g1",
+        "shards": "1",
+        "primary": "n1",
+        "members": "n1,n2",
+        "learners": "-",
+        "missing": "1",
+        "lag": "-",
+    }
     ran = await cluster.command("doctor", "--json")
     checks = {check["check"]: check for check in ran.document()["checks"]}
     assert ran.code == 1

@@ -43,9 +43,7 @@ async def findings(cluster: Cluster) -> dict[str, dict[str, Any]]:
     return {finding["check"]: finding for finding in checks}
 
 
-async def test_after_all_disks_are_wiped_doctor_leads_to_the_restore(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_after_all_disks_are_wiped_doctor_leads_to_the_restore(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster:
         await cluster.admin("create_keyspace", keyspace="orders", group="g2")
         await cluster.wait_formed()
@@ -95,9 +93,7 @@ async def succeeds(call: Callable[[], Awaitable[Any]]) -> bool:
     return True
 
 
-async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(
-    manual: Cluster, tmp_path: Path
-) -> None:
+async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(manual: Cluster, tmp_path: Path) -> None:
     cluster, incr = manual, {"op": "incr", "key": "batch"}
     (tmp_path / "ops").write_text(json.dumps(incr | {"key": "cli batch"}))
     commands = [("incr", "cli"), ("put", "new", "1", "--if-absent"), ("batch", f"{tmp_path}/ops")]
@@ -128,8 +124,10 @@ async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(
         running = asyncio.gather(*[cluster.command(*command) for command in commands])
         *errors, single, run, batch = await asyncio.gather(
             *[unknown(call()) for call in repeated.values()],
-            unknown(db.incr("single")), unknown(db.run(work, timeout_s=0)), unknown(in_batch()),
-        )  # fmt: skip
+            unknown(db.incr("single")),
+            unknown(db.run(work, timeout_s=0)),
+            unknown(in_batch()),
+        )
         rans = await running
         cluster.resume("n1")
         await cluster.wait_healthy()
@@ -156,9 +154,7 @@ async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(
             again = await cluster.command(*command, *option[1].split())
             assert again.code == 0, again.err
 
-        once = dict.fromkeys(
-            ["a", "batch", "cli", "cli batch", "commit", "new", "run", "single"], "1"
-        )
+        once = dict.fromkeys(["a", "batch", "cli", "cli batch", "commit", "new", "run", "single"], "1")
         stored = {entry.key.decode(): entry.text async for entry in db.scan()}
         assert stored == once | {"b": "2", "c": "3"}
 
@@ -179,9 +175,7 @@ async def test_refusals_name_the_keyspace_whose_factor_is_in_the_way(cluster: Cl
         await until(partial(is_done, *command))
 
 
-async def test_a_backup_that_finds_a_shard_lost_leads_to_its_restore(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_backup_that_finds_a_shard_lost_leads_to_its_restore(nats_url: str, tmp_path: Path) -> None:
     folder = str(tmp_path / "backups")
     async with cluster_on(nats_url, tmp_path) as cluster:
         await cluster.admin("create_keyspace", keyspace="orders", split_at=["m"])
@@ -196,9 +190,7 @@ async def test_a_backup_that_finds_a_shard_lost_leads_to_its_restore(
         assert (await cluster.command("backup", folder)).code == 0
 
 
-async def test_a_command_that_reached_only_a_hanging_node_is_repeated_safely(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_command_that_reached_only_a_hanging_node_is_repeated_safely(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, **NO_DETECTION) as cluster:
         cluster.pause("n1")
         ran = await cluster.command("incr", "n")

@@ -122,15 +122,14 @@ async def count_for_ever(db: Client, first: str, second: str) -> None:
         await db.put(second, str(number))
 
 
-async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(
-    nats_url: str, tmp_path: Path
-):
+async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(nats_url: str, tmp_path: Path):
     path = tmp_path / "backups"
     folder = Folder(str(path))
     async with (
         cluster_on(nats_url, tmp_path / "a", nodes=3, groups_at=["j", "t"], **FAST_DETECTION) as old,
-        connect(old) as db, asyncio.TaskGroup() as group,
-    ):  # fmt: skip
+        connect(old) as db,
+        asyncio.TaskGroup() as group,
+    ):
         await db.put_many(dict.fromkeys(ACCOUNTS, "100") | {k: "0" for p in PAIRS for k in p})
         await db.put_many({f"{'ajt'[i % 3]}/bulk{i}": "x" for i in range(5000)})
         work = [transfer_for_ever(db, seed) for seed in range(4)]
@@ -168,9 +167,7 @@ async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(
     totals, balances, counts = set(), set(), set()
     for id in folder.ids():
         rows = rows_in(folder, folder.manifest(id), "default")
-        number = {
-            key.decode(): int(row.value or 0) for key, row in rows.items() if row.value != b"x"
-        }
+        number = {key.decode(): int(row.value or 0) for key, row in rows.items() if row.value != b"x"}
         assert len(rows) == 5000 + len(ACCOUNTS) + 2 * len(PAIRS)
         for first, second in PAIRS:
             assert number[first] - number[second] in (0, 1), (id, first)
@@ -197,9 +194,7 @@ async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(
 
 
 @in_module
-async def test_a_backup_has_the_writes_before_its_cut_and_none_after(
-    kv: Client, space: str, tmp_path: Path
-):
+async def test_a_backup_has_the_writes_before_its_cut_and_none_after(kv: Client, space: str, tmp_path: Path):
     folder = Folder(str(tmp_path))
     await back_up(kv, folder, space)
     await kv.put_many({"a": "before", "z": "before"}, keyspace=space)
@@ -235,9 +230,7 @@ async def test_writes_continue_when_the_coordinator_dies_in_a_cut(nats_url: str,
 
         async def step(kind: str, **fields: Any) -> Any:
             inbox = "node.n1.inbox"
-            return (
-                await cluster.bus.ask(inbox, codec="cbor", type=kind, group="g1", **fields)
-            ).fields
+            return (await cluster.bus.ask(inbox, codec="cbor", type=kind, group="g1", **fields)).fields
 
         async def is_stopped() -> bool:
             pause.update(await step("drain"))
@@ -375,9 +368,7 @@ async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Pat
         assert (await ok(cluster, "backup", path))["rows"] == 2
 
 
-async def test_a_backup_works_before_an_upgrade_is_finished_and_a_restore_after(
-    nats_url: str, tmp_path: Path
-):
+async def test_a_backup_works_before_an_upgrade_is_finished_and_a_restore_after(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path / "a", starts_in_oldest_format=1) as cluster:
         await cluster.bus.ok("put", key="a", value="1")
         assert (await ok(cluster, "backup", tmp_path / "b"))["rows"] == 1
@@ -574,9 +565,7 @@ async def test_backup_verify_and_restore_with_an_s3_server(
         (["restore", "{}", "--at", "yesterday"], "an age like 2h"),
     ],
 )
-async def test_mistakes_get_advice(
-    shared: Cluster, tmp_path: Path, arguments: list[str], advice: str
-):
+async def test_mistakes_get_advice(shared: Cluster, tmp_path: Path, arguments: list[str], advice: str):
     (tmp_path / "file").touch()
     ran = await shared.command(*[argument.format(tmp_path) for argument in arguments])
     assert ran.code != 0

@@ -18,27 +18,16 @@ from bus_kv.local.nats_program import server_version
 from bus_kv.local.nats_server import SYNC_ALWAYS_VERSION_MIN
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.tools.bench import cpu
-from tests.support.command import (
-    DEADLINE_S,
-    REPOSITORY,
-    Ran,
-    run_module,
-    start_module,
-    until_gone,
-)
+from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_module, until_gone
 from tests.support.replicas import NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[LocalCluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
     options = ConnectOptions(servers=(nats_url,), root=f"test.cli-{secrets.token_hex(4)}")
-    async with LocalCluster(
-        tmp_path_factory.mktemp("cluster"), connection=options, knobs=NO_DETECTION
-    ) as cluster:
+    async with LocalCluster(tmp_path_factory.mktemp("cluster"), connection=options, knobs=NO_DETECTION) as cluster:
         yield cluster
 
 
@@ -147,9 +136,7 @@ async def test_batch_and_scan(bus_kv: Command, tmp_path: Path):
 
     narrow = ("scan", "--start", "scan/0001", "--end", "scan/0004", "--reverse", "--keys-only")
     table = await bus_kv(*narrow)
-    assert [line.split()[0] for line in table.text.splitlines()] == [
-        *("key", "scan/0003", "scan/0002", "scan/0001"),
-    ]
+    assert [line.split()[0] for line in table.text.splitlines()] == [*("key", "scan/0003", "scan/0002", "scan/0001")]
     short = await bus_kv("scan", "--prefix", "scan/", "--limit", "1")
     assert "--cursor" in short.err
 
@@ -200,9 +187,7 @@ async def test_status_shards_and_nodes(bus_kv: Command):
     (shard,) = shards["shards"]
     assert shard.items() >= {"id": "s1", "start": "", "end": None, "state": "active"}.items()
     assert {"keys", "bytes", "load", "epoch", "primary", "members", "learners"} <= shard.keys()
-    assert [(node["id"], node["state"]) for node in nodes["nodes"]] == [
-        *(("n1", "up"), ("n2", "up"), ("n3", "up")),
-    ]
+    assert [(node["id"], node["state"]) for node in nodes["nodes"]] == [*(("n1", "up"), ("n2", "up"), ("n3", "up"))]
     tables = await asyncio.gather(*(bus_kv(*words) for words in commands))
     assert [(ran.code, ran.err) for ran in tables] == [(0, "")] * 3
     for ran, word in zip(tables, ("ok", "s1", "n3"), strict=True):
@@ -211,10 +196,7 @@ async def test_status_shards_and_nodes(bus_kv: Command):
 
 async def test_unknown_shards_and_nodes_are_reported(bus_kv: Command):
     shard = await bus_kv("failover", "run", "s9")
-    assert (shard.code, shard.err) == (
-        1,
-        "bus-kv: SHARD_UNKNOWN: there is no shard 's9'; see `bus-kv shards list`\n",
-    )
+    assert (shard.code, shard.err) == (1, "bus-kv: SHARD_UNKNOWN: there is no shard 's9'; see `bus-kv shards list`\n")
     node = await bus_kv("shards", "transfer", "s1", "--to", "n9", "--json")
     assert (node.code, node.document()["code"]) == (1, "NODE_UNKNOWN")
     assert "n1" in node.document()["message"]
@@ -224,9 +206,13 @@ async def test_unknown_shards_and_nodes_are_reported(bus_kv: Command):
 
 async def test_invalid_settings_are_refused(bus_kv: Command):
     wrong = [
-        ("consistency", "some"), ("replication_factor", "two"), ("colour", "red"),
-        ("auto_failover", "yes"), ("heartbeat_interval_s", "often"), ("heartbeat_good_min", "1.5"),
-    ]  # fmt: skip
+        ("consistency", "some"),
+        ("replication_factor", "two"),
+        ("colour", "red"),
+        ("auto_failover", "yes"),
+        ("heartbeat_interval_s", "often"),
+        ("heartbeat_good_min", "1.5"),
+    ]
     for name, value in wrong:
         ran = await bus_kv("config", "set", name, value)
         assert (ran.code, ran.out) == (2, b"")
@@ -244,8 +230,14 @@ async def test_a_healthy_cluster_has_no_findings(bus_kv: Command):
     assert "PROBLEM" not in ran.text
     checks = (await bus_kv("doctor", "--json")).document()["checks"]
     assert [check["check"] for check in checks] == [
-        "nodes", "coordinator", "map", "releases", "service", "members", "zones",
-    ]  # fmt: skip
+        "nodes",
+        "coordinator",
+        "map",
+        "releases",
+        "service",
+        "members",
+        "zones",
+    ]
     assert all(check["ok"] for check in checks)
     nothing = await bus_kv("doctor", "--restore-map", "--yes")
     assert (nothing.code, nothing.err.split(":")[1]) == (1, " MALFORMED_REQUEST")
@@ -270,8 +262,7 @@ async def test_options_come_from_flags_environment_and_file(cluster: LocalCluste
 async def test_no_nats_server_is_exit_code_3():
     url = f"nats://127.0.0.1:{unused_port()}"
     plain, as_json = await asyncio.gather(
-        run_module("bus_kv", "get", "a", "--nats", url),
-        run_module("bus_kv", "status", "--nats", url, "--json"),
+        run_module("bus_kv", "get", "a", "--nats", url), run_module("bus_kv", "status", "--nats", url, "--json")
     )
     assert plain.code == 3
     assert plain.err.startswith("bus-kv: UNREACHABLE: no NATS server answers at 127.0.0.1:")
@@ -307,16 +298,12 @@ WRONG = [
 
 async def test_wrong_usage_is_exit_code_2():
     rans = await asyncio.gather(*(run_module("bus_kv", *arguments) for arguments in WRONG))
-    assert {arguments: ran.code for arguments, ran in zip(WRONG, rans, strict=True)} == (
-        dict.fromkeys(WRONG, 2)
-    )
+    assert {arguments: ran.code for arguments, ran in zip(WRONG, rans, strict=True)} == (dict.fromkeys(WRONG, 2))
     assert all(ran.err and not ran.out for ran in rans)
 
 
 async def test_failures_of_the_cluster_have_their_code(bus_kv: Command):
-    unknown, missing = await asyncio.gather(
-        bus_kv("get", "a", "--keyspace", "other"), bus_kv("batch", "no-such-file")
-    )
+    unknown, missing = await asyncio.gather(bus_kv("get", "a", "--keyspace", "other"), bus_kv("batch", "no-such-file"))
     assert unknown.code == 1
     assert unknown.err.startswith("bus-kv: KEYSPACE_UNKNOWN: ")
     assert missing.code == 1
@@ -352,16 +339,7 @@ async def test_bench_of_a_given_cluster_leaves_nothing_behind(bus_kv: Command, t
 
 async def test_bench_starts_a_private_cluster(nats_binary: Path, tmp_path: Path):
     ran = await run_module(
-        *(
-            "bus_kv",
-            *BENCH,
-            "--distribution",
-            "zipfian",
-            "--nodes=1",
-            "--json",
-            "--data",
-            str(tmp_path),
-        ),
+        *("bus_kv", *BENCH, "--distribution", "zipfian", "--nodes=1", "--json", "--data", str(tmp_path)),
         env={"NATS_SERVER": str(nats_binary)},
     )
     assert ran.code == 0, ran.err
@@ -402,12 +380,7 @@ LAYOUTS = ["shards", "shards by splits", "keyspaces", "groups"]
         ("--shards 4 --keyspaces 3 --groups 2 --nodes 1", "shards", "of", LAYOUTS * 2),
         ("--transactions --nodes 1", "transactions", "groups", [1, 2] * 4),
         ("--idle-shards 50", "idle", "shards", [50] * 3),
-        (
-            "--watchers 3 --nodes 1",
-            "watchers",
-            "unit",
-            ["keys/s", "primary's us/put"] * 3 + ["p50 ms"],
-        ),
+        ("--watchers 3 --nodes 1", "watchers", "unit", ["keys/s", "primary's us/put"] * 3 + ["p50 ms"]),
         ("put --doubled --nodes 1", "doubled", "count", [2]),
     ],
 )
@@ -581,9 +554,7 @@ async def test_up_keeps_data_and_leaves_no_process(start_up, tmp_path: Path):
         await until_gone(pid)
 
 
-async def test_user_modules_do_not_shadow_our_packages(
-    start_up, nats_url: str, root: str, tmp_path: Path
-):
+async def test_user_modules_do_not_shadow_our_packages(start_up, nats_url: str, root: str, tmp_path: Path):
     """The user's modules have the names of our packages and come first on the search path."""
     for name in ("observability", "nodes", "coordinator"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('a module of the user')")

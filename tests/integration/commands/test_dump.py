@@ -38,10 +38,15 @@ async def test_a_dump_is_loaded_whole_into_another_cluster(
     await db.admin("config", {"consistency": "all", "replication_factor": 1})
     await db.create_keyspace("users", policy="hash", shards=3, consistency="one")
     await db.create_keyspace("empty", replication_factor=2, consistency="one", min_copies=1)
-    await db.put_many({
-        b"\xff\x00": b"\xfe\n", b"empty": b"", "é\n\u2028".encode(): b"\r\n",
-        b"k" * 4096: bytes(db.sizes.value), b"binary": b"\xff" * db.sizes.value,
-    })  # fmt: skip
+    await db.put_many(
+        {
+            b"\xff\x00": b"\xfe\n",
+            b"empty": b"",
+            "é\n\u2028".encode(): b"\r\n",
+            b"k" * 4096: bytes(db.sizes.value),
+            b"binary": b"\xff" * db.sizes.value,
+        }
+    )
     await db.put("session", "x", ttl_ms=HOUR_MS)
     users = [db.put(f"u{i}", "v", ttl_ms=HOUR_MS + i, keyspace="users") for i in range(3000)]
     await asyncio.gather(*users)
@@ -178,9 +183,7 @@ async def test_put_many_keeps_absolute_expiry_times(db: bus_kv.Client):
             await db.put_many({"a": ""}, expires_at=wrong)
 
 
-async def test_extreme_expiry_times_of_any_write_stay_within_the_limits_of_a_ttl(
-    cluster: Cluster, db: bus_kv.Client
-):
+async def test_extreme_expiry_times_of_any_write_stay_within_the_limits_of_a_ttl(cluster: Cluster, db: bus_kv.Client):
     await db.put("touched", "v")
     keys, kinds = [b"put", b"touched", b"counted"], bytes([PUT, TOUCH, INCR])
     epoch, subject = (await cluster.shard())["epoch"], Subjects(cluster.root).shard_request("s1")

@@ -47,9 +47,14 @@ class Source:
 
     async def create(self, **config: Any) -> Source:
         config = {
-            "name": f"KV_{self.name}", "subjects": [f"$KV.{self.name}.>"], "max_msgs_per_subject": 5,
-            "allow_rollup_hdrs": True, "allow_msg_ttl": True, "discard": "new", **config,
-        }  # fmt: skip
+            "name": f"KV_{self.name}",
+            "subjects": [f"$KV.{self.name}.>"],
+            "max_msgs_per_subject": 5,
+            "allow_rollup_hdrs": True,
+            "allow_msg_ttl": True,
+            "discard": "new",
+            **config,
+        }
         subject = f"$JS.API.STREAM.CREATE.KV_{self.name}"
         reply = await self._client.request(subject, json.dumps(config).encode(), DEADLINE_S)
         assert "error" not in json.loads(reply.data), reply.data
@@ -86,9 +91,7 @@ async def contents(db: bus_kv.Client, keyspace: str = "default") -> dict[str, by
 async def following(cluster: Cluster) -> AsyncIterator[asyncio.subprocess.Process]:
     """Run the command with --follow, and yield it once it has caught up."""
     where = ("--nats", cluster.url, "--root", cluster.root)
-    process = await start_module(
-        "bus_kv", "load", "--from-bucket", cluster.root, "--follow", *where
-    )
+    process = await start_module("bus_kv", "load", "--from-bucket", cluster.root, "--follow", *where)
     try:
         async with asyncio.timeout(DEADLINE_S):
             assert process.stderr is not None
@@ -292,9 +295,7 @@ async def test_a_value_that_is_too_large_is_reported(cluster: Cluster, db: bus_k
     assert "KEYSPACE_UNKNOWN" in ran.err
 
 
-async def test_a_bucket_on_another_server_and_its_errors(
-    cluster: Cluster, db: bus_kv.Client, tmp_path: Path
-) -> None:
+async def test_a_bucket_on_another_server_and_its_errors(cluster: Cluster, db: bus_kv.Client, tmp_path: Path) -> None:
     needed = ["STREAM.INFO.KV_b", "CONSUMER.CREATE.KV_b.>", "CONSUMER.MSG.NEXT.KV_b.*"]
     users = [
         {"user": f"has{count}", "password": "p", "permissions": {"publish": ["x", *allowed]}}
@@ -314,9 +315,7 @@ async def test_a_bucket_on_another_server_and_its_errors(
             config = tmp_path / "bucket.toml"
             options = [f'nats = "{server.url}"', f'user = "{user}"', 'password = "p"', *lines]
             config.write_text("\n".join(options))
-            ran = await cluster.command(
-                "load", "--from-bucket", bucket, f"--bucket-config={config}"
-            )
+            ran = await cluster.command("load", "--from-bucket", bucket, f"--bucket-config={config}")
             return ran.code, ran.err
 
         failures = [
@@ -333,8 +332,7 @@ async def test_a_bucket_on_another_server_and_its_errors(
 
 
 @pytest.mark.parametrize(
-    "options",
-    ["", "a.csv --follow", "a.csv --extra-keys keep", "a.csv --from-bucket b", "--from-bucket a.>"],
+    "options", ["", "a.csv --follow", "a.csv --extra-keys keep", "a.csv --from-bucket b", "--from-bucket a.>"]
 )
 async def test_wrong_options_are_usage_errors(options: str) -> None:
     assert (await run_module("bus_kv", "load", *options.split())).code == 2

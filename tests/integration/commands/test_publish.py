@@ -40,9 +40,7 @@ async def publisher(cluster: Cluster, *options: str) -> AsyncIterator[Process]:
         assert b"Traceback" not in (await process.communicate())[1]
 
 
-async def test_subscribers_filter_by_prefix_and_a_second_publisher_replaces_the_first(
-    nats_url: str, tmp_path: Path
-):
+async def test_subscribers_filter_by_prefix_and_a_second_publisher_replaces_the_first(nats_url: str, tmp_path: Path):
     async with (
         cluster_on(nats_url, tmp_path) as cluster,
         bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db,
@@ -65,10 +63,7 @@ async def test_subscribers_filter_by_prefix_and_a_second_publisher_replaces_the_
                 assert int(headers["Bkv-Expires-At"]) == int(headers["Bkv-Time"]) + 60_000
             await db.delete("eu.old")
             message = await europe.next_msg(DEADLINE_S)
-            assert (message.subject, (message.headers or {})["Bkv-Op"]) == (
-                f"{base}.eu.old",
-                "delete",
-            )
+            assert (message.subject, (message.headers or {})["Bkv-Op"]) == (f"{base}.eu.old", "delete")
 
             async with publisher(cluster) as second:
 
@@ -81,9 +76,7 @@ async def test_subscribers_filter_by_prefix_and_a_second_publisher_replaces_the_
                 assert json.loads(await first.stdout.readline())["code"] == "REPLACED"
                 second.send_signal(signal.SIGINT)
                 assert await second.wait() == 0
-        assert (await cluster.command("publish", "absent")).err.startswith(
-            "bus-kv: KEYSPACE_UNKNOWN"
-        )
+        assert (await cluster.command("publish", "absent")).err.startswith("bus-kv: KEYSPACE_UNKNOWN")
 
 
 async def test_a_stream_gets_every_change_once_in_order_although_everything_restarts(
@@ -101,9 +94,7 @@ async def test_a_stream_gets_every_change_once_in_order_although_everything_rest
         async def write() -> None:
             nonlocal rounds
             for _ in range(20):
-                await asyncio.gather(
-                    *[db.incr(f"count.{i}") for i in range(5)], db.incr("unstored")
-                )
+                await asyncio.gather(*[db.incr(f"count.{i}") for i in range(5)], db.incr("unstored"))
                 rounds += 1
 
         async def is_stored() -> bool:

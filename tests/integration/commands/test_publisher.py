@@ -28,8 +28,7 @@ COUNT = 500
 
 def changes(subject: str, numbers: range, large: int = -1) -> list[Message]:
     return [
-        Message(subject, b"%d" % n + b" " * (2000 * (n == large)), {"Nats-Msg-Id": f"{subject}{n}"})
-        for n in numbers
+        Message(subject, b"%d" % n + b" " * (2000 * (n == large)), {"Nats-Msg-Id": f"{subject}{n}"}) for n in numbers
     ]
 
 

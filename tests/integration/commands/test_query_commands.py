@@ -26,9 +26,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[LocalCluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
     options = ConnectOptions(servers=(nats_url,), root=f"test.query-{secrets.token_hex(4)}")
     folder = tmp_path_factory.mktemp("cluster")
     async with LocalCluster(folder, nodes=1, connection=options) as cluster:
@@ -103,9 +101,7 @@ async def test_load_csv_with_chosen_columns(command: Command, db: Client, tmp_pa
     assert ran.err == "ignored columns: age; see --json-value\n"
     assert await texts(db, "csv/") == {"csv/1": "Zoë", "csv/2": "Bo"}
     assert (await command("load", str(file), "--key-column", "id", "--json-value")).code == 0
-    assert json.loads((await db.get("csv/1")).value or b"") == {
-        "id": "csv/1", "name": "Zoë", "age": "40",
-    }  # fmt: skip
+    assert json.loads((await db.get("csv/1")).value or b"") == {"id": "csv/1", "name": "Zoë", "age": "40"}
 
 
 async def test_load_parquet_with_bytes_and_ttls(command: Command, db: Client, tmp_path: Path):
@@ -120,9 +116,7 @@ async def test_load_parquet_with_bytes_and_ttls(command: Command, db: Client, tm
     assert expiring.expires_at is not None
 
 
-async def test_a_load_stops_at_a_bad_row_and_can_resume(
-    command: Command, db: Client, tmp_path: Path
-):
+async def test_a_load_stops_at_a_bad_row_and_can_resume(command: Command, db: Client, tmp_path: Path):
     file, note = tmp_path / "rows.jsonl", tmp_path / "note"
     good = json_lines("bad/", range(5000)), json_lines("bad/", range(5000, 6000))
     file.write_bytes(good[0] + b"nonsense\n" + good[1])
@@ -141,9 +135,7 @@ async def test_a_load_stops_at_a_bad_row_and_can_resume(
     assert not note.exists()
 
 
-async def test_skip_bad_names_every_row_and_fails_without_a_good_one(
-    command: Command, db: Client, tmp_path: Path
-):
+async def test_skip_bad_names_every_row_and_fails_without_a_good_one(command: Command, db: Client, tmp_path: Path):
     files = {
         "some": b"key,value\n" + b"x\n" * 20 + b"skip/a,1\n",
         "none": b'key,value\nskip/n,"\xe9\nskip/admin,false\n"\n',
@@ -161,9 +153,7 @@ async def test_skip_bad_names_every_row_and_fails_without_a_good_one(
     assert await texts(db, "skip/") == {"skip/a": "1"}
 
 
-async def test_saved_progress_is_ignored_with_restart_or_a_changed_file(
-    command: Command, tmp_path: Path
-):
+async def test_saved_progress_is_ignored_with_restart_or_a_changed_file(command: Command, tmp_path: Path):
     file = tmp_path / "rows.jsonl"
     text = json_lines("re/", range(3000))
     file.write_bytes(text + b"nonsense\n")
@@ -229,12 +219,8 @@ async def test_sql_queries_data_and_operations(command: Command, db: Client):
     rows = (await db.sql(query)).rows
     assert [[*row] for row in rows] == [[b"sql/a", b"1"], [b"sql/b", b"\xff"]]
     table = await command("sql", query)
-    assert [line.split() for line in table.text.splitlines()] == [
-        ["key", "value"], ["sql/a", "1"], ["sql/b", "0xff"],
-    ]  # fmt: skip
-    counted = (
-        "SELECT op, count(*) AS n FROM oplog WHERE key_text LIKE 'sql/%' GROUP BY op ORDER BY n"
-    )
+    assert [line.split() for line in table.text.splitlines()] == [["key", "value"], ["sql/a", "1"], ["sql/b", "0xff"]]
+    counted = "SELECT op, count(*) AS n FROM oplog WHERE key_text LIKE 'sql/%' GROUP BY op ORDER BY n"
     as_json = await command("sql", "-", "--json", stdin=counted.encode())
     assert as_json.document() == {"columns": ["op", "n"], "rows": [["delete", 1], ["put", 3]]}
 
@@ -258,9 +244,7 @@ async def test_history_lists_writes_newest_first(command: Command, db: Client):
     await db.delete("past")
     last = await db.put("past", b"\xff")
     versions = [version async for version in db.history("past")]
-    assert [(v.op, v.value) for v in versions] == [
-        ("put", b"\xff"), ("delete", None), ("put", b"two"), ("put", b"one"),
-    ]  # fmt: skip
+    assert [(v.op, v.value) for v in versions] == [("put", b"\xff"), ("delete", None), ("put", b"two"), ("put", b"one")]
     assert versions[0].version == last.version
     assert [v.version for v in versions] == sorted((v.version for v in versions), reverse=True)
     assert [v.op async for v in db.history("past", limit=2)] == ["put", "delete"]
@@ -299,9 +283,7 @@ async def test_oplog_lists_operations_the_newest_last(command: Command, db: Clie
 
 async def test_oplog_follows_until_it_is_interrupted(env: dict[str, str], db: Client):
     await db.put("follow", "before")
-    process = await start_module(
-        *("bus_kv", "oplog", "--key", "follow", "--follow", "--json"), env=env
-    )
+    process = await start_module(*("bus_kv", "oplog", "--key", "follow", "--follow", "--json"), env=env)
     assert process.stdout is not None
     try:
         async with asyncio.timeout(DEADLINE_S):

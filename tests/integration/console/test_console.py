@@ -39,9 +39,7 @@ PASSWORD = {"BUS_KV_CONSOLE_PASSWORD": "a long pässword"}
 
 
 @shared
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     async with cluster_on(nats_url, tmp_path_factory.mktemp("cluster"), **NO_DETECTION) as cluster:
         await cluster.until_ok("admin.create_keyspace", keyspace="hashed", policy="hash", shards=3)
         yield cluster
@@ -94,9 +92,7 @@ def basic(login: str) -> dict[str, str]:
         ("--port 70000", 1, "choose another --host or --port"),
     ],
 )
-async def test_unsafe_or_wrong_options_are_refused(
-    cluster: Cluster, options: str, code: int, says: str
-) -> None:
+async def test_unsafe_or_wrong_options_are_refused(cluster: Cluster, options: str, code: int, says: str) -> None:
     ran = await command(cluster, "console", *options.split())
     assert (ran.code, ran.err.count("\n"), says in ran.err) == (code, 1, True), ran
 
@@ -113,9 +109,7 @@ async def test_it_listens_on_loopback_and_answers_only_to_its_names(web: Http) -
             assert (await web.get(path, forwarded)).status == 421
 
 
-async def test_a_foreign_page_can_neither_act_nor_read(
-    web: Http, db: bus_kv.Client, key: str
-) -> None:
+async def test_a_foreign_page_can_neither_act_nor_read(web: Http, db: bus_kv.Client, key: str) -> None:
     write = json.dumps({"keyspace": "default", "key": key, "value": "v", "version": None}).encode()
     for method, headers in (
         ("POST", {"content-type": "text/plain"}),
@@ -145,9 +139,15 @@ async def test_every_response_forbids_foreign_code_and_frames(web: Http) -> None
 async def test_only_the_static_files_are_served(web: Http) -> None:
     assert "javascript" in (await web.get("/uplot/uPlot.iife.min.js")).headers["content-type"]
     for path in (
-        "/../app.py", "/%2e%2e/app.py", "/uplot/..%2f..%2fapp.py", "//etc/passwd", "/%00", "/%ff",
-        "/app.js/x", "/" + "x" * 5000,
-    ):  # fmt: skip
+        "/../app.py",
+        "/%2e%2e/app.py",
+        "/uplot/..%2f..%2fapp.py",
+        "//etc/passwd",
+        "/%00",
+        "/%ff",
+        "/app.js/x",
+        "/" + "x" * 5000,
+    ):
         assert (await web.get(path)).status == 404, path[:50]
 
 
@@ -181,14 +181,10 @@ async def test_a_remote_read_only_console_with_https_and_a_login(
 
 
 async def test_only_the_proxy_may_connect(cluster: Cluster) -> None:
-    async with console_on(
-        cluster.url, cluster.root, "--proxy=127.0.0.2", "--proxy=fd00::/8"
-    ) as url:
+    async with console_on(cluster.url, cluster.root, "--proxy=127.0.0.2", "--proxy=fd00::/8") as url:
         assert (await Http(url).get("/", {"x-forwarded-for": "127.0.0.2"})).status == 403
         port = int(url.rstrip("/").rpartition(":")[2])
-        reader, writer = await asyncio.open_connection(
-            "127.0.0.1", port, local_addr=("127.0.0.2", 0)
-        )
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, local_addr=("127.0.0.2", 0))
         writer.write(b"GET / HTTP/1.0\r\nhost: localhost\r\nx-forwarded-for: 10.1.1.1\r\n\r\n")
         assert (await reader.read()).startswith(b"HTTP/1.1 200")
         writer.close()
@@ -207,16 +203,23 @@ async def test_ipv6(cluster: Cluster) -> None:
 async def test_malformed_requests_get_a_reason(web: Http) -> None:
     write = b'{"keyspace":"default","value":"v",%b}'
     for action, body in (
-        ("sql", b""), ("sql", b"[]"), ("sql", b'{"query":1}'), ("sql", b'{"query":"\xff"}'),
-        ("sql", b'{"query":"\\ud800"}'), ("csv", b'{"query":"","x":1}'), ("plan", b"[" * 100_000),
-        ("plan", b'{"kind":"drop"}'), ("plan", b'{"kind":"split","shard":"s1","at":"\\\\"}'),
-        ("write", write % b'"key":"k"'), ("write", write % b'"key":"k","version":"1"'),
+        ("sql", b""),
+        ("sql", b"[]"),
+        ("sql", b'{"query":1}'),
+        ("sql", b'{"query":"\xff"}'),
+        ("sql", b'{"query":"\\ud800"}'),
+        ("csv", b'{"query":"","x":1}'),
+        ("plan", b"[" * 100_000),
+        ("plan", b'{"kind":"drop"}'),
+        ("plan", b'{"kind":"split","shard":"s1","at":"\\\\"}'),
+        ("write", write % b'"key":"k"'),
+        ("write", write % b'"key":"k","version":"1"'),
         ("write", write % b'"key":"\\\\q","version":null'),
         ("write", write % b'"key":"k","version":null,"ttl_ms":0'),
         ("write", write % b'"key":"k","version":null,"expires_at":-5'),
         ("write", write % b'"key":"k","version":null,"expires_at":5,"ttl_ms":5'),
         ("write", write % b'"key":"k","version":null,"ttl_ms":100000000000000000000000'),
-    ):  # fmt: skip
+    ):
         response = await web.get(f"/api/{action}", MARK, "POST", body)
         assert json.loads(response.body)["error"]["code"] == "MALFORMED_REQUEST", body[:100]
     assert (await web.post("drop"))["error"]["code"] == "UNKNOWN_VERB"
@@ -238,9 +241,7 @@ async def test_malformed_requests_get_a_reason(web: Http) -> None:
 # ---- data ----
 
 
-async def test_a_write_needs_the_version_that_the_user_saw(
-    web: Http, db: bus_kv.Client, key: str
-) -> None:
+async def test_a_write_needs_the_version_that_the_user_saw(web: Http, db: bus_kv.Client, key: str) -> None:
     async def write(value: str | None, version: str | None, **more: Any) -> Any:
         fields = {"keyspace": "default", "key": key, "value": value, "version": version}
         return await web.final("write", **fields, **more)
@@ -259,9 +260,7 @@ async def test_a_write_needs_the_version_that_the_user_saw(
 
 
 @pytest.mark.parametrize("value", [bytes(range(256)), b'{"a":\r\n"\\x41"}', b"\\x41\n", b""])
-async def test_an_unchanged_edit_keeps_all_bytes(
-    web: Http, db: bus_kv.Client, key: str, value: bytes
-) -> None:
+async def test_an_unchanged_edit_keeps_all_bytes(web: Http, db: bus_kv.Client, key: str, value: bytes) -> None:
     name = key.encode() + b"/\\x41 &#%+\x00\n\xff" + "\u202eé".encode()
     before = await db.put(name, value)
     (row,) = (await web.shown("keys", prefix=f"{key}/"))["rows"]
@@ -344,17 +343,13 @@ async def test_sql_keeps_numbers_exact_and_csv_runs_no_formula(web: Http) -> Non
 # ---- load ----
 
 
-async def test_the_load_reaches_the_page_and_the_terminal(
-    cluster: Cluster, web: Http, db: bus_kv.Client
-) -> None:
+async def test_the_load_reaches_the_page_and_the_terminal(cluster: Cluster, web: Http, db: bus_kv.Client) -> None:
     hostile = "\x1b]0;owned\x07\x1b[2J[red]\u009b"
     await db.get_many([hostile] * 3000, keyspace="hashed")
     shown = r"\x1b]0;owned\x07\x1b[2J[red]\xc2\x9b"
 
     def is_hottest(load: Any) -> bool:
-        return [(k["keyspace"], k["key"]) for k in load["keys"]["hottest"][:1]] == [
-            ("hashed", shown)
-        ]
+        return [(k["keyspace"], k["key"]) for k in load["keys"]["hottest"][:1]] == [("hashed", shown)]
 
     await web.shown("load", is_hottest)
     top = await top_of(cluster, "--once")
@@ -377,20 +372,16 @@ async def test_the_user_of_one_keyspace_gets_no_samples(cluster: Cluster) -> Non
 
 async def test_forged_events_do_not_disturb_the_page(cluster: Cluster, web: Http) -> None:
     good = {
-        "group": "g9", "ended_epoch": 1, "state": "completed", "old_primary": "n8",
-        "new_primary": "n9", "times_ms": {"detecting": 1000, "completed": 1250},
-    }  # fmt: skip
+        "group": "g9",
+        "ended_epoch": 1,
+        "state": "completed",
+        "old_primary": "n8",
+        "new_primary": "n9",
+        "times_ms": {"detecting": 1000, "completed": 1250},
+    }
     junk: list[Any] = [None, [], {}, "x", -1, 1e308, 10**400, {"detecting": "x"}, {"n1": []}]
     junk += [{"detecting": 10**400}, {"detecting": 1, "completed": 10**400}]
-    fields = [
-        *good,
-        "suspected",
-        "attempts",
-        "positions",
-        "members",
-        "truncated",
-        "truncated_after",
-    ]
+    fields = [*good, "suspected", "attempts", "positions", "members", "truncated", "truncated_after"]
     bodies = [b"", b"\xff", b"[]", b'{"group":"\\ud800"}']
     bodies += [json.dumps(good | {name: value}).encode() for name in fields for value in junk]
     bodies += [json.dumps(good | {"group": "g8", "times_ms": times}).encode() for times in junk]
@@ -398,9 +389,7 @@ async def test_forged_events_do_not_disturb_the_page(cluster: Cluster, web: Http
         await stream.until("cluster")
         for body in (*bodies, json.dumps(good | {"group": "last"}).encode()):
             await cluster.bus.client.publish(f"{cluster.root}.event.failover.g9", body)
-        view = await stream.until(
-            "cluster", lambda view: "last" in [t["group"] for t in view["takeovers"]]
-        )
+        view = await stream.until("cluster", lambda view: "last" in [t["group"] for t in view["takeovers"]])
     # JavaScript has dates up to 8.64e15 ms.
     times = [n for t in view["takeovers"] for n in (t["time_ms"], *[ms for ms, _ in t["steps"]])]
     assert max(map(abs, times)) < 8.64e15

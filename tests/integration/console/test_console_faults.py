@@ -40,9 +40,7 @@ async def test_the_page_follows_outages_of_the_nodes_and_of_nats(
     nats_server: NatsServer, root: str, tmp_path: Path
 ) -> None:
     async with (
-        cluster_on(
-            nats_server.url, tmp_path, nodes=0, root=root, replication_factor=1, **NO_DETECTION
-        ) as cluster,
+        cluster_on(nats_server.url, tmp_path, nodes=0, root=root, replication_factor=1, **NO_DETECTION) as cluster,
         console_on(cluster.url, root) as address,
         Http(address).events("keys") as stream,
     ):
@@ -70,9 +68,7 @@ async def test_the_page_follows_outages_of_the_nodes_and_of_nats(
         await stream.until("keys", lambda page: page["rows"])
 
 
-async def test_unreadable_replies_are_reported_and_do_not_freeze_the_page(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_unreadable_replies_are_reported_and_do_not_freeze_the_page(nats_url: str, tmp_path: Path) -> None:
     """The test takes the place of the only node, and damages its true replies."""
     async with (
         cluster_on(nats_url, tmp_path, **NO_DETECTION) as cluster,
@@ -99,9 +95,14 @@ async def test_unreadable_replies_are_reported_and_do_not_freeze_the_page(
             return "cannot be read" in str([view["reasons"], view["nodes"]])
 
         sample = {
-            "time_s": true["samples"]["next_s"] - 10, "latencies": {"put": [1]}, "failed": {},
-            "refused": {}, "shards": [], "keys": [], "clients": [],
-        }  # fmt: skip
+            "time_s": true["samples"]["next_s"] - 10,
+            "latencies": {"put": [1]},
+            "failed": {},
+            "refused": {},
+            "shards": [],
+            "keys": [],
+            "clients": [],
+        }
         for verb, reply in (
             ("samples", {}),
             ("samples", true["samples"] | {"cpu_s": "much", "lag": []}),
@@ -157,10 +158,19 @@ async def test_top_fits_a_small_terminal_and_restores_it(nats_url: str, tmp_path
         termios.tcsetwinsize(theirs, (24, 80))
         os.set_blocking(ours, False)
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "bus_kv", "top", "--nats", nats_url, "--root", cluster.root,
-            stdin=theirs, stdout=theirs, stderr=theirs,
+            sys.executable,
+            "-m",
+            "bus_kv",
+            "top",
+            "--nats",
+            nats_url,
+            "--root",
+            cluster.root,
+            stdin=theirs,
+            stdout=theirs,
+            stderr=theirs,
             env=environment({"TERM": "xterm", "COLUMNS": "", "LINES": ""}),
-        )  # fmt: skip
+        )
         output = bytearray()
 
         def screens() -> list[str]:
@@ -219,9 +229,7 @@ async def test_up_serves_a_console_beside_another(nats_url: str, root: str, tmp_
     assert (up.returncode, ended[1][1]) == (0, b"")
 
 
-async def test_up_does_not_wait_for_a_console_that_fails_or_hangs(
-    nats_url: str, root: str, tmp_path: Path
-) -> None:
+async def test_up_does_not_wait_for_a_console_that_fails_or_hangs(nats_url: str, root: str, tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, nodes=1, connection=ConnectOptions((nats_url,), root=root))
     await cluster.start()
     try:

@@ -29,22 +29,13 @@ NODES = {"n1", "n2", "n3", "n4"}
 
 
 @shared
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """Four nodes that change roles only on request. Shard s1 is in g1, and s2 from "m" in g2."""
     folder = tmp_path_factory.mktemp("cluster")
     async with cluster_on(nats_url, folder, nodes=4, groups_at=["m"], **NO_DETECTION) as cluster:
-        single: dict[str, Any] = {
-            "keyspace": "single",
-            "replication_factor": 1,
-            "policy": "hash",
-            "group": "alone",
-        }
+        single: dict[str, Any] = {"keyspace": "single", "replication_factor": 1, "policy": "hash", "group": "alone"}
         await cluster.until_ok("admin.create_keyspace", shards=1, **single)
-        await cluster.until_ok(
-            "batch", ops=[{"op": "put", "key": k, "value": k} for k in "abcdxyz"]
-        )
+        await cluster.until_ok("batch", ops=[{"op": "put", "key": k, "value": k} for k in "abcdxyz"])
         yield cluster
 
 
@@ -64,9 +55,10 @@ async def settled(cluster: Cluster, condition: Callable[[Any], object] = bool) -
         records.clear()
         records.update({r["id"]: r for kind in ("shards", "groups", "nodes") for r in map[kind]})
         moving = [
-            r for r in (*map["shards"], *map["groups"])
+            r
+            for r in (*map["shards"], *map["groups"])
             if r["state"] != "active" or r["learners"] or r.keys() & {"move", "to", "carries"}
-        ]  # fmt: skip
+        ]
         moving += [g for g in map["groups"] if len(g["members"]) != g["replication_factor"]]
         return not moving and bool(condition(records))
 
@@ -79,10 +71,7 @@ async def run(web: Http, **operation: str) -> str:
     plan = await web.final("plan", **operation)
     assert "steps" in plan, plan
     result = await web.final("run", steps=plan["steps"], **operation)
-    if (
-        "plan again" in str(result)
-        and plan["steps"] != (await web.final("plan", **operation))["steps"]
-    ):
+    if "plan again" in str(result) and plan["steps"] != (await web.final("plan", **operation))["steps"]:
         return await run(web, **operation)  # the coordinator has tidied up meanwhile
     # A busy coordinator may reply late. The caller waits for the effect.
     assert "done" in result or result["error"]["code"] == "OUTCOME_UNKNOWN", result
@@ -144,9 +133,7 @@ async def test_failover(cluster: Cluster, web: Http) -> None:
     async with web.events() as stream:
         await stream.until("cluster")
         steps = await run(web, kind="failover", group="g1")
-        view = await stream.until(
-            "cluster", lambda view: [t for t in view["takeovers"] if t["state"] == "completed"]
-        )
+        view = await stream.until("cluster", lambda view: [t for t in view["takeovers"] if t["state"] == "completed"])
     after = (await settled(cluster, lambda now: now["g1"]["primary"] != old))["g1"]
     assert f"ends epoch {before['epoch']} of {old}" in steps
     assert after["primary"] in steps.partition("among")[2].partition("becomes")[0]
@@ -238,8 +225,11 @@ async def test_sigterm_ends_open_streams_and_a_backup(cluster: Cluster, tmp_path
 
 
 async def test_an_upgrade_from_the_last_release(
-    previous: Release, nats_url: str, root: str, tmp_path: Path  # noqa: F811
-) -> None:  # fmt: skip
+    previous: Release,  # noqa: F811
+    nats_url: str,
+    root: str,
+    tmp_path: Path,
+) -> None:
     cluster = MixedCluster(nats_url, root, tmp_path, NO_DETECTION)
     cluster.previous, cluster.old = previous, {"n1", "c1"}
     await cluster.open()

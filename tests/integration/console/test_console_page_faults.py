@@ -37,9 +37,7 @@ async def browser() -> AsyncIterator[Browser]:
 
 
 @shared
-async def cluster(
-    browser: Browser, nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(browser: Browser, nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """Four nodes and the groups g1 and g2. Only an operator changes them."""
     folder = tmp_path_factory.mktemp("console")
     async with cluster_on(nats_url, folder, nodes=4, groups_at=["m"], **NO_DETECTION) as cluster:
@@ -203,9 +201,7 @@ async def test_a_backup_is_taken_and_reported(page: Page, cluster: Cluster):
     assert await asyncio.to_thread(lambda: [*cluster.folder.glob("backups/**/*.parquet")])
 
 
-async def test_a_failover_runs_and_a_plan_from_before_it_is_refused(
-    page: Page, browser: Browser, cluster: Cluster
-):
+async def test_a_failover_runs_and_a_plan_from_before_it_is_refused(page: Page, browser: Browser, cluster: Cluster):
     before = await record(cluster, "groups", "g1")
     await plan(page, "Fail over", group="g1")
     async with page_of(browser, page.url) as other:

@@ -43,9 +43,7 @@ async def browser() -> AsyncIterator[Browser]:
 
 
 @shared
-async def cluster(
-    browser: Browser, nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(browser: Browser, nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """Three nodes. Shard s2 of group g2 starts at "m"."""
     folder = tmp_path_factory.mktemp("console")
     async with cluster_on(nats_url, folder, nodes=3, groups_at=["m"], **NO_DETECTION) as cluster:
@@ -179,9 +177,7 @@ async def test_load_has_the_earlier_load_and_names_the_hot_key_and_its_shard(pag
 async def test_keys_are_paged(page: Page):
     await visit(page, "data", prefix="paged/")
     for start, end in ((0, 50), (50, 100), (100, 120)):
-        await expect(column(page, "Keys")).to_have_text(
-            [f"paged/{n:03}" for n in range(start, end)]
-        )
+        await expect(column(page, "Keys")).to_have_text([f"paged/{n:03}" for n in range(start, end)])
         await page.get_by_role("link", name="Next page" if end < 120 else "First page").click()
     await expect(column(page, "Keys").first).to_have_text("paged/000")
 
@@ -308,9 +304,7 @@ async def test_only_the_plan_that_the_user_has_read_can_run(page: Page):
     await confirm(page, "Cancel")
 
 
-async def test_a_new_key_does_not_get_the_expiry_of_a_key_that_was_in_the_way(
-    page: Page, db: Client
-):
+async def test_a_new_key_does_not_get_the_expiry_of_a_key_that_was_in_the_way(page: Page, db: Client):
     await db.put("taken", "old", ttl_ms=86_400_000)
     await visit(page, "data", prefix="taken")
     await button(page, "New key").click()
@@ -372,14 +366,7 @@ async def test_json_that_an_edit_breaks_is_saved_only_after_a_warning(page: Page
 
 
 async def test_a_value_that_is_saved_unchanged_keeps_its_bytes(page: Page, db: Client):
-    values = [
-        bytes(range(256)),
-        b"a\r\nb\r",
-        b"\n\nthird line\n",
-        rb"C:\x41\\",
-        MARKUP.encode(),
-        b"",
-    ]
+    values = [bytes(range(256)), b"a\r\nb\r", b"\n\nthird line\n", rb"C:\x41\\", MARKUP.encode(), b""]
     for i, value in enumerate(values):
         receipt = await db.put(f"same/{i}", value)
         await edit(page, f"same/{i}")
@@ -455,9 +442,7 @@ async def test_a_forged_failover_event_is_shown_as_text(page: Page, cluster: Clu
     for forged in (*malformed, event):
         subject = f"{cluster.root}.event.failover.g1"
         await cluster.bus.client.publish(subject, json.dumps(forged).encode())
-    await expect(page.locator(".takeover", has_text=f"group {MARKUP}")).to_contain_text(
-        f"Chose {MARKUP}"
-    )
+    await expect(page.locator(".takeover", has_text=f"group {MARKUP}")).to_contain_text(f"Chose {MARKUP}")
 
 
 async def test_hostile_cells_and_column_names_are_text_in_the_table_and_the_plot(page: Page):
@@ -473,12 +458,8 @@ async def test_hostile_cells_and_column_names_are_text_in_the_table_and_the_plot
 # ---- SQL ----
 
 
-async def test_a_query_gives_a_table_and_a_file_and_is_saved_in_the_address(
-    page: Page, tmp_path: Path
-):
-    query = (
-        "SELECT key_text, '=1+1' AS \"a & b\"\nFROM kv WHERE key_text LIKE 'paged/00%' ORDER BY 1"
-    )
+async def test_a_query_gives_a_table_and_a_file_and_is_saved_in_the_address(page: Page, tmp_path: Path):
+    query = "SELECT key_text, '=1+1' AS \"a & b\"\nFROM kv WHERE key_text LIKE 'paged/00%' ORDER BY 1"
     keys = [f"paged/{n:03}" for n in range(10)]
     await page.get_by_role("link", name="SQL").click()
     await run_query(page, query)
@@ -505,7 +486,7 @@ async def test_results_are_plotted_over_names_times_and_numbers(page: Page):
         "('b', 5), ('a', 7)": ("b", [[0, 1], [5, 7]]),
         "(TIMESTAMP '1970-01-03', 5), (TIMESTAMP '1970-01-02', 7)": ("1970", [[day_s, 2 * day_s], [7, 5]]),
         "(30, 5), (10, NULL)": ("30", [[10, 30], [None, 5]]),
-    }  # fmt: skip
+    }
     for values, (first, data) in cases.items():
         await run_query(page, f"SELECT * FROM (VALUES {values}) AS t(x, y)")
         await expect(column(page, "Result").first).to_contain_text(first)
@@ -554,10 +535,7 @@ async def test_a_foreign_page_cannot_write_read_or_frame(browser: Browser, url: 
 
     body = json.dumps({"keyspace": "default", "key": "forged", "value": "1", "version": None})
     # Another port of the same host is the foreign page that browsers trust most.
-    async with (
-        await asyncio.start_server(serve, "127.0.0.1") as server,
-        await browser.new_context() as session,
-    ):
+    async with await asyncio.start_server(serve, "127.0.0.1") as server, await browser.new_context() as session:
         page = await session.new_page()
         await page.goto(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")
         assert await page.evaluate(ATTACK, [url, body]) == "refused"
@@ -570,16 +548,12 @@ async def test_a_foreign_page_cannot_write_read_or_frame(browser: Browser, url: 
     assert (await db.get("forged")).text == "1"
 
 
-async def test_a_login_is_needed_and_works_from_the_prompt_and_from_the_address(
-    browser: Browser, cluster: Cluster
-):
+async def test_a_login_is_needed_and_works_from_the_prompt_and_from_the_address(browser: Browser, cluster: Cluster):
     password = "correct-horse-battery"
     env = {"BUS_KV_CONSOLE_PASSWORD": password}
     async with console_on(cluster.url, cluster.root, "--login", "ops", env=env) as url:
         wrong = {"username": "ops", "password": "wrong"}
-        async with page_of(
-            browser, url, may_log=("Failed to load",), http_credentials=wrong
-        ) as page:
+        async with page_of(browser, url, may_log=("Failed to load",), http_credentials=wrong) as page:
             await expect(page.locator("body")).to_have_text("log in to use the console")
 
         prompt: dict[str, Any] = {"http_credentials": {"username": "ops", "password": password}}

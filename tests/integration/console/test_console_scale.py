@@ -43,14 +43,8 @@ def puts_in(replay: Replay) -> int:
     return sum([sum(sample["latencies"].get("put", ())) for sample in samples])
 
 
-async def test_troubled_nodes_are_in_view_among_a_hundred(
-    nats_url: str, root: str, browser: Browser
-) -> None:
-    async with (
-        replay_on(nats_url, root) as replay,
-        console_on(nats_url, root) as url,
-        page_of(browser, url) as page,
-    ):
+async def test_troubled_nodes_are_in_view_among_a_hundred(nats_url: str, root: str, browser: Browser) -> None:
+    async with replay_on(nats_url, root) as replay, console_on(nats_url, root) as url, page_of(browser, url) as page:
         killed = replay.recorded["killed"]
         await expect(page.get_by_role("article")).to_have_count(100)
         await expect(node(page, killed)).to_contain_text("down")
@@ -69,9 +63,7 @@ async def test_troubled_nodes_are_in_view_among_a_hundred(
         await expect(page.get_by_text("99 of 100")).to_be_visible()
 
 
-async def test_load_and_operations_cover_a_hundred_nodes(
-    nats_url: str, root: str, browser: Browser
-) -> None:
+async def test_load_and_operations_cover_a_hundred_nodes(nats_url: str, root: str, browser: Browser) -> None:
     async with (
         replay_on(nats_url, root, minutes=5) as replay,
         console_on(nats_url, root) as url,
@@ -94,9 +86,7 @@ async def test_load_and_operations_cover_a_hundred_nodes(
         await expect(page.get_by_role("dialog")).to_contain_text("g1")
 
 
-async def test_reading_backlogs_does_not_make_nodes_look_silent(
-    nats_url: str, root: str, browser: Browser
-) -> None:
+async def test_reading_backlogs_does_not_make_nodes_look_silent(nats_url: str, root: str, browser: Browser) -> None:
     async def have_all_begun() -> bool:
         return len(replay.pages) > 300 and {id for id, _ in replay.pages} == replay.rings.keys()
 
@@ -111,9 +101,7 @@ async def test_reading_backlogs_does_not_make_nodes_look_silent(
             await expect(page.get_by_text("98 of 100")).to_be_visible()
 
 
-async def test_top_shows_a_hundred_nodes_without_reading_their_whole_hour(
-    nats_url: str, root: str
-) -> None:
+async def test_top_shows_a_hundred_nodes_without_reading_their_whole_hour(nats_url: str, root: str) -> None:
     async def has_printed() -> bool:
         replay.pages.clear()
         ran = await run_module("bus_kv", "top", "--nats", nats_url, "--root", root)
@@ -132,9 +120,7 @@ async def test_top_shows_a_hundred_nodes_without_reading_their_whole_hour(
     assert sum([count for _, count in replay.pages]) < 100 * 300 // SAMPLE_S
 
 
-async def test_every_page_works_with_a_thousand_shards(
-    nats_url: str, tmp_path: Path, browser: Browser
-) -> None:
+async def test_every_page_works_with_a_thousand_shards(nats_url: str, tmp_path: Path, browser: Browser) -> None:
     keys = [f"k{i:03}" for i in range(999)]
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0, **NO_DETECTION) as cluster,

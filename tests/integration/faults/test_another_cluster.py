@@ -46,9 +46,7 @@ async def assert_refused(cluster: Cluster, node: str) -> None:
     assert (code, FOREIGN in log.splitlines()[-1]) == (1, True), log
 
 
-async def test_an_old_node_exits_and_joins_with_an_empty_directory(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_an_old_node_exits_and_joins_with_an_empty_directory(cluster: Cluster, tmp_path: Path) -> None:
     heard = await cluster.bus.client.subscribe(Subjects(cluster.root).heartbeat("n1"))
     cluster.restart("n1")
     await assert_refused(cluster, "n1")

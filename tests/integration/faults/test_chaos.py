@@ -25,9 +25,7 @@ SHORT = ("--operations", "2000", "--times", "1", "--seed", "1", *FAST_DETECTION)
 
 
 async def chaos(folder: Path, *arguments: str, code: int = 0) -> Any:
-    ran = await run_module(
-        "bus_kv", "chaos", "--data", str(folder), *arguments, cwd=folder, deadline_s=RUN_S
-    )
+    ran = await run_module("bus_kv", "chaos", "--data", str(folder), *arguments, cwd=folder, deadline_s=RUN_S)
     assert ran.code == code, (ran.text, ran.err)
     return ran
 
@@ -49,18 +47,7 @@ async def test_a_fault_under_load_breaks_no_promise(tmp_path: Path, fault: str):
 
 async def test_every_shard_of_a_dead_node_is_taken_over(tmp_path: Path):
     """With this many shards, quadratic work would take minutes."""
-    many = (
-        "--shards",
-        "60",
-        "--groups",
-        "3",
-        "--operations",
-        "1000",
-        "--times",
-        "1",
-        "--seed",
-        "1",
-    )
+    many = ("--shards", "60", "--groups", "3", "--operations", "1000", "--times", "1", "--seed", "1")
     ran = await chaos(tmp_path, "--fault", "kill-primary", *many, *FAST_DETECTION)
     document = json.loads((tmp_path / "chaos-report.json").read_text())
     (report,) = document["faults"]
@@ -70,17 +57,7 @@ async def test_every_shard_of_a_dead_node_is_taken_over(tmp_path: Path):
 
 
 async def test_transactions_are_serializable_while_a_primary_is_killed(tmp_path: Path):
-    several = (
-        "--transactions",
-        "--shards",
-        "6",
-        "--groups",
-        "2",
-        "--keys",
-        "40",
-        "--elle",
-        str(tmp_path / "elle"),
-    )
+    several = ("--transactions", "--shards", "6", "--groups", "2", "--keys", "40", "--elle", str(tmp_path / "elle"))
     await chaos(tmp_path, "--fault", "kill-primary", *several, *SHORT)
     (report,) = json.loads((tmp_path / "chaos-report.json").read_text())["faults"]
     assert report["violations"] == []

@@ -19,9 +19,7 @@ NEVER_MS = 10**13
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def templates(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[dict[str, Path]]:
+async def templates(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[dict[str, Path]]:
     """Data directories of node n1 with KEYS keys, one after a clean stop and one after a kill.
 
     Nothing is flushed, so a start replays the whole log. After the kill, all entries are still in SQLite's WAL.
@@ -78,13 +76,9 @@ async def test_the_directory_of_another_node_is_refused(
 
 
 @pytest.mark.parametrize("place", ["file", "below a file", "kernel"])
-async def test_an_unwritable_directory_is_refused(
-    cluster: Cluster, tmp_path: Path, place: str
-) -> None:
+async def test_an_unwritable_directory_is_refused(cluster: Cluster, tmp_path: Path, place: str) -> None:
     (tmp_path / "file").touch()
-    path = {
-        "file": tmp_path / "file", "below a file": tmp_path / "file" / "x", "kernel": Path("/proc/x")
-    }[place]  # fmt: skip
+    path = {"file": tmp_path / "file", "below a file": tmp_path / "file" / "x", "kernel": Path("/proc/x")}[place]
     line = await refusal(cluster, path)
     assert f"data directory {path} cannot be written" in line
 
@@ -110,11 +104,12 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
     "header overwritten": lambda log: _scribble(log, at=0),
     "middle overwritten": lambda log: _scribble(log, at=0.5, bytes_count=16384),
     "one byte of an entry": lambda log: _change(
-        log, "UPDATE entries SET body = substr(body, 1, 50) || x'00' || substr(body, 52)"
-        " WHERE last = 100"),
+        log, "UPDATE entries SET body = substr(body, 1, 50) || x'00' || substr(body, 52) WHERE last = 100"
+    ),
     "not a database": lambda log: log.write_bytes(b"this is no database\n" * 1000),
-    "another database": lambda log: _change(log.with_suffix(".new"), "CREATE TABLE t (a)")
-    or log.with_suffix(".new").replace(log),
+    "another database": lambda log: (
+        _change(log.with_suffix(".new"), "CREATE TABLE t (a)") or log.with_suffix(".new").replace(log)
+    ),
     "half of it": lambda log: log.write_bytes(log.read_bytes()[: log.stat().st_size // 2]),
     "an entry missing": lambda log: _change(log, "DELETE FROM entries WHERE last = 100"),
     "text for an entry": lambda log: _change(log, "UPDATE entries SET body = 'x' WHERE last = 100"),
@@ -125,7 +120,7 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
     "empty record": lambda log: _change(log, "UPDATE replicas SET record = '{}'"),
     "list for a record": lambda log: _change(log, "UPDATE replicas SET record = '[]'"),
     "no table": lambda log: _change(log, "DROP TABLE entries"),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("damage", DAMAGE.values(), ids=DAMAGE.keys())

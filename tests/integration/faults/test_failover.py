@@ -85,17 +85,13 @@ async def test_a_killed_primary_is_replaced_without_an_operator(cluster: Cluster
     assert report["positions"].keys() >= {"n2", "n3"}
     assert report["sealed"].keys() == {"n2", "n3"}
     assert report["unknown_from_seq"] == report["longest"][1] + 1
-    assert report["duration_ms"].keys() == {
-        "detecting", "sealing", "opening", "announcing", "total",
-    }  # fmt: skip
+    assert report["duration_ms"].keys() == {"detecting", "sealing", "opening", "announcing", "total"}
     cluster.restart("n1")
     await cluster.until_members(*NODES)
     await assert_kept(cluster, recorder, *NODES)
 
 
-async def test_the_next_coordinator_replaces_a_primary_that_died_with_the_active_one(
-    cluster: Cluster,
-) -> None:
+async def test_the_next_coordinator_replaces_a_primary_that_died_with_the_active_one(cluster: Cluster) -> None:
     recorder = Recorder(cluster, levels=LEVELS)
     await recorder.until_more(100)
     cluster.start_coordinator("c2")
@@ -109,9 +105,7 @@ async def test_the_next_coordinator_replaces_a_primary_that_died_with_the_active
     await assert_kept(cluster, recorder, *NODES)
 
 
-async def test_with_auto_failover_off_only_an_operator_replaces_the_primary(
-    cluster: Cluster,
-) -> None:
+async def test_with_auto_failover_off_only_an_operator_replaces_the_primary(cluster: Cluster) -> None:
     ran = await cluster.command("config", "set", "auto_failover", "off")
     assert ran.text == "auto_failover of the cluster is off\n"
     await cluster.bus.ok("put", key="a", value="1")
@@ -134,9 +128,7 @@ async def test_with_auto_failover_off_only_an_operator_replaces_the_primary(
     assert (await cluster.until_ok("get", key="a"))["value"] == "2"
 
 
-async def test_with_auto_failover_off_a_primary_that_restarts_serves_again(
-    cluster: Cluster,
-) -> None:
+async def test_with_auto_failover_off_a_primary_that_restarts_serves_again(cluster: Cluster) -> None:
     await cluster.admin("config", auto_failover=False)
     await cluster.bus.ok("put", key="a", value="1")
     cluster.restart("n1")
@@ -209,9 +201,7 @@ async def test_a_returning_primary_reports_its_truncation(cluster: Cluster) -> N
     assert (await cluster.until_ok("get", key="a"))["value"] == "1"
 
 
-async def test_stats_and_status_show_suspects_and_missing_replicas(
-    cluster: Cluster,
-) -> None:
+async def test_stats_and_status_show_suspects_and_missing_replicas(cluster: Cluster) -> None:
     await cluster.admin("config", auto_failover=False)
     async with bus_kv.connect(cluster.url, root=cluster.root) as db:
         await db.put("a", "1")

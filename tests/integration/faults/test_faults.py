@@ -28,9 +28,7 @@ async def alone(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 @asynccontextmanager
 async def alone_on(nats_url: str, tmp_path: Path, **knobs: Any) -> AsyncIterator[Cluster]:
     """Run a cluster in which only n1 holds shard s1, while n2 and n3 are gateways."""
-    async with cluster_on(
-        nats_url, tmp_path, nodes=0, replication_factor=1, groups=1, **knobs
-    ) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=0, replication_factor=1, groups=1, **knobs) as cluster:
         cluster.start_coordinator()
         cluster.start_node("n1")
         await cluster.wait_healthy()
@@ -40,9 +38,7 @@ async def alone_on(nats_url: str, tmp_path: Path, **knobs: Any) -> AsyncIterator
         yield cluster
 
 
-async def request_all(
-    bus: Bus, subject: str, *bodies: dict[str, Any], within_s: float = DEADLINE_S
-) -> list[Reply]:
+async def request_all(bus: Bus, subject: str, *bodies: dict[str, Any], within_s: float = DEADLINE_S) -> list[Reply]:
     """Send all requests concurrently. Return the replies that arrive in time."""
     asked = [bus.ask(subject, timeout_s=within_s, **body) for body in bodies]
     replies = await asyncio.gather(*asked, return_exceptions=True)
@@ -58,9 +54,7 @@ async def has_no_responders(bus: Bus) -> bool:
     return False
 
 
-async def test_without_its_only_member_a_shard_is_unavailable(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_without_its_only_member_a_shard_is_unavailable(nats_url: str, tmp_path: Path) -> None:
     """The refusal is definite only if "no responders" arrives in time. The last attempt starts early for that."""
     async with alone_on(
         nats_url, tmp_path, suspect_after_ms=3000, answer_within_ms=3700, client_pause_ms_max=5000
@@ -69,10 +63,7 @@ async def test_without_its_only_member_a_shard_is_unavailable(
         alone.kill("n1")
         await until(lambda: has_no_responders(alone.bus))
         puts = await request_all(alone.bus, "put", *[PUT] * 3)
-        others = [
-            *await request_all(alone.bus, "get", GET),
-            *await request_all(alone.bus, "scan", {}),
-        ]
+        others = [*await request_all(alone.bus, "get", GET), *await request_all(alone.bus, "scan", {})]
         assert (len(puts), len(others)) == (3, 2)
         for reply in (*puts, *others):
             assert_failure(reply, "SHARD_UNAVAILABLE", 503, retry=True, says="g1")
@@ -143,9 +134,7 @@ async def test_without_a_majority_nothing_is_acknowledged(cluster: Cluster) -> N
     cluster.kill("c1")
     await cluster.lose("n2")
     await cluster.lose("n3")
-    puts: list[dict[str, Any]] = [
-        {"key": "a", "value": "2", "request_id": f"me:{i}"} for i in range(3)
-    ]
+    puts: list[dict[str, Any]] = [{"key": "a", "value": "2", "request_id": f"me:{i}"} for i in range(3)]
     for reply in await request_all(cluster.bus, "put", *puts):
         if reply.code != "SHARD_UNAVAILABLE":  # the primary refuses once it has noticed the silence
             assert_failure(reply, "OUTCOME_UNKNOWN", 504, retry=True, says="same request_id")
@@ -159,15 +148,11 @@ async def test_without_a_majority_nothing_is_acknowledged(cluster: Cluster) -> N
     assert [(await cluster.until_ok("put", **put))["version"] for put in puts] == versions
 
 
-async def test_a_write_to_a_paused_primary_has_an_unknown_outcome(
-    alone: Cluster,
-) -> None:
+async def test_a_write_to_a_paused_primary_has_an_unknown_outcome(alone: Cluster) -> None:
     suspicions = await alone.bus.client.subscribe(f"{alone.root}.event.suspect.n1")
     alone.pause("n1")
     client = unique("client")
-    puts: list[dict[str, Any]] = [
-        {"key": f"a{i}", "value": str(i), "request_id": f"{client}:{i}"} for i in range(12)
-    ]
+    puts: list[dict[str, Any]] = [{"key": f"a{i}", "value": str(i), "request_id": f"{client}:{i}"} for i in range(12)]
     replies = await request_all(alone.bus, "node.n2.verb.put", *puts)
     assert replies
     for reply in replies:
@@ -183,9 +168,7 @@ async def test_a_write_to_a_paused_primary_has_an_unknown_outcome(
     assert sorted(seqs) == list(range(min(seqs), min(seqs) + 12)), "a repeat was written twice"
 
 
-async def test_forwards_over_the_limit_are_refused_immediately(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_forwards_over_the_limit_are_refused_immediately(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=2, calls_max=2, **NO_DETECTION) as cluster:
         primary = await cluster.primary()
         cluster.pause(primary)
@@ -213,9 +196,7 @@ async def _first_code(bus: Bus, subject: str) -> str | None:
     return done.pop().result().code
 
 
-async def test_a_full_inbox_refuses_and_loses_nothing_it_acknowledged(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_full_inbox_refuses_and_loses_nothing_it_acknowledged(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=1, inbox_messages_max=4) as cluster:
         bodies: list[dict[str, Any]] = [{"key": f"a{i}", "value": str(i)} for i in range(500)]
         replies = await request_all(cluster.bus, "put", *bodies)

@@ -20,9 +20,7 @@ async def test_every_counted_member_has_fsynced_before_the_acknowledgement(
     puts: dict[bytes, int] = {}
     async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, AsyncExitStack() as stack:
         traces = {
-            node: await stack.enter_async_context(
-                traced(cluster.pid(node), tmp_path / f"{node}.strace")
-            )
+            node: await stack.enter_async_context(traced(cluster.pid(node), tmp_path / f"{node}.strace"))
             for node in NODES
         }
         async with bus_kv.connect(nats_url, root=cluster.root) as db:

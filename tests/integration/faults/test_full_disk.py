@@ -12,10 +12,12 @@ from tests.support.recorded import Recorder, oplog
 from tests.support.replicas import assert_once_in_log, until_logs_equal
 
 FLUSH_AT_ONCE = (
-    "--knob=flush_interval_ms=100", "--knob=flush_bytes=10000", "--knob=log_keep_bytes=10000",
+    "--knob=flush_interval_ms=100",
+    "--knob=flush_bytes=10000",
+    "--knob=log_keep_bytes=10000",
     "--knob=log_bytes_max=10000",
     "--knob=unflushed_bytes_max=60000",
-)  # fmt: skip
+)
 
 
 @pytest.fixture
@@ -61,9 +63,7 @@ async def test_a_full_backup_does_not_block_writes_and_catches_up(
         await recorder.until_more(100)
         filler = fill(small_disk)
         await recorder.until_more(100)
-        reply = await cluster.bus.final(
-            "put", key="a", value="1", consistency="all", request_id="a:1"
-        )
+        reply = await cluster.bus.final("put", key="a", value="1", consistency="all", request_id="a:1")
         assert_failure(reply, "CONSISTENCY_NOT_MET", 424, says="not every member")
         filler.unlink()
         await recorder.until_more(100)
@@ -115,9 +115,7 @@ async def _put(cluster: Cluster, times: int) -> dict[str, list[int]]:
     """Write this many times. Return the last version of each key."""
     acked: dict[str, list[int]] = {}
     for i in range(times):
-        acked[f"key-{i % 100}"] = (await cluster.until_ok("put", key=f"key-{i % 100}", value="1"))[
-            "version"
-        ]
+        acked[f"key-{i % 100}"] = (await cluster.until_ok("put", key=f"key-{i % 100}", value="1"))["version"]
     return acked
 
 

@@ -74,9 +74,7 @@ def test_a_message_on_a_lost_connection_is_dropped_and_the_next_one_arrives(nats
     run(scenario)
 
 
-def test_a_subscription_that_ends_while_the_connection_is_lost_is_not_renewed(
-    nats_url: str,
-) -> None:
+def test_a_subscription_that_ends_while_the_connection_is_lost_is_not_renewed(nats_url: str) -> None:
     """Otherwise a former primary would reply to requests for its successor."""
 
     async def scenario() -> None:
@@ -194,9 +192,7 @@ def test_after_a_long_pause_a_process_drops_its_backlog_and_reconnects(
 
 
 @pytest.mark.parametrize("is_listening", [True, False])
-async def test_no_cancellation_is_lost_while_a_client_connects_or_closes(
-    nats_url: str, is_listening: bool
-) -> None:
+async def test_no_cancellation_is_lost_while_a_client_connects_or_closes(nats_url: str, is_listening: bool) -> None:
     """A lost cancellation kept `bus-kv backup --every` running after SIGTERM."""
     url, has_continued = nats_url if is_listening else "nats://127.0.0.1:1", asyncio.Event()
 

@@ -52,9 +52,15 @@ def with_a_primary_that_is_no_member(map: dict[str, Any]) -> dict[str, Any]:
 
 
 JUNK: list[Callable[[dict[str, Any]], Any]] = [  # None: the key is deleted
-    lambda _: None, lambda _: b"\xff{", lambda _: b"", lambda _: 7, lambda _: [], lambda _: {"shards": 5},
-    with_text_for_a_number, with_a_primary_that_is_no_member,
-]  # fmt: skip
+    lambda _: None,
+    lambda _: b"\xff{",
+    lambda _: b"",
+    lambda _: 7,
+    lambda _: [],
+    lambda _: {"shards": 5},
+    with_text_for_a_number,
+    with_a_primary_that_is_no_member,
+]
 
 
 async def test_a_corrupt_map_crashes_no_process_and_is_replaced(cluster: Cluster) -> None:
@@ -79,9 +85,7 @@ async def test_a_corrupt_map_crashes_no_process_and_is_replaced(cluster: Cluster
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_deleted_bucket_is_restored_from_the_nodes(
-    cluster: Cluster, restarts: bool
-) -> None:
+async def test_a_deleted_bucket_is_restored_from_the_nodes(cluster: Cluster, restarts: bool) -> None:
     await cluster.bus.ok("put", key="a", value="1")
     before = await until_version(cluster, 1)
     if restarts:

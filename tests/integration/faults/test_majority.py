@@ -45,9 +45,7 @@ async def lose_backups(cluster: Cluster) -> None:
     await until(are_down)
 
 
-async def test_one_disk_acknowledges_nothing_and_any_two_nodes_serve_again(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_one_disk_acknowledges_nothing_and_any_two_nodes_serve_again(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, **LONG_OUTAGE) as cluster:
         bus = cluster.bus
         await bus.ok("put", key="before", value="1", consistency="all")
@@ -126,16 +124,12 @@ async def test_an_operator_lowers_the_floor_of_one_keyspace(nats_url: str, tmp_p
         assert (await bus.ok("health"))["warnings"] == []
 
 
-async def test_with_two_replicas_a_spare_node_restores_writes(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_with_two_replicas_a_spare_node_restores_writes(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=2, replication_factor=2) as cluster:
         await cluster.bus.ok("put", key="before", value="1")
         cluster.kill("n2")
         await refusal(cluster, "put", "n2", key="during", value="2")
-        async with bus_kv.connect(
-            cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=1)
-        ) as db:
+        async with bus_kv.connect(cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=1)) as db:
             with pytest.raises(ShardUnavailable, match="n2"):
                 await db.put("during", "3")
 

@@ -25,9 +25,7 @@ async def load(cluster: Cluster, verb: str, body: str, **settings: float) -> Rep
     return await asyncio.to_thread(ask, **settings)
 
 
-async def test_overload_is_refused_and_no_primary_is_replaced(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_overload_is_refused_and_no_primary_is_replaced(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, heartbeat_interval_s=5) as cluster:
         before = await cluster.shard()
         overloaded = await load(cluster, "put", PUT, seconds=SECONDS, rate=60_000)

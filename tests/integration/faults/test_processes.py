@@ -55,16 +55,29 @@ def last_line(text: str) -> str:
 @pytest.mark.parametrize(
     ("option", "says"),
     [
-        ("--id=a.b", "--id"), ("--id=", "--id"), ("--id=" + "x" * 65, "--id"), ("--id=ä", "--id"),
-        ("--root=a..b", "root"), ("--root=", "root"), ("--root=a b", "root"), ("--root=>", "root"),
-        ("--nats=http://x", "nats"), ("--nats=,", "nats"), ("--creds=/nowhere", "creds"),
-        ("--config=/nowhere", "config"), ("--user=u", "password"),
-        ("--knob=nope=1", "'nope'"), ("--knob=lease_s", "lease_s"), ("--knob=lease_s=x", "lease_s"),
-        ("--knob=lease_s=0", "lease_s"), ("--knob=lease_s=-1", "lease_s"),
-        ("--knob=lease_s=nan", "lease_s"), ("--knob=heartbeat_interval_s=inf", "heartbeat"),
+        ("--id=a.b", "--id"),
+        ("--id=", "--id"),
+        ("--id=" + "x" * 65, "--id"),
+        ("--id=ä", "--id"),
+        ("--root=a..b", "root"),
+        ("--root=", "root"),
+        ("--root=a b", "root"),
+        ("--root=>", "root"),
+        ("--nats=http://x", "nats"),
+        ("--nats=,", "nats"),
+        ("--creds=/nowhere", "creds"),
+        ("--config=/nowhere", "config"),
+        ("--user=u", "password"),
+        ("--knob=nope=1", "'nope'"),
+        ("--knob=lease_s", "lease_s"),
+        ("--knob=lease_s=x", "lease_s"),
+        ("--knob=lease_s=0", "lease_s"),
+        ("--knob=lease_s=-1", "lease_s"),
+        ("--knob=lease_s=nan", "lease_s"),
+        ("--knob=heartbeat_interval_s=inf", "heartbeat"),
         ("--knob=calls_max=1.5", "calls_max"),
     ],
-)  # fmt: skip
+)
 async def test_a_wrong_option_is_named(empty: Cluster, option: str, says: str) -> None:
     for name in ("c1", "n1"):
         empty.start_coordinator(name, option) if name == "c1" else empty.start_node(name, option)
@@ -112,9 +125,7 @@ async def plain_nats(nats_binary: Path, tmp_path: Path) -> AsyncIterator[NatsSer
         yield server
 
 
-async def test_without_jetstream_a_coordinator_says_so(
-    empty: Cluster, plain_nats: NatsServer
-) -> None:
+async def test_without_jetstream_a_coordinator_says_so(empty: Cluster, plain_nats: NatsServer) -> None:
     options = (f"--nats={plain_nats.url}", "--user=u", "--password=p")
     code, text = await empty.wait_exit(start(empty, "coordinator", *options))
     assert code == 1
@@ -137,18 +148,14 @@ async def test_refused_credentials_end_a_start_at_once(
 
 
 async def test_the_later_of_two_nodes_with_one_id_ends(single: Cluster, tmp_path: Path) -> None:
-    single.spawn(
-        "twin", "nodes", "--id=n1", "--knob=hello_wait_ms=60000", f"--data={tmp_path / 'twin'}"
-    )
+    single.spawn("twin", "nodes", "--id=n1", "--knob=hello_wait_ms=60000", f"--data={tmp_path / 'twin'}")
     code, text = await single.wait_exit("twin")
     assert code == 1
     assert "n1 is already running" in last_line(text)
     await single.bus.ok("put", key="a", value="1")
 
 
-async def test_a_paused_node_that_was_replaced_exits_when_it_resumes(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_paused_node_that_was_replaced_exits_when_it_resumes(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=2) as cluster:
         cluster.pause("n2")
         cluster.spawn("twin", "nodes", "--id=n2", f"--data={tmp_path / 'twin'}")
@@ -256,9 +263,7 @@ async def test_a_standby_takes_over(single: Cluster, how: str) -> None:
     assert (await single.until_ok("get", key="a"))["version"] == version
 
 
-async def test_all_processes_reconnect_after_a_nats_restart(
-    nats_server: NatsServer, tmp_path: Path
-) -> None:
+async def test_all_processes_reconnect_after_a_nats_restart(nats_server: NatsServer, tmp_path: Path) -> None:
     async with cluster_on(nats_server.url, tmp_path / "c", nodes=2) as cluster:
         async with bus_kv.connect(nats_server.url, root=cluster.root) as db:
             receipt = await db.put("a", "1")

@@ -14,11 +14,7 @@ from tests.support.replicas import LEVELS, NODES, state_of, until_flushed
 
 FAULTS = 10
 SEED = 1
-SHORT_LOGS: dict[str, Any] = {
-    "log_keep_bytes": 1,
-    "checkpoint_interval_s": 0.05,
-    "flush_interval_ms": 20,
-}
+SHORT_LOGS: dict[str, Any] = {"log_keep_bytes": 1, "checkpoint_interval_s": 0.05, "flush_interval_ms": 20}
 """Settings that trim the logs early, so that a returning node may need a snapshot."""
 
 
@@ -77,9 +73,7 @@ class Faults:
 
 async def test_random_faults_lose_nothing(nats_url: str, tmp_path: Path) -> None:
     """Heartbeats are frequent enough that the longer pauses cause takeovers."""
-    async with cluster_on(
-        nats_url, tmp_path, nodes=3, heartbeat_interval_s=0.2, **SHORT_LOGS
-    ) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=3, heartbeat_interval_s=0.2, **SHORT_LOGS) as cluster:
         cluster.start_coordinator("c2")
         recorder, faults = Recorder(cluster, levels=LEVELS), Faults(cluster, SEED)
         for _ in range(FAULTS):

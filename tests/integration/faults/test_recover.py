@@ -49,9 +49,7 @@ async def until_survivor(cluster: Cluster, node: str) -> None:
     await until(is_planned)
 
 
-async def test_two_machines_are_gone_for_good_and_the_third_has_all_the_data(
-    cluster: Cluster,
-) -> None:
+async def test_two_machines_are_gone_for_good_and_the_third_has_all_the_data(cluster: Cluster) -> None:
     for i in range(50):
         await cluster.bus.ok("put", key=f"k{i:02}", value=str(i), consistency="all")
     before = await disks(cluster)
@@ -114,9 +112,7 @@ async def test_a_returning_disk_adopts_the_new_history(cluster: Cluster) -> None
     await cluster.until_members(*NODES)
     await until_logs_equal(cluster, *NODES)
     found = await cluster.bus.ok("scan")
-    assert {i["key"]: i["value"] for i in found["items"]} == {
-        "both": "1", **{f"k{i}": "new" for i in range(20)},
-    }  # fmt: skip
+    assert {i["key"]: i["value"] for i in found["items"]} == {"both": "1", **{f"k{i}": "new" for i in range(20)}}
     versions = {tuple(reply["version"]) for reply in lost}
 
     async def are_reported() -> bool:
@@ -152,9 +148,7 @@ async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) 
     assert [(await cluster.bus.ok("get", key=key)).get("value") for key in "az"] == ["a", "z"]
 
 
-async def test_the_advice_for_a_group_without_a_replica_leads_to_a_working_cluster(
-    cluster: Cluster,
-) -> None:
+async def test_the_advice_for_a_group_without_a_replica_leads_to_a_working_cluster(cluster: Cluster) -> None:
     await cluster.bus.ok("put", key="k", value="lost", consistency="all")
     before = await disks(cluster)
     for node in NODES:

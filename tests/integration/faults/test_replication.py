@@ -22,7 +22,7 @@ from tests.support.replicas import (
     state_of,
     until_flushed,
     until_logs_equal,
-)  # fmt: skip
+)
 
 
 @pytest.fixture
@@ -35,9 +35,7 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 # ---- identical replicas ----
 
 
-async def test_all_nodes_end_with_the_same_log_and_the_same_state(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_all_nodes_end_with_the_same_log_and_the_same_state(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, flush_interval_ms=100) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)
         await recorder.until_more(200)
@@ -83,17 +81,13 @@ async def has_members(cluster: Cluster, count: int) -> bool:
 # ---- one of three is killed ----
 
 
-async def test_unreplicated_writes_are_rolled_back_when_the_primary_returns(
-    manual: Cluster,
-) -> None:
+async def test_unreplicated_writes_are_rolled_back_when_the_primary_returns(manual: Cluster) -> None:
     await manual.bus.ok("put", key="kept", value="1", request_id="w:1", consistency="all")
     epoch = (await manual.shard())["epoch"]
     for backup in ("n2", "n3"):
         manual.kill(backup)
     ops = [{"op": "put", "key": "lost", "value": "1"}]
-    lost = await manual.bus.ok(
-        "shard.s1.request", epoch=epoch, ops=ops, request_id="w:2", consistency="one"
-    )
+    lost = await manual.bus.ok("shard.s1.request", epoch=epoch, ops=ops, request_id="w:2", consistency="one")
     manual.kill("n1")
     for backup in ("n2", "n3"):
         manual.restart(backup)

@@ -19,18 +19,11 @@ if TYPE_CHECKING:
 COUNT = 2000
 
 
-TRIMMED: dict[str, Any] = {
-    "log_keep_bytes": 1,
-    "log_bytes_max": 1,
-    "flush_interval_ms": 200,
-    **FAST_DETECTION,
-}
+TRIMMED: dict[str, Any] = {"log_keep_bytes": 1, "log_bytes_max": 1, "flush_interval_ms": 200, **FAST_DETECTION}
 """Settings that trim the log up to the last flush."""
 
 
-async def test_a_node_that_missed_more_than_the_log_has_takes_a_snapshot(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_node_that_missed_more_than_the_log_has_takes_a_snapshot(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, **TRIMMED) as cluster:
         bus = cluster.bus
         await bus.ok("put", key="before", value="1", request_id="c:1")
@@ -52,9 +45,7 @@ async def test_a_node_that_missed_more_than_the_log_has_takes_a_snapshot(
         assert log_begins_at(cluster, "n3") > COUNT // 2, "its log begins where the snapshot ended"
 
 
-async def test_a_snapshot_completes_while_more_is_written_than_the_log_keeps(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_snapshot_completes_while_more_is_written_than_the_log_keeps(nats_url: str, tmp_path: Path) -> None:
     slow = {**TRIMMED, "snapshot_bytes_per_s": 100_000}
     async with cluster_on(nats_url, tmp_path, nodes=3, **slow) as cluster:
         await leave_behind(cluster, "n3")
@@ -92,9 +83,7 @@ async def leave_behind(cluster: Cluster, node: str) -> None:
 
     await until(is_out)
     for first in range(0, COUNT, 20):
-        puts = [
-            {"op": "put", "key": f"k{i:05}", "value": f"v{i}"} for i in range(first, first + 20)
-        ]
+        puts = [{"op": "put", "key": f"k{i:05}", "value": f"v{i}"} for i in range(first, first + 20)]
         await cluster.until_ok("batch", ops=puts)
 
     async def is_trimmed() -> bool:

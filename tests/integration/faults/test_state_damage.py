@@ -27,15 +27,15 @@ DUCKDB_HEADERS_BYTES = 3 * 4096
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def templates(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[dict[str, Path]]:
+async def templates(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[dict[str, Path]]:
     """Data directories of stopped nodes n1 with VALUES: one with its whole log, one whose log was trimmed."""
     folder = tmp_path_factory.mktemp("template")
     for name, log_keep_bytes in (("whole", 1 << 30), ("trimmed", 10_000)):
         knobs: dict[str, Any] = {
-            "flush_interval_ms": 200, "log_keep_bytes": log_keep_bytes, "log_bytes_max": log_keep_bytes
-        }  # fmt: skip
+            "flush_interval_ms": 200,
+            "log_keep_bytes": log_keep_bytes,
+            "log_bytes_max": log_keep_bytes,
+        }
         async with cluster_on(nats_url, folder / name, nodes=1, **knobs) as cluster:
             await put_values(cluster)
             assert await sql(cluster, "SELECT count(*) FROM kv") == [[KEYS]]
@@ -92,24 +92,25 @@ def _scribble(path: Path, at: int, bytes_count: int = 1) -> None:
 DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
     "garbage": (lambda state: state.write_bytes(b"this is no database\n" * 50_000), "is damaged"),
     "empty": (lambda state: state.write_bytes(b""), "is damaged"),
-    "half of it": (
-        lambda state: state.write_bytes(state.read_bytes()[: state.stat().st_size // 2]),
-        "is damaged"),
+    "half of it": (lambda state: state.write_bytes(state.read_bytes()[: state.stat().st_size // 2]), "is damaged"),
     "headers overwritten": (lambda state: _scribble(state, 0, DUCKDB_HEADERS_BYTES), "is damaged"),
     "another database": (
-        lambda state: _change(state.with_suffix(".new"), "CREATE TABLE t (a INTEGER)")
-        or state.with_suffix(".new").replace(state), "is damaged"),
+        lambda state: (
+            _change(state.with_suffix(".new"), "CREATE TABLE t (a INTEGER)") or state.with_suffix(".new").replace(state)
+        ),
+        "is damaged",
+    ),
     "of another node": (
         lambda state: _change(state, "UPDATE meta SET value = 'x' WHERE name = 'incarnation'"),
-        "belongs to another log"),
-}  # fmt: skip
+        "belongs to another log",
+    ),
+}
 
 
 @pytest.mark.parametrize(("damage", "says"), DAMAGE.values(), ids=DAMAGE.keys())
 async def test_a_damaged_state_is_refused(
-    cluster: Cluster, templates: dict[str, Path], tmp_path: Path,
-    damage: Callable[[Path], object], says: str,
-) -> None:  # fmt: skip
+    cluster: Cluster, templates: dict[str, Path], tmp_path: Path, damage: Callable[[Path], object], says: str
+) -> None:
     data = shutil.copytree(templates["whole"], tmp_path / "copy")
     damage(data / STATE)
     line = await refusal(cluster, data)

@@ -39,9 +39,7 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 # ---- former members ----
 
 
-async def test_a_surplus_replica_is_deleted_and_its_node_can_rejoin(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_surplus_replica_is_deleted_and_its_node_can_rejoin(nats_url: str, tmp_path: Path) -> None:
     # After a flush the node would rejoin by a snapshot, and its log would begin later than the others.
     knobs = {"groups": 1, "remove_after_s": 0.2, "flush_interval_ms": 10**9, **FAST_DETECTION}
     async with cluster_on(nats_url, tmp_path, nodes=3, **knobs) as cluster:
@@ -150,9 +148,7 @@ async def test_after_all_were_killed_at_once_everything_is_there(cluster: Cluste
 
 
 @pytest.mark.parametrize("remembers", ["in memory", "on disk"])
-async def test_a_repeat_after_a_takeover_gives_the_first_result(
-    nats_url: str, tmp_path: Path, remembers: str
-) -> None:
+async def test_a_repeat_after_a_takeover_gives_the_first_result(nats_url: str, tmp_path: Path, remembers: str) -> None:
     knobs = dict(NO_DETECTION)
     if remembers == "on disk":
         knobs |= {"dedup_runs_max": 1, "flush_interval_ms": 20}
@@ -263,12 +259,15 @@ async def test_a_former_primary_that_resumes_serves_nothing(manual: Cluster) -> 
     version = (await put_again(manual, [put]))[0]
     late, get = {"op": "put", "key": "a", "value": "late"}, {"op": "get", "key": "a"}
     requests: list[dict[str, Any]] = [
-        {"ops": [get]}, {"ops": [get], "consistency": "all"}, {"scan": {}},
-        {"history": {"key": "a"}}, {"ops": [late], "request_id": "late:1"},
+        {"ops": [get]},
+        {"ops": [get], "consistency": "all"},
+        {"scan": {}},
+        {"history": {"key": "a"}},
+        {"ops": [late], "request_id": "late:1"},
         {"ops": [late], "request_id": "late:2", "consistency": "all"},
         {"ops": [late, get], "request_id": "late:3"},
         {"ops": [{**late, "if_absent": True}], "request_id": "late:4"},
-    ]  # fmt: skip
+    ]
     inbox = bus.client.new_inbox()
     replies = await bus.client.subscribe(inbox)
     for request in requests:
@@ -286,9 +285,7 @@ async def test_a_former_primary_that_resumes_serves_nothing(manual: Cluster) -> 
     assert (entry["value"], entry["version"]) == ("new", [*version])
 
 
-async def test_a_former_primary_that_missed_the_seal_serves_nothing(
-    nats_server: NatsServer, tmp_path: Path
-) -> None:
+async def test_a_former_primary_that_missed_the_seal_serves_nothing(nats_server: NatsServer, tmp_path: Path) -> None:
     """The node missed the seal, so it considers itself primary until it has read the map."""
     async with cluster_on(nats_server.url, tmp_path / "c", nodes=3, **NO_DETECTION) as cluster:
         await cluster.bus.ok("put", key="a", value="old", consistency="all")
@@ -348,9 +345,7 @@ async def fails_over(cluster: Cluster) -> bool:
     return bool(await cluster.admin("failover", shard="s1"))
 
 
-async def test_a_member_that_was_replaced_while_it_was_paused_answers_no_reads(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_member_that_was_replaced_while_it_was_paused_answers_no_reads(nats_url: str, tmp_path: Path) -> None:
     """Any replica may serve reads at ONE, but this one no longer receives updates."""
     async with cluster_on(nats_url, tmp_path, nodes=4, groups=1, **FAST_DETECTION) as cluster:
         await cluster.bus.ok("put", key="a", value="1", consistency="all")

@@ -34,9 +34,7 @@ async def _no_jaeger_runs() -> None:
 
 
 @pytest.mark.parametrize("docker", ["", "[ $1 = info ]"], ids=["nothing", "docker offline"])
-async def test_without_jaeger_a_line_says_how_to_get_it(
-    tmp_path: Path, nats_url: str, root: str, docker: str
-) -> None:
+async def test_without_jaeger_a_line_says_how_to_get_it(tmp_path: Path, nats_url: str, root: str, docker: str) -> None:
     if docker:
         (tmp_path / "docker").write_text(f"#!/bin/sh\n{docker}")
         (tmp_path / "docker").chmod(0o755)
@@ -64,9 +62,7 @@ async def test_the_first_requests_are_in_jaeger(tmp_path: Path, nats_url: str, r
             return found
 
         async def has_a_put() -> bool:
-            names = [
-                {s["operationName"] for s in t["spans"]} for t in await asyncio.to_thread(traces)
-            ]
+            names = [{s["operationName"] for s in t["spans"]} for t in await asyncio.to_thread(traces)]
             return any({"put default", "put s1", "log commit", "replicate"} <= n for n in names)
 
         await until(has_a_put)

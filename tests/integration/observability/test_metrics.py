@@ -107,12 +107,8 @@ async def use(cluster: Cluster) -> None:
     await cluster.wait_healthy()
 
 
-async def test_a_cluster_emits_the_catalogue(
-    nats_url: str, tmp_path: Path, collector: Collector
-) -> None:
-    catalogue = {
-        (m.name, m.kind, m.unit, frozenset((PROCESS, *m.attributes))) for m in SERVER_METRICS
-    }
+async def test_a_cluster_emits_the_catalogue(nats_url: str, tmp_path: Path, collector: Collector) -> None:
+    catalogue = {(m.name, m.kind, m.unit, frozenset((PROCESS, *m.attributes))) for m in SERVER_METRICS}
     async with cluster_on(nats_url, tmp_path, nodes=0, layout_wait_s=10) as cluster:
         ports = dict(zip(("c1", "n1", "n2", "n3"), free_ports(4), strict=True))
         for id in ("n1", "n2", "n3"):
@@ -135,16 +131,12 @@ async def test_a_cluster_emits_the_catalogue(
         for port in ports.values():
             read |= await scrape(port)
         assert read == {
-            (m.prometheus_name, m.kind): {
-                frozenset(map(prometheus_label, (PROCESS, *m.attributes)))
-            }
+            (m.prometheus_name, m.kind): {frozenset(map(prometheus_label, (PROCESS, *m.attributes)))}
             for m in SERVER_METRICS
         }
 
 
-async def test_a_port_in_use_is_reported(
-    nats_url: str, tmp_path: Path, collector: Collector
-) -> None:
+async def test_a_port_in_use_is_reported(nats_url: str, tmp_path: Path, collector: Collector) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=0) as cluster:
         cluster.start_node("n1", f"--metrics-port={collector.server.server_port}")
         code, text = await cluster.wait_exit("n1")
@@ -158,10 +150,7 @@ async def test_the_client_records_metrics_if_the_program_has_a_provider(
     reader = InMemoryMetricReader()
     provider = MeterProvider([reader])
     monkeypatch.setattr(api, "get_meter", provider.get_meter)
-    async with (
-        cluster_on(nats_url, tmp_path) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         await db.put("a", "1")
         await db.get("a")
         with pytest.raises(PreconditionFailed):

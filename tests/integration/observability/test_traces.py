@@ -80,9 +80,7 @@ def tracer(collector: Collector, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tr
 async def db(cluster: Cluster, tracer: Tracer) -> AsyncIterator[Client]:
     del tracer  # only needed so that tracing is set up before the client
     options = ConnectOptions(servers=(cluster.url,), root=cluster.root)
-    async with bus_kv.connect(
-        options=options, knobs=Knobs(client_timeout_s=60, **NO_RESEND)
-    ) as client:
+    async with bus_kv.connect(options=options, knobs=Knobs(client_timeout_s=60, **NO_RESEND)) as client:
         await client.get("warm")
         yield client
 
@@ -94,24 +92,23 @@ def trace_of(span: Any) -> str:
 async def ask_plainly(cluster: Cluster, subject: str, trace_id: str, **fields: Any) -> Any:
     """Send a plain NATS request with a `traceparent` header."""
     message = await cluster.bus.client.request(
-        f"{cluster.root}.{subject}", json.dumps(fields).encode(), 5.0,
+        f"{cluster.root}.{subject}",
+        json.dumps(fields).encode(),
+        5.0,
         headers={"traceparent": f"00-{trace_id}-{CALLER}-01"},
-    )  # fmt: skip
+    )
     return json.loads(message.data)
 
 
 # ---- one request, one tree ----
 
 
-async def test_a_put_is_traced_from_the_call_to_every_log(
-    db: Client, tracer: Tracer, collector: Collector
-) -> None:
+async def test_a_put_is_traced_from_the_call_to_every_log(db: Client, tracer: Tracer, collector: Collector) -> None:
     with tracer.start_as_current_span("checkout") as span:
         await db.put("apple", "fruit")
 
     await collector.until_tree(
-        trace_of(span),
-        "checkout\n  put default\n    put s1\n      log commit\n      replicate\n      replicate",
+        trace_of(span), "checkout\n  put default\n    put s1\n      log commit\n      replicate\n      replicate"
     )
     own = collector.find("put s1")
     assert own is not None
@@ -123,24 +120,18 @@ async def test_a_put_is_traced_from_the_call_to_every_log(
     assert {s.instance for s in logs} == {"n1", "n2", "n3"}
 
 
-async def test_a_get_is_traced_to_the_primary(
-    db: Client, tracer: Tracer, collector: Collector
-) -> None:
+async def test_a_get_is_traced_to_the_primary(db: Client, tracer: Tracer, collector: Collector) -> None:
     with tracer.start_as_current_span("look") as span:
         await db.get("apple")
 
     await collector.until_tree(trace_of(span), "look\n  get default\n    get s1")
 
 
-async def test_a_scan_a_query_and_a_batch_pass_a_gateway(
-    db: Client, tracer: Tracer, collector: Collector
-) -> None:
+async def test_a_scan_a_query_and_a_batch_pass_a_gateway(db: Client, tracer: Tracer, collector: Collector) -> None:
     with tracer.start_as_current_span("report") as span:
         async for _ in db.scan(prefix="a"):
             pass
-    await collector.until_tree(
-        trace_of(span), "report\n  scan default\n    gateway scan\n      scan s1"
-    )
+    await collector.until_tree(trace_of(span), "report\n  scan default\n    gateway scan\n      scan s1")
 
     with tracer.start_as_current_span("report") as span:
         await db.sql("SELECT count(*) FROM kv")
@@ -160,9 +151,7 @@ async def test_a_scan_a_query_and_a_batch_pass_a_gateway(
     )
 
 
-async def test_any_nats_client_is_traced_by_its_header(
-    cluster: Cluster, collector: Collector
-) -> None:
+async def test_any_nats_client_is_traced_by_its_header(cluster: Cluster, collector: Collector) -> None:
     reply = await ask_plainly(cluster, "put", TRACE, key="pear", value="fruit")
 
     assert reply["version"]
@@ -180,11 +169,12 @@ async def test_any_nats_client_is_traced_by_its_header(
 @pytest.mark.parametrize(
     ("verb", "fields", "is_logged"),
     [
-        ("delete", {"key": "none"}, True), ("touch", {"key": "none", "ttl_ms": None}, True),
+        ("delete", {"key": "none"}, True),
+        ("touch", {"key": "none", "ttl_ms": None}, True),
         ("history", {"key": "none"}, False),
         ("receipt", {"shard": "s1", "version": [1, 1]}, False),
     ],
-)  # fmt: skip
+)
 async def test_every_verb_is_traced_to_its_shard(
     cluster: Cluster, collector: Collector, verb: str, fields: dict[str, Any], is_logged: bool
 ) -> None:
@@ -195,9 +185,7 @@ async def test_every_verb_is_traced_to_its_shard(
     await collector.until_tree(trace_id, f"gateway {verb}\n  {verb} {asked}{logs}", CALLER)
 
 
-async def test_requests_that_travel_together_are_linked(
-    db: Client, tracer: Tracer, collector: Collector
-) -> None:
+async def test_requests_that_travel_together_are_linked(db: Client, tracer: Tracer, collector: Collector) -> None:
     async def put(key: str) -> str:
         with tracer.start_as_current_span("order") as span:
             await db.put(key, "1")
@@ -212,9 +200,7 @@ async def test_requests_that_travel_together_are_linked(
     await collector.until_tree(second, "order\n  put default")
 
 
-async def test_a_failed_span_has_the_error_code(
-    db: Client, tracer: Tracer, collector: Collector
-) -> None:
+async def test_a_failed_span_has_the_error_code(db: Client, tracer: Tracer, collector: Collector) -> None:
     await db.put("once", "1")
     with tracer.start_as_current_span("order"), pytest.raises(PreconditionFailed):
         await db.put("once", "2", if_absent=True)
@@ -231,9 +217,7 @@ async def test_the_oplog_names_the_trace_of_each_write(db: Client, tracer: Trace
         await asyncio.gather(db.put("traced", "1"), db.put("traced too", "1"))
     await db.put_many([("not traced 1", "1"), ("not traced 2", "1")])
 
-    rows = await db.sql(
-        "SELECT key_text, trace_id FROM oplog WHERE key_text LIKE '%traced%' ORDER BY key_text"
-    )
+    rows = await db.sql("SELECT key_text, trace_id FROM oplog WHERE key_text LIKE '%traced%' ORDER BY key_text")
 
     traces = {row[0]: row[1] for row in rows.rows}
     assert traces["traced"] == traces["traced too"] == trace_of(span)
@@ -254,9 +238,11 @@ async def test_calls_outside_a_span_start_one_trace_per_message(db: Client) -> N
 async def test_an_unsampled_request_leaves_no_span(cluster: Cluster, collector: Collector) -> None:
     unsampled = "1" * 32
     message = await cluster.bus.client.request(
-        f"{cluster.root}.put", b'{"key":"quiet","value":"1"}', 5.0,
+        f"{cluster.root}.put",
+        b'{"key":"quiet","value":"1"}',
+        5.0,
         headers={"traceparent": f"00-{unsampled}-{CALLER}-00"},
-    )  # fmt: skip
+    )
     assert b"version" in message.data
 
     await ask_plainly(cluster, "get", "2" * 32, key="quiet")
@@ -265,9 +251,7 @@ async def test_an_unsampled_request_leaves_no_span(cluster: Cluster, collector: 
     assert collector.tree(unsampled, CALLER) == ""
 
 
-async def test_a_command_is_traced_when_the_environment_says_so(
-    cluster: Cluster, collector: Collector
-) -> None:
+async def test_a_command_is_traced_when_the_environment_says_so(cluster: Cluster, collector: Collector) -> None:
     flags = ("--nats", cluster.url, "--root", cluster.root)
     env = collector.environment()
 
@@ -300,9 +284,7 @@ async def test_an_unreachable_collector_blocks_no_process(
 # ---- several groups, and a takeover: the last tests, since they change the cluster ----
 
 
-async def test_a_transaction_is_one_tree_over_its_groups(
-    db: Client, tracer: Tracer, collector: Collector
-) -> None:
+async def test_a_transaction_is_one_tree_over_its_groups(db: Client, tracer: Tracer, collector: Collector) -> None:
     await db.create_keyspace("other", group="g2")
 
     with tracer.start_as_current_span("order") as span:
@@ -312,9 +294,7 @@ async def test_a_transaction_is_one_tree_over_its_groups(
 
     logs = "\n        log commit\n        replicate\n        replicate"
     steps = [f"\n      {step}{logs}" for step in ("decide s1", "hold other-1", "settle g2")]
-    await collector.until_tree(
-        trace_of(span), f"order\n  txn default\n    gateway txn{''.join(steps)}"
-    )
+    await collector.until_tree(trace_of(span), f"order\n  txn default\n    gateway txn{''.join(steps)}")
 
 
 async def test_a_takeover_is_a_trace_of_its_own(
@@ -351,9 +331,7 @@ async def test_each_process_of_a_local_cluster_is_a_service_of_its_own(
     connection = ConnectOptions(servers=(nats_url,), root=root)
     async with LocalCluster(tmp_path, nodes=["local"], connection=connection):
         where = ("--nats", nats_url, "--root", root)
-        assert (
-            await run_module("bus_kv", "put", "apple", "fruit", *where, env=env, fresh=True)
-        ).code == 0
+        assert (await run_module("bus_kv", "put", "apple", "fruit", *where, env=env, fresh=True)).code == 0
 
         async def has_both() -> bool:
             put = {s.trace_id for s in collector.spans if s.service == "kiosk"}

@@ -33,9 +33,7 @@ async def write(db: Client, written: dict[str, str], stop: asyncio.Event) -> Non
         await asyncio.sleep(0.02)  # leaves CPU time for the moves
 
 
-async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, groups=10) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
@@ -76,10 +74,7 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(
 async def test_a_fourth_node_gets_half_of_one_shard_and_leads_it_while_clients_write(
     nats_url: str, tmp_path: Path
 ) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=3) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         await db.create_keyspace("spread")
         written = {f"{i % 10}/old/{i}": "x" * 1000 for i in range(2000)}
         await db.put_many([*written.items()], keyspace="spread")
@@ -110,9 +105,7 @@ async def test_a_fourth_node_gets_half_of_one_shard_and_leads_it_while_clients_w
         assert b"3" < bound < b"7"
 
 
-async def test_rebalance_spreads_the_load_where_it_is_not_automatic(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_rebalance_spreads_the_load_where_it_is_not_automatic(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, groups=5) as cluster:
         await cluster.admin("config", auto_balance=False)
         await cluster.admin("create_keyspace", keyspace="spread", split_at=["b", "c", "d", "e"])
@@ -155,9 +148,7 @@ async def test_rebalance_follows_the_groups_setting(nats_url: str, tmp_path: Pat
 
 
 async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Path) -> None:
-    async with cluster_on(
-        nats_url, tmp_path, nodes=0, replication_factor=2, layout_wait_s=10
-    ) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=0, replication_factor=2, layout_wait_s=10) as cluster:
         cluster.start_node("n1", "--zone=a")
         cluster.start_node("n2", "--zone=a")
         cluster.start_coordinator()
@@ -166,10 +157,7 @@ async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Pa
         cluster.start_node("n3", "--zone=b")
         await cluster.wait_healthy()
         result = await cluster.command("doctor")
-        assert (result.code, "replicas share a zone in 1 of 1 groups: g1" in result.text) == (
-            1,
-            True,
-        )
+        assert (result.code, "replicas share a zone in 1 of 1 groups: g1" in result.text) == (1, True)
         assert (await cluster.command("shards", "rebalance", "--wait")).code == 0
         assert "n3" in (await cluster.shard())["members"]
         await cluster.until_doctor_passes()

@@ -18,9 +18,7 @@ async def keys(db: Client, **fields: Any) -> list[str]:
     return [entry.key.decode() async for entry in db.scan(**fields)]
 
 
-async def test_keys_in_no_shard_are_refused_and_scans_skip_the_gap(
-    cluster: Cluster, db: Client
-) -> None:
+async def test_keys_in_no_shard_are_refused_and_scans_skip_the_gap(cluster: Cluster, db: Client) -> None:
     await db.delete_shard("s1")
     assert (await db.create_shard("left", start="a", end="f"))["id"] == "left"
     await db.create_shard("right", start="p")
@@ -42,9 +40,7 @@ async def test_keys_in_no_shard_are_refused_and_scans_skip_the_gap(
     assert (await cluster.bus.ok("health"))["status"] == "ok"
 
 
-async def test_a_shard_with_the_id_of_a_deleted_one_begins_empty_everywhere(
-    cluster: Cluster, db: Client
-) -> None:
+async def test_a_shard_with_the_id_of_a_deleted_one_begins_empty_everywhere(cluster: Cluster, db: Client) -> None:
     old = await db.put("k", "old", request_id="client-of-this-test:7")
     with pytest.raises(PreconditionFailed, match="keys: 1"):
         await db.delete_shard("s1")

@@ -18,10 +18,7 @@ if TYPE_CHECKING:
 
 
 async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=4) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=4) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         await db.admin("config", {"auto_balance": False})
         right = (await db.admin("split", {"shard": "s1", "at": "m"}))["new"]["id"]
         before = {"key": "m/once", "value": "1", "request_id": "client:1"}
@@ -61,10 +58,7 @@ async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path
 
 
 async def test_a_receipt_of_a_merged_shard_is_still_answered(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=1) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=1) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         right = (await db.admin("split", {"shard": "s1", "at": "m"}))["new"]["id"]
         receipt = await db.put("x", "1", consistency="one")
         await merge(db, "s1", right)

@@ -40,9 +40,7 @@ def knobs() -> dict[str, Any]:
 @pytest.fixture
 async def cluster(nats_url: str, tmp_path: Path, knobs: dict[str, Any]) -> AsyncIterator[Cluster]:
     """Group g1 has s1 and s2, split at "m". The primary of group `far` is the node outside g1."""
-    async with cluster_on(
-        nats_url, tmp_path, nodes=4, auto_balance=0, starts_empty=1, **knobs
-    ) as cluster:
+    async with cluster_on(nats_url, tmp_path, nodes=4, auto_balance=0, starts_empty=1, **knobs) as cluster:
         # A spurious failover on a busy machine would change which nodes the groups share.
         await cluster.admin("config", auto_failover=False, heartbeat_misses_max=100)
         await cluster.admin("create_shard", shard="s1", group="g1", end="m")
@@ -75,13 +73,10 @@ async def until_groups(db: Client, *ids: str) -> None:
 async def send_requests(cluster: Cluster) -> list[dict[str, Any]]:
     """Send REQUESTS, always with the same ids, and return their results."""
     replies = [
-        await cluster.bus.ok(verb, request_id=f"once:{i}", **fields)
-        for i, (verb, fields) in enumerate(REQUESTS, 1)
+        await cluster.bus.ok(verb, request_id=f"once:{i}", **fields) for i, (verb, fields) in enumerate(REQUESTS, 1)
     ]
     results = [result for reply in replies for result in reply.get("results", [reply])]
-    return [
-        {name: r.get(name) for name in ("code", "version", "value", "deleted")} for r in results
-    ]
+    return [{name: r.get(name) for name in ("code", "version", "value", "deleted")} for r in results]
 
 
 async def contents(db: Client) -> dict[str, Any]:
@@ -119,9 +114,7 @@ async def test_data_history_and_request_ids_move_with_a_shard(cluster: Cluster, 
         for version in versions:
             receipt = await cluster.bus.ok("receipt", shard="s2", version=version)
             assert receipt["state"] in ("quorum", "all")
-        assert (await db.sql("SELECT DISTINCT group_id FROM kv WHERE shard = 's2'")).rows == [
-            [group]
-        ]
+        assert (await db.sql("SELECT DISTINCT group_id FROM kv WHERE shard = 's2'")).rows == [[group]]
 
         await cluster.wait_healthy()
         shard = await cluster.shard("s2")

@@ -57,9 +57,7 @@ async def test_operations_are_reported_and_traced(
                 assert span.service == "bus_kv-coordinator"
 
             async def run(*words: str) -> Any:
-                ran = await run_module(
-                    "bus_kv", *words, "--json", "--nats", cluster.url, "--root", cluster.root
-                )
+                ran = await run_module("bus_kv", *words, "--json", "--nats", cluster.url, "--root", cluster.root)
                 assert ran.code == 0, ran.out
                 return ran.document()
 

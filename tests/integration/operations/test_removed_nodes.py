@@ -19,13 +19,8 @@ async def states(cluster: Cluster) -> dict[str, str]:
     return {node["id"]: node["state"] for node in (await cluster.bus.ok("map"))["nodes"]}
 
 
-async def test_a_removed_node_is_forgotten_and_can_join_again(
-    nats_url: str, tmp_path: Path
-) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=3) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+async def test_a_removed_node_is_forgotten_and_can_join_again(nats_url: str, tmp_path: Path) -> None:
+    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         cluster.start_node("n4")
         await cluster.wait_healthy()
         with pytest.raises(PreconditionFailed, match="nodes drain n1"):
@@ -73,8 +68,6 @@ async def test_a_removed_node_is_forgotten_and_can_join_again(
 
         async def have_joined() -> bool:
             is_whole = len((await cluster.shard())["members"]) == 3
-            return is_whole and await states(cluster) == dict.fromkeys(
-                ("n1", "n2", "n3", "n4"), "up"
-            )
+            return is_whole and await states(cluster) == dict.fromkeys(("n1", "n2", "n3", "n4"), "up")
 
         await until(have_joined)

@@ -11,9 +11,7 @@ from tests.support.recorded import Recorder
 from tests.support.replicas import NODES
 
 
-async def test_a_rolling_restart_loses_nothing_and_leaves_a_spare_node_empty(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_rolling_restart_loses_nothing_and_leaves_a_spare_node_empty(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster:
         cluster.start_node("n4")
         await cluster.wait_healthy()
@@ -77,10 +75,7 @@ async def test_a_node_is_ready_while_its_group_waits_for_lost_members(cluster: C
 @pytest.mark.usefixtures("nats_binary")
 async def test_without_nats_processes_are_alive_but_not_ready(tmp_path: Path) -> None:
     ports = free_ports(2)
-    async with (
-        NatsServer(tmp_path / "nats") as server,
-        cluster_on(server.url, tmp_path, nodes=0) as cluster,
-    ):
+    async with NatsServer(tmp_path / "nats") as server, cluster_on(server.url, tmp_path, nodes=0) as cluster:
         cluster.start_coordinator("c1", f"--metrics-port={ports[0]}")
         cluster.start_node("n1", f"--metrics-port={ports[1]}")
         for port in ports:

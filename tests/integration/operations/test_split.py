@@ -29,10 +29,7 @@ async def write(db: Client, name: str, written: dict[str, str], stop: asyncio.Ev
 
 
 async def test_a_shard_is_split_while_clients_write(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=3) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         before = {"key": "m/once", "value": "1", "request_id": "client:1"}
         first = await db.call("put", before)
         written, stop = {"m/once": "1"}, asyncio.Event()
@@ -129,10 +126,7 @@ async def test_a_busy_shard_is_split_and_shown_as_hot(nats_url: str, tmp_path: P
 
 
 async def test_an_impossible_split_is_refused_with_a_reason(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=1) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=1) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         await db.put("only", "1")
         with pytest.raises(MalformedRequest, match="fewer than two keys"):
             await db.admin("split", {"shard": "s1"})

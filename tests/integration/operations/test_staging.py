@@ -24,9 +24,7 @@ KEYS = [f"{letter}{i}" for letter in "az" for i in range(20)]
 ABOVE_EPOCH = 2_000_000_000
 
 
-async def test_a_staged_keyspace_is_hidden_until_it_is_revealed(
-    cluster: Cluster, db: Client
-) -> None:
+async def test_a_staged_keyspace_is_hidden_until_it_is_revealed(cluster: Cluster, db: Client) -> None:
     staged = await db.stage_keyspace("orders", above_epoch=ABOVE_EPOCH, split_at=["m"])
     left = await db.stage_keyspace("orders")
     receipt = await db.put("k", "v", keyspace=staged, ttl_ms=3_600_000)
@@ -36,9 +34,7 @@ async def test_a_staged_keyspace_is_hidden_until_it_is_revealed(
         await db.get("k", keyspace="orders")
     for view in ("kv", "oplog"):
         assert (await db.sql(f"SELECT key FROM {view}")).rows == []
-    assert {(s.name, s.target) for s in await db.staged_keyspaces()} == {
-        (staged, "orders"), (left, "orders"),
-    }  # fmt: skip
+    assert {(s.name, s.target) for s in await db.staged_keyspaces()} == {(staged, "orders"), (left, "orders")}
     dump = await cluster.command("dump")
     assert (dump.code, staged in dump.text) == (0, False)
     assert "(staged for orders)" in (await cluster.command("keyspaces", "list")).text
@@ -56,9 +52,7 @@ async def test_a_staged_keyspace_is_hidden_until_it_is_revealed(
     assert [past.value async for past in db.history("k", keyspace="orders")] == [b"v"]
     assert await receipt.state() in ("quorum", "all")
     for view in ("kv", "oplog"):
-        assert (await db.sql(f"SELECT keyspace, shard FROM {view}")).rows == [
-            ["orders", "orders-1"]
-        ]
+        assert (await db.sql(f"SELECT keyspace, shard FROM {view}")).rows == [["orders", "orders-1"]]
 
     checks = (await cluster.command("doctor", "--json")).document()["checks"]
     (advice,) = [check["advice"] for check in checks if check["check"] == "restore"]
@@ -122,7 +116,7 @@ async def test_a_replacement_under_load_survives_a_kill_in_the_middle(
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, groups_at=["m"], lease_s=1, **NO_DETECTION) as cluster,
         bus_kv.connect(cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=60)) as db,
-    ):  # fmt: skip
+    ):
         await db.put_many([(key, "old") for key in KEYS])
         staged = await db.stage_keyspace("default", policy="hash", shards=2, above_epoch=10**6)
         await db.put_many([(key, "new") for key in KEYS], keyspace=staged)

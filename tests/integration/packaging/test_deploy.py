@@ -31,9 +31,7 @@ async def running(folder: Path, *commands: tuple[list[str], dict[str, str]]) -> 
     """Run (arguments, variables). Fail as soon as a process exits."""
     with (folder / "output").open("a") as output:
         processes = [
-            await asyncio.create_subprocess_exec(
-                *argv, env=environment(env), stdout=output, stderr=output
-            )
+            await asyncio.create_subprocess_exec(*argv, env=environment(env), stdout=output, stderr=output)
             for argv, env in commands
         ]
 
@@ -58,9 +56,7 @@ def bus_kv(arguments: list[str]) -> list[str]:
     return [sys.executable, "-m", "bus_kv", *arguments]
 
 
-async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(
-    tmp_path: Path, nats_binary: Path
-) -> None:
+async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(tmp_path: Path, nats_binary: Path) -> None:
     ports = free_ports(11)
     clients, routes, monitors, probes = ports[:3], ports[3:6], ports[6:9], ports[9:]
 
@@ -70,12 +66,19 @@ async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(
         changes = {
             **{f"host{i + 1}:4222": f"127.0.0.1:{clients[i]}" for i in range(3)},
             **{f"host{i + 1}:6222": f"127.0.0.1:{routes[i]}" for i in range(3)},
-            "0.0.0.0:4222": f"127.0.0.1:{clients[host]}", "0.0.0.0:6222": f"127.0.0.1:{routes[host]}",
-            ":8222": f":{monitors[host]}", "= 9464": f"= {probes[0]}", "= 9465": f"= {probes[1]}",
-            "/var/lib/": f"{tmp_path}/{host}-", "/etc/nats": str(tmp_path), "/etc/bus-kv": str(tmp_path),
-            "nats-server.conf": f"{host}.conf", "%l": f"host{host}", "$OPTIONS": "--knob layout_wait_s=0.1",
+            "0.0.0.0:4222": f"127.0.0.1:{clients[host]}",
+            "0.0.0.0:6222": f"127.0.0.1:{routes[host]}",
+            ":8222": f":{monitors[host]}",
+            "= 9464": f"= {probes[0]}",
+            "= 9465": f"= {probes[1]}",
+            "/var/lib/": f"{tmp_path}/{host}-",
+            "/etc/nats": str(tmp_path),
+            "/etc/bus-kv": str(tmp_path),
+            "nats-server.conf": f"{host}.conf",
+            "%l": f"host{host}",
+            "$OPTIONS": "--knob layout_wait_s=0.1",
             "# zone": "zone",
-        }  # fmt: skip
+        }
         return re.sub("|".join(map(re.escape, changes)), lambda found: changes[found[0]], text)
 
     def arguments(unit: str, host: int = 0) -> list[str]:
@@ -95,9 +98,7 @@ async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(
         (tmp_path / f"{role}.toml").write_text(local(f"{role}.toml"))
     if server_version(nats_binary) < (2, 10):
         pytest.skip("sync_interval needs nats-server 2.10")
-    servers = [
-        ([str(nats_binary), *arguments("nats-server.service", i)], passwords) for i in range(3)
-    ]
+    servers = [([str(nats_binary), *arguments("nats-server.service", i)], passwords) for i in range(3)]
     units = [bus_kv(arguments(f"bus-kv-{role}.service")) for role in ("node", "coordinator")]
     units[1].append("--knob=replication_factor=1")  # the three hosts share this one node
     operator = {"BUS_KV_CONFIG": str(tmp_path / "operator.toml")}
@@ -113,21 +114,15 @@ async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(
             assert "rack-1" in ran.text
 
 
-async def test_the_commands_of_compose_and_of_the_chart_form_a_cluster(
-    nats_url: str, tmp_path: Path
-) -> None:
-    lines = [
-        line.replace(", ", " ") for line in re.findall(r"command: \[(serve.*1\b.*)\]", COMPOSE)
-    ]
+async def test_the_commands_of_compose_and_of_the_chart_form_a_cluster(nats_url: str, tmp_path: Path) -> None:
+    lines = [line.replace(", ", " ") for line in re.findall(r"command: \[(serve.*1\b.*)\]", COMPOSE)]
     lines += re.findall(r"\$args := list (.*) }}", TEMPLATES)
     assert len(lines) == 4
     ports = free_ports(4)
     async with cluster_on(nats_url, tmp_path, nodes=0) as cluster:
         commands = []
         for line, port in zip(lines, ports, strict=True):
-            line = line.replace("/var/lib/bus-kv", f"{tmp_path}/{port}").replace(
-                "$(POD)", f"p-{port}"
-            )
+            line = line.replace("/var/lib/bus-kv", f"{tmp_path}/{port}").replace("$(POD)", f"p-{port}")
             env = {"NATS": nats_url, "ROOT": cluster.root, "METRICS_PORT": str(port), "ZONE": ""}
             argv = bus_kv([*shlex.split(line), "--knob=layout_wait_s=0.1"])
             commands.append((argv, {f"BUS_KV_{name}": text for name, text in env.items()}))
@@ -148,16 +143,18 @@ async def test_the_commands_of_compose_and_of_the_chart_form_a_cluster(
             assert "bus_kv_shards_unserved" in (await probe(ports[1], "/metrics"))[1]
 
 
-async def test_the_hooks_of_the_chart_drain_and_remove_a_node(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_the_hooks_of_the_chart_drain_and_remove_a_node(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=2, replication_factor=1) as cluster:
 
         async def hook(step: str, *pods: str) -> int:
             process = await asyncio.create_subprocess_exec(
-                sys.executable, "-c", (CHART / "scale_down.py").read_text(), step, *pods,
+                sys.executable,
+                "-c",
+                (CHART / "scale_down.py").read_text(),
+                step,
+                *pods,
                 env=environment({"BUS_KV_NATS": nats_url, "BUS_KV_ROOT": cluster.root}),
-            )  # fmt: skip
+            )
             return await process.wait()
 
         await cluster.bus.ok("put", key="apple", value="fruit")
@@ -206,14 +203,10 @@ def test_linter(command: str) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd is not installed")
-@pytest.mark.parametrize(
-    "unit", sorted((DEPLOY / "systemd").glob("*.service")), ids=lambda p: p.stem
-)
+@pytest.mark.parametrize("unit", sorted((DEPLOY / "systemd").glob("*.service")), ids=lambda p: p.stem)
 def test_systemd_accepts_the_unit(unit: Path, tmp_path: Path) -> None:
     copy = tmp_path / unit.name
-    copy.write_text(
-        re.sub(r"^(Exec\w+)=\S+", r"\1=/bin/true", unit.read_text(), flags=re.MULTILINE)
-    )
+    copy.write_text(re.sub(r"^(Exec\w+)=\S+", r"\1=/bin/true", unit.read_text(), flags=re.MULTILINE))
     ran = subprocess.run(["systemd-analyze", "verify", copy], capture_output=True, text=True)
     assert unit.name not in ran.stderr
     assert ran.returncode == 0, ran.stderr

@@ -9,12 +9,7 @@ from pathlib import Path
 import pytest
 from nats.js.errors import APIError
 
-from bus_kv.local.nats_program import (
-    NatsServerError,
-    NatsServerMissing,
-    find_nats_server,
-    server_version,
-)
+from bus_kv.local.nats_program import NatsServerError, NatsServerMissing, find_nats_server, server_version
 from bus_kv.local.nats_server import NatsCluster, NatsServer, next_free_port
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, decode, until
@@ -30,9 +25,7 @@ def binaries() -> list[Path]:
 
 
 @pytest.mark.parametrize("binary", binaries(), ids=str)
-async def test_every_version_takes_the_development_configuration(
-    binary: Path, tmp_path: Path
-) -> None:
+async def test_every_version_takes_the_development_configuration(binary: Path, tmp_path: Path) -> None:
     async with NatsServer(tmp_path, binary=binary) as server:
         info = await greeting(server.url)
     assert info["max_payload"] == 1 << 20
@@ -53,12 +46,8 @@ async def test_nats_conf_sets_the_expected_limits(current_binary: Path, tmp_path
     assert info["jetstream"] is True
 
 
-async def test_the_cluster_of_nats_conf_works_as_its_comment_says(
-    current_binary: Path, tmp_path: Path
-) -> None:
-    text, count = re.subn(
-        r"^# (server_name: .*|cluster \{|  .*|\})$", r"\1", NATS_CONF.read_text(), flags=re.M
-    )
+async def test_the_cluster_of_nats_conf_works_as_its_comment_says(current_binary: Path, tmp_path: Path) -> None:
+    text, count = re.subn(r"^# (server_name: .*|cluster \{|  .*|\})$", r"\1", NATS_CONF.read_text(), flags=re.M)
     assert count == 6
     port = next_free_port(16222)
     config = tmp_path / "cluster.conf"
@@ -96,25 +85,19 @@ async def test_a_port_in_use_is_reported_with_the_servers_message(
     await second.stop()
 
 
-async def test_a_store_that_cannot_be_written_is_reported(
-    nats_binary: Path, tmp_path: Path
-) -> None:
+async def test_a_store_that_cannot_be_written_is_reported(nats_binary: Path, tmp_path: Path) -> None:
     (tmp_path / "jetstream").write_text("not a folder")
     with pytest.raises(NatsServerError, match="JetStream"):
         await NatsServer(tmp_path, binary=nats_binary).start()
 
 
-async def test_a_folder_that_cannot_be_written_is_reported(
-    nats_binary: Path, tmp_path: Path
-) -> None:
+async def test_a_folder_that_cannot_be_written_is_reported(nats_binary: Path, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(NatsServerError, match=r"cannot write to .*file"):
         await NatsServer(tmp_path / "file", binary=nats_binary).start()
 
 
-async def test_a_mistake_in_the_configuration_is_reported(
-    nats_binary: Path, tmp_path: Path
-) -> None:
+async def test_a_mistake_in_the_configuration_is_reported(nats_binary: Path, tmp_path: Path) -> None:
     with pytest.raises(NatsServerError, match="no_such_option"):
         await NatsServer(tmp_path, binary=nats_binary, extra="no_such_option: 1").start()
 
@@ -137,9 +120,7 @@ def test_the_next_free_port_is_past_a_taken_one() -> None:
         assert next_free_port(port) > port
 
 
-async def test_a_coordinator_waits_for_the_other_servers_of_its_nats(
-    nats_binary: Path, tmp_path: Path
-) -> None:
+async def test_a_coordinator_waits_for_the_other_servers_of_its_nats(nats_binary: Path, tmp_path: Path) -> None:
     """The map's bucket gets three replicas although only one server ran when the coordinator started."""
     servers = NatsCluster(tmp_path)
     first, *others = servers.servers

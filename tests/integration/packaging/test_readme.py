@@ -30,9 +30,7 @@ def without_varying(reply: Any) -> Any:
 
 
 async def check_requests(cluster: Cluster, document: str) -> None:
-    shown = re.findall(
-        r"^\$ nats req bkv\.([\w.]+) '(.*)' --raw\n(\{.*\})$", document, re.MULTILINE
-    )
+    shown = re.findall(r"^\$ nats req bkv\.([\w.]+) '(.*)' --raw\n(\{.*\})$", document, re.MULTILINE)
     assert len(shown) >= 4
     for verb, body, expected in shown:
         reply = await cluster.bus.ask_raw(verb, body.encode())
@@ -74,8 +72,13 @@ async def test_the_example_that_blocks_leaves_nothing_behind(tmp_path: Path) -> 
 async def run(example: str, folder: Path) -> tuple[str, str]:
     """Run a program in the folder. Return its stdout and stderr."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", example, cwd=folder, env={**os.environ, "TMPDIR": str(folder)},
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
+        sys.executable,
+        "-c",
+        example,
+        cwd=folder,
+        env={**os.environ, "TMPDIR": str(folder)},
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
     out, err = await process.communicate()
     return out.decode(), err.decode()

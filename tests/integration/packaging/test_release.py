@@ -20,21 +20,20 @@ from tests.support.command import DEADLINE_S, REPOSITORY
 
 VERSION, NEXT = "90.2.0", "90.3.0.dev0"
 WHEEL, SDIST = f"dist/bus_kv-{VERSION}-py3-none-any.whl", f"dist/bus_kv-{VERSION}.tar.gz"
-CHANGELOG = (
-    "# Changelog\n\n## [Unreleased]\n### Added\n- News.\n\n## [90.1.0] - 2020-01-01\n- Old.\n"
-)
+CHANGELOG = "# Changelog\n\n## [Unreleased]\n### Added\n- News.\n\n## [90.1.0] - 2020-01-01\n- Old.\n"
 CHART = "deploy/sample/Chart.yaml"
 ENV = {
-    "PATH": str(Path(shutil.which("git") or "").parent), "GIT_CONFIG_NOSYSTEM": "1",
-    "GIT_AUTHOR_NAME": "A", "GIT_AUTHOR_EMAIL": "a@example.com",
-    "GIT_COMMITTER_NAME": "A", "GIT_COMMITTER_EMAIL": "a@example.com",
-}  # fmt: skip
+    "PATH": str(Path(shutil.which("git") or "").parent),
+    "GIT_CONFIG_NOSYSTEM": "1",
+    "GIT_AUTHOR_NAME": "A",
+    "GIT_AUTHOR_EMAIL": "a@example.com",
+    "GIT_COMMITTER_NAME": "A",
+    "GIT_COMMITTER_EMAIL": "a@example.com",
+}
 
 
 def run(folder: Path, *argv: str | Path, umask: int = -1) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        argv, cwd=folder, env=ENV, umask=umask, capture_output=True, text=True, timeout=DEADLINE_S
-    )
+    return subprocess.run(argv, cwd=folder, env=ENV, umask=umask, capture_output=True, text=True, timeout=DEADLINE_S)
 
 
 def git(folder: Path, *arguments: str | Path) -> str:
@@ -154,9 +153,7 @@ except bus_kv.BusKVError as error:
 """
 
 
-async def test_the_client_works_without_the_packages_of_the_servers(
-    released: Path, nats_url: str, tmp_path: Path
-):
+async def test_the_client_works_without_the_packages_of_the_servers(released: Path, nats_url: str, tmp_path: Path):
     venv.create(tmp_path / "env", symlinks=True)
     python = tmp_path / "env" / "bin" / "python"
     pip = (sys.executable, "-m", "pip", "--python", python, "install", "--no-compile")

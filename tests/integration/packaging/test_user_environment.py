@@ -22,12 +22,19 @@ TESTS = (
 def test_the_settings_of_the_user_do_not_reach_the_tests(tmp_path: Path) -> None:
     (tmp_path / ".gitconfig").write_text("[commit]\ngpgsign = true\n[gpg]\nprogram = false\n")
     theirs = {
-        "NATS_URL": f"nats://{NOWHERE}", "BUS_KV_CREDS": str(tmp_path / "production.creds"),
-        "http_proxy": f"http://{NOWHERE}", "FORCE_COLOR": "1", "COLUMNS": "30",
+        "NATS_URL": f"nats://{NOWHERE}",
+        "BUS_KV_CREDS": str(tmp_path / "production.creds"),
+        "http_proxy": f"http://{NOWHERE}",
+        "FORCE_COLOR": "1",
+        "COLUMNS": "30",
         "GIT_CONFIG_GLOBAL": str(tmp_path / ".gitconfig"),
-    }  # fmt: skip
+    }
     ran = subprocess.run(
         [sys.executable, "-m", "pytest", "-qx", f"--basetemp={tmp_path}/t", "-pno:cacheprovider", *TESTS],
-        env=environment(theirs), cwd=REPOSITORY, capture_output=True, text=True, timeout=2 * DEADLINE_S,
-    )  # fmt: skip
+        env=environment(theirs),
+        cwd=REPOSITORY,
+        capture_output=True,
+        text=True,
+        timeout=2 * DEADLINE_S,
+    )
     assert ran.returncode == 0, ran.stdout + ran.stderr

@@ -22,12 +22,8 @@ REPLY_BYTES_MAX = 4096
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
-    async with cluster_on(
-        nats_url, tmp_path_factory.mktemp("bad"), nodes=2, **NO_DETECTION
-    ) as cluster:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    async with cluster_on(nats_url, tmp_path_factory.mktemp("bad"), nodes=2, **NO_DETECTION) as cluster:
         yield cluster
 
 
@@ -209,8 +205,22 @@ FIELDS: list[tuple[str, dict[str, Any], str]] = [
     *(("get", {**KEY, "keyspace": junk}, "keyspace") for junk in odd("", 1, [], None)),
     *(
         ("put", {**PUT, "request_id": junk}, "request_id")
-        for junk in odd("", "a", "a:", ":1", "a:-1", "a:1.0", "a: 1", f"a:{2**64}", "x" * 65 + ":1",
-                     "a:\u0663", "a:1\n", 1, None, ["a", 1])
+        for junk in odd(
+            "",
+            "a",
+            "a:",
+            ":1",
+            "a:-1",
+            "a:1.0",
+            "a: 1",
+            f"a:{2**64}",
+            "x" * 65 + ":1",
+            "a:\u0663",
+            "a:1\n",
+            1,
+            None,
+            ["a", 1],
+        )
     ),
     *(("batch", {"ops": junk}, "ops") for junk in odd(None, [], {}, "x", 1)),
     *(("batch", {"ops": [junk]}, "operation 0") for junk in odd(None, 1, "get", [], {})),
@@ -232,15 +242,12 @@ FIELDS: list[tuple[str, dict[str, Any], str]] = [
     ("scan", KEY, "'key'"),
     *((verb, KEY, "'key'") for verb in ("health", "stats", "map", "samples")),
     *(("samples", {"since_s": since_s}, "since_s") for since_s in (-1, 1.5, "1", True)),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize("codec", ["json", "cbor"])
 async def test_a_wrong_field_is_named(bus: Bus, codec: str) -> None:
-    asked = [
-        (verb, fields, says, await bus.ask_raw(verb, encode(fields, codec)))
-        for verb, fields, says in FIELDS
-    ]
+    asked = [(verb, fields, says, await bus.ask_raw(verb, encode(fields, codec))) for verb, fields, says in FIELDS]
     assert [a for a in asked if not _is_malformed(a[3], a[2])] == []
     for *_, reply in asked:
         assert_malformed(reply)
@@ -260,11 +267,15 @@ async def test_a_refusal_truncates_long_input(bus: Bus, codec: str) -> None:
     """Oversized headers would exceed the NATS message limit and close the node's connection."""
     long = "x" * 900_000
     for verb, fields in (
-        ("get", {**KEY, long: 1}), ("get", {**KEY, "keyspace": long}),
-        ("get", {**KEY, "consistency": long}), ("put", {**PUT, "request_id": long}),
-        ("batch", {"ops": [{"op": long}]}), ("batch", {"ops": [{"op": "get", **KEY, long: 1}]}),
-        ("scan", {"cursor": long}), ("shard.s1.request", {"epoch": 1, long: 1}),
-    ):  # fmt: skip
+        ("get", {**KEY, long: 1}),
+        ("get", {**KEY, "keyspace": long}),
+        ("get", {**KEY, "consistency": long}),
+        ("put", {**PUT, "request_id": long}),
+        ("batch", {"ops": [{"op": long}]}),
+        ("batch", {"ops": [{"op": "get", **KEY, long: 1}]}),
+        ("scan", {"cursor": long}),
+        ("shard.s1.request", {"epoch": 1, long: 1}),
+    ):
         reply = await bus.ask(verb, codec=codec, **fields)
         assert reply.code in ("MALFORMED_REQUEST", "KEYSPACE_UNKNOWN"), verb
         assert len(reply.body) < REPLY_BYTES_MAX, verb
@@ -300,8 +311,7 @@ SHARD_FIELDS: list[tuple[dict[str, Any], str]] = [
 @pytest.mark.parametrize("codec", ["json", "cbor"])
 async def test_a_wrong_shard_request_is_refused(bus: Bus, codec: str) -> None:
     asked = [
-        (fields, says, await bus.ask_raw("shard.s1.request", encode(fields, codec)))
-        for fields, says in SHARD_FIELDS
+        (fields, says, await bus.ask_raw("shard.s1.request", encode(fields, codec))) for fields, says in SHARD_FIELDS
     ]
     assert [a for a in asked if not _is_malformed(a[2], a[1])] == []
     for *_, reply in asked:
@@ -309,24 +319,53 @@ async def test_a_wrong_shard_request_is_refused(bus: Bus, codec: str) -> None:
 
 
 COLUMNS = {
-    "kinds": b"\x01\x01", "keys": [b"bad1", b"bad2"], "values": [b"1", b"2"], "client": "c",
-    "numbers": [1, 2], "consistency": "quorum",
-}  # fmt: skip
+    "kinds": b"\x01\x01",
+    "keys": [b"bad1", b"bad2"],
+    "values": [b"1", b"2"],
+    "client": "c",
+    "numbers": [1, 2],
+    "consistency": "quorum",
+}
 WRONG_COLUMNS: dict[str, list[Any]] = {
     "kinds": [b"", b"\x01", b"\x01\x01\x01", b"\x01\x03", b"\x01\xff", "ab", [1, 1], None, 5],
     "keys": [[], [b"a"], [b"a", "b"], [b"a", b""], [b"a", None], [[b"a"], b"b"], b"ab", None, 5, {}],
     "values": [[], [b"1"], [b"1", b"2", b"3"], [b"1", None], [b"1", "2"], b"12", None, 5, {}],
     "client": ["", "x" * 65, 5, None, b"c", []],
-    "numbers": [[], [1], [2, 1], [1, 1], [1, -1], [1, 2**64 - 1, 3], [1, True], ["1", "2"], -1,
-                2**64 - 1, "1", None, {}, 1.5],
+    "numbers": [
+        [],
+        [1],
+        [2, 1],
+        [1, 1],
+        [1, -1],
+        [1, 2**64 - 1, 3],
+        [1, True],
+        ["1", "2"],
+        -1,
+        2**64 - 1,
+        "1",
+        None,
+        {},
+        1.5,
+    ],
     "indexes": [[0], [-1, 0], ["a", "b"], 5, "ab", {"a": 1}, [0, 2**32], [0, True]],
-    "conditions": [[[2, None]], [[-1, None]], [["0", None]], [[0, [1]]], [[0, "x"]], [0], 5, "ab",
-                   {"0": None}, [[0, None, 1]], [[[], None]]],
-    "ttls_ms": [[[2, 5]], [[0, 0]], [[0, -2**60]], [[0, "5"]], [[0, True]], [[0, None]], 5, [5], "ab"],
+    "conditions": [
+        [[2, None]],
+        [[-1, None]],
+        [["0", None]],
+        [[0, [1]]],
+        [[0, "x"]],
+        [0],
+        5,
+        "ab",
+        {"0": None},
+        [[0, None, 1]],
+        [[[], None]],
+    ],
+    "ttls_ms": [[[2, 5]], [[0, 0]], [[0, -(2**60)]], [[0, "5"]], [[0, True]], [[0, None]], 5, [5], "ab"],
     "consistency": ["most", "", None, 5, []],
     "atomic": [1, "true", None, []],
     "unknown": [1, None],
-}  # fmt: skip
+}
 
 
 async def test_columns_that_do_not_match_are_refused(bus: Bus) -> None:
@@ -337,10 +376,7 @@ async def test_columns_that_do_not_match_are_refused(bus: Bus) -> None:
         for value in values
         for numbers in ([1, 2], 1)
     ]
-    asked = [
-        (c, await bus.ask("shard.s1.request", codec="cbor", epoch=1, batch=cbor2.dumps(c)))
-        for c in columns
-    ]
+    asked = [(c, await bus.ask("shard.s1.request", codec="cbor", epoch=1, batch=cbor2.dumps(c))) for c in columns]
     assert [a for a in asked if not _is_malformed(a[1], "")] == []
 
 
@@ -351,8 +387,9 @@ async def test_a_column_that_is_missing_is_noticed(bus: Bus) -> None:
         assert reply.code == "MALFORMED_REQUEST", (name, reply.fields)
 
 
-@pytest.mark.parametrize("raw", [b"", b"x", b"\x80", b"\xa0", cbor2.dumps(COLUMNS)[:-1],
-                                 cbor2.dumps(COLUMNS) + b"\x00", b"\xa1\x01\x02"])  # fmt: skip
+@pytest.mark.parametrize(
+    "raw", [b"", b"x", b"\x80", b"\xa0", cbor2.dumps(COLUMNS)[:-1], cbor2.dumps(COLUMNS) + b"\x00", b"\xa1\x01\x02"]
+)
 async def test_an_undecodable_batch_is_refused(bus: Bus, raw: bytes) -> None:
     assert_malformed(await bus.ask("shard.s1.request", codec="cbor", epoch=1, batch=raw))
 
@@ -381,9 +418,17 @@ async def test_size_limits_apply_to_columns(bus: Bus) -> None:
 # ---- control messages ----
 
 BEAT = {
-    "node": "n9", "incarnation": "x", "run": [1, "x"], "leaving": False, "zone": None, "weight": 1,
-    "version": "0", "value_bytes_max": 1, "map_version": 0, "groups": [],
-}  # fmt: skip
+    "node": "n9",
+    "incarnation": "x",
+    "run": [1, "x"],
+    "leaving": False,
+    "zone": None,
+    "weight": 1,
+    "version": "0",
+    "value_bytes_max": 1,
+    "map_version": 0,
+    "groups": [],
+}
 EMPTY_OR_ODD = [b"", b"x", b"{}", b"\xa0", b"null", b'{"run":5}', b'{"key":' + NESTED + b"}"]
 
 
@@ -393,15 +438,20 @@ async def test_junk_on_the_control_plane_crashes_no_process(bus: Bus) -> None:
         for name in ("run", "map_version", "groups", "incarnation", "weight")
         for junk in odd(None, 5, "x", [], ["a", "b"], {"a": 1}, [{"id": "g1"}])
         # These values are valid: a newer map version, or a new node n9.
-        if (name, junk) not in (
-            ("map_version", 5), ("groups", []), ("weight", 5), ("incarnation", "x")
-        )
-    ]  # fmt: skip
+        if (name, junk) not in (("map_version", 5), ("groups", []), ("weight", 5), ("incarnation", "x"))
+    ]
     bodies = [*EMPTY_OR_ODD, *(json.dumps(beat).encode() for beat in beats)]
     for subject in (
-        "event.heartbeat.n1", "event.heartbeat.n9", "event.map", "event.node.n1", "node.n1.inbox",
-        "node.n2.inbox", "admin.x", "event.suspect.n1", "event.failover.g1",
-    ):  # fmt: skip
+        "event.heartbeat.n1",
+        "event.heartbeat.n9",
+        "event.map",
+        "event.node.n1",
+        "node.n1.inbox",
+        "node.n2.inbox",
+        "admin.x",
+        "event.suspect.n1",
+        "event.failover.g1",
+    ):
         for body in bodies:
             await bus.client.publish(f"{bus.root}.{subject}", body)
     for type in ("hello", "seal", "open", "active", "nonsense", 5, None):

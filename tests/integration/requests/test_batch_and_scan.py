@@ -102,9 +102,7 @@ async def filled(bus: Bus, prefix: str, count: int) -> list[str]:
 
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("limit", [1, 7, 100])
-async def test_pages_of_a_scan_hold_each_key_once_in_order(
-    bus: Bus, key: str, reverse: bool, limit: int
-) -> None:
+async def test_pages_of_a_scan_hold_each_key_once_in_order(bus: Bus, key: str, reverse: bool, limit: int) -> None:
     keys = await filled(bus, key, 23)
     items = await scan_all(bus, prefix=key + "/", limit=limit, reverse=reverse)
     assert [i["key"] for i in items] == sorted(keys, reverse=reverse)
@@ -112,9 +110,7 @@ async def test_pages_of_a_scan_hold_each_key_once_in_order(
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-async def test_a_scan_includes_its_start_and_excludes_its_end(
-    bus: Bus, key: str, reverse: bool
-) -> None:
+async def test_a_scan_includes_its_start_and_excludes_its_end(bus: Bus, key: str, reverse: bool) -> None:
     keys = await filled(bus, key, 10)
     page = await bus.ok("scan", start=keys[2], end=keys[7], reverse=reverse)
     assert [i["key"] for i in page["items"]] == sorted(keys[2:7], reverse=reverse)

@@ -10,16 +10,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.support.cluster import (
-    Bus,
-    Cluster,
-    assert_failure,
-    cluster_on,
-    decode,
-    encode,
-    unique,
-    until,
-)
+from tests.support.cluster import Bus, Cluster, assert_failure, cluster_on, decode, encode, unique, until
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -32,13 +23,9 @@ REQUESTS_TO_REACH_ALL_NODES = 12
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """Three nodes, all members of shard s1; its primary is n1."""
-    async with cluster_on(
-        nats_url, tmp_path_factory.mktemp("contract"), nodes=3, **NO_DETECTION
-    ) as cluster:
+    async with cluster_on(nats_url, tmp_path_factory.mktemp("contract"), nodes=3, **NO_DETECTION) as cluster:
         yield cluster
 
 
@@ -59,9 +46,14 @@ async def test_a_key_lives_from_put_to_delete(bus: Bus, key: str, codec: str) ->
     version = created["version"]
     assert created == {"version": version, "shard": "s1", "consistency": "quorum", "found": False}
     assert await bus.ok("get", codec=codec, key=key) == {
-        "key": text(key), "found": True, "value": text("fruit"), "version": version,
-        "shard": "s1", "node": "n1", "consistency": "quorum",
-    }  # fmt: skip
+        "key": text(key),
+        "found": True,
+        "value": text("fruit"),
+        "version": version,
+        "shard": "s1",
+        "node": "n1",
+        "consistency": "quorum",
+    }
     replaced = await bus.ok("put", codec=codec, key=key, value="tree")
     assert replaced["found"] is True
     assert replaced["version"] > version
@@ -69,14 +61,16 @@ async def test_a_key_lives_from_put_to_delete(bus: Bus, key: str, codec: str) ->
     assert deleted["version"] > replaced["version"]
     assert deleted["found"] is True
     assert await bus.ok("get", codec=codec, key=key) == {
-        "key": text(key), "found": False, "shard": "s1", "node": "n1", "consistency": "quorum",
-    }  # fmt: skip
+        "key": text(key),
+        "found": False,
+        "shard": "s1",
+        "node": "n1",
+        "consistency": "quorum",
+    }
 
 
 async def test_deleting_an_absent_key_succeeds(bus: Bus, key: str) -> None:
-    assert await bus.ok("delete", key=key) == {
-        "version": None, "shard": "s1", "consistency": "quorum", "found": False,
-    }  # fmt: skip
+    assert await bus.ok("delete", key=key) == {"version": None, "shard": "s1", "consistency": "quorum", "found": False}
 
 
 async def test_json_carries_bytes_that_are_not_text_in_base64(bus: Bus, key: str) -> None:
@@ -174,8 +168,10 @@ async def test_touch_changes_a_ttl_and_keeps_the_value(bus: Bus, key: str, codec
     assert "expires_at" not in await bus.ok("get", key=key)
     history = (await bus.ok("history", key=key))["versions"]
     assert [(past["op"], past["value"]) for past in history] == [
-        ("touch", "fruit"), ("touch", "fruit"), ("put", "fruit"),
-    ]  # fmt: skip
+        ("touch", "fruit"),
+        ("touch", "fruit"),
+        ("put", "fruit"),
+    ]
 
 
 async def test_a_retried_touch_of_an_absent_key_writes_nothing(bus: Bus, key: str) -> None:
@@ -189,9 +185,11 @@ async def test_a_retried_touch_of_an_absent_key_writes_nothing(bus: Bus, key: st
 
 async def test_touch_is_an_operation_of_a_batch(bus: Bus, key: str) -> None:
     ops: list[dict[str, Any]] = [
-        {"op": "touch", "key": key, "ttl_ms": 5}, {"op": "put", "key": key, "value": "1"},
-        {"op": "touch", "key": key, "ttl_ms": 600_000}, {"op": "get", "key": key},
-    ]  # fmt: skip
+        {"op": "touch", "key": key, "ttl_ms": 5},
+        {"op": "put", "key": key, "value": "1"},
+        {"op": "touch", "key": key, "ttl_ms": 600_000},
+        {"op": "get", "key": key},
+    ]
     results = (await bus.ok("batch", ops=ops))["results"]
     assert [result["found"] for result in results] == [False, False, True, True]
     assert (results[3]["value"], results[3]["version"]) == ("1", results[2]["version"])
@@ -209,9 +207,7 @@ async def test_incr_adds_and_keeps_the_ttl(bus: Bus, key: str, codec: str) -> No
     assert after["expires_at"] == before["expires_at"]
     assert (await bus.ok("incr", key=key, by="-" + after["value"]))["value"] == "0"
     history = (await bus.ok("history", key=key))["versions"]
-    assert [(past["op"], past["value"]) for past in history[:2]] == [
-        ("incr", "0"), ("incr", after["value"]),
-    ]  # fmt: skip
+    assert [(past["op"], past["value"]) for past in history[:2]] == [("incr", "0"), ("incr", after["value"])]
 
 
 async def test_a_repeated_incr_counts_once(bus: Bus, key: str) -> None:
@@ -224,10 +220,12 @@ async def test_a_repeated_incr_counts_once(bus: Bus, key: str) -> None:
 
 async def test_incr_is_an_operation_of_a_batch(bus: Bus, key: str) -> None:
     ops: list[dict[str, Any]] = [
-        {"op": "put", "key": key, "value": "1"}, {"op": "incr", "key": key, "by": 2},
-        {"op": "get", "key": key}, {"op": "put", "key": key, "value": "x"},
+        {"op": "put", "key": key, "value": "1"},
+        {"op": "incr", "key": key, "by": 2},
+        {"op": "get", "key": key},
+        {"op": "put", "key": key, "value": "x"},
         {"op": "incr", "key": key},
-    ]  # fmt: skip
+    ]
     results = (await bus.ok("batch", ops=ops))["results"]
     assert [result.get("value") for result in results] == [None, "3", "3", None, None]
     assert results[4]["code"] == "PRECONDITION_FAILED"
@@ -295,12 +293,8 @@ async def without_n3(nats_url: str, folder: Path, *, is_member: bool) -> AsyncIt
 
 
 @pytest.mark.parametrize("is_member", [True, False])
-async def test_all_without_enough_members_is_written_at_quorum(
-    nats_url: str, tmp_path: Path, is_member: bool
-) -> None:
-    put: dict[str, Any] = {
-        "key": "a", "value": "1", "consistency": "all", "request_id": "me:1"
-    }  # fmt: skip
+async def test_all_without_enough_members_is_written_at_quorum(nats_url: str, tmp_path: Path, is_member: bool) -> None:
+    put: dict[str, Any] = {"key": "a", "value": "1", "consistency": "all", "request_id": "me:1"}
     async with without_n3(nats_url, tmp_path, is_member=is_member) as cluster:
         bus = cluster.bus
         reply = await bus.final("put", **put)
@@ -325,9 +319,11 @@ async def test_all_without_enough_members_is_written_at_quorum(
 async def test_every_node_reports_that_all_was_not_met(nats_url: str, tmp_path: Path) -> None:
     """This includes reads, and nodes that forward the request to the primary."""
     requests: list[tuple[str, dict[str, Any]]] = [
-        ("put", {"key": "a", "value": "2"}), ("get", {"key": "a"}), ("scan", {}),
+        ("put", {"key": "a", "value": "2"}),
+        ("get", {"key": "a"}),
+        ("scan", {}),
         ("history", {"key": "a"}),
-    ]  # fmt: skip
+    ]
     async with without_n3(nats_url, tmp_path, is_member=True) as cluster:
         await cluster.bus.ok("put", key="a", value="1")
         asked = [cluster.bus.final(verb, consistency="all", **f) for verb, f in requests * 6]
@@ -379,17 +375,17 @@ async def test_a_repeated_request_id_gives_the_first_result(bus: Bus, key: str) 
     assert (await bus.ok("get", key=key))["value"] == "2"
 
 
-async def test_a_request_id_that_was_used_for_another_request_is_refused(
-    bus: Bus, key: str
-) -> None:
+async def test_a_request_id_that_was_used_for_another_request_is_refused(bus: Bus, key: str) -> None:
     id = f"{unique('client')}:7"
     await bus.ok("put", key=key, value="1", request_id=id)
     others: list[tuple[str, dict[str, Any]]] = [
-        ("put", {"value": "2"}), ("put", {"value": "1", "if_absent": True}),
-        ("put", {"value": "1", "ttl_ms": 60_000}), ("put", {"value": "1", "key": f"{key}-2"}),
+        ("put", {"value": "2"}),
+        ("put", {"value": "1", "if_absent": True}),
+        ("put", {"value": "1", "ttl_ms": 60_000}),
+        ("put", {"value": "1", "key": f"{key}-2"}),
         ("delete", {}),
         ("batch", {"key": None, "ops": [{"op": "delete_prefix", "prefix": key}]}),
-    ]  # fmt: skip
+    ]
     for verb, fields in others:
         body = {"key": key, "request_id": id, **fields}
         reply = await bus.ask(verb, **{name: v for name, v in body.items() if v is not None})
@@ -422,16 +418,14 @@ async def test_a_repeated_batch_gives_the_first_results(bus: Bus, key: str) -> N
 async def test_a_repeated_batch_returns_its_original_reads(bus: Bus, key: str) -> None:
     """If the original result is gone, the retry says so. It never returns a later write."""
     ops = [
-        {"op": "put", "key": f"{key}-a", "value": "1"}, {"op": "get", "key": f"{key}-a"},
-        {"op": "get", "key": f"{key}-b"}, {"op": "get", "key": f"{key}-c"},
-    ]  # fmt: skip
+        {"op": "put", "key": f"{key}-a", "value": "1"},
+        {"op": "get", "key": f"{key}-a"},
+        {"op": "get", "key": f"{key}-b"},
+        {"op": "get", "key": f"{key}-c"},
+    ]
     await bus.ok("put", key=f"{key}-b", value="mine")
     for atomic in (True, False):
-        fields: dict[str, Any] = {
-            "ops": ops,
-            "atomic": atomic,
-            "request_id": f"{unique('client')}:1",
-        }
+        fields: dict[str, Any] = {"ops": ops, "atomic": atomic, "request_id": f"{unique('client')}:1"}
         first = (await bus.ok("batch", **fields))["results"]
         assert await bus.ok("batch", **fields) == {"results": first}
         for name in ("a", "b", "c"):
@@ -454,9 +448,7 @@ async def test_a_refusal_is_the_result_of_its_request_id(bus: Bus, key: str) -> 
 
 async def test_a_delete_that_found_nothing_deletes_nothing_later(bus: Bus, key: str) -> None:
     delete = {"key": key, "request_id": f"{unique('client')}:1"}
-    prefix: dict[str, Any] = {
-        "ops": [{"op": "delete_prefix", "prefix": key}], "request_id": f"{unique('client')}:1"
-    }  # fmt: skip
+    prefix: dict[str, Any] = {"ops": [{"op": "delete_prefix", "prefix": key}], "request_id": f"{unique('client')}:1"}
     firsts = [await bus.ok("delete", **delete), await bus.ok("batch", **prefix)]
     await bus.ok("put", key=key, value="1")
     again = [await bus.ok("delete", **delete), await bus.ok("batch", **prefix)]
@@ -480,12 +472,7 @@ async def test_a_shard_answers_on_its_own_subject(bus: Bus, cluster: Cluster, ke
     epoch = (await cluster.shard())["epoch"]
     ops = [{"op": "put", "key": key, "value": "1"}, {"op": "get", "key": key}]
     put, got = (await bus.ok("shard.s1.request", epoch=epoch, ops=ops))["results"]
-    assert put == {
-        "version": got["version"],
-        "shard": "s1",
-        "consistency": "quorum",
-        "found": False,
-    }
+    assert put == {"version": got["version"], "shard": "s1", "consistency": "quorum", "found": False}
     assert got["value"] == "1"
     repeat = {"epoch": epoch, "ops": ops[:1], "request_id": f"{unique('client')}:1"}
     assert await bus.ok("shard.s1.request", **repeat) == await bus.ok("shard.s1.request", **repeat)
@@ -514,9 +501,7 @@ async def test_a_message_to_a_node_without_requests_is_refused(bus: Bus, request
     assert_failure(reply, "MALFORMED_REQUEST", 400, says="needs the field requests")
 
 
-async def test_replies_to_a_node_message_carry_the_index_of_their_request(
-    bus: Bus, cluster: Cluster, key: str
-) -> None:
+async def test_replies_to_a_node_message_carry_the_index_of_their_request(bus: Bus, cluster: Cluster, key: str) -> None:
     shard = await cluster.shard()
     asked = [
         {"shard": "s1", "epoch": shard["epoch"], "ops": [{"op": "get", "key": key}]},
@@ -546,22 +531,26 @@ async def test_health_and_stats_count_the_cluster(bus: Bus, cluster: Cluster) ->
     assert (stats["total_nodes"], stats["healthy_nodes"], stats["total_shards"]) == (3, 3, 1)
 
 
-async def test_success_never_looks_like_a_failure_to_nats_bench(
-    bus: Bus, cluster: Cluster, key: str
-) -> None:
+async def test_success_never_looks_like_a_failure_to_nats_bench(bus: Bus, cluster: Cluster, key: str) -> None:
     epoch = (await cluster.shard())["epoch"]
     failing = [{"op": "delete", "key": key, "if_version": [9, 9]}, {"op": "get", "key": key}]
     asked = [
         await bus.ask(verb, **fields)
         for verb, fields in (
-            ("put", {"key": key, "value": "1"}), ("get", {"key": key}), ("scan", {"prefix": key}),
-            ("batch", {"ops": failing}), ("delete", {"key": key}), ("delete", {"key": key}),
-            ("health", {}), ("stats", {}), ("map", {}),
+            ("put", {"key": key, "value": "1"}),
+            ("get", {"key": key}),
+            ("scan", {"prefix": key}),
+            ("batch", {"ops": failing}),
+            ("delete", {"key": key}),
+            ("delete", {"key": key}),
+            ("health", {}),
+            ("stats", {}),
+            ("map", {}),
             ("receipt", {"shard": "s1", "version": [epoch, 2]}),
             ("shard.s1.request", {"epoch": epoch, "ops": failing}),
             ("shard.s1.request", {"epoch": epoch, "scan": {}}),
         )
-    ]  # fmt: skip
+    ]
     for reply in asked:
         assert reply.code is None
         assert reply.body

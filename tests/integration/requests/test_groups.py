@@ -51,12 +51,8 @@ async def test_the_subjects_of_shards_follow_split_takeover_and_merge(cluster: C
         written = await cluster.until_ok(f"{subject}.request", epoch=epoch, ops=puts)
 
         async def is_read() -> bool:
-            read = await cluster.bus.ok(
-                f"{subject}.read", ops=[{"op": "get", "key": k} for k in "az"]
-            )
-            return [r.get("version") for r in read["results"]] == [
-                r["version"] for r in written["results"]
-            ]
+            read = await cluster.bus.ok(f"{subject}.read", ops=[{"op": "get", "key": k} for k in "az"])
+            return [r.get("version") for r in read["results"]] == [r["version"] for r in written["results"]]
 
         await until(is_read)
         return [result["shard"] for result in written["results"]]
@@ -108,10 +104,7 @@ async def test_delete_prefix_reaches_the_second_shard_of_a_group_once(
     if has_gap:
         await db.delete_shard(await split(cluster, "p/g"))
     await db.put_many(dict.fromkeys(["p/x", "p/y", "q"], "1"))
-    request: dict[str, Any] = {
-        "ops": [{"op": "delete_prefix", "prefix": "p/"}],
-        "request_id": "tidy:1",
-    }
+    request: dict[str, Any] = {"ops": [{"op": "delete_prefix", "prefix": "p/"}], "request_id": "tidy:1"}
     (first,) = (await cluster.bus.ok("batch", **request))["results"]
     assert (first["deleted"], first["more"]) == (2, False)
 
@@ -122,20 +115,13 @@ async def test_delete_prefix_reaches_the_second_shard_of_a_group_once(
 
 
 @pytest.mark.parametrize("deleted", ["shard", "keyspace"])
-async def test_a_recreated_range_is_empty_and_ignores_late_copies(
-    cluster: Cluster, db: Client, deleted: str
-) -> None:
+async def test_a_recreated_range_is_empty_and_ignores_late_copies(cluster: Cluster, db: Client, deleted: str) -> None:
     """H8. The settings ask for a second group, which would not know the request id."""
     await db.create_keyspace("fruit")
     await db.put("apple", "of the neighbour")
     await db.put("flushed", "old", keyspace="fruit")
     await until_flushed(cluster, *NODES)
-    request: dict[str, Any] = {
-        "keyspace": "fruit",
-        "key": "apple",
-        "value": "old",
-        "request_id": "shop:1",
-    }
+    request: dict[str, Any] = {"keyspace": "fruit", "key": "apple", "value": "old", "request_id": "shop:1"}
     first = await cluster.bus.ok("put", **request)
     await db.admin("config", {"groups": 2})
     if deleted == "shard":
@@ -161,9 +147,7 @@ async def test_a_recreated_range_is_empty_and_ignores_late_copies(
     await check()
 
 
-async def test_new_shards_go_to_new_groups_with_different_primaries(
-    cluster: Cluster, db: Client
-) -> None:
+async def test_new_shards_go_to_new_groups_with_different_primaries(cluster: Cluster, db: Client) -> None:
     await db.create_keyspace("old", split_at=["m"])
     assert await lines(cluster, "config set groups 3") == ["groups of the cluster is 3"]
     await lines(cluster, "keyspaces create new --policy hash --shards 6")
@@ -175,17 +159,10 @@ async def test_new_shards_go_to_new_groups_with_different_primaries(
     assert spread[::2] == spread[1::2]
     assert sorted(spread[::2]) == ["g1", "g2", "g3"]
     assert groups == {"s1": "g1", "old-1": "g1", "old-2": "g1", "apart-1": "own", "apart-2": "own"}
-    assert await table(cluster, "groups list", "shards") == {
-        "g1": "5",
-        "g2": "2",
-        "g3": "2",
-        "own": "2",
-    }
+    assert await table(cluster, "groups list", "shards") == {"g1": "5", "g2": "2", "g3": "2", "own": "2"}
 
 
-async def test_keyspaces_move_to_separate_groups_when_their_factors_differ(
-    cluster: Cluster, db: Client
-) -> None:
+async def test_keyspaces_move_to_separate_groups_when_their_factors_differ(cluster: Cluster, db: Client) -> None:
     await db.create_keyspace("safe", group="g1")
     await db.put("k", "v")
     await set_replication_factor(db, 1)

@@ -35,9 +35,7 @@ async def check(db: Client, written: dict[str, str]) -> None:
     """Assert that every kind of read returns exactly the written data."""
     keys = sorted(written, key=by_hash)
     entries = await db.get_many(keys, keyspace=USERS)
-    assert [(entry.key.decode(), entry.text) for entry in entries] == [
-        (k, written[k]) for k in keys
-    ]
+    assert [(entry.key.decode(), entry.text) for entry in entries] == [(k, written[k]) for k in keys]
     assert {e.key.decode(): e.text async for e in db.scan(keyspace=USERS)} == written
     assert await keys_of(db) == keys
     assert await keys_of(db, reverse=True, page_size=70, keys_only=True) == keys[::-1]
@@ -51,9 +49,7 @@ async def check(db: Client, written: dict[str, str]) -> None:
     assert sorted(map(tuple, rows)) == sorted(written.items())
 
 
-async def test_all_operations_on_keys_that_are_spread_by_hash(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_all_operations_on_keys_that_are_spread_by_hash(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, groups=2, auto_balance=0) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
@@ -66,9 +62,7 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(
         await db.put_many(written, keyspace=USERS)
         await check(db, written)
 
-        found = await db.sql(
-            "SELECT shard, count(*) FROM kv WHERE keyspace = 'users' GROUP BY shard"
-        )
+        found = await db.sql("SELECT shard, count(*) FROM kv WHERE keyspace = 'users' GROUP BY shard")
         shares = dict(found.rows)
         assert {*shares} == {*created["shards"]}
         assert min(shares.values()) > COUNT / 4 * 0.8
@@ -86,8 +80,7 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(
         with pytest.raises(PreconditionFailed):
             await db.put("user/n", "", if_absent=True, keyspace=USERS)
         (first, second) = await db.batch(
-            [{"op": "put", "key": "user/n", "value": "n"}, {"op": "get", "key": "user/8"}],
-            keyspace=USERS,
+            [{"op": "put", "key": "user/n", "value": "n"}, {"op": "get", "key": "user/8"}], keyspace=USERS
         )
         assert (first["found"], second["key"], second["value"]) == (True, b"user/8", b"8")
         written |= {"user/7": "seven", "user/n": "n"}
@@ -100,13 +93,8 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(
         assert others == {f"user/{i}": "another" for i in range(COUNT)}
 
 
-async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(
-    nats_url: str, tmp_path: Path
-) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=3) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(nats_url: str, tmp_path: Path) -> None:
+    async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         (shard,) = (await db.create_keyspace(USERS, policy="hash"))["shards"]
         written = {f"user/{i}": "" for i in range(COUNT)}
         await db.put_many(written, keyspace=USERS)
@@ -141,10 +129,7 @@ async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(
 
 
 async def test_commands_show_shard_bounds_as_hashes(nats_url: str, tmp_path: Path) -> None:
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=1) as cluster,
-        bus_kv.connect(nats_url, root=cluster.root) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=1) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
 
         async def run(line: str) -> str:
             ran = await cluster.command(*line.split())

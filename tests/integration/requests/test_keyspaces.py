@@ -16,9 +16,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-async def test_a_keyspace_is_separate_and_its_shards_are_spread(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_keyspace_is_separate_and_its_shards_are_spread(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, groups=3) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
@@ -53,9 +51,7 @@ async def test_a_keyspace_is_separate_and_its_shards_are_spread(
         assert (await db.get("apple")).text == "a company"
 
 
-async def test_a_keyspace_changes_its_factor_alone_while_clients_write(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_keyspace_changes_its_factor_alone_while_clients_write(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,

@@ -51,21 +51,15 @@ def digest(key: bytes, value: bytes | None) -> tuple[bytes, bytes]:
     return sha256(key).digest(), sha256(value or b"").digest()
 
 
-@pytest_asyncio.fixture(
-    scope="module", loop_scope="module", params=[1 << 20, MAX_PAYLOAD_BYTES_MIN]
-)
-async def filled(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Filled]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module", params=[1 << 20, MAX_PAYLOAD_BYTES_MIN])
+async def filled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Filled]:
     if find_nats_server() is None:
         pytest.skip("needs a nats-server program of its own")
     folder, extra = tmp_path_factory.mktemp("largest"), f"max_payload: {request.param}"
     async with (
         NatsServer(folder / "nats", extra=extra) as server,
         cluster_on(server.url, folder, nodes=2, replication_factor=1, **NO_DETECTION) as cluster,
-        bus_kv.connect(
-            cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)
-        ) as db,
+        bus_kv.connect(cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db,
     ):
         assert db.sizes.max_payload == request.param
         data = {
@@ -143,8 +137,7 @@ async def test_a_plain_json_client_reads_them(filled: Filled) -> None:
 
     def digest_of(item: dict[str, Any]) -> tuple[bytes, bytes]:
         key, value = (
-            item[name].encode() if name in item else b64decode(item[f"{name}_b64"])
-            for name in ("key", "value")
+            item[name].encode() if name in item else b64decode(item[f"{name}_b64"]) for name in ("key", "value")
         )
         return digest(key, value)
 
@@ -172,9 +165,7 @@ async def test_control_characters_come_in_base64_if_the_reply_fits_only_so(fille
 
 async def test_a_slice_cannot_be_guessed_and_a_lost_one_names_the_remedy(filled: Filled) -> None:
     bus, key = filled.cluster.bus, b64encode(next(iter(filled.data))).decode()
-    _, number, rest = (
-        (await bus.final("node.n1.verb.get", key_b64=key)).fields["slice"].split(".", 2)
-    )
+    _, number, rest = (await bus.final("node.n1.verb.get", key_b64=key)).fields["slice"].split(".", 2)
     for forged in (f"n1.{int(number) ^ 1}.{rest}", f"n2.{number}.{rest}", f"n9.{number}.{rest}"):
         reply = await bus.ask("node.n1.verb.get", slice=forged)
         assert_failure(reply, "SHARD_UNAVAILABLE", 503, says="send the original request again")

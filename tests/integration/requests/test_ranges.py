@@ -39,7 +39,7 @@ async def _write_map(cluster: Cluster, *shards: tuple[str, str, bytes, bytes]) -
     groups = [
         a_group(f"g{i}", epoch=i, members=members_of(node, heard[node]), state=GroupState.RECOVERING, factor=1)
         for i, (_, node, _, _) in enumerate(shards, 1)
-    ]  # fmt: skip
+    ]
     new = [
         a_shard(id, start, end, group=f"g{i}", state=ShardState.NEW, since=1)
         for i, (id, _, start, end) in enumerate(shards, 1)
@@ -101,17 +101,13 @@ async def test_a_scan_goes_over_several_shards(ranged: Bus, reverse: bool) -> No
     seen = [i["key"] for i in items if i["key"].endswith("2")]
     assert seen == sorted(keys, reverse=reverse)
     some = await scan_all(ranged, start="a", end="n", reverse=reverse)
-    assert [i["key"] for i in some if i["key"].endswith("2")] == [
-        k for k in sorted(keys, reverse=reverse) if k < "n"
-    ]
+    assert [i["key"] for i in some if i["key"].endswith("2")] == [k for k in sorted(keys, reverse=reverse) if k < "n"]
     assert await scan_all(ranged, end="b", reverse=reverse) == []
 
 
 async def test_a_key_of_another_group_is_refused_on_a_shards_subject(ranged: Bus) -> None:
     shards = (await ranged.ok("map"))["shards"]
-    assert [(s["id"], s["start"], s.get("end")) for s in shards] == [
-        ("low", "b", "m"), ("high", "m", None),
-    ]  # fmt: skip
+    assert [(s["id"], s["start"], s.get("end")) for s in shards] == [("low", "b", "m"), ("high", "m", None)]
     assert shards[1]["end_b64"] == base64.b64encode(b"\xff").decode()
     for key in ("m", "zz", "a"):
         ops = [{"op": "put", "key": "c3", "value": "1"}, {"op": "put", "key": key, "value": "1"}]
@@ -123,5 +119,6 @@ async def test_a_key_of_another_group_is_refused_on_a_shards_subject(ranged: Bus
 async def test_the_map_shows_state_zone_and_weight_of_nodes(ranged: Bus) -> None:
     nodes = (await ranged.ok("map"))["nodes"]
     assert [(n["id"], n["state"], n["zone"], n["weight"]) for n in nodes] == [
-        ("n1", "up", None, 2), ("n2", "up", "z", 1),
-    ]  # fmt: skip
+        ("n1", "up", None, 2),
+        ("n2", "up", "z", 1),
+    ]

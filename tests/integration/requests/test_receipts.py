@@ -68,9 +68,7 @@ async def test_future_versions_are_unknown_and_invalid_receipts_are_refused(
         await bus_kv.Receipt("s9", (1, 1), False, "one", db._status).state()
 
 
-async def test_the_primary_serves_receipts_on_the_shard_subject(
-    cluster: Cluster, db: bus_kv.Client
-) -> None:
+async def test_the_primary_serves_receipts_on_the_shard_subject(cluster: Cluster, db: bus_kv.Client) -> None:
     version = version_of(await db.put("k", "v"))
     ask, epoch = cluster.bus.ask, (await cluster.shard())["epoch"]
     result = await ask("shard.s1.request", epoch=epoch, receipt=version)
@@ -102,9 +100,7 @@ async def test_all_waits_for_a_member_that_is_down(cluster: Cluster, db: bus_kv.
     await receipt.all()
 
 
-async def test_a_committed_write_stays_committed_under_the_next_primary(
-    cluster: Cluster, db: bus_kv.Client
-) -> None:
+async def test_a_committed_write_stays_committed_under_the_next_primary(cluster: Cluster, db: bus_kv.Client) -> None:
     receipt = await db.put("k", "v")
     await db.admin("failover", {"shard": "s1"})
     assert await receipt.state() in ("quorum", "all")
@@ -152,12 +148,8 @@ async def test_any_node_answers_reads_at_one_from_its_own_replica(cluster: Clust
     assert nodes == {"n1", "n2", "n3"}
 
 
-async def test_a_node_without_a_replica_forwards_reads_at_one(
-    nats_url: str, tmp_path: Path
-) -> None:
-    async with cluster_on(
-        nats_url, tmp_path, nodes=2, replication_factor=1, auto_balance=0
-    ) as cluster:
+async def test_a_node_without_a_replica_forwards_reads_at_one(nats_url: str, tmp_path: Path) -> None:
+    async with cluster_on(nats_url, tmp_path, nodes=2, replication_factor=1, auto_balance=0) as cluster:
         await cluster.bus.ok("put", key="k", value="v")
         primary = await cluster.primary()
         for _ in range(REQUESTS_TO_REACH_ALL_NODES):
@@ -200,9 +192,7 @@ async def test_a_paused_replica_does_not_block_reads(cluster: Cluster, db: bus_k
         cluster.resume(backup)
 
 
-async def test_a_default_of_one_sends_reads_to_replicas(
-    cluster: Cluster, db: bus_kv.Client
-) -> None:
+async def test_a_default_of_one_sends_reads_to_replicas(cluster: Cluster, db: bus_kv.Client) -> None:
     await db.put("k", "v")
     assert (await db.get("k")).read is None
     await db.admin("config", {"consistency": "one"})

@@ -20,10 +20,7 @@ COUNT = {"type": "integer", "minimum": 0}
 IDENTITY = {
     "name": NAME,
     "id": {"type": "string", "minLength": 1},
-    "version": {
-        "type": "string",
-        "pattern": r"^\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?$",
-    },
+    "version": {"type": "string", "pattern": r"^\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?$"},
     "metadata": TEXT_MAP,
 }
 ENDPOINT = {"name": NAME, "subject": {"type": "string", "minLength": 1}, "queue_group": NAME}
@@ -36,10 +33,7 @@ def schema(verb: str, **more: Any) -> dict[str, Any]:
 
 
 def closed(properties: dict[str, Any]) -> dict[str, Any]:
-    return {
-        "type": "object", "properties": properties, "required": list(properties),
-        "additionalProperties": False,
-    }  # fmt: skip
+    return {"type": "object", "properties": properties, "required": list(properties), "additionalProperties": False}
 
 
 SCHEMAS = {
@@ -47,30 +41,31 @@ SCHEMAS = {
     "INFO": schema(
         "info",
         description={"type": "string"},
-        endpoints={"type": "array", "minItems": 1,
-                   "items": closed({**ENDPOINT, "metadata": TEXT_MAP})},
+        endpoints={"type": "array", "minItems": 1, "items": closed({**ENDPOINT, "metadata": TEXT_MAP})},
     ),
     "STATS": schema(
         "stats",
-        started={"type": "string", "format": "date-time",
-                 "pattern": r"^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z$"},
+        started={"type": "string", "format": "date-time", "pattern": r"^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z$"},
         endpoints={
             "type": "array",
             "minItems": 1,
-            "items": closed({
-                **ENDPOINT, "num_requests": COUNT, "num_errors": COUNT,
-                "last_error": {"type": "string"}, "processing_time": COUNT,
-                "average_processing_time": COUNT,
-            }),
+            "items": closed(
+                {
+                    **ENDPOINT,
+                    "num_requests": COUNT,
+                    "num_errors": COUNT,
+                    "last_error": {"type": "string"},
+                    "processing_time": COUNT,
+                    "average_processing_time": COUNT,
+                }
+            ),
         },
     ),
-}  # fmt: skip
+}
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     async with cluster_on(nats_url, tmp_path_factory.mktemp("services"), nodes=2) as cluster:
         yield cluster
 
@@ -93,9 +88,7 @@ async def discover(cluster: Cluster, subject: str, count: int) -> list[dict[str,
 @pytest.mark.parametrize("verb", SCHEMAS)
 async def test_every_process_answers_on_all_three_subjects(cluster: Cluster, verb: str) -> None:
     everyone = await discover(cluster, f"$SRV.{verb}", 3)
-    assert sorted(a["name"] for a in everyone) == [
-        "bus_kv-coordinator", "bus_kv-node", "bus_kv-node",
-    ]  # fmt: skip
+    assert sorted(a["name"] for a in everyone) == ["bus_kv-coordinator", "bus_kv-node", "bus_kv-node"]
     nodes = await discover(cluster, f"$SRV.{verb}.bus_kv-node", 2)
     assert {a["metadata"]["node"] for a in nodes} == {"n1", "n2"}
     for known in everyone:
@@ -150,7 +143,5 @@ async def _counters(cluster: Cluster) -> dict[str, tuple[int, int]]:
     for node in await discover(cluster, "$SRV.STATS.bus_kv-node", 2):
         for endpoint in node["endpoints"]:
             requests, failures = totals.get(endpoint["name"], (0, 0))
-            totals[endpoint["name"]] = (
-                requests + endpoint["num_requests"], failures + endpoint["num_errors"]
-            )  # fmt: skip
+            totals[endpoint["name"]] = (requests + endpoint["num_requests"], failures + endpoint["num_errors"])
     return totals

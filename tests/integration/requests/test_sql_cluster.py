@@ -45,8 +45,7 @@ class Model:
         self.random = pick = random.Random(seed)
         keys = [f"{pick.choice('aeimrw')}/{i}" for i in range(KEYS)]
         self.data = {
-            key: json.dumps({"n": pick.randrange(50), "to": pick.choice(keys), "pad": "x" * 1500})
-            for key in keys
+            key: json.dumps({"n": pick.randrange(50), "to": pick.choice(keys), "pad": "x" * 1500}) for key in keys
         }
         self._rows = pa.table({"key_text": [*self.data], "value_text": [*self.data.values()]})
 
@@ -54,10 +53,15 @@ class Model:
         pick = self.random
         low, high = sorted(pick.sample("abfjnsx", 2))
         where = pick.choice(
-            ["true", f"key >= '{low}' AND key < '{high}'", f"key_text > '{low}'",
-             f"key_text LIKE '%{pick.randrange(10)}'", f"n < {pick.randrange(50)}",
-             f"key = '{pick.choice([*self.data])}'"]
-        )  # fmt: skip
+            [
+                "true",
+                f"key >= '{low}' AND key < '{high}'",
+                f"key_text > '{low}'",
+                f"key_text LIKE '%{pick.randrange(10)}'",
+                f"n < {pick.randrange(50)}",
+                f"key = '{pick.choice([*self.data])}'",
+            ]
+        )
         select = pick.choice(
             [
                 "SELECT count(*), count(DISTINCT key), sum(n), min(key), max(key) FROM part",
@@ -68,7 +72,7 @@ class Model:
                 "SELECT key, rank() OVER (ORDER BY n) FROM part ORDER BY key LIMIT 20",
                 f"SELECT count(*) FROM (FROM part LIMIT {pick.randrange(KEYS)})",
             ]
-        )  # fmt: skip
+        )
         return (
             "WITH data AS NOT MATERIALIZED (SELECT key, key_text, (value_text->>'n')::INT AS n, "
             "value_text->>'to' AS target FROM kv WHERE contains(key_text, '/')), "
@@ -83,9 +87,7 @@ class Model:
 
 
 @contextlib.asynccontextmanager
-async def three_groups(
-    url: str, folder: Path, **knobs: Any
-) -> AsyncIterator[tuple[Cluster, Client]]:
+async def three_groups(url: str, folder: Path, **knobs: Any) -> AsyncIterator[tuple[Cluster, Client]]:
     """Groups g1 to g3 have their primaries on n1 to n3, and the data of `Model(1)`. Node n4 has no replica."""
     async with (
         cluster_on(url, folder, nodes=3, groups_at=["h", "q"], **knobs) as cluster,
@@ -156,23 +158,17 @@ async def test_a_row_may_be_larger_than_a_message(db: Client) -> None:
     await db.delete_many(["big", "kbig", "zbig"])
 
 
-async def hold(
-    cluster: Cluster, db: Client, key: bytes, home: tuple[str, bytes], shards: list[str]
-):
+async def hold(cluster: Cluster, db: Client, key: bytes, home: tuple[str, bytes], shards: list[str]):
     """Imitate a node that dies after it has placed a hold in s3."""
     groups = [(group["id"], group["epoch"]) for group in (await db.map())["groups"]]
     step = Step(HOLD, (key.decode(), 1), key.decode(), home, groups, shards=shards)
-    batch = joined(
-        Batch(bytes([TXN_STEP]), [key], [step.encode()]), Batch(bytes([PUT]), [key], [b""])
-    )
+    batch = joined(Batch(bytes([TXN_STEP]), [key], [step.encode()]), Batch(bytes([PUT]), [key], [b""]))
     batch.client, batch.numbers, batch.indexes = key.decode(), [1, 1], [0, 1]
     epoch = (await cluster.shard("s3"))["epoch"]
     await cluster.bus.ok("shard.s3.request", codec="cbor", epoch=epoch, batch=batch.encode())
 
 
-async def test_a_query_sees_all_writes_of_an_acknowledged_transaction(
-    cluster: Cluster, db: Client
-) -> None:
+async def test_a_query_sees_all_writes_of_an_acknowledged_transaction(cluster: Cluster, db: Client) -> None:
     """The participants apply them after the reply, so a query waits for the holds that it finds."""
     for i in range(5):
         await db.call("txn", {"ops": [{"op": "put", "key": k, "value": f"{i}"} for k in "akz"]})
@@ -268,17 +264,17 @@ async def test_a_query_in_a_keyspace_sees_nothing_else(cluster: Cluster, db: Cli
 # ---- messages between nodes ----
 
 SCAN = {
-    "view": "oplog", "columns": ["key"], "conditions": [], "visible": None,
+    "view": "oplog",
+    "columns": ["key"],
+    "conditions": [],
+    "visible": None,
     "shards": {"g1": [[*WHOLE, "default", "s1"]]},
-}  # fmt: skip
+}
 
 
 async def tell(cluster: Cluster, type: str, read: str, **fields: Any) -> dict[str, Any]:
     """Send a message to n1, as another node would."""
-    defaults = {
-        "groups": ["g1"], "settled": [b"", b""], "lifetime_ms": 10_000, "scan": 1, "number": 0,
-        "begins": SCAN,
-    }  # fmt: skip
+    defaults = {"groups": ["g1"], "settled": [b"", b""], "lifetime_ms": 10_000, "scan": 1, "number": 0, "begins": SCAN}
     body = cbor2.dumps({"type": type, "read": read, **defaults, **fields})
     return (await cluster.bus.ask_raw("node.n1.inbox", body, DEADLINE_S)).fields
 
@@ -286,15 +282,23 @@ async def tell(cluster: Cluster, type: str, read: str, **fields: Any) -> dict[st
 @pytest.mark.parametrize(
     "forged",
     [
-        {"view": "state.meta"}, {"columns": []}, {"columns": ["key", "key"]}, {"columns": ["1; --"]},
-        {"conditions": [["key", "LIKE", b"a"]]}, {"conditions": [["key", "==", 1]]},
-        {"conditions": [["shard", "<", None]]}, {"conditions": [["true) OR (seq", "==", 1]]},
-        {"conditions": [["time", "<", "Corrupt database file"]]}, {"visible": ["'"]},
-        {"shards": {"g2": [[*WHOLE, "default", "s1"]]}}, {"shards": {"g1": [[b"", b"z", "a", "b"]]}},
-        {"shards": {"g1": [[*WHOLE, "default", "'"]]}}, {"shards": {"g1": [[*WHOLE, "a", "b"]] * 2}},
+        {"view": "state.meta"},
+        {"columns": []},
+        {"columns": ["key", "key"]},
+        {"columns": ["1; --"]},
+        {"conditions": [["key", "LIKE", b"a"]]},
+        {"conditions": [["key", "==", 1]]},
+        {"conditions": [["shard", "<", None]]},
+        {"conditions": [["true) OR (seq", "==", 1]]},
+        {"conditions": [["time", "<", "Corrupt database file"]]},
+        {"visible": ["'"]},
+        {"shards": {"g2": [[*WHOLE, "default", "s1"]]}},
+        {"shards": {"g1": [[b"", b"z", "a", "b"]]}},
+        {"shards": {"g1": [[*WHOLE, "default", "'"]]}},
+        {"shards": {"g1": [[*WHOLE, "a", "b"]] * 2}},
     ],
     ids=str,
-)  # fmt: skip
+)
 async def test_a_forged_scan_is_refused(cluster: Cluster, forged: dict[str, Any]) -> None:
     assert (await tell(cluster, "sql_begin", str(forged)))["type"] == "sql_begin"
     reply = await tell(cluster, "sql_fetch", str(forged), begins=SCAN | forged)
@@ -322,9 +326,7 @@ async def test_the_read_of_a_dead_node_expires(cluster: Cluster) -> None:
 # ---- faults ----
 
 
-async def test_results_stay_right_while_shards_move_and_nodes_die(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_results_stay_right_while_shards_move_and_nodes_die(nats_url: str, tmp_path: Path) -> None:
     async with three_groups(nats_url, tmp_path, **FAST_DETECTION) as (cluster, db):
         model, checked = Model(1), 0
 
@@ -345,9 +347,7 @@ async def test_results_stay_right_while_shards_move_and_nodes_die(
                 await db.put_many(dict.fromkeys("ajnz", str(checked)))
                 latest = await rows("SELECT value_text FROM kv WHERE length(key_text) = 1")
                 assert latest == [[str(checked)]] * 4
-                assert await rows("SELECT count(*) FROM oplog WHERE key_text LIKE '_/%'") == [
-                    [KEYS]
-                ]
+                assert await rows("SELECT count(*) FROM oplog WHERE key_text LIKE '_/%'") == [[KEYS]]
                 checked += 1
 
         async def progress() -> None:
@@ -366,9 +366,7 @@ async def test_results_stay_right_while_shards_move_and_nodes_die(
                 if fields.get("type") == "sql_fetch" and fields["number"] > 1:
                     cluster.kill(node)
 
-            spy = await cluster.bus.client.subscribe(
-                f"{cluster.root}.node.{node}.inbox", cb=on_message
-            )
+            spy = await cluster.bus.client.subscribe(f"{cluster.root}.node.{node}.inbox", cb=on_message)
             await flush(cluster.bus.client)
             query = "SELECT count(*), sum(length(value_text)) FROM kv WHERE key_text LIKE '_/%'"
             assert (await on_node(cluster, "n4", query=query))["rows"] == model.rows(query)
@@ -425,9 +423,7 @@ async def test_a_result_that_is_lost_with_its_node_is_computed_again(
         assert not restarts
 
 
-async def test_no_query_waits_for_a_paused_node_that_is_known_to_be_down(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_no_query_waits_for_a_paused_node_that_is_known_to_be_down(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
         cluster.pause("n3")
         await cluster.until_members("n1", "n2")
@@ -438,8 +434,6 @@ async def test_no_query_waits_for_a_paused_node_that_is_known_to_be_down(
                 assert (await db.sql("SELECT count(*) FROM kv")).rows == [[0]]
         await flush(cluster.bus.client)
         subjects = {(await sent.next_msg()).subject for _ in range(sent.pending_msgs)}
-        asked = {
-            subject.removeprefix(cluster.root) for subject in subjects if subject.endswith("sql")
-        }
+        asked = {subject.removeprefix(cluster.root) for subject in subjects if subject.endswith("sql")}
         assert asked
         assert asked <= {".node.n1.verb.sql", ".node.n2.verb.sql"}

@@ -20,17 +20,14 @@ KILLERS = (
     # DuckDB spends minutes in one function and cannot be interrupted.
     "SELECT length((string_agg('9','')::bignum)::varchar) FROM range(3000000)",
     # DuckDB does not account for the memory of this function.
-    "SELECT max(length(replace(s, 'x', s))) FROM"
-    " (SELECT string_agg('x', '') AS s FROM range(30000)), range(10000)",
+    "SELECT max(length(replace(s, 'x', s))) FROM (SELECT string_agg('x', '') AS s FROM range(30000)), range(10000)",
 )
 SQL_TIMEOUT_MS = 2000
 HANGS_S = 30.0
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """Three nodes. Any node can run a query."""
     folder = tmp_path_factory.mktemp("sql")
     async with cluster_on(
@@ -51,14 +48,10 @@ async def test_a_query_sees_what_was_acknowledged_before(cluster: Cluster, codec
     for i in range(20):
         key = f"seen-{codec}-{i}"
         put = await cluster.bus.ok("put", codec=codec, key=key, value=f"{i}")
-        kv = await ask(
-            cluster, f"SELECT epoch, seq, value_text FROM kv WHERE key_text = '{key}'", codec
-        )
+        kv = await ask(cluster, f"SELECT epoch, seq, value_text FROM kv WHERE key_text = '{key}'", codec)
         assert kv.fields["rows"] == [[*put["version"], f"{i}"]]
         await cluster.bus.ok("delete", codec=codec, key=key)
-        log = await ask(
-            cluster, f"SELECT op FROM oplog WHERE key_text = '{key}' ORDER BY seq", codec
-        )
+        log = await ask(cluster, f"SELECT op FROM oplog WHERE key_text = '{key}' ORDER BY seq", codec)
         assert (log.fields["columns"], log.fields["rows"]) == (["op"], [["put"], ["delete"]])
 
 
@@ -72,17 +65,36 @@ async def test_bytes_travel_in_both_codecs(cluster: Cluster) -> None:
 
 
 HOSTILE = [
-    "DROP TABLE kv", "DELETE FROM kv", "INSERT INTO kv VALUES (1)", "UPDATE kv SET value = NULL",
-    "ATTACH '/tmp/x.db'", "DETACH state", "COPY kv TO '/tmp/x'", "EXPORT DATABASE '/tmp/x'",
-    "SELECT * FROM read_csv('/etc/passwd')", "SELECT * FROM '/etc/passwd'",
-    "SELECT content FROM read_text('/etc/passwd')", "SELECT * FROM glob('/*')",
-    "SELECT * FROM state.meta", "SELECT * FROM state.kv_1", "SELECT * FROM memory.main.kv",
-    "SELECT * FROM information_schema.tables", "SELECT * FROM duckdb_settings()",
-    "SELECT getenv('PATH')", "SELECT current_setting('temp_directory')", "PRAGMA database_list",
-    "SET memory_limit = '1TB'", "CALL pragma_version()", "INSTALL httpfs", "LOAD httpfs",
-    "CHECKPOINT", "BEGIN", "CREATE VIEW v AS SELECT 1", "SELECT 1; SELECT 2",
+    "DROP TABLE kv",
+    "DELETE FROM kv",
+    "INSERT INTO kv VALUES (1)",
+    "UPDATE kv SET value = NULL",
+    "ATTACH '/tmp/x.db'",
+    "DETACH state",
+    "COPY kv TO '/tmp/x'",
+    "EXPORT DATABASE '/tmp/x'",
+    "SELECT * FROM read_csv('/etc/passwd')",
+    "SELECT * FROM '/etc/passwd'",
+    "SELECT content FROM read_text('/etc/passwd')",
+    "SELECT * FROM glob('/*')",
+    "SELECT * FROM state.meta",
+    "SELECT * FROM state.kv_1",
+    "SELECT * FROM memory.main.kv",
+    "SELECT * FROM information_schema.tables",
+    "SELECT * FROM duckdb_settings()",
+    "SELECT getenv('PATH')",
+    "SELECT current_setting('temp_directory')",
+    "PRAGMA database_list",
+    "SET memory_limit = '1TB'",
+    "CALL pragma_version()",
+    "INSTALL httpfs",
+    "LOAD httpfs",
+    "CHECKPOINT",
+    "BEGIN",
+    "CREATE VIEW v AS SELECT 1",
+    "SELECT 1; SELECT 2",
     "EXPLAIN ANALYZE SELECT 1",
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize("codec", ["json", "cbor"])
@@ -92,9 +104,7 @@ async def test_a_hostile_statement_is_refused(cluster: Cluster, codec: str) -> N
     assert (await ask(cluster, "SELECT 1 AS one")).fields == {"columns": ["one"], "rows": [[1]]}
 
 
-@pytest.mark.parametrize(
-    "query", ["SELEC 1", "SELECT nothing FROM kv", "SELECT repeat('x', 1000) FROM range(100000)"]
-)
+@pytest.mark.parametrize("query", ["SELEC 1", "SELECT nothing FROM kv", "SELECT repeat('x', 1000) FROM range(100000)"])
 async def test_an_invalid_query_gets_a_one_line_error(cluster: Cluster, query: str) -> None:
     reply = await ask(cluster, query)
     assert reply.code in ("SQL_FAILED", "SQL_REFUSED")

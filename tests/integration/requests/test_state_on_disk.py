@@ -57,13 +57,9 @@ async def get_all(cluster: Cluster, keys: list[str], batch: int = 100) -> dict[s
 
 
 @pytest.mark.parametrize("log_bytes_max", [1, 1 << 30], ids=["flush", "checkpoint"])
-async def test_repeated_kills_keep_every_write_exactly_once(
-    nats_url: str, tmp_path: Path, log_bytes_max: int
-) -> None:
+async def test_repeated_kills_keep_every_write_exactly_once(nats_url: str, tmp_path: Path, log_bytes_max: int) -> None:
     """The log is trimmed as early as possible, so a write that the state loses in a crash is gone."""
-    knobs: dict[str, Any] = {
-        "flush_interval_ms": 100, "log_keep_bytes": 1, "log_bytes_max": log_bytes_max
-    }  # fmt: skip
+    knobs: dict[str, Any] = {"flush_interval_ms": 100, "log_keep_bytes": 1, "log_bytes_max": log_bytes_max}
     async with cluster_on(nats_url, tmp_path, nodes=1, **knobs) as cluster:
         recorder = Recorder(cluster)
         await _kill_again_and_again(cluster, recorder)
@@ -105,9 +101,7 @@ async def _kill_again_and_again(cluster: Cluster, recorder: Recorder) -> None:
 
 
 @pytest.mark.parametrize("runs_max", [50_000, 1], ids=["from memory", "from disk"])
-async def test_a_repeat_is_known_when_its_entry_has_left_the_log(
-    nats_url: str, tmp_path: Path, runs_max: int
-) -> None:
+async def test_a_repeat_is_known_when_its_entry_has_left_the_log(nats_url: str, tmp_path: Path, runs_max: int) -> None:
     knobs: dict[str, Any] = {**FLUSH_AT_ONCE, "dedup_runs_max": runs_max}
     async with cluster_on(nats_url, tmp_path, nodes=1, **knobs) as cluster:
         put: dict[str, Any] = {"key": "a", "value": "1", "request_id": "me:5"}
@@ -262,20 +256,28 @@ class Model:
     def page(self, fields: dict[str, Any]) -> list[Item]:
         start, end, prefix = fields.get("start", ""), fields.get("end"), fields.get("prefix", "")
         keys = [
-            key for key in sorted(self.items, reverse=fields.get("reverse", False))
+            key
+            for key in sorted(self.items, reverse=fields.get("reverse", False))
             if key >= start and (end is None or key < end) and key.startswith(prefix)
-        ]  # fmt: skip
+        ]
         values = {} if fields.get("keys_only") else self.items
         return [(key, values.get(key), self.ends.get(key)) for key in keys]
 
 
 SCANS: list[dict[str, Any]] = [
-    {}, {"limit": 1000}, {"limit": 7}, {"reverse": True, "limit": 13}, {"keys_only": True},
-    {"prefix": "b/", "limit": 10_000}, {"prefix": "b/", "reverse": True, "limit": 50},
-    {"start": "a/0100", "end": "c/0100"}, {"start": "a/0100", "end": "c/0100", "reverse": True},
-    {"start": "b", "prefix": "b/01", "keys_only": True, "limit": 3}, {"prefix": "nothing"},
+    {},
+    {"limit": 1000},
+    {"limit": 7},
+    {"reverse": True, "limit": 13},
+    {"keys_only": True},
+    {"prefix": "b/", "limit": 10_000},
+    {"prefix": "b/", "reverse": True, "limit": 50},
+    {"start": "a/0100", "end": "c/0100"},
+    {"start": "a/0100", "end": "c/0100", "reverse": True},
+    {"start": "b", "prefix": "b/01", "keys_only": True, "limit": 3},
+    {"prefix": "nothing"},
     {"start": "c", "end": "b"},
-]  # fmt: skip
+]
 
 
 async def test_scans_see_memory_and_disk_as_one(nats_url: str, tmp_path: Path) -> None:
@@ -287,9 +289,7 @@ async def test_scans_see_memory_and_disk_as_one(nats_url: str, tmp_path: Path) -
         await cluster.bus.ok("batch", ops=touched)
         assert await sql(cluster, "SELECT count(*) FROM kv") == [[900]]
         cluster.kill("n1")
-        cluster.start_node(
-            "n1", f"--knob=flush_interval_ms={NEVER_MS}", "--knob=flush_bytes=100000000"
-        )
+        cluster.start_node("n1", f"--knob=flush_interval_ms={NEVER_MS}", "--knob=flush_bytes=100000000")
         await cluster.until_ok("get", key="a/0000")
         await _change(cluster, model)
         gets = [{"op": "get", "key": key} for key in model.items]
@@ -308,9 +308,7 @@ async def _change(cluster: Cluster, model: Model) -> None:
     """Insert, overwrite and delete keys without flushing them."""
     ops: list[dict[str, Any]] = []
     for i in range(0, 900, 7):
-        ops.append(
-            {"op": "put", "key": f"{'abc'[i % 3]}/{i:04}+", "value": f"new-{i}", "ttl_ms": TTL_MS}
-        )
+        ops.append({"op": "put", "key": f"{'abc'[i % 3]}/{i:04}+", "value": f"new-{i}", "ttl_ms": TTL_MS})
         ops.append({"op": "put", "key": f"{'abc'[i % 3]}/{i:04}", "value": f"over-{i}"})
     ops += [{"op": "delete", "key": f"{'abc'[i % 3]}/{i:04}"} for i in range(0, 900, 5)]
     await cluster.bus.ok("batch", ops=ops)
@@ -358,10 +356,7 @@ async def test_a_prefix_is_deleted_and_a_repeat_deletes_nothing_more(single: Clu
 
 
 async def test_a_repeat_deletes_no_keys_that_came_later(single: Cluster) -> None:
-    fields: dict[str, Any] = {
-        "ops": [{"op": "delete_prefix", "prefix": "p/"}],
-        "request_id": "me:1",
-    }
+    fields: dict[str, Any] = {"ops": [{"op": "delete_prefix", "prefix": "p/"}], "request_id": "me:1"}
     await put_all(single, {f"p/{i:04}": "old" for i in range(300)})
     first = await single.bus.ok("batch", **fields)
     assert first["results"][0]["deleted"] == 300
@@ -395,9 +390,7 @@ async def test_keys_expire_after_a_restart(single: Cluster) -> None:
         return [item["key"] for item in page["items"]] == ["short-7"]
 
     async def are_logged() -> bool:
-        return await sql(single, "SELECT count(*) >= 299 FROM oplog WHERE op = 'expire'") == [
-            [True]
-        ]
+        return await sql(single, "SELECT count(*) >= 299 FROM oplog WHERE op = 'expire'") == [[True]]
 
     await until(are_gone)
     await until(are_logged)  # a little later

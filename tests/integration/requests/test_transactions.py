@@ -10,14 +10,7 @@ import pytest
 import pytest_asyncio
 
 import bus_kv
-from bus_kv.errors import (
-    BusKVError,
-    Conflict,
-    KeyspaceUnknown,
-    MalformedRequest,
-    ValueTooLarge,
-    from_body,
-)
+from bus_kv.errors import BusKVError, Conflict, KeyspaceUnknown, MalformedRequest, ValueTooLarge, from_body
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.shard_map import from_public
 from bus_kv.routing.router import shard_of
@@ -36,9 +29,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 ACCOUNTS = [f"account/{i}" for i in range(6)]
 
 
-@pytest_asyncio.fixture(
-    scope="module", loop_scope="module", params=["one shard", "four shards", "four groups"]
-)
+@pytest_asyncio.fixture(scope="module", loop_scope="module", params=["one shard", "four shards", "four groups"])
 async def db(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> AsyncIterator[Client]:
@@ -157,9 +148,7 @@ async def test_the_keys_of_a_transaction_may_be_more_than_a_log_entry_holds(db: 
 
 
 @pytest.mark.parametrize(("count", "value_bytes"), [(10_001, 1), (20, 900_000)])
-async def test_a_transaction_that_is_too_large_holds_nothing(
-    db: Client, count: int, value_bytes: int
-) -> None:
+async def test_a_transaction_that_is_too_large_holds_nothing(db: Client, count: int, value_bytes: int) -> None:
     keys = [f"kkkkk{i:05}" for i in range(count)]
     tx = db.transaction()
     for key in keys:
@@ -199,9 +188,10 @@ async def test_nothing_happens_when_the_block_raises(db: Client) -> None:
 async def test_a_repeated_transaction_gets_its_first_result(db: Client) -> None:
     version = [*((await db.put("once", "1")).version or ())]
     request = {
-        "reads": [{"key": "once", "version": version}], "request_id": f"someone:{2**64 - 1}",
+        "reads": [{"key": "once", "version": version}],
+        "request_id": f"someone:{2**64 - 1}",
         "ops": [{"op": "incr", "key": "counter"}, {"op": "put", "key": "once", "value": "2"}],
-    }  # fmt: skip
+    }
     first = await db.call("txn", request)
     assert first["committed"]
     assert (await db.call("txn", request))["committed"]
@@ -214,9 +204,7 @@ async def test_a_repeated_transaction_gets_its_first_result(db: Client) -> None:
 
 
 @pytest.mark.parametrize("verb", ["txn", "batch"])
-async def test_another_transaction_under_a_used_request_id_is_refused(
-    db: Client, verb: str
-) -> None:
+async def test_another_transaction_under_a_used_request_id_is_refused(db: Client, verb: str) -> None:
     """It must not get the result of the first transaction without being executed."""
     keys = (f"{verb}/a", f"z/{verb}")
     operations = [{"op": "incr", "key": key} for key in keys]

@@ -25,13 +25,9 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """Two groups, split at key "m"."""
-    async with cluster_on(
-        nats_url, tmp_path_factory.mktemp("txns"), nodes=3, groups_at=["m"]
-    ) as cluster:
+    async with cluster_on(nats_url, tmp_path_factory.mktemp("txns"), nodes=3, groups_at=["m"]) as cluster:
         yield cluster
 
 
@@ -66,13 +62,13 @@ async def test_a_transaction_appears_in_txns_oplog_and_history(db: Client) -> No
     [[first, *apart], [second, *together]] = result
     assert apart == ["committed", both, None]
     assert together == ["committed", one, None]
-    written = await rows(
-        db, "SELECT key_text, txn_id, request_id FROM oplog WHERE txn_id IS NOT NULL"
-    )
+    written = await rows(db, "SELECT key_text, txn_id, request_id FROM oplog WHERE txn_id IS NOT NULL")
     assert sorted(written) == [
-        ["apple", first, first], ["banana", second, second], ["cherry", second, second],
+        ["apple", first, first],
+        ["banana", second, second],
+        ["cherry", second, second],
         ["zebra", first, first],
-    ]  # fmt: skip
+    ]
     for key in ("apple", "zebra"):
         [version] = (await db.call("history", {"key": key}))["versions"]
         assert version["request_id"] == first
@@ -85,15 +81,11 @@ async def test_an_aborted_transaction_names_the_conflicting_key(db: Client, chan
     await db.put(changed, "2")
     with pytest.raises(Conflict):
         await db.call("txn", {"reads": reads, "ops": puts(*keys)})
-    [last] = await rows(
-        db, "SELECT outcome, participants, key_text FROM txns ORDER BY time DESC, seq DESC LIMIT 1"
-    )
+    [last] = await rows(db, "SELECT outcome, participants, key_text FROM txns ORDER BY time DESC, seq DESC LIMIT 1")
     assert last == ["aborted", await shards(db, *keys), changed]
 
 
-async def test_an_abandoned_transaction_is_aborted_and_settled(
-    db: Client, cluster: Cluster
-) -> None:
+async def test_an_abandoned_transaction_is_aborted_and_settled(db: Client, cluster: Cluster) -> None:
     """Imitate a node that dies after it has placed a hold and before it requests the decision."""
     await db.put("zebra", "before")
     home, other = (await shards(db, "apple", "zebra")).split(",")
@@ -132,9 +124,7 @@ async def test_commands_list_transactions_and_show_one(db: Client, cluster: Clus
     table = await cluster.command("txns", "show", newest["txns"][0]["txn_id"])
     unknown = await cluster.command("txns", "show", "nobody:1")
 
-    assert [(txn["outcome"], txn["key"]) for txn in newest["txns"]] == [
-        ("aborted", "x"), ("committed", None)
-    ]  # fmt: skip
+    assert [(txn["outcome"], txn["key"]) for txn in newest["txns"]] == [("aborted", "x"), ("committed", None)]
     assert shown["txn_id"] == newest["txns"][1]["txn_id"]
     assert sorted(operation["key"] for operation in shown["operations"]) == ["first", "x"]
     assert "aborted" in table.text

@@ -76,9 +76,13 @@ async def test_a_watch_has_every_kind_of_change_of_its_prefix_and_no_other(kv: C
     await kv.touch("kinds/n", ttl_ms=1)
     changes = await take(watch, 6)
     assert brief(changes) == [
-        ("put", b"kinds/a", b"\xff"), ("put", b"kinds/n", b"5"), ("delete", b"kinds/a", None),
-        ("put", b"kinds/t", b"1"), ("put", b"kinds/n", b"5"), ("expire", b"kinds/n", None),
-    ]  # fmt: skip
+        ("put", b"kinds/a", b"\xff"),
+        ("put", b"kinds/n", b"5"),
+        ("delete", b"kinds/a", None),
+        ("put", b"kinds/t", b"1"),
+        ("put", b"kinds/n", b"5"),
+        ("expire", b"kinds/n", None),
+    ]
     assert changes[0].version == put.version
     assert changes[4].time_ms is not None
     assert changes[4].expires_at == changes[4].time_ms + 1
@@ -151,17 +155,18 @@ async def test_plain_polls_wait_and_may_go_to_any_node(shared: Cluster):
         for reply in await asyncio.gather(*polls):
             [change] = reply.fields["changes"]
             assert change == {
-                "op": "put", "key": f"{prefix}/{i}", "value_b64": "/w==", "version": put["version"],
+                "op": "put",
+                "key": f"{prefix}/{i}",
+                "value_b64": "/w==",
+                "version": put["version"],
                 "time": change["time"],
-            }  # fmt: skip
+            }
             cursor = reply.fields["cursor"]
     assert (await bus.ok("changes", prefix=prefix, cursor=cursor, wait_ms=20))["changes"] == []
 
 
 @in_module
-async def test_a_reply_is_shortened_to_fit_and_a_huge_value_names_the_remedy(
-    shared: Cluster, kv: Client
-):
+async def test_a_reply_is_shortened_to_fit_and_a_huge_value_names_the_remedy(shared: Cluster, kv: Client):
     prefix = unique("large")
     fields: dict[str, Any] = {"prefix": prefix}
     fields["cursor"] = (await shared.bus.ok("changes", **fields))["cursor"]
@@ -196,9 +201,7 @@ async def test_mistakes_are_refused_with_their_reason(shared: Cluster, kv: Clien
         ({"wait_ms": 10**6}, "0 to 30000"),
         ({"values": "yes"}, "true or false"),
     ]:
-        assert_failure(
-            await shared.bus.final("changes", **fields), "MALFORMED_REQUEST", 400, says=says
-        )
+        assert_failure(await shared.bus.final("changes", **fields), "MALFORMED_REQUEST", 400, says=says)
     with pytest.raises(KeyspaceUnknown):
         await kv.watch(keyspace="absent")
     with pytest.raises(MalformedRequest):
@@ -273,13 +276,7 @@ async def test_the_command_prints_changes_and_the_cursor_to_continue(shared: Clu
     finally:
         process.send_signal(signal.SIGINT)
         out, err = await process.communicate()
-    assert (line["op"], line["key"], process.returncode, out, err) == (
-        "delete",
-        "cli/1",
-        0,
-        b"",
-        b"",
-    )
+    assert (line["op"], line["key"], process.returncode, out, err) == ("delete", "cli/1", 0, b"", b"")
     assert await kv.watch("cli/", since=line["cursor"]).fetch(0) == []
 
 
@@ -291,9 +288,7 @@ async def test_forged_messages_between_nodes_are_refused(shared: Cluster, kv: Cl
     read |= {"keys_only": False, "details": False}
     messages: list[dict[str, Any]] = [{"type": "wait", "wait": {**wait, "prefix": b"\xff" * 4}}]
     for start, end in ((b"\xff" * 4, b"\xff" * 5), (b"", b"a"), (b"\0\0\0\2z", b"\0\0\0\2a")):
-        messages.append(
-            {"type": "changes", "read": {**read, "segments": [[start, end, [1, 1, 1]]]}}
-        )
+        messages.append({"type": "changes", "read": {**read, "segments": [[start, end, [1, 1, 1]]]}})
     inbox = f"node.{await shared.primary()}.inbox"
     for message in messages:
         assert (await shared.bus.ask(inbox, codec="cbor", **message)).fields["type"] == "refused"
@@ -323,13 +318,8 @@ async def test_a_cursor_of_another_cluster_is_refused(nats_url: str, tmp_path: P
         assert [line.split()[2] for line in ran.text.splitlines()] == ["a", "b"]
 
 
-async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes(
-    nats_url: str, tmp_path: Path
-):
-    async with (
-        cluster_on(nats_url, tmp_path, oplog_keep_s=0.001) as cluster,
-        connect(cluster) as db,
-    ):
+async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes(nats_url: str, tmp_path: Path):
+    async with cluster_on(nats_url, tmp_path, oplog_keep_s=0.001) as cluster, connect(cluster) as db:
         old = await db.watch()
         await db.put("deleted from the oplog", "1")
         [last] = await take(db.watch(since=old.cursor), 1)
@@ -351,9 +341,7 @@ async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes
         assert (await take(after_gap, 1))[0].key == b"later"
 
 
-async def test_a_forced_recovery_ends_the_watches_that_had_passed_lost_writes(
-    nats_url: str, tmp_path: Path
-):
+async def test_a_forced_recovery_ends_the_watches_that_had_passed_lost_writes(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
         await cluster.admin("config", auto_failover=False)
         async with connect(cluster) as db:
@@ -382,9 +370,7 @@ async def test_a_forced_recovery_ends_the_watches_that_had_passed_lost_writes(
                 assert (await take(db.watch(since=cursor), 1))[0].key == b"new"
 
 
-async def test_an_outage_is_an_error_and_the_watch_continues_after_it(
-    nats_url: str, tmp_path: Path
-):
+async def test_an_outage_is_an_error_and_the_watch_continues_after_it(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path) as cluster, connect(cluster) as db:
         watch = await db.watch(timeout_s=0.1)
         await db.put("before", "1")
@@ -403,16 +389,11 @@ async def test_an_outage_is_an_error_and_the_watch_continues_after_it(
         assert [change.key for change in told] == [b"before", b"after"]
 
 
-async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves(
-    nats_url: str, tmp_path: Path
-):
+async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves(nats_url: str, tmp_path: Path):
     """As etcd's robustness tests do: record what each watcher is told, and compare it with the history."""
     keys = [f"{letter}/{i}" for letter in "agnt" for i in range(6)]
     knobs = {"watch_buffer_bytes": 50_000, "flush_interval_ms": 300, **FAST_DETECTION}
-    async with (
-        cluster_on(nats_url, tmp_path, nodes=4, groups_at=["m"], **knobs) as cluster,
-        connect(cluster) as db,
-    ):
+    async with cluster_on(nats_url, tmp_path, nodes=4, groups_at=["m"], **knobs) as cluster, connect(cluster) as db:
         await db.put_many([(key, "first") for key in keys])
         is_writing, writes = True, 0
 
@@ -449,9 +430,7 @@ async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves
         writers = [asyncio.create_task(write(seed)) for seed in range(4)]
         kinds = [("", True, 0.0), ("", False, 0.3), ("g/", True, 1.0), ("n/1", False, 0.0)]
         told: list[list[Change]] = [[] for _ in kinds]
-        readers = [
-            asyncio.create_task(record(*kind, own)) for kind, own in zip(kinds, told, strict=True)
-        ]
+        readers = [asyncio.create_task(record(*kind, own)) for kind, own in zip(kinds, told, strict=True)]
         try:
             await cluster.until_ok("admin.split", shard="s1", at="g")
             middle = next(s["id"] for s in (await db.map())["shards"] if s["start"] == b"g")
@@ -467,10 +446,7 @@ async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves
             is_writing = False
             await asyncio.gather(*writers)
             await db.put_many([(key, "last") for key in keys])
-            history = {
-                key.encode(): [(p.version, p.op, p.value) async for p in db.history(key)][::-1]
-                for key in keys
-            }
+            history = {key.encode(): [(p.version, p.op, p.value) async for p in db.history(key)][::-1] for key in keys}
 
             async def have_all() -> bool:
                 assert not [reader.result() for reader in readers if reader.done()]

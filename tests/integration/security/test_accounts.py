@@ -52,22 +52,23 @@ async def configuration(folder: Path) -> str:
     (folder / "bus_kv.conf").write_text(await printed("--account KV"))
     accounts = ["include bus_kv.conf"]
     for team in (*TEAMS, STRANGER):
-        imports = (
-            await printed(f"--account KV --team {team} {TEAMS[team]}") if team in TEAMS else ""
-        )
+        imports = await printed(f"--account KV --team {team} {TEAMS[team]}") if team in TEAMS else ""
         (folder / f"{team}.conf").write_text(imports)
-        accounts.append(
-            f"{team} {{ users: [{{user: {team}, password: p}}]\ninclude {team}.conf\n}}"
-        )
+        accounts.append(f"{team} {{ users: [{{user: {team}, password: p}}]\ninclude {team}.conf\n}}")
     return "\n".join(["accounts {", *accounts, "}"])
 
 
 async def shell(folder: Path, script: str) -> tuple[int | None, str]:
     """Run commands with an nsc that keeps its keys in the folder."""
     process = await asyncio.create_subprocess_exec(
-        "sh", "-ec", script, cwd=folder, env={"PATH": os.environ["PATH"], "HOME": str(folder)},
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
-    )  # fmt: skip
+        "sh",
+        "-ec",
+        script,
+        cwd=folder,
+        env={"PATH": os.environ["PATH"], "HOME": str(folder)},
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
     output = (await process.communicate())[0].decode()
     return process.returncode, output
 
@@ -78,14 +79,14 @@ async def operator_mode(folder: Path) -> str:
     script = ["nsc add operator --name company --sys", await printed("--account KV --nsc")]
     # The strictest quota that RUNNING.md calls sufficient.
     script.append(
-        "nsc edit account --name KV --js-mem-storage 0 --js-disk-storage 16mib --js-streams 2"
-        " --js-max-bytes-required"
+        "nsc edit account --name KV --js-mem-storage 0 --js-disk-storage 16mib --js-streams 2 --js-max-bytes-required"
     )
     for team in (*TEAMS, STRANGER):
         script += [
-            f"nsc add account --name {team}", f"nsc add user --account {team} --name {team}",
+            f"nsc add account --name {team}",
+            f"nsc add user --account {team} --name {team}",
             f"nsc generate creds --account {team} --name {team} --output-file {team}.creds",
-        ]  # fmt: skip
+        ]
     script += [await printed(f"--account KV --nsc --team {t} {TEAMS[t]}") for t in TEAMS]
     # A team that edits its own account gains nothing by an import without a token.
     script += [
@@ -93,7 +94,7 @@ async def operator_mode(folder: Path) -> str:
         f"nsc add import --account {STRANGER} --service --src-account $KEY --remote-subject {ROOT}.get",
         f"nsc add import --account SHOP --service --src-account $KEY --remote-subject {ROOT}.get.default",
         "nsc generate config --mem-resolver --config-file resolver.conf",
-    ]  # fmt: skip
+    ]
     code, output = await shell(folder, "\n".join(script))
     assert code == 0, output[-2000:]
     return "include resolver.conf"
@@ -127,9 +128,7 @@ def inbox_of(user: str) -> dict[str, Any]:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=[configuration, operator_mode])
-async def company(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Company]:
+async def company(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Company]:
     folder = tmp_path_factory.mktemp("accounts")
     with pytest.MonkeyPatch.context() as patch:
         for role in ROLES:
@@ -156,16 +155,12 @@ async def test_a_plain_request_from_another_account_is_answered(company: Company
     async with await company.plain("ALL") as everything, await company.plain("SHOP") as shop:
         assert (await Bus(everything, ROOT).ok("incr", key="n", **ORDERS))["value"] == "1"
         assert (await Bus(shop, ROOT).ok("incr.orders", key="n"))["value"] == "2"
-        assert (
-            await Bus(shop, ROOT).ask("get.orders", key="n", keyspace="default")
-        ).code == "FORBIDDEN"
+        assert (await Bus(shop, ROOT).ask("get.orders", key="n", keyspace="default")).code == "FORBIDDEN"
 
 
 @pytest.mark.parametrize("team", ["ALL", "SHOP"])
 @pytest.mark.parametrize("language", programs.LANGUAGES)
-async def test_each_client_writes_reads_and_watches(
-    company: Company, language: str, team: str
-) -> None:
+async def test_each_client_writes_reads_and_watches(company: Company, language: str, team: str) -> None:
     key = f"{language}/{team}".encode().hex()
     for user in (team, "REPORTS"):
         login = company.login(user) | (inbox_of(user) if language == "python" else {})
@@ -207,15 +202,22 @@ async def test_the_python_client_has_all_features(company: Company, team: str) -
 async def test_a_team_reaches_nothing_else(company: Company) -> None:
     s = Subjects(ROOT)
     internal = [
-        s.admin("config"), s.node_inbox("n1"), s.group_replicate("g1"), s.heartbeat("n1"),
-        s.map_event, f"$KV.{s.bucket}.map", "$SRV.PING",
-    ]  # fmt: skip
+        s.admin("config"),
+        s.node_inbox("n1"),
+        s.group_replicate("g1"),
+        s.heartbeat("n1"),
+        s.map_event,
+        f"$KV.{s.bucket}.map",
+        "$SRV.PING",
+    ]
     others = [s.verb("get"), f"{ROOT}.get.default", s.node_request("n1"), s.shard_read("s1")]
     writes = [f"{ROOT}.{verb}.orders" for verb in ("put", "batch", "node.n1.request")]
     for team, subjects in {
-        "ALL": internal, "SHOP": internal + others, "REPORTS": internal + others + writes,
+        "ALL": internal,
+        "SHOP": internal + others,
+        "REPORTS": internal + others + writes,
         STRANGER: [*internal, *others, *writes, f"{ROOT}.get.orders"],
-    }.items():  # fmt: skip
+    }.items():
         async with await company.plain(team) as client:
             for subject in subjects:
                 with pytest.raises(NoRespondersError):
@@ -264,10 +266,15 @@ async def test_teams_follow_a_takeover(company: Company) -> None:
 @pytest.mark.parametrize(
     "options",
     [
-        "--team A", "--nsc", "--account a.b", "--account A --team A", "--account A --team B --read-only",
-        "--account A --team B --user c", "--account A --nsc --keyspace k --user u",
+        "--team A",
+        "--nsc",
+        "--account a.b",
+        "--account A --team A",
+        "--account A --team B --read-only",
+        "--account A --team B --user c",
+        "--account A --nsc --keyspace k --user u",
     ],
-)  # fmt: skip
+)
 async def test_wrong_options_print_nothing(options: str) -> None:
     ran = await run_module("bus_kv", "permissions", *options.split())
     assert (ran.code, ran.out) == (2, b"")

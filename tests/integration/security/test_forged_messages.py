@@ -27,9 +27,7 @@ COLUMNS = {"kinds": b"\0", "keys": [b"x"]}
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     async with cluster_on(
         nats_url, tmp_path_factory.mktemp("forged"), nodes=3, heartbeat_misses_max=10, probes_max=20
     ) as cluster:
@@ -80,11 +78,16 @@ async def until_handled(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     "columns",
     [
-        {"kinds": "a", "keys": [b"x"]}, {"keys": [b"x"]}, {"kinds": 1, "keys": [b"x"]},
-        {**COLUMNS, "values": 1}, {**COLUMNS, "conditions": [[[], 1]]}, {**COLUMNS, "ttls_ms": [[0, 0]]},
-        {**COLUMNS, "consistency": ["one"]}, {**COLUMNS, "numbers": 2**64 - 1, "client": 1},
+        {"kinds": "a", "keys": [b"x"]},
+        {"keys": [b"x"]},
+        {"kinds": 1, "keys": [b"x"]},
+        {**COLUMNS, "values": 1},
+        {**COLUMNS, "conditions": [[[], 1]]},
+        {**COLUMNS, "ttls_ms": [[0, 0]]},
+        {**COLUMNS, "consistency": ["one"]},
+        {**COLUMNS, "numbers": 2**64 - 1, "client": 1},
     ],
-)  # fmt: skip
+)
 @pytest.mark.parametrize("channel", ["read", "request"])
 async def test_a_batch_with_columns_of_the_wrong_kind_is_refused(
     cluster: Cluster, channel: str, columns: dict[str, Any]
@@ -99,11 +102,23 @@ async def test_a_batch_with_columns_of_the_wrong_kind_is_refused(
 @pytest.mark.parametrize(
     "change",
     [
-        {"zone": ...}, {"zone": ["a"]}, {"run": ...}, {"run": [1]}, {"run": [[], {}]}, {"weight": 2**70},
-        {"weight": -1}, {"groups": ...}, {"groups": [{}]}, {"groups": [[]]}, {"node": "a b"},
-        {"node": ["n1"]}, {"map_version": "7"}, {"incarnation": {}}, {"leaving": 1},
+        {"zone": ...},
+        {"zone": ["a"]},
+        {"run": ...},
+        {"run": [1]},
+        {"run": [[], {}]},
+        {"weight": 2**70},
+        {"weight": -1},
+        {"groups": ...},
+        {"groups": [{}]},
+        {"groups": [[]]},
+        {"node": "a b"},
+        {"node": ["n1"]},
+        {"map_version": "7"},
+        {"incarnation": {}},
+        {"leaving": 1},
     ],
-)  # fmt: skip
+)
 async def test_a_malformed_heartbeat_is_ignored(
     cluster: Cluster, nats: NatsClient, subjects: Subjects, change: dict[str, Any]
 ) -> None:
@@ -123,33 +138,31 @@ async def test_a_newer_process_is_believed_only_when_it_answers(
         await nats.publish(subjects.heartbeat(node), json.dumps(beat).encode())
     await until_handled(cluster)
     map = await cluster.bus.ok("map")
-    assert {node["id"]: node["state"] for node in map["nodes"]} == dict.fromkeys(
-        ("n1", "n2", "n3"), "up"
-    )
+    assert {node["id"]: node["state"] for node in map["nodes"]} == dict.fromkeys(("n1", "n2", "n3"), "up")
 
 
-async def test_an_implausible_epoch_is_refused(
-    cluster: Cluster, nats: NatsClient, subjects: Subjects
-) -> None:
+async def test_an_implausible_epoch_is_refused(cluster: Cluster, nats: NatsClient, subjects: Subjects) -> None:
     """A replica that promised this epoch could never join another one."""
     shard, epoch = await cluster.shard(), 2**62 - 1
     beats = {node: await heartbeat_of(cluster, node) for node in shard["members"]}
     members = tuple(Member(node, beat["incarnation"]) for node, beat in beats.items())
     head = {"group": "g1", "epoch": epoch, "nonce": "t", "from": "n9", "round": 1}
     append = {
-        "type": "append", **head, "to": {n: b["incarnation"] for n, b in beats.items()},
-        "previous": [0, 0], "entries": [], "commit": 0, "fully_replicated": 0, "at": 1, "seen": {},
+        "type": "append",
+        **head,
+        "to": {n: b["incarnation"] for n, b in beats.items()},
+        "previous": [0, 0],
+        "entries": [],
+        "commit": 0,
+        "fully_replicated": 0,
+        "at": 1,
+        "seen": {},
         "begun": 0,
-    }  # fmt: skip
+    }
     await nats.publish(subjects.group_replicate("g1"), cbor2.dumps(append))
     last = a_configuration(shard["epoch"], "t", members)
     group = a_group(
-        epoch=epoch,
-        nonce="t",
-        members=members,
-        primary="n1",
-        state=GroupState.RECOVERING,
-        last_active=last,
+        epoch=epoch, nonce="t", members=members, primary="n1", state=GroupState.RECOVERING, last_active=last
     )
     record = group_to_document(group)
     for member in members:
@@ -159,26 +172,25 @@ async def test_an_implausible_epoch_is_refused(
         await nats.publish(inbox, cbor2.dumps({"type": "active", "record": record}))
         for kind in ("seal", "open"):
             asked = {
-                "type": kind, "record": record, "incarnation": member.incarnation,
-                "best": [0, 0], "source": [member.node, member.incarnation],
-            }  # fmt: skip
+                "type": kind,
+                "record": record,
+                "incarnation": member.incarnation,
+                "best": [0, 0],
+                "source": [member.node, member.incarnation],
+            }
             reply = await nats.request(inbox, cbor2.dumps(asked), 5)
             assert cbor2.loads(reply.data)["type"] == "refused"
     await until_handled(cluster)
     assert (await cluster.shard())["epoch"] == shard["epoch"], "no new epoch was needed"
 
 
-async def test_a_record_with_another_nonce_is_ignored(
-    cluster: Cluster, nats: NatsClient, subjects: Subjects
-) -> None:
+async def test_a_record_with_another_nonce_is_ignored(cluster: Cluster, nats: NatsClient, subjects: Subjects) -> None:
     """The forged record names another primary."""
     shard = await cluster.shard()
     beats = {node: await heartbeat_of(cluster, node) for node in shard["members"]}
     other = next(node for node in beats if node != shard["primary"])
     members = tuple(Member(node, beat["incarnation"]) for node, beat in beats.items())
-    record = group_to_document(
-        a_group(epoch=shard["epoch"], nonce="t", members=members, primary=other)
-    )
+    record = group_to_document(a_group(epoch=shard["epoch"], nonce="t", members=members, primary=other))
     for node in beats:
         message = cbor2.dumps({"type": "active", "record": record})
         await nats.publish(subjects.node_inbox(node), message)
@@ -187,23 +199,32 @@ async def test_a_record_with_another_nonce_is_ignored(
 
 
 CONTROL: list[Any] = [
-    {}, {"type": []}, {"type": "seal"}, {"type": "notices", "items": {}}, {"type": "notices", "items": [[]]},
+    {},
+    {"type": []},
+    {"type": "seal"},
+    {"type": "notices", "items": {}},
+    {"type": "notices", "items": [[]]},
     {"type": "ranges", "group": "g1", "begun": 1, "change": [1, [b"b", b"a"], [], [0, "", "", [], 0]]},
     {"type": "ranges", "group": "g1", "begun": 1, "change": [1, [], [], [9, "g1", "g2", [b"a", b"b"], 0]]},
-    {"type": "part"}, {"type": "part", "number": -1},
-    {"type": "count", "group": "g1", "ranges": [b"a"]}, {"type": "middle", "group": "g1"},
-    {"type": "notices", "items": [{"type": "ack"}]}, {"type": "notices", "items": [{"type": "here", "group": {}}]},
+    {"type": "part"},
+    {"type": "part", "number": -1},
+    {"type": "count", "group": "g1", "ranges": [b"a"]},
+    {"type": "middle", "group": "g1"},
+    {"type": "notices", "items": [{"type": "ack"}]},
+    {"type": "notices", "items": [{"type": "here", "group": {}}]},
     {"type": "fetch", "group": "g1", "epoch": "1", "nonce": 1, "incarnation": 1, "after": 5},
-    {"type": "snapshot", "group": ["g1"]}, {"type": "sql_begin", "groups": [1], "read": None},
-    {"type": "rolled_back", "group": "g1", "epoch": 1, "nonce": "", "entries": 7}, {"type": "hello"},
-    {"type": "hello", "run": 5}, {"type": "open", "record": {"id": "g1"}}, {"type": "active", "record": 1},
-]  # fmt: skip
+    {"type": "snapshot", "group": ["g1"]},
+    {"type": "sql_begin", "groups": [1], "read": None},
+    {"type": "rolled_back", "group": "g1", "epoch": 1, "nonce": "", "entries": 7},
+    {"type": "hello"},
+    {"type": "hello", "run": 5},
+    {"type": "open", "record": {"id": "g1"}},
+    {"type": "active", "record": 1},
+]
 
 
 @pytest.mark.parametrize("message", CONTROL)
-async def test_a_malformed_control_message_is_refused(
-    nats: NatsClient, subjects: Subjects, message: Any
-) -> None:
+async def test_a_malformed_control_message_is_refused(nats: NatsClient, subjects: Subjects, message: Any) -> None:
     reply = await nats.request(subjects.node_inbox("n2"), cbor2.dumps(message), 5)
     refusal = cbor2.loads(reply.data)
     assert (refusal["type"], refusal["reason"][:14]) == ("refused", "not understood")
@@ -233,9 +254,7 @@ async def test_no_reply_is_sent_to_cluster_or_jetstream_subjects(
     await spied.unsubscribe()
 
 
-async def test_malformed_headers_do_not_stop_the_read_loop(
-    cluster: Cluster, nats: NatsClient
-) -> None:
+async def test_malformed_headers_do_not_stop_the_read_loop(cluster: Cluster, nats: NatsClient) -> None:
     """Unparsable headers would end the read loop of nats-py."""
     header = b"NATS/1.0 \xff\xfe\xfd\r\n\r\n"
     size, subject = len(header), f"{cluster.root}.event.heartbeat.n1"
@@ -245,9 +264,7 @@ async def test_malformed_headers_do_not_stop_the_read_loop(
     await until_handled(cluster)
 
 
-async def test_a_reply_without_a_valid_number_is_ignored(
-    cluster: Cluster, nats: NatsClient
-) -> None:
+async def test_a_reply_without_a_valid_number_is_ignored(cluster: Cluster, nats: NatsClient) -> None:
     """A client that may subscribe to everything can learn a node's reply subjects."""
     heard = await nats.subscribe(">")
     await cluster.until_ok("get", key="before")

@@ -66,19 +66,12 @@ async def record(cluster: Cluster, fuzzer: Fuzzer, db: Client) -> None:
         await bus.ask("history", codec=codec, key="fuzz/one", limit=1)
         await bus.ask("receipt", codec=codec, shard="s1", version=[1, 2])
         await bus.ask("sql", codec=codec, query="SELECT count(*) FROM kv")
-        ops: list[Any] = [
-            {"op": "put", "key": "fuzz/b", "value": "1"},
-            {"op": "get", "key": "fuzz/b"},
-        ]
+        ops: list[Any] = [{"op": "put", "key": "fuzz/b", "value": "1"}, {"op": "get", "key": "fuzz/b"}]
         await bus.ask("batch", codec=codec, ops=ops, atomic=True)
         await bus.ask("batch", codec=codec, ops=[{"op": "delete_prefix", "prefix": "fuzz/none"}])
         await bus.ask("shard.s1.request", codec=codec, epoch=epoch, ops=ops)
         await bus.ask("shard.s1.read", codec=codec, ops=[{"op": "get", "key": "fuzz/b"}])
-        forms: dict[str, Any] = {
-            "scan": {"limit": 2},
-            "history": {"key": "fuzz/b"},
-            "receipt": [1, 2],
-        }
+        forms: dict[str, Any] = {"scan": {"limit": 2}, "history": {"key": "fuzz/b"}, "receipt": [1, 2]}
         for name, value in forms.items():
             await bus.ask("shard.s1.request", codec=codec, epoch=epoch, **{name: value})
     for verb in ("health", "stats", "map", "samples"):
@@ -147,9 +140,13 @@ async def until_handled(cluster: Cluster, messages: list[tuple[str, bytes]]) -> 
 async def assert_intact(cluster: Cluster, db: Client) -> None:
     """Assert that the acknowledged data is intact and that the cluster accepts writes."""
     settings: dict[str, Any] = {
-        "consistency": "quorum", "replication_factor": 3, "heartbeat_interval_s": 0.5,
-        "heartbeat_misses_max": 3, "heartbeat_good_min": 3, "auto_failover": True,
-    }  # fmt: skip
+        "consistency": "quorum",
+        "replication_factor": 3,
+        "heartbeat_interval_s": 0.5,
+        "heartbeat_misses_max": 3,
+        "heartbeat_good_min": 3,
+        "auto_failover": True,
+    }
     await cluster.until_ok("admin.config", **settings)
     await cluster.until_members("n1", "n2", "n3")
     await cluster.wait_healthy()

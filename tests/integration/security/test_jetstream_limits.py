@@ -66,9 +66,7 @@ async def assert_map_and_history_are_kept(options: ConnectOptions, client: NatsC
         ("max_streams: 2", 'limits { duplicate_window: "10s" }'),
     ],
 )
-async def test_the_map_and_the_history_fit_the_limits(
-    tmp_path: Path, limits: str, server_limits: str
-) -> None:
+async def test_the_map_and_the_history_fit_the_limits(tmp_path: Path, limits: str, server_limits: str) -> None:
     async with account(tmp_path, limits, server_limits) as url, await nats.connect(url) as client:
         await assert_map_and_history_are_kept(ConnectOptions((url,), ROOT), client)
 
@@ -122,9 +120,7 @@ async def test_a_domain_works_with_the_printed_rights(
         running(tmp_path, hub_config, jetstream="domain: hub") as hub,
         running(tmp_path / "leaf", leaf_config, jetstream="domain: edge") as leaf,
     ):
-        cluster = Cluster(
-            (leaf if where == "leaf" else hub).url, ROOT, tmp_path, {"replication_factor": 1}
-        )
+        cluster = Cluster((leaf if where == "leaf" else hub).url, ROOT, tmp_path, {"replication_factor": 1})
         cluster.bus = Bus(await nats.connect(cluster.url, **user("operator")), ROOT)
 
         async def is_linked() -> bool:

@@ -32,10 +32,12 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 TENANTS = {
-    "shop": ["orders"], "re-ports": ["orders", "--read-only"], "late": ["missing"],
+    "shop": ["orders"],
+    "re-ports": ["orders", "--read-only"],
+    "late": ["missing"],
     # The names of these keyspaces also occur in other subjects.
     **{f"of_{name}": [name] for name in ("map", "request", "inbox", "split", "read", "s1")},
-}  # fmt: skip
+}
 ORDERS: dict[str, Any] = {"keyspace": "orders"}
 
 
@@ -90,9 +92,7 @@ def connected(cluster: Cluster, name: str) -> bus_kv.Client:
 
 
 @asynccontextmanager
-async def plain(
-    cluster: Cluster, options: dict[str, Any]
-) -> AsyncIterator[tuple[NatsClient, list[str]]]:
+async def plain(cluster: Cluster, options: dict[str, Any]) -> AsyncIterator[tuple[NatsClient, list[str]]]:
     """Yield a plain NATS connection and the errors that the server reports to it."""
     errors: list[str] = []
 
@@ -106,9 +106,7 @@ async def plain(
         await client.close()
 
 
-async def assert_refused(
-    cluster: Cluster, options: dict[str, Any], publish: list[str], subscribe: list[str]
-) -> None:
+async def assert_refused(cluster: Cluster, options: dict[str, Any], publish: list[str], subscribe: list[str]) -> None:
     async with plain(cluster, options) as (client, errors):
         for subject in publish:
             await client.publish(subject, b"{}")
@@ -120,9 +118,7 @@ async def assert_refused(
 
 
 @pytest.mark.parametrize("language", ["node", "go"])
-async def test_the_clients_for_other_languages_need_no_other_rights(
-    cluster: Cluster, language: str
-) -> None:
+async def test_the_clients_for_other_languages_need_no_other_rights(cluster: Cluster, language: str) -> None:
     connect = {"call": "connect", "url": cluster.url, "root": ROOT, "timeout_ms": 60_000, **ORDERS}
     key = language.encode().hex()
     put, get = {"call": "put", "key": key, "value": "31"}, {"call": "get", "key": key}
@@ -169,12 +165,14 @@ async def test_another_keyspace_is_forbidden_and_hurts_no_other_call(cluster: Cl
 
     async with connected(cluster, "shop") as db:
         forbidden: list[Awaitable[Any]] = [
-            db.get("secret"), db.put("secret", "forged"), db.count(), db.delete_prefix("s"),
-            db.run(write_both, **ORDERS), db.create_keyspace("other"),
-        ]  # fmt: skip
-        own, *outcomes = await asyncio.gather(
-            db.put("own", "1", **ORDERS), *forbidden, return_exceptions=True
-        )
+            db.get("secret"),
+            db.put("secret", "forged"),
+            db.count(),
+            db.delete_prefix("s"),
+            db.run(write_both, **ORDERS),
+            db.create_keyspace("other"),
+        ]
+        own, *outcomes = await asyncio.gather(db.put("own", "1", **ORDERS), *forbidden, return_exceptions=True)
         assert [*map(type, outcomes)] == [Forbidden] * len(forbidden), outcomes
         assert isinstance(own, bus_kv.Receipt)
         assert not (await db.get("both", **ORDERS)).found
@@ -190,20 +188,22 @@ async def test_a_read_only_user_reads_in_every_way_and_never_writes(cluster: Clu
     async with connected(cluster, "re-ports") as db:
         put = {"op": "put", "key": "b/1", "value": "2"}
         writes: list[Awaitable[Any]] = [
-            db.put("b/1", "2", **ORDERS), db.delete("b/1", request_id="a:1", **ORDERS),
-            db.batch([put], **ORDERS), db.batch([put], atomic=True, **ORDERS),
-            db.delete_prefix("b", **ORDERS), db.call("cancel", {"key": "a", "request_id": "a:2"}),
-        ]  # fmt: skip
-        read, *outcomes = await asyncio.gather(
-            db.get("b/1", **ORDERS), *writes, return_exceptions=True
-        )
+            db.put("b/1", "2", **ORDERS),
+            db.delete("b/1", request_id="a:1", **ORDERS),
+            db.batch([put], **ORDERS),
+            db.batch([put], atomic=True, **ORDERS),
+            db.delete_prefix("b", **ORDERS),
+            db.call("cancel", {"key": "a", "request_id": "a:2"}),
+        ]
+        read, *outcomes = await asyncio.gather(db.get("b/1", **ORDERS), *writes, return_exceptions=True)
         assert [*map(type, outcomes)] == [Forbidden] * len(writes), outcomes
         assert isinstance(read, bus_kv.Entry)
         for entries in (
-            await db.get_many(keys, **ORDERS), await db.snapshot(keys, **ORDERS),
+            await db.get_many(keys, **ORDERS),
+            await db.snapshot(keys, **ORDERS),
             await db.get_many(keys, consistency="one", **ORDERS),
             await db.run(lambda tx: tx.get_many(keys), **ORDERS),
-        ):  # fmt: skip
+        ):
             assert [entry.text for entry in entries] == ["1"] * 3
         assert len(await db.run(lambda tx: tx.get_many(keys[:2]), **ORDERS)) == 2
         assert len(await db.snapshot([f"none/{i}" for i in range(4000)], **ORDERS)) == 4000
@@ -251,20 +251,34 @@ async def test_nats_refuses_every_other_subject(cluster: Cluster, name: str) -> 
     requests = [s.node_request("n1"), *[s.verb(v, node) for v in VERBS for node in ("", "n1")]]
     publish = [
         *[f"{subject}{end}" for subject in requests for end in ("", ".default", ".default.read")],
-        s.shard_request("s1"), s.shard_read("s1"), s.node_inbox("n1"), s.group_replicate("g1"),
-        s.map_event, s.heartbeat("n1"), s.suspect_event("n1"), s.admin("split"),
-        f"{ROOT}.change.{keyspace}.read", f"$KV.{s.bucket}.map", "$JS.API.INFO", "$SRV.STATS",
-        "_INBOX_node.x", "_INBOX_keyspace.orders.shop.x",
-    ]  # fmt: skip
+        s.shard_request("s1"),
+        s.shard_read("s1"),
+        s.node_inbox("n1"),
+        s.group_replicate("g1"),
+        s.map_event,
+        s.heartbeat("n1"),
+        s.suspect_event("n1"),
+        s.admin("split"),
+        f"{ROOT}.change.{keyspace}.read",
+        f"$KV.{s.bucket}.map",
+        "$JS.API.INFO",
+        "$SRV.STATS",
+        "_INBOX_node.x",
+        "_INBOX_keyspace.orders.shop.x",
+    ]
     if "--read-only" in TENANTS[name]:
         writing = [s.verb(verb) for verb in ("put", "batch", "txn", "cancel")]
-        publish += [
-            f"{own}.orders" for own in (*writing, s.verb("put", "n1"), s.node_request("n1"))
-        ]
+        publish += [f"{own}.orders" for own in (*writing, s.verb("put", "n1"), s.node_request("n1"))]
     subscribe = [
-        f"{ROOT}.>", s.map_event, s.any_change(), s.any_change("default"), f"{ROOT}.put.{keyspace}",
-        "_INBOX_keyspace.>", f"_INBOX_keyspace.{keyspace}.other.>", "_INBOX_node.>",
-    ]  # fmt: skip
+        f"{ROOT}.>",
+        s.map_event,
+        s.any_change(),
+        s.any_change("default"),
+        f"{ROOT}.put.{keyspace}",
+        "_INBOX_keyspace.>",
+        f"_INBOX_keyspace.{keyspace}.other.>",
+        "_INBOX_node.>",
+    ]
     await assert_refused(cluster, tenant(name), publish, subscribe)
 
 
@@ -286,12 +300,17 @@ async def test_a_user_hears_the_changes_that_an_operator_publishes(cluster: Clus
 async def test_a_reply_subject_gives_a_user_no_rights_of_a_node(cluster: Cluster) -> None:
     s = Subjects(ROOT)
     targets = [
-        f"{ROOT}.change.default.a", s.suspect_event("n1"), s.node_inbox("n2"), "$JS.API.INFO",
+        f"{ROOT}.change.default.a",
+        s.suspect_event("n1"),
+        s.node_inbox("n2"),
+        "$JS.API.INFO",
         # The server would refuse these, and its error would name the node's own requests in lower case.
-        s.node_request("n2").upper(), s.node_request("n2").replace("k", "\N{KELVIN SIGN}"),
+        s.node_request("n2").upper(),
+        s.node_request("n2").replace("k", "\N{KELVIN SIGN}"),
         # nats-py splits at these characters, and the server does not.
-        "a\vb", "a\fb",
-    ]  # fmt: skip
+        "a\vb",
+        "a\fb",
+    ]
     heard = await cluster.bus.client.subscribe(s.any_change())
     await flush(cluster.bus.client)
     logged = len(cluster.log("n1"))
@@ -335,14 +354,9 @@ async def test_wrong_options_print_no_rights(options: str) -> None:
     assert (ran.code, ran.out) == (2, b"")
 
 
-async def test_a_publisher_needs_the_operator_and_reaches_only_the_users_of_its_keyspace(
-    cluster: Cluster,
-):
+async def test_a_publisher_needs_the_operator_and_reaches_only_the_users_of_its_keyspace(cluster: Cluster):
     assert "FORBIDDEN" in (await cluster.command("publish", "orders", *flags("client"))).err
-    async with (
-        publisher(cluster, "orders", *flags("operator")),
-        plain(cluster, tenant("re-ports")) as (client, _),
-    ):
+    async with publisher(cluster, "orders", *flags("operator")), plain(cluster, tenant("re-ports")) as (client, _):
         changes = await client.subscribe(f"{ROOT}.change.orders.published.>")
         await flush(client)
         await cluster.bus.ok("put.orders", key="published.1", value="1")

@@ -28,9 +28,7 @@ OTHER = {"keyspace": "default"}
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(
-    nats_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Cluster]:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """The keyspaces `orders` and `default` in one group. Each has a key `secret` that no test may change."""
     async with cluster_on(nats_url, tmp_path_factory.mktemp("scope"), **NO_DETECTION) as cluster:
         await cluster.admin("create_keyspace", keyspace="orders", group="g1")
@@ -85,16 +83,12 @@ async def test_every_verb_refuses_another_keyspace(cluster: Cluster, verb: str) 
         ("cancel.orders.read", {"key": "secret", "request_id": "a:2"}),
     ],
 )
-async def test_a_body_gets_no_more_than_its_subject(
-    cluster: Cluster, subject: str, fields: dict[str, Any]
-) -> None:
+async def test_a_body_gets_no_more_than_its_subject(cluster: Cluster, subject: str, fields: dict[str, Any]) -> None:
     assert_failure(await cluster.bus.final(subject, **fields), "FORBIDDEN", 403)
     await assert_unchanged(cluster)
 
 
-async def test_a_piece_cannot_join_the_transaction_of_another_subject(
-    cluster: Cluster, key: str
-) -> None:
+async def test_a_piece_cannot_join_the_transaction_of_another_subject(cluster: Cluster, key: str) -> None:
     id, put = f"{unique('victim')}:1", {"op": "put", "key": key, "value": "1"}
     await cluster.bus.ok("txn", ops=[put], piece=[1, 2], request_id=id)
     forged = await cluster.bus.ok("txn.orders", ops=[PUT], piece=[2, 2], request_id=id)
@@ -114,8 +108,7 @@ async def test_no_cursor_or_bound_leaves_the_keyspace(cluster: Cluster) -> None:
 
 async def test_a_forged_cursor_does_not_watch_another_keyspace(cluster: Cluster) -> None:
     own, other = [
-        Cursor.decode((await cluster.bus.ok(f"changes.{name}", values=True))["from"])
-        for name in ("orders", "default")
+        Cursor.decode((await cluster.bus.ok(f"changes.{name}", values=True))["from"]) for name in ("orders", "default")
     ]
     for cursor in (other, replace(other, scope=own.scope)):
         reply = await cluster.bus.final("changes.orders", cursor=cursor.encode())

@@ -94,9 +94,7 @@ async def test_every_role_can_do_its_work(cluster: Cluster) -> None:
     await until(is_reported)
     ping = await cluster.bus.client.request("$SRV.PING", b"", 5)
     assert json.loads(ping.data)["name"].startswith("bus_kv-")
-    refused = [
-        name for name in ("n1", "n2", "n3", "c1") if "violation" in cluster.log(name).lower()
-    ]
+    refused = [name for name in ("n1", "n2", "n3", "c1") if "violation" in cluster.log(name).lower()]
     assert not refused, "a process lacks a permission"
 
 
@@ -105,11 +103,12 @@ async def test_a_forbidden_call_raises_and_has_no_effect(cluster: Cluster) -> No
     async with connected(cluster, "client") as db, connected(cluster, "analyst") as analyst:
         forbidden: dict[str, Awaitable[Any]] = {
             ".verb.sql": db.sql("SELECT 1"),
-            f"user client publish to {ROOT}.admin.create_keyspace: connect as the user operator":
-                db.create_keyspace("other"),
+            f"user client publish to {ROOT}.admin.create_keyspace: connect as the user operator": db.create_keyspace(
+                "other"
+            ),
             f"user analyst publish to {ROOT}.node": analyst.put("k", "v"),
             f"user analyst publish to {ROOT}.put": analyst.put("k", "v", request_id="a:1"),
-        }  # fmt: skip
+        }
         for what, call in forbidden.items():
             with pytest.raises(Forbidden, match=re.escape(what)):
                 await call
@@ -118,10 +117,7 @@ async def test_a_forbidden_call_raises_and_has_no_effect(cluster: Cluster) -> No
         with pytest.raises(Forbidden, match=r"user client subscribe to _INBOX.*--inbox-prefix"):
             await bus_kv.connect(cluster.url, root=ROOT, **no_inbox)
         where = ("--nats", cluster.url, "--root", ROOT)
-        for command in (
-            ["put", "k", "v", *flags("client")[:2]],
-            ["sql", "SELECT 1", *flags("client")],
-        ):
+        for command in (["put", "k", "v", *flags("client")[:2]], ["sql", "SELECT 1", *flags("client")]):
             ran = await run_module("bus_kv", *command, *where)
             assert (ran.code, ran.err.startswith("bus-kv: FORBIDDEN: ")) == (1, True), ran
         assert not (await db.get("k")).found
@@ -130,37 +126,56 @@ async def test_a_forbidden_call_raises_and_has_no_effect(cluster: Cluster) -> No
 async def test_no_role_has_more_rights_than_it_needs(cluster: Cluster) -> None:
     s = Subjects(ROOT)
     foreign = [
-        "payments.charge", "$KV.sessions.a", "$SRV.STATS.payments", "$JS.ACK.PAYMENTS.c.1.1.1.1.0",
-        "$JS.API.ACCOUNT.PURGE.A", "$JS.API.CONSUMER.CREATE.PAYMENTS",
-        "$JS.API.CONSUMER.DELETE.PAYMENTS.c", "$JS.API.DIRECT.GET.PAYMENTS",
-        *[f"$JS.API.STREAM.{verb}.PAYMENTS"
-          for verb in ("DELETE", "PURGE", "UPDATE", "CREATE", "INFO", "MSG.GET", "SNAPSHOT")],
+        "payments.charge",
+        "$KV.sessions.a",
+        "$SRV.STATS.payments",
+        "$JS.ACK.PAYMENTS.c.1.1.1.1.0",
+        "$JS.API.ACCOUNT.PURGE.A",
+        "$JS.API.CONSUMER.CREATE.PAYMENTS",
+        "$JS.API.CONSUMER.DELETE.PAYMENTS.c",
+        "$JS.API.DIRECT.GET.PAYMENTS",
+        *[
+            f"$JS.API.STREAM.{verb}.PAYMENTS"
+            for verb in ("DELETE", "PURGE", "UPDATE", "CREATE", "INFO", "MSG.GET", "SNAPSHOT")
+        ],
         # A consumer or a changed stream can deliver to any subject.
-        f"$JS.API.CONSUMER.CREATE.{s.failovers_stream}", f"$JS.API.STREAM.UPDATE.KV_{s.bucket}",
-    ]  # fmt: skip
+        f"$JS.API.CONSUMER.CREATE.{s.failovers_stream}",
+        f"$JS.API.STREAM.UPDATE.KV_{s.bucket}",
+    ]
     # Each of these subjects, with the only roles that may use it.
     publish = dict.fromkeys(foreign, "") | {
-        s.verb("put"): "client operator", s.shard_request("s1"): "client operator",
-        s.verb("sql"): "analyst operator", s.node_request("n1"): "client operator node",
-        s.admin("config"): "operator", s.change("default", b"k"): "operator",
+        s.verb("put"): "client operator",
+        s.shard_request("s1"): "client operator",
+        s.verb("sql"): "analyst operator",
+        s.node_request("n1"): "client operator node",
+        s.admin("config"): "operator",
+        s.change("default", b"k"): "operator",
         f"$JS.API.STREAM.DELETE.KV_{s.bucket}": "operator",
-        s.group_replicate("g1"): "node", s.heartbeat("n1"): "node", "_INBOX_node.x": "node",
-        "_INBOX_coordinator.x": "node", "_INBOX_client.x": "node",
-        s.node_inbox("n1"): "node coordinator", s.failover_event("g1"): "node coordinator",
-        s.map_event: "coordinator", f"$KV.{s.bucket}.map": "coordinator",
-        f"$KV.{s.bucket}.leader": "coordinator", f"$JS.API.STREAM.CREATE.KV_{s.bucket}": "coordinator",
-    }  # fmt: skip
+        s.group_replicate("g1"): "node",
+        s.heartbeat("n1"): "node",
+        "_INBOX_node.x": "node",
+        "_INBOX_coordinator.x": "node",
+        "_INBOX_client.x": "node",
+        s.node_inbox("n1"): "node coordinator",
+        s.failover_event("g1"): "node coordinator",
+        s.map_event: "coordinator",
+        f"$KV.{s.bucket}.map": "coordinator",
+        f"$KV.{s.bucket}.leader": "coordinator",
+        f"$JS.API.STREAM.CREATE.KV_{s.bucket}": "coordinator",
+    }
     subscribe = {
         **dict.fromkeys(["payments.>", "$SRV.STATS.payments", "_INBOX.>", "_R_.>", "$SRV.>"], ""),
         f"{ROOT}.>": "node",
         **{f"_INBOX_{role}.>": role for role in ROLES},
-        s.admin("config"): "coordinator", s.group_replicate("g1"): "node", s.verb("put"): "node",
-        s.any_change(): "client operator", s.node_inbox("n1"): "node",
-    }  # fmt: skip
+        s.admin("config"): "coordinator",
+        s.group_replicate("g1"): "node",
+        s.verb("put"): "node",
+        s.any_change(): "client operator",
+        s.node_inbox("n1"): "node",
+    }
     for role in ROLES:
         sent, heard = (
-            [subject for subject, roles in table.items() if role not in roles.split()]
-            for table in (publish, subscribe)
+            [subject for subject, roles in table.items() if role not in roles.split()] for table in (publish, subscribe)
         )
         assert (role, await allowed(cluster, role, sent, heard)) == (role, [])
     async with await nats.connect(cluster.url, **user("node")) as node:

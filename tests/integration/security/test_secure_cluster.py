@@ -42,9 +42,7 @@ async def test_nodes_client_and_command_line_reach_a_guarded_cluster(
                 return (await db.get("apple")).read is not None
 
             await until(is_followed)
-        done = await run_module(
-            "bus_kv", "get", "apple", *secure.client.argv(), env=secure.client.env()
-        )
+        done = await run_module("bus_kv", "get", "apple", *secure.client.argv(), env=secure.client.env())
         assert (done.code, done.out) == (0, b"fruit")
 
     warnings = [record for record in caplog.records if record.levelno >= logging.WARNING]
@@ -55,8 +53,6 @@ async def test_refused_credentials_are_reported(secure: SecureNats) -> None:
     with pytest.raises(CredentialsRefused, match="refused the connection"):
         async with bus_kv.connect(options=secure.refused):
             pass
-    done = await run_module(
-        "bus_kv", "get", "apple", *secure.refused.argv(), env=secure.refused.env()
-    )
+    done = await run_module("bus_kv", "get", "apple", *secure.refused.argv(), env=secure.refused.env())
     assert done.code == 1
     assert "refused the connection" in done.err

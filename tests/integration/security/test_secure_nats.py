@@ -195,9 +195,7 @@ async def test_a_certificate_failure_names_the_option(tls: SecureNats) -> None:
         await NatsBus(ConnectOptions(servers=tls.node.servers)).open()
 
 
-async def test_closing_a_tls_connection_logs_nothing(
-    tls: SecureNats, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_closing_a_tls_connection_logs_nothing(tls: SecureNats, caplog: pytest.LogCaptureFixture) -> None:
     bus = NatsBus(tls.node)
     await bus.open()
     await tls.server.stop()  # the warning needs the server's end of the stream
@@ -259,9 +257,7 @@ class TestCredentialChanges:
             await server.start()
             await node.reconnected()
 
-    async def test_revoked_credentials_close_the_connection_permanently(
-        self, accounts: SecureNats
-    ) -> None:
+    async def test_revoked_credentials_close_the_connection_permanently(self, accounts: SecureNats) -> None:
         async with watched(accounts.node) as node:
             accounts.server.write_config(secure_nats.user_password_config("other"))
             accounts.server.reload()

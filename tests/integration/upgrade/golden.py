@@ -57,9 +57,7 @@ async def _write_everything(cluster: Cluster, tag: str) -> None:
 
 async def _save_data(url: str, work: Path, target: Path) -> None:
     """Save a directory whose state has some of the writes and a moved shard, and whose log has the other writes."""
-    async with cluster_on(
-        url, work / "one", groups_at=["m", "x"], flush_interval_ms=3_600_000
-    ) as cluster:
+    async with cluster_on(url, work / "one", groups_at=["m", "x"], flush_interval_ms=3_600_000) as cluster:
         await cluster.admin("create_keyspace", keyspace="users", policy="hash", shards=2)
         await _write_everything(cluster, "state")
         await _move(cluster, "s3", "g2")
@@ -90,9 +88,7 @@ async def _record_messages(url: str, work: Path) -> dict[str, str]:
     found: dict[str, bytes] = {}
 
     async def note(message: Any) -> None:
-        channel = {"inbox": "request", "replicate": "append"}.get(
-            message.subject.split(".")[-1], "reply"
-        )
+        channel = {"inbox": "request", "replicate": "append"}.get(message.subject.split(".")[-1], "reply")
         fields = cbor2.loads(message.data) if b"\xa0" <= message.data[:1] <= b"\xbf" else {}
         notices = fields["items"] if fields.get("type") == "notices" else []
         for own, item in [(channel, fields), *[("notice", notice) for notice in notices]]:
@@ -101,12 +97,7 @@ async def _record_messages(url: str, work: Path) -> dict[str, str]:
             if kind in CHANNELS[own] and body.count(b"entries\x80") == 0:
                 found[f"{own} {kind}"] = min(found.get(f"{own} {kind}", body), body, key=len)
 
-    knobs = {
-        "log_keep_bytes": 1,
-        "flush_interval_ms": 100,
-        "checkpoint_interval_s": 0.2,
-        "restart_wait_s": 0.1,
-    }
+    knobs = {"log_keep_bytes": 1, "flush_interval_ms": 100, "checkpoint_interval_s": 0.2, "restart_wait_s": 0.1}
     async with cluster_on(url, work, nodes=3, groups_at=["m", "x"], **knobs) as cluster:  # type: ignore[arg-type]
         await cluster.bus.client.subscribe(">", cb=note)
         await cluster.admin("create_keyspace", keyspace="users", policy="hash", shards=2)
@@ -132,9 +123,7 @@ def _dump(document: dict[str, Any], path: Path) -> None:
 
 
 async def _main(target: Path, work: Path) -> None:
-    _dump(
-        {name: own.written.hex() for name, own in samples(FORMAT).items()}, target / "samples.json"
-    )
+    _dump({name: own.written.hex() for name, own in samples(FORMAT).items()}, target / "samples.json")
     _dump(shapes(work / "empty"), target / "shapes.json")
     async with any_nats(work / "nats") as url:
         _dump(await _record_messages(url, work / "three"), target / "messages.json")

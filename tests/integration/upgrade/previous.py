@@ -16,9 +16,7 @@ from pathlib import Path
 from tests.support.command import REPOSITORY, environment
 
 CACHE = REPOSITORY / ".tools" / "releases"
-_DESCRIBE = (
-    "import bus_kv, bus_kv.protocol.format as f; print(bus_kv.__version__, f.FORMAT, f.__file__)"
-)
+_DESCRIBE = "import bus_kv, bus_kv.protocol.format as f; print(bus_kv.__version__, f.FORMAT, f.__file__)"
 
 
 @dataclass(frozen=True, slots=True)

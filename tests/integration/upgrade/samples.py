@@ -66,15 +66,38 @@ TIME_MS = 1_700_000_000_000
 TRACE = f"00-{'a' * 32}-{'b' * 16}-01"
 N1, N2, N3 = (Member(f"n{i}", f"disk{i}") for i in (1, 2, 3))
 GROUP = Group(
-    "g1", 7, "nonce7", (N1, N2), "n1", GroupState.RECOVERING, Configuration(5, "nonce5", (N1, N2), "n2"),
-    ((6, "nonce6"),), (N3,), ("n2", "n3"), 2, 3, "map", 4, ("g2", "g3"),
-)  # fmt: skip
+    "g1",
+    7,
+    "nonce7",
+    (N1, N2),
+    "n1",
+    GroupState.RECOVERING,
+    Configuration(5, "nonce5", (N1, N2), "n2"),
+    ((6, "nonce6"),),
+    (N3,),
+    ("n2", "n3"),
+    2,
+    3,
+    "map",
+    4,
+    ("g2", "g3"),
+)
 RANGE, HASH = Keyspace(identity=11), Keyspace("hash", 5, "all", 2, True, 12)
 OWNED = Ranges(token_range(RANGE.prefix, b"a", b"m"))
 STEP = t.Step(
-    t.HOLD, ("client", 9), "n1-attempt", ("default", b"a"), [("g1", 2), ("g2", 3)], True, ["s1"], 4,
-    b"refused", TRACE, 2, 8,
-)  # fmt: skip
+    t.HOLD,
+    ("client", 9),
+    "n1-attempt",
+    ("default", b"a"),
+    [("g1", 2), ("g2", 3)],
+    True,
+    ["s1"],
+    4,
+    b"refused",
+    TRACE,
+    2,
+    8,
+)
 
 
 def samples(format: int) -> dict[str, Sample]:
@@ -91,23 +114,24 @@ def _entries() -> dict[str, Sample]:
     writes = {
         "put and delete": _write([(b.PUT, b"v", new), (b.PUT, b"w", b.REPLACED), (b.DELETE, None, gone)]),
         "options": _write(
-            [(b.PUT, b"v", b.REFUSED), (b.PUT, b"\xff", b.REPEATED)], conditions={0: (5, 6), 1: None},
-            ttls_ms={1: 1000}, indexes=[0, 1], consistency="all", traces=[(0, 2, TRACE)],
+            [(b.PUT, b"v", b.REFUSED), (b.PUT, b"\xff", b.REPEATED)],
+            conditions={0: (5, 6), 1: None},
+            ttls_ms={1: 1000},
+            indexes=[0, 1],
+            consistency="all",
+            traces=[(0, 2, TRACE)],
         ),
         "commands": _write([(INCR, b"42", new), (TOUCH, b"v", b.REPLACED)], ttls_ms={1: 5}),
         "absolute expiry": _write([(b.PUT, b"v", new)], ttls_ms={0: -1_800_000_000_000}),
         "expiry": _write([(b.EXPIRE, None, gone)], client="", numbers=()),
-        "delete_prefix": _write(
-            [(b.DELETE_PREFIX, None, done), (b.DELETE, None, gone), (b.DELETE_PREFIX, None, done)]
-        ),
+        "delete_prefix": _write([(b.DELETE_PREFIX, None, done), (b.DELETE, None, gone), (b.DELETE_PREFIX, None, done)]),
         "transaction": _write(
-            [(b.DECIDE, b"print", b.UNDONE), (b.CHECK, None, b.REFUSED)], conditions={1: (5, 6)},
-            atomic=True,
+            [(b.DECIDE, b"print", b.UNDONE), (b.CHECK, None, b.REFUSED)], conditions={1: (5, 6)}, atomic=True
         ),
         "hold": _write([(b.TXN_STEP, STEP.encode(), done), (b.PUT, b"v", done)], atomic=True),
         "decision": _write([(b.DECIDE, b"print", done), (b.TXN_STEP, decided, done)], atomic=True),
         "abort": _write([(b.ABORT, None, b.REFUSED)]),
-    }  # fmt: skip
+    }
     result = {
         f"entry: {name}": Sample(_entry(record), _read_writes, [_content(record.decoded)])
         for name, record in writes.items()
@@ -117,13 +141,15 @@ def _entries() -> dict[str, Sample]:
     return result | {
         "entry: opening": Sample(
             _entry(LogRecord(OPENING, group_to_document(GROUP))),
-            lambda body: messages.checked_group(_header(body)), GROUP, decode_cbor,
+            lambda body: messages.checked_group(_header(body)),
+            GROUP,
+            decode_cbor,
         ),
         "entry: ranges": Sample(
             _entry(LogRecord(RANGES, change)), lambda body: messages.checked_change(_header(body)), change
         ),
         "entry: discarded": Sample(_entry(LogRecord(DISCARDED, lost)), _header, lost),
-    }  # fmt: skip
+    }
 
 
 def _write(operations: list[tuple[int, bytes | None, int]], **fields: Any) -> LogRecord:
@@ -163,9 +189,14 @@ def _positional() -> dict[str, Sample]:
     cursor = Cursor(1, 11, [Segment(start, middle, (7, 11, 9)), Segment(middle, end, None)], 1)
     layout = Layout().cleared("g1").gained("g1", 1, OWNED)
     reply = b.BatchReply(
-        bytes([b.FOUND, b.MISSING, b.UNANSWERED]), [7, 0, 0], [11, 0, 0], [b"v", None, None],
-        {0: TIME_MS}, {1: {"code": "CONFLICT"}}, (7, 11, 3),
-    )  # fmt: skip
+        bytes([b.FOUND, b.MISSING, b.UNANSWERED]),
+        [7, 0, 0],
+        [11, 0, 0],
+        [b"v", None, None],
+        {0: TIME_MS},
+        {1: {"code": "CONFLICT"}},
+        (7, 11, 3),
+    )
     fixed = {
         "token: range": RANGE.token_of(b"apple"),
         "token: hash": HASH.token_of(b"apple"),
@@ -179,9 +210,11 @@ def _positional() -> dict[str, Sample]:
         "layout": Sample(layout.encode(), decode_layout, layout),
         "batch reply": Sample(
             encode_cbor(reply.to_wire()),
-            lambda body: b.decode_batch_reply(b.check_reply(decode_cbor(body), 3)), reply, decode_cbor,
+            lambda body: b.decode_batch_reply(b.check_reply(decode_cbor(body), 3)),
+            reply,
+            decode_cbor,
         ),
-    }  # fmt: skip
+    }
 
 
 # ---- the map and the heartbeats ----
@@ -198,12 +231,20 @@ def a_full_map(format: int) -> ShardMap:
     if format >= STAGING_FORMAT:
         keyspaces["_staged-1"] = Keyspace(number=4, staging=Staging("users", TIME_MS, 11, 10, True))
     return ShardMap(
-        9, 12, "writer", keyspaces,
+        9,
+        12,
+        "writer",
+        keyspaces,
         {"g1": GROUP, "g2": Group("g2", 3, "nonce3", (N1,), "n1", GroupState.ACTIVE)},
-        {shard.id: shard for shard in shards}, {"n1": node},
-        Settings(5.0, 3, 2, False, False, 100, 200, 2), (1, 2), {"s3": "s1"},
-        (DeletedRange("gone", 3, "range", b"a", None, "g1", TIME_MS),), format, "cluster",
-    )  # fmt: skip
+        {shard.id: shard for shard in shards},
+        {"n1": node},
+        Settings(5.0, 3, 2, False, False, 100, 200, 2),
+        (1, 2),
+        {"s3": "s1"},
+        (DeletedRange("gone", 3, "range", b"a", None, "g1", TIME_MS),),
+        format,
+        "cluster",
+    )
 
 
 def _maps(format: int) -> dict[str, Sample]:
@@ -211,46 +252,65 @@ def _maps(format: int) -> dict[str, Sample]:
     public = from_public(decode_cbor(encode_cbor(map.public())))
     return {
         "map: document": Sample(
-            json.dumps(to_document(map)).encode(), lambda text: from_document(json.loads(text)), map,
-            json.loads,
+            json.dumps(to_document(map)).encode(), lambda text: from_document(json.loads(text)), map, json.loads
         ),
         "map: delta": Sample(
-            encode_json(delta(empty, map)), lambda body: apply_delta(empty, messages.decode_change(body)),
-            map, json.loads,
+            encode_json(delta(empty, map)),
+            lambda body: apply_delta(empty, messages.decode_change(body)),
+            map,
+            json.loads,
         ),
         "map: public": Sample(
             encode_cbor(map.public()), lambda body: from_public(decode_cbor(body)), public, decode_cbor
         ),
-    }  # fmt: skip
+    }
 
 
 def _heartbeats() -> dict[str, Sample]:
-    report = ReplicaReport(
-        "g1", 7, "nonce7", "active", (7, 11), 10, 9, 8, 7, 6, TIME_MS, 0.5, {"s1": (1, 2, 3)}
-    )
+    report = ReplicaReport("g1", 7, "nonce7", "active", (7, 11), 10, 9, 8, 7, 6, TIME_MS, 0.5, {"s1": (1, 2, 3)})
     node = Heartbeat(
-        "n1", "disk1", (TIME_MS, "run"), True, "zone", 2, "0.2.0", 1000, 9, TIME_MS, "full", [report],
-        0.25, 1.5, (1, 1), "cluster",
-    )  # fmt: skip
+        "n1",
+        "disk1",
+        (TIME_MS, "run"),
+        True,
+        "zone",
+        2,
+        "0.2.0",
+        1000,
+        9,
+        TIME_MS,
+        "full",
+        [report],
+        0.25,
+        1.5,
+        (1, 1),
+        "cluster",
+    )
     other = CoordinatorBeat("c1", "0.2.0", (1, 1), True)
     return {
         "heartbeat: node": Sample(node.encode(), messages.decode_heartbeat, node, json.loads),
-        "heartbeat: coordinator": Sample(
-            other.encode(), messages.decode_coordinator_beat, other, json.loads
-        ),
+        "heartbeat: coordinator": Sample(other.encode(), messages.decode_coordinator_beat, other, json.loads),
     }
 
 
 # ---- shapes ----
 
 CHANNELS = {
-    "request": messages.NODE_REQUESTS, "append": messages.APPEND, "notice": messages.NOTICES,
-    "reply": messages.REPLIES, "sql reply": sql.SQL_REPLIES,
-}  # fmt: skip
+    "request": messages.NODE_REQUESTS,
+    "append": messages.APPEND,
+    "notice": messages.NOTICES,
+    "reply": messages.REPLIES,
+    "sql reply": sql.SQL_REPLIES,
+}
 _OTHERS = {
-    "map": ShardMap, "delta": messages._Change, "heartbeat": Heartbeat, "coordinator": CoordinatorBeat,
-    "suspicion": messages.Suspicion, "operation": messages._Operation, "step": t.Step,
-}  # fmt: skip
+    "map": ShardMap,
+    "delta": messages._Change,
+    "heartbeat": Heartbeat,
+    "coordinator": CoordinatorBeat,
+    "suspicion": messages.Suspicion,
+    "operation": messages._Operation,
+    "step": t.Step,
+}
 
 
 def shapes(folder: Path) -> dict[str, str]:
@@ -306,8 +366,7 @@ def _columns(folder: Path) -> Iterator[tuple[str, str]]:
         ).fetchall()
     with duckdb.connect(folder / STATE_NAME, read_only=True) as db:
         rows += db.execute(
-            "SELECT 'state', table_name, column_index, column_name, data_type FROM duckdb_columns() "
-            "WHERE NOT internal"
+            "SELECT 'state', table_name, column_index, column_name, data_type FROM duckdb_columns() WHERE NOT internal"
         ).fetchall()
         query = "SELECT tags['storage_version'] FROM duckdb_databases() WHERE NOT internal"
         yield "state file", f"case {db.execute(query).fetchall()[0][0]}"

@@ -10,16 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.core.disk import Mark, mark_of
-from bus_kv.core.machine import (
-    Halt,
-    Publish,
-    Received,
-    Responded,
-    SendRequest,
-    StoreCas,
-    Stored,
-    StoreGet,
-)
+from bus_kv.core.machine import Halt, Publish, Received, Responded, SendRequest, StoreCas, Stored, StoreGet
 from bus_kv.errors import MalformedRequest, PreconditionFailed
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.batch import CREATED, Batch, check_logged
@@ -104,9 +95,7 @@ class Coordinator:
     """An active coordinator that has read this document."""
 
     def __init__(self, document: dict[str, Any] | None) -> None:
-        self.machine = CoordinatorMachine(
-            CoordinatorConfig("c1", Subjects("x"), lambda: "r"), Knobs()
-        )
+        self.machine = CoordinatorMachine(CoordinatorConfig("c1", Subjects("x"), lambda: "r"), Knobs())
         self.documents: dict[str, Any] = {"leader": None, "map": document}
         self.now_ns, self.effects = SECOND_NS, list[Any]()
         self.machine.start(self.now_ns)
@@ -126,9 +115,7 @@ class Coordinator:
                 if isinstance(effect, StoreCas | StoreGet):
                     pending.append(Stored(effect.correlation, 1, self.documents[effect.key]))
                 elif isinstance(effect, SendRequest) and replies:
-                    pending.append(
-                        Responded(effect.correlation, replies[decode_cbor(effect.body)["type"]])
-                    )
+                    pending.append(Responded(effect.correlation, replies[decode_cbor(effect.body)["type"]]))
             if not pending or halts(effects):
                 return
 
@@ -161,9 +148,7 @@ def test_a_coordinator_does_not_take_a_newer_map_for_a_lost_one() -> None:
 def test_a_coordinator_does_not_restore_a_newer_map_from_a_node() -> None:
     coordinator = Coordinator(None)
     beat = Heartbeat("n1", "i", (1, "r"), map_version=7, formats=(FORMAT, FORMAT + 1)).encode()
-    remembered = encode_cbor(
-        {"type": "remembered", "map": to_document(MAP) | FUTURE, "records": []}
-    )
+    remembered = encode_cbor({"type": "remembered", "map": to_document(MAP) | FUTURE, "records": []})
     coordinator.hear(beat)
     coordinator.pass_s(1, beat=beat, remembered=remembered)
     assert ADVICE in halts(coordinator.effects)[0]
@@ -229,9 +214,7 @@ def test_a_node_refuses_an_unknown_message_at_once() -> None:
 
 def test_an_unknown_notice_does_not_drop_the_others() -> None:
     items = [{"type": "future"}, {"type": "refused", "group": "g1", "promised": [9, "t9"]}]
-    _, effects = node_effects(
-        Received("node", "", encode_cbor({"type": "notices", "items": items}))
-    )
+    _, effects = node_effects(Received("node", "", encode_cbor({"type": "notices", "items": items})))
     assert StoreGet in map(type, effects), "the refusal makes the node read the map"
 
 
@@ -248,9 +231,7 @@ def test_an_unknown_field_of_a_mark_is_ignored() -> None:
 # ---- real processes ----
 
 
-async def test_status_waits_for_a_coordinator_that_is_missing(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_status_waits_for_a_coordinator_that_is_missing(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path) as cluster:
         wait = ("upgrade", "status", "--wait")
         assert (await cluster.command(*wait, "30", "--coordinators", "1")).code == 0
@@ -261,9 +242,7 @@ async def test_status_waits_for_a_coordinator_that_is_missing(
         assert (ready.code, "standby" in ready.text) == (0, True), ready.err
 
 
-async def test_processes_end_before_they_join_a_cluster_of_a_newer_format(
-    nats_url: str, tmp_path: Path
-) -> None:
+async def test_processes_end_before_they_join_a_cluster_of_a_newer_format(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path) as cluster:
         status = await cluster.command("upgrade", "status")
         assert f"the cluster writes format {FORMAT}" in status.text
@@ -273,18 +252,14 @@ async def test_processes_end_before_they_join_a_cluster_of_a_newer_format(
         await bucket.put("map", json.dumps(FUTURE).encode())
         cluster.start_node("n2")
         cluster.start_coordinator("c2")
-        await cluster.bus.client.publish(
-            f"{cluster.root}.map", reply="_INBOX.x"
-        )  # n1 reads the store
+        await cluster.bus.client.publish(f"{cluster.root}.map", reply="_INBOX.x")  # n1 reads the store
         for name in ("n1", "c1", "n2", "c2"):
             code, log = await cluster.wait_exit(name)
             assert (code, ADVICE in log.splitlines()[-1]) == (1, True), log
         assert json.loads((await bucket.get("map")).value or b"") == FUTURE
 
 
-def test_the_last_release_is_found_with_and_without_tags(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_last_release_is_found_with_and_without_tags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def git(*arguments: str) -> str:
         identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
         return subprocess.check_output(["git", *identity, *arguments], cwd=tmp_path, text=True)

@@ -19,18 +19,13 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 pytestmark = pytest.mark.parametrize("format", range(FORMAT_OLDEST, FORMAT + 1))
-KEYED_BY_ID = (
-    "keyspaces", "groups", "shards", "nodes", "merged", "incarnations", "to", "seen", "ranges",
-    "details",
-)  # fmt: skip
+KEYED_BY_ID = ("keyspaces", "groups", "shards", "nodes", "merged", "incarnations", "to", "seen", "ranges", "details")
 """Fields whose value may be a dictionary that is not a record."""
 
 
 def golden(format: int, name: str) -> dict[str, str]:
     path = folder_of(format) / name
-    assert path.exists(), (
-        "a new format needs golden files: python -m tests.integration.upgrade.golden"
-    )
+    assert path.exists(), "a new format needs golden files: python -m tests.integration.upgrade.golden"
     document: dict[str, str] = json.loads(path.read_text())
     return document
 
@@ -54,10 +49,7 @@ def with_future_fields(value: Any, is_record: bool = True) -> Any:
         return [*map(with_future_fields, value)]
     if not isinstance(value, dict):
         return value
-    inner = {
-        name: with_future_fields(own, not is_record or name not in KEYED_BY_ID)
-        for name, own in value.items()
-    }
+    inner = {name: with_future_fields(own, not is_record or name not in KEYED_BY_ID) for name, own in value.items()}
     return inner | ({"future": 1} if is_record else {})
 
 
@@ -103,16 +95,16 @@ def test_messages_and_tables_keep_their_shapes(format: int, tmp_path: Path) -> N
     # A newer format may add cases, such as a type of message, because it uses them only after the upgrade.
     allowed = ("optional",) if format == FORMAT else ("optional", "case")
     added = [
-        f"{path}: {text}" for path, text in present.items()
-        if path not in stored and ("." not in path or path.rpartition(".")[0] in stored)
+        f"{path}: {text}"
+        for path, text in present.items()
+        if path not in stored
+        and ("." not in path or path.rpartition(".")[0] in stored)
         and not text.startswith(allowed)
-    ]  # fmt: skip
+    ]
     assert added == [], f"a release that has only format {format} would not understand these"
 
 
-async def test_a_node_serves_the_golden_data_directory(
-    format: int, nats_url: str, tmp_path: Path
-) -> None:
+async def test_a_node_serves_the_golden_data_directory(format: int, nats_url: str, tmp_path: Path) -> None:
     shutil.unpack_archive(folder_of(format) / "data.zip", tmp_path)
     async with cluster_on(nats_url, tmp_path, nodes=0) as cluster:
         cluster.start_node("n1", data=tmp_path / "n1")
@@ -121,9 +113,7 @@ async def test_a_node_serves_the_golden_data_directory(
         assert (await cluster.bus.ok("map"))["format"] == format
         assert await contents(cluster) == json.loads((tmp_path / "expected.json").read_text())
         assert (await cluster.until_ok("incr", key="z/counter"))["value"] == "3"
-        await cluster.admin(
-            "upgrade", finish=True
-        )  # the single node keeps serving, with a lowered floor
+        await cluster.admin("upgrade", finish=True)  # the single node keeps serving, with a lowered floor
         await cluster.wait_healthy()
         assert (await cluster.until_ok("incr", key="z/counter"))["value"] == "4"
         assert "min_copies 1" in (await cluster.bus.ok("health"))["warnings"][0]

@@ -21,9 +21,13 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
 KNOBS = {
-    "starts_empty": 1, "auto_balance": 0, "heartbeat_misses_max": 20, "flush_interval_ms": 300,
-    "checkpoint_interval_s": 1, "log_keep_bytes": 1,
-}  # fmt: skip
+    "starts_empty": 1,
+    "auto_balance": 0,
+    "heartbeat_misses_max": 20,
+    "flush_interval_ms": 300,
+    "checkpoint_interval_s": 1,
+    "log_keep_bytes": 1,
+}
 """The logs are short, so that each release has to read the other's state, and an empty node needs a snapshot."""
 NODES, COORDINATORS = ("n1", "n2", "n3"), ("c1", "c2")
 
@@ -53,9 +57,8 @@ class MixedCluster(Cluster):
         self._logs_read[name] = path.stat().st_size if path.exists() else 0
         arguments = [a for a in self._arguments[name] if not a.startswith(NEW_KNOBS)]
         self._processes[name] = fork_module(
-            arguments, isolated_environment(), self.folder, path, path, fresh=True,
-            python=self.previous.python,
-        )  # fmt: skip
+            arguments, isolated_environment(), self.folder, path, path, fresh=True, python=self.previous.python
+        )
         return None
 
     async def replace(self, name: str, *, old: bool, how: str = "stop") -> None:
@@ -78,18 +81,23 @@ class MixedCluster(Cluster):
 
 
 @asynccontextmanager
-async def client(
-    cluster: Cluster, python: str, name: str
-) -> AsyncIterator[Callable[[], Awaitable[None]]]:
+async def client(cluster: Cluster, python: str, name: str) -> AsyncIterator[Callable[[], Awaitable[None]]]:
     """Run workload.py. Yield a function that returns once the client has made progress and checked all its writes."""
     errors = cluster.folder / f"{name}.err"
     with errors.open("wb") as stderr:
         process = await asyncio.create_subprocess_exec(
-            python, "-P", Path(__file__).with_name("workload.py"), cluster.url, cluster.root, name,
-            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=stderr,
+            python,
+            "-P",
+            Path(__file__).with_name("workload.py"),
+            cluster.url,
+            cluster.root,
+            name,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=stderr,
             env=environment() if python == sys.executable else isolated_environment(),
             cwd=cluster.folder,
-        )  # fmt: skip
+        )
 
     async def check() -> None:
         assert process.stdin is not None
@@ -117,9 +125,7 @@ async def test_a_rolling_upgrade_fails_no_write_and_loses_none(
         stack.push_async_callback(cluster.close)
         await _form(cluster)
         pythons = {"old": previous.python, "new": sys.executable}
-        clients = [
-            await stack.enter_async_context(client(cluster, p, n)) for n, p in pythons.items()
-        ]
+        clients = [await stack.enter_async_context(client(cluster, p, n)) for n, p in pythons.items()]
 
         async def check() -> None:
             await asyncio.gather(*[own() for own in clients])

@@ -72,9 +72,7 @@ class Workload:
         wanted = f"decode(key) LIKE 'k/{self.name}/%' OR key IN ('{first}', '{last}')"
         while True:
             try:
-                return int(
-                    (await self.db.sql(f"SELECT count(*) FROM kv WHERE {wanted}")).rows[0][0]
-                )
+                return int((await self.db.sql(f"SELECT count(*) FROM kv WHERE {wanted}")).rows[0][0])
             except bus_kv.BusKVError as error:
                 if not error.retriable:
                     raise

@@ -33,10 +33,7 @@ def main() -> int:
     parser.add_argument("--watch", action="store_true", help="add clients that watch keys")
     parser.add_argument("--cuts", action="store_true", help="take the cuts of backups")
     arguments = parser.parse_args()
-    modes = {
-        "has_disaster": arguments.disaster, "has_watchers": arguments.watch,
-        "has_cuts": arguments.cuts,
-    }  # fmt: skip
+    modes = {"has_disaster": arguments.disaster, "has_watchers": arguments.watch, "has_cuts": arguments.cuts}
     if arguments.seed is not None:
         print(run(arguments.seed, True, **modes))
         return 0

@@ -63,9 +63,7 @@ class Bus:
     def publish(self, sender: Process, subject: str, body: bytes, reply: str = "") -> None:
         self._world.note(sender.name, f"-> {subject}", body)
         if len(body) > MAX_PAYLOAD_BYTES:
-            raise Violation(
-                f"{sender.name} sends {len(body)} bytes to {subject}: no server takes them"
-            )
+            raise Violation(f"{sender.name} sends {len(body)} bytes to {subject}: no server takes them")
         if sender.cut_out:
             return
         if subject.startswith("_INBOX."):
@@ -96,9 +94,7 @@ class Bus:
         responded = Responded(int(correlation), body)
         self._deliver("server" if body is None else sender.name, process, int(life), responded)
 
-    def _deliver(
-        self, sender: str, process: Process, life: int, event: Received | Responded
-    ) -> None:
+    def _deliver(self, sender: str, process: Process, life: int, event: Received | Responded) -> None:
         if self._random.random() < self.loss:
             return
         delay_ns = self._random.randint(*DELAY_NS) + self.extra_delay_ns(event.body or b"")

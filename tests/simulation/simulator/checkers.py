@@ -38,9 +38,7 @@ def check_same_entries(log: list[EntryRow], own: list[EntryRow], replica: Replic
     known = {row.last: row for row in log}
     for row in own:
         if row.last <= replica.log.applied_seq and row != known.get(row.last):
-            raise Violation(
-                f"R2: {replica.log.node} has committed {row}, not {known.get(row.last)}"
-            )
+            raise Violation(f"R2: {replica.log.node} has committed {row}, not {known.get(row.last)}")
     if max((row.last for row in own), default=replica.log.base_seq) < replica.log.applied_seq:
         raise Violation(f"R2: {replica.log.node} has less than it has committed")
 
@@ -82,9 +80,7 @@ def _named_log(logs: Logs) -> Iterator[Logged]:
 def _named_calls(logs: Logs, calls: list[Call]) -> Iterator[Call]:
     """Yield the calls with "keyspace/key" as keys, and without the guarantees that a deleted shard voids."""
     dropped = {value for row in logs.log for value in row.dropped} - {row.value for row in logs.log}
-    lost_keys = {
-        (c.identity[0], c.keyspace, c.key) for c in calls if c.identity and c.value in dropped
-    }
+    lost_keys = {(c.identity[0], c.keyspace, c.key) for c in calls if c.identity and c.value in dropped}
     for call in calls:
         # A gateway skips ranges that its map lacks. It may not know yet that a range was created again.
         if call.is_left_out and logs.deleted.has(logs.cluster.token_of(call.key, call.keyspace)):
@@ -174,11 +170,7 @@ def check_state(log: list[Logged], state: Group, whole_seq: int) -> None:
     lacking = {key for key in expected.keys() & again if key not in rows}
     if rows != {key: record for key, record in expected.items() if key not in lacking}:
         raise Violation("flush: the state is not what the log says up to its mark")
-    lost = {
-        op.key: i
-        for i, op in enumerate(log)
-        if op.kind == "loss" and op.seq <= max(state.mark.last, whole_seq)
-    }
+    lost = {op.key: i for i, op in enumerate(log) if op.kind == "loss" and op.seq <= max(state.mark.last, whole_seq)}
     unsure = {key for key, i in lost.items() if i >= len(flushed)}
     oplog = [row[:2] for row in state.oplog if row[3] not in unsure]
     if oplog != [op.version for i, op in enumerate(flushed) if i > lost.get(op.key, -1)]:

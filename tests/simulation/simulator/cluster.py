@@ -26,7 +26,7 @@ from bus_kv.protocol.shard_map import (
     ShardState,
     from_document,
     to_document,
-)  # fmt: skip
+)
 from bus_kv.subjects import QUEUE, Subjects
 from coordinator.balance.balancer import next_steps
 from coordinator.context import CoordinatorConfig
@@ -107,9 +107,8 @@ class Cluster:
         for i, id in enumerate(sorted({id for layout in layouts for id in layout.groups}), 1):
             members = tuple(random.sample(owners, min(factor, len(owners))))
             groups[id] = a_group(
-                id, epoch=i, nonce=f"first{i}", members=members, state=GroupState.RECOVERING,
-                created=i, factor=factor,
-            )  # fmt: skip
+                id, epoch=i, nonce=f"first{i}", members=members, state=GroupState.RECOVERING, created=i, factor=factor
+            )
         keyspaces: dict[str, Keyspace] = {}
         shards: dict[str, Shard] = {}
         for number, (keyspace, keys, own, policy) in enumerate(layouts, 1):
@@ -119,19 +118,19 @@ class Cluster:
             bounds = sorted(position_of(policy, key) for key in keys)
             for start, end, group in zip((b"", *bounds), (*bounds, None), own, strict=True):
                 id = f"s{len(shards) + 1}"
-                shards[id] = a_shard(
-                    id, start, end, keyspace=keyspace, group=group, state=ShardState.NEW, since=1
-                )
+                shards[id] = a_shard(id, start, end, keyspace=keyspace, group=group, state=ShardState.NEW, since=1)
         return a_map(
-            *groups.values(), *shards.values(), nodes=nodes_of(owners).values(),
-            keyspaces=keyspaces, last_epoch=len(shards), writer="",
+            *groups.values(),
+            *shards.values(),
+            nodes=nodes_of(owners).values(),
+            keyspaces=keyspaces,
+            last_epoch=len(shards),
+            writer="",
             format=FORMAT_OLDEST if self.shape.knobs.starts_in_oldest_format else FORMAT,
-        )  # fmt: skip
+        )
 
     def start_coordinator(self, process: Process) -> None:
-        config = CoordinatorConfig(
-            process.name, self.subjects, lambda: f"{self._nonces.getrandbits(64):016x}"
-        )
+        config = CoordinatorConfig(process.name, self.subjects, lambda: f"{self._nonces.getrandbits(64):016x}")
         machine = CoordinatorMachine(config, self.shape.knobs)
         process.set_clock(self.wrong_ns.get(process.name, 0))
         process.begin(machine)
@@ -151,10 +150,15 @@ class Cluster:
         disk.run = max(disk.run + 1, process.now_ns // MILLISECOND_NS)
         run = (disk.run, f"{process.name}{process.life:04d}")
         config = NodeConfig(
-            process.name, disk.incarnation, run, self.subjects, MAX_PAYLOAD_BYTES, run[1].encode(),
+            process.name,
+            disk.incarnation,
+            run,
+            self.subjects,
+            MAX_PAYLOAD_BYTES,
+            run[1].encode(),
             zone=f"z{int(process.name[1:]) % zones}" if (zones := self.shape.zones) else None,
             clock=lambda: process.now_ns // MILLISECOND_NS,
-        )  # fmt: skip
+        )
         machine = NodeMachine(config, self.shape.knobs)
         _restore(machine, disk)
         process.begin(machine)
@@ -230,9 +234,7 @@ class Cluster:
         for row in process.disk.entries.get(cut.group, ()):
             known = self.committed.get((cut.group, begun, row.last))
             if row.last > cut.last and known == row.epoch:
-                raise Violation(
-                    f"R2: {process.name} truncates {(row.epoch, row.last)}: it is committed"
-                )
+                raise Violation(f"R2: {process.name} truncates {(row.epoch, row.last)}: it is committed")
 
     def _check_committed(self, process: Process, replica: Replica) -> None:
         """Check that committed entries are the same on all nodes and never change (R3)."""
@@ -242,9 +244,7 @@ class Cluster:
             return
         known = self.committed.setdefault((group.id, group.begun, seq), epoch)
         if known != epoch:
-            raise Violation(
-                f"R3: {process.name} has committed seq {seq} of epoch {epoch}, another had {known}"
-            )
+            raise Violation(f"R3: {process.name} has committed seq {seq} of epoch {epoch}, another had {known}")
         if (epoch, seq) > self.ends.get((group.id, group.created), (0, 0)):
             self.ends[group.id, group.created] = epoch, seq
             insort(self._reached.setdefault(group.id, []), ((epoch, seq), self.world.now_ns))
@@ -257,9 +257,7 @@ class Cluster:
     def _check_reply(self, process: Process, message: Publish) -> None:
         """Check that a promise or an opening is reported only once it is on disk (R1, step 3)."""
         body = message.body
-        if not message.subject.startswith("_INBOX.") or not (
-            b"sealed" in body or b"opened" in body
-        ):
+        if not message.subject.startswith("_INBOX.") or not (b"sealed" in body or b"opened" in body):
             return
         if body[:1] == b"{":
             return
@@ -279,9 +277,7 @@ class Cluster:
     def _check_active(self, process: Process, replica: Replica) -> None:
         group, epoch = replica.log.group.id, replica.log.group.epoch
         if (group, *replica.log.promised) not in self.store.active:
-            raise Violation(
-                f"step 4: {process.name} serves {replica.log.promised}, never ACTIVE in the map"
-            )
+            raise Violation(f"step 4: {process.name} serves {replica.log.promised}, never ACTIVE in the map")
         who = (process.name, process.life)
         if self.active.setdefault((group, epoch), who) != who:
             raise Violation(f"R7: epoch {epoch} of {group} served by {who} and another")
@@ -316,9 +312,11 @@ class Cluster:
         while."""
         disks = {node.name: node.disk for node in self.nodes if node.disk and node.alive}
         return [
-            (node, name) for node, disk in disks.items() for name, mark in disk.state.parts.items()
+            (node, name)
+            for node, disk in disks.items()
+            for name, mark in disk.state.parts.items()
             if not self._is_dismissed(node, mark.handed.taker)
-        ]  # fmt: skip
+        ]
 
     def _is_dismissed(self, node: str, id: str) -> bool:
         group, replica = self.map().groups.get(id), self.replica(node, id)
@@ -366,9 +364,7 @@ class Cluster:
         ends = {(r.log.last, r.log.applied_seq) if r else None for r in replicas}
         is_busy = any([r and (r.store.locks or _is_counting(r)) for r in replicas])
         is_whole = len(group.members) == wanted and not group.learners and len(ends) == 1
-        is_whole = (
-            is_whole and group.move is None and not (is_busy or group.reconcile or group.carries)
-        )
+        is_whole = is_whole and group.move is None and not (is_busy or group.reconcile or group.carries)
         return is_whole and self._keeps_time(group)
 
     def _keeps_time(self, group: Group) -> bool:
@@ -376,10 +372,7 @@ class Cluster:
         primary = self.replica(group.primary, group.id)
         now_ms = self.world.now_ns // MILLISECOND_NS
         is_right = primary is not None and abs(primary.log.clock_ms - now_ms) < CLOCKS_MS_MAX
-        is_off = (
-            abs(self.peers[group.primary].now_ns - self.world.now_ns)
-            > CLOCKS_MS_MAX * MILLISECOND_NS
-        )
+        is_off = abs(self.peers[group.primary].now_ns - self.world.now_ns) > CLOCKS_MS_MAX * MILLISECOND_NS
         return is_right and not (is_off and len(group.members) > 1)
 
     def replica(self, node: str, group: str) -> Replica | None:

@@ -99,20 +99,25 @@ class Cuts:
             self._world.after(self._random.choice([1, 5, 50]) * MILLISECOND_NS, self._ask)
             if isinstance(outcome, dict):
                 segments = [
-                    segment for name, keyspace in outcome["keyspaces"].items()
+                    segment
+                    for name, keyspace in outcome["keyspaces"].items()
                     if name != self._cluster.shape.doomed
                     for segment in Cursor.decode(keyspace["cursor"]).segments
-                ]  # fmt: skip
+                ]
                 self.taken.append(Cut(asked_ns, self._world.now_ns, sorted(segments)))
 
     def check(self, logs: Logs, calls: list[Call], transactions: Transactions) -> None:
         """Check B1, and add each cut to the history of the transactions as a read of all their keys (B2)."""
         token_of, ledger = self._cluster.token_of, transactions.ledger
         writes = [
-            (call, token_of(call.key, call.keyspace), call.version) for call in calls + self._writes
-            if call.is_write and call.outcome is Outcome.DONE and call.version
-            and call.level != "one" and call.returned_ns
-        ]  # fmt: skip
+            (call, token_of(call.key, call.keyspace), call.version)
+            for call in calls + self._writes
+            if call.is_write
+            and call.outcome is Outcome.DONE
+            and call.version
+            and call.level != "one"
+            and call.returned_ns
+        ]
         for cut in self.taken:
             inside = [call for call, *write in writes if cut.has(*write)]  # type: ignore[arg-type]
             outside = [call for call, *write in writes if cut.has(*write) is False]  # type: ignore[arg-type]
@@ -121,10 +126,7 @@ class Cuts:
                 if (call.returned_ns or 0) < moment_ns:
                     raise Violation(f"B1: {cut} has a later write, but lacks {call}")
             records = replayed([op for op in logs.log if cut.has(op.key, op.version)])
-            values = {
-                key: records.get(token_of(key, transactions.keyspaces[key]), [None])[0]
-                for key in ledger.keys
-            }
+            values = {key: records.get(token_of(key, transactions.keyspaces[key]), [None])[0] for key in ledger.keys}
             if transactions.is_used:
                 read = ledger.begin("cut", cut.asked_ns, values)
                 read.outcome, read.returned_ns = Outcome.DONE, cut.answered_ns

@@ -37,9 +37,7 @@ def _content(subject: str, fields: dict[str, Any]) -> str:
     if kind in _DESCRIBE:
         return _DESCRIBE[kind](fields)
     if "requests" in fields:
-        return "; ".join(
-            f"{r.get('group') or r['shard']}: {_content(subject, r)}" for r in fields["requests"]
-        )
+        return "; ".join(f"{r.get('group') or r['shard']}: {_content(subject, r)}" for r in fields["requests"])
     if "answers" in fields:
         return "; ".join(_content(subject, answer) for answer in fields["answers"])
     if isinstance(fields.get("batch"), bytes):
@@ -165,7 +163,7 @@ _DESCRIBE: dict[Any, Any] = {
     "rolled_back": _rolled_back,
     "noted": lambda f: f"{len(f['lost'])} of them were rolled back",
     "refused": lambda f: f"refused: {f['reason']}",
-}  # fmt: skip
+}
 
 
 def describe_append(append: Append) -> list[str]:

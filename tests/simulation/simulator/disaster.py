@@ -62,9 +62,7 @@ class Disaster:
         self._needs_all_nodes = False
         self._inbox = f"_INBOX.{cluster.nodes[0].name}.0.1"
 
-    def strike(
-        self, clients: Sequence[Workload | Transactions], history: list[Call], deletions: Deletions
-    ) -> None:
+    def strike(self, clients: Sequence[Workload | Transactions], history: list[Call], deletions: Deletions) -> None:
         """Lose nodes under load and stop the clients. The outcomes of all their calls become unknown."""
         # The worst moment: the survivor lags, and ranges are being deleted, created and moved.
         random, faults = self._random, self._faults
@@ -77,9 +75,7 @@ class Disaster:
         survivor.cut_in = False
         for client in clients:
             client.stopped = True
-        self._world.run_until(
-            self._world.now_ns + 60 * SECOND_NS, done=lambda: not any(c.open for c in clients)
-        )
+        self._world.run_until(self._world.now_ns + 60 * SECOND_NS, done=lambda: not any(c.open for c in clients))
         history[:] = map(replace, history)  # Late replies must not change these records.
         for call in history:
             call.outcome, call.is_atomic, call.is_remote = Outcome.UNKNOWN, False, False
@@ -92,17 +88,16 @@ class Disaster:
             # An attempt may still become active.
             for roles in (group, group.served or group):
                 logs = {
-                    member.node: replica.log for member in roles.members
+                    member.node: replica.log
+                    for member in roles.members
                     if (replica := cluster.replica(member.node, group.id)) and replica.log.durable_seq
-                }  # fmt: skip
+                }
                 if logs and spared.isdisjoint(logs):
                     backups = [node for node in logs if node != roles.primary]
                     spared.add(self._random.choice(backups or [*logs]))
                 # A group that has only the spare keyspace may be abandoned.
                 if any(s.keyspace != spare.NAME for s in cluster.map().shards_of(group.id)):
-                    self._survived += [
-                        LogEnd(group.id, *logs[n].tail.base) for n in logs if n in spared
-                    ]
+                    self._survived += [LogEnd(group.id, *logs[n].tail.base) for n in logs if n in spared]
         self.lose([node for node in cluster.nodes if node.name not in spared])
 
     def lose(self, nodes: Sequence[Process]) -> None:
@@ -145,9 +140,7 @@ class Disaster:
             if group is None or group.epoch != planned["epoch"]:
                 return
             last = group.served or group
-            if any(
-                m.node in planned["lost"] and m.incarnation not in self._lost for m in last.members
-            ):
+            if any(m.node in planned["lost"] and m.incarnation not in self._lost for m in last.members):
                 return  # the operator starts this node instead
         self._send("recover", plan=plan["plan"], lost=plan["lost"])
 

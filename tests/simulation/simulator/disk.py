@@ -142,9 +142,7 @@ class Disk:
         reads, self._reads = self._reads, []
         for read in reads:
             if isinstance(read, DiscardedRead):
-                left = [
-                    item for item in self.discarded.get(read.group, []) if item[0] > read.reported
-                ]
+                left = [item for item in self.discarded.get(read.group, []) if item[0] > read.reported]
                 self.discarded[read.group] = left
                 self._notify(Answered(read.ticket, left[:3]))
                 continue

@@ -71,11 +71,19 @@ class Faults:
         if self._healed:
             return
         kinds = {
-            "crash": self.crash, "pause": self._pause, "cut": self._cut,
-            "store": self._store_down, "full": self._disk_full, "operate": self._operate,
-            "loss": self.lose_disk, "forget": self._forget, "wipe": self._wipe,
-            "split": self.split, "merge": self.merge, "drain": self._drain,
-        }  # fmt: skip
+            "crash": self.crash,
+            "pause": self._pause,
+            "cut": self._cut,
+            "store": self._store_down,
+            "full": self._disk_full,
+            "operate": self._operate,
+            "loss": self.lose_disk,
+            "forget": self._forget,
+            "wipe": self._wipe,
+            "split": self.split,
+            "merge": self.merge,
+            "drain": self._drain,
+        }
         kinds[self._random.choice(self._shape.kinds)](victim)
 
     def _victim(self) -> Process:
@@ -118,9 +126,7 @@ class Faults:
 
     def _cut(self, process: Process) -> None:
         """Cut a link in one or both directions. The process sees a reconnect when the cut ends."""
-        process.cut_in, process.cut_out = self._random.choice(
-            [(True, True), (True, False), (False, True)]
-        )
+        process.cut_in, process.cut_out = self._random.choice([(True, True), (True, False), (False, True)])
         self._world.note(process.name, f"is cut: in={process.cut_in} out={process.cut_out}")
         life = process.life
         self._world.after(self._duration_ns(3), lambda: self._mend(process, life))
@@ -180,9 +186,7 @@ class Faults:
         if self._store.has_forgotten or self.needs_recovery:
             return
         count = self._random.randint(1, 8)
-        while count and not (
-            self._has_same_ranges(count) and self._is_noticed(self._store.before("map", count))
-        ):
+        while count and not (self._has_same_ranges(count) and self._is_noticed(self._store.before("map", count))):
             count -= 1
         if count:
             self._world.note("store", f"forgets {count} changes of the map")
@@ -209,10 +213,7 @@ class Faults:
         known = old.groups
         if not known or known.keys() - self._cluster.map().groups.keys():
             return False
-        return all(
-            s.id in known and _is_noticed(known[s.id], s) and self._knows_more(known[s.id], s)
-            for s in groups
-        )
+        return all(s.id in known and _is_noticed(known[s.id], s) and self._knows_more(known[s.id], s) for s in groups)
 
     def _knows_more(self, old: Group, now: Group) -> bool:
         """Return whether the old record's primary, which can be sealed alone, knows of a newer record."""

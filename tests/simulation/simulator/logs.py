@@ -67,8 +67,7 @@ class Logs:
         self.parts: dict[HandOver, Part] = {}
         """Parts that a giver has lost and no taker has gained yet."""
         self.groups = {
-            name: Replay(self, cluster.log(LogEnd(name[0], *end), self._entries))
-            for name, end in cluster.ends.items()
+            name: Replay(self, cluster.log(LogEnd(name[0], *end), self._entries)) for name, end in cluster.ends.items()
         }
         """Replays by (id, `Group.created`)."""
         self.by_epoch = {row.epoch: own for own in self.groups.values() for row in own.rows}
@@ -83,8 +82,9 @@ class Logs:
         live = [self.groups.get((group.id, group.created)) for group in known]
         claims = [
             (own in live and own.ranges.has(op.key), op.version, i, op)
-            for i, own in enumerate(self.groups.values()) for op in own.history
-        ]  # fmt: skip
+            for i, own in enumerate(self.groups.values())
+            for op in own.history
+        ]
         owners = {op.key: i for *_, i, op in sorted(claims, key=lambda claim: claim[:3])}
         is_forked = self.cluster.store.recovered
         log = [op for *_, i, op in claims if not is_forked or owners[op.key] == i]
@@ -226,9 +226,14 @@ def _applied(logged: LoggedBatch) -> Iterator[Logged]:
         expires_at = None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms)
         kind = "expire" if batch.kinds[i] == b.EXPIRE else "delete" if value is None else "put"
         yield Logged(
-            (logged.epoch, seq), kind, batch.keys[i], value, identity=identity, expires_at=expires_at,
+            (logged.epoch, seq),
+            kind,
+            batch.keys[i],
+            value,
+            identity=identity,
+            expires_at=expires_at,
             time_ms=logged.time_ms,
-        )  # fmt: skip
+        )
 
 
 def identity_of(client: str, number: int, index: int) -> history.Identity:
@@ -237,9 +242,4 @@ def identity_of(client: str, number: int, index: int) -> history.Identity:
 
 def read_log(rows: list[EntryRow]) -> list[Logged]:
     """Return the operations that these entries applied, in order."""
-    return [
-        op
-        for row in rows
-        for logged in logged_in(decode_entry(row.body))
-        for op in _applied(logged)
-    ]
+    return [op for row in rows for logged in logged_in(decode_entry(row.body)) for op in _applied(logged)]

@@ -62,9 +62,15 @@ class Process:
     """A process across its restarts. `life` counts the starts; only `disk` survives a crash."""
 
     def __init__(
-        self, world: World, bus: Bus, store: Store, name: str, peers: dict[str, Process],
-        knobs: Knobs, disk: Disk | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        world: World,
+        bus: Bus,
+        store: Store,
+        name: str,
+        peers: dict[str, Process],
+        knobs: Knobs,
+        disk: Disk | None = None,
+    ) -> None:
         self.world, self.bus, self.store, self.name, self.disk = world, bus, store, name, disk
         self.peers = peers
         peers[name] = self

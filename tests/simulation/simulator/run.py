@@ -40,9 +40,13 @@ CALM_NS = SECOND_NS // 2
 STABLE_NS = 2 * SECOND_NS
 LIVENESS_NS = 120 * SECOND_NS
 WAITS = (
-    (admin, "WAIT_NS"), (cluster_view, "ALL_MEMBERS_NS"), (cluster_view, "OVERDUE_NS"), (hand_overs, "PART_WAIT_NS"),
-    (follower, "BLOCKED_NS_MAX"), (upgrade, "LISTEN_NS"),
-)  # fmt: skip
+    (admin, "WAIT_NS"),
+    (cluster_view, "ALL_MEMBERS_NS"),
+    (cluster_view, "OVERDUE_NS"),
+    (hand_overs, "PART_WAIT_NS"),
+    (follower, "BLOCKED_NS_MAX"),
+    (upgrade, "LISTEN_NS"),
+)
 """Constants that shrink with the `haste` of a run, like the knobs."""
 
 
@@ -72,9 +76,8 @@ class Result:
 
 
 def run(
-    seed: int, trace: bool = False, has_disaster: bool = False, has_watchers: bool = False,
-    has_cuts: bool = False,
-) -> Result:  # fmt: skip
+    seed: int, trace: bool = False, has_disaster: bool = False, has_watchers: bool = False, has_cuts: bool = False
+) -> Result:
     """Run one seed. Raises Violation with the seed in its message."""
     world = World(seed, trace)
     shape = for_disaster(draw_shape(world), world) if has_disaster else draw_shape(world)
@@ -82,22 +85,16 @@ def run(
     try:
         with without_waiting, without_giving_up, without_rest, ExitStack() as hasty:
             for module, name in WAITS:
-                hasty.enter_context(
-                    patch.object(module, name, getattr(module, name) // shape.haste)
-                )
+                hasty.enter_context(patch.object(module, name, getattr(module, name) // shape.haste))
             return _run(world, shape, has_disaster, has_watchers, has_cuts)
     except Exception as error:
         reason = str(error) if isinstance(error, Violation) else repr(error)
-        flags = " ".join(
-            ["--disaster"] * has_disaster + ["--watch"] * has_watchers + ["--cuts"] * has_cuts
-        )
+        flags = " ".join(["--disaster"] * has_disaster + ["--watch"] * has_watchers + ["--cuts"] * has_cuts)
         replay = f"make sim SEED={seed}" + (f" ARGS='{flags}'" if flags else "")
         raise Violation(f"seed {seed}: {reason}\n  replay: {replay}") from error
 
 
-def _run(
-    world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has_cuts: bool
-) -> Result:
+def _run(world: World, shape: Shape, has_disaster: bool, has_watchers: bool, has_cuts: bool) -> Result:
     cluster = Cluster(world, shape)
     faults = Faults(cluster)
     history: list[Call] = []
@@ -142,9 +139,7 @@ def _run(
         _rest(cluster, clients)
     logs = check_groups(cluster)
     watchers.check(logs, history, final_ns)
-    if (
-        faults.needs_recovery
-    ):  # a get at ONE may have seen a write at ONE that only the lost disk had
+    if faults.needs_recovery:  # a get at ONE may have seen a write at ONE that only the lost disk had
         history[:] = [call for call in history if call.is_write or call.level != "one"]
     checkers.check_calls(logs, history)
     if has_disaster:
@@ -154,11 +149,21 @@ def _run(
         _check_transactions(cluster, transactions, logs.log)
     acknowledged = sum(c.is_write and (c.outcome is Outcome.DONE or c.is_remote) for c in history)
     return Result(
-        world.seed, world.digest, world.events, len(history), acknowledged, len(cluster.active),
-        cluster.shared, logs.deletions, logs.hand_overs, len(cluster.map().merged),
-        cluster.store.has_forgotten, len(cluster.store.recovered),
-        sum(len(watcher.told) for watcher in watchers.all), len(cuts.taken),
-    )  # fmt: skip
+        world.seed,
+        world.digest,
+        world.events,
+        len(history),
+        acknowledged,
+        len(cluster.active),
+        cluster.shared,
+        logs.deletions,
+        logs.hand_overs,
+        len(cluster.map().merged),
+        cluster.store.has_forgotten,
+        len(cluster.store.recovered),
+        sum(len(watcher.told) for watcher in watchers.all),
+        len(cuts.taken),
+    )
 
 
 def _rest(cluster: Cluster, clients: list[Workload | Transactions]) -> None:
@@ -173,10 +178,7 @@ def _comes_to_rest(cluster: Cluster, clients: list[Workload | Transactions]) -> 
     world = cluster.world
     end_ns = world.now_ns + LIVENESS_NS
     world.run_until(end_ns, done=lambda: all(node.alive for node in cluster.nodes))
-    world.poll_until(
-        end_ns,
-        lambda: not any(c.open for c in clients) and cluster.is_at_rest and not cluster.parts,
-    )
+    world.poll_until(end_ns, lambda: not any(c.open for c in clients) and cluster.is_at_rest and not cluster.parts)
     if cluster.parts or not cluster.is_at_rest:
         left = f"{describe_map(cluster.map())}; parts {cluster.parts}"
         raise Violation(f"liveness: not at rest after healing: {left}")

@@ -18,9 +18,24 @@ if TYPE_CHECKING:
 
 KEYS = [f"k{i}".encode() for i in range(6)]
 KINDS = (
-    "crash", "crash", "pause", "pause", "cut", "store", "full", "operate", "operate", "loss", "forget",
-    "wipe", "split", "split", "merge", "merge", "drain",
-)  # fmt: skip
+    "crash",
+    "crash",
+    "pause",
+    "pause",
+    "cut",
+    "store",
+    "full",
+    "operate",
+    "operate",
+    "loss",
+    "forget",
+    "wipe",
+    "split",
+    "split",
+    "merge",
+    "merge",
+    "drain",
+)
 SAFETY_NS = {1: 6 * SECOND_NS, 3: 3 * SECOND_NS, 10: 3 * SECOND_NS // 2}
 """Duration of the safety phase of a long run, by `haste`."""
 LONG_RUNS = 0.1
@@ -147,10 +162,11 @@ def with_floor(shape: Shape, random: Random) -> Shape:
     copies = random.randint(1, floor) if random.random() < LOWERED_RUNS else floor
     copies = min(copies, shape.nodes - shape.joining)
     knobs = replace(
-        shape.knobs, min_copies=copies if copies < floor else 0,
+        shape.knobs,
+        min_copies=copies if copies < floor else 0,
         refill_wait_s=random.choice([0.01, 0.5, 3.0]) / shape.haste,
         keepalive_idle_ms=random.choice([1000, 1000, 300 // shape.haste]),
-    )  # fmt: skip
+    )
     return replace(shape, knobs=knobs)
 
 
@@ -165,11 +181,13 @@ def _layouts(random: Random) -> list[Layout]:
         owners["other"] = random.choices(groups, k=random.randint(1, 3))
     return [
         Layout(
-            keyspace, random.sample(KEYS[1:], len(own) - 1), own,
+            keyspace,
+            random.sample(KEYS[1:], len(own) - 1),
+            own,
             "hash" if random.random() < HASHED_KEYSPACES else "range",
         )
         for keyspace, own in owners.items()
-    ]  # fmt: skip
+    ]
 
 
 def _balance(random: Random, haste: int) -> dict[str, Any]:
@@ -179,9 +197,11 @@ def _balance(random: Random, haste: int) -> dict[str, Any]:
     if random.random() >= LEVELLED_RUNS:
         return {"tidy_after_s": random.choice([0.1, 600.0])}
     return {
-        "balance_bytes_min": 1, "balance_load_min": 1, "load_window_s": 1 / haste,
+        "balance_bytes_min": 1,
+        "balance_load_min": 1,
+        "load_window_s": 1 / haste,
         "tidy_after_s": random.choice([5 / haste, 600.0]),  # longer than a split takes
-    }  # fmt: skip
+    }
 
 
 def _knobs(random: Random, haste: int) -> Knobs:

@@ -28,15 +28,7 @@ from bus_kv.core.disk import (
 from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import decode_batch
-from bus_kv.protocol.ranges import (
-    ALL_TOKENS,
-    HASH_BYTES,
-    PREFIX_BYTES,
-    Ranges,
-    is_part,
-    key_in,
-    keyspace_in,
-)
+from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges, is_part, key_in, keyspace_in
 from bus_kv.protocol.transactions import read_held
 from nodes.kv.dedup import Run, run_of
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
@@ -175,13 +167,19 @@ class Group:
 
     def answer(self, query: Query) -> list[Any]:
         answers: dict[type, Callable[[Any], list[Any]]] = {
-            Lookup: self._lookup, RangeRead: self._range, KeysAfter: self._keys_after,
-            Expiring: self._expiring, RequestsOf: self._requests_of, SaveRecords: self._save,
-            MiddleKey: self._middle, SnapshotRead: self._chunk, ClientsOf: self._chunk,
+            Lookup: self._lookup,
+            RangeRead: self._range,
+            KeysAfter: self._keys_after,
+            Expiring: self._expiring,
+            RequestsOf: self._requests_of,
+            SaveRecords: self._save,
+            MiddleKey: self._middle,
+            SnapshotRead: self._chunk,
+            ClientsOf: self._chunk,
             ChangesRead: self._changes,
             RangeCount: lambda asked: [len(self._asked(asked))],
             RangeSizes: lambda asked: [self._sizes(Ranges(r)) for r in asked.ranges],
-        }  # fmt: skip
+        }
         return answers[type(query)](query)
 
     def _changes(self, query: ChangesRead) -> list[Any]:
@@ -189,9 +187,11 @@ class Group:
         rows = [
             (epoch, seq, token, value, kind, outcome, time_ms, ends_ms)
             for epoch, seq, kind, token, value, *_, time_ms, outcome, ends_ms in self.oplog
-            if query.after < (epoch, seq) <= query.last and query.ranges.has(token)
-            and start <= key_in(token) and (end is None or key_in(token) < end)
-        ]  # fmt: skip
+            if query.after < (epoch, seq) <= query.last
+            and query.ranges.has(token)
+            and start <= key_in(token)
+            and (end is None or key_in(token) < end)
+        ]
         return [[], *sorted(rows)[: query.limit]]
 
     def _expiring(self, query: Expiring) -> list[Any]:
@@ -210,9 +210,10 @@ class Group:
 
     def _requests_of(self, query: RequestsOf) -> list[Any]:
         runs = [
-            run for client, run in self.requests
+            run
+            for client, run in self.requests
             if client == query.client and run[0][0] <= query.last and run[0][-1] >= query.first
-        ]  # fmt: skip
+        ]
         return [-1, *runs]
 
     def _keys_after(self, query: KeysAfter) -> list[Any]:
@@ -270,9 +271,7 @@ class Group:
         return sorted(k for k in self.rows if k >= start and (end is None or k < end))
 
     def _asked(self, query: RangeRead | RangeCount) -> list[bytes]:
-        held = {
-            key for hold in read_held(self.mark.held).holds for key in decode_batch(hold.batch).keys
-        }
+        held = {key for hold in read_held(self.mark.held).holds for key in decode_batch(hold.batch).keys}
         keys = [k for k in self._keys(query.start, query.end) if k in held or self._lives(k)]
         if query.keys is None:
             return keys

@@ -89,9 +89,7 @@ class Store:
     def before(self, key: str, count: int) -> dict[str, Any] | None:
         """Return the document as it was `count` changes ago."""
         texts = [text for own, text in self._history if own == key]
-        document: dict[str, Any] | None = (
-            json.loads(texts[-1 - count]) if count < len(texts) else None
-        )
+        document: dict[str, Any] | None = json.loads(texts[-1 - count]) if count < len(texts) else None
         return document
 
     def forget(self, key: str, count: int) -> None:
@@ -146,10 +144,11 @@ class Store:
             keyspace = map.keyspaces[shard.keyspace]
             factors = [map.groups[id].factor for id in (shard.group, shard.taker) if id]
             self.floors[shard.keyspace] = min(
-                self.floors.get(shard.keyspace, 7), keyspace.min_copies or 7,
+                self.floors.get(shard.keyspace, 7),
+                keyspace.min_copies or 7,
                 min(keyspace.replication_factor, *factors) // 2 + 1,
                 min(len(map.nodes), 2) if map.format == 1 else 7,
-            )  # fmt: skip
+            )
         self.keepers = {id: group for id, group in self.keepers.items() if id in map.groups}
         for id, group in map.groups.items():
             is_first = id not in self.keepers or self.keepers[id].created != group.created

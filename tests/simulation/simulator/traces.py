@@ -31,9 +31,13 @@ class Story:
 
     def __init__(self, nodes: int = 3) -> None:
         knobs = Knobs(
-            heartbeat_interval_s=1.0, layout_wait_s=0.5, lease_s=1.0, replication_factor=nodes,
-            flush_interval_ms=60_000, keepalive_idle_ms=60_000,
-        )  # fmt: skip
+            heartbeat_interval_s=1.0,
+            layout_wait_s=0.5,
+            lease_s=1.0,
+            replication_factor=nodes,
+            flush_interval_ms=60_000,
+            keepalive_idle_ms=60_000,
+        )
         self.world = World(1)
         self.cluster = Cluster(self.world, Shape(nodes, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, knobs))
         self.lines: list[str] = []
@@ -57,10 +61,7 @@ class Story:
         self.world.on_trace = self._on_line
 
     def _on_line(self, who: str, what: str) -> None:
-        if any(
-            word in what
-            for word in ("heartbeat", "leader =", "event.suspect", "event.coordinator", ": beat")
-        ):
+        if any(word in what for word in ("heartbeat", "leader =", "event.suspect", "event.coordinator", ": beat")):
             return
         ms = (self.world.now_ns - self._started_ns) / MILLISECOND_NS
         self.lines.append(f"{ms:9.2f} ms  {who:<8} {what}")
@@ -142,9 +143,7 @@ def takeover_with_three() -> Story:
 
 def takeover_with_two() -> Story:
     story = Story(nodes=2)
-    story.say(
-        "Two members: W is 2, one seal is enough. With min_copies 1 the survivor continues alone."
-    )
+    story.say("Two members: W is 2, one seal is enough. With min_copies 1 the survivor continues alone.")
     story.cluster.order(story.client, "config", min_copies=1)
     story.put("apple", "1")
     story.await_reply()
@@ -202,11 +201,8 @@ def returning_primary_is_cut() -> Story:
 
 STORIES = {
     story.__name__: story
-    for story in (
-        put_at_each_level, takeover_with_three, takeover_with_two, lagging_replica,
-        returning_primary_is_cut,
-    )
-}  # fmt: skip
+    for story in (put_at_each_level, takeover_with_three, takeover_with_two, lagging_replica, returning_primary_is_cut)
+}
 
 
 def text_of(name: str) -> str:

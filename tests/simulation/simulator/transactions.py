@@ -96,9 +96,7 @@ class Transactions:
             write = partial(self._session.write, b.PUT, key, value, keyspace=self.keyspaces[key])
             self._end(txn, (yield partial(write, condition=entries[key].version)))
             return
-        operations = [
-            {"op": "put", **self._key_fields(key), "value": value} for key, value in writes
-        ]
+        operations = [{"op": "put", **self._key_fields(key), "value": value} for key, value in writes]
         if (doomed := self._cluster.shape.doomed) and self._random.random() < 0.5:
             # This key may be deleted while it is the home, or held. The others have to stay atomic.
             key = self._random.choice(KEYS) + b"!"
@@ -110,9 +108,7 @@ class Transactions:
         keys = self.ledger.keys
         if self._random.random() < 0.5:
             txn = self.ledger.begin("look", self._world.now_ns)
-            yield from self._commit(
-                txn, {}, [{"op": "get", **self._key_fields(key)} for key in keys]
-            )
+            yield from self._commit(txn, {}, [{"op": "get", **self._key_fields(key)} for key in keys])
             return
         entries = yield from self._read(keys)
         if entries:
@@ -125,9 +121,7 @@ class Transactions:
         entries: dict[bytes, Entry] = {}
         for key in keys:
             txn = self.ledger.begin("get", self._world.now_ns)
-            entry = yield partial(
-                self._session.get, key, consistency="quorum", keyspace=self.keyspaces[key]
-            )
+            entry = yield partial(self._session.get, key, consistency="quorum", keyspace=self.keyspaces[key])
             self._end(txn, entry)
             if isinstance(entry, BusKVError):
                 return {}
@@ -135,12 +129,8 @@ class Transactions:
             self.ledger.record_reads(txn, {key: entry.value})
         return entries
 
-    def _commit(
-        self, txn: Transaction, entries: dict[bytes, Entry], operations: list[dict[str, Any]]
-    ) -> Work:
-        reads = [
-            {**self._key_fields(key), "version": entry.version} for key, entry in entries.items()
-        ]
+    def _commit(self, txn: Transaction, entries: dict[bytes, Entry], operations: list[dict[str, Any]]) -> Work:
+        reads = [{**self._key_fields(key), "version": entry.version} for key, entry in entries.items()]
         id = f"{NAME}-g:{len(self.ledger.history)}"
         fields = {"reads": reads, "ops": operations, "request_id": id}
         is_copied = self._random.random() < 0.3
@@ -158,9 +148,10 @@ class Transactions:
                     self._cluster.check_copies(tuple(version), operation["keyspace"], id)
             # If a duplicate was executed first, its reads may not be returned.
             gets = {
-                operation["key"]: result.get("value") for operation, result in results
+                operation["key"]: result.get("value")
+                for operation, result in results
                 if operation["op"] == "get" and "code" not in result
-            }  # fmt: skip
+            }
             self.ledger.record_reads(txn, gets)
 
     def _key_fields(self, key: bytes) -> dict[str, Any]:

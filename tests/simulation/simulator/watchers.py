@@ -65,13 +65,13 @@ class Watchers:
         keys = random.choice([{}, {}, {"prefix": b"k"}, {"key": random.choice(KEYS)}])
         start = random.choice(["values", "values", "now", FROM_BEGINNING])
         fields = {
-            **keys, "keyspace": random.choice(self._cluster.shape.keyspaces),
-            "values": start == "values", "limit": random.choice([1, 2, 5, 100]),
-        }  # fmt: skip
+            **keys,
+            "keyspace": random.choice(self._cluster.shape.keyspaces),
+            "values": start == "values",
+            "limit": random.choice([1, 2, 5, 100]),
+        }
         cursor = start if start == FROM_BEGINNING else None
-        self.all.append(
-            Watcher(fields, random.choice([0, 5, 50, 1000]), cursor, self._world.now_ns)
-        )
+        self.all.append(Watcher(fields, random.choice([0, 5, 50, 1000]), cursor, self._world.now_ns))
         self.all[-1].replays = cursor is not None
         self._poll(self.all[-1])
 
@@ -97,31 +97,22 @@ class Watchers:
             if not (watcher.ended_by or watcher.is_drained):
                 pause_ms = 0 if self._is_draining else watcher.pause_ms
                 pause_ns = self._random.randint(0, pause_ms * MILLISECOND_NS)
-                self._world.after(
-                    pause_ns // self._cluster.shape.haste, partial(self._poll, watcher)
-                )
+                self._world.after(pause_ns // self._cluster.shape.haste, partial(self._poll, watcher))
 
     def _record(self, watcher: Watcher, reply: dict[str, Any]) -> None:
         """Take a reply or, like a program that stops and resumes, only some of its changes."""
         changes, before = reply["changes"], reply.get("from") or watcher.cursor or ""
-        watcher.cursor, watcher.running_ns = (
-            reply["cursor"],
-            watcher.running_ns or self._world.now_ns,
-        )
+        watcher.cursor, watcher.running_ns = (reply["cursor"], watcher.running_ns or self._world.now_ns)
         if len(changes) > 1 and self._random.random() < 0.3:
             changes = changes[: self._random.randint(1, len(changes))]
             later, last = Cursor.decode(reply["cursor"]), changes[-1]
-            watcher.cursor = (
-                Cursor.decode(before).up_to(later, last["key"], last["version"]).encode()
-            )
+            watcher.cursor = Cursor.decode(before).up_to(later, last["key"], last["version"]).encode()
         watcher.told += changes
 
     def drain(self, deadline_ns: int) -> None:
         """Let all watchers catch up with a cluster at rest."""
         self._is_draining = True
-        self._world.poll_until(
-            deadline_ns, lambda: all(w.ended_by or w.is_drained for w in self.all)
-        )
+        self._world.poll_until(deadline_ns, lambda: all(w.ended_by or w.is_drained for w in self.all))
 
     # ---- the check ----
 
@@ -144,9 +135,8 @@ class Watchers:
             if cluster.store.recovered:
                 return  # it may have been told changes that no log has any more
         committed_ns = {
-            (row.epoch, row.last): cluster.committed_ns(row)
-            for replay in logs.groups.values() for row in replay.rows
-        }  # fmt: skip
+            (row.epoch, row.last): cluster.committed_ns(row) for replay in logs.groups.values() for row in replay.rows
+        }
         ends = sorted(committed_ns)
 
         def time_of(op: Logged) -> int:
@@ -162,24 +152,27 @@ class Watchers:
         for key, ops in history.items():
             told = [change for change in watcher.told if change["key"] == key]
             acknowledged = [
-                call.version for call in calls
-                if (call.keyspace, call.key) == (keyspace, key) and call.version
-                and call.level != "one" and (call.returned_ns or final_ns) < watcher.began_ns
-            ]  # fmt: skip
+                call.version
+                for call in calls
+                if (call.keyspace, call.key) == (keyspace, key)
+                and call.version
+                and call.level != "one"
+                and (call.returned_ns or final_ns) < watcher.began_ns
+            ]
             _check_key(watcher, told, ops, time_of, max(acknowledged, default=(0, 0)), final_ns)
 
 
 def _check_key(
-    watcher: Watcher, told: list[dict[str, Any]], ops: list[Logged], time_of: Any,
-    acknowledged: tuple[int, int], final_ns: int,
-) -> None:  # fmt: skip
+    watcher: Watcher,
+    told: list[dict[str, Any]],
+    ops: list[Logged],
+    time_of: Any,
+    acknowledged: tuple[int, int],
+    final_ns: int,
+) -> None:
     """Check that the changes told of one key are a stretch of its history that begins and ends where it should."""
     versions = [op.version for op in ops]
-    first = (
-        versions.index((*told[0]["version"],))
-        if told and (*told[0]["version"],) in versions
-        else len(ops)
-    )
+    first = versions.index((*told[0]["version"],)) if told and (*told[0]["version"],) in versions else len(ops)
     stretch = ops[first : first + len(told)]
     expected = [(op.kind, op.value, [*op.version], op.expires_at) for op in stretch]
     if [(c["op"], c.get("value"), [*c["version"]], c.get("expires_at")) for c in told] != expected:

@@ -116,25 +116,18 @@ class BatchTwins:
         if not (isinstance(self.first, dict) and isinstance(second, dict)):
             return
         results = [*zip(self.calls, self.first["results"], second["results"], strict=True)]
-        written = {
-            (one.get("shard"), other.get("shard"))
-            for call, one, other in results if call.is_write
-        }  # fmt: skip
+        written = {(one.get("shard"), other.get("shard")) for call, one, other in results if call.is_write}
         for call, one, other in results:
             shards = (one.get("shard"), other.get("shard"))
             is_known = "code" not in one and "code" not in other and shards in written
             # Only the home group returns versions to a duplicate.
             is_known = is_known and (one.get("version") is None) == (other.get("version") is None)
-            if is_known and [one.get(n) for n in RESULT_FIELDS] != [
-                other.get(n) for n in RESULT_FIELDS
-            ]:
+            if is_known and [one.get(n) for n in RESULT_FIELDS] != [other.get(n) for n in RESULT_FIELDS]:
                 raise Violation(f"R6: {call} got {one}, and {other} as well")
 
 
 class Workload:
-    def __init__(
-        self, world: World, cluster: Cluster, name: str, workers: int, history: list[Call]
-    ):
+    def __init__(self, world: World, cluster: Cluster, name: str, workers: int, history: list[Call]):
         self._world, self._history, self._name = world, history, name
         self._cluster = cluster
         self._random = world.random(f"workload/{name}")
@@ -142,9 +135,10 @@ class Workload:
         strategy = world.random(f"strategy/{name}").choice([None, *STRATEGIES])
         self._session.peers.use_strategy(strategy)
         self._keys = [
-            (keyspace, key) for keyspace in cluster.shape.keyspaces
+            (keyspace, key)
+            for keyspace in cluster.shape.keyspaces
             for key in (KEYS if keyspace == "default" else KEYS[::2])
-        ]  # fmt: skip
+        ]
         self._count = 0
         self._number = 0
         self._seen: dict[tuple[str, bytes], Version] = {}
@@ -225,14 +219,17 @@ class Workload:
             self._session.get(call.key, call, now_ns, consistency=level, keyspace=call.keyspace)
         else:
             self._session.write(
-                b.KINDS[call.kind], call.key, call.argument, call, now_ns,
-                consistency=level, keyspace=call.keyspace,
+                b.KINDS[call.kind],
+                call.key,
+                call.argument,
+                call,
+                now_ns,
+                consistency=level,
+                keyspace=call.keyspace,
                 condition=None if call.if_absent else call.if_version or LEFT_OUT,
-            )  # fmt: skip
+            )
         self._process.schedule()
-        self._cancel_later(
-            [call], lambda: self._session.cancel_write(call, call.keyspace, call.key)
-        )
+        self._cancel_later([call], lambda: self._session.cancel_write(call, call.keyspace, call.key))
 
     def _through_gateway(self, call: Call) -> None:
         """Send the call as a plain request. The session retries it under one request_id."""
@@ -330,9 +327,7 @@ class Workload:
         if fields.get("ttl_ms"):
             batch.ttls_ms = {0: fields["ttl_ms"]}
         body = encode_cbor({"epoch": group.epoch, "batch": batch.encode()})
-        subject = self._cluster.subjects.shard_request(
-            self._cluster.shard_of(call.key, call.keyspace)
-        )
+        subject = self._cluster.subjects.shard_request(self._cluster.shard_of(call.key, call.keyspace))
         self._cluster.bus.publish(self._process, subject, body)
 
     def _fields(self, call: Call) -> dict[str, Any]:
@@ -388,29 +383,26 @@ class Workload:
         start, end = self._random.choice([b"", *KEYS[:3]]), self._random.choice([b"l", *KEYS[3:]])
         is_ordered = self._cluster.store.keyspaces[keyspace].policy == "range"
         fields = {
-            "keyspace": keyspace, "start": start, "end": end, "limit": self._random.choice([3, 100]),
+            "keyspace": keyspace,
+            "start": start,
+            "end": end,
+            "limit": self._random.choice([3, 100]),
             "reverse": is_ordered and self._random.random() < 0.4,
-        }  # fmt: skip
+        }
         self._send("scan", fields, Sweep(fields, self._gets(keyspace, start, end)))
 
     def _delete_prefix(self, keyspace: str) -> None:
         prefix = self._random.choice([b"k", self._random.choice(KEYS)])
-        call = Call(
-            self._name, Kind.DELETE, prefix, self._world.now_ns, prefix=prefix, keyspace=keyspace
-        )
+        call = Call(self._name, Kind.DELETE, prefix, self._world.now_ns, prefix=prefix, keyspace=keyspace)
         self._history.append(call)
         operations = [{"op": "delete_prefix", "prefix": prefix}]
         fields = {"keyspace": keyspace, "ops": operations, "request_id": self._request_id([call])}
         self._duplicate_later([call], "batch", fields)
-        self._send(
-            "batch", fields, Sweep(fields, self._gets(keyspace, prefix, prefix + b"~"), call)
-        )
+        self._send("batch", fields, Sweep(fields, self._gets(keyspace, prefix, prefix + b"~"), call))
 
     def _gets(self, keyspace: str, start: bytes, end: bytes) -> list[Call]:
         keys = [key for key in KEYS if start <= key < end]
-        return [
-            Call(self._name, Kind.GET, key, self._world.now_ns, keyspace=keyspace) for key in keys
-        ]
+        return [Call(self._name, Kind.GET, key, self._world.now_ns, keyspace=keyspace) for key in keys]
 
     def _sweep_done(self, sweep: Sweep, outcome: Any) -> None:
         self._world.note(self._name, f"{sweep.fields} = {outcome!r}")
@@ -482,35 +474,23 @@ class Workload:
             twins.first, self.open = outcome, self.open - 1
             return None
         twins.check(outcome)
-        return self._one_done(
-            twins.calls, outcome if isinstance(twins.first, BusKVError) else twins.first
-        )
+        return self._one_done(twins.calls, outcome if isinstance(twins.first, BusKVError) else twins.first)
 
     def _one_done(self, handle: Call | list[Call], outcome: Any) -> None:
         calls = handle if isinstance(handle, list) else [handle]
         if calls[0].is_cancelled:
             return
         self.open -= 1
-        results = (
-            outcome["results"]
-            if isinstance(handle, list) and isinstance(outcome, dict)
-            else [outcome]
-        )
+        results = outcome["results"] if isinstance(handle, list) and isinstance(outcome, dict) else [outcome]
         for i, call in enumerate(calls):
             result = results[i] if len(results) == len(calls) else outcome
-            self._record(
-                call, from_body(result) if isinstance(result, dict) and "code" in result else result
-            )
+            self._record(call, from_body(result) if isinstance(result, dict) and "code" in result else result)
         self._think()
 
     def _record_reply(self, call: Call, reply: dict[str, Any]) -> None:
         """Record a gateway's reply. It has no versions for a transaction's writes outside the home group."""
         version, found = reply.get("version"), reply["found"]
-        call.outcome, call.version, call.read = (
-            Outcome.DONE,
-            version and tuple(version),
-            reply.get("value"),
-        )
+        call.outcome, call.version, call.read = (Outcome.DONE, version and tuple(version), reply.get("value"))
         is_known = version is not None or not call.is_atomic
         if call.is_write:
             call.found = found if is_known else None
@@ -524,11 +504,7 @@ class Workload:
     def _query_receipt_later(self, call: Call, receipt: Receipt) -> None:
         def query() -> None:
             if not (self.stopped or self._is_closed):
-                self._send(
-                    "receipt",
-                    {"shard": receipt.shard, "version": receipt.version},
-                    ReceiptQuery(call),
-                )
+                self._send("receipt", {"shard": receipt.shard, "version": receipt.version}, ReceiptQuery(call))
 
         if receipt.version is not None and self._random.random() < QUERIED_RECEIPTS:
             self._world.after(self._random.randint(0, 300) * MILLISECOND_NS, query)
@@ -542,9 +518,7 @@ class Workload:
             return
         holders = self._cluster.holders(call.version)
         if holders < wanted:
-            raise Violation(
-                f"R4: {call} was acknowledged at ALL, but is on {holders} disks of {wanted}"
-            )
+            raise Violation(f"R4: {call} was acknowledged at ALL, but is on {holders} disks of {wanted}")
 
     def _record(self, call: Call, outcome: Any) -> None:
         call.returned_ns = self._world.now_ns
@@ -563,11 +537,7 @@ class Workload:
                 call.outcome, call.version, call.read = Outcome.DONE, outcome.version, outcome.value
                 call.state = outcome.read
             case Receipt():
-                call.outcome, call.version, call.found = (
-                    Outcome.DONE,
-                    outcome.version,
-                    outcome.found,
-                )
+                call.outcome, call.version, call.found = (Outcome.DONE, outcome.version, outcome.found)
                 call.read = outcome.text.encode() if isinstance(outcome, Count) else None
                 self._query_receipt_later(call, outcome)
             case dict():
@@ -579,6 +549,5 @@ class Workload:
         if call.version is not None:
             self._seen[call.keyspace, call.key] = call.version
         self._world.note(
-            self._name,
-            f"{call.kind} {call.keyspace} {call.key!r} = {call.outcome} {call.version} {call.code}",
+            self._name, f"{call.kind} {call.keyspace} {call.key!r} = {call.outcome} {call.version} {call.code}"
         )

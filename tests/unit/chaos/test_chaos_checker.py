@@ -9,13 +9,7 @@ from typing import Any
 
 import pytest
 
-from bus_kv.chaos.checker import (
-    Verdict,
-    _KeyHistory,
-    check_evidence,
-    check_history,
-    check_without_log,
-)
+from bus_kv.chaos.checker import Verdict, _KeyHistory, check_evidence, check_history, check_without_log
 from bus_kv.chaos.history import Call, Evidence, Kind, Logged, Outcome
 from bus_kv.protocol.batch import shown_client
 
@@ -49,9 +43,16 @@ def delete(seq: int | None = None, **fields: Any) -> Call:
 def get(value: str | None = None, seq: int | None = None, **fields: Any) -> Call:
     read = None if value is None else value.encode()
     return Call(
-        "c", Kind.GET, KEY, 0, outcome=Outcome.DONE, version=version_of(seq), read=read,
-        found=read is not None, **fields,
-    )  # fmt: skip
+        "c",
+        Kind.GET,
+        KEY,
+        0,
+        outcome=Outcome.DONE,
+        version=version_of(seq),
+        read=read,
+        found=read is not None,
+        **fields,
+    )
 
 
 def get_at_one(value: str | None, seq: int | None, upto: int, age_ms: int) -> Call:
@@ -94,37 +95,47 @@ GOOD: dict[str, list[Call]] = {
     "writes and reads in turn": in_turn(get(), put("a", 2, found=False), get("a", 2), delete(3), get()),
     "a delete of nothing": in_turn(delete(), put("a", 2), delete(3), delete()),
     "conditions": in_turn(
-        put("a", 2, if_absent=True), unmet("b", if_absent=True), put("c", 3, if_version=(1, 2)),
+        put("a", 2, if_absent=True),
+        unmet("b", if_absent=True),
+        put("c", 3, if_version=(1, 2)),
         unmet("d", if_version=(1, 2)),
     ),
     "reads beside a write see either": [
-        at(put("a", 2), 0, 1), at(put("b", 3), 10, 20), at(get("b", 3), 11, 12), at(get("a", 2), 11, 13),
+        at(put("a", 2), 0, 1),
+        at(put("b", 3), 10, 20),
+        at(get("b", 3), 11, 12),
+        at(get("a", 2), 11, 13),
     ],
     "an unknown write that was seen": [at(put("a"), 0, 9), at(get("a", 2), 20, 21)],
     "an unknown write whose version only a read at ONE reveals": in_turn(
-        put("a"), get_at_one("a", 2, 2, 0), delete(3, if_version=(1, 2)),
+        put("a"), get_at_one("a", 2, 2, 0), delete(3, if_version=(1, 2))
     ),
     "an unknown write that happens late": [
-        at(put("a"), 0, 1), at(put("b", 2), 2, 3), at(get("b", 2), 4, 5), at(get("a", 7), 6, 7),
+        at(put("a"), 0, 1),
+        at(put("b", 2), 2, 3),
+        at(get("b", 2), 4, 5),
+        at(get("a", 7), 6, 7),
     ],
     "an unknown write that never happened": [at(put("a"), 0, 1), at(get(), 2, 3), at(put("b", 2), 4, 5)],
     "an unknown delete explains an absence": [
-        at(put("a", 2), 0, 1), at(delete(outcome=Outcome.UNKNOWN), 2, 3), at(get("a", 2), 4, 5),
+        at(put("a", 2), 0, 1),
+        at(delete(outcome=Outcome.UNKNOWN), 2, 3),
+        at(get("a", 2), 4, 5),
         at(get(), 6, 7),
     ],
-    "an unknown put explains a refusal": [
-        at(put("a"), 0, 1), at(unmet("b", if_absent=True), 2, 3),
-    ],
+    "an unknown put explains a refusal": [at(put("a"), 0, 1), at(unmet("b", if_absent=True), 2, 3)],
     "an old read at ONE that says so": in_turn(put("a", 2), put("b", 3), get_at_one("a", 2, 2, 6)),
     "a read at ONE of all there is": in_turn(put("a", 2), put("b", 3), get_at_one("b", 3, 3, 0)),
     "an atomic batch that reads what it wrote": in_turn(
-        put("a", 2, is_atomic=True, number=1), get("a", 2, is_atomic=True, number=1),
+        put("a", 2, is_atomic=True, number=1), get("a", 2, is_atomic=True, number=1)
     ),
     "an unknown put and an unknown delete": [
-        at(put("a"), 0, 1), at(delete(outcome=Outcome.UNKNOWN), 0, 1),
-        at(unmet("b", if_absent=True), 2, 3), at(get(), 4, 5),
+        at(put("a"), 0, 1),
+        at(delete(outcome=Outcome.UNKNOWN), 0, 1),
+        at(unmet("b", if_absent=True), 2, 3),
+        at(get(), 4, 5),
     ],
-}  # fmt: skip
+}
 
 BAD: dict[str, tuple[str, list[Call]]] = {
     "lost write": ("linearizability", in_turn(put("a", 2), get())),
@@ -132,19 +143,20 @@ BAD: dict[str, tuple[str, list[Call]]] = {
     "stale absence": ("linearizability", in_turn(get(), put("a", 2), get("a", 2), get())),
     "reads that go back": (
         "linearizability",
-        [at(put("a", 2), 0, 1), at(put("b", 3), 2, 30), *(
-            at(read, 4 + 2 * i, 5 + 2 * i) for i, read in enumerate([get("b", 3), get("a", 2)])
-        )],
+        [
+            at(put("a", 2), 0, 1),
+            at(put("b", 3), 2, 30),
+            *(at(read, 4 + 2 * i, 5 + 2 * i) for i, read in enumerate([get("b", 3), get("a", 2)])),
+        ],
     ),
     "versions against real time": ("linearizability", in_turn(put("a", 3), put("b", 2))),
     "deleted and still there": ("linearizability", in_turn(put("a", 2), delete(3), get("a", 2))),
     "an overwritten value comes back": (
-        "linearizability", in_turn(put("a", 2), put("b", 3), delete(4), put("c", 5), get("b", 3)),
+        "linearizability",
+        in_turn(put("a", 2), put("b", 3), delete(4), put("c", 5), get("b", 3)),
     ),
     "done against if_absent": ("linearizability", in_turn(put("a", 2), put("b", 3, if_absent=True))),
-    "done against if_version": (
-        "linearizability", in_turn(put("a", 2), put("b", 3), put("c", 4, if_version=(1, 2))),
-    ),
+    "done against if_version": ("linearizability", in_turn(put("a", 2), put("b", 3), put("c", 4, if_version=(1, 2)))),
     "refused without a reason": ("linearizability", in_turn(put("a", 2), unmet("b", if_version=(1, 2)))),
     "two of a race won": (
         "linearizability",
@@ -154,26 +166,22 @@ BAD: dict[str, tuple[str, list[Call]]] = {
     "a delete of nothing, though it was there": ("linearizability", in_turn(put("a", 2), delete())),
     "read before it was written": ("future", [at(get("a", 2), 0, 1), at(put("a", 2), 2, 3)]),
     "never written": ("not in the log", in_turn(get("x", 2))),
-    "refused and read": (
-        "not in the log", in_turn(put("a", outcome=Outcome.REFUSED), get("a", 2)),
-    ),
+    "refused and read": ("not in the log", in_turn(put("a", outcome=Outcome.REFUSED), get("a", 2))),
     "a refused condition and read": ("fits no state", in_turn(unmet("a", if_absent=True), get("a", 2))),
     "one version for two writes": ("same version", in_turn(put("a", 2), put("b", 2))),
     "another version than acknowledged": ("not in the log", in_turn(put("a", 2), get("a", 3))),
-    "two versions of an unknown write": (
-        "not in the log", in_turn(put("a"), get("a", 2), get("a", 3)),
-    ),
+    "two versions of an unknown write": ("not in the log", in_turn(put("a"), get("a", 2), get("a", 3))),
     "another value at the version": ("different value", in_turn(put("a"), put("b", 2), get("a", 2))),
     "an unknown write cannot be overwritten and come back": (
-        "linearizability", in_turn(put("a"), get("a", 2), put("b", 3), get("a", 2)),
+        "linearizability",
+        in_turn(put("a"), get("a", 2), put("b", 3), get("a", 2)),
     ),
-    "a read at ONE that is older than it says": (
-        "age", in_turn(put("a", 2), put("b", 3), get_at_one("a", 2, 2, 4)),
-    ),
+    "a read at ONE that is older than it says": ("age", in_turn(put("a", 2), put("b", 3), get_at_one("a", 2, 2, 4))),
     "an atomic batch that reads a later write": (
         "its own batch",
         [
-            at(put("a", 2, is_atomic=True, number=1), 0, 9), at(put("b", 3), 1, 8),
+            at(put("a", 2, is_atomic=True, number=1), 0, 9),
+            at(put("b", 3), 1, 8),
             at(get("b", 3, is_atomic=True, number=1), 0, 9),
         ],
     ),
@@ -185,7 +193,7 @@ BAD: dict[str, tuple[str, list[Call]]] = {
         "linearizability",
         in_turn(put("a"), unmet("b", if_absent=True), delete(5), unmet("c", if_absent=True)),
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("calls", GOOD.values(), ids=GOOD)
@@ -287,73 +295,68 @@ def test_another_write_at_the_version_of_a_receipt_is_a_loss():
 
 REFUSED = [*CALLS, at(put("e", outcome=Outcome.REFUSED), 100, 101)]
 WRONG: dict[str, tuple[str, list[Call], Evidence]] = {
-    "request twice": (
-        "applied 2 times", CALLS, evidence([*LOG, replace(LOG[3], version=(2, 7))]),
-    ),
+    "request twice": ("applied 2 times", CALLS, evidence([*LOG, replace(LOG[3], version=(2, 7))])),
     "value twice, under another request": (
-        "no call, applied exactly once", CALLS,
+        "no call, applied exactly once",
+        CALLS,
         evidence([*LOG, replace(LOG[3], version=(2, 7), identity=("c:9", KEY))]),
     ),
     "delete twice": (
-        "2 deletes", CALLS,
+        "2 deletes",
+        CALLS,
         evidence([*LOG[:3], replace(LOG[2], version=(1, 6), identity=("c:9", KEY)), LOG[3]]),
     ),
-    "one version twice": (
-        "have the version", CALLS, evidence([*LOG, replace(LOG[2], identity=("c:9", KEY))]),
-    ),
+    "one version twice": ("have the version", CALLS, evidence([*LOG, replace(LOG[2], identity=("c:9", KEY))])),
     "never requested": (
-        "no call, applied exactly once", CALLS, evidence([*LOG, Logged((1, 9), "put", KEY, b"z", SHOWN, ("c:9", KEY))]),
+        "no call, applied exactly once",
+        CALLS,
+        evidence([*LOG, Logged((1, 9), "put", KEY, b"z", SHOWN, ("c:9", KEY))]),
     ),
     "refused and applied": (
-        "refused and applied", REFUSED, evidence([*LOG, Logged((1, 9), "put", KEY, b"e", SHOWN, ("c:9", KEY))]),
+        "refused and applied",
+        REFUSED,
+        evidence([*LOG, Logged((1, 9), "put", KEY, b"e", SHOWN, ("c:9", KEY))]),
     ),
     "given up, and done after the next write": (
-        "out of order", in_turn(put("d"), put("a", 2)),
+        "out of order",
+        in_turn(put("d"), put("a", 2)),
         evidence([LOG[0], Logged((1, 6), "put", KEY, b"d", SHOWN, ("c:5", KEY))]),
     ),
     "half of a transaction": (
-        "only some puts", [put(value, is_atomic=True, number=1) for value in "ab"], evidence(LOG[:1]),
+        "only some puts",
+        [put(value, is_atomic=True, number=1) for value in "ab"],
+        evidence(LOG[:1]),
     ),
-    "a remote put that is missing": (
-        "durability", in_turn(put("a", 2), put("b", is_remote=True)), evidence(LOG[:1]),
-    ),
+    "a remote put that is missing": ("durability", in_turn(put("a", 2), put("b", is_remote=True)), evidence(LOG[:1])),
     "an unused key": ("no client uses", CALLS, evidence([replace(LOG[0], key=b"x"), *LOG])),
-    "another value in the end": (
-        "is read as", CALLS, evidence(LOG, final={KEY: ((1, 3), b"b")}),
-    ),
+    "another value in the end": ("is read as", CALLS, evidence(LOG, final={KEY: ((1, 3), b"b")})),
     "gone in the end": ("is read as", CALLS, evidence(LOG, final={KEY: (None, None)})),
     "a member that has less": ("n2 has 3 operations", CALLS, evidence(LOG, replicas={"n2": (3, "x")})),
-    "members that differ": (
-        "members differ", CALLS, evidence(LOG, replicas={"n1": (4, "x"), "n2": (4, "y")}),
-    ),
-    "a gap in the history": (
-        "history", CALLS, evidence(LOG, histories={KEY: [((1, 5), b"c")]}),
-    ),
-}  # fmt: skip
+    "members that differ": ("members differ", CALLS, evidence(LOG, replicas={"n1": (4, "x"), "n2": (4, "y")})),
+    "a gap in the history": ("history", CALLS, evidence(LOG, histories={KEY: [((1, 5), b"c")]})),
+}
 
 
 # ---- requests whose duplicates arrive late ----
 
 PLAIN: dict[str, tuple[str, list[Call]]] = {
     "one result": ("", in_turn(put("a", 2), delete(3, number=1))),
-    "found nothing, and deleted later": (
-        "a duplicate wrote", in_turn(delete(number=1), put("a", 2), get("a", 2)),
-    ),
+    "found nothing, and deleted later": ("a duplicate wrote", in_turn(delete(number=1), put("a", 2), get("a", 2))),
     "refused, and deleted later": (
         "a duplicate wrote",
         in_turn(put("a", 2), delete(number=1, outcome=Outcome.UNMET, if_version=(1, 1))),
     ),
-    "two different replies": (
-        "different reply", in_turn(put("a", 2), delete(3, number=1, bad_reply="NOTHING")),
-    ),
+    "two different replies": ("different reply", in_turn(put("a", 2), delete(3, number=1, bad_reply="NOTHING"))),
     "a prefix": ("", in_turn(put("a", 2), delete(number=1, prefix=b"k", deleted=1), get())),
     "a prefix with nothing, and something later": (
-        "the log has 1", in_turn(delete(number=1, prefix=b"k", deleted=0), put("a", 2)),
+        "the log has 1",
+        in_turn(delete(number=1, prefix=b"k", deleted=0), put("a", 2)),
     ),
     "a prefix that deletes what came later": (
-        "linearizability", in_turn(delete(number=1, prefix=b"k", deleted=1), put("a", 2)),
+        "linearizability",
+        in_turn(delete(number=1, prefix=b"k", deleted=1), put("a", 2)),
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize(("says", "calls"), PLAIN.values(), ids=PLAIN)
@@ -465,9 +468,17 @@ def tiny(seed: int) -> list[Call]:
     rng = random.Random(seed)
     puts = [put(str(i), i + 1, found=rng.choice([None, True, False])) for i in range(3)]
     others = [
-        put("x"), put("y", if_absent=True), delete(outcome=Outcome.UNKNOWN), delete(), delete(4),
-        get(), get("0", 1), get("1", 2), unmet("u", if_absent=True), unmet("v", if_version=(1, 1)),
-    ]  # fmt: skip
+        put("x"),
+        put("y", if_absent=True),
+        delete(outcome=Outcome.UNKNOWN),
+        delete(),
+        delete(4),
+        get(),
+        get("0", 1),
+        get("1", 2),
+        unmet("u", if_absent=True),
+        unmet("v", if_version=(1, 1)),
+    ]
     chosen = rng.sample(puts, rng.randint(1, 3)) + rng.sample(others, rng.randint(1, 4))
     written = {c.value for c in chosen}
     moments = [(rng.randint(0, 12), rng.randint(0, 8)) for _ in chosen]

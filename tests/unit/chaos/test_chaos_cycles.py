@@ -17,9 +17,8 @@ if TYPE_CHECKING:
 
 
 def txn(
-    name: str, at: tuple[int, int | None], reads: str = "", appends: str = "",
-    outcome: Outcome = Outcome.DONE,
-) -> Transaction:  # fmt: skip
+    name: str, at: tuple[int, int | None], reads: str = "", appends: str = "", outcome: Outcome = Outcome.DONE
+) -> Transaction:
     """`reads` is like "x=1,2 y=": lists by key; `appends` like "x=3 y=4"."""
     read = {key.encode(): tuple(v for v in text.split(",") if v) for key, text in _pairs(reads)}
     appended = [(key.encode(), value) for key, value in _pairs(appends)]
@@ -35,21 +34,23 @@ BESIDE, LATER, LAST = (0, 9), (10, 19), (100, 101)
 GOOD = {
     "nothing": [],
     "one after the other": [
-        txn("A", BESIDE, "x=", "x=1"), txn("B", LATER, "x=1", "x=2 y=3"), txn("end", LAST, "x=1,2 y=3"),
+        txn("A", BESIDE, "x=", "x=1"),
+        txn("B", LATER, "x=1", "x=2 y=3"),
+        txn("end", LAST, "x=1,2 y=3"),
     ],
     "beside each other, in either order": [
-        txn("A", BESIDE, "x=2", "x=1"), txn("B", BESIDE, "x=", "x=2"), txn("end", LAST, "x=2,1"),
+        txn("A", BESIDE, "x=2", "x=1"),
+        txn("B", BESIDE, "x=", "x=2"),
+        txn("end", LAST, "x=2,1"),
     ],
     "of unknown outcome, and seen much later": [
-        txn("A", (0, None), "x=", "y=1", Outcome.UNKNOWN), txn("B", LATER, "y="), txn("end", LAST, "x= y=1"),
+        txn("A", (0, None), "x=", "y=1", Outcome.UNKNOWN),
+        txn("B", LATER, "y="),
+        txn("end", LAST, "x= y=1"),
     ],
-    "of unknown outcome, and never seen": [
-        txn("A", (0, None), "x=9", "x=1", Outcome.UNKNOWN), txn("end", LAST, "x="),
-    ],
-    "refused, whatever it had read": [
-        txn("A", BESIDE, "x=9", "x=1", Outcome.REFUSED), txn("end", LAST, "x="),
-    ],
-}  # fmt: skip
+    "of unknown outcome, and never seen": [txn("A", (0, None), "x=9", "x=1", Outcome.UNKNOWN), txn("end", LAST, "x=")],
+    "refused, whatever it had read": [txn("A", BESIDE, "x=9", "x=1", Outcome.REFUSED), txn("end", LAST, "x=")],
+}
 
 BAD = {
     "write skew": (
@@ -90,7 +91,7 @@ BAD = {
     ),
     "done twice": ("x has 1 2 times", [txn("A", BESIDE, "", "x=1"), txn("end", LAST, "x=1,1")]),
     "from nowhere": ("never appended", [txn("end", LAST, "x=1")]),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("name", GOOD)
@@ -107,9 +108,7 @@ def test_an_anomaly_is_explained(name: str) -> None:
 def test_a_changed_total_balance_is_detected() -> None:
     honest, wrong = txn("A", BESIDE), txn("B", BESIDE)
     honest.total, wrong.total = 0, 3
-    assert check_transactions([honest, wrong]) == [
-        "bank: B has read accounts with a total of 3, not 0"
-    ]
+    assert check_transactions([honest, wrong]) == ["bank: B has read accounts with a total of 3, not 0"]
 
 
 def test_the_verdict_matches_a_brute_force_search() -> None:
@@ -133,12 +132,8 @@ def _random_history(rng: random.Random) -> Sequence[Transaction]:
     history = []
     for name in names:
         begin = rng.randint(0, 9)
-        reads = {
-            key: tuple(ends[key][: rng.randint(0, len(ends[key]))]) for key in keys if rng.random() < 0.5
-        }  # fmt: skip
-        history.append(
-            Transaction(name, begin, begin + rng.randint(1, 9), Outcome.DONE, reads, appends[name])
-        )
+        reads = {key: tuple(ends[key][: rng.randint(0, len(ends[key]))]) for key in keys if rng.random() < 0.5}
+        history.append(Transaction(name, begin, begin + rng.randint(1, 9), Outcome.DONE, reads, appends[name]))
     last = {key: tuple(order) for key, order in ends.items()}
     return [*history, Transaction("end", *LAST, Outcome.DONE, last)]
 
@@ -160,11 +155,7 @@ def _is_serial(order: Sequence[Transaction]) -> bool:
 def test_other_checkers_get_the_events_in_order() -> None:
     """A process is not reused after an unknown outcome, because that would imply an order."""
     unknown = txn("A", (0, None), "x=", "x=1", Outcome.UNKNOWN)
-    history = [
-        unknown,
-        txn("B", (1, 2), "x=", "y=3"),
-        txn("C", (3, 4), "x=1", outcome=Outcome.REFUSED),
-    ]
+    history = [unknown, txn("B", (1, 2), "x=", "y=3"), txn("C", (3, 4), "x=1", outcome=Outcome.REFUSED)]
     events = [json.loads(line) for line in elle_lines(history)]
     assert [(e["type"], e["process"], e["value"]) for e in events] == [
         ("invoke", 0, [["r", "x", None], ["append", "x", 1]]),

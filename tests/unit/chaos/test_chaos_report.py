@@ -38,9 +38,8 @@ def bad_trial(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_violation_fails_and_keeps_data_and_seed(tmp_path: Path):
     report = tmp_path / "report.json"
     ran = CliRunner().invoke(
-        app,
-        ["chaos", "--fault", "kill-all", "--seed", "5", "--data", str(tmp_path), "--report", str(report)],
-    )  # fmt: skip
+        app, ["chaos", "--fault", "kill-all", "--seed", "5", "--data", str(tmp_path), "--report", str(report)]
+    )
     assert ran.exit_code == 1, ran.output
     document = json.loads(report.read_text())
     (fault,) = document["faults"]
@@ -54,9 +53,7 @@ def test_a_violation_fails_and_keeps_data_and_seed(tmp_path: Path):
 @pytest.mark.usefixtures("bad_trial")
 def test_recovery_times_exclude_short_strikes(tmp_path: Path):
     arguments = ["--fault", "pause-primary", "--data", str(tmp_path), "--json"]
-    ran = CliRunner().invoke(
-        app, ["chaos", *arguments, "--report", str(tmp_path / "r.json")], catch_exceptions=False
-    )
+    ran = CliRunner().invoke(app, ["chaos", *arguments, "--report", str(tmp_path / "r.json")], catch_exceptions=False)
     (fault,) = json.loads(ran.stdout)["faults"]
     assert fault["accepted_s"] == {"p50": 1.5, "p99": 1.5, "max": 1.5}
 
@@ -66,13 +63,7 @@ def test_calm_and_disturbed_hand_overs_are_reported_separately():
     for at_ms, number in ((100, 7), (150, 0), (1000, 8), (3000, 0)):
         shard = {"id": "s2", "start": b"m", "end": None, "number": number}
         events.take({"groups": [], "removed": [], "shards": [shard]}, at_ms * ms)
-    writes = [
-        (b"x", 0, 99),
-        (b"x", 110, 170),
-        (b"a", 110, 115),
-        (b"x", 200, 900),
-        (b"x", 1010, 3010),
-    ]
+    writes = [(b"x", 0, 99), (b"x", 110, 170), (b"a", 110, 115), (b"x", 200, 900), (b"x", 1010, 3010)]
     calls = [Call("c", Kind.PUT, key, a * ms, returned_ns=z * ms) for key, a, z in writes]
     strike = Injection(["n1"], 0, False, began_ns=1020 * ms, whole_ns=2000 * ms)
     assert Report("", calls, [strike], hand_overs=events.hand_overs).to_json()["hand_overs"] == {

@@ -26,9 +26,7 @@ class FakeSession:
     def write(self, kind: int, key: bytes, value: Any, handle: Any, now_ns: int, *_: Any) -> None:
         self._note(now_ns)
 
-    def submit_many(
-        self, kind: int, keys: list[bytes], values: Any, handles: Any, now_ns: int, *_: Any
-    ) -> None:
+    def submit_many(self, kind: int, keys: list[bytes], values: Any, handles: Any, now_ns: int, *_: Any) -> None:
         self._note(now_ns)
 
     def _note(self, now_ns: int) -> None:
@@ -51,8 +49,7 @@ async def test_calls_in_one_turn_share_a_start_time(client: Any) -> None:
     """The first call of any kind must read the clock. A stale time would shorten the timeouts."""
     session = cast("FakeSession", client._session)
     first = [
-        asyncio.ensure_future(call)
-        for call in (client.get_many(["a", "b"]), client.put("k", "v"), client.get("k"))
+        asyncio.ensure_future(call) for call in (client.get_many(["a", "b"]), client.put("k", "v"), client.get("k"))
     ]
     await asyncio.sleep(0)
     assert session.started_ns == [100, 100, 100]

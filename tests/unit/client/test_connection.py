@@ -8,12 +8,7 @@ from typing import Any
 import pytest
 import trustme
 
-from bus_kv.runtime.connection import (
-    OPTIONS,
-    ConnectionConfigError,
-    ConnectOptions,
-    server_option,
-)
+from bus_kv.runtime.connection import OPTIONS, ConnectionConfigError, ConnectOptions, server_option
 
 SEED = "SUAMK2FG4MI6UE3ACF3FK3OIQBCEIEZV7NSWFFEW63UXMRLFM2XLAXK4GY"
 CREDS = f"""\
@@ -39,9 +34,7 @@ FULL = ConnectOptions(
 )
 
 
-def load(
-    env: dict[str, str] | None = None, config: Path | None = None, /, **flags: Any
-) -> ConnectOptions:
+def load(env: dict[str, str] | None = None, config: Path | None = None, /, **flags: Any) -> ConnectOptions:
     return ConnectOptions.load(config=config, env=env or {}, flags=flags)
 
 
@@ -62,9 +55,7 @@ class TestPrecedence:
         assert (load().root, load().inbox_prefix) == ("bkv", "_INBOX")
 
     @pytest.mark.parametrize("name", [name for name in OPTIONS if name not in ("nats", "password")])
-    def test_flags_override_the_environment_which_overrides_the_file(
-        self, name: str, tmp_path: Path
-    ) -> None:
+    def test_flags_override_the_environment_which_overrides_the_file(self, name: str, tmp_path: Path) -> None:
         pair = {"tls_cert": "tls_key", "tls_key": "tls_cert", "user": "password"}.get(name)
         config = write(tmp_path / "c.toml", f'{name} = "file"\n' + (f'{pair} = "x"' * bool(pair)))
         env = {f"BUS_KV_{name.upper()}": "env"}
@@ -101,9 +92,7 @@ class TestPrecedence:
         config = write(tmp_path / "c.toml", 'root = "file"')
         assert load({"BUS_KV_ROOT": "", "BUS_KV_CONFIG": ""}, config).root == "file"
 
-    def test_the_file_may_be_named_by_the_environment_but_the_flag_wins(
-        self, tmp_path: Path
-    ) -> None:
+    def test_the_file_may_be_named_by_the_environment_but_the_flag_wins(self, tmp_path: Path) -> None:
         named = write(tmp_path / "env.toml", 'root = "of_env"')
         flagged = write(tmp_path / "flag.toml", 'root = "of_flag"')
         assert load({"BUS_KV_CONFIG": str(named)}).root == "of_env"
@@ -230,9 +219,7 @@ class TestPasswordsStayHidden:
         ConnectOptions(user="-ann", password="-"),
     ],
 )
-def test_a_child_process_gets_the_same_options_whatever_it_inherits(
-    options: ConnectOptions, tmp_path: Path
-) -> None:
+def test_a_child_process_gets_the_same_options_whatever_it_inherits(options: ConnectOptions, tmp_path: Path) -> None:
     config = write(tmp_path / "c.toml", 'js_domain = "other"\ntls_ca = "other.pem"')
     inherited = {f"BUS_KV_{name.upper()}": "other" for name in OPTIONS}
     env = inherited | {"BUS_KV_CONFIG": str(config)} | options.env()
@@ -241,10 +228,7 @@ def test_a_child_process_gets_the_same_options_whatever_it_inherits(
 
 class TestArgumentsForTheClient:
     def test_plain(self) -> None:
-        assert ConnectOptions().nats_kwargs() == {
-            "servers": ["nats://127.0.0.1:4222"],
-            "inbox_prefix": b"_INBOX",
-        }
+        assert ConnectOptions().nats_kwargs() == {"servers": ["nats://127.0.0.1:4222"], "inbox_prefix": b"_INBOX"}
 
     def test_user_and_name(self) -> None:
         kwargs = ConnectOptions(user="ann", password="s", name="bus_kv n1").nats_kwargs()
@@ -286,9 +270,7 @@ class TestArgumentsForTheClient:
             (ConnectOptions(tls_hostname="a"), True),
         ],
     )
-    def test_a_tls_url_or_option_asks_for_encryption(
-        self, options: ConnectOptions, encrypted: bool
-    ) -> None:
+    def test_a_tls_url_or_option_asks_for_encryption(self, options: ConnectOptions, encrypted: bool) -> None:
         assert options.uses_tls is encrypted
         assert ("tls" in options.nats_kwargs()) is encrypted
 
@@ -346,6 +328,4 @@ def with_certificates(folder: Path) -> ConnectOptions:
     ca.cert_pem.write_to_path(str(folder / "ca.pem"))
     issued.cert_chain_pems[0].write_to_path(str(folder / "cert.pem"))
     issued.private_key_pem.write_to_path(str(folder / "key.pem"))
-    return ConnectOptions(
-        tls_ca=folder / "ca.pem", tls_cert=folder / "cert.pem", tls_key=folder / "key.pem"
-    )
+    return ConnectOptions(tls_ca=folder / "ca.pem", tls_cert=folder / "cert.pem", tls_key=folder / "key.pem")

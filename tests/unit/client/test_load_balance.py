@@ -43,9 +43,7 @@ def test_choices_follow_the_weights_and_are_interleaved() -> None:
     turns = chosen_by("weighted_round_robin", candidates)
     for candidate in candidates:
         assert turns[candidate.id] / len(KEYS) == pytest.approx(candidate.weight / 8, rel=0.05)
-    assert chosen_by("weighted_round_robin", candidates, 4)["n1"] < 4, (
-        "the heavy node must not take all early turns"
-    )
+    assert chosen_by("weighted_round_robin", candidates, 4)["n1"] < 4, "the heavy node must not take all early turns"
 
 
 def test_a_node_that_joins_takes_its_share_of_the_keys_and_moves_no_others() -> None:

@@ -14,11 +14,7 @@ def test_a_folder_may_be_a_string(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("nodes", "error", "message"),
-    [
-        (0, ValueError, "at least one node"),
-        ([], ValueError, "one node"),
-        ([5], TypeError, "must be str"),
-    ],
+    [(0, ValueError, "at least one node"), ([], ValueError, "one node"), ([5], TypeError, "must be str")],
 )
 def test_invalid_nodes_are_rejected(nodes: Any, error: Any, message: str) -> None:
     with pytest.raises(error, match=message):

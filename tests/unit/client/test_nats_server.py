@@ -47,9 +47,7 @@ def test_the_cli_is_found_in_the_same_places(tmp_path: Path) -> None:
     assert program(tmp_path / "tools" / "nats", "") == find_nats_cli()
 
 
-def test_an_invalid_nats_server_variable_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_invalid_nats_server_variable_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program(tmp_path / "bin" / "nats-server", "")
     monkeypatch.setenv("NATS_SERVER", str(tmp_path / "typo"))
     with pytest.raises(NatsServerError, match=r"NATS_SERVER names no program: .*typo"):
@@ -79,10 +77,7 @@ def test_an_old_go_is_not_used(tmp_path: Path, version: str) -> None:
 
 def test_a_failed_build_is_reported_with_alternatives(tmp_path: Path) -> None:
     said: list[str] = []
-    program(
-        tmp_path / "bin" / "go",
-        "case $1 in env) echo go1.26.1;; *) echo no network >&2; exit 1;; esac",
-    )
+    program(tmp_path / "bin" / "go", "case $1 in env) echo go1.26.1;; *) echo no network >&2; exit 1;; esac")
     with pytest.raises(NatsServerMissing) as caught:
         get_nats_server(said.append)
     assert said[-1] == "Go could not build nats-server: no network"
@@ -98,11 +93,7 @@ def test_a_failed_build_is_reported_with_alternatives(tmp_path: Path) -> None:
         ("Darwin", "", "run: brew install nats-server"),
         ("Linux", "debian", "apt-get install nats-server"),
         ("Linux", "alpine", "apk add nats-server"),
-        (
-            "Linux",
-            "other",
-            "tools && curl -fsSL https://binaries.nats.dev/nats-io/nats-server/v2@v",
-        ),
+        ("Linux", "other", "tools && curl -fsSL https://binaries.nats.dev/nats-io/nats-server/v2@v"),
     ],
 )
 def test_the_message_names_the_command_of_this_system(
@@ -115,8 +106,7 @@ def test_the_message_names_the_command_of_this_system(
 
 
 @pytest.mark.parametrize(
-    ("printed", "version"),
-    [("nats-server: v2.9.10", (2, 9, 10)), ("nats-server: v2.14.0-RC.1", (2, 14, 0))],
+    ("printed", "version"), [("nats-server: v2.9.10", (2, 9, 10)), ("nats-server: v2.14.0-RC.1", (2, 14, 0))]
 )
 def test_server_version(tmp_path: Path, printed: str, version: tuple[int, int, int]) -> None:
     assert server_version(program(tmp_path / "nats-server", f"echo {printed}")) == version
@@ -129,12 +119,8 @@ def test_server_version_of_another_program(tmp_path: Path, script: str) -> None:
         server_version(path)
 
 
-@pytest.mark.parametrize(
-    ("version", "always"), [((2, 9, 10), False), ((2, 10, 0), True), ((2, 12, 15), True)]
-)
-def test_jetstream_syncs_every_write_if_supported(
-    version: tuple[int, int, int], always: bool
-) -> None:
+@pytest.mark.parametrize(("version", "always"), [((2, 9, 10), False), ((2, 10, 0), True), ((2, 12, 15), True)])
+def test_jetstream_syncs_every_write_if_supported(version: tuple[int, int, int], always: bool) -> None:
     config = write_config(version, port=4222, store_dir=Path("/data"))
     assert ("sync_interval: always" in config) == always
     usual = write_config(version, port=4222, store_dir=Path("/data"), sync_always=False)

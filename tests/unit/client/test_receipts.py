@@ -6,13 +6,7 @@ import pytest
 
 from bus_kv.client.queries import BusStatusClient
 from bus_kv.client.results import Receipt
-from bus_kv.errors import (
-    BusKVError,
-    ConsistencyNotMet,
-    OutcomeUnknown,
-    ShardUnavailable,
-    ShardUnknown,
-)  # fmt: skip
+from bus_kv.errors import BusKVError, ConsistencyNotMet, OutcomeUnknown, ShardUnavailable, ShardUnknown
 
 
 class Shard:

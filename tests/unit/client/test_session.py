@@ -20,17 +20,12 @@ from bus_kv.errors import (
     OutcomeUnknown,
     Overloaded,
     ShardUnavailable,
-)  # fmt: skip
+)
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, PAGE_TIMEOUT_MS, SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import BatchReply, decode_batch
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
-from bus_kv.protocol.shard_map import (
-    GroupState,
-    Keyspace,
-    ShardMap,
-    delta,
-)  # fmt: skip
+from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardMap, delta
 from bus_kv.routing.pending import LATE_NS_MIN, PendingBatch
 from bus_kv.subjects import Subjects
 from tests.support.maps import a_group, a_map, a_node, a_shard, members_of
@@ -53,9 +48,11 @@ def map_of_three(version: int, state: GroupState = GroupState.ACTIVE) -> ShardMa
     served: dict[str, Any] = {"epoch": epoch, "state": state}
     return a_map(
         *[a_group(id, primary="n2" if id == "c" else first, **served) for id in "abc"],
-        a_shard("a", b"", b"b", group="a"), a_shard("b", b"b", b"c", group="b"),
-        a_shard("c", b"c", group="c"), version=version,
-    )  # fmt: skip
+        a_shard("a", b"", b"b", group="a"),
+        a_shard("b", b"b", b"c", group="b"),
+        a_shard("c", b"c", group="c"),
+        version=version,
+    )
 
 
 @dataclass(frozen=True)
@@ -89,9 +86,7 @@ class Client:
         self.now_ns = 0
         self.outcomes: list[Any] = []
         self.published: list[Publish] = []
-        self.session = Session(
-            "c", Subjects(), Knobs(), 1 << 20, lambda _, outcomes: self.outcomes.extend(outcomes)
-        )
+        self.session = Session("c", Subjects(), Knobs(), 1 << 20, lambda _, outcomes: self.outcomes.extend(outcomes))
         self.session.fetch_map(0)
         (asked,) = self.sent()
         self.reply(asked, (map or shard_map(7)).public())
@@ -102,11 +97,7 @@ class Client:
         return requests_in(effects)
 
     def reply(self, request: Sent, fields: dict[str, Any] | None) -> None:
-        response = (
-            fields
-            if request.position is None
-            else {"places": [request.position], "answers": [fields]}
-        )
+        response = fields if request.position is None else {"places": [request.position], "answers": [fields]}
         body = None if fields is None else encode_cbor(response)
         self.session.step(Responded(request.correlation, body), self.now_ns)
 
@@ -147,9 +138,7 @@ def count_in(request: Sent) -> int:
 
 def found_all(request: Sent) -> dict[str, Any]:
     count = count_in(request)
-    reply = BatchReply(
-        bytes([b.FOUND]) * count, 3, [42] * count, values=[b"v"] * count, read=(3, 42, 5)
-    )
+    reply = BatchReply(bytes([b.FOUND]) * count, 3, [42] * count, values=[b"v"] * count, read=(3, 42, 5))
     return {"batch": reply.to_wire()}
 
 
@@ -181,9 +170,7 @@ def test_a_retried_get_is_unchanged() -> None:
         assert (batch.kinds, batch.keys, batch.values) == (bytes([b.GET]), [b"k"], [])
 
 
-@pytest.mark.parametrize(
-    "messages", [[64], [200], [128, 128], [150, 150], [500, 500]], ids=lambda m: sum(m)
-)
+@pytest.mark.parametrize("messages", [[64], [200], [128, 128], [150, 150], [500, 500]], ids=lambda m: sum(m))
 def test_a_large_load_is_split_into_two_messages(messages: list[int]) -> None:
     """The nodes then work on one message while the client prepares the other."""
     callers = sum(messages)
@@ -304,8 +291,7 @@ def test_a_message_holds_a_bounded_number_of_batches() -> None:
     map = shard_map(7)
     ranges = {f"s{i}": (b"%03d" % i, b"%03d" % (i + 1)) for i in range(100)}
     shards = {
-        id: replace(map.shards["s1"], id=id, start=start, end=end, group=id)
-        for id, (start, end) in ranges.items()
+        id: replace(map.shards["s1"], id=id, start=start, end=end, group=id) for id, (start, end) in ranges.items()
     }
     client = Client(a_map(*shards.values(), version=7))
     for i in range(100):
@@ -339,9 +325,7 @@ def test_a_get_at_another_level_goes_to_the_primary(level: str | None) -> None:
 
 
 @pytest.mark.parametrize("failure", [None, NotPrimary("not here").to_body()])
-def test_a_refused_get_at_one_goes_to_the_primary_at_once(
-    failure: dict[str, Any] | None,
-) -> None:
+def test_a_refused_get_at_one_goes_to_the_primary_at_once(failure: dict[str, Any] | None) -> None:
     client = Client()
     client.reply(client.get(), failure)
     (again,) = client.sent()
@@ -383,9 +367,7 @@ def balanced(strategy: str) -> Client:
 
 
 def chosen(client: Client) -> list[SendRequest]:
-    return [
-        e for e in client.session.take_ready(client.now_ns).effects if isinstance(e, SendRequest)
-    ]
+    return [e for e in client.session.take_ready(client.now_ns).effects if isinstance(e, SendRequest)]
 
 
 def test_a_strategy_skips_a_replica_without_responders() -> None:
@@ -395,9 +377,7 @@ def test_a_strategy_skips_a_replica_without_responders() -> None:
         client.session.get(b"k", "get", client.now_ns, consistency="one")
         [request] = chosen(client)
         asked.append(request.subject)
-        assert "epoch" not in decode_cbor(request.body)["requests"][0], (
-            "an epoch would require the primary"
-        )
+        assert "epoch" not in decode_cbor(request.body)["requests"][0], "an epoch would require the primary"
         if answer is None:
             client.session.step(Responded(request.correlation, None), client.now_ns)
             [request] = chosen(client)
@@ -601,9 +581,7 @@ def test_a_primary_that_answers_others_is_not_suspected() -> None:
     client = Client()
     slow = client.put()
     client.later(Knobs().suspect_after_ms - 1)
-    client.session.submit_many(
-        b.PUT, [b"m"] * 300, [b"v"] * 300, [*range(300)], client.now_ns, "default", None, None
-    )
+    client.session.submit_many(b.PUT, [b"m"] * 300, [b"v"] * 300, [*range(300)], client.now_ns, "default", None, None)
     (quick, *_) = client.sent()
     reply = BatchReply(bytes([b.CREATED]) * 300, 3, 42)
     client.reply(quick, {"batch": reply.to_wire()})
@@ -680,9 +658,7 @@ def test_waiting_writes_are_not_sent_to_a_recovering_group() -> None:
     assert writes(client.sent()) == []
     assert suspects_of(client) == ["bkv.event.suspect.n1"]
     client.on_change(delta(map_of_three(8, GroupState.RECOVERING), map_of_three(9)))
-    assert {sent.subject for sent in client.later(10)} == {
-        "a", "b",
-    }  # fmt: skip
+    assert {sent.subject for sent in client.later(10)} == {"a", "b"}
 
 
 def test_a_stuck_group_does_not_block_other_groups_of_its_primary() -> None:
@@ -711,14 +687,21 @@ def test_the_map_is_read_before_a_keyspace_is_reported_unknown() -> None:
 # ---- malformed replies ----
 
 JUNK = [
-    b"", b"{}", b"\xa0\xa0", b"\x01", encode_cbor({"batch": 5}), encode_cbor({"batch": {}}),
+    b"",
+    b"{}",
+    b"\xa0\xa0",
+    b"\x01",
+    encode_cbor({"batch": 5}),
+    encode_cbor({"batch": {}}),
     encode_cbor({"batch": {"outcomes": b"", "epochs": 3, "seqs": 42}}),
     encode_cbor({"batch": {"outcomes": b"\x01\x01", "epochs": 3, "seqs": 42}}),
     encode_cbor({"batch": {"outcomes": b"\x01", "epochs": 3, "seqs": [], "failures": 7}}),
     encode_cbor({"batch": {"outcomes": b"\x00", "epochs": 3, "seqs": 0, "failures": [[0, 7]]}}),
     encode_cbor({**found(), "map_version": "new"}),
-    encode_cbor({"results": 5}), encode_cbor({"results": [5]}), encode_cbor({"shards": [5]}),
-]  # fmt: skip
+    encode_cbor({"results": 5}),
+    encode_cbor({"results": [5]}),
+    encode_cbor({"shards": [5]}),
+]
 
 
 @pytest.mark.parametrize("junk", JUNK)

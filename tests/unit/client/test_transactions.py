@@ -102,10 +102,12 @@ async def test_only_the_last_write_of_a_key_is_sent() -> None:
 @pytest.mark.parametrize(
     ("options", "error"),
     [
-        ({"ttl_ms": 0}, ValueError), ({"ttl_ms": "1"}, TypeError), ({"if_version": 5}, TypeError),
+        ({"ttl_ms": 0}, ValueError),
+        ({"ttl_ms": "1"}, TypeError),
+        ({"if_version": 5}, TypeError),
         ({"keyspace": ""}, ValueError),
     ],
-)  # fmt: skip
+)
 def test_a_wrong_option_is_refused_at_once(options: dict[str, Any], error: type[Exception]) -> None:
     with pytest.raises(error):
         Cluster().begin().put("k", "v", **options)

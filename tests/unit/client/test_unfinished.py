@@ -133,11 +133,7 @@ def test_a_write_of_unknown_outcome_is_aborted_before_the_next_one() -> None:
     [
         ("put", {"key": "b", "value": "1"}, [(b"b", 0)]),
         ("batch", {"ops": [{"op": "get", "key": "a"}, {"op": "delete", "key": "b"}]}, [(b"b", 1)]),
-        (
-            "txn",
-            {"ops": [{"op": "put", "key": key, "value": "1"} for key in ("c", "b")]},
-            [(b"b", 0)],
-        ),
+        ("txn", {"ops": [{"op": "put", "key": key, "value": "1"} for key in ("c", "b")]}, [(b"b", 0)]),
     ],
 )
 def test_a_cancelled_call_is_aborted_before_its_keys_are_written(
@@ -182,9 +178,7 @@ def test_blocked_writes_do_not_delay_other_keys() -> None:
     keys = [b"%04d" % i for i in range(1000)]
     ops = [{"op": "put", "key": key, "value": b"old"} for key in keys[:600]]
     client.session.cancel_call(client.session.call("batch", {"ops": ops}, "call", client.now_ns))
-    client.session.submit_many(
-        b.PUT, keys, [b"new"] * 1000, [*keys], client.now_ns, "default", None, None
-    )
+    client.session.submit_many(b.PUT, keys, [b"new"] * 1000, [*keys], client.now_ns, "default", None, None)
     batches = [batch_of(asked) for asked in sent(client) if asked.subject != "bkv.batch"]
     assert keys[600:] == [key for batch in batches if batch.kinds[0] == b.PUT for key in batch.keys]
 

@@ -10,12 +10,7 @@ from bus_kv.errors import BusKVError, OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import encode_cbor, encode_json
 from bus_kv.protocol.messages import Heartbeat
-from bus_kv.protocol.shard_map import (
-    Keyspace,
-    Member,
-    NodeState,
-    ShardMap,
-)  # fmt: skip
+from bus_kv.protocol.shard_map import Keyspace, Member, NodeState, ShardMap
 from coordinator.admin.fields import range_of
 from coordinator.admin.operations import Operations
 from coordinator.admin.verbs import WAIT_NS, Admin
@@ -56,9 +51,7 @@ ORDERS: list[tuple[str, dict[str, Any], ShardMap]] = [
 
 
 @pytest.mark.parametrize(("verb", "fields", "done"), ORDERS)
-def test_the_reply_is_sent_once_the_change_is_in_effect(
-    verb: str, fields: dict[str, Any], done: ShardMap
-) -> None:
+def test_the_reply_is_sent_once_the_change_is_in_effect(verb: str, fields: dict[str, Any], done: ShardMap) -> None:
     harness = Harness()
     harness.ask(verb, **fields)
     harness.admin.check(shard_map(), 1)
@@ -89,7 +82,8 @@ def test_a_request_times_out_even_after_the_lease_is_lost(
     ("verb", "fields", "code"),
     [
         ("fly", {}, "UNKNOWN_VERB"),
-        ("failover", {}, "SHARD_UNKNOWN"), ("failover", {"shard": "s9"}, "SHARD_UNKNOWN"),
+        ("failover", {}, "SHARD_UNKNOWN"),
+        ("failover", {"shard": "s9"}, "SHARD_UNKNOWN"),
         ("failover", {"shard": "s1", "to": "n2"}, "MALFORMED_REQUEST"),
         ("transfer", {"shard": "s1"}, "NODE_UNKNOWN"),
         ("transfer", {"shard": "s1", "to": "n9"}, "NODE_UNKNOWN"),
@@ -97,12 +91,11 @@ def test_a_request_times_out_even_after_the_lease_is_lost(
         ("config", {"consistency": "some"}, "MALFORMED_REQUEST"),
         ("config", {"replication_factor": 0}, "MALFORMED_REQUEST"),
         ("config", {"replication_factor": "3"}, "MALFORMED_REQUEST"),
-        ("restore", {}, "MALFORMED_REQUEST"), ("check", {"x": 1}, "MALFORMED_REQUEST"),
+        ("restore", {}, "MALFORMED_REQUEST"),
+        ("check", {"x": 1}, "MALFORMED_REQUEST"),
     ],
-)  # fmt: skip
-def test_an_invalid_request_is_refused_at_once(
-    verb: str, fields: dict[str, Any], code: str
-) -> None:
+)
+def test_an_invalid_request_is_refused_at_once(verb: str, fields: dict[str, Any], code: str) -> None:
     harness = Harness()
     harness.ask(verb, **fields)
     assert harness.codes == [code]
@@ -118,8 +111,7 @@ def test_an_unknown_verb_gets_the_list_of_verbs() -> None:
 
 
 HASHES = {
-    id: a_shard(id, start, end, keyspace="users")
-    for id, start, end in [("u1", b"", b"\x40"), ("u3", b"\x80", b"\xc0")]
+    id: a_shard(id, start, end, keyspace="users") for id, start, end in [("u1", b"", b"\x40"), ("u3", b"\x80", b"\xc0")]
 }
 
 
@@ -134,9 +126,7 @@ HASHES = {
         ("split", {"shard": "u1", "at": "m"}, "omit at"),
     ],
 )
-def test_a_hash_keyspace_is_not_divided_at_keys(
-    verb: str, fields: dict[str, Any], advice: str
-) -> None:
+def test_a_hash_keyspace_is_not_divided_at_keys(verb: str, fields: dict[str, Any], advice: str) -> None:
     keyspaces = {"default": Keyspace(), "users": Keyspace("hash")}
     harness, map = Harness(), a_map(*HASHES.values(), version=7, keyspaces=keyspaces)
     name = {} if verb == "split" else {"keyspace": "new" if "keyspace" in verb else "users"}
@@ -146,9 +136,7 @@ def test_a_hash_keyspace_is_not_divided_at_keys(
 
 
 @pytest.mark.parametrize(("policy", "names_key"), [("range", True), ("hash", False)])
-def test_splitting_an_empty_shard_suggests_a_key_only_for_policy_range(
-    policy: str, names_key: bool
-) -> None:
+def test_splitting_an_empty_shard_suggests_a_key_only_for_policy_range(policy: str, names_key: bool) -> None:
     harness, map = Harness(), shard_map(policy=policy)
     harness.view.ask = lambda _node, _question, then: then({"key": None})
     harness.ask("split", map=map, shard="s1")
@@ -168,9 +156,7 @@ def test_a_new_shard_of_a_hash_keyspace_gets_the_hashes_that_no_shard_has() -> N
 
 def test_requests_are_refused_without_a_map() -> None:
     harness = Harness()
-    harness.admin.on_request(
-        "failover", encode_cbor({"shard": "s1"}), None, 0, harness.replies.append
-    )
+    harness.admin.on_request("failover", encode_cbor({"shard": "s1"}), None, 0, harness.replies.append)
     assert isinstance(harness.replies[0], ShardUnavailable)
 
 
@@ -184,7 +170,7 @@ def test_check_reports_whether_nodes_have_a_newer_map() -> None:
     assert harness.replies == [
         {"map_version": 7, "is_behind": False, "recovered": {}, "store_failure": None},
         {"map_version": 7, "is_behind": True, "recovered": {}, "store_failure": None},
-    ]  # fmt: skip
+    ]
 
 
 def test_a_dead_node_with_the_only_replica_of_a_group_leaves_after_the_group() -> None:

@@ -14,16 +14,7 @@ from bus_kv.errors import MalformedRequest, ShardUnavailable
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport, decode_heartbeat
-from bus_kv.protocol.shard_map import (
-    Group,
-    Keyspace,
-    Member,
-    NodeState,
-    Settings,
-    ShardMap,
-    stored_map,
-    to_document,
-)  # fmt: skip
+from bus_kv.protocol.shard_map import Group, Keyspace, Member, NodeState, Settings, ShardMap, stored_map, to_document
 from coordinator.balance import balancer
 from coordinator.balance.balancer import next_steps
 from coordinator.balance.nodes import Lead, MoveReplica, ended_moves
@@ -33,24 +24,17 @@ from tests.support.maps import EMPTY_MAP, a_group, a_map, a_node, members_of
 
 def map_of(*groups: str, nodes: str, zones: str = "") -> ShardMap:
     """Build a map. A group is the digits of its members, primary first. A node is a digit; a space means no zone."""
-    known = {
-        f"n{n}": a_node(f"n{n}", zone=zones[at : at + 1].strip() or None)
-        for at, n in enumerate(nodes)
-    }
+    known = {f"n{n}": a_node(f"n{n}", zone=zones[at : at + 1].strip() or None) for at, n in enumerate(nodes)}
     records = {
         f"g{i}": a_group(
-            f"g{i}", epoch=i, factor=len(groups[0]),
-            members=members_of(" ".join(f"n{n}" for n in members)),
+            f"g{i}", epoch=i, factor=len(groups[0]), members=members_of(" ".join(f"n{n}" for n in members))
         )
         for i, members in enumerate(groups, 1)
-    }  # fmt: skip
+    }
     factor = len(groups[0])
     keyspace = Keyspace(replication_factor=factor)
     return a_map(
-        *records.values(),
-        keyspace=keyspace,
-        nodes=known.values(),
-        settings=Settings(5, 3, 3, groups=len(groups)),
+        *records.values(), keyspace=keyspace, nodes=known.values(), settings=Settings(5, 3, 3, groups=len(groups))
     )
 
 
@@ -70,9 +54,7 @@ def planned(map: ShardMap, view: ClusterView) -> dict[str, Any]:
     plan = balancer.rebalance_plan(map, view)
     assert "more" not in plan
     kinds = {"replicas": "replica", "primaries": "primary"}
-    return plan | {
-        name: [s for s in plan["steps"] if s["kind"] == kind] for name, kind in kinds.items()
-    }
+    return plan | {name: [s for s in plan["steps"] if s["kind"] == kind] for name, kind in kinds.items()}
 
 
 def draining(map: ShardMap, id: str) -> ShardMap:
@@ -182,13 +164,21 @@ def weighed(map: ShardMap, *sizes: tuple[int, int]) -> ClusterView:
         for node in map.nodes:
             led = [
                 ReplicaReport(
-                    group.id, group.epoch, group.nonce, "active", (1, 1), 1, 1, 1,
-                    bytes=megabytes << 20, operations=at_s * 1000 * load,
+                    group.id,
+                    group.epoch,
+                    group.nonce,
+                    "active",
+                    (1, 1),
+                    1,
+                    1,
+                    1,
+                    bytes=megabytes << 20,
+                    operations=at_s * 1000 * load,
                     shards={map.shards_of(group.id)[0].id: (1, megabytes << 20, at_s * 1000 * load)},
                 )
                 for group, (megabytes, load) in zip(map.groups.values(), sizes, strict=True)
                 if group.primary == node
-            ]  # fmt: skip
+            ]
             beat = Heartbeat(node, "i", (1, "r"), map_version=1, groups=led)
             view.loads.on_heartbeat(beat, map, at_s * SECOND_NS)
     return view
@@ -219,10 +209,7 @@ def held(map: ShardMap, sizes: Sequence[tuple[int, int]]) -> tuple[Counter[str],
 
 
 def test_replicas_are_swapped_if_one_node_has_the_large_ones() -> None:
-    map, sizes = (
-        map_of("12", "12", "34", "34", nodes="1234"),
-        [(900, 0), (800, 0), (10, 0), (20, 0)],
-    )
+    map, sizes = (map_of("12", "12", "34", "34", nodes="1234"), [(900, 0), (800, 0), (10, 0), (20, 0)])
     plan = planned(map, weighed(map, *sizes))
     assert [step["bytes"] >> 20 for step in plan["replicas"]] == [800, 10, 800, 10]
     megabytes, _ = held(executed(map, plan), sizes)
@@ -270,9 +257,7 @@ def layouts(draw: st.DrawFn) -> tuple[ShardMap, list[tuple[int, int]]]:
 
 @given(layouts())
 @settings(max_examples=200, deadline=None)
-def test_every_plan_converges(
-    drawn: tuple[ShardMap, list[tuple[int, int]]],
-) -> None:
+def test_every_plan_converges(drawn: tuple[ShardMap, list[tuple[int, int]]]) -> None:
     map, sizes = drawn
     plan = planned(map, weighed(map, *sizes))
     after = executed(map, plan)

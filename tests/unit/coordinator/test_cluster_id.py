@@ -27,9 +27,7 @@ def beat_of(node: str, map: ShardMap) -> bytes:
 
 def admin(coordinator: Coordinator, verb: str) -> bytes:
     coordinator.run(Received("admin", verb, b"", "reply"))
-    return [e for e in coordinator.effects if isinstance(e, Publish) and e.subject == "reply"][
-        -1
-    ].body
+    return [e for e in coordinator.effects if isinstance(e, Publish) and e.subject == "reply"][-1].body
 
 
 def test_a_map_without_groups_has_no_id_and_so_displaces_no_lost_map() -> None:

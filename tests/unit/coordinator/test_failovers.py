@@ -9,13 +9,7 @@ from bus_kv.core.operations import operation_of
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.shard_map import Member, ShardMap
 from bus_kv.subjects import Subjects
-from coordinator.admin.operations import (
-    ENDED_MAX,
-    RECORDS_MAX,
-    TAKEOVERS_PER_GROUP,
-    Operations,
-    Reporter,
-)
+from coordinator.admin.operations import ENDED_MAX, RECORDS_MAX, TAKEOVERS_PER_GROUP, Operations, Reporter
 from coordinator.context import Context, CoordinatorConfig
 from tests.support.maps import a_group, a_map
 
@@ -24,9 +18,13 @@ GROUP = a_group(epoch=9, nonce="t", members=(Member("n1", "i"),))
 
 def timeline(ended: int, state: str) -> dict[str, Any]:
     return {
-        "group": "g1", "state": state, "ended_epoch": ended, "old_primary": "n1", "attempts": 1,
+        "group": "g1",
+        "state": state,
+        "ended_epoch": ended,
+        "old_primary": "n1",
+        "attempts": 1,
         "times_ms": {"detecting": 1000 * ended, "recovering": 1000 * ended + 1},
-    }  # fmt: skip
+    }
 
 
 def complete(operations: Operations, map: ShardMap) -> list[Span]:

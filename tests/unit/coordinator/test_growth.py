@@ -8,10 +8,7 @@ from bus_kv.core.loads import Loads
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
-from bus_kv.protocol.shard_map import (
-    Group,
-    Member,
-)  # fmt: skip
+from bus_kv.protocol.shard_map import Group, Member
 from coordinator.shards.layout import with_split
 from nodes.kv.ownership import SAMPLE_KEYS, KeySample
 from tests.support.balancing import KNOBS, World

@@ -13,13 +13,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.messages import Heartbeat
 from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, HandOver, Ranges, prefix_of, token_range
-from bus_kv.protocol.shard_map import (
-    Group,
-    Shard,
-    ShardState,
-    from_document,
-    to_document,
-)
+from bus_kv.protocol.shard_map import Group, Shard, ShardState, from_document, to_document
 from coordinator.admin.operations import Operations
 from coordinator.admin.verbs import Admin
 from coordinator.coordinator import next_map
@@ -59,9 +53,7 @@ class Cluster:
         """Apply at most one compare-and-set."""
         self.admin.check(self.map, 0)
         self.view.opened = {id: (g.epoch, g.nonce) for id, g in self.map.groups.items()}
-        document = json.dumps(
-            to_document(next_map(self.map, self.view, Knobs(), str)), separators=(",", ":")
-        )
+        document = json.dumps(to_document(next_map(self.map, self.view, Knobs(), str)), separators=(",", ":"))
         assert len(document) <= MESSAGE_BYTES
         self.map = from_document(json.loads(document))
         self.admin.check(self.map, 0)
@@ -72,10 +64,7 @@ class Cluster:
                 version, lose, gain, _ = order_for(group, self.map)["change"]
                 ranges = (self.logs.get(group.id, NO_TOKENS) - Ranges(lose)) | Ranges(gain)
                 self.logs[group.id] = ranges
-                history, handed = (
-                    generation_of(group, self.map),
-                    self.handed.get(group.id, HandOver()),
-                )
+                history, handed = (generation_of(group, self.map), self.handed.get(group.id, HandOver()))
                 self.view.confirmed[group.id] = Confirmed(history, version, ranges, handed)
 
     def settle(self) -> None:
@@ -111,11 +100,7 @@ def test_a_creation_completes_when_the_log_has_the_range() -> None:
     assert (replies, cluster.map.shards["s2"].state) == ([], ShardState.NEW)
     cluster.obey()
     cluster.plan()
-    assert (replies[0]["group"], cluster.map.shards["s2"], cluster.logs["g1"]) == (
-        "g1",
-        RIGHT,
-        WHOLE,
-    )
+    assert (replies[0]["group"], cluster.map.shards["s2"], cluster.logs["g1"]) == ("g1", RIGHT, WHOLE)
 
 
 def test_a_range_is_not_free_before_its_log_has_lost_it() -> None:
@@ -232,10 +217,7 @@ def test_a_keyspace_returns_with_its_number_and_its_groups() -> None:
     with pytest.raises(BusKVError, match="same policy"):
         cluster.do("create_keyspace", keyspace="k", policy="hash")
     cluster.do("create_keyspace", keyspace="k")
-    assert (cluster.map.keyspaces["k"], cluster.places("k")) == (
-        before,
-        [(b"", "g2"), (b"b", "g1")],
-    )
+    assert (cluster.map.keyspaces["k"], cluster.places("k")) == (before, [(b"", "g2"), (b"b", "g1")])
 
 
 def test_adjacent_deleted_ranges_are_coalesced() -> None:

@@ -57,9 +57,7 @@ class Moving(Cluster):
             ReplicaReport(id, g.epoch, g.nonce, "following", (g.epoch, 1), 1, 1, 0, 0, 0)
             for id, g in self.map.groups.items()
         ]
-        self.view.beats = {
-            id: Heartbeat(id, "i", (1, "r"), groups=reports) for id in self.map.nodes
-        }
+        self.view.beats = {id: Heartbeat(id, "i", (1, "r"), groups=reports) for id in self.map.nodes}
 
     def _answer(self, node: str, fields: dict[str, Any]) -> HandOver | None:
         if fields["type"] == "part":
@@ -85,9 +83,7 @@ class Moving(Cluster):
     def turn(self) -> None:
         self.now_ns += ROUND_NS
         groups = self.map.groups.values()
-        self.view.opened = {
-            g.id: (g.epoch, g.nonce) for g in groups if g.state is not GroupState.ACTIVE
-        }
+        self.view.opened = {g.id: (g.epoch, g.nonce) for g in groups if g.state is not GroupState.ACTIVE}
         self.map = next_map(self.map, self.view, Knobs(), str)
         self.events += self.operations.on_map(self.map, self.view, self.now_ns)
         self.admin.check(self.map, 0)
@@ -252,9 +248,7 @@ def test_an_abandoned_move_leaves_the_shard_available(why: str) -> None:
     assert cluster.story()[-1] == ("cancelled" if why == "cancelled" else "given_up")
 
 
-@pytest.mark.parametrize(
-    "move", [{"group": "g2"}, {"from": "n3", "to": "n4"}], ids=["shard", "replica"]
-)
+@pytest.mark.parametrize("move", [{"group": "g2"}, {"from": "n3", "to": "n4"}], ids=["shard", "replica"])
 def test_a_move_that_is_cancelled_while_it_copies_changes_no_member(move: dict[str, str]) -> None:
     cluster = beside("n1 n2 n4")
     cluster.ask("move", shard="s2", **move)
@@ -332,10 +326,7 @@ def test_a_range_that_has_moved_between_two_deletions_returns_to_its_last_group(
     cluster.do("create_shard", shard="s2", start="m", end="x")
     cluster.do("move", shard="s2", group="g2")
     cluster.do("delete_shard", shard="s2")
-    assert {(w.start, w.end, w.group) for w in cluster.map.was} == {
-        (b"m", b"x", "g2"),
-        (b"x", None, "g1"),
-    }
+    assert {(w.start, w.end, w.group) for w in cluster.map.was} == {(b"m", b"x", "g2"), (b"x", None, "g1")}
 
 
 # ---- disasters ----
@@ -352,9 +343,7 @@ def test_a_restored_map_drops_no_range_at_any_step_of_a_move(nodes: str, forgott
             cluster.turn()
             maps.append(cluster.map)
         old = maps[-forgotten - 1 :][0]
-        cluster.map = replace(
-            cluster.map, shards=old.shards, groups=old.groups | cluster.map.groups
-        )
+        cluster.map = replace(cluster.map, shards=old.shards, groups=old.groups | cluster.map.groups)
         cluster.restore()
         assert cluster.has_moved()
         assert len(cluster.gains) == (2 if "n4" in nodes else 1)

@@ -13,12 +13,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import decode_operation
-from bus_kv.protocol.shard_map import (
-    Group,
-    GroupState,
-    Member,
-    NodeState,
-)  # fmt: skip
+from bus_kv.protocol.shard_map import Group, GroupState, Member, NodeState
 from coordinator.admin.operations import KINDS, Operations, trace_operation
 from coordinator.view import ClusterView
 from tests.support.maps import a_group, a_map, a_node, a_shard
@@ -36,16 +31,16 @@ def test_the_map_shows_operations_with_their_progress() -> None:
     map = {
         "nodes": [{"id": "n1", "state": "up"}, {"id": "n2", "state": "draining"}],
         "groups": [
-            group("calm"), group("g1", move=["n2", "n3"], learners=["n3"]),
-            group("g2", learners=["n4"], members=["n1"]), group("g3", state="recovering"),
+            group("calm"),
+            group("g1", move=["n2", "n3"], learners=["n3"]),
+            group("g2", learners=["n4"], members=["n1"]),
+            group("g3", state="recovering"),
             group("g4", learners=["n4"], members=["n1"]),
         ],
-    }  # fmt: skip
+    }
     log = {"commit_seq": 200, "replicas": [{"node": "n3", "last_seq": 50, "copied": 0.0}]}
     snapshot = {"commit_seq": 200, "replicas": [{"node": "n4", "last_seq": 0, "copied": 0.7}]}
-    found = [
-        tuple(operation.values()) for operation in operations_in(map, {"g1": log, "g4": snapshot})
-    ]
+    found = [tuple(operation.values()) for operation in operations_in(map, {"g1": log, "g4": snapshot})]
     assert found == [
         ("drain-n2", "drain", None, None, "n2", None, "moving", None, 3),
         ("move-g1", "move", "g1", None, "n2", "n3", "copying", 0.25, None),
@@ -81,9 +76,7 @@ class Recorder:
             assert decode_operation(encode_json(event)) == event
             trace_operation(event, Tracer(b"", lambda: 0, self.spans.append))
         self.events += found
-        return [
-            (e["id"], e["phase"] if e["duration_ms"] is None else e["state"]) for e in found
-        ]  # fmt: skip
+        return [(e["id"], e["phase"] if e["duration_ms"] is None else e["state"]) for e in found]
 
     def traced(self) -> list[tuple[str, int]]:
         """Return the name and the milliseconds of each span."""
@@ -104,8 +97,12 @@ def test_a_move_is_published_and_traced_phase_by_phase() -> None:
     assert recorder.take(replace(left, move=None)) == [("move-g1", "done")]
     assert recorder.take(replace(left, move=None)) == []
     assert recorder.traced() == [
-        ("move g1", 50), ("copying", 20), ("joining", 10), ("handing over", 10), ("leaving", 10),
-    ]  # fmt: skip
+        ("move g1", 50),
+        ("copying", 20),
+        ("joining", 10),
+        ("handing over", 10),
+        ("leaving", 10),
+    ]
     assert recorder.operations.durations["move", "done"].count == 1
     [known] = recorder.operations.find("move-g1")
     assert (known["state"], known["duration_ms"]) == ("done", 50)
@@ -119,12 +116,7 @@ def test_splits_and_merges_last_for_one_compare_and_set() -> None:
         assert decode_operation(encode_json(event)) == event
         assert (event["state"], event["group"]) == ("done", "g1")
         trace_operation(event, Tracer(b"", lambda: 0, recorder.spans.append))
-    assert recorder.traced() == [
-        ("split s1", 3),
-        ("recording", 3),
-        ("merge s2", 3),
-        ("recording", 3),
-    ]
+    assert recorder.traced() == [("split s1", 3), ("recording", 3), ("merge s2", 3), ("recording", 3)]
 
 
 def test_the_last_event_has_the_outcome() -> None:
@@ -140,9 +132,7 @@ def test_the_last_event_has_the_outcome() -> None:
     assert recorder.operations.durations["move", "cancelled"].count == 2
 
 
-@pytest.mark.parametrize(
-    ("state", "outcome"), [(NodeState.DRAINED, "done"), (NodeState.UP, "cancelled")]
-)
+@pytest.mark.parametrize(("state", "outcome"), [(NodeState.DRAINED, "done"), (NodeState.UP, "cancelled")])
 def test_a_drain_ends_with_the_state_of_its_node(state: NodeState, outcome: str) -> None:
     recorder, node = Recorder(), a_node("n1", NodeState.DRAINING)
     assert recorder.take(G1, nodes=[node]) == [("drain-n1", "moving")]
@@ -171,14 +161,7 @@ def test_a_standby_continues_an_operation_from_its_events() -> None:
 
 
 @pytest.mark.parametrize(
-    "forged",
-    [
-        {"id": "a.b"},
-        {"kind": "?"},
-        {"times_ms": {}},
-        {"times_ms": {"copying": 10**15}},
-        {"progress": 7},
-    ],
+    "forged", [{"id": "a.b"}, {"kind": "?"}, {"times_ms": {}}, {"times_ms": {"copying": 10**15}}, {"progress": 7}]
 )
 def test_a_forged_event_is_refused(forged: dict[str, Any]) -> None:
     recorder = Recorder()

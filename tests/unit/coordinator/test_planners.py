@@ -103,8 +103,11 @@ def test_the_forecast_matches_a_manual_rebalance() -> None:
     world.join(1)
     plan = plan_of(world)
     assert [(step["kind"], step["bytes"], step["copied"]) for step in plan["steps"]] == [
-        ("split", 0, 0), ("group", 0, 0), ("shards", 500, 0), ("replica", 500, 500),
-    ]  # fmt: skip
+        ("split", 0, 0),
+        ("group", 0, 0),
+        ("shards", 500, 0),
+        ("replica", 500, 500),
+    ]
     assert not world.run(LONG_S)
     world.view.is_balancing = True
     world.settle()
@@ -151,9 +154,7 @@ def test_a_busy_primary_shares_its_load_while_that_lasts() -> None:
 
 
 @pytest.mark.parametrize(("keys", "idle_cores"), [(20, 0.5), (1, 4)])
-def test_no_group_is_made_on_a_saturated_machine_or_for_one_key(
-    keys: int, idle_cores: float
-) -> None:
+def test_no_group_is_made_on_a_saturated_machine_or_for_one_key(keys: int, idle_cores: float) -> None:
     world = grown(3)
     world.idle_cores = idle_cores
     world.put(range(keys), 10, rate=4000 // keys)

@@ -19,7 +19,7 @@ from bus_kv.core.machine import (
     Stored,
     StoreGet,
     Subscribe,
-)  # fmt: skip
+)
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
@@ -33,7 +33,7 @@ from bus_kv.protocol.shard_map import (
     from_document,
     group_to_document,
     to_document,
-)  # fmt: skip
+)
 from bus_kv.subjects import Subjects
 from coordinator import coordinator as machine
 from coordinator.context import QUERY_TIMEOUT_NS, CoordinatorConfig
@@ -65,13 +65,9 @@ def map_of(group: Group, nodes: int = 5) -> ShardMap:
     return a_map(group, version=7, keyspace=Keyspace(replication_factor=group.factor), nodes=known)
 
 
-def beat(
-    node: int, group: Group, status: str = "following", seq: int = 10, **fields: Any
-) -> Heartbeat:
+def beat(node: int, group: Group, status: str = "following", seq: int = 10, **fields: Any) -> Heartbeat:
     values = {"epoch": group.epoch, "nonce": group.nonce, "last": (group.epoch, seq), **fields}
-    report = ReplicaReport(
-        "g1", status=status, commit_seq=seq, flushed=0, keys=0, bytes=0, operations=0, **values
-    )
+    report = ReplicaReport("g1", status=status, commit_seq=seq, flushed=0, keys=0, bytes=0, operations=0, **values)
     return Heartbeat(f"n{node}", f"i{node}", (1, "r"), groups=[report])
 
 
@@ -115,9 +111,7 @@ def test_the_seal_quorum_intersects_every_majority(members: int, enough: int) ->
 
 
 @pytest.mark.parametrize(("survivor", "is_enough"), [(0, True), (1, False)])
-def test_without_a_majority_sealing_the_old_primary_is_enough(
-    survivor: int, is_enough: bool
-) -> None:
+def test_without_a_majority_sealing_the_old_primary_is_enough(survivor: int, is_enough: bool) -> None:
     """Every commit needed the primary's disk. A backup may lack writes that the two lost members had."""
     member = MEMBERS[survivor]
     group = role_changes.reconfigured(group_of(), Roles((member,), member.node), 6, "t6")
@@ -127,9 +121,7 @@ def test_without_a_majority_sealing_the_old_primary_is_enough(
 
 
 def test_the_new_primary_is_sent_to_the_newest_sealed_log() -> None:
-    attempt = Attempt(
-        role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0
-    )
+    attempt = Attempt(role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0)
     for member, last in ((MEMBERS[1], (4, 99)), (MEMBERS[2], (5, 3))):
         fields = {"type": "sealed", "epoch": 6, "nonce": "t6", "last": last}
         attempt.on_reply(member, fields)
@@ -139,9 +131,7 @@ def test_the_new_primary_is_sent_to_the_newest_sealed_log() -> None:
 
 
 def test_replies_for_another_attempt_are_ignored() -> None:
-    attempt = Attempt(
-        role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0
-    )
+    attempt = Attempt(role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0)
     attempt.on_reply(MEMBERS[1], {"type": "sealed", "epoch": 6, "nonce": "other", "last": [5, 3]})
     attempt.on_reply(MEMBERS[1], {"type": "opened", "epoch": 5, "nonce": "t5"})
     assert not attempt.sealed
@@ -301,9 +291,7 @@ def test_a_member_that_needs_a_snapshot_leaves() -> None:
     assert next_roles(group, map_of(group), view) == Roles((MEMBERS[0], MEMBERS[2]), "n1")
 
 
-def test_the_primary_continues_alone_when_one_member_is_lost_and_the_other_needs_a_snapshot() -> (
-    None
-):
+def test_the_primary_continues_alone_when_one_member_is_lost_and_the_other_needs_a_snapshot() -> None:
     """Both live members are sealed. Without the change no write could commit."""
     group = group_of()
     view = all_well(group)
@@ -441,9 +429,7 @@ def test_all_groups_of_a_dead_node_fail_over_in_one_map_change() -> None:
 class Coordinator:
     """An active coordinator over a map in which n1, the primary of g1, has just restarted or has another status."""
 
-    def __init__(
-        self, knobs: Knobs | None = None, map: ShardMap | None = None, primary: str = "restarted"
-    ) -> None:
+    def __init__(self, knobs: Knobs | None = None, map: ShardMap | None = None, primary: str = "restarted") -> None:
         self.statuses = {1: primary, 2: "following", 3: "following"}
         nonces = count()
         config = CoordinatorConfig("c1", Subjects("x"), lambda: f"nonce{next(nonces)}")
@@ -565,9 +551,7 @@ def test_a_seal_that_arrives_after_its_attempt_became_active_does_not_stop_the_g
     coordinator.answer(cas, 3, cas.document)
     begun = from_document(cas.document)
     active = replace(begun.groups["g1"], state=GroupState.ACTIVE, last_active=None, attempts=())
-    refusal = {
-        "type": "refused", "reason": "the map has forgotten", "known_record": group_to_document(active)
-    }  # fmt: skip
+    refusal = {"type": "refused", "reason": "the map has forgotten", "known_record": group_to_document(active)}
     answer_requests(coordinator, coordinator.effects(), {"n2": refusal})
     newer = begun.changed(groups={"g1": active}, writer="w")
     coordinator.answer(coordinator.take(StoreGet), 4, to_document(newer))
@@ -602,9 +586,7 @@ def test_a_new_primary_reports_a_gap_to_the_newest_log_at_once() -> None:
     node = NodeMachine(NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     node.membership.new_replica(group_of()).log.promise(5, "t5")
     record = role_changes.reconfigured(group_of(), Roles(MEMBERS[:3], "n2"), 6, "t6")
-    message = {
-        "type": "open", "record": group_to_document(record), "best": (5, 9), "source": ["n1", "i1"]
-    }  # fmt: skip
+    message = {"type": "open", "record": group_to_document(record), "best": (5, 9), "source": ["n1", "i1"]}
     node.step(Received("node", "n2", encode_cbor(message), "reply"), SECOND_NS)
     effects = node.take_ready(SECOND_NS).effects
     [query] = [effect for effect in effects if isinstance(effect, SendRequest)]
@@ -615,19 +597,18 @@ def test_a_new_primary_reports_a_gap_to_the_newest_log_at_once() -> None:
 
 
 @pytest.mark.parametrize(("clock_ms", "begins_ms"), [(9130, 9130), (8990, 9000), (20_000, 9000)])
-def test_an_epoch_begins_with_the_right_time_although_the_message_was_late(
-    clock_ms: int, begins_ms: int
-) -> None:
-    config = NodeConfig(
-        "n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret", clock=lambda: clock_ms
-    )  # fmt: skip
+def test_an_epoch_begins_with_the_right_time_although_the_message_was_late(clock_ms: int, begins_ms: int) -> None:
+    config = NodeConfig("n2", "i2", (1, "r"), Subjects("x"), 1 << 20, b"secret", clock=lambda: clock_ms)
     node = NodeMachine(config, Knobs())
     log = node.membership.new_replica(group_of()).log
     record = role_changes.reconfigured(group_of(), Roles(MEMBERS[:3], "n2"), 6, "t6")
     message = {
-        "type": "open", "record": group_to_document(record), "best": (0, 0), "source": ["n2", "i2"],
+        "type": "open",
+        "record": group_to_document(record),
+        "best": (0, 0),
+        "source": ["n2", "i2"],
         "time": (9000, True),
-    }  # fmt: skip
+    }
     node.step(Received("node", "n2", encode_cbor(message), "reply"), SECOND_NS)
     assert log.time_ms == begins_ms
 
@@ -693,18 +674,26 @@ def test_a_seal_report_includes_entries_that_are_not_durable_yet() -> None:
         ready = node.take_ready(SECOND_NS)
         if ready.append is not None:
             node.step(AppendCompleted(ready.append.ticket), SECOND_NS)
-    primary = NodeMachine(
-        NodeConfig("n1", "i1", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs()
-    )
+    primary = NodeMachine(NodeConfig("n1", "i1", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     opening = primary.membership.new_replica(group).log
     opening.open(replace(group, state=GroupState.RECOVERING), 0)
     rows, _ = opening.take_rows()
     message = {
-        "type": "append", "group": "g1", "epoch": 5, "nonce": "t5", "from": "n1",
-        "to": {"n1": "i1", "n2": "i2", "n3": "i3"}, "previous": (0, 0),
-        "entries": [row.body for row in rows if hasattr(row, "body")], "commit": 0,
-        "round": 0, "fully_replicated": 0, "begun": 0, "at": 0, "seen": {},
-    }  # fmt: skip
+        "type": "append",
+        "group": "g1",
+        "epoch": 5,
+        "nonce": "t5",
+        "from": "n1",
+        "to": {"n1": "i1", "n2": "i2", "n3": "i3"},
+        "previous": (0, 0),
+        "entries": [row.body for row in rows if hasattr(row, "body")],
+        "commit": 0,
+        "round": 0,
+        "fully_replicated": 0,
+        "begun": 0,
+        "at": 0,
+        "seen": {},
+    }
     node.step(Received("replicate", "g1", encode_cbor(message)), SECOND_NS)
     in_flight = node.take_ready(SECOND_NS).append
     assert in_flight is not None
@@ -737,11 +726,10 @@ def replies(effects: list[Any]) -> list[dict[str, Any]]:
         (planted.report_leaves_out_what_is_in_flight, test_a_seal_report_includes_entries_that_are_not_durable_yet),
         (planted.active_cas_checks_only_the_state, test_only_the_attempt_that_opened_becomes_active),
     ],
-)  # fmt: skip
+)
 def test_a_planted_bug_makes_its_test_fail(
-    plant: Callable[[pytest.MonkeyPatch], None], story: Callable[[], None],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:  # fmt: skip
+    plant: Callable[[pytest.MonkeyPatch], None], story: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
     with pytest.raises((AssertionError, ValueError, StopIteration)):
         story()
@@ -787,9 +775,7 @@ def test_a_map_that_is_lost_twice_never_has_the_same_version_twice() -> None:
         asked = [e for e in asked if decode_cbor(e.body)["type"] == "remembered"]
         answer_requests(coordinator, asked, dict.fromkeys(("n1", "n2", "n3"), remembered))
         for node, heartbeat in coordinator.beats().items():
-            body = encode_json(
-                {**json.loads(heartbeat), "map_version": coordinator.map.map_version}
-            )
+            body = encode_json({**json.loads(heartbeat), "map_version": coordinator.map.map_version})
             coordinator.step(Received("heartbeat", node, body))
     assert len(versions) > 2
     assert versions == sorted(set(versions))
@@ -823,9 +809,7 @@ def test_a_shard_whose_primary_is_frozen_is_deleted_by_force() -> None:
     assert orders(coordinator.effects()) == []
     coordinator.pass_ms(REFUSAL_RETRY_NS // MILLISECOND_NS)
     (third,) = orders(coordinator.effects())
-    answer_requests(
-        coordinator, [third], {"n1": {"type": "ranges", "version": 8, "ranges": [], "handed": none}}
-    )
+    answer_requests(coordinator, [third], {"n1": {"type": "ranges", "version": 8, "ranges": [], "handed": none}})
     cas = coordinator.take(StoreCas)
     assert cas.document["shards"] == {}
     coordinator.answer(cas, 4, cas.document)

@@ -7,11 +7,7 @@ import pytest
 
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
-from bus_kv.protocol.shard_map import (
-    GroupState,
-    Member,
-    NodeState,
-)
+from bus_kv.protocol.shard_map import GroupState, Member, NodeState
 from coordinator.groups.roles import Roles
 from coordinator.groups.takeover import next_roles, nodes_to_poll
 from coordinator.view import ClusterView
@@ -32,12 +28,9 @@ def view(**last: tuple[int, int]) -> ClusterView:
 
 
 @pytest.mark.parametrize(
-    ("last", "joins"),
-    [((5, 900), True), ((5, 501), True), ((4, 899), False), ((1, 1), False), ((0, 0), False)],
+    ("last", "joins"), [((5, 900), True), ((5, 501), True), ((4, 899), False), ((1, 1), False), ((0, 0), False)]
 )
-def test_a_learner_becomes_a_member_once_its_log_has_joined_the_primarys(
-    last: tuple[int, int], joins: bool
-) -> None:
+def test_a_learner_becomes_a_member_once_its_log_has_joined_the_primarys(last: tuple[int, int], joins: bool) -> None:
     """Even a small gap matters, because the missing entries may no longer exist anywhere."""
     group = a_group(epoch=EPOCH, nonce=NONCE, members=(N1,), learners=(N2,))
     nodes = nodes_of((N1, N2))

@@ -12,15 +12,7 @@ from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import decode_change
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, Ranges
-from bus_kv.protocol.shard_map import (
-    GroupState,
-    Keyspace,
-    ShardState,
-    apply_delta,
-    delta,
-    from_document,
-    to_document,
-)
+from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardState, apply_delta, delta, from_document, to_document
 from coordinator.admin.operations import Operations
 from coordinator.admin.verbs import Admin
 from coordinator.coordinator import next_map
@@ -112,9 +104,8 @@ def test_invalid_requests_change_nothing(cluster: Cluster, verb: str, fields: An
 def test_a_staged_range_is_gained_only_above_the_epoch(cluster: Cluster) -> None:
     assert cluster.stage(A, "k", above_epoch=1000, group="g1")["shards"] == ["k-1"]
     orders = [
-        (group.epoch, order_for(group, map)["change"][2])
-        for map in cluster.history for group in waiting_groups(map)
-    ]  # fmt: skip
+        (group.epoch, order_for(group, map)["change"][2]) for map in cluster.history for group in waiting_groups(map)
+    ]
     assert {epoch > 1000 for epoch, gain in orders if gain} == {True}
     last_epoch = cluster.map.last_epoch
     assert cluster.stage(A, "k", above_epoch=1000, group="g1")["shards"] == ["k-1"], "a repeat"

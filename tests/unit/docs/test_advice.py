@@ -37,9 +37,11 @@ def texts_in(node: ast.AST) -> Iterator[str]:
 
 MESSAGES = [
     (str(path.relative_to(ROOT)), text)
-    for path, source in SOURCES.items() if ROOT / "tests" not in path.parents
-    for text in texts_in(ast.parse(source)) if " " in text
-]  # fmt: skip
+    for path, source in SOURCES.items()
+    if ROOT / "tests" not in path.parents
+    for text in texts_in(ast.parse(source))
+    if " " in text
+]
 PAGES = [(str(path.relative_to(ROOT)), path.read_text()) for path in DOCUMENTS]
 
 
@@ -58,9 +60,7 @@ async def test_each_command_that_is_named_exists_with_its_options() -> None:
         known[name] = {*OPTION.findall(ran.text)}
     known["backup"], known["operations"] = known["backup create"], known["operations list"]
     groups = {name.rpartition(" ")[0] for name in known} - {"backup", "operations"}
-    named = [
-        (file, m[1].split()) for file, text in MESSAGES + PAGES for m in COMMAND.finditer(text)
-    ]
+    named = [(file, m[1].split()) for file, text in MESSAGES + PAGES for m in COMMAND.finditer(text)]
     wrong = []
     for file, words in named:
         words[:2] = [word.rstrip(".") for word in words[:2]]
@@ -88,9 +88,7 @@ def test_each_knob_that_is_named_exists() -> None:
 
 def test_a_long_message_keeps_its_remedy() -> None:
     remedy = "see `bus-kv doctor`; if all disks of a group are lost, run `bus-kv shards delete GROUP --force` first"
-    error = ShardUnavailable(
-        f"the cluster does not serve ({'group g1 is recovering; ' * 9}): {remedy}"
-    )
+    error = ShardUnavailable(f"the cluster does not serve ({'group g1 is recovering; ' * 9}): {remedy}")
     assert error.message.startswith("the cluster does not serve (group g1")
     assert error.message.endswith(remedy)
     assert len(error.message) == error.message_chars_max

@@ -14,11 +14,7 @@ def mentions(pattern: str) -> list[tuple[str, str]]:
     """Return (file, match) from all documents and all production code."""
     texts = {path: text for path, text in SOURCES.items() if ROOT / "tests" not in path.parents}
     texts |= {path: path.read_text() for path in DOCUMENTS}
-    return [
-        (str(path.relative_to(ROOT)), match)
-        for path, text in texts.items()
-        for match in re.findall(pattern, text)
-    ]
+    return [(str(path.relative_to(ROOT)), match) for path, text in texts.items() for match in re.findall(pattern, text)]
 
 
 def test_every_file_that_is_mentioned_exists():

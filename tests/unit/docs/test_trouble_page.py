@@ -19,11 +19,16 @@ REASONS = {
     "nodes/payload.py": ["reasons"],
     "nodes/status/readiness.py": ["why_not_ready", "_waits_for"],
     "nodes/status/reports.py": [
-        "health", "_node_reasons", "_troubles", "clock_trouble", "_primary_reasons", "_absence",
+        "health",
+        "_node_reasons",
+        "_troubles",
+        "clock_trouble",
+        "_primary_reasons",
+        "_absence",
         "_lowered_floors",
     ],
     "bus_kv/protocol/floor.py": ["below_floor"],
-}  # fmt: skip
+}
 """Functions whose texts `doctor` or `nodes wait` pass on."""
 
 

@@ -32,12 +32,8 @@ class Cold:
     def __init__(self, **knobs: Any) -> None:
         self.asked: list[tuple[Any, Any]] = []
         recovered = Recovered(Mark(1, KEYS, 1, KEYS, KEYS * 1000, ((1, 0),), ALL_TOKENS))
-        environment = Environment(
-            lambda query, on_done: self.asked.append((query, on_done)), lambda: SECOND_NS
-        )
-        self.replica = Replica(
-            GROUP, Member("n1", "i"), Knobs(**knobs), Sizes(1 << 17), recovered, environment
-        )
+        environment = Environment(lambda query, on_done: self.asked.append((query, on_done)), lambda: SECOND_NS)
+        self.replica = Replica(GROUP, Member("n1", "i"), Knobs(**knobs), Sizes(1 << 17), recovered, environment)
         self.replica.log.open(GROUP, 0)
         self.turn()
         self.replica.log.activate(GROUP)
@@ -83,9 +79,7 @@ def test_requests_that_wait_at_a_gateway_are_bounded_in_bytes() -> None:
     answers: list[Any] = []
     for i in range(5):
         batch = Batch(bytes([b.PUT]), [b"%d" % i], [b"v" * 40_000], client="c", numbers=[i])
-        node.gateway.start(
-            DataRequest("put", "default", "quorum", ("c", i), batch), SECOND_NS, answers.append
-        )
+        node.gateway.start(DataRequest("put", "default", "quorum", ("c", i), batch), SECOND_NS, answers.append)
     assert [type(answer) for answer in answers] == [Overloaded, Overloaded]
 
 

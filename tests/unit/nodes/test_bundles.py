@@ -79,10 +79,11 @@ def test_the_client_and_a_gateway_parse_a_transaction_identically(other: dict[st
         "keyspace": "default",
         "reads": [{"key": b"a", "version": (1, 2)}, {"key": b"b", "version": None, **other}],
         "ops": [
-            put(b"a", b"", ttl_ms=5), put(b"b", b"1", if_version=None),
+            put(b"a", b"", ttl_ms=5),
+            put(b"b", b"1", if_version=None),
             {"op": "delete", "key": b"c", "if_version": [3, 4], **other},
         ],
-    }  # fmt: skip
+    }
     parsed = parse_request("txn", decode_cbor(encode_cbor(fields)), Sizes(1 << 20))
     assert isinstance(parsed, DataRequest)
     assert CheckedTxn(fields).request() == parsed

@@ -23,14 +23,15 @@ ASKED: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
     "scan": ("scan", {}, {"items": [ITEM], "next": b"l"}),
     "count": ("scan", {"count_only": True}, {"count": 5, "next": None}),
     "prefix": (
-        "batch", {"ops": [{"op": "delete_prefix", "prefix": "k"}]},
+        "batch",
+        {"ops": [{"op": "delete_prefix", "prefix": "k"}]},
         {"deleted": 1, "version": [2, 7], "next": None},
     ),
     "history": ("history", {"key": "k"}, {"key": b"k", "versions": [ITEM], "next": [2, 7]}),
     "receipt": ("receipt", {"shard": "s1", "version": [2, 7]}, {"state": "quorum"}),
     "sql": ("sql", {"cursor": f"n1.{'0' * 32}.1"}, {"type": "sql_page", "body": b"{}"}),
     "failure": ("get", {"key": "k"}, {"code": "OVERLOADED", "message": "m", "retry": True}),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("asked", ASKED)
@@ -57,13 +58,14 @@ def test_a_coordinator_survives_malformed_replies() -> None:
     attempt = {"group": "g1", "epoch": 6, "nonce": "nonce1"}
     coordinator, fuzzer = Coordinator(), Fuzzer(7)
     for answer in (
-        {"type": "sealed", **attempt, "last": [5, 10]}, {"type": "opened", **attempt, "last": [6, 11]},
+        {"type": "sealed", **attempt, "last": [5, 10]},
+        {"type": "opened", **attempt, "last": [6, 11]},
         {"type": "refused", "reason": "r", "promised": [6, "t"]},
         {"type": "refused", "reason": "r", "log_gap": [6, "nonce1"]},
         {"type": "ranges", "version": 1, "ranges": [b"a", b"b"], "handed": [0, "", "", [], 0]},
         {"type": "count", "keys": 1},
         {"type": "remembered", "map": to_document(coordinator.map), "records": [group_to_document(GROUP)]},
-    ):  # fmt: skip
+    ):
         fuzzer.add(str(answer["type"]), cbor2.dumps(answer))
     fuzzer.add("beat", coordinator.beats()["n1"])
     document: Any = to_document(coordinator.map)

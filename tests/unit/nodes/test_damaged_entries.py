@@ -20,41 +20,45 @@ from tests.support.trio import Trio
 
 PUTS = Batch(bytes([b.PUT] * 3), [b"a", b"b", b"c"], [b"1", b"2", b"3"], "client", range(7, 10))
 MIXED = Batch(
-    bytes([b.DELETE, b.PUT, b.GET]), [b"a", b"b", b"b"], [None, b"2", None], "client", [9, 9, 9],
-    [0, 1, 2], {0: (1, 2), 1: None}, {1: 5000}, "all", True,
-)  # fmt: skip
-EXPIRED = Batch(bytes([b.EXPIRE]), [b"b"], conditions={0: (1, 8)})
-ERASED = Batch(
-    bytes([b.DELETE_PREFIX, b.DELETE, b.DELETE_PREFIX]), [b"", b"a", b""], [], "client", [10] * 3, [0, 1, 2]
-)  # fmt: skip
-TOUCHED = Batch(
-    bytes([TOUCH] * 2), [b"b", b"x"], [b"2", None], "client", [11, 12], ttls_ms={0: 5000}
+    bytes([b.DELETE, b.PUT, b.GET]),
+    [b"a", b"b", b"b"],
+    [None, b"2", None],
+    "client",
+    [9, 9, 9],
+    [0, 1, 2],
+    {0: (1, 2), 1: None},
+    {1: 5000},
+    "all",
+    True,
 )
+EXPIRED = Batch(bytes([b.EXPIRE]), [b"b"], conditions={0: (1, 8)})
+ERASED = Batch(bytes([b.DELETE_PREFIX, b.DELETE, b.DELETE_PREFIX]), [b"", b"a", b""], [], "client", [10] * 3, [0, 1, 2])
+TOUCHED = Batch(bytes([TOUCH] * 2), [b"b", b"x"], [b"2", None], "client", [11, 12], ttls_ms={0: 5000})
 BUNDLE = Batch(
-    bytes([b.DECIDE, b.PUT] * 2), [b"a"] * 4, [b"1"] * 4, "client", [13, 13, 14, 14], [0, 1] * 2,
-    atomic=True,
-)  # fmt: skip
+    bytes([b.DECIDE, b.PUT] * 2), [b"a"] * 4, [b"1"] * 4, "client", [13, 13, 14, 14], [0, 1] * 2, atomic=True
+)
 DECIDED = (
-    (PUTS, bytes([b.CREATED, b.REPLACED, b.CREATED])), (MIXED, bytes([b.DELETED, b.CREATED, 0])),
-    (EXPIRED, bytes([b.DELETED])), (ERASED, bytes([0, b.DELETED, 0])),
+    (PUTS, bytes([b.CREATED, b.REPLACED, b.CREATED])),
+    (MIXED, bytes([b.DELETED, b.CREATED, 0])),
+    (EXPIRED, bytes([b.DELETED])),
+    (ERASED, bytes([0, b.DELETED, 0])),
     (TOUCHED, bytes([b.REPLACED, b.ABSENT])),
     (BUNDLE, bytes([b.MISSING, b.CREATED, b.UNDONE, b.REFUSED])),
-)  # fmt: skip
+)
 ENTRY = LogEntry(
-    "g1", 1, 5, 13, (1, 4), 1_700_000_000_000,
+    "g1",
+    1,
+    5,
+    13,
+    (1, 4),
+    1_700_000_000_000,
     [
         write_record(LoggedBatch(batch, outcomes, b.digests(batch), 1, 5, 0, 10), batch.encode())
         for batch, outcomes in DECIDED
     ],
-)  # fmt: skip
-ROLLED = LogEntry(
-    "g1", 2, 11, 11, (1, 10), 1_700_000_000_000, [LogRecord(DISCARDED, [ENTRY.encode()])]
 )
-CHANGED = replace(
-    ROLLED,
-    epoch=3,
-    records=[LogRecord(RANGES, [7, [b"a", b"c"], [b"x", b"z"], [0, "", "", [], 0]])],
-)
+ROLLED = LogEntry("g1", 2, 11, 11, (1, 10), 1_700_000_000_000, [LogRecord(DISCARDED, [ENTRY.encode()])])
+CHANGED = replace(ROLLED, epoch=3, records=[LogRecord(RANGES, [7, [b"a", b"c"], [b"x", b"z"], [0, "", "", [], 0]])])
 
 
 def receive(log: LocalLog, body: bytes) -> LogEntry:

@@ -7,17 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.knobs import Knobs
-from bus_kv.protocol.batch import (
-    ABSENT,
-    CREATED,
-    DELETED,
-    PUT,
-    REFUSED,
-    REPEATED,
-    REPLACED,
-    Batch,
-    digests,
-)  # fmt: skip
+from bus_kv.protocol.batch import ABSENT, CREATED, DELETED, PUT, REFUSED, REPEATED, REPLACED, Batch, digests
 from nodes.kv import dedup
 from nodes.kv.dedup import DedupWindow, DiskRuns, Run
 
@@ -30,15 +20,21 @@ def make_batch(client: str, identities: list[tuple[int, int]]) -> Batch:
     identities = sorted(identities)
     count = len(identities)
     return Batch(
-        bytes([PUT]) * count, [b"k"] * count, [b"v"] * count, client,
-        [number for number, _ in identities], [index for _, index in identities],
-    )  # fmt: skip
+        bytes([PUT]) * count,
+        [b"k"] * count,
+        [b"v"] * count,
+        client,
+        [number for number, _ in identities],
+        [index for _, index in identities],
+    )
 
 
 IDENTITIES = st.lists(
     st.tuples(st.integers(0, 12) | st.sampled_from([2**63, 2**64 - 1]), st.integers(0, 2)),
-    min_size=1, max_size=5, unique=True,
-)  # fmt: skip
+    min_size=1,
+    max_size=5,
+    unique=True,
+)
 BATCHES = st.builds(make_batch, st.sampled_from(["a", "b"]), IDENTITIES)
 
 
@@ -49,15 +45,11 @@ def log(window: DedupWindow, batch: Batch, outcomes: bytes, first: int, time_ms:
 
 
 @given(st.lists(BATCHES, max_size=12), st.data())
-def test_the_window_remembers_the_first_result_of_each_identity(
-    batches: list[Batch], data: st.DataObject
-) -> None:
+def test_the_window_remembers_the_first_result_of_each_identity(batches: list[Batch], data: st.DataObject) -> None:
     """This includes refusals and deletes of absent keys."""
     window, model = DedupWindow(KNOBS, (), 0), dict[Any, Any]()
     for seq, batch in enumerate(batches):
-        seen = {
-            i: evaluated and evaluated.outcome for i, evaluated in window.seen(batch, None).items()
-        }
+        seen = {i: evaluated and evaluated.outcome for i, evaluated in window.seen(batch, None).items()}
         identities = {i: (batch.client, *batch.identity(i)) for i in range(len(batch))}
         assert seen == {i: model[id] for i, id in identities.items() if id in model}
         outcomes = bytes(REPEATED if i in seen else data.draw(OUTCOMES) for i in identities)
@@ -106,9 +98,7 @@ def test_idle_clients_are_forgotten_when_there_are_too_many() -> None:
 
 
 @pytest.mark.parametrize("on_disk", [False, True])
-def test_search_time_does_not_depend_on_the_clients_numbers(
-    monkeypatch: pytest.MonkeyPatch, on_disk: bool
-) -> None:
+def test_search_time_does_not_depend_on_the_clients_numbers(monkeypatch: pytest.MonkeyPatch, on_disk: bool) -> None:
     """Batches with sparse, interleaved numbers must not keep a primary busy."""
     window, count, runs = DedupWindow(KNOBS, (), 0), 500, list[Run]()
     for i in range(count):
@@ -131,9 +121,7 @@ def test_search_time_does_not_depend_on_the_clients_numbers(
 
 
 @pytest.mark.parametrize("single_max", [100, 1000])
-def test_excess_overlapping_runs_on_disk_count_as_forgotten(
-    monkeypatch: pytest.MonkeyPatch, single_max: int
-) -> None:
+def test_excess_overlapping_runs_on_disk_count_as_forgotten(monkeypatch: pytest.MonkeyPatch, single_max: int) -> None:
     """Otherwise one repeat would have to index all of them."""
     monkeypatch.setattr(dedup, "SINGLE_MAX", single_max)
     window, last = DedupWindow(KNOBS, [("a", 10**6)], 0), 100

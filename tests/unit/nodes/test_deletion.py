@@ -12,15 +12,7 @@ from bus_kv.core.machine import AppendCompleted, Received, Stored
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
-from bus_kv.protocol.shard_map import (
-    Group,
-    GroupState,
-    Keyspace,
-    Member,
-    ShardMap,
-    delta,
-    to_document,
-)  # fmt: skip
+from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, ShardMap, delta, to_document
 from bus_kv.subjects import Subjects
 from coordinator.coordinator import next_map
 from coordinator.view import ClusterView
@@ -45,11 +37,7 @@ def map_of(version: int, *groups: Group, last_epoch: int = 2, **fields: Any) -> 
     return a_map(*groups, version=version, last_epoch=last_epoch, **known)
 
 
-BEFORE, WITHOUT, RECREATED = (
-    map_of(1, KEPT, OLD),
-    map_of(2, KEPT),
-    map_of(3, KEPT, NEW, last_epoch=3),
-)
+BEFORE, WITHOUT, RECREATED = (map_of(1, KEPT, OLD), map_of(2, KEPT), map_of(3, KEPT, NEW, last_epoch=3))
 
 
 # ---- the node ----

@@ -23,12 +23,7 @@ def batch(*sizes: int) -> dict[str, Any]:
 
 @pytest.mark.parametrize(
     ("sizes", "left"),
-    [
-        ([1000] * 8, [1000] * 4),
-        ([3000] * 2 + [10] * 9, [3000] + [10] * 9),
-        ([10] * 9 + [9000], [10] * 9),
-        ([9000], []),
-    ],
+    [([1000] * 8, [1000] * 4), ([3000] * 2 + [10] * 9, [3000] + [10] * 9), ([10] * 9 + [9000], [10] * 9), ([9000], [])],
 )
 def test_the_last_of_the_large_values_are_dropped(sizes: list[int], left: list[int]) -> None:
     body = encode_fitting(Codec.CBOR, batch(*sizes), 5000)
@@ -56,9 +51,8 @@ def test_gets_of_long_keys_do_not_fail_the_writes_of_their_batch() -> None:
 
 def test_kept_replies_are_shared_and_bounded_in_size_and_time() -> None:
     node: Any = SimpleNamespace(
-        now_ns=0, sizes=SIZES, knobs=Knobs(parked_bytes_max=1000),
-        config=SimpleNamespace(secret=b"secret"),
-    )  # fmt: skip
+        now_ns=0, sizes=SIZES, knobs=Knobs(parked_bytes_max=1000), config=SimpleNamespace(secret=b"secret")
+    )
     transport, bodies = Transport(node), [bytes([i]) * 100 for i in range(12)]
 
     def kept(numbers: list[int]) -> list[bytes]:
@@ -80,9 +74,7 @@ SIZES = Sizes(1 << 20)
 
 
 @pytest.mark.parametrize("count", [1, 2, 60, 1000, SIZES.operations])
-@pytest.mark.parametrize(
-    "value_bytes", [0, 1, 100, 1000, 1777, 19_000, 20_000, 300_000, SIZES.value]
-)
+@pytest.mark.parametrize("value_bytes", [0, 1, 100, 1000, 1777, 19_000, 20_000, 300_000, SIZES.value])
 def test_gets_are_answered_as_far_as_a_reply_goes(count: int, value_bytes: int) -> None:
     record = (b"v" * value_bytes, 2**33, 2**60, 2**41)
     reply = read_reply([record] * count, SIZES.entry)

@@ -35,9 +35,14 @@ class Flushing:
         self.asked: list[tuple[Flush, Any]] = []
         knobs = Knobs(duckdb_memory_mb=MEMORY_MB)
         self.flusher = Flusher(
-            "g1", Mark(), self.table, ExpiryQueue(9), Ownership(Mark()), knobs,
+            "g1",
+            Mark(),
+            self.table,
+            ExpiryQueue(9),
+            Ownership(Mark()),
+            knobs,
             lambda query, on_done: self.asked.append((query, on_done)),
-        )  # fmt: skip
+        )
         self.versions: dict[int, dict[bytes, tuple[int, int]]] = {0: {}}
         """The version of each key after each entry, by the entry's last seq."""
         self.last = 0
@@ -87,9 +92,14 @@ def test_a_key_that_is_deleted_in_several_flushes_is_gone_at_the_end() -> None:
     asked: list[tuple[Flush, Any]] = []
     table, writer = Table(Mark(), 1), Writer()
     flusher = Flusher(
-        "g1", Mark(), table, ExpiryQueue(9), Ownership(Mark()), Knobs(flush_bytes=1),
+        "g1",
+        Mark(),
+        table,
+        ExpiryQueue(9),
+        Ownership(Mark()),
+        Knobs(flush_bytes=1),
         lambda query, on_done: asked.append((query, on_done)),
-    )  # fmt: skip
+    )
     delete = Batch(bytes([DELETE]), [b"k"])
     for batch in (puts([b"k"]), delete, puts([b"k"]), delete):
         entry = writer.flush(batch)
@@ -155,9 +165,14 @@ def flushed_log(**knobs: Any) -> Flusher:
     table = Table(Mark(), 1 << 20)
     asked: list[tuple[Flush, Any]] = []
     flusher = Flusher(
-        "g1", Mark(), table, ExpiryQueue(9), Ownership(Mark()), Knobs(log_keep_bytes=0, **knobs),
+        "g1",
+        Mark(),
+        table,
+        ExpiryQueue(9),
+        Ownership(Mark()),
+        Knobs(log_keep_bytes=0, **knobs),
         lambda query, on_done: asked.append((query, on_done)),
-    )  # fmt: skip
+    )
     for seq in (1, 2, 3):
         flusher.add(Committed([], [], 10, Mark(1, seq)), 0)
     flusher.end_turn(1 << 62)

@@ -41,9 +41,7 @@ class Gateway:
     def put(self, level: str) -> int:
         """Start a put. Return the number of messages sent to the primary."""
         self._number += 1
-        batch = Batch(
-            bytes([b.PUT]), [b"k"], [b"v"], client="c", numbers=[self._number], consistency=level
-        )
+        batch = Batch(bytes([b.PUT]), [b"k"], [b"v"], client="c", numbers=[self._number], consistency=level)
         request = DataRequest("put", "default", level, ("c", self._number), batch)
         self.node.now_ns = self.now_ns
         self.node.gateway.start(request, self.now_ns, self.answers.append)
@@ -57,9 +55,7 @@ class Gateway:
 
     def _sent(self) -> int:
         effects = self.node.take_ready(self.now_ns).effects
-        asked = [
-            e.correlation for e in effects if isinstance(e, SendRequest) and "node" in e.subject
-        ]
+        asked = [e.correlation for e in effects if isinstance(e, SendRequest) and "node" in e.subject]
         self.asked += asked
         return len(asked)
 
@@ -79,9 +75,7 @@ def test_overloaded_is_returned_at_once_and_lowers_the_concurrency_limit() -> No
     assert [type(answer) for answer in gateway.answers] == [Overloaded] * 2, "refused here"
     for correlation in others:
         gateway.refuse(correlation)
-    assert sum(gateway.put("quorum") for _ in range(100)) == 80, (
-        "one burst lowers the limit only once"
-    )
+    assert sum(gateway.put("quorum") for _ in range(100)) == 80, "one burst lowers the limit only once"
 
 
 def test_a_get_refused_by_a_former_primary_fails_by_its_deadline() -> None:

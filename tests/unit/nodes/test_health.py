@@ -11,12 +11,7 @@ from bus_kv.core.machine import Publish, Received, Responded, SendRequest, Store
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.messages import HEARTBEAT_REQUEST, Heartbeat, ReplicaReport, decode_heartbeat
-from bus_kv.protocol.shard_map import (
-    Member,
-    ShardMap,
-    ShardState,
-    to_document,
-)
+from bus_kv.protocol.shard_map import Member, ShardMap, ShardState, to_document
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
@@ -81,10 +76,8 @@ def test_a_node_with_an_empty_disk_is_reported_at_once() -> None:
         (lambda beat: replace(beat, groups=[]), "does not serve it yet"),
         (lambda beat: replace(beat, groups=[replace(REPORT, status="restarted")]), "does not serve"),
     ],
-)  # fmt: skip
-def test_a_shard_without_a_working_primary_is_not_served(
-    change: Callable[[Heartbeat], Heartbeat], says: str
-) -> None:
+)
+def test_a_shard_without_a_working_primary_is_not_served(change: Callable[[Heartbeat], Heartbeat], says: str) -> None:
     health = examined({**beats(), "n1": change(beats()["n1"])})
     assert says in health["reasons"][0]
     assert not health["serving"]

@@ -27,9 +27,7 @@ def logged(keys: set[bytes], operations: list[tuple[bytes, bool]]) -> LoggedBatc
 
 
 @given(st.sets(KEYS), STEPS, STEPS, st.booleans())
-def test_the_order_has_exactly_the_existing_keys(
-    on_disk: set[bytes], during: list, after: list, reverse: bool
-) -> None:
+def test_the_order_has_exactly_the_existing_keys(on_disk: set[bytes], during: list, after: list, reverse: bool) -> None:
     keys = set(on_disk)
     order = KeyOrder(complete=not on_disk)
     for step in during:

@@ -45,9 +45,12 @@ async def commit(last: Callable[[str], dict[str, Any]]) -> list[str]:
         return ["n1", "n2", "n3"][:count]
 
     db = SimpleNamespace(
-        sizes=Sizes(1 << 20), call=call, select_replica_nodes=nodes, new_request_id=lambda: "c:1",
+        sizes=Sizes(1 << 20),
+        call=call,
+        select_replica_nodes=nodes,
+        new_request_id=lambda: "c:1",
         leave_transaction=lambda *_: None,
-    )  # fmt: skip
+    )
     tx = Transaction(cast("Any", db), "default")
     for key in ("a", "b"):
         tx.put(key, "v" * 900_000)
@@ -62,9 +65,7 @@ async def test_the_upload_restarts_at_another_node_if_a_piece_is_lost() -> None:
 
 
 @pytest.mark.parametrize("refusal", [KeyspaceUnknown("its map is old"), ShardUnavailable("later")])
-async def test_after_a_silent_node_only_a_decision_is_final(
-    refusal: BusKVError,
-) -> None:
+async def test_after_a_silent_node_only_a_decision_is_final(refusal: BusKVError) -> None:
     def answer_with(second: BusKVError) -> Callable[[str], dict[str, Any]]:
         def answer(node: str) -> dict[str, Any]:
             raise OutcomeUnknown("no node replied in time") if node == "n1" else second
@@ -80,9 +81,11 @@ async def test_after_a_silent_node_only_a_decision_is_final(
 async def test_the_outcome_stays_unknown_if_the_retry_is_refused() -> None:
     """After an attempt with an unknown outcome, a later refusal does not prove that nothing happened."""
     failures: list[BusKVError] = [
-        OutcomeUnknown("no answer"), ShardUnavailable("not now"), ClientClosed("closed"),
+        OutcomeUnknown("no answer"),
+        ShardUnavailable("not now"),
+        ClientClosed("closed"),
         Conflict("a key has changed"),
-    ]  # fmt: skip
+    ]
 
     async def call(verb: str, fields: dict[str, Any]) -> dict[str, Any]:
         raise failures.pop(0)

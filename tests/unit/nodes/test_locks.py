@@ -12,16 +12,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined
 from bus_kv.protocol.logged import LoggedBatch
 from bus_kv.protocol.ranges import ALL_TOKENS, Ranges
-from bus_kv.protocol.transactions import (
-    HOLD,
-    SETTLE,
-    Held,
-    Hold,
-    Step,
-    check_steps,
-    read_held,
-    without,
-)  # fmt: skip
+from bus_kv.protocol.transactions import HOLD, SETTLE, Held, Hold, Step, check_steps, read_held, without
 from nodes.kv.locks import Locks
 from nodes.kv.request import Request
 from tests.support.state import puts
@@ -89,9 +80,7 @@ def test_locks_track_the_earliest_time_a_held_write_may_have_committed() -> None
     get_m, get_n = (Batch(bytes([b.GET]), [key]) for key in (b"m", b"n"))
     assert (locks.complete_ns(get_m), locks.complete_ns(get_n)) == (5, NEVER_NS)
     other = step_batch(Step(HOLD, ("other", 1), "other", ("default", b"a"), [("g1", 0)]).encode())
-    locks.commit(
-        LoggedBatch(joined(other, puts([b"n"])), bytes([b.MISSING, b.CREATED]), b"", 1, 3, 0, 0), 7
-    )
+    locks.commit(LoggedBatch(joined(other, puts([b"n"])), bytes([b.MISSING, b.CREATED]), b"", 1, 3, 0, 0), 7)
     assert (locks.complete_ns(get_m), locks.complete_ns(get_n)) == (5, 7)
     settled = step_batch(STEP._replace(kind=SETTLE).encode())
     locks.commit(LoggedBatch(settled, bytes([b.MISSING]), b"", 1, 5, 0, 0), 9)

@@ -49,13 +49,9 @@ class Logs:
         self.now_ns = SECOND_NS
         self.sent: deque[tuple[str, dict[str, Any]]] = deque()
         self.counters = {member.node: Counter() for member in MEMBERS}
-        environment = Environment(
-            lambda _query, _then: None, lambda: self.now_ns, lambda *sent: self.sent.append(sent)
-        )
+        environment = Environment(lambda _query, _then: None, lambda: self.now_ns, lambda *sent: self.sent.append(sent))
         self.logs = {
-            own.node: ReplicatedLog(
-                FIRST, own, Mark(), self.counters[own.node], Knobs(), 1 << 20, environment
-            )
+            own.node: ReplicatedLog(FIRST, own, Mark(), self.counters[own.node], Knobs(), 1 << 20, environment)
             for own in MEMBERS
         }
 

@@ -43,9 +43,7 @@ class Keys:
             whole.set_result(place, known if part.batch.kinds[0] == b.GET_VERSION else get)
 
 
-def read(
-    *states: int | BusKVError | None, kind: int = b.GET, version: b.Version | None = None
-) -> Any:
+def read(*states: int | BusKVError | None, kind: int = b.GET, version: b.Version | None = None) -> Any:
     """Run a transaction with one operation and return its result."""
     answers: list[Any] = []
     node = SimpleNamespace(now_ns=0, sizes=Sizes(1 << 20))

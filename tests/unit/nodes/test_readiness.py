@@ -20,10 +20,7 @@ def reasons_of_n3(
     down: str = "", silent: str = "", own: ReplicaReport = FOLLOWING, store: str = "", **group: Any
 ) -> str:
     """`down` names the nodes that the coordinator has declared down, `silent` others that miss the roll call."""
-    nodes = [
-        replace(node, state=NodeState.DOWN) if id in down else node
-        for id, node in nodes_of(EVERYONE).items()
-    ]
+    nodes = [replace(node, state=NodeState.DOWN) if id in down else node for id, node in nodes_of(EVERYONE).items()]
     map = a_map(a_group(epoch=EPOCH, **{"members": (N1, N2, N3), **group}), nodes=nodes)
     reports = {"n1": replace(FOLLOWING, status="active"), "n3": own}
     beats = {
@@ -36,12 +33,7 @@ def reasons_of_n3(
 
 @pytest.mark.parametrize(
     "case",
-    [
-        {},
-        {"members": (N1, N3), "down": "n2"},
-        {"members": (N1, N2, N4)},
-        {"members": (N1, N2, N4), "learners": (N3,)},
-    ],
+    [{}, {"members": (N1, N3), "down": "n2"}, {"members": (N1, N2, N4)}, {"members": (N1, N2, N4), "learners": (N3,)}],
     ids=["member", "member while another node is down", "spare", "target of a move"],
 )
 def test_ready(case: dict[str, Any]) -> None:

@@ -10,11 +10,7 @@ import pytest
 from bus_kv.core.disk import Load, Mark, Truncation
 from bus_kv.core.machine import AppendCompleted
 from bus_kv.knobs import SECOND_NS, Knobs
-from bus_kv.protocol.shard_map import (
-    Group,
-    GroupState,
-    Member,
-)  # fmt: skip
+from bus_kv.protocol.shard_map import Group, GroupState, Member
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
 from nodes.kv.store import Recovered
@@ -71,9 +67,7 @@ def test_removal_empties_the_log_and_then_the_state_after_a_delay() -> None:
     append = former.pass_s(1)
     assert append.entries == [Truncation("g1", 0, keep=False)]
     (row,) = append.replicas
-    assert (row.promised_epoch, row.promised_nonce, row.base_seq) == (4, "t4", 9), (
-        "the promise stays"
-    )
+    assert (row.promised_epoch, row.promised_nonce, row.base_seq) == (4, "t4", 9), "the promise stays"
     assert loads(former) == [], "not before the log is gone for certain"
     former.node.step(AppendCompleted(append.ticket), former.now_ns)
     assert [(load.group, load.table, load.mark) for load in loads(former)] == [("g1", "", None)]
@@ -89,12 +83,7 @@ def loads(former: Former) -> list[Load]:
 
 @pytest.mark.parametrize(
     ("group", "factor"),
-    [
-        (WITH, 2),
-        (replace(WITHOUT, learners=(C,)), 2),
-        (WITHOUT, 3),
-        (replace(WITHOUT, state=GroupState.RECOVERING), 2),
-    ],
+    [(WITH, 2), (replace(WITHOUT, learners=(C,)), 2), (WITHOUT, 3), (replace(WITHOUT, state=GroupState.RECOVERING), 2)],
     ids=["a member", "a learner", "a member is missing", "an attempt"],
 )
 def test_a_replica_that_may_be_needed_stays(group: Group, factor: int) -> None:

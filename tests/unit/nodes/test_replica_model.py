@@ -53,9 +53,8 @@ def is_inside(token: bytes, request: ScanRequest) -> bool:
 
 WRITES = st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=4)), min_size=1, max_size=5)
 OPERATIONS = st.lists(
-    st.tuples(st.sampled_from([b.GET, b.PUT, b.DELETE, TOUCH]), KEYS, st.binary(max_size=4)),
-    min_size=2, max_size=6,
-).filter(lambda operations: {kind for kind, *_ in operations} != {b.GET})  # fmt: skip
+    st.tuples(st.sampled_from([b.GET, b.PUT, b.DELETE, TOUCH]), KEYS, st.binary(max_size=4)), min_size=2, max_size=6
+).filter(lambda operations: {kind for kind, *_ in operations} != {b.GET})
 ALL_BYTES = 1 << 20
 TTL_MS = 200_000
 """Long enough that only `expire_all` makes records expire."""
@@ -104,9 +103,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         """Restart the process, losing its memory and all undelivered disk results."""
         self.asked: list[tuple[Any, Any, Any]] = []
         recovered = Recovered(self.disk.mark, [*self.disk.clients.items()])
-        environment = Environment(
-            lambda query, on_done: self.asked.append((query, on_done, None)), lambda: self.now_ns
-        )
+        environment = Environment(lambda query, on_done: self.asked.append((query, on_done, None)), lambda: self.now_ns)
         own, sizes = Member("n1", "i"), Sizes(1 << 20)
         self.replica = Replica(GROUP, own, self.knobs, sizes, recovered, environment)
         # A low limit, so that a few small values reach it.
@@ -203,11 +200,7 @@ class ReplicaMachine(RuleBasedStateMachine):
 
     # ---- ranges ----
 
-    @rule(
-        start=st.sampled_from([b"", b"b", b"ca"]),
-        end=st.sampled_from([None, b"d"]),
-        is_flushed=st.booleans(),
-    )
+    @rule(start=st.sampled_from([b"", b"b", b"ca"]), end=st.sampled_from([None, b"d"]), is_flushed=st.booleans())
     def lose_and_gain(self, start: bytes, end: bytes | None, is_flushed: bool) -> None:
         """Delete and recreate a shard, regardless of pending queries."""
         ranges = Ranges(token_range(PREFIX, start, end))
@@ -414,13 +407,16 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.turn()
 
     @rule(
-        start=st.sampled_from([b"", b"b", b"c"]), end=st.sampled_from([None, b"ca", b"d"]),
-        limit=st.integers(1, 3), reverse=st.booleans(), keys_only=st.booleans(), keys=FILTERS,
-    )  # fmt: skip
+        start=st.sampled_from([b"", b"b", b"c"]),
+        end=st.sampled_from([None, b"ca", b"d"]),
+        limit=st.integers(1, 3),
+        reverse=st.booleans(),
+        keys_only=st.booleans(),
+        keys=FILTERS,
+    )
     def scan(
-        self, start: bytes, end: bytes | None, limit: int, reverse: bool, keys_only: bool,
-        keys: KeyRange | None = None,
-    ) -> None:  # fmt: skip
+        self, start: bytes, end: bytes | None, limit: int, reverse: bool, keys_only: bool, keys: KeyRange | None = None
+    ) -> None:
         request = ScanRequest("default", None, start, end, limit, reverse, keys_only, keys=keys)
 
         def on_reply(page: dict[str, Any] | BusKVError) -> None:
@@ -442,9 +438,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             else:
                 assert rest == [key for key in inside if key >= position]
 
-        self.send(
-            Request.for_query(request, self.replica.log.group.epoch, LATE_NS, calling(on_reply))
-        )
+        self.send(Request.for_query(request, self.replica.log.group.epoch, LATE_NS, calling(on_reply)))
         self.turn()
 
     @rule(limit=st.integers(1, 2), reverse=st.booleans())
@@ -459,11 +453,7 @@ class ReplicaMachine(RuleBasedStateMachine):
                 request = replace(request, end=position)
             elif position:
                 request = replace(request, start=position)
-            self.send(
-                Request.for_query(
-                    request, self.replica.log.group.epoch, LATE_NS, calling(pages.append)
-                )
-            )
+            self.send(Request.for_query(request, self.replica.log.group.epoch, LATE_NS, calling(pages.append)))
             self.turn()
             self.wait_for_the_disk()
             found += [item["key"] for item in pages[-1]["items"]]
@@ -480,9 +470,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             counts.append(page["count"])
 
         counts: list[int] = []
-        self.send(
-            Request.for_query(request, self.replica.log.group.epoch, LATE_NS, calling(on_reply))
-        )
+        self.send(Request.for_query(request, self.replica.log.group.epoch, LATE_NS, calling(on_reply)))
         self.turn()
         self.wait_for_the_disk()
         assert counts == [len(inside)]
@@ -510,9 +498,7 @@ def code_of(reply: BatchReply, i: int) -> str | None:
 
 def check_found_again(first: BatchReply, reply: BatchReply, i: int) -> None:
     """A repeated get returns its first value or reports that the value is unknown."""
-    if code_of(reply, i) == "OUTCOME_UNKNOWN" or b.UNANSWERED in (
-        first.outcomes[i], reply.outcomes[i],
-    ):  # fmt: skip
+    if code_of(reply, i) == "OUTCOME_UNKNOWN" or b.UNANSWERED in (first.outcomes[i], reply.outcomes[i]):
         return
     assert (reply.outcomes[i], reply.version(i)) == (first.outcomes[i], first.version(i))
     assert (reply.values and reply.values[i]) == (first.values and first.values[i])
@@ -629,26 +615,16 @@ def test_two_copies_of_a_delete_prefix_delete_once() -> None:
     machine.flush_overtakes()
     machine.restart()
     machine.wait_for_the_disk()
-    request = ScanRequest(
-        "default", None, b"p", b"q", 1000, keys_only=True, erase=("u", 1)
-    )  # fmt: skip
+    request = ScanRequest("default", None, b"p", b"q", 1000, keys_only=True, erase=("u", 1))
     answers: list[Any] = []
     for _ in range(2):
-        machine.send(
-            Request.for_query(
-                request, machine.replica.log.group.epoch, LATE_NS, calling(answers.append)
-            )
-        )
+        machine.send(Request.for_query(request, machine.replica.log.group.epoch, LATE_NS, calling(answers.append)))
         machine.turn()
         answer_lookups(machine)
     machine.wait_for_the_disk()
     machine.model.pop(b"p1", None)
     machine.write([(b"p1", b"new"), (b"p2", b"new")])
-    machine.send(
-        Request.for_query(
-            request, machine.replica.log.group.epoch, LATE_NS, calling(answers.append)
-        )
-    )
+    machine.send(Request.for_query(request, machine.replica.log.group.epoch, LATE_NS, calling(answers.append)))
     machine.turn()
     machine.wait_for_the_disk()
     machine.read([b"p1", b"p2"])
@@ -681,9 +657,7 @@ def test_runs_are_not_used_after_a_flush_during_a_second_lookup() -> None:
 
 @pytest.mark.parametrize("cache_bytes", [1, 1 << 20])
 @pytest.mark.parametrize("is_cold", [False, True])
-def test_nothing_that_was_read_before_a_loss_is_used_after_a_new_gain(
-    cache_bytes: int, is_cold: bool
-) -> None:
+def test_nothing_that_was_read_before_a_loss_is_used_after_a_new_gain(cache_bytes: int, is_cold: bool) -> None:
     machine, keys = rig(flush_bytes=1 << 20), [b"a", b"b", b"c", b"ca", b"d"]
     machine.write([(key, b"old") for key in keys])
     machine.write_with_ttl(b"c", b"old")

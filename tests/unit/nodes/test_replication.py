@@ -175,9 +175,7 @@ def test_a_round_contacts_only_a_majority(trio: Trio) -> None:
     for _ in range(3):
         trio.get("n1", b"k")
         assert trio.messages("n1") == []
-        assert [to for to, fields in trio.nodes["n1"].tells if fields["type"] == "read_index"] == [
-            "n2"
-        ]
+        assert [to for to, fields in trio.nodes["n1"].tells if fields["type"] == "read_index"] == ["n2"]
         trio.answer("n1")
         trio.answer("n2")
 
@@ -325,10 +323,21 @@ def test_a_log_that_lacks_committed_entries_is_not_followed(trio: Trio) -> None:
     wrong.nodes["n2"].replica.log.step_down("a test")
     rows = wrong.nodes["n2"].log
     message = {
-        "type": "append", "group": "g1", "epoch": 2, "nonce": "t2", "from": "n2",
-        "to": {"n2": "i", "n3": "i"}, "previous": (0, 0), "entries": [row.body for row in rows],
-        "commit": 0, "begun": 0, "fully_replicated": 0, "round": 0, "at": 0, "seen": {},
-    }  # fmt: skip
+        "type": "append",
+        "group": "g1",
+        "epoch": 2,
+        "nonce": "t2",
+        "from": "n2",
+        "to": {"n2": "i", "n3": "i"},
+        "previous": (0, 0),
+        "entries": [row.body for row in rows],
+        "commit": 0,
+        "begun": 0,
+        "fully_replicated": 0,
+        "round": 0,
+        "at": 0,
+        "seen": {},
+    }
     trio.deliver([message], "n3")
     trio.fsync("n3")
     assert trio["n3"].applied_seq == 2
@@ -384,9 +393,7 @@ class Measured(bytes):
         return super().__len__()
 
 
-def test_buffering_an_early_entry_takes_constant_time(
-    trio: Trio,
-) -> None:
+def test_buffering_an_early_entry_takes_constant_time(trio: Trio) -> None:
     """Otherwise a lagging replica falls further and further behind."""
     trio.put("n1", b"missed", b"1")
     trio.messages("n1")
@@ -480,42 +487,22 @@ def test_a_request_is_known_after_a_takeover(trio: Trio) -> None:
 
 
 STORIES = [
-    (
-        planted.backup_acknowledges_before_fsync,
-        test_a_quorum_put_is_acknowledged_once_durable_on_two_of_three,
-    ),
+    (planted.backup_acknowledges_before_fsync, test_a_quorum_put_is_acknowledged_once_durable_on_two_of_three),
     (planted.read_joins_a_round_in_flight, test_a_read_waits_for_a_round_that_begins_after_it),
     (planted.read_from_the_tail, test_a_read_shows_committed_values_only),
     (planted.read_without_a_round, test_a_former_primary_answers_no_read),
-    (
-        planted.ack_names_the_end_of_the_log,
-        test_an_acknowledgement_covers_only_the_matching_prefix,
-    ),
+    (planted.ack_names_the_end_of_the_log, test_an_acknowledgement_covers_only_the_matching_prefix),
     (planted.commit_seq_beyond_the_match, test_a_backup_commits_only_the_matching_prefix),
-    (
-        planted.older_epochs_are_counted,
-        test_an_entry_of_an_earlier_epoch_is_committed_with_the_opening_entry_only,
-    ),
-    (
-        planted.promise_forgotten_at_restart,
-        test_a_promise_is_durable_before_anything_is_acknowledged_under_it,
-    ),
-    (
-        planted.higher_epoch_without_a_promise,
-        test_a_promise_is_durable_before_anything_is_acknowledged_under_it,
-    ),
-    (
-        planted.dedup_not_shared_while_uncommitted,
-        test_a_repeat_of_an_uncommitted_write_shares_its_outcome,
-    ),
+    (planted.older_epochs_are_counted, test_an_entry_of_an_earlier_epoch_is_committed_with_the_opening_entry_only),
+    (planted.promise_forgotten_at_restart, test_a_promise_is_durable_before_anything_is_acknowledged_under_it),
+    (planted.higher_epoch_without_a_promise, test_a_promise_is_durable_before_anything_is_acknowledged_under_it),
+    (planted.dedup_not_shared_while_uncommitted, test_a_repeat_of_an_uncommitted_write_shares_its_outcome),
     (planted.epoch_opened_twice, test_a_restarted_primary_does_not_resume),
 ]
 
 
 @pytest.mark.parametrize(("plant", "story"), STORIES)
-def test_a_broken_rule_makes_its_scenario_fail(
-    plant: Any, story: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_broken_rule_makes_its_scenario_fail(plant: Any, story: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     three = Trio()
     three.serve()
     plant(monkeypatch)
@@ -526,12 +513,8 @@ def test_a_broken_rule_makes_its_scenario_fail(
 # ---- trimmed logs ----
 
 
-@pytest.mark.parametrize(
-    ("begins", "expected"), [((3, 9), "trimmed"), ((4, 3), "trimmed"), ((2, 3), "elsewhere")]
-)
-def test_a_fetch_before_the_start_of_the_log_gets_trimmed(
-    trio: Trio, begins: tuple[int, int], expected: str
-) -> None:
+@pytest.mark.parametrize(("begins", "expected"), [((3, 9), "trimmed"), ((4, 3), "trimmed"), ((2, 3), "elsewhere")])
+def test_a_fetch_before_the_start_of_the_log_gets_trimmed(trio: Trio, begins: tuple[int, int], expected: str) -> None:
     """This includes a later epoch at a lower seq, where "elsewhere" would cause an endless loop."""
     replica, replies = trio.nodes["n1"].replica, list[dict[str, Any]]()
     first, records = begins[1] + 1, [LogRecord(OPENING, {})]

@@ -3,15 +3,7 @@
 import json
 
 from bus_kv.core.disk import Flush, HistoryOf, Mark
-from bus_kv.core.machine import (
-    Answered,
-    AppendCompleted,
-    Publish,
-    Received,
-    Responded,
-    SendRequest,
-    Span,
-)
+from bus_kv.core.machine import Answered, AppendCompleted, Publish, Received, Responded, SendRequest, Span
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.subjects import Subjects

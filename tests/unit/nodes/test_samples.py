@@ -36,9 +36,7 @@ class Node:
         self.now_ns = START_S * SECOND_NS
         self.samples.close(self.map, self.now_ns)
 
-    def serve(
-        self, keys: list[bytes], ms: int = 1, client: str = "", prefix: bytes = PREFIX
-    ) -> None:
+    def serve(self, keys: list[bytes], ms: int = 1, client: str = "", prefix: bytes = PREFIX) -> None:
         batch = Batch(bytes([PUT] * len(keys)), [prefix + key for key in keys], client=client)
         self.operations["put", "quorum", OK].add(ms * MILLISECOND_NS, len(keys))
         self.samples.pick(Request(batch, b"", 1, 0, print), ms * MILLISECOND_NS)
@@ -192,9 +190,8 @@ def test_a_reply_fits_into_the_smallest_message(codec: Codec, filler: bytes) -> 
             node.serve([bytes([i]).ljust(KEY_BYTES_MAX, filler)] * (20 - i), ms=1 + i)
         assert len(node.close()["keys"]) == 20
     context = SimpleNamespace(
-        config=SimpleNamespace(id="n1", usage=dict), now_ns=node.now_ns, replicas={},
-        samples=node.samples, sizes=sizes,
-    )  # fmt: skip
+        config=SimpleNamespace(id="n1", usage=dict), now_ns=node.now_ns, replicas={}, samples=node.samples, sizes=sizes
+    )
     reply = views.samples(cast("Any", context), 0)
     assert reply["more"]
     assert len(encode_body(codec, reply)) <= sizes.message

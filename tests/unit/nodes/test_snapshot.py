@@ -59,9 +59,14 @@ class Learner:
 
 def chunk() -> dict[str, Any]:
     return {
-        "type": "chunk", "mark": asdict(Mark(1, 10, 1, 1, 1, ((1, 1),))), "table": "kv",
-        "chunk": CHUNK, "checksum": crc32(CHUNK), "place": ["kv", 1, 2, None], "parts": [],
-    }  # fmt: skip
+        "type": "chunk",
+        "mark": asdict(Mark(1, 10, 1, 1, 1, ((1, 1),))),
+        "table": "kv",
+        "chunk": CHUNK,
+        "checksum": crc32(CHUNK),
+        "place": ["kv", 1, 2, None],
+        "parts": [],
+    }
 
 
 def test_a_chunk_that_comes_after_the_epoch_has_changed_changes_nothing() -> None:
@@ -109,9 +114,7 @@ def test_a_source_that_has_flushed_nothing_is_followed_from_the_beginning() -> N
     node.step(AppendCompleted(append.ticket), node.now_ns)
     [load] = loads_in(node)
     assert (load.table, load.mark) == ("", None)
-    assert node.replicas.use("g1").log.base_seq > node.replicas.use("g1").log.last[1], (
-        "it accepts no entries"
-    )
+    assert node.replicas.use("g1").log.base_seq > node.replicas.use("g1").log.last[1], "it accepts no entries"
     node.step(Answered(load.ticket), node.now_ns)
     assert loads_in(node) == []
     assert not node.membership.snapshots._transfers
@@ -129,9 +132,7 @@ def test_a_late_reply_to_the_replaced_log_starts_no_snapshot() -> None:
 
 
 @pytest.mark.parametrize("base_seq", [2, 0])
-def test_after_a_restart_a_snapshot_is_not_read_before_the_log_has_filled_its_holes(
-    base_seq: int,
-) -> None:
+def test_after_a_restart_a_snapshot_is_not_read_before_the_log_has_filled_its_holes(base_seq: int) -> None:
     trio = Trio()
     trio.serve()
     for key in (b"a", b"b", b"c"):
@@ -170,10 +171,17 @@ def test_the_log_is_not_trimmed_while_a_replica_fetches(type: str) -> None:
     epoch, nonce = replica.log.promised
     request = encode_cbor(
         {
-            "type": type, "group": "g1", "epoch": epoch, "nonce": nonce, "incarnation": "i",
-            "after": (0, 0), "last": None, "place": None, "part": "",
+            "type": type,
+            "group": "g1",
+            "epoch": epoch,
+            "nonce": nonce,
+            "incarnation": "i",
+            "after": (0, 0),
+            "last": None,
+            "place": None,
+            "part": "",
         }
-    )  # fmt: skip
+    )
     for _ in range(10):
         node.step(Received("node", "c", request, "reply"), node.now_ns)
         assert trims(after_s=3) == []

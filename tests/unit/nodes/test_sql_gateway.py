@@ -33,9 +33,11 @@ class Asker(Context):
     def __init__(self, *, is_map_current: bool = True) -> None:
         super().__init__(NodeConfig("n0", "i", (1, "r"), Subjects(), 1 << 20, bytes(32)), Knobs())
         self.map = a_map(
-            a_group("g1", primary="n1"), a_group("g2", primary="n2"), a_shard("s1", end=b"m"),
+            a_group("g1", primary="n1"),
+            a_group("g2", primary="n2"),
+            a_shard("s1", end=b"m"),
             a_shard("s2", b"m", state=ShardState.MOVING, taker="g2"),
-        )  # fmt: skip
+        )
         self._is_map_current = is_map_current
         self.replies: list[Any] = []
         self.sql = SqlGateway(self, cast("MapReader", self))
@@ -123,9 +125,8 @@ def test_a_map_that_may_lack_shards_is_not_used() -> None:
 
 @pytest.mark.parametrize(
     "body",
-    [None, b"junk", cbor2.dumps({"type": "sql_page", "body": b""}),
-     cbor2.dumps({"type": "refused", "reason": "no"})],
-)  # fmt: skip
+    [None, b"junk", cbor2.dumps({"type": "sql_page", "body": b""}), cbor2.dumps({"type": "refused", "reason": "no"})],
+)
 def test_a_query_starts_over_when_a_scan_fails(body: bytes | None) -> None:
     node = Asker()
     node.begin(LOW, HIGH)

@@ -23,19 +23,12 @@ def node_log(tmp_path: Path) -> Iterator[NodeLog]:
     log.close()
 
 
-def fill(
-    log: NodeLog, *, first: int, last: int, base_seq: int = 0, record: LogRecord | None = None
-) -> None:
+def fill(log: NodeLog, *, first: int, last: int, base_seq: int = 0, record: LogRecord | None = None) -> None:
     """Write the entries `first` … `last`, with one operation each."""
     done: queue.Queue[Any] = queue.Queue()
     log.start(done.put, done.put)
     rows: list[EntryRow | Truncation] = [
-        EntryRow(
-            "g1",
-            seq,
-            1,
-            LogEntry("g1", 1, seq, seq, (1, seq - 1), 0, [record or LogRecord(WRITE, [])]).encode(),
-        )
+        EntryRow("g1", seq, 1, LogEntry("g1", 1, seq, seq, (1, seq - 1), 0, [record or LogRecord(WRITE, [])]).encode())
         for seq in range(first, last + 1)
     ]
     log.append(Append(1, rows, [ReplicaRow("g1", 1, "t", 0, {"created": 1}, base_seq)]))
@@ -60,26 +53,20 @@ def test_replay_needs_a_log_that_covers_the_checkpoint(
     assert _can_replay(node_log, {"g1": Mark(1, mark, created=1)}) is expected
 
 
-def test_the_checkpoint_of_a_deleted_group_with_the_same_id_is_rejected(
-    node_log: NodeLog,
-) -> None:
+def test_the_checkpoint_of_a_deleted_group_with_the_same_id_is_rejected(node_log: NodeLog) -> None:
     fill(node_log, first=1, last=9)
     assert not _can_replay(node_log, {"g1": Mark(0, 3)})
 
 
 @pytest.mark.parametrize(("mark", "expected"), [(7, True), (0, False), (3, False)])
-def test_an_empty_log_needs_the_checkpoint_of_its_snapshot(
-    node_log: NodeLog, mark: int, expected: bool
-) -> None:
+def test_an_empty_log_needs_the_checkpoint_of_its_snapshot(node_log: NodeLog, mark: int, expected: bool) -> None:
     """The snapshot may exist only in the state's write-ahead log."""
     fill(node_log, first=8, last=7, base_seq=7)
     marks = {"g1": Mark(1, mark, created=1)} if mark else {}
     assert _can_replay(node_log, marks) is expected
 
 
-def test_a_log_with_a_gain_needs_a_checkpoint_with_the_part(
-    node_log: NodeLog,
-) -> None:
+def test_a_log_with_a_gain_needs_a_checkpoint_with_the_part(node_log: NodeLog) -> None:
     handed = HandOver(5, "g2", "g1", ALL_TOKENS, 1)
     fill(node_log, first=4, last=4, record=LogRecord(RANGES, [1, [], ALL_TOKENS, handed]))
     before = {"g1": Mark(1, 3, created=1)}

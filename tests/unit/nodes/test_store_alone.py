@@ -35,9 +35,7 @@ class Log:
 
     def append(self, record: LogRecord, size: int) -> int:
         first, last = self.last[1] + 1, self.last[1] + record.seqs
-        self.entries.append(
-            LogEntry("g1", self.epoch, first, last, self.last, self.clock_ms, [record])
-        )
+        self.entries.append(LogEntry("g1", self.epoch, first, last, self.last, self.clock_ms, [record]))
         return first
 
 
@@ -46,9 +44,8 @@ class Alone:
         self.asked: list[Any] = []
         """Pending disk queries with their callbacks."""
         self.store = Store(
-            "g1", recovered, knobs or Knobs(), Sizes(1 << 20),
-            lambda *question: self.asked.append(question), lambda: 0,
-        )  # fmt: skip
+            "g1", recovered, knobs or Knobs(), Sizes(1 << 20), lambda *question: self.asked.append(question), lambda: 0
+        )
         self.log = self.store.log = Log()
         self.committed = 0
 
@@ -71,9 +68,7 @@ class Alone:
     def delete_prefix(self, request: ScanRequest) -> Any:
         pages: list[Any] = []
         Scans(self.store, lambda: 0).scan(request, pages.append)
-        return delete_prefix_result(
-            request, self.do(delete_prefix_batch(request, pages[0])), may_be_gained=False
-        )
+        return delete_prefix_result(request, self.do(delete_prefix_batch(request, pages[0])), may_be_gained=False)
 
     def commit(self) -> None:
         for entry in self.log.entries[self.committed :]:
@@ -206,10 +201,7 @@ def test_touch_respects_conditions_and_batch_order(alone: Alone) -> None:
     refused = alone.do(touching(b"k", ttls_ms={0: 700}, conditions={0: (1, 9)}))
     assert refused.failures[0]["code"] == "PRECONDITION_FAILED"
     kinds = bytes([b.PUT, TOUCH, b.GET, b.DELETE, TOUCH])
-    batch = Batch(
-        kinds, [b"k"] * 5, [b"2", None, None, None, None], "t", [2] * 5, [*range(5)],
-        ttls_ms={1: 5, 4: 5},
-    )  # fmt: skip
+    batch = Batch(kinds, [b"k"] * 5, [b"2", None, None, None, None], "t", [2] * 5, [*range(5)], ttls_ms={1: 5, 4: 5})
     reply = alone.do(batch)
     assert reply.outcomes == bytes([b.REPLACED, b.REPLACED, b.FOUND, b.DELETED, b.ABSENT])
     assert (reply.values or [])[2] == b"2"
@@ -247,14 +239,15 @@ def test_a_batch_reports_the_touches_that_did_not_fit(alone: Alone, atomic: bool
 
 def test_a_repeated_batch_returns_the_result_of_a_get_after_a_touch(alone: Alone) -> None:
     batch = Batch(
-        bytes([b.PUT, TOUCH, b.GET]), [b"k"] * 3, [b"1", None, None], "t", [1] * 3,
-        [*range(3)], ttls_ms={1: 5},
-    )  # fmt: skip
+        bytes([b.PUT, TOUCH, b.GET]), [b"k"] * 3, [b"1", None, None], "t", [1] * 3, [*range(3)], ttls_ms={1: 5}
+    )
     first = alone.do(batch)
     again = alone.do(batch)
     assert (again.versions(), again.values, again.expires_at) == (
-        [(1, 1), (1, 2), (1, 2)], [None, None, b"1"], {2: 1005},
-    )  # fmt: skip
+        [(1, 1), (1, 2), (1, 2)],
+        [None, None, b"1"],
+        {2: 1005},
+    )
     assert again.versions() == first.versions()
     alone.put(b"k", b"2")
     assert alone.do(batch).failures[2]["code"] == "OUTCOME_UNKNOWN"
@@ -283,14 +276,18 @@ def test_a_counter_keeps_its_initial_ttl(alone: Alone) -> None:
 @pytest.mark.parametrize(
     ("value", "by", "total"),
     [
-        (b"9" * 5000, b"1", b"1" + b"0" * 5000), (b"5", b"-7", b"-2"), (b"-1", b"1", b"0"),
-        (b"007", b"1", b"8"), (b"1.5", b"1", None), (b"", b"1", None), (b" 1", b"1", None),
-        (b"1\n", b"1", None), (b"1", b"x", None),
+        (b"9" * 5000, b"1", b"1" + b"0" * 5000),
+        (b"5", b"-7", b"-2"),
+        (b"-1", b"1", b"0"),
+        (b"007", b"1", b"8"),
+        (b"1.5", b"1", None),
+        (b"", b"1", None),
+        (b" 1", b"1", None),
+        (b"1\n", b"1", None),
+        (b"1", b"x", None),
     ],
-)  # fmt: skip
-def test_only_decimal_integers_are_counted(
-    alone: Alone, value: bytes, by: bytes, total: bytes | None
-) -> None:
+)
+def test_only_decimal_integers_are_counted(alone: Alone, value: bytes, by: bytes, total: bytes | None) -> None:
     alone.put(b"k", value)
     reply = alone.do(counting(b"k", by=by))
     alone.commit()
@@ -333,9 +330,7 @@ def test_a_counter_is_no_longer_than_a_value(alone: Alone) -> None:
     longest = b"9" * Sizes(1 << 20).value
     alone.put(b"k", longest)
     assert alone.do(counting(b"k", by=longest)).failures[0]["code"] == "PRECONDITION_FAILED"
-    assert alone.do(counting(b"k", by=b"-" + longest[1:], number=2)).values == [
-        b"9" + b"0" * (len(longest) - 1)
-    ]
+    assert alone.do(counting(b"k", by=b"-" + longest[1:], number=2)).values == [b"9" + b"0" * (len(longest) - 1)]
 
 
 def test_a_repeated_get_does_not_see_a_put_that_was_executed_later(alone: Alone) -> None:

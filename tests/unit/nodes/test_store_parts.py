@@ -44,16 +44,12 @@ class Side(Alone):
                 return
             query, on_done = self.asked.pop(0)
             is_flush = isinstance(query, Flush)
-            on_done(
-                self.disk.apply(query, self._part) if is_flush else self.disk.answer(query), None
-            )
+            on_done(self.disk.apply(query, self._part) if is_flush else self.disk.answer(query), None)
         raise AssertionError("the store keeps asking")
 
     def do(self, batch: Batch, handed: int | None = None) -> Any:
         replies: list[Any] = []
-        request = Request(
-            batch, batch.encode(), 1, 2**62, calling(replies.append), last_hand_over=handed
-        )
+        request = Request(batch, batch.encode(), 1, 2**62, calling(replies.append), last_hand_over=handed)
         self.store.execute(request, lambda reply, _: replies.append(reply))
         self.work()
         return replies[0]
@@ -68,9 +64,7 @@ class Side(Alone):
         """Send a delete_prefix for the group's keys, always with the same request id."""
         page = self.page(ScanRequest("default", None, start=ranges[0], end=ranges[1]))
         request = ScanRequest("default", None, start=WHOLE[0], end=WHOLE[1], erase=("c", 9))
-        return delete_prefix_result(
-            request, self.do(delete_prefix_batch(request, page), handed), bool(page["items"])
-        )
+        return delete_prefix_result(request, self.do(delete_prefix_batch(request, page), handed), bool(page["items"]))
 
     def commit(self) -> None:
         for entry in self.log.entries[self.committed :]:
@@ -159,9 +153,7 @@ def test_the_taker_logs_the_expire_of_a_gained_record(sides: tuple[Side, Side]) 
     assert taker.store.table.keys == 0
 
 
-def test_a_delete_prefix_evaluated_by_two_groups_reports_its_deletions(
-    sides: tuple[Side, Side],
-) -> None:
+def test_a_delete_prefix_evaluated_by_two_groups_reports_its_deletions(sides: tuple[Side, Side]) -> None:
     first, second = sides
     first.put(Z, b"1")
     move(first, second, UPPER)
@@ -178,9 +170,7 @@ def test_a_delete_prefix_leaves_gained_keys_to_the_next_request(sides: tuple[Sid
     assert (taker.erase(UPPER).get("skipped"), taker.get(Z)) == (True, b"written later")
 
 
-def test_a_delete_prefix_with_a_map_from_before_the_move_is_refused(
-    sides: tuple[Side, Side],
-) -> None:
+def test_a_delete_prefix_with_a_map_from_before_the_move_is_refused(sides: tuple[Side, Side]) -> None:
     giver, taker = sides
     giver.put(A, b"1")
     move(giver, taker, UPPER)

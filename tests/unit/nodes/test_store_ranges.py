@@ -99,9 +99,7 @@ def test_lost_keys_are_subtracted_once_on_every_replica(owner: Owner) -> None:
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
-def test_a_range_that_is_gained_again_is_empty_and_knows_its_requests(
-    owner: Owner, is_flushed: bool
-) -> None:
+def test_a_range_that_is_gained_again_is_empty_and_knows_its_requests(owner: Owner, is_flushed: bool) -> None:
     owner.change(lose=UPPER)
     if is_flushed:
         owner.flush()
@@ -119,11 +117,7 @@ def test_a_hold_of_a_lost_key_writes_nothing(owner: Owner) -> None:
     def carry(number: int, what: str, *held: Batch) -> None:
         order = Step(what, ("client", 1), "run", ("default", b"h"), [("g2", 2)], commit=True)
         batch = joined(Batch(bytes([b.TXN_STEP]), [A], [order.encode()]), *held)
-        batch.client, batch.numbers, batch.indexes = (
-            "driver",
-            [number] * len(batch),
-            [*range(len(batch))],
-        )
+        batch.client, batch.numbers, batch.indexes = ("driver", [number] * len(batch), [*range(len(batch))])
         assert not owner.do(batch).failures
 
     carry(1, HOLD, puts([A, Z], b"held"))
@@ -137,9 +131,7 @@ def test_a_hold_is_not_settled_against_lost_records(owner: Owner) -> None:
     def step(number: int, what: str, key: bytes, *held: Batch) -> Batch:
         order = Step(what, ("t", 1), "run", ("default", b"h"), [("g2", 2)], commit=True)
         batch = joined(Batch(bytes([b.TXN_STEP]), [key], [order.encode()]), *held)
-        return replace(
-            batch, client="n", numbers=[number] * len(batch), indexes=[*range(len(batch))]
-        )
+        return replace(batch, client="n", numbers=[number] * len(batch), indexes=[*range(len(batch))])
 
     owner.change(lose=UPPER)
     owner.change(gain=UPPER)
@@ -150,9 +142,7 @@ def test_a_hold_is_not_settled_against_lost_records(owner: Owner) -> None:
     successor.log.entries = [decode_entry(entry.encode()) for entry in owner.log.entries]
     successor.commit()
     settle = step(2, SETTLE, NO_KEYSPACE + b"-")
-    successor.store.execute(
-        Request(settle, settle.encode(), 1, 2**62, calling(told.append)), lambda *_: None
-    )
+    successor.store.execute(Request(settle, settle.encode(), 1, 2**62, calling(told.append)), lambda *_: None)
     assert [*map(type, told)] == [WrongShard]
     successor.flush()
     successor.store._loaded = {Z: None}  # as if a lookup had found nothing on disk

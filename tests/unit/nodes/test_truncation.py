@@ -64,10 +64,7 @@ def test_a_rollback_is_recorded_in_every_log_and_announced() -> None:
     assert replies == [{"type": "noted", "lost": [0]}]
     for name in ("n1", "n2", "n3"):
         assert rolled_back_in(trio, name) == [((1, lost.last), b"lost")]
-    event = {
-        "group": "g1", "type": "rolled_back", "node": "n1", "epoch": 2,
-        "versions": [(1, lost.last)], "count": 1,
-    }  # fmt: skip
+    event = {"group": "g1", "type": "rolled_back", "node": "n1", "epoch": 2, "versions": [(1, lost.last)], "count": 1}
     assert trio.nodes["n1"].events == [event]
     trio.read_discarded("n1")
     assert trio.nodes["n1"].discarded == []
@@ -108,9 +105,7 @@ def test_a_committed_entry_is_not_reported_as_lost() -> None:
     trio = returning()
     trio.settle()
     node = trio.nodes["n1"]
-    committed = [
-        row for row in node.log if row.epoch == 1 and any(logged_in(decode_entry(row.body)))
-    ]
+    committed = [row for row in node.log if row.epoch == 1 and any(logged_in(decode_entry(row.body)))]
     node.discarded[:] = [(1, committed[0])]
     trio.read_discarded("n1")
     assert trio.tell_discarded("n1") == [{"type": "noted", "lost": []}]
@@ -137,9 +132,7 @@ def test_the_oplog_lists_a_rolled_back_operation_once(tmp_path: Path, row: Entry
         for last in (20, 21):  # two replicas report it
             state.do(Flush(last, group, {}, [], Mark(2, last, ranges=WHOLE), lost * 2))
     query = "SELECT group_id, epoch, seq, op, key, value, outcome FROM oplog ORDER BY group_id"
-    rolled_back = [
-        [group, 1, row.last, "put", b"lost", b"1", "rolled_back"] for group in ("g1", "g2")
-    ]
+    rolled_back = [[group, 1, row.last, "put", b"lost", b"1", "rolled_back"] for group in ("g1", "g2")]
     assert state.sql(query, "g1", "g2") == rolled_back
     state.store.close()
     state = State(tmp_path)

@@ -46,10 +46,7 @@ def test_the_oplog_is_read_in_pages_in_the_order_of_versions(tmp_path: Path) -> 
 
 def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: Path) -> None:
     """The left range came from a group with lower epochs. Its recent rows have lower versions than deleted ones."""
-    origins = (
-        Origin(WHOLE[0], MIDDLE, 1, (4, 9), (7, 9)),
-        Origin(MIDDLE, WHOLE[1], 2, (0, 0), (1, 1)),
-    )
+    origins = (Origin(WHOLE[0], MIDDLE, 1, (4, 9), (7, 9)), Origin(MIDDLE, WHOLE[1], 2, (0, 0), (1, 1)))
     state, writer = State(tmp_path), Writer()
     for epoch, key, time_ms in ((3, b"a", 1000), (7, b"z", 2000), (4, b"a", 9000)):
         writer.epoch = epoch
@@ -66,12 +63,8 @@ def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: 
     state, learner = State(tmp_path), State(tmp_path / "learner")
     transfer(state, learner, replace(state.store.marks()["g1"], epoch=7), chunk_bytes=2200)
     for node in (state, learner):
-        forgotten, *rows = node.ask(
-            ChangesRead(1, "g1", WHOLE, ALL_KEYS, (0, 0), (9, 9), 10, 10**6)
-        )
-        assert sorted(forgotten) == [
-            (WHOLE[0], MIDDLE, 1, 3, 1, 1000), (MIDDLE, WHOLE[1], 2, 7, 2, 2000),
-        ]  # fmt: skip
+        forgotten, *rows = node.ask(ChangesRead(1, "g1", WHOLE, ALL_KEYS, (0, 0), (9, 9), 10, 10**6))
+        assert sorted(forgotten) == [(WHOLE[0], MIDDLE, 1, 3, 1, 1000), (MIDDLE, WHOLE[1], 2, 7, 2, 2000)]
         assert [row[:2] for row in rows] == [(4, 3)]
         node.store.close()
 
@@ -79,10 +72,7 @@ def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: 
 def test_the_record_of_a_taker_does_not_spread_to_what_the_giver_has_kept(tmp_path: Path) -> None:
     """The giver's mark still has the origin of the whole range."""
     whole = (Origin(WHOLE[0], WHOLE[1], 1, (0, 0), (1, 1)),)
-    giver, taker = (
-        Writer("g1", Ranges([WHOLE[0], MIDDLE])),
-        Writer("g2", Ranges([MIDDLE, WHOLE[1]])),
-    )
+    giver, taker = (Writer("g1", Ranges([WHOLE[0], MIDDLE])), Writer("g2", Ranges([MIDDLE, WHOLE[1]])))
     giver.epoch, taker.epoch = 1, 3
     state = State(tmp_path)
     for writer, key, time_ms in ((taker, b"z", 1000), (giver, b"a", 9000)):
@@ -103,18 +93,14 @@ def test_origins_stay_bounded_and_cover_the_ranges_after_many_moves() -> None:
     for seq, pair in enumerate(pairwise(bounds), 1):
         gain = Ranges(pair)
         change = RangesChange(8 + seq, NO_TOKENS, gain, HandOver(seq, "g1", "g2", gain, 1))
-        mark = Mark(
-            ranges=mark.ranges | gain, origins=changed_origins(mark, change, part, (2, seq))
-        )
+        mark = Mark(ranges=mark.ranges | gain, origins=changed_origins(mark, change, part, (2, seq)))
     assert len(mark.origins) == ORIGINS_MAX
     assert Ranges.of([origin[:2] for origin in mark.origins]) == mark.ranges
     assert {origin.created for origin in mark.origins} == {7}
     assert mark.origins[-1] == Origin(bounds[-2], bounds[-1], 7, (1, 5), (2, len(bounds) - 1))
 
 
-KEYS = st.lists(
-    st.sampled_from([b".", b"a", b"%", b"2E", b"*", b">", b" ", b"\xff", b"a" * 499]), min_size=1
-)
+KEYS = st.lists(st.sampled_from([b".", b"a", b"%", b"2E", b"*", b">", b" ", b"\xff", b"a" * 499]), min_size=1)
 
 
 @given(KEYS.map(b"".join), KEYS.map(b"".join))

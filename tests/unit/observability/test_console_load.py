@@ -24,9 +24,15 @@ def sample(count: int, ms: float = 1, **more: Any) -> dict[str, Any]:
     durations = Durations()
     durations.add(int(ms * MILLISECOND_NS), count)
     return {
-        "time_s": LAST_S, "latencies": {"put": durations.counts}, "failed": {}, "refused": {},
-        "shards": [], "keys": [], "clients": [], **more,
-    }  # fmt: skip
+        "time_s": LAST_S,
+        "latencies": {"put": durations.counts},
+        "failed": {},
+        "refused": {},
+        "shards": [],
+        "keys": [],
+        "clients": [],
+        **more,
+    }
 
 
 def view_of(*samples: dict[str, Any]) -> dict[str, Any]:
@@ -39,9 +45,14 @@ def view_of(*samples: dict[str, Any]) -> dict[str, Any]:
 def test_the_nodes_are_added_up() -> None:
     view = view_of(
         sample(30, shards=[["s1", 30, 1000]], clients=[["a", 30]], failed={"NOT_PRIMARY": 1}),
-        sample(20, shards=[["s1", 10, 5000], ["s2", 10, 9000]], clients=[["a", 5], [None, 15]],
-               failed={"NOT_PRIMARY": 2}, refused={"OVERLOADED": 9}),
-    )  # fmt: skip
+        sample(
+            20,
+            shards=[["s1", 10, 5000], ["s2", 10, 9000]],
+            clients=[["a", 5], [None, 15]],
+            failed={"NOT_PRIMARY": 2},
+            refused={"OVERLOADED": 9},
+        ),
+    )
     (put,) = view["operations"]
     assert (view["times"][-1], put["count"], put["rates"][-2:]) == (LAST_S, 50, [0, 10])
     assert view["shards"]["hottest"][0] == {"shard": "s1", "count": 40, "share": 0.8, "mean_ms": 2}
@@ -92,8 +103,12 @@ def test_the_samples_of_a_node_with_a_wrong_clock_are_shown_at_the_true_time(ahe
     monitor = Monitor(cast("Any", None), cast("Any", None), "bkv")
     time_s = LAST_S + int(ahead_s / SAMPLE_S) * SAMPLE_S
     reply = {
-        "node": "n1", "time_ms": (NOW_S + ahead_s) * 1000, "lag": {}, "next_s": time_s + SAMPLE_S,
-        "more": False, "samples": [sample(5, time_s=time_s)],
-    }  # fmt: skip
+        "node": "n1",
+        "time_ms": (NOW_S + ahead_s) * 1000,
+        "lag": {},
+        "next_s": time_s + SAMPLE_S,
+        "more": False,
+        "samples": [sample(5, time_s=time_s)],
+    }
     monitor._on_samples(Probed(), reply)
     assert monitor.history.view(300)["operations"][0]["rates"][-1] == 1

@@ -35,11 +35,21 @@ class Cluster:
             raise ShardUnavailable("no answer")
         self.time_ms += 1000
         return {
-            "map_version": 1, "groups": [], "shards": [], "keyspaces": {}, "failovers": [],
+            "map_version": 1,
+            "groups": [],
+            "shards": [],
+            "keyspaces": {},
+            "failovers": [],
             "nodes": [{"id": "n1", "state": "up", "zone": "", "release": "", "trouble": ""}],
-            "serving": True, "reasons": [], "time_ms": self.time_ms, "cpu_s": self.cpu_s,
-            "lag": {}, "samples": [], "next_s": 0, "more": False,
-        }  # fmt: skip
+            "serving": True,
+            "reasons": [],
+            "time_ms": self.time_ms,
+            "cpu_s": self.cpu_s,
+            "lag": {},
+            "samples": [],
+            "next_s": 0,
+            "more": False,
+        }
 
     admin = call
 
@@ -115,9 +125,7 @@ async def test_unreadable_replies_are_not_requested_while_nobody_looks(
     await cluster.until_idle()
 
 
-async def test_a_viewer_is_not_forgotten_if_the_console_stalls_at_its_arrival(
-    cluster: Cluster,
-) -> None:
+async def test_a_viewer_is_not_forgotten_if_the_console_stalls_at_its_arrival(cluster: Cluster) -> None:
     viewer = asyncio.create_task(cluster.shown())
     await asyncio.sleep(0)
     cluster.monitor._wanted_until_s = 0  # as after Ctrl-Z

@@ -98,9 +98,12 @@ def test_a_json_line_has_the_current_trace_id() -> None:
     [(None, True, False), (None, False, True), ("text", False, False), ("json", True, True)],
 )
 def test_the_format_defaults_to_text_only_on_a_terminal(
-    format: str | None, is_terminal: bool, is_json: bool, monkeypatch: pytest.MonkeyPatch,
+    format: str | None,
+    is_terminal: bool,
+    is_json: bool,
+    monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-) -> None:  # fmt: skip
+) -> None:
     given: list[Any] = []
     monkeypatch.setattr(logging, "basicConfig", lambda **options: given.extend(options["handlers"]))
     monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
@@ -134,9 +137,13 @@ def test_info_lines_are_never_suppressed() -> None:
 
 def test_a_forged_timeline_does_not_crash_a_process() -> None:
     timeline: dict[str, Any] = {
-        "group": "g1", "old_primary": "n1", "ended_epoch": 1, "times_ms": {"detecting": 5},
-        "suspected": 7, "state": "completed",
-    }  # fmt: skip
+        "group": "g1",
+        "old_primary": "n1",
+        "ended_epoch": 1,
+        "times_ms": {"detecting": 5},
+        "suspected": 7,
+        "state": "completed",
+    }
     assert summary(timeline) == "group g1 has another primary; its timeline cannot be read"
     timeline["suspected"] = None
     assert summary(timeline).endswith("| 0 ms: last sign of life from n1")

@@ -21,7 +21,7 @@ from bus_kv.protocol.batch import (
     decode_batch,
     decode_batch_reply,
     split_batch,
-)  # fmt: skip
+)
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
 
 SIZES = Sizes(1 << 20)
@@ -64,11 +64,15 @@ def operations(batch: Batch) -> list[Any]:
     """Return all fields of each operation."""
     return [
         (
-            batch.kinds[i], batch.keys[i], batch.values[i] if batch.values else None,
-            batch.identity(i), batch.conditions.get(i, "none"), batch.ttls_ms.get(i),
+            batch.kinds[i],
+            batch.keys[i],
+            batch.values[i] if batch.values else None,
+            batch.identity(i),
+            batch.conditions.get(i, "none"),
+            batch.ttls_ms.get(i),
         )
         for i in range(len(batch))
-    ]  # fmt: skip
+    ]
 
 
 @given(batches())
@@ -104,11 +108,15 @@ def test_splitting_preserves_the_operations(batch: Batch, bytes_max: int) -> Non
 def test_split_batches_respect_the_size_limit(value_bytes: int) -> None:
     count, bytes_max = 1000, 10_000
     batch = Batch(
-        bytes([PUT]) * count, [b"%08d" % i for i in range(count)], [b"v" * value_bytes] * count,
-        "c" * 64, [2**63] * count, list(range(count)),
+        bytes([PUT]) * count,
+        [b"%08d" % i for i in range(count)],
+        [b"v" * value_bytes] * count,
+        "c" * 64,
+        [2**63] * count,
+        list(range(count)),
         conditions=dict.fromkeys(range(count), (2**40, 2**62)),
         ttls_ms=dict.fromkeys(range(count), 2**40),
-    )  # fmt: skip
+    )
     for piece in split_batch(batch, bytes_max):
         assert len(piece.encode()) <= bytes_max
 
@@ -141,14 +149,29 @@ def test_the_operation_limit_is_exact() -> None:
         check_batch(Batch(bytes(most + 1), [b"k"] * (most + 1)), SIZES)
 
 
-FIELDS = ["kinds", "keys", "values", "client", "numbers", "indexes", "conditions", "ttls_ms",
-          "consistency", "atomic", "x"]  # fmt: skip
+FIELDS = [
+    "kinds",
+    "keys",
+    "values",
+    "client",
+    "numbers",
+    "indexes",
+    "conditions",
+    "ttls_ms",
+    "consistency",
+    "atomic",
+    "x",
+]
 JUNK = st.recursive(
-    st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.text("a\u2603", max_size=3)
-    | st.binary(max_size=3) | st.floats(),
+    st.none()
+    | st.booleans()
+    | st.integers(-(2**63), 2**64 - 1)
+    | st.text("a\u2603", max_size=3)
+    | st.binary(max_size=3)
+    | st.floats(),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text("ab", max_size=2), inner, max_size=2),
     max_leaves=6,
-)  # fmt: skip
+)
 
 
 @given(batches(), st.dictionaries(st.sampled_from(FIELDS), JUNK, min_size=1, max_size=3))
@@ -158,20 +181,19 @@ def test_arbitrary_columns_are_valid_or_malformed(batch: Batch, junk: dict[str, 
         check_batch(decode_batch(body), SIZES)
 
 
-@given(
-    st.binary(min_size=1, max_size=5), st.integers(0, 2**40) | st.none(), st.booleans(), st.data()
-)
-def test_a_reply_round_trips(
-    outcomes: bytes, first: int | None, with_read: bool, data: st.DataObject
-) -> None:
+@given(st.binary(min_size=1, max_size=5), st.integers(0, 2**40) | st.none(), st.booleans(), st.data())
+def test_a_reply_round_trips(outcomes: bytes, first: int | None, with_read: bool, data: st.DataObject) -> None:
     count = len(outcomes)
     numbers = st.lists(st.integers(0, 2**40), min_size=count, max_size=count)
     reply = BatchReply(
-        outcomes, data.draw(st.integers(0, 9) | numbers),
+        outcomes,
+        data.draw(st.integers(0, 9) | numbers),
         data.draw(numbers) if first is None else first,
         data.draw(st.none() | st.lists(st.binary() | st.none(), min_size=count, max_size=count)),
-        {0: 5}, {count - 1: {"code": "CONFLICT"}}, (1, 2, 3) if with_read else None,
-    )  # fmt: skip
+        {0: 5},
+        {count - 1: {"code": "CONFLICT"}},
+        (1, 2, 3) if with_read else None,
+    )
     again = decode_batch_reply(decode_cbor(encode_cbor(reply.to_wire())))
     assert [again.version(i) for i in range(count)] == [reply.version(i) for i in range(count)]
     assert (again.outcomes, again.expires_at) == (outcomes, reply.expires_at)

@@ -9,15 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import (
-    BYTE_FIELDS,
-    Codec,
-    codec_of,
-    decode_body,
-    decode_cbor,
-    encode_body,
-    encode_json,
-)  # fmt: skip
+from bus_kv.protocol.codec import BYTE_FIELDS, Codec, codec_of, decode_body, decode_cbor, encode_body, encode_json
 
 TEXT = st.text('aZ_{}[]":\\,u0\x00\n\u00e9\u2603\U0001f600', max_size=12)
 SCALARS = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | TEXT
@@ -60,9 +52,7 @@ SEEDS = [
     st.lists(st.tuples(st.integers(0, 80), st.binary(max_size=9), st.integers(0, 3)), max_size=4),
 )
 @settings(max_examples=500)
-def test_a_body_that_was_damaged_is_a_map_or_malformed(
-    body: bytes, edits: list[tuple[int, bytes, int]]
-) -> None:
+def test_a_body_that_was_damaged_is_a_map_or_malformed(body: bytes, edits: list[tuple[int, bytes, int]]) -> None:
     for at, inserted, removed in edits:
         body = body[:at] + inserted + body[at + removed :]
     _decode_or_refuse(body)
@@ -81,18 +71,52 @@ def _decode_or_refuse(body: bytes) -> None:
 @pytest.mark.parametrize(
     ("head", "open", "close"),
     [
-        (b'{"key":', b"[", b"]"), (b"", b'{"a":', b"}"), (b'{"\\u0061":', b"[", b"]"),
-        (b"\xa1\x63key", b"\x81", b""), (b"", b"\xa1\x61a", b""),
+        (b'{"key":', b"[", b"]"),
+        (b"", b'{"a":', b"}"),
+        (b'{"\\u0061":', b"[", b"]"),
+        (b"\xa1\x63key", b"\x81", b""),
+        (b"", b"\xa1\x61a", b""),
     ],
-)  # fmt: skip
+)
 def test_deep_nesting_is_malformed(head: bytes, open: bytes, close: bytes, depth: int) -> None:
     body = head + open * depth + b"1" + close * depth + (b"}" if head[:1] == b"{" else b"")
     with pytest.raises(MalformedRequest):
         decode_body(body)
 
 
-@pytest.mark.parametrize("tag", [0, 1, 2, 3, 4, 5, 21, 24, 25, 28, 29, 30, 32, 35, 36, 37, 52, 54,
-                                 100, 104, 256, 258, 260, 261, 1004, 43000, 55799, 2**40])  # fmt: skip
+@pytest.mark.parametrize(
+    "tag",
+    [
+        0,
+        1,
+        2,
+        3,
+        4,
+        5,
+        21,
+        24,
+        25,
+        28,
+        29,
+        30,
+        32,
+        35,
+        36,
+        37,
+        52,
+        54,
+        100,
+        104,
+        256,
+        258,
+        260,
+        261,
+        1004,
+        43000,
+        55799,
+        2**40,
+    ],
+)
 def test_every_tag_is_malformed(tag: int) -> None:
     contents: list[Any] = [b"x", "x", 1, [1, 2], {}]
     for content in contents:

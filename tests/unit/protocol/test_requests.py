@@ -8,13 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.core.machine import AppendCompleted, Publish, Received, Subscribe
-from bus_kv.errors import (
-    MalformedRequest,
-    RequestError,
-    ShardUnknown,
-    UnknownVerb,
-    ValueTooLarge,
-)  # fmt: skip
+from bus_kv.errors import MalformedRequest, RequestError, ShardUnknown, UnknownVerb, ValueTooLarge
 from bus_kv.knobs import CLIENT_CHARS_MAX, NUMBER_MAX, Knobs
 from bus_kv.protocol.batch import DELETE, GET, PUT, Sizes
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
@@ -29,7 +23,7 @@ from bus_kv.protocol.requests import (
     parse_request,
     parse_request_id,
     prefix_end,
-)  # fmt: skip
+)
 from bus_kv.protocol.shard_map import GroupState, Member, to_document
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
@@ -47,17 +41,18 @@ def parse(verb: str, **fields: Any) -> Any:
 def test_a_put_keeps_its_condition_and_ttl() -> None:
     request = parse("put", key=b"k", value=b"v", if_version=[3, 42], ttl_ms=5)
     assert isinstance(request, DataRequest)
-    assert (request.batch.kinds, request.batch.keys, request.batch.values) == (
-        bytes([PUT]), [b"k"], [b"v"],
-    )  # fmt: skip
+    assert (request.batch.kinds, request.batch.keys, request.batch.values) == (bytes([PUT]), [b"k"], [b"v"])
     assert request.batch.conditions == {0: (3, 42)}
     assert request.batch.ttls_ms == {0: 5}
     assert (request.keyspace, request.consistency, request.request_id) == ("default", None, None)
 
 
 def test_a_batch_keeps_the_order_of_its_operations() -> None:
-    ops = [{"op": "delete", "key": b"a"}, {"op": "get", "key": b"b"},
-           {"op": "put", "key": b"c", "value": b"v", "if_absent": True}]  # fmt: skip
+    ops = [
+        {"op": "delete", "key": b"a"},
+        {"op": "get", "key": b"b"},
+        {"op": "put", "key": b"c", "value": b"v", "if_absent": True},
+    ]
     batch = parse("batch", ops=ops, atomic=True).batch
     assert batch.kinds == bytes([DELETE, GET, PUT])
     assert batch.keys == [b"a", b"b", b"c"]
@@ -75,16 +70,20 @@ def test_a_receipt_is_a_shard_and_a_version() -> None:
 @pytest.mark.parametrize(
     ("fields", "says"),
     [
-        ({}, "needs a shard"), ({"shard": ""}, "shard of"), ({"shard": "s1"}, "needs a version"),
-        ({"version": [3, 43]}, "needs a shard"), ({"shard": 1, "version": [3, 43]}, "shard of"),
-        ({"shard": "s1", "version": None}, "version of"), ({"shard": "s1", "version": 3}, "version of"),
+        ({}, "needs a shard"),
+        ({"shard": ""}, "shard of"),
+        ({"shard": "s1"}, "needs a version"),
+        ({"version": [3, 43]}, "needs a shard"),
+        ({"shard": 1, "version": [3, 43]}, "shard of"),
+        ({"shard": "s1", "version": None}, "version of"),
+        ({"shard": "s1", "version": 3}, "version of"),
         ({"shard": "s1", "version": [3]}, "two whole numbers"),
         ({"shard": "s1", "version": [3, "43"]}, "two whole numbers"),
         ({"shard": "s1", "version": [3, -1]}, "two whole numbers"),
         ({"shard": "s1", "version": [3, 43], "key": b"k"}, "no field 'key'"),
         ({"shard": "s1", "version": [3, 43], "consistency": "some"}, "consistency"),
     ],
-)  # fmt: skip
+)
 def test_an_invalid_receipt_is_refused(fields: dict[str, Any], says: str) -> None:
     with pytest.raises(MalformedRequest, match=says):
         parse("receipt", **fields)
@@ -121,41 +120,85 @@ def test_the_value_size_limit_is_exact() -> None:
         parse("put", key=b"k", value=b"v" * (SIZES.value + 1))
 
 
-@given(
-    st.text("aZ-:.0 \n\u00e9\u2603", min_size=1, max_size=CLIENT_CHARS_MAX),
-    st.integers(0, NUMBER_MAX),
-)
+@given(st.text("aZ-:.0 \n\u00e9\u2603", min_size=1, max_size=CLIENT_CHARS_MAX), st.integers(0, NUMBER_MAX))
 def test_a_request_id_is_a_client_and_a_number(client: str, number: int) -> None:
     assert parse_request_id(f"{client}:{number}") == (client, number)
 
 
 @pytest.mark.parametrize(
-    "text", ["", ":", "a", "a:", ":1", "a:-1", "a:+1", "a: 1", "a:1 ", "a:1\n", "a:0x1", "a:1_0",
-             "a:1.0", "a:\u0663", "a:\u00b2", f"a:{NUMBER_MAX + 1}", "a:" + "0" * 21,
-             "x" * 65 + ":1"],
-)  # fmt: skip
+    "text",
+    [
+        "",
+        ":",
+        "a",
+        "a:",
+        ":1",
+        "a:-1",
+        "a:+1",
+        "a: 1",
+        "a:1 ",
+        "a:1\n",
+        "a:0x1",
+        "a:1_0",
+        "a:1.0",
+        "a:\u0663",
+        "a:\u00b2",
+        f"a:{NUMBER_MAX + 1}",
+        "a:" + "0" * 21,
+        "x" * 65 + ":1",
+    ],
+)
 def test_an_invalid_request_id_is_refused(text: str) -> None:
     with pytest.raises(MalformedRequest, match="request_id"):
         parse_request_id(text)
 
 
-@given(st.dictionaries(
-    st.sampled_from(["key", "value", "ops", "limit", "cursor", "start", "end", "prefix", "reverse",
-                     "if_version", "if_absent", "ttl_ms", "request_id", "keyspace", "consistency",
-                     "atomic", "keys_only", "cached", "shard", "version", "x"]),
-    st.none() | st.booleans() | st.integers() | st.floats() | st.text("a:0\u2603", max_size=4)
-    | st.binary(max_size=4) | st.lists(st.integers(), max_size=3) | st.just([{"op": "get"}])
-    | st.just({"a": 1}),
-), st.sampled_from(["get", "put", "delete", "batch", "scan", "receipt", "health", "map"]))  # fmt: skip
+@given(
+    st.dictionaries(
+        st.sampled_from(
+            [
+                "key",
+                "value",
+                "ops",
+                "limit",
+                "cursor",
+                "start",
+                "end",
+                "prefix",
+                "reverse",
+                "if_version",
+                "if_absent",
+                "ttl_ms",
+                "request_id",
+                "keyspace",
+                "consistency",
+                "atomic",
+                "keys_only",
+                "cached",
+                "shard",
+                "version",
+                "x",
+            ]
+        ),
+        st.none()
+        | st.booleans()
+        | st.integers()
+        | st.floats()
+        | st.text("a:0\u2603", max_size=4)
+        | st.binary(max_size=4)
+        | st.lists(st.integers(), max_size=3)
+        | st.just([{"op": "get"}])
+        | st.just({"a": 1}),
+    ),
+    st.sampled_from(["get", "put", "delete", "batch", "scan", "receipt", "health", "map"]),
+)
 def test_arbitrary_fields_parse_or_raise_a_request_error(fields: dict[str, Any], verb: str) -> None:
     with contextlib.suppress(RequestError):
         assert parse_request(verb, fields, SIZES).verb == verb
 
 
 @given(KEYS, KEYS)
-def test_a_prefix_range_contains_exactly_the_keys_with_the_prefix(
-    prefix: bytes, key: bytes
-) -> None:
+def test_a_prefix_range_contains_exactly_the_keys_with_the_prefix(prefix: bytes, key: bytes) -> None:
     end = prefix_end(prefix)
     inside = prefix <= key and (end is None or key < end)
     assert inside is key.startswith(prefix)
@@ -202,9 +245,7 @@ def test_a_cursor_in_a_hash_keyspace_keeps_the_key_filter(
 
 
 @given(st.sampled_from(["range", "hash"]), st.booleans(), KEYS)
-def test_a_truncated_page_resumes_at_the_key_of_its_cursor(
-    policy: str, reverse: bool, key: bytes
-) -> None:
+def test_a_truncated_page_resumes_at_the_key_of_its_cursor(policy: str, reverse: bool, key: bytes) -> None:
     token = position_of(policy, key)
     rest = located(policy, (b"", None), reverse=reverse, cursor=cursor_at(key))
     if reverse:
@@ -244,9 +285,7 @@ def test_a_former_primary_refuses_definitely_only_in_its_own_epoch(epoch: int, c
 
 
 @pytest.mark.parametrize(("epoch", "code"), [(2, "NOT_PRIMARY"), (1, "OUTCOME_UNKNOWN")])
-def test_a_primary_listens_before_it_serves_and_leaves_earlier_epochs_to_their_primary(
-    epoch: int, code: str
-) -> None:
+def test_a_primary_listens_before_it_serves_and_leaves_earlier_epochs_to_their_primary(epoch: int, code: str) -> None:
     """The new primary subscribes early. If its attempt fails, a write of the earlier primary may still survive."""
     node = NodeMachine(NodeConfig("n1", "i1", (1, "run"), Subjects(), 1 << 20, b"secret"), Knobs())
     node.start(0)

@@ -26,7 +26,7 @@ from bus_kv.protocol.shard_map import (
     from_public,
     stored_map,
     to_document,
-)  # fmt: skip
+)
 from tests.support.maps import a_configuration, a_deleted_range, a_group, a_map, a_node, a_shard
 
 KEYS = st.binary(min_size=1, max_size=4)
@@ -35,23 +35,22 @@ BOUNDS = KEYS | st.sampled_from([b"base64:x", b"\xff\xfe", b"base64:"])
 
 def make_group(id: str, epoch: int) -> Group:
     member = Member("n1", "incarnation")
-    last = (
-        a_configuration(epoch - 1, "before", (member, Member("n2", "other"))) if epoch > 1 else None
-    )
+    last = a_configuration(epoch - 1, "before", (member, Member("n2", "other"))) if epoch > 1 else None
     return a_group(
-        id, epoch=epoch, members=(member,), last_active=last, attempts=((epoch, "tried"),),
+        id,
+        epoch=epoch,
+        members=(member,),
+        last_active=last,
+        attempts=((epoch, "tried"),),
         learners=(Member("n3", "learner"),),
-    )  # fmt: skip
+    )
 
 
 @st.composite
 def maps(draw: st.DrawFn, policy: str = "range") -> ShardMap:
     """Generate consecutive shards, some with gaps between them."""
     bounds = sorted(draw(st.sets(BOUNDS, min_size=2, max_size=7)))
-    groups = {
-        f"g{n}": make_group(f"g{n}", draw(st.integers(1, 3)))
-        for n in range(draw(st.integers(1, 3)))
-    }
+    groups = {f"g{n}": make_group(f"g{n}", draw(st.integers(1, 3))) for n in range(draw(st.integers(1, 3)))}
     shards, was = {}, []
     for i, (start, end) in enumerate(zip(bounds, [*bounds[1:], None], strict=True)):
         group, state = draw(st.sampled_from([*groups])), draw(st.sampled_from(ShardState))
@@ -64,9 +63,16 @@ def maps(draw: st.DrawFn, policy: str = "range") -> ShardMap:
     version = draw(st.integers(1, 100))
     settings = draw(st.sampled_from([None, Settings(5.0, 3, 3), Settings(0.5, 2, 4, False)]))
     return a_map(
-        *groups.values(), version=version, keyspace=Keyspace(policy), nodes=nodes, shards=shards,
-        last_epoch=9, writer="writer", settings=settings, was=(*was,),
-    )  # fmt: skip
+        *groups.values(),
+        version=version,
+        keyspace=Keyspace(policy),
+        nodes=nodes,
+        shards=shards,
+        last_epoch=9,
+        writer="writer",
+        settings=settings,
+        was=(*was,),
+    )
 
 
 def owner(map: ShardMap, token: bytes) -> str | None:
@@ -144,10 +150,7 @@ def test_a_delta_of_another_history_is_not_applied() -> None:
 
 
 def test_a_delta_names_what_changed_and_nothing_else() -> None:
-    old = a_map(
-        a_shard("a", b"", b"m"), a_shard("b", b"m", group="g2"), version=7,
-        nodes=[a_node("n1")],
-    )  # fmt: skip
+    old = a_map(a_shard("a", b"", b"m"), a_shard("b", b"m", group="g2"), version=7, nodes=[a_node("n1")])
     new = old.changed(groups=old.groups | {"g1": a_group(epoch=3)}, shards={"a": old.shards["a"]})
     change = delta(old, new)
     assert (change["map_version"], change["previous"]) == (8, 7)
@@ -161,22 +164,44 @@ def test_the_public_map_matches_the_contract() -> None:
     assert json.loads(encode_json(map.public())) == {
         "map_version": 7,
         "format": map.format,
-        "keyspaces": {
-            "default": {"policy": "range", "replication_factor": 3, "consistency": "quorum"}
-        },
-        "shards": [{
-            "id": "s1", "keyspace": "default", "start": "", "end_b64": "/w==", "epoch": 3,
-            "state": "active", "primary": "n1", "members": ["n1"], "learners": ["n3"], "group": "g1",
-        }],
-        "groups": [{
-            "id": "g1", "epoch": 3, "state": "active", "primary": "n1", "members": ["n1"],
-            "learners": ["n3"], "replication_factor": 3,
-        }],
-        "nodes": [
-            {"id": "n1", "incarnation": "i", "state": "down", "zone": None, "weight": 1,
-             "release": "", "formats": [*FORMATS]}
+        "keyspaces": {"default": {"policy": "range", "replication_factor": 3, "consistency": "quorum"}},
+        "shards": [
+            {
+                "id": "s1",
+                "keyspace": "default",
+                "start": "",
+                "end_b64": "/w==",
+                "epoch": 3,
+                "state": "active",
+                "primary": "n1",
+                "members": ["n1"],
+                "learners": ["n3"],
+                "group": "g1",
+            }
         ],
-    }  # fmt: skip
+        "groups": [
+            {
+                "id": "g1",
+                "epoch": 3,
+                "state": "active",
+                "primary": "n1",
+                "members": ["n1"],
+                "learners": ["n3"],
+                "replication_factor": 3,
+            }
+        ],
+        "nodes": [
+            {
+                "id": "n1",
+                "incarnation": "i",
+                "state": "down",
+                "zone": None,
+                "weight": 1,
+                "release": "",
+                "formats": [*FORMATS],
+            }
+        ],
+    }
 
 
 @pytest.mark.parametrize("members", [1, 2, 3, 4, 5])

@@ -48,8 +48,7 @@ def test_a_trace_stays_with_its_operations() -> None:
 
 
 @pytest.mark.parametrize(
-    "traces",
-    [[(0, 3, ONE)], [(1, 1, ONE)], [(1, 2, ONE), (0, 1, ONE)], [(0, 1, "x")], [(0, 1)], 7],
+    "traces", [[(0, 3, ONE)], [(1, 1, ONE)], [(1, 2, ONE), (0, 1, ONE)], [(0, 1, "x")], [(0, 1)], 7]
 )
 def test_traces_that_cover_no_operations_are_refused(traces: list[tuple[int, int, str]]) -> None:
     with pytest.raises(MalformedRequest):
@@ -58,9 +57,18 @@ def test_traces_that_cover_no_operations_are_refused(traces: list[tuple[int, int
 
 def test_the_largest_put_fits_with_a_trace() -> None:
     batch = Batch(
-        bytes([b.PUT]), [b"k" * 4096], [b"v" * SIZES.value], "ü" * 64, [2**64 - 1], [2**32 - 1],
-        {0: (2**62, 2**62)}, {0: 2**40}, "quorum", atomic=True, traces=[(0, 1, ONE)],
-    )  # fmt: skip
+        bytes([b.PUT]),
+        [b"k" * 4096],
+        [b"v" * SIZES.value],
+        "ü" * 64,
+        [2**64 - 1],
+        [2**32 - 1],
+        {0: (2**62, 2**62)},
+        {0: 2**40},
+        "quorum",
+        atomic=True,
+        traces=[(0, 1, ONE)],
+    )
     assert len(batch.encode()) <= SIZES.batch
 
 

@@ -7,13 +7,9 @@ import pytest
 from nodes import metrics
 
 
-def test_a_sample_covers_at_least_one_second(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_sample_covers_at_least_one_second(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = own_s = idle_s = 100.0
-    monkeypatch.setattr(
-        metrics, "time", SimpleNamespace(monotonic=lambda: now_s, thread_time=lambda: own_s)
-    )
+    monkeypatch.setattr(metrics, "time", SimpleNamespace(monotonic=lambda: now_s, thread_time=lambda: own_s))
     monkeypatch.setattr(metrics, "_idle_s", lambda: idle_s)
     meter = metrics.CpuMeter()
     now_s, own_s, idle_s = 102, 101, 106

@@ -46,9 +46,7 @@ class Patient:
 
 async def test_after_a_pause_messages_are_read_before_deadlines_fire() -> None:
     machine = Patient(Clock().now_ns() + 10_000_000)
-    driver = Driver(
-        machine, cast("Any", SimpleNamespace(send=lambda: None)), Clock(), inbox_messages_max=10
-    )
+    driver = Driver(machine, cast("Any", SimpleNamespace(send=lambda: None)), Clock(), inbox_messages_max=10)
     reading, writing = os.pipe()
 
     async def hand_on() -> None:
@@ -113,9 +111,7 @@ async def test_a_subject_is_left_before_it_is_joined_again() -> None:
     """Otherwise a message in between would be handled twice."""
     bus = Hasty()
     subjects: Any = {"shard": (str, "")}
-    bus.driver = Driver(
-        Restless(), cast("Any", bus), Clock(), inbox_messages_max=10, subjects=subjects
-    )
+    bus.driver = Driver(Restless(), cast("Any", bus), Clock(), inbox_messages_max=10, subjects=subjects)
     bus.driver.wake()
     await bus.driver.run()
     join, leave = ["join s1", "join s2"], ["leave s1", "leave s2"]
@@ -153,9 +149,7 @@ class Recording:
 async def test_entries_are_sent_before_the_local_append() -> None:
     """Backups take longer, so they come first. A read of the log follows the append."""
     both = Recording()
-    driver = Driver(
-        Writing(), cast("Any", both), Clock(), inbox_messages_max=10, log=cast("Any", both)
-    )
+    driver = Driver(Writing(), cast("Any", both), Clock(), inbox_messages_max=10, log=cast("Any", both))
     driver.wake()
     await driver.run()
     assert both.done == ["published", "left", "append 1", "read s1"]
@@ -186,9 +180,7 @@ class Lazy(Patient):
 
 async def test_deferred_work_runs_after_the_effects() -> None:
     both = Recording()
-    driver = Driver(
-        Lazy(both.done), cast("Any", both), Clock(), inbox_messages_max=10, log=cast("Any", both)
-    )
+    driver = Driver(Lazy(both.done), cast("Any", both), Clock(), inbox_messages_max=10, log=cast("Any", both))
     driver.offer(Received("shard", "s1", b"", "", None))
     await driver.run()
     assert both.done == ["published", "left", "append 1", "settled", "published", "left"]
@@ -201,9 +193,13 @@ async def test_the_log_starts_before_deferred_work_and_turns_are_reported() -> N
 
     both = Threaded()
     driver = Driver(
-        Lazy(both.done), cast("Any", both), Clock(), inbox_messages_max=10, log=cast("Any", both),
+        Lazy(both.done),
+        cast("Any", both),
+        Clock(),
+        inbox_messages_max=10,
+        log=cast("Any", both),
         after_turn=lambda: both.done.append("turned"),
-    )  # fmt: skip
+    )
     driver.offer(Received("shard", "s1", b"", "", None))
     await driver.run()
     first, second = ["published", "left", "turned"], ["published", "left", "turned"]

@@ -20,9 +20,12 @@ def names(events: list[Received]) -> list[str]:
 def test_server_messages_precede_requests_which_keep_their_order() -> None:
     inbox = Inbox(10, WAIT_NS)
     events: list[Any] = [
-        received("verb", "put"), received("shard", "s1"), received("verb", "get"),
-        received("node", "n1"), Responded(1, b""),
-    ]  # fmt: skip
+        received("verb", "put"),
+        received("shard", "s1"),
+        received("verb", "get"),
+        received("node", "n1"),
+        Responded(1, b""),
+    ]
     for now_ns, event in enumerate(events):
         assert inbox.add(event, now_ns)
     assert [inbox.popleft() for _ in events] == [*events[3:], *events[:3]]

@@ -32,9 +32,7 @@ def test_the_exit_code_reports_suitability():
     assert told == (interpreter.FIT if interpreter.is_optimized() else interpreter.SLOW)
 
 
-def test_an_old_python_or_one_without_venv_is_unfit(
-    monkeypatch: pytest.MonkeyPatch,
-):
+def test_an_old_python_or_one_without_venv_is_unfit(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(interpreter, "VERSION_MIN", (sys.version_info.major, 99))
     assert interpreter.fitness() == interpreter.UNFIT
     monkeypatch.undo()

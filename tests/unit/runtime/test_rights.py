@@ -43,9 +43,7 @@ def test_a_request_sent_before_a_permission_change_has_an_unknown_outcome() -> N
 def test_a_forbidden_inbox_makes_pending_outcomes_unknown() -> None:
     rights = Rights("user u", "_INBOX.x", "bkv")
     rights.on_request(1, PUT)
-    assert (
-        rights.on_error(Error('nats: permissions violation for subscription to "$srv.ping"')) == []
-    )
+    assert rights.on_error(Error('nats: permissions violation for subscription to "$srv.ping"')) == []
     assert rights.inbox_refusal is None
     violation = 'nats: permissions violation for subscription to "_inbox.x.*" (sid "1")'
     assert codes(rights.on_error(Error(violation))) == [(1, "OUTCOME_UNKNOWN", False)]

@@ -20,17 +20,13 @@ ENDLESS = "SELECT count(*) FROM kv, range(1000000000000) a WHERE a.range * seq =
 UNINTERRUPTIBLE = "SELECT length((string_agg('9', '')::bignum)::varchar) FROM range(3000000)"
 """A query that keeps DuckDB inside one function for minutes."""
 UNCOUNTED = (
-    "SELECT max(length(replace(s, 'x', s))) FROM"
-    " (SELECT string_agg('x', '') AS s FROM range(30000)), range(10000)"
+    "SELECT max(length(replace(s, 'x', s))) FROM (SELECT string_agg('x', '') AS s FROM range(30000)), range(10000)"
 )
 """A query that allocates gigabytes which DuckDB does not count."""
 FIRST_MS = 1767225600678
 Z, AFTER_Z = tokens(b"z", b"{")
 OF_G2 = Ranges([Z, AFTER_Z])
-SHARDS = [
-    S1._replace(end=Z), S1._replace(start=Z, end=AFTER_Z, shard="s2"),
-    S1._replace(start=AFTER_Z, shard="s3"),
-]  # fmt: skip
+SHARDS = [S1._replace(end=Z), S1._replace(start=Z, end=AFTER_Z, shard="s2"), S1._replace(start=AFTER_Z, shard="s3")]
 
 
 @pytest.fixture(scope="module")
@@ -45,9 +41,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[State]:
     state.store.close()
 
 
-def answer(
-    state: State, text: str, groups: Sequence[str] = ("g1", "g2"), **limits: Any
-) -> Answered:
+def answer(state: State, text: str, groups: Sequence[str] = ("g1", "g2"), **limits: Any) -> Answered:
     with state.reading(groups, SHARDS):
         return state.do(sql_effect(text, **limits))
 
@@ -75,63 +69,88 @@ def failure_in(answer: Answered) -> SqlRefused:
 @pytest.mark.parametrize(
     ("query", "columns", "rows"),
     [
-        ("SELECT key_text, value FROM kv ORDER BY key", ["key_text", "value"],
-         [["apple", b"fruit"], ["zebra", b"animal"], [None, b"\x00"]]),
+        (
+            "SELECT key_text, value FROM kv ORDER BY key",
+            ["key_text", "value"],
+            [["apple", b"fruit"], ["zebra", b"animal"], [None, b"\x00"]],
+        ),
         ("FROM kv SELECT count(*) AS n", ["n"], [[3]]),
         ("VALUES (1, 'a'), (2, 'b')", ["col0", "col1"], [[1, "a"], [2, "b"]]),
-        ("TABLE kv ORDER BY ALL LIMIT 0", ["keyspace", "shard", "key", "key_text", "value",
-         "value_text", "epoch", "seq", "expires_at", "group_id"], []),
+        (
+            "TABLE kv ORDER BY ALL LIMIT 0",
+            ["keyspace", "shard", "key", "key_text", "value", "value_text", "epoch", "seq", "expires_at", "group_id"],
+            [],
+        ),
         ("WITH a AS (FROM kv), b AS (FROM a) SELECT count(*) AS n FROM b", ["n"], [[3]]),
         ("WITH kv AS (SELECT 1 AS x) SELECT * FROM kv", ["x"], [[1]]),
-        ("WITH RECURSIVE r(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM r WHERE i < 3) FROM r",
-         ["i"], [[1], [2], [3]]),
-        ("SELECT k.shard, o.op FROM kv k JOIN oplog o USING (shard, seq) WHERE k.key = 'zebra'",
-         ["shard", "op"], [["s2", "put"]]),
+        ("WITH RECURSIVE r(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM r WHERE i < 3) FROM r", ["i"], [[1], [2], [3]]),
+        (
+            "SELECT k.shard, o.op FROM kv k JOIN oplog o USING (shard, seq) WHERE k.key = 'zebra'",
+            ["shard", "op"],
+            [["s2", "put"]],
+        ),
         ("SELECT * FROM range(2), unnest(['a'])", ["range", "unnest"], [[0, "a"], [1, "a"]]),
-        ("SELECT time, seq FROM oplog WHERE key_text = 'apple'", ["time", "seq"],
-         [["2026-01-01T00:00:01.678Z", 1]]),
-        ("SELECT shard, row_number() OVER (PARTITION BY group_id ORDER BY seq) AS n FROM kv"
-         " QUALIFY n = 2", ["shard", "n"], [["s3", 2]]),
-        ("SELECT [x * 2 FOR x IN [1, 2]] AS a, list_transform([1], lambda x: x + 1) AS b",
-         ["a", "b"], [[[2, 4], [2]]]),
+        ("SELECT time, seq FROM oplog WHERE key_text = 'apple'", ["time", "seq"], [["2026-01-01T00:00:01.678Z", 1]]),
+        (
+            "SELECT shard, row_number() OVER (PARTITION BY group_id ORDER BY seq) AS n FROM kv QUALIFY n = 2",
+            ["shard", "n"],
+            [["s3", 2]],
+        ),
+        ("SELECT [x * 2 FOR x IN [1, 2]] AS a, list_transform([1], lambda x: x + 1) AS b", ["a", "b"], [[[2, 4], [2]]]),
         ("SELECT COLUMNS('seq|epoch') FROM kv WHERE key = 'apple'", ["epoch", "seq"], [[3, 1]]),
-        ("SELECT EXISTS (FROM kv WHERE seq > 1) AS a, 2 IN (SELECT seq FROM kv) AS b",
-         ["a", "b"], [[True, True]]),
+        ("SELECT EXISTS (FROM kv WHERE seq > 1) AS a, 2 IN (SELECT seq FROM kv) AS b", ["a", "b"], [[True, True]]),
         ("SELECT key FROM json_each('{\"a\": 1}')", ["key"], [["a"]]),
         ("SELECT 1 AS a, 2 AS a", ["a", "a"], [[1, 2]]),
-        ("SELECT ';--' AS \"π;\"\"'\" -- the end;", ["π;\"'"], [[";--"]]),
+        ('SELECT \';--\' AS "π;""\'" -- the end;', ["π;\"'"], [[";--"]]),
         ("/* ; */ SELECT 'é😀' AS x ; ; -- done", ["x"], [["é😀"]]),
         ("SELECT 1 AS x" + ";" * 50_000, ["x"], [[1]]),
         ("(SELECT 1 AS x) UNION ALL (SELECT 2) ORDER BY x DESC;", ["x"], [[2], [1]]),
         ("SELECT 1 AS x, x + 1 AS y, y + 1 AS z", ["x", "y", "z"], [[1, 2, 3]]),
     ],
-)  # fmt: skip
-def test_a_select_returns_columns_and_rows(
-    state: State, query: str, columns: list[str], rows: list[Any]
-) -> None:
+)
+def test_a_select_returns_columns_and_rows(state: State, query: str, columns: list[str], rows: list[Any]) -> None:
     assert run(state, query) == [columns, rows]
 
 
 @pytest.mark.parametrize(
     ("expression", "value"),
     [
-        ("NULL", None), ("true", True), ("1::TINYINT", 1), ("18446744073709551615", (1 << 64) - 1),
-        ("18446744073709551616", "18446744073709551616"), ("sum(1)", 1), ("1.5::FLOAT", 1.5),
-        ("'nan'::DOUBLE", "nan"), ("'-inf'::DOUBLE", "-inf"), ("1.50", "1.50"), ("'x'", "x"),
-        ("'\\xAA'::BLOB", b"\xaa"), ("DATE '2020-02-29'", "2020-02-29"), ("TIME '10:00:01'", "10:00:01"),
+        ("NULL", None),
+        ("true", True),
+        ("1::TINYINT", 1),
+        ("18446744073709551615", (1 << 64) - 1),
+        ("18446744073709551616", "18446744073709551616"),
+        ("sum(1)", 1),
+        ("1.5::FLOAT", 1.5),
+        ("'nan'::DOUBLE", "nan"),
+        ("'-inf'::DOUBLE", "-inf"),
+        ("1.50", "1.50"),
+        ("'x'", "x"),
+        ("'\\xAA'::BLOB", b"\xaa"),
+        ("DATE '2020-02-29'", "2020-02-29"),
+        ("TIME '10:00:01'", "10:00:01"),
         ("TIMESTAMP '2020-01-01 10:00:00.5'", "2020-01-01T10:00:00.500Z"),
         ("TIMESTAMPTZ '2020-01-01 10:00:00+02'", "2020-01-01T08:00:00.000Z"),
-        ("TIMESTAMP 'infinity'", "infinity"), ("DATE '0044-03-15 (BC)'", "0044-03-15 (BC)"),
-        ("INTERVAL '3000000 years'", "3000000 years"), ("INTERVAL '90 minutes'", "01:30:00"),
+        ("TIMESTAMP 'infinity'", "infinity"),
+        ("DATE '0044-03-15 (BC)'", "0044-03-15 (BC)"),
+        ("INTERVAL '3000000 years'", "3000000 years"),
+        ("INTERVAL '90 minutes'", "01:30:00"),
         ("'00000000-0000-4000-8000-000000000000'::UUID", "00000000-0000-4000-8000-000000000000"),
-        ("[1, NULL, 3]", [1, None, 3]), ("{'a': {'b': [true]}}", {"a": {"b": [True]}}),
-        ("MAP {1: 'a'}", {"1": "a"}), ("[18446744073709551616]", ["18446744073709551616"]),
-        ("['nan'::DOUBLE]", ["NaN"]), ("['\\xAA'::BLOB]", ["\\xAA"]), ("NULL::INTEGER[]", None),
-        ("[12345678901234567.89, 1.5]", ["12345678901234567.89", 1.5]), ("[0.1::DOUBLE]", [0.1]),
+        ("[1, NULL, 3]", [1, None, 3]),
+        ("{'a': {'b': [true]}}", {"a": {"b": [True]}}),
+        ("MAP {1: 'a'}", {"1": "a"}),
+        ("[18446744073709551616]", ["18446744073709551616"]),
+        ("['nan'::DOUBLE]", ["NaN"]),
+        ("['\\xAA'::BLOB]", ["\\xAA"]),
+        ("NULL::INTEGER[]", None),
+        ("[12345678901234567.89, 1.5]", ["12345678901234567.89", 1.5]),
+        ("[0.1::DOUBLE]", [0.1]),
         ("TIMESTAMP '0044-03-15 (BC) 10:00:00'", "0044-03-15 (BC) 10:00:00"),
-        ("'{\"a\": 1}'::JSON", '{"a": 1}'), ("row(1, 'a')", [1, "a"]), ("'a'::ENUM('a', 'b')", "a"),
+        ("'{\"a\": 1}'::JSON", '{"a": 1}'),
+        ("row(1, 'a')", [1, "a"]),
+        ("'a'::ENUM('a', 'b')", "a"),
     ],
-)  # fmt: skip
+)
 def test_every_type_has_a_value_on_the_wire(state: State, expression: str, value: Any) -> None:
     [row] = run(state, f"SELECT {expression} AS x")[1]
     assert row == [value]
@@ -150,9 +169,7 @@ def test_a_type_that_arrow_lacks_becomes_text(state: State) -> None:
 
 
 def test_timestamp_texts_sort_by_time(state: State) -> None:
-    _, rows = run(
-        state, "SELECT make_timestamp_ms(7 * n) AS time FROM range(300) AS r(n) ORDER BY n"
-    )
+    _, rows = run(state, "SELECT make_timestamp_ms(7 * n) AS time FROM range(300) AS r(n) ORDER BY n")
     assert rows == sorted(rows)
 
 
@@ -163,12 +180,15 @@ def test_explain_and_describe_work(state: State) -> None:
 
 @pytest.mark.parametrize(
     ("groups", "keys"),
-    [(("g1",), ["apple"]), (("g2",), ["zebra"]), (("g1", "g2"), ["apple", "zebra"]),
-     ((), []), (("g1') OR ('1' = '1",), [])],
-)  # fmt: skip
-def test_only_the_requested_groups_are_visible(
-    state: State, groups: tuple[str, ...], keys: list[str]
-) -> None:
+    [
+        (("g1",), ["apple"]),
+        (("g2",), ["zebra"]),
+        (("g1", "g2"), ["apple", "zebra"]),
+        ((), []),
+        (("g1') OR ('1' = '1",), []),
+    ],
+)
+def test_only_the_requested_groups_are_visible(state: State, groups: tuple[str, ...], keys: list[str]) -> None:
     for view in ("kv", "oplog"):
         query = f"SELECT key_text FROM {view} WHERE key_text IS NOT NULL ORDER BY 1"
         assert run(state, query, groups=[*groups])[1] == [[key] for key in keys]
@@ -176,9 +196,7 @@ def test_only_the_requested_groups_are_visible(
 
 @pytest.mark.parametrize("is_arrow", [False, True])
 @pytest.mark.parametrize("codec", ["json", "cbor"])
-def test_pages_fit_into_a_message_and_have_every_row_once(
-    state: State, codec: str, is_arrow: bool
-) -> None:
+def test_pages_fit_into_a_message_and_have_every_row_once(state: State, codec: str, is_arrow: bool) -> None:
     text = "SELECT range AS n, chr(1) || range AS escaped FROM range(20000)"
     limits: dict[str, Any] = {"page_bytes": 30_000, "rows_max": 20_000}
     bodies = answer(state, text, codec=codec, is_arrow=is_arrow, **limits).rows
@@ -211,9 +229,7 @@ def test_a_row_that_no_page_can_carry_fails(state: State, text: str, advice: str
 @pytest.mark.parametrize("is_arrow", [False, True])
 def test_an_error_after_the_first_pages_fails_the_query(state: State, is_arrow: bool) -> None:
     text = "SELECT if(range < 400000, true, error('late')) FROM range(500000)"
-    assert (
-        "late" in failure(state, text, is_arrow=is_arrow, rows_max=10**6, page_bytes=9999).message
-    )
+    assert "late" in failure(state, text, is_arrow=is_arrow, rows_max=10**6, page_bytes=9999).message
 
 
 @pytest.mark.parametrize("piece", [b"garbage", encode_rows(pa.table({"other": [1]}))])
@@ -231,72 +247,171 @@ def test_an_invalid_piece_fails_the_query(state: State, piece: Any) -> None:
     "query",
     [
         # Statements other than SELECT, and multiple statements.
-        "INSERT INTO state.kv_1 VALUES ('a', 'b', 1)", "DELETE FROM kv", "UPDATE kv SET seq = 1",
-        "DROP TABLE state.kv_1", "CREATE TABLE x (a INT)", "CREATE TEMP TABLE x AS SELECT 1",
-        "CREATE MACRO m(a) AS a", "SET threads = 1", "RESET threads", "PRAGMA database_size",
-        "CALL checkpoint()", "CHECKPOINT state", "ATTACH 'x.duckdb'", "DETACH state", "USE state",
-        "COPY kv TO 'x.csv'", "EXPORT DATABASE 'x'", "INSTALL httpfs", "LOAD httpfs", "VACUUM",
-        "BEGIN", "COMMIT", "ROLLBACK", "PREPARE p AS SELECT 1", "EXECUTE p", "SHOW TABLES",
-        "SELECT 1; SELECT 2", "SELECT 1; DROP TABLE state.kv_1", "COMMIT; SELECT 1",
-        "/* SELECT */ DELETE FROM kv", "PIVOT kv ON shard USING count(*)",
-        "EXPLAIN ANALYZE SELECT 1", "EXPLAIN ANALYZE DELETE FROM kv", "EXPLAIN DELETE FROM kv",
-        "EXPLAIN EXPLAIN SELECT 1", "EXPLAIN SELECT * FROM state.kv_1", "DESCRIBE state.kv_1",
-        "SUMMARIZE state.kv_1", "MERGE INTO kv USING kv AS b ON true WHEN MATCHED THEN DELETE",
+        "INSERT INTO state.kv_1 VALUES ('a', 'b', 1)",
+        "DELETE FROM kv",
+        "UPDATE kv SET seq = 1",
+        "DROP TABLE state.kv_1",
+        "CREATE TABLE x (a INT)",
+        "CREATE TEMP TABLE x AS SELECT 1",
+        "CREATE MACRO m(a) AS a",
+        "SET threads = 1",
+        "RESET threads",
+        "PRAGMA database_size",
+        "CALL checkpoint()",
+        "CHECKPOINT state",
+        "ATTACH 'x.duckdb'",
+        "DETACH state",
+        "USE state",
+        "COPY kv TO 'x.csv'",
+        "EXPORT DATABASE 'x'",
+        "INSTALL httpfs",
+        "LOAD httpfs",
+        "VACUUM",
+        "BEGIN",
+        "COMMIT",
+        "ROLLBACK",
+        "PREPARE p AS SELECT 1",
+        "EXECUTE p",
+        "SHOW TABLES",
+        "SELECT 1; SELECT 2",
+        "SELECT 1; DROP TABLE state.kv_1",
+        "COMMIT; SELECT 1",
+        "/* SELECT */ DELETE FROM kv",
+        "PIVOT kv ON shard USING count(*)",
+        "EXPLAIN ANALYZE SELECT 1",
+        "EXPLAIN ANALYZE DELETE FROM kv",
+        "EXPLAIN DELETE FROM kv",
+        "EXPLAIN EXPLAIN SELECT 1",
+        "EXPLAIN SELECT * FROM state.kv_1",
+        "DESCRIBE state.kv_1",
+        "SUMMARIZE state.kv_1",
+        "MERGE INTO kv USING kv AS b ON true WHEN MATCHED THEN DELETE",
         # Writes inside of a SELECT.
         "WITH x AS (INSERT INTO state.kv_1 VALUES ('a', 'b', 1) RETURNING *) FROM x",
-        "WITH x AS (DELETE FROM state.kv_1 RETURNING *) FROM x", "SELECT nextval('numbers')",
+        "WITH x AS (DELETE FROM state.kv_1 RETURNING *) FROM x",
+        "SELECT nextval('numbers')",
         "WITH x AS (UPDATE state.kv_1 SET seq = 9 RETURNING *) FROM x",
         # Relations other than the views and the query's CTEs.
-        "FROM main.kv", "FROM memory.main.kv", "FROM temp.kv", "FROM state.kv_1", "FROM state.main.kv_1",
-        'FROM "state"."secrets"', "FROM secrets", "FROM sqlite_master", "FROM duckdb_tables",
-        "FROM pg_catalog.pg_tables", "FROM information_schema.tables", "FROM 'x.csv'",
-        "FROM 'https://example.com/x.parquet'", 'FROM "/etc/passwd"', "FROM tmp_path", "FROM kv2",
-        "FROM kv, LATERAL (FROM secrets)", "SELECT (SELECT max(word) FROM secrets)",
-        "SELECT 1 WHERE EXISTS (FROM secrets)", "FROM kv ORDER BY (SELECT 1 FROM secrets)",
-        "FROM kv LIMIT (SELECT count(*) FROM secrets)", "FROM kv JOIN secrets ON true",
-        "WITH secrets AS (FROM secrets) FROM secrets", "WITH a AS (FROM b), b AS (SELECT 1) FROM a",
+        "FROM main.kv",
+        "FROM memory.main.kv",
+        "FROM temp.kv",
+        "FROM state.kv_1",
+        "FROM state.main.kv_1",
+        'FROM "state"."secrets"',
+        "FROM secrets",
+        "FROM sqlite_master",
+        "FROM duckdb_tables",
+        "FROM pg_catalog.pg_tables",
+        "FROM information_schema.tables",
+        "FROM 'x.csv'",
+        "FROM 'https://example.com/x.parquet'",
+        'FROM "/etc/passwd"',
+        "FROM tmp_path",
+        "FROM kv2",
+        "FROM kv, LATERAL (FROM secrets)",
+        "SELECT (SELECT max(word) FROM secrets)",
+        "SELECT 1 WHERE EXISTS (FROM secrets)",
+        "FROM kv ORDER BY (SELECT 1 FROM secrets)",
+        "FROM kv LIMIT (SELECT count(*) FROM secrets)",
+        "FROM kv JOIN secrets ON true",
+        "WITH secrets AS (FROM secrets) FROM secrets",
+        "WITH a AS (FROM b), b AS (SELECT 1) FROM a",
         "FROM (WITH secrets AS (SELECT 1) FROM secrets), secrets",
         "WITH RECURSIVE secrets AS (FROM secrets UNION ALL FROM secrets) FROM secrets",
         "SELECT sum(1) OVER (ORDER BY (SELECT 1 FROM secrets)) FROM kv",
-        "SELECT CASE WHEN true THEN (SELECT word FROM secrets) END", "SELECT [(SELECT word FROM secrets)]",
+        "SELECT CASE WHEN true THEN (SELECT word FROM secrets) END",
+        "SELECT [(SELECT word FROM secrets)]",
         "SELECT list_transform([1], lambda x: (SELECT word FROM secrets))",
         "SELECT count(*) FILTER ((SELECT true FROM secrets)) FROM kv",
         "SELECT * REPLACE ((SELECT word FROM secrets) AS key) FROM kv",
-        "SELECT * FROM range((SELECT count(*) FROM secrets))", "VALUES ((SELECT word FROM secrets))",
-        "SELECT seq FROM kv GROUP BY seq HAVING EXISTS (FROM secrets)", "FROM kv UNION FROM secrets",
+        "SELECT * FROM range((SELECT count(*) FROM secrets))",
+        "VALUES ((SELECT word FROM secrets))",
+        "SELECT seq FROM kv GROUP BY seq HAVING EXISTS (FROM secrets)",
+        "FROM kv UNION FROM secrets",
         # Table functions.
-        "FROM read_csv('x')", "FROM read_text('/etc/passwd')", "FROM read_blob('*')", "FROM glob('*')",
-        "FROM query('SELECT 1')", "FROM query_table('secrets')", "FROM duckdb_settings()",
-        "FROM duckdb_secrets()", "FROM checkpoint()", "FROM force_checkpoint()", "FROM pragma_version()",
-        "FROM json_execute_serialized_sql('{}')", "FROM seq_scan('secrets')", "FROM repeat('a', 9)",
-        "FROM parquet_scan('x')", "FROM system.main.range(1)", "FROM main.range(1)", "FROM sniff_csv('x')",
-        'FROM "READ_TEXT"(\'x\')', "FROM summary((FROM kv))", "FROM enable_logging()",
+        "FROM read_csv('x')",
+        "FROM read_text('/etc/passwd')",
+        "FROM read_blob('*')",
+        "FROM glob('*')",
+        "FROM query('SELECT 1')",
+        "FROM query_table('secrets')",
+        "FROM duckdb_settings()",
+        "FROM duckdb_secrets()",
+        "FROM checkpoint()",
+        "FROM force_checkpoint()",
+        "FROM pragma_version()",
+        "FROM json_execute_serialized_sql('{}')",
+        "FROM seq_scan('secrets')",
+        "FROM repeat('a', 9)",
+        "FROM parquet_scan('x')",
+        "FROM system.main.range(1)",
+        "FROM main.range(1)",
+        "FROM sniff_csv('x')",
+        "FROM \"READ_TEXT\"('x')",
+        "FROM summary((FROM kv))",
+        "FROM enable_logging()",
         # Functions.
-        "SELECT getenv('HOME')", "SELECT current_setting('temp_directory')", "SELECT getvariable('x')",
-        "SELECT sleep_ms(1)", "SELECT write_log('x')", "SELECT currval('numbers')", "SELECT setseed(0)",
-        "SELECT json_serialize_plan('SELECT 1')", "SELECT stats(key) FROM kv", "SELECT version()",
-        "SELECT main.abs(1)", "SELECT system.main.abs(1)", "SELECT 'numbers'.nextval()",
-        "SELECT pg_get_viewdef(1)", "SELECT repeat('a', 9)", "SELECT lpad('a', 9, 'b')",
-        "SELECT range(9)", "SELECT list_resize([1], 9)", "SELECT levenshtein('a', 'b')",
-        "SELECT * EXCLUDE (key) REPLACE (nextval('numbers') AS seq) FROM kv", "SELECT current_query()",
-        "SELECT printf('%9d', 1)", "SELECT no_such_function(1)", 'SELECT "nextval"(\'numbers\')',
+        "SELECT getenv('HOME')",
+        "SELECT current_setting('temp_directory')",
+        "SELECT getvariable('x')",
+        "SELECT sleep_ms(1)",
+        "SELECT write_log('x')",
+        "SELECT currval('numbers')",
+        "SELECT setseed(0)",
+        "SELECT json_serialize_plan('SELECT 1')",
+        "SELECT stats(key) FROM kv",
+        "SELECT version()",
+        "SELECT main.abs(1)",
+        "SELECT system.main.abs(1)",
+        "SELECT 'numbers'.nextval()",
+        "SELECT pg_get_viewdef(1)",
+        "SELECT repeat('a', 9)",
+        "SELECT lpad('a', 9, 'b')",
+        "SELECT range(9)",
+        "SELECT list_resize([1], 9)",
+        "SELECT levenshtein('a', 'b')",
+        "SELECT * EXCLUDE (key) REPLACE (nextval('numbers') AS seq) FROM kv",
+        "SELECT current_query()",
+        "SELECT printf('%9d', 1)",
+        "SELECT no_such_function(1)",
+        "SELECT \"nextval\"('numbers')",
         # Types, parameters, and unlisted syntax.
-        "SELECT NULL::INTEGER[100000]", "SELECT NULL::state.main.t", "SELECT ?", "SELECT $1",
-        "SELECT $name", "FROM kv PIVOT (count(*) FOR shard IN ('s1'))", "SELECT 1\0",
+        "SELECT NULL::INTEGER[100000]",
+        "SELECT NULL::state.main.t",
+        "SELECT ?",
+        "SELECT $1",
+        "SELECT $name",
+        "FROM kv PIVOT (count(*) FOR shard IN ('s1'))",
+        "SELECT 1\0",
         "SELECT count(DISTINCT seq) OVER () FROM kv",
     ],
-)  # fmt: skip
+)
 def test_anything_not_on_the_allowlist_is_refused(state: State, query: str) -> None:
     assert failure(state, query).code == "SQL_REFUSED"
 
 
 @pytest.mark.parametrize(
     "query",
-    ["", " ; ", "-- nothing", "SELEC 1", "SELECT", "SELECT 'open", "SELECT /* open", "SELECT 1)",
-     "SELECT 1) AS x, (SELECT 2", "SELECT no_such_column FROM kv", "SELECT 'x'::INTEGER",
-     "SELECT error('stop')", "SELECT \ud800", "SELECT abs('a', 'b')", "SELECT 1 FROM",
-     "SELECT 1 INTO x", "EXPLAIN (ANALYZE) SELECT 1"],
-)  # fmt: skip
+    [
+        "",
+        " ; ",
+        "-- nothing",
+        "SELEC 1",
+        "SELECT",
+        "SELECT 'open",
+        "SELECT /* open",
+        "SELECT 1)",
+        "SELECT 1) AS x, (SELECT 2",
+        "SELECT no_such_column FROM kv",
+        "SELECT 'x'::INTEGER",
+        "SELECT error('stop')",
+        "SELECT \ud800",
+        "SELECT abs('a', 'b')",
+        "SELECT 1 FROM",
+        "SELECT 1 INTO x",
+        "EXPLAIN (ANALYZE) SELECT 1",
+    ],
+)
 def test_an_invalid_query_fails(state: State, query: str) -> None:
     assert failure(state, query).code == "SQL_FAILED"
 
@@ -343,9 +458,7 @@ def test_a_query_ends_at_its_deadline(state: State, query: str) -> None:
     assert "longer than" in error.message
 
 
-def test_a_result_beyond_its_limits_fails_and_says_what_to_do(
-    state: State,
-) -> None:
+def test_a_result_beyond_its_limits_fails_and_says_what_to_do(state: State) -> None:
     assert len(run(state, "FROM range(5)", rows_max=5)[1]) == 5
     for query, limits in [
         ("FROM range(1000000000000)", {"rows_max": 5}),
@@ -358,9 +471,7 @@ def test_a_result_beyond_its_limits_fails_and_says_what_to_do(
         assert "add LIMIT or aggregate" in error.message
 
 
-@pytest.mark.parametrize(
-    "text", ["SELECT length(list(a.range)) FROM range(1000000) a, range(10000) b", UNCOUNTED]
-)
+@pytest.mark.parametrize("text", ["SELECT length(list(a.range)) FROM range(1000000) a, range(10000) b", UNCOUNTED])
 def test_a_query_beyond_the_memory_limit_fails(state: State, text: str) -> None:
     error = failure(state, text)
     assert error.code == "SQL_FAILED"

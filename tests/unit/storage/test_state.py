@@ -29,15 +29,7 @@ from nodes.storage.state import flush as state_flush
 from nodes.storage.state import queries as state_queries
 from nodes.storage.state.store import SQL_QUERIES_MAX, SQL_THREADS
 from tests.support.maps import PREFIX
-from tests.support.state import (
-    ANSWER_WITHIN_S,
-    RandomWriter,
-    State,
-    Writer,
-    puts,
-    sql_effect,
-    tokens,
-)
+from tests.support.state import ANSWER_WITHIN_S, RandomWriter, State, Writer, puts, sql_effect, tokens
 
 MANY_BYTES = 1 << 30
 
@@ -185,22 +177,11 @@ def test_a_lookup_ends_with_the_value_that_fills_it(
     state.do(writer.flush(batch))
     # Keys 90 and 91 are absent, but count as processed.
     wanted = keys(0, 90, 5, 1, 91, 2, 8, 4, 3, 6)
-    for bytes_max, reached in {
-        1: 1,
-        2: 3,
-        3: 4,
-        102: 4,
-        103: 6,
-        104: 7,
-        105: 8,
-        10_000: 10,
-    }.items():
+    for bytes_max, reached in {1: 1, 2: 3, 3: 4, 102: 4, 103: 6, 104: 7, 105: 8, 10_000: 10}.items():
         reported, *rows = state.ask(Lookup(1, "g1", [], wanted, bytes_max))
         assert reported == reached, bytes_max
         assert {row[0] for row in rows} == {*wanted[:reached]} - {*keys(90, 91)}
-        assert all(
-            len(row[1]) == len(batch.values[batch.keys.index(row[0])] or b"") for row in rows
-        )
+        assert all(len(row[1]) == len(batch.values[batch.keys.index(row[0])] or b"") for row in rows)
 
 
 @pytest.mark.parametrize("restarted", [False, True])
@@ -219,9 +200,7 @@ def test_large_values_among_many_small_ones_are_not_read_all_at_once(
     while wanted:
         reached, *rows = state.ask(Lookup(1, "g1", large, wanted, 1_000_000))
         assert reached == min(len(wanted), 2)
-        assert [row[:2] for row in sorted(rows[40:])] == [
-            (key, b"v" * 800_000) for key in wanted[:reached]
-        ]
+        assert [row[:2] for row in sorted(rows[40:])] == [(key, b"v" * 800_000) for key in wanted[:reached]]
         wanted = wanted[reached:]
     assert max(read) <= state_queries.PIECE_BYTES
     state.store.close()
@@ -241,9 +220,7 @@ def _sizes_read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
-def test_a_lookup_does_not_wait_for_a_page(
-    state: State, writer: Writer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_lookup_does_not_wait_for_a_page(state: State, writer: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
     """A page scans all keys, and writes wait for lookups."""
     state.do(writer.flush(puts(keys(1))))
     is_found = threading.Event()
@@ -275,17 +252,19 @@ def test_heads_and_whole_records_come_together(state: State, writer: Writer) -> 
     state.do(writer.flush(puts(keys(1, 2, 3), b"value")))
     reached, *rows = state.ask(Lookup(1, "g1", keys(1, 3, 9), keys(1, 2), 1))
     assert reached == 1
-    assert [row[:2] for row in sorted(rows[:2])] == [
-        (*keys(1), Unread(5)), (*keys(3), Unread(5)),
-    ]  # fmt: skip
+    assert [row[:2] for row in sorted(rows[:2])] == [(*keys(1), Unread(5)), (*keys(3), Unread(5))]
     assert [row[:2] for row in rows[2:]] == [(*keys(1), b"value")]
 
 
-@pytest.mark.parametrize("query", [
-    RangeRead(1, "none", b"", None, 10, MANY_BYTES),
-    KeysAfter(1, "none", 0, 10), Expiring(1, "none", (10, b""), 10),
-    HistoryOf(1, "none", b"k", None, 10, MANY_BYTES),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "query",
+    [
+        RangeRead(1, "none", b"", None, 10, MANY_BYTES),
+        KeysAfter(1, "none", 0, 10),
+        Expiring(1, "none", (10, b""), 10),
+        HistoryOf(1, "none", b"k", None, 10, MANY_BYTES),
+    ],
+)
 def test_a_group_that_was_never_flushed_is_empty(state: State, query: Any) -> None:
     assert state.ask(query) == []
 
@@ -303,9 +282,7 @@ def test_ranges(state: State, writer: Writer) -> None:
     assert [key for key, _ in read(state)] == present
     assert [key for key, _ in read(state, present[3], present[6])] == present[3:6]
     assert [key for key, _ in read(state, present[3], None, limit=2)] == present[3:5]
-    assert [key for key, _ in read(state, b"", present[6], limit=2, reverse=True)] == [
-        present[5], present[4],
-    ]  # fmt: skip
+    assert [key for key, _ in read(state, b"", present[6], limit=2, reverse=True)] == [present[5], present[4]]
     assert read(state, present[3], present[4], values=False) == [(present[3], None)]
     assert read(state, present[6], present[3]) == []
     assert state.ask(RangeCount(1, "g1", present[10], present[20])) == [10]
@@ -420,21 +397,10 @@ def test_requests_are_found_by_their_numbers(state: State, writer: Writer) -> No
     )
     reported: dict[int, bytes] = {}
     dense = (range(5, 8), (), bytes([b.CREATED] * 3), b.digests(gapless), 3, 1, 1000, reported)
-    sparse = (
-        [10, 10, 12],
-        [0, 1, 0],
-        bytes([b.REPLACED] * 3),
-        b.digests(gapless),
-        3,
-        4,
-        1000,
-        reported,
-    )
+    sparse = ([10, 10, 12], [0, 1, 0], bytes([b.REPLACED] * 3), b.digests(gapless), 3, 4, 1000, reported)
     assert state.ask(RequestsOf(1, "g1", "c", 7, 9)) == [-1, dense]
     assert state.ask(RequestsOf(1, "g1", "c", 8, 9)) == [-1]
-    assert sorted(state.ask(RequestsOf(1, "g1", "c", 0, 20))[1:], key=lambda r: r[5]) == [
-        dense, sparse,
-    ]  # fmt: skip
+    assert sorted(state.ask(RequestsOf(1, "g1", "c", 0, 20))[1:], key=lambda r: r[5]) == [dense, sparse]
     assert len(state.ask(RequestsOf(1, "g1", "c", 2**64 - 1, 2**64 - 1))) == 2
     assert sorted(state.store.clients()["g1"]) == [("c", 2**64 - 1), ("other", 5)]
 
@@ -448,9 +414,10 @@ def test_history_is_newest_first(state: State, writer: Writer) -> None:
     state.do(writer.flush((Batch(bytes([b.DELETE]), [key]), bytes([b.DELETED])), time_ms=9))
     rows, client = state.ask(HistoryOf(1, "g1", key, None, 3, MANY_BYTES)), b.shown_client("c")
     assert rows == [
-        (4, 11, "delete", None, 9, None, None), (3, 9, "put", b"4", 4, client, 8),
+        (4, 11, "delete", None, 9, None, None),
+        (3, 9, "put", b"4", 4, client, 8),
         (3, 7, "put", b"3", 3, client, 6),
-    ]  # fmt: skip
+    ]
     older = state.ask(HistoryOf(1, "g1", key, (3, 7), 100, MANY_BYTES))
     assert [row[1] for row in older] == [5, 3, 1]
     assert len(state.ask(HistoryOf(1, "g1", key, (3, 7), 100, 2))) == 2
@@ -490,9 +457,7 @@ def test_history_survives_a_change_of_the_hash_function(
 
 
 def test_the_views_show_data_and_operations(state: State, writer: Writer) -> None:
-    state.do(
-        writer.flush(puts(tokens(b"\xff", b"text"), b"v", client="c", numbers=[4, 9]), time_ms=1500)
-    )
+    state.do(writer.flush(puts(tokens(b"\xff", b"text"), b"v", client="c", numbers=[4, 9]), time_ms=1500))
     assert state.sql("FROM kv ORDER BY seq") == [
         ["default", "s1", b"\xff", None, b"v", "v", 3, 1, None, "g1"],
         ["default", "s1", b"text", "text", b"v", "v", 3, 2, None, "g1"],
@@ -500,10 +465,24 @@ def test_the_views_show_data_and_operations(state: State, writer: Writer) -> Non
     client = b.shown_client("c")
     assert state.sql("FROM oplog ORDER BY seq DESC LIMIT 1") == [
         [
-            "default", "s1", 3, 2, "1970-01-01T00:00:01.500Z", "put", b"text", "text", b"v", "v",
-            client, f"{client}:9", None, None, "created", "g1",
+            "default",
+            "s1",
+            3,
+            2,
+            "1970-01-01T00:00:01.500Z",
+            "put",
+            b"text",
+            "text",
+            b"v",
+            "v",
+            client,
+            f"{client}:9",
+            None,
+            None,
+            "created",
+            "g1",
         ]
-    ]  # fmt: skip
+    ]
 
 
 def test_the_instance_reaches_no_other_file(state: State, tmp_path: Path) -> None:

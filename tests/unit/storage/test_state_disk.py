@@ -21,15 +21,7 @@ from nodes.storage.log import DiskError, DiskFull
 from nodes.storage.state.file import Undo, explain, set_aside, undo_unfinished
 from tests.support.command import environment
 from tests.support.fork import FORK_SERVER
-from tests.support.state import (
-    RandomWriter,
-    State,
-    Writer,
-    flush_for_ever,
-    flushed_until,
-    open_state,
-    puts,
-)
+from tests.support.state import RandomWriter, State, Writer, flush_for_ever, flushed_until, open_state, puts
 
 ROUNDS = 10
 CHECKPOINT_WAL_BYTES = 60_000
@@ -43,8 +35,11 @@ def start_child(code: str, *arguments: object) -> subprocess.Popen[str]:
     prelude = "import sys\nargs = sys.argv[1:]\n"
     return subprocess.Popen(
         [sys.executable, "-c", prelude + code, *map(str, arguments)],
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environment(),
-    )  # fmt: skip
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        env=environment(),
+    )
 
 
 def run_child(code: str, *arguments: object) -> str:
@@ -77,9 +72,7 @@ def test_a_killed_process_leaves_whole_flushes(tmp_path: Path) -> None:
     assert last > ROUNDS
 
 
-def test_a_start_uses_the_last_checkpoint_if_the_log_can_be_replayed(
-    tmp_path: Path,
-) -> None:
+def test_a_start_uses_the_last_checkpoint_if_the_log_can_be_replayed(tmp_path: Path) -> None:
     data = tmp_path / "data"
     acknowledged = kill_while_it_flushes(data, 3, 30)
     assert (data / f"{FILE}.wal").stat().st_size > 0
@@ -157,9 +150,7 @@ def test_a_torn_checkpoint_is_undone(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert "--rebuild" in refusal(before)
 
 
-def test_a_complete_checkpoint_is_not_undone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_complete_checkpoint_is_not_undone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Undo, "forget", lambda undo: None)
     state, writer = State(tmp_path), Writer()
     for key in (b"a", b"b"):
@@ -192,9 +183,7 @@ def test_a_checkpoint_is_postponed_without_space_for_the_undo_file(
     assert state.failures.empty()
 
 
-def test_a_disk_that_fails_before_a_checkpoint_ends_the_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_disk_that_fails_before_a_checkpoint_ends_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(undo: Undo, db: Any) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -234,9 +223,7 @@ class MetadataOf:
         return self._rows
 
 
-def test_a_full_disk_leaves_no_partial_undo_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_full_disk_leaves_no_partial_undo_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -347,8 +334,7 @@ state.store.close()
 
 
 @pytest.mark.parametrize(
-    "checkpoint_wal_bytes",
-    [pytest.param(1 << 30, id="in the log"), pytest.param(1 << 19, id="in the checkpoint")],
+    "checkpoint_wal_bytes", [pytest.param(1 << 30, id="in the log"), pytest.param(1 << 19, id="in the checkpoint")]
 )
 def test_a_flush_waits_for_space(tmp_path: Path, checkpoint_wal_bytes: int) -> None:
     run_child(LIMITED + GOES_ON, tmp_path, checkpoint_wal_bytes)
@@ -376,9 +362,7 @@ state.store.close()
 # ---- an invalidated attachment ----
 
 
-def test_the_file_is_reattached_after_a_failed_checkpoint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_file_is_reattached_after_a_failed_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state, writer = State(tmp_path, checkpoint_wal_bytes=1), Writer()
     state.do(writer.flush(puts([b"a"])))
     file = state.store._file
@@ -395,9 +379,7 @@ def test_the_file_is_reattached_after_a_failed_checkpoint(
     assert state.failures.empty()
 
 
-def test_a_checkpoint_that_failed_in_a_block_is_undone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_checkpoint_that_failed_in_a_block_is_undone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state, writer = State(tmp_path / "data", checkpoint_wal_bytes=1), Writer()
     state.do(writer.flush(puts([b"a"])))
     state.wait_checkpointed("g1", writer.on_disk.mark.last)
@@ -423,9 +405,7 @@ def test_a_checkpoint_that_failed_in_a_block_is_undone(
     assert state.failures.empty()
 
 
-def test_a_failed_but_durable_flush_is_not_repeated(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_but_durable_flush_is_not_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state, writer = State(tmp_path), Writer()
     state.do(writer.flush(puts([b"a"])))
     write = state.store._writer.write

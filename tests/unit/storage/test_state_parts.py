@@ -113,9 +113,7 @@ class Node:
         return len(self.state.fetch(f"FROM state.{table}"))
 
     def check(self) -> None:
-        assert {name for name, mark in self.state.store.marks().items() if mark.last} == {
-            *self.owners
-        }
+        assert {name for name, mark in self.state.store.marks().items() if mark.last} == {*self.owners}
         for name, writer in self.owners.items():
             own = writer.on_disk
             assert replace(self.state.contents(name), requests=own.requests) == own
@@ -188,9 +186,7 @@ def step(node: Node, dice: random.Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_every_owner_has_its_own_rows(
-    node: Node, seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_every_owner_has_its_own_rows(node: Node, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nodes.storage.state.store.URGENT_S", seed % 2)
     monkeypatch.setattr(state_file, "SLICE_ROWS", 20)
     monkeypatch.setattr(state_snapshot, "SECTION_BYTES", 4000)
@@ -204,9 +200,7 @@ def test_every_owner_has_its_own_rows(
         node.check()
 
 
-def test_a_hand_over_copies_nothing_and_waits_for_no_checkpoint(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_hand_over_copies_nothing_and_waits_for_no_checkpoint(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("URGENT_S", "POSTPONE_MAX_S"):
         monkeypatch.setattr(f"nodes.storage.state.store.{name}", 1e6)
     part, checkpoints = node.give("g1", LEFT), node.state.checkpoints.qsize()
@@ -221,9 +215,7 @@ def test_a_hand_over_copies_nothing_and_waits_for_no_checkpoint(
     node.state.wait_checkpointed("g2", 3)
 
 
-def test_a_failed_but_durable_hand_over_gives_the_same_result(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_but_durable_hand_over_gives_the_same_result(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: Any) -> None:
         monkeypatch.undo()
         raise duckdb.FatalException("database has been invalidated")
@@ -284,9 +276,7 @@ def test_history_from_a_snapshot_is_deleted_by_size(node: Node) -> None:
     assert [row[4] for row in node.state.contents("g2").oplog] == KEYS[1:2]
 
 
-def test_a_query_that_a_hand_over_overtakes_finds_no_foreign_rows(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_query_that_a_hand_over_overtakes_finds_no_foreign_rows(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     has_begun, may_continue, original = threading.Event(), threading.Event(), Reader._fetch
 
     def fetch(*arguments: Any) -> Any:

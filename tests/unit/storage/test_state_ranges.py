@@ -129,21 +129,12 @@ def test_rows_are_listed_and_counted_by_shard(state: State, step: int) -> None:
     assert state.ask(RangeSizes(1, "g1", [shard[:2] for shard in shards])) == [
         (len(own), sum(len(token) - len(PREFIX) + 1 for token in own)) for own in inside.values()
     ]
-    constants: dict[str, Any] = {
-        "keyspace": "users",
-        "shard": "s1",
-        "key": b"041",
-        "group_id": "g1",
-    }
-    rows: list[Any] = sorted(
-        [s.keyspace, s.shard, keys[t], "g1"] for s in shards for t in inside[s]
-    )
+    constants: dict[str, Any] = {"keyspace": "users", "shard": "s1", "key": b"041", "group_id": "g1"}
+    rows: list[Any] = sorted([s.keyspace, s.shard, keys[t], "g1"] for s in shards for t in inside[s])
     for view in ("kv", "oplog"):
         for at, (column, constant) in enumerate(constants.items()):
             for sign, holds in COMPARISONS.items():
-                reported = state.view(
-                    view, *constants, conditions=[(column, sign, constant)], shards=shards
-                )
+                reported = state.view(view, *constants, conditions=[(column, sign, constant)], shards=shards)
                 assert sorted(reported) == [row for row in rows if holds(row[at], constant)]
 
 

@@ -56,9 +56,7 @@ def test_deleted_requests_raise_the_floor(tmp_path: Path, writer: Writer) -> Non
     state = State(tmp_path)
     assert state.ask(RequestsOf(1, "g1", "c", 0, 99))[0] == 20
     assert [row[5] for row in state.ask(RequestsOf(1, "g1", "c", 0, 99))[1:]] == [5]
-    assert sorted(state.store.clients()["g1"]) == [
-        ("c", 30), ("idle-10", 10), ("idle-20", 20), ("idle-30", 30),
-    ]  # fmt: skip
+    assert sorted(state.store.clients()["g1"]) == [("c", 30), ("idle-10", 10), ("idle-20", 20), ("idle-30", 30)]
     state.store.close()
 
 

@@ -162,9 +162,7 @@ def test_an_incomplete_snapshot_is_discarded(source: State, tmp_path: Path) -> N
     source.do(writer.next_flush())
     half = State(tmp_path / "half")
     half.do(Load(1, "g1", "", b"", ranges=WHOLE))
-    table, chunk, _ = source.ask(
-        SnapshotRead(1, "g1", (3, writer.on_disk.mark.last), None, CHUNK_BYTES)
-    )
+    table, chunk, _ = source.ask(SnapshotRead(1, "g1", (3, writer.on_disk.mark.last), None, CHUNK_BYTES))
     half.do(Load(2, "g1", table, chunk))
     assert half.contents("g1").kv
     half.store.close()
@@ -174,9 +172,7 @@ def test_an_incomplete_snapshot_is_discarded(source: State, tmp_path: Path) -> N
     again.store.close()
 
 
-def test_an_invalid_chunk_is_refused_and_the_snapshot_can_restart(
-    source: State, target: State
-) -> None:
+def test_an_invalid_chunk_is_refused_and_the_snapshot_can_restart(source: State, target: State) -> None:
     writer = RandomWriter(seed=2)
     for _ in range(2):
         source.do(writer.next_flush())

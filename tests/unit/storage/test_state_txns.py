@@ -61,9 +61,11 @@ def decisions(writer: Writer) -> Flush:
 
 
 TOLD = [
-    [f"{SHOP}:1", "committed", "s1", 0, None], [f"{SHOP}:2", "committed", "s1,s2", 12, None],
-    [f"{SHOP}:3", "aborted", "s1,s2", 12, "c"], [f"{SHOP}:4", "aborted", "s1,s2", 12, "z"],
-]  # fmt: skip
+    [f"{SHOP}:1", "committed", "s1", 0, None],
+    [f"{SHOP}:2", "committed", "s1,s2", 12, None],
+    [f"{SHOP}:3", "aborted", "s1,s2", 12, "c"],
+    [f"{SHOP}:4", "aborted", "s1,s2", 12, "z"],
+]
 
 
 def reported(state: State, **more: Any) -> list[Any]:
@@ -147,10 +149,7 @@ def test_held_keys_are_listed(state: State, policy: str) -> None:
 
 
 def test_expired_keys_are_invisible_unless_held(state: State) -> None:
-    writer, held = (
-        Writer(),
-        Held([Hold(STEP._replace(kind=HOLD), puts(tokens(b"h")).encode(), 1500)]),
-    )
+    writer, held = (Writer(), Held([Hold(STEP._replace(kind=HOLD), puts(tokens(b"h")).encode(), 1500)]))
     state.do(writer.flush(puts(tokens(b"a", b"h")), time_ms=1000, expires_at=2000))
     state.do(writer.flush(puts(tokens(b"long")), time_ms=1000, expires_at=9000))
     state.do(writer.flush(puts(tokens(b"now")), time_ms=1999))
@@ -187,13 +186,7 @@ def test_decisions_follow_their_home_key(state: State) -> None:
 
 def test_each_transaction_of_a_batch_has_a_row(state: State, tmp_path: Path) -> None:
     done, undone = [b.MISSING, b.CREATED, b.CREATED], [b.UNDONE, b.UNDONE, b.REFUSED]
-    txns = [
-        (b"za", done),
-        (b"bc", undone),
-        (b"de", [b.REPEATED] * 3),
-        (b"fg", done),
-        (b"hy", undone),
-    ]
+    txns = [(b"za", done), (b"bc", undone), (b"de", [b.REPEATED] * 3), (b"fg", done), (b"hy", undone)]
     keys = [tokens(pair[:1], pair[1:]) for pair, _ in txns]
     batch = joined(*[joined(one(b.DECIDE, own[0]), puts(own)) for own in keys])
     batch.client, batch.numbers, batch.indexes = "shop", sorted([1, 2, 3, 5, 8] * 3), [0, 1, 2] * 5
@@ -213,6 +206,8 @@ def test_each_transaction_of_a_batch_has_a_row(state: State, tmp_path: Path) -> 
         ]
     copy.store.close()
     assert sorted(state.view("oplog", "seq", "key", "txn_id", "trace_id")) == [
-        [1, b"z", f"{SHOP}:1", None], [2, b"a", f"{SHOP}:1", None],
-        [3, b"f", f"{SHOP}:5", trace], [4, b"g", f"{SHOP}:5", trace],
-    ]  # fmt: skip
+        [1, b"z", f"{SHOP}:1", None],
+        [2, b"a", f"{SHOP}:1", None],
+        [3, b"f", f"{SHOP}:5", trace],
+        [4, b"g", f"{SHOP}:5", trace],
+    ]

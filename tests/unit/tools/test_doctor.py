@@ -21,11 +21,12 @@ def test_a_drained_node_is_reported_as_ok() -> None:
 
 def test_a_keyspace_without_a_shard_is_a_problem_and_a_gap_is_a_note() -> None:
     ranges: dict[str, list[tuple[bytes, bytes | None]]] = {
-        "whole": [(b"", b"m"), (b"m", None)], "empty": [], "head": [(b"a", None)],
-        "middle": [(b"", b"f"), (b"m", None)], "tail": [(b"", b"m")],
-    }  # fmt: skip
+        "whole": [(b"", b"m"), (b"m", None)],
+        "empty": [],
+        "head": [(b"a", None)],
+        "middle": [(b"", b"f"), (b"m", None)],
+        "tail": [(b"", b"m")],
+    }
     shards = [{"keyspace": k, "start": s, "end": e} for k, own in ranges.items() for s, e in own]
     findings = _keyspaces({"keyspaces": ranges, "shards": shards})
-    assert [(f.ok, f.found.partition(": ")[2]) for f in findings] == [
-        (False, "empty"), (True, "head, middle, tail"),
-    ]  # fmt: skip
+    assert [(f.ok, f.found.partition(": ")[2]) for f in findings] == [(False, "empty"), (True, "head, middle, tail")]

@@ -45,8 +45,7 @@ DATA = st.binary(min_size=1) | st.text(min_size=1).map(str.encode)
 
 @given(
     st.dictionaries(
-        st.tuples(st.sampled_from("ab"), DATA),
-        st.tuples(DATA | st.just(b""), st.none() | st.integers(1, 2**53)),
+        st.tuples(st.sampled_from("ab"), DATA), st.tuples(DATA | st.just(b""), st.none() | st.integers(1, 2**53))
     )
 )
 def test_every_row_is_read_back(rows: dict[tuple[str, bytes], tuple[bytes, int | None]]):

@@ -29,9 +29,8 @@ def parquet(columns: dict[str, Any], **options: Any) -> bytes:
 
 
 def read(
-    content: bytes, format: Format, shape: Shape = PLAIN, position: Position = START, *,
-    skip_bad: bool = False,
-) -> list[Chunk]:  # fmt: skip
+    content: bytes, format: Format, shape: Shape = PLAIN, position: Position = START, *, skip_bad: bool = False
+) -> list[Chunk]:
     wanted = None if shape.json_value else shape.wanted()
     file = open_rows(io.BytesIO(content), format, wanted)
     return [*chunks(file, shape, position, skip_bad=skip_bad)]
@@ -84,8 +83,12 @@ def test_a_whole_row_as_json():
     }
     (value,) = (value for value, _ in rows(parquet(columns), Format.PARQUET, WHOLE).values())
     assert json.loads(value) == {
-        "id": "a", "day": "2024-02-29", "price": "1.10", "raw_b64": "/w==", "list": [{"b64": "/w=="}],
-    }  # fmt: skip
+        "id": "a",
+        "day": "2024-02-29",
+        "price": "1.10",
+        "raw_b64": "/w==",
+        "list": [{"b64": "/w=="}],
+    }
 
 
 def test_a_json_line_is_stored_as_it_is():
@@ -191,9 +194,7 @@ def test_csv_is_not_read_past_a_row_whose_end_is_unknown(text: bytes):
     assert not isinstance(caught.value, BadRow)
 
 
-@pytest.mark.parametrize(
-    "start", [b"[", b'{"key":"n","value":', b'{"key":"n","value":[1,', b'{"key":"n","value":[']
-)
+@pytest.mark.parametrize("start", [b"[", b'{"key":"n","value":', b'{"key":"n","value":[1,', b'{"key":"n","value":['])
 def test_an_object_inside_json_of_several_lines_is_not_a_row(start: bytes):
     text = start + b'\n{"key":"admin","value":"false"}\n]}\n'
     for file in open_rows(io.BytesIO(text), Format.JSONL, None), DumpReader(io.BytesIO(text)):
@@ -251,9 +252,7 @@ def test_a_wrong_format_is_reported(content: bytes, format: Format, message: str
 
 
 def test_a_missing_column_error_lists_the_columns():
-    with pytest.raises(
-        RowsError, match=r"no column 'value'; the columns are key, name: .*--value-column"
-    ):
+    with pytest.raises(RowsError, match=r"no column 'value'; the columns are key, name: .*--value-column"):
         PLAIN.unused(["key", "name"])
     assert PLAIN.unused(["key_b64", "value", "ttl_ms", "name"]) == ["name"]
     assert WHOLE.unused(["id", "name"]) == []
@@ -310,9 +309,7 @@ def test_saved_progress_applies_only_to_the_same_load(tmp_path: Path):
     assert [*tmp_path.iterdir()] == []
 
 
-@pytest.mark.parametrize(
-    "content", [b"", b"{", b"[]", b"{}", b'{"load":{},"position":[1]}', b"\xff"]
-)
+@pytest.mark.parametrize("content", [b"", b"{", b"[]", b"{}", b'{"load":{},"position":[1]}', b"\xff"])
 def test_a_corrupt_progress_file_is_ignored(tmp_path: Path, content: bytes):
     path = tmp_path / "saved"
     path.write_bytes(content)

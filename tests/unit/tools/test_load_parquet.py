@@ -43,9 +43,7 @@ def by_arrow(folder: Path, column: Any, **options: Any) -> Path:
 def by_duckdb(folder: Path, query: str) -> Path:
     with duckdb.connect() as db:
         db.execute(f"COPY ({query}) TO '{folder}/d' (FORMAT parquet, ROW_GROUP_SIZE 2048)")
-    return (folder / "d").rename(
-        folder / "id=[x]*.parquet"
-    )  # DuckDB reads such a name as a pattern
+    return (folder / "d").rename(folder / "id=[x]*.parquet")  # DuckDB reads such a name as a pattern
 
 
 NS = 1_700_000_000_123_456_789
@@ -87,9 +85,7 @@ def test_types_that_arrow_writes(tmp_path: Path, kind: Any, value: Any, expected
     ("unit", "value", "expected"),
     [("ns", NS, "2023-11-14T22:13:20.123456789"), ("us", LATE_US, "9999-12-31T23:59:59.999999")],
 )
-def test_int96_keeps_its_range_and_its_nanoseconds(
-    tmp_path: Path, unit: str, value: int, expected: str
-):
+def test_int96_keeps_its_range_and_its_nanoseconds(tmp_path: Path, unit: str, value: int, expected: str):
     column = pa.array([None, [None, value]], pa.list_(pa.timestamp(unit)))
     path = by_arrow(tmp_path, column, flavor="spark", use_compliant_nested_type=False)
     assert load(path) == ({"0": {"v": None}, "1": {"v": [None, expected]}}, [])
@@ -153,12 +149,22 @@ def test_a_file_of_duckdb_resumes_in_order(tmp_path: Path):
 
 def test_a_file_of_pandas():
     first = {
-        "t": "2020-01-01T00:00:00.123456789", "tz": "2020-07-01T00:00:00.123456789+02:00",
-        "td": "-PT0.000000001S", "c": "x", "i": 2**63 - 1, "u": 2**64 - 1, "f": None,
-        "mx": "2262-04-11T23:47:16.854775807", "p": 600, "iv": {"left": 0, "right": 1},
-        "d": "1" * 50 + ".25", "h": Decimal("0.0999755859375"), "tm": "01:02:03.000004",
-        "o": {"a": [1]}, "uu": "00000000-0000-0000-0000-000000000005",
-    }  # fmt: skip
+        "t": "2020-01-01T00:00:00.123456789",
+        "tz": "2020-07-01T00:00:00.123456789+02:00",
+        "td": "-PT0.000000001S",
+        "c": "x",
+        "i": 2**63 - 1,
+        "u": 2**64 - 1,
+        "f": None,
+        "mx": "2262-04-11T23:47:16.854775807",
+        "p": 600,
+        "iv": {"left": 0, "right": 1},
+        "d": "1" * 50 + ".25",
+        "h": Decimal("0.0999755859375"),
+        "tm": "01:02:03.000004",
+        "o": {"a": [1]},
+        "uu": "00000000-0000-0000-0000-000000000005",
+    }
     rows, bad = load(WRITTEN / "pandas.parquet")
     assert (rows["a"], bad) == (first, [])
     assert {rows["b"][name] for name in ("t", "tz", "c", "i", "d", "tm", "o", "uu")} == {None}
@@ -167,13 +173,24 @@ def test_a_file_of_pandas():
 @pytest.mark.parametrize("name", ["spark", "spark_legacy_lists"])
 def test_a_file_of_spark(name: str):
     row = {
-        "t": "9999-12-31T23:59:59.999999", "t1": "0001-01-01T00:00:00",
-        "t2": "+12345-01-01T00:00:00.000001", "t3": "-4000-01-01T00:00:00",
-        "n": "2020-01-01T01:02:03", "d": "+10000-01-01", "d1": "0001-01-01",
-        "dec": "12345678901234567.89", "l": ["2500-01-01T00:00:00.500000", None], "ll": [[1], []],
-        "ls": [{"x": 1}], "m": [[1, "1500-01-01T00:00:00"]], "ym": 14, "ds": 93_784_500_000,
-        "b_b64": "/w==", "f": Decimal("0.10000000149011612"), "y": 1,
-    }  # fmt: skip
+        "t": "9999-12-31T23:59:59.999999",
+        "t1": "0001-01-01T00:00:00",
+        "t2": "+12345-01-01T00:00:00.000001",
+        "t3": "-4000-01-01T00:00:00",
+        "n": "2020-01-01T01:02:03",
+        "d": "+10000-01-01",
+        "d1": "0001-01-01",
+        "dec": "12345678901234567.89",
+        "l": ["2500-01-01T00:00:00.500000", None],
+        "ll": [[1], []],
+        "ls": [{"x": 1}],
+        "m": [[1, "1500-01-01T00:00:00"]],
+        "ym": 14,
+        "ds": 93_784_500_000,
+        "b_b64": "/w==",
+        "f": Decimal("0.10000000149011612"),
+        "y": 1,
+    }
     assert load(WRITTEN / f"{name}.parquet") == ({"a": row}, [])
 
 

@@ -34,9 +34,7 @@ class Rig:
 
     def want(self, name: str, heads: list[bytes], whole: list[bytes]) -> None:
         batch = Batch(bytes([PUT] * len(heads) + [GET] * len(whole)), heads + whole)
-        self.loader.load_records(
-            batch, {*batch.keys}, lambda loaded: self.loaded.update({name: loaded}), lambda: True
-        )
+        self.loader.load_records(batch, {*batch.keys}, lambda loaded: self.loaded.update({name: loaded}), lambda: True)
 
     def answer(self) -> Lookup:
         """Let the disk answer one lookup."""
@@ -187,9 +185,7 @@ def test_repeated_requests_of_a_client_are_looked_up_together() -> None:
 
     def ask(name: str, client: str, number: int, is_open: bool = True) -> None:
         batch = Batch(bytes([b.PUT]), [b"k"], [b"v"], client, [number])
-        rig.loader.load_requests(
-            batch, lambda known: rig.loaded.update({name: known}), lambda: is_open
-        )
+        rig.loader.load_requests(batch, lambda known: rig.loaded.update({name: known}), lambda: is_open)
 
     def asked() -> list[tuple[str, int, int]]:
         return [(query.client, query.first, query.last) for query, _ in rig.asked]

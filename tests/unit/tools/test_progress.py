@@ -26,11 +26,7 @@ class Db:
             {"id": id, "state": "active", "members": ["n1"], "learners": [], "move": ["n1", "n2"]}
             for id in ("g1", "g2")
         ]
-        return {
-            "nodes": [{"id": id, "state": "up"} for id in self.heard],
-            "groups": groups,
-            "shards": [],
-        }
+        return {"nodes": [{"id": id, "state": "up"} for id in self.heard], "groups": groups, "shards": []}
 
     async def stats(self) -> dict[str, Any]:
         return await self.call("stats", {}, node=next(self.turns, ""))

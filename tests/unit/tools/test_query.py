@@ -62,10 +62,7 @@ def test_the_limit_keeps_the_newest_operations(sql: duckdb.DuckDBPyConnection):
 
 
 def test_operations_are_filtered_by_key_kind_outcome_and_age(sql: duckdb.DuckDBPyConnection):
-    assert found(sql, conditions("k4", None, None, None, NOW_MS)) == [
-        ("o'clock", 96),
-        ("plain", 96),
-    ]
+    assert found(sql, conditions("k4", None, None, None, NOW_MS)) == [("o'clock", 96), ("plain", 96)]
     deletes = found(sql, conditions(None, "delete", None, None, NOW_MS))
     assert {seq for _, seq in deletes} == {99, 97, 95, 93, 91}
     lost = found(sql, conditions(None, None, "rolled_back", None, NOW_MS))
@@ -77,9 +74,7 @@ def test_operations_are_filtered_by_key_kind_outcome_and_age(sql: duckdb.DuckDBP
     assert len(found(sql, everything)) == 20
 
 
-def test_text_output_fetches_only_a_prefix_of_each_value(
-    sql: duckdb.DuckDBPyConnection,
-):
+def test_text_output_fetches_only_a_prefix_of_each_value(sql: duckdb.DuckDBPyConnection):
     index = COLUMNS.index("value")
     for whole, size_bytes in ((True, 1000), (False, 200)):
         row = sql.execute(select([], limit=1, whole_values=whole)).fetchone()
@@ -139,8 +134,7 @@ class Pager:
 async def test_pages_continue_to_the_limit_or_the_end(limit: int | None, page_size: int):
     pager = Pager()
     fields = {"prefix": b"p"}
-    got = [item async for page in pages(pager, "scan", fields, "items", limit, page_size)
-           for item in page["items"]]  # fmt: skip
+    got = [item async for page in pages(pager, "scan", fields, "items", limit, page_size) for item in page["items"]]
     assert got == [*range(10)][:limit]
     assert all(sent["prefix"] == b"p" for sent in pager.sent)
     assert fields == {"prefix": b"p"}

@@ -63,8 +63,10 @@ async def test_the_list_has_each_undecided_transaction_once(views: Views) -> Non
     found: list[dict[str, Any]] = await newest_txns(db, 3)
 
     assert [(txn["txn_id"], txn["outcome"]) for txn in found] == [
-        ("c:9", "undecided"), ("c:5", "committed"), ("c:4", "committed")
-    ]  # fmt: skip
+        ("c:9", "undecided"),
+        ("c:5", "committed"),
+        ("c:4", "committed"),
+    ]
     txn, operations, held = await find_txn(db, "txn_id = 'c:9'")
     assert (txn["outcome"], operations, held[0]["key"]) == ("undecided", [], b"k")
     assert await find_txn(db, "txn_id = 'c:10'") == (None, [], [])
