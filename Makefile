@@ -7,12 +7,12 @@ SHELL := bash
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help setup clients demo test check up traces sim bench pictures lock dist release clean
+.PHONY: help setup clients demo test check up traces sim chaos bench pictures lock dist release clean
 
 # The interpreter for .venv: 3.11 or later. Default: the first suitable one in PYTHONS, preferably an optimized build.
 PYTHON ?=
 PYTHONS := python3 python3.14 python3.13 python3.12 python3.11
-# Extra arguments for demo, test, up, traces, sim and bench, such as: make test ARGS='-k codec'
+# Extra arguments for demo, test, up, traces, sim, chaos and bench, such as: make test ARGS='-k codec'
 ARGS ?=
 
 BIN := .venv/bin
@@ -73,7 +73,10 @@ traces: setup  ## run a development cluster with Jaeger and trace sample request
 sim: setup  ## run the simulator: SEEDS=n runs n seeds, SEED=n replays one
 	@exec $(BIN)/python -m tests.simulation.simulator $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED)) $(ARGS)
 
-bench: setup  ## run the benchmarks
+chaos: setup  ## inject faults into real processes under load, and check the history
+	@exec $(BIN)/python -m tests.chaos $(ARGS)
+
+bench: setup  ## measure a private cluster; python -m tests.bench has the experiments
 	@exec $(BIN)/bus-kv bench $(ARGS)
 
 pictures: setup  ## make the README's pictures of the console (needs chromium)

@@ -1,4 +1,4 @@
-"""The connection to NATS. Only this module and the benchmark's plain_clients.py import nats-py.
+"""The connection to NATS. Only this module imports nats-py.
 
 `NatsBus` publishes, subscribes with non-blocking callbacks, and matches replies to requests by a correlation number
 in the reply subject. It reconnects indefinitely. Messages published while disconnected are dropped; their senders

@@ -15,8 +15,8 @@ import typer
 import uvicorn
 
 from bus_kv.runtime.process import stop_event
-from bus_kv.tools.cli.app import main
-from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, add_command
+from bus_kv.tools.cli.app import main, program
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from observability.console.app import application
 from observability.console.guard import Guard, Rules
 from observability.console.monitor import monitoring
@@ -126,12 +126,4 @@ def _server(app: Guard, cert: Path | None, key: Path | None) -> uvicorn.Server:
 
 
 if __name__ == "__main__":
-    commands = typer.Typer(
-        add_completion=False,
-        pretty_exceptions_enable=False,
-        rich_markup_mode="markdown",
-        context_settings={"help_option_names": ["-h", "--help"]},
-    )
-    add_command(commands, "console", console)
-    add_command(commands, "top", top)
-    sys.exit(main(commands))
+    sys.exit(main(program(console, top)))

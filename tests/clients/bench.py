@@ -17,8 +17,8 @@ import bus_kv
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.local.nats_server import NatsCluster
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.runtime.plain_clients import create_bucket, jetstream_kv
 from bus_kv.tools.bench.workloads import FIXED_LAYOUT
+from tests.bench.plain_clients import create_bucket, jetstream_kv
 from tests.clients.programs import command, running
 
 CLIENTS = ("batching", "alone", "jetstream")

@@ -6,17 +6,12 @@ import asyncio
 import random
 from dataclasses import dataclass
 from itertools import accumulate
-from statistics import median
 from time import perf_counter_ns
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    Round = Callable[[int], Awaitable["Result"]]
-    """A function that measures one round, given its number from 0."""
-
-RATE, P50 = "keys/s", "p50 ms"
 ZIPF_EXPONENT = 0.99
 """YCSB's exponent: the hottest of 100,000 keys gets about a twelfth of the calls."""
 PICKS = 1 << 16
@@ -58,47 +53,6 @@ class Result:
             "operations_per_s": round(self.operations_per_s, 1),
             "latency_ms": {n: round(self.latency_ms(p), 3) for n, p in percentiles.items()},
         }
-
-
-@dataclass(frozen=True, slots=True)
-class Spread:
-    """The median and range of a value over several rounds."""
-
-    median: float
-    min: float
-    max: float
-
-    @classmethod
-    def of(cls, values: Sequence[float]) -> Spread:
-        return cls(*(round(f(values), 3) for f in (median, min, max)))
-
-    def __str__(self) -> str:
-        digits = 0 if self.max >= 100 else 2
-        return f"{self.median:,.{digits}f} ({self.min:,.{digits}f}–{self.max:,.{digits}f})"
-
-
-def compare(rounds: Sequence[tuple[Result, Result]], first: str, second: str, unit: str = RATE) -> dict[str, Spread]:
-    """Return the table columns of a comparison: each side under its name, and the ratio first / second."""
-    pairs = [
-        [result.latency_ms(50) if unit == P50 else result.operations_per_s for result in results] for results in rounds
-    ]
-    return {
-        first: Spread.of([a for a, _ in pairs]),
-        second: Spread.of([b for _, b in pairs]),
-        "ratio": Spread.of([a / b for a, b in pairs]),
-    }
-
-
-async def in_turn(first: Round, second: Round, rounds: int) -> list[tuple[Result, Result]]:
-    """Measure both sides in every round. The order alternates, so that drift affects both alike."""
-    results = []
-    for i in range(rounds):
-        if i % 2:
-            after = await second(i)
-            results.append((await first(i), after))
-        else:
-            results.append((await first(i), await second(i)))
-    return results
 
 
 def pick(count: int, distribution: str, seed: int, picks: int = PICKS) -> list[int]:

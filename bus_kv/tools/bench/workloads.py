@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-import bus_kv
 from bus_kv.client.client import Client
-from bus_kv.local.cluster import LocalCluster
 from bus_kv.tools.bench.measure import Result, Timing, pick, run_callers
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
     from pathlib import Path
 
 
@@ -36,9 +33,6 @@ class Workload(StrEnum):
     GET = "get"
     PUT_MANY = "put_many"
     SCAN = "scan"
-    MOVE = "move"
-    SQL = "sql"
-    BACKUP = "backup"
 
     @property
     def is_many(self) -> bool:
@@ -69,12 +63,6 @@ class Plan:
     value_bytes: int
     distribution: Distribution
     timing: Timing
-    rounds: int
-    shards: Sequence[int] = ()
-    keyspaces: int = 0
-    groups: int = 0
-    """The numbers of shards, keyspaces and groups to compare with a single one."""
-    watchers: int = 0
 
     def callers_of(self, workload: Workload) -> int:
         return min(self.callers, MANY_CALLERS_MAX) if workload.is_many else self.callers
@@ -125,21 +113,6 @@ async def measure_all(
         if is_shared:
             await in_chunks(data.keys, db.delete_many)
     return results
-
-
-@asynccontextmanager
-async def private_cluster(folder: Path, nodes: int) -> AsyncIterator[tuple[LocalCluster, Client]]:
-    """Start a cluster with one group and no automatic splits. Yield it with a client. Raises ClusterError."""
-    async with (
-        LocalCluster(folder, nodes=nodes, knobs=FIXED_LAYOUT) as cluster,
-        bus_kv.connect(options=cluster.connection) as db,
-    ):
-        await db.admin("config", {"split_mb": 0})
-        yield cluster, db
-
-
-async def load_into(db: Client, keyspace: str, keys: Sequence[bytes], value: bytes) -> None:
-    await in_chunks(keys, lambda chunk: db.put_many([(k, value) for k in chunk], keyspace=keyspace))
 
 
 async def load(db: Store, data: Data) -> None:

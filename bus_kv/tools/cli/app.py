@@ -16,7 +16,6 @@ from bus_kv.tools.cli import (
     admin,
     backup,
     bench,
-    chaos,
     cluster,
     data,
     doctor,
@@ -114,7 +113,6 @@ _COMMANDS: list[Command] = [
     doctor.recover,
     permissions.permissions,
     bench.bench,
-    chaos.chaos,
     version,
 ]
 for _body in _COMMANDS:
@@ -183,10 +181,23 @@ _add_group(
 _add_group("explain", "Explain a past event step by step.", operations.explain_failover)
 
 
-def main(commands: typer.Typer = app) -> int:
+def program(*commands: Command) -> typer.Typer:
+    """Return a program of its own with these commands, which take the options and fail like those of `bus-kv`."""
+    own = typer.Typer(
+        add_completion=False,
+        pretty_exceptions_enable=False,
+        rich_markup_mode="markdown",
+        context_settings={"help_option_names": ["-h", "--help"]},
+    )
+    for body in commands:
+        add_command(own, body.__name__, body)
+    return own
+
+
+def main(commands: typer.Typer = app, name: str = "bus-kv") -> int:
     """Run the command line. An unexpected exception is printed as one line, without a traceback."""
     try:
-        commands(prog_name="bus-kv")
+        commands(prog_name=name)
     except BrokenPipeError:
         # The reader closed the pipe. Redirect stdout, or the flush at exit would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,4 +1,4 @@
-"""Short runs of `bus-kv chaos`, and their reports."""
+"""Short runs of `make chaos`, and their reports."""
 
 import asyncio
 import json
@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from bus_kv.chaos.faults import FAULTS
-from bus_kv.chaos.run import Plan, Trial
 from bus_kv.local.nats_program import NatsServerMissing
+from tests.chaos.faults import FAULTS
+from tests.chaos.run import Plan, Trial
 from tests.support.command import DEADLINE_S, run_module, start_module
 from tests.support.nats import container_servers
 
@@ -25,7 +25,7 @@ SHORT = ("--operations", "2000", "--times", "1", "--seed", "1", *FAST_DETECTION)
 
 
 async def chaos(folder: Path, *arguments: str, code: int = 0) -> Any:
-    ran = await run_module("bus_kv", "chaos", "--data", str(folder), *arguments, cwd=folder, deadline_s=RUN_S)
+    ran = await run_module("tests.chaos", "--data", str(folder), *arguments, cwd=folder, deadline_s=RUN_S)
     assert ran.code == code, (ran.text, ran.err)
     return ran
 
@@ -98,7 +98,7 @@ async def test_jetstream_may_lose_its_leader(tmp_path: Path) -> None:
 
 async def test_an_interrupted_run_keeps_what_it_measured(tmp_path: Path):
     endless = ("--fault", "kill-backup", "--times", "1000", "--operations", "1000", *FAST_DETECTION)
-    process = await start_module("bus_kv", "chaos", "--data", str(tmp_path), *endless, cwd=tmp_path)
+    process = await start_module("tests.chaos", "--data", str(tmp_path), *endless, cwd=tmp_path)
     assert process.stderr is not None
     async with asyncio.timeout(DEADLINE_S):
         while b"1/1000: recovered" not in await process.stderr.readline():

@@ -1,6 +1,6 @@
 """Checks that need the simulator's view of disks, logs, memory and true time.
 
-The history of the clients goes to the shared checker, bus_kv/chaos/checker.py. Every check here raises Violation.
+The history of the clients goes to the shared checker, tests/chaos/checker.py. Every check here raises Violation.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from dataclasses import replace
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.chaos.checker import check_history
-from bus_kv.chaos.history import Kind
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
 from nodes.kv.cache import RECORD_BYTES, UNKNOWN
 from nodes.replication.local_log import Status
+from tests.chaos.checker import check_history
+from tests.chaos.history import Kind
 from tests.simulation.simulator.logs import identity_of
 from tests.simulation.simulator.shape import KEYS
 from tests.simulation.simulator.world import MILLISECOND_NS, Violation

@@ -9,12 +9,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest.mock import patch
 
-from bus_kv.chaos.history import Kind, Outcome
 from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.watch import Cursor, point_at
+from tests.chaos.history import Kind, Outcome
 from tests.simulation.simulator.checkers import replayed
 from tests.simulation.simulator.shape import KEYS
 from tests.simulation.simulator.workload import Call

@@ -11,10 +11,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
-from bus_kv.chaos.history import Outcome
 from bus_kv.protocol.codec import encode_json
 from bus_kv.protocol.ranges import Ranges, prefix_of, token_range
 from coordinator.admin import recovery
+from tests.chaos.history import Outcome
 from tests.simulation.simulator import spare
 from tests.simulation.simulator.disk import LogEnd
 from tests.simulation.simulator.logs import read_log

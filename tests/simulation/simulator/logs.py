@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from bus_kv.chaos import history
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.entry import OPENING, RANGES, decode_entry
 from bus_kv.protocol.logged import logged_in
@@ -14,6 +13,7 @@ from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges
 from bus_kv.protocol.transactions import without
 from nodes.kv.locks import LockTable
 from nodes.kv.write import logged_writes
+from tests.chaos import history
 from tests.simulation.simulator.disk import LogEnd
 from tests.simulation.simulator.world import Violation
 

@@ -7,15 +7,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from bus_kv.chaos.checker import check_exactly_once
-from bus_kv.chaos.cycles import check_transactions
-from bus_kv.chaos.history import Outcome
 from coordinator import view as cluster_view
 from coordinator.admin import upgrade
 from coordinator.admin import verbs as admin
 from nodes.groups import hand_over as hand_overs
 from nodes.replication import follower
 from nodes.replication.local_log import Status
+from tests.chaos.checker import check_exactly_once
+from tests.chaos.cycles import check_transactions
+from tests.chaos.history import Outcome
 from tests.simulation.simulator import checkers
 from tests.simulation.simulator.cluster import Cluster
 from tests.simulation.simulator.cuts import Cuts, without_rest

@@ -1,4 +1,4 @@
-"""A client that runs transactions on lists and accounts. bus_kv/chaos/cycles.py checks them.
+"""A client that runs transactions on lists and accounts. tests/chaos/cycles.py checks them.
 
 Its workers are generators. Each yields a function that sends a request, and receives the outcome.
 """
@@ -8,20 +8,20 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from bus_kv.chaos.history import Outcome
-from bus_kv.chaos.transactions import Ledger
 from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.codec import encode_cbor
+from tests.chaos.history import Outcome
+from tests.chaos.transactions import Ledger
 from tests.simulation.simulator.shape import KEYS
 from tests.simulation.simulator.world import MILLISECOND_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence
 
-    from bus_kv.chaos.cycles import Transaction
     from bus_kv.client.results import Entry
+    from tests.chaos.cycles import Transaction
     from tests.simulation.simulator.cluster import Cluster
 
     Send: TypeAlias = Callable[[Any, int], Any]

@@ -6,8 +6,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.chaos import history
-from bus_kv.chaos.history import Kind, Outcome
 from bus_kv.client.results import Count, Entry, Receipt
 from bus_kv.client.session import Session
 from bus_kv.errors import BusKVError, ConsistencyNotMet, PreconditionFailed, from_body
@@ -16,6 +14,8 @@ from bus_kv.protocol.batch import LEFT_OUT
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.routing.atomic import FIRST_INDEX
 from bus_kv.routing.strategies import STRATEGIES
+from tests.chaos import history
+from tests.chaos.history import Kind, Outcome
 from tests.simulation.simulator.logs import identity_of
 from tests.simulation.simulator.shape import KEYS
 from tests.simulation.simulator.world import MILLISECOND_NS, Violation

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from bus_kv.chaos.checker import Verdict, _KeyHistory, check_evidence, check_history, check_without_log
-from bus_kv.chaos.history import Call, Evidence, Kind, Logged, Outcome
 from bus_kv.protocol.batch import shown_client
+from tests.chaos.checker import Verdict, _KeyHistory, check_evidence, check_history, check_without_log
+from tests.chaos.history import Call, Evidence, Kind, Logged, Outcome
 
 KEY = b"k"
 SHOWN = shown_client("c")

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from bus_kv.chaos.cycles import Transaction, check_transactions, elle_lines
-from bus_kv.chaos.history import Outcome
+from tests.chaos.cycles import Transaction, check_transactions, elle_lines
+from tests.chaos.history import Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""The plain client of `bus-kv chaos`: its retries, and the outcomes that it records."""
+"""The plain client of `make chaos`: its retries, and the outcomes that it records."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.chaos import plain
-from bus_kv.chaos.history import Call, Kind, Outcome
-from bus_kv.chaos.plain import PlainClient
 from bus_kv.core.machine import Responded
 from bus_kv.errors import NotPrimary, Overloaded, PreconditionFailed
 from bus_kv.runtime.connection import ConnectOptions
+from tests.chaos import plain
+from tests.chaos.history import Call, Kind, Outcome
+from tests.chaos.plain import PlainClient
 
 if TYPE_CHECKING:
     from collections.abc import Callable

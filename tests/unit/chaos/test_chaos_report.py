@@ -1,4 +1,4 @@
-"""The report and the exit code of `bus-kv chaos`, and its link that can be cut."""
+"""The report and the exit code of `make chaos`, and its link that can be cut."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from bus_kv.chaos.checker import Verdict
-from bus_kv.chaos.faults import FAULTS
-from bus_kv.chaos.history import Call, Kind, Outcome
-from bus_kv.chaos.link import Link
-from bus_kv.chaos.run import Injection, Report, Trial, percentile
-from bus_kv.local.map_events import MapEvents
-from bus_kv.tools.cli.app import app
+from tests.chaos.__main__ import app
+from tests.chaos.checker import Verdict
+from tests.chaos.faults import FAULTS
+from tests.chaos.history import Call, Kind, Outcome
+from tests.chaos.link import Link
+from tests.chaos.map_events import MapEvents
+from tests.chaos.run import Injection, Report, Trial, percentile
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def bad_trial(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_violation_fails_and_keeps_data_and_seed(tmp_path: Path):
     report = tmp_path / "report.json"
     ran = CliRunner().invoke(
-        app, ["chaos", "--fault", "kill-all", "--seed", "5", "--data", str(tmp_path), "--report", str(report)]
+        app, ["--fault", "kill-all", "--seed", "5", "--data", str(tmp_path), "--report", str(report)]
     )
     assert ran.exit_code == 1, ran.output
     document = json.loads(report.read_text())
@@ -53,7 +53,7 @@ def test_a_violation_fails_and_keeps_data_and_seed(tmp_path: Path):
 @pytest.mark.usefixtures("bad_trial")
 def test_recovery_times_exclude_short_strikes(tmp_path: Path):
     arguments = ["--fault", "pause-primary", "--data", str(tmp_path), "--json"]
-    ran = CliRunner().invoke(app, ["chaos", *arguments, "--report", str(tmp_path / "r.json")], catch_exceptions=False)
+    ran = CliRunner().invoke(app, [*arguments, "--report", str(tmp_path / "r.json")], catch_exceptions=False)
     (fault,) = json.loads(ran.stdout)["faults"]
     assert fault["accepted_s"] == {"p50": 1.5, "p99": 1.5, "max": 1.5}
 
@@ -79,7 +79,7 @@ def test_percentiles_are_by_nearest_rank():
 
 
 def test_the_help_names_every_fault():
-    text = CliRunner().invoke(app, ["chaos", "--help"], env={"COLUMNS": "200"}).output
+    text = CliRunner().invoke(app, ["--help"], env={"COLUMNS": "200"}).output
     assert [name for name in FAULTS if name not in text] == []
 
 

@@ -4,7 +4,8 @@ from collections import Counter
 
 import pytest
 
-from bus_kv.tools.bench.measure import Result, Spread, Timing, in_turn, pick, run_callers
+from bus_kv.tools.bench.measure import Result, Timing, pick, run_callers
+from tests.bench.rounds import Spread, in_turn
 
 
 def test_percentiles_come_from_the_sorted_latencies():

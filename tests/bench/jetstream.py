@@ -19,13 +19,14 @@ from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.local.nats_server import SYNC_ALWAYS_VERSION_MIN, NatsCluster
 from bus_kv.local.processes import Guard
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.runtime.plain_clients import create_bucket, jetstream_kv, plain_kv
 from bus_kv.tools.bench import cpu
-from bus_kv.tools.bench.measure import P50, RATE, Result, compare, in_turn
 from bus_kv.tools.bench.workloads import FIXED_LAYOUT, MANY, MANY_CALLERS_MAX, Rows, Setup, Workload, load, run
+from tests.bench.plain_clients import create_bucket, jetstream_kv, plain_kv
+from tests.bench.rounds import P50, RATE, compare, in_turn
 
 if TYPE_CHECKING:
-    from bus_kv.tools.bench.workloads import Plan
+    from bus_kv.tools.bench.measure import Result
+    from tests.bench.rounds import Experiment
 
 REPLICAS = 3
 
@@ -48,7 +49,7 @@ class _Row:
     unit: str = RATE
 
 
-async def measure_jetstream(plan: Plan, setup: Setup, is_plain: bool = False) -> Rows:
+async def measure_jetstream(plan: Experiment, setup: Setup, is_plain: bool = False) -> Rows:
     """Return one row per comparison. With `is_plain`, use plain nats-py requests instead of the Python client.
 
     Raises NatsServerError, BusError or ClusterError.
@@ -111,7 +112,7 @@ async def measure_jetstream(plan: Plan, setup: Setup, is_plain: bool = False) ->
         return table
 
 
-def _rows(plan: Plan, options: list[ConnectOptions]) -> list[_Row]:
+def _rows(plan: Experiment, options: list[ConnectOptions]) -> list[_Row]:
     usual, many = options[0], plan.callers_of(Workload.PUT_MANY)
     rows = [
         _Row("put", Workload.PUT, plan.callers, usual),

@@ -1,4 +1,4 @@
-"""The transactions of `bus-kv chaos --transactions`. They append to lists and move money between accounts."""
+"""The transactions of `python -m tests.chaos --transactions`. They append to lists and move money between accounts."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any
 
 import bus_kv
-from bus_kv.chaos.cycles import Transaction
-from bus_kv.chaos.history import Outcome
 from bus_kv.errors import BusKVError
+from tests.chaos.cycles import Transaction
+from tests.chaos.history import Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

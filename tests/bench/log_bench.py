@@ -1,6 +1,6 @@
 """Measure a bare commit of the node's log and print the result as JSON.
 
-`bus-kv bench` shows it as a baseline. Each entry holds puts of the given sizes, and each commit waits for the
+The experiment `floors` shows it as a baseline. Each entry holds puts of the given sizes, and each commit waits for the
 previous one, as in a group under constant load.
 """
 
@@ -28,7 +28,7 @@ COMMIT_DEADLINE_S = 30.0
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m nodes.storage.log_bench", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.log_bench", description=__doc__)
     parser.add_argument("--directory", type=Path, default=Path(), help="directory for the log")
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--warmup", type=float, default=1.0)

@@ -14,23 +14,25 @@ from typing import TYPE_CHECKING, Any
 import bus_kv
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.tools.bench import cpu
-from bus_kv.tools.bench.measure import P50, RATE, Spread, compare, in_turn, run_callers
-from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Rows, Setup, Workload, load, load_into, private_cluster, run
+from bus_kv.tools.bench.measure import run_callers
+from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Rows, Setup, Workload, load, run
+from tests.bench.rounds import P50, RATE, Spread, compare, in_turn, load_into, private_cluster
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from bus_kv.client.client import Client
     from bus_kv.client.transactions import Transaction
-    from bus_kv.tools.bench.measure import Result, Round
-    from bus_kv.tools.bench.workloads import Data, Plan
+    from bus_kv.tools.bench.measure import Result
+    from bus_kv.tools.bench.workloads import Data
+    from tests.bench.rounds import Experiment, Round
 
 # ---- shards, keyspaces and groups ----
 
 ONE, MANY = "one", "many"
 
 
-async def measure_shards(plan: Plan, setup: Setup) -> Rows:
+async def measure_shards(plan: Experiment, setup: Setup) -> Rows:
     """Compare each layout of the plan with a single shard. Each layout gets its own cluster."""
     data = plan.data()
     layouts = [
@@ -85,7 +87,9 @@ async def _distribute(db: Client, keyspaces: list[str], data: Data) -> list[tupl
     return [(homes[key], key) for key in data.picked]
 
 
-def _key_round(db: Client, workload: Workload, picked: list[tuple[str, bytes]], value: bytes, plan: Plan) -> Round:
+def _key_round(
+    db: Client, workload: Workload, picked: list[tuple[str, bytes]], value: bytes, plan: Experiment
+) -> Round:
     async def call(pick: tuple[str, bytes]) -> None:
         keyspace, key = pick
         if workload is Workload.PUT:
@@ -96,12 +100,12 @@ def _key_round(db: Client, workload: Workload, picked: list[tuple[str, bytes]], 
     return lambda _: run_callers(call, picked, callers=plan.callers, timing=plan.timing)
 
 
-async def _compare_layouts(many: Round, one: Round, plan: Plan) -> dict[str, Any]:
+async def _compare_layouts(many: Round, one: Round, plan: Experiment) -> dict[str, Any]:
     rounds = await in_turn(many, one, plan.rounds)
     return {"callers": plan.callers, "unit": RATE, **compare(rounds, MANY, ONE)}
 
 
-async def measure_doubled(plan: Plan, setup: Setup) -> Rows:
+async def measure_doubled(plan: Experiment, setup: Setup) -> Rows:
     """Compare twice the nodes in two groups with `setup.nodes` in one group."""
     data, rows = plan.data(), []
     setup.note(f"measuring {2 * setup.nodes} nodes in two groups against {setup.nodes} in one")
@@ -124,7 +128,7 @@ async def measure_doubled(plan: Plan, setup: Setup) -> Rows:
 _IDLE_FIGURES = ("created, s", "idle CPU of a node, % of a core", "writable after kill -9, s")
 
 
-async def measure_idle(plan: Plan, setup: Setup) -> Rows:
+async def measure_idle(plan: Experiment, setup: Setup) -> Rows:
     """Compare many idle shards with a single shard. Every round starts two new clusters."""
     (count,) = plan.shards
     of_many, of_one = [], []
@@ -141,7 +145,7 @@ async def measure_idle(plan: Plan, setup: Setup) -> Rows:
     return rows
 
 
-async def _idle_figures(folder: Path, plan: Plan, nodes: int, count: int) -> list[float]:
+async def _idle_figures(folder: Path, plan: Experiment, nodes: int, count: int) -> list[float]:
     keys, value = [b"%08d" % i for i in range(count)], b"v" * plan.value_bytes
     async with private_cluster(folder, nodes) as (cluster, db):
         began_s = perf_counter()
@@ -164,7 +168,7 @@ async def _idle_figures(folder: Path, plan: Plan, nodes: int, count: int) -> lis
 # ---- transactions ----
 
 
-async def measure_transactions(plan: Plan, setup: Setup) -> Rows:
+async def measure_transactions(plan: Experiment, setup: Setup) -> Rows:
     """Compare a transaction of two puts with a single put, within one group and across two groups."""
     data = plan.data()
     # Each key has a twin in the second shard.
@@ -187,7 +191,7 @@ async def measure_transactions(plan: Plan, setup: Setup) -> Rows:
 
 
 async def _transaction_rounds(
-    db: Client, keyspace: str, pairs: list[tuple[bytes, bytes]], callers: int, data: Data, plan: Plan
+    db: Client, keyspace: str, pairs: list[tuple[bytes, bytes]], callers: int, data: Data, plan: Experiment
 ) -> list[tuple[Result, Result]]:
     async def transact(pair: tuple[bytes, bytes]) -> None:
         async def write(tx: Transaction) -> None:
@@ -211,7 +215,7 @@ async def _transaction_rounds(
 NEVER = {"flush_interval_ms": 10**9, "flush_bytes": 10**12, "unflushed_bytes_max": 10**12}
 
 
-async def measure_flush(plan: Plan, setup: Setup) -> Rows:
+async def measure_flush(plan: Experiment, setup: Setup) -> Rows:
     """Compare a node that flushes with one that never does. Both use the same nats-server."""
     data, folder = plan.data(), setup.folder
 

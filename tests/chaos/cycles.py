@@ -14,7 +14,7 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from bus_kv.chaos.history import Outcome
+from tests.chaos.history import Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -1,4 +1,4 @@
-"""Checks a history of calls against the operation log. `bus-kv chaos` and the simulator both use it.
+"""Checks a history of calls against the operation log. `make chaos` and the simulator both use it.
 
 The log gives the writes of each key a total order. So linearizability needs no search: the checker verifies that this
 one order agrees with every reply and with real time. Every check yields one line per violation.
@@ -11,9 +11,9 @@ from dataclasses import dataclass, field, replace
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, TypeVar
 
-from bus_kv.chaos.history import Call, Evidence, Kind, Logged, Outcome, printable
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.protocol.batch import shown_client
+from tests.chaos.history import Call, Evidence, Kind, Logged, Outcome, printable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -13,7 +13,9 @@ from bus_kv.local.cluster import ClusterError
 from bus_kv.local.processes import Child, Guard, module_argv, module_env
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.tools.bench.measure import Result, Timing, run_callers
-from bus_kv.tools.bench.workloads import MANY, Workload
+from bus_kv.tools.bench.workloads import MANY, Rows, Setup, Workload, measure_all
+from bus_kv.tools.cli.bench import LATENCIES, cells
+from tests.bench.rounds import private_cluster
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     from bus_kv.runtime.connection import ConnectOptions
     from bus_kv.tools.bench.workloads import Plan
 
+_COLUMNS = ["workload", "callers", "keys/s", *LATENCIES, "x echo", "x log"]
 _READY_DEADLINE_S = 10.0
 _READY_POLL_INTERVAL_S = 0.02
 
@@ -49,30 +52,34 @@ class _Caller:
         return await future
 
 
-async def measure_floors(options: ConnectOptions, folder: Path, plan: Plan, key_bytes: int) -> dict[str, Any]:
-    """Measure both floors for the callers and sizes of a plan. Raises ClusterError, BusUnreachable."""
-    body_bytes, callers = key_bytes + plan.value_bytes, [*dict.fromkeys([1, plan.callers])]
-    entries = [*dict.fromkeys([1, plan.callers, MANY])]
-    echo = await _measure_echo(options, folder, body_bytes, callers, plan.timing)
-    log = await _measure_log(folder, key_bytes, plan.value_bytes, entries, plan.timing)
-    return {"echo": [result.to_json() for result in echo], "log": log}
+async def measure_floors(plan: Plan, setup: Setup) -> Rows:
+    """Measure the workloads, and both floors for their callers and sizes. Raises ClusterError, BusUnreachable."""
+    data = plan.data()
+    key_bytes = len(data.keys[0])
+    async with private_cluster(setup.folder, setup.nodes) as (cluster, db):
+        results = await measure_all(db, plan, data, setup.note, is_shared=False)
+        setup.note("measuring the floors: NATS echo, log commit")
+        callers = [*dict.fromkeys([1, plan.callers])]
+        echoed = await _measure_echo(
+            cluster.connection, setup.folder, key_bytes + plan.value_bytes, callers, plan.timing
+        )
+        logged = await _measure_log(
+            setup.folder, key_bytes, plan.value_bytes, [*dict.fromkeys([*callers, MANY])], plan.timing
+        )
+    echo = {result.callers: result.to_json() for result in echoed}
+    log = {result["entry_operations"]: result for result in logged}
 
+    def row(name: str, result: dict[str, Any], *floors: dict[str, Any] | None) -> dict[str, Any]:
+        ratios = [floor and round(result["operations_per_s"] / floor["operations_per_s"], 3) for floor in floors]
+        return dict(zip(_COLUMNS, [name, *cells(result), *ratios], strict=True))
 
-def with_ratios(result: dict[str, Any], floor: dict[str, Any], plan: Plan) -> dict[str, Any]:
-    """Add the throughput relative to each floor, or None where a floor does not apply."""
-    name, callers = result["workload"], result["callers"]
-    echo_callers = plan.callers if Workload(name).is_many else callers
-    entry_operations = {Workload.PUT: callers, Workload.PUT_MANY: MANY}.get(name)
-    return {
-        **result,
-        "echo_ratio": _ratio(result, floor["echo"], "callers", echo_callers),
-        "log_ratio": _ratio(result, floor["log"], "entry_operations", entry_operations),
-    }
-
-
-def _ratio(result: dict[str, Any], floors: list[dict[str, Any]], field: str, wanted: int | None) -> float | None:
-    rates = [f["operations_per_s"] for f in floors if f[field] == wanted]
-    return round(result["operations_per_s"] / rates[0], 3) if rates else None
+    rows = []
+    for result in results:
+        workload, count = Workload(result["workload"]), result["callers"]
+        commit = {Workload.PUT: log.get(count), Workload.PUT_MANY: log[MANY]}.get(workload)
+        rows.append(row(workload, result, echo[plan.callers if workload.is_many else count], commit))
+    rows += [row("floor: echo", result, None, None) for result in echo.values()]
+    return rows + [row(f"floor: log, {count:,} per commit", result, None, None) for count, result in log.items()]
 
 
 async def _measure_echo(
@@ -80,7 +87,7 @@ async def _measure_echo(
 ) -> list[Result]:
     """Measure round trips through NATS to another process, once for each number of callers."""
     subject = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
-    argv = module_argv("bus_kv.tools.bench.echo", "--subject", subject, *options.argv())
+    argv = module_argv("tests.bench.echo", "--subject", subject, *options.argv())
     bus = NatsBus(options)
     caller, body = _Caller(bus, subject), b"e" * body_bytes
     async with Guard() as guard:
@@ -111,7 +118,7 @@ async def _measure_log(
     Each result is `Result.to_json()` plus `entry_operations`.
     """
     argv = module_argv(
-        "nodes.storage.log_bench",
+        "tests.bench.log_bench",
         "--directory",
         str(folder),
         "--seconds",

@@ -13,25 +13,25 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any
 
 import bus_kv
-from bus_kv.chaos.checker import Verdict, check_evidence, check_history, check_without_log
-from bus_kv.chaos.cluster import FAILURES, ChaosCluster, in_time, order, server_processes
-from bus_kv.chaos.cycles import check_transactions
-from bus_kv.chaos.faults import SHARDS_MIN, move_calmly
-from bus_kv.chaos.history import Call, Evidence, Logged, Outcome
-from bus_kv.chaos.load import PLAIN_CLIENTS, Load
-from bus_kv.chaos.transactions import TransactionLoad
 from bus_kv.client.admin import move
+from tests.chaos.checker import Verdict, check_evidence, check_history, check_without_log
+from tests.chaos.cluster import FAILURES, ChaosCluster, in_time, order, server_processes
+from tests.chaos.cycles import check_transactions
+from tests.chaos.faults import SHARDS_MIN, move_calmly
+from tests.chaos.history import Call, Evidence, Logged, Outcome
+from tests.chaos.load import PLAIN_CLIENTS, Load
+from tests.chaos.transactions import TransactionLoad
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-    from bus_kv.chaos.cluster import Server
-    from bus_kv.chaos.cycles import Transaction
-    from bus_kv.chaos.disks import Disks
-    from bus_kv.chaos.faults import Fault
     from bus_kv.client.client import Client
-    from bus_kv.local.map_events import SeenHandOver
+    from tests.chaos.cluster import Server
+    from tests.chaos.cycles import Transaction
+    from tests.chaos.disks import Disks
+    from tests.chaos.faults import Fault
+    from tests.chaos.map_events import SeenHandOver
 
 PROGRESS_DEADLINE_S = 120.0
 """Timeout for the operations between two strikes."""

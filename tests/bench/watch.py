@@ -1,6 +1,6 @@
 """Measures what watchers cost writers, and how soon a watcher hears of a write.
 
-The watchers run in another process: `python -m bus_kv.tools.bench.watch PREFIX…`.
+The watchers run in another process: `python -m tests.bench.watch PREFIX…`.
 """
 
 from __future__ import annotations
@@ -15,22 +15,24 @@ import bus_kv
 from bus_kv.local.processes import Child, Guard, module_argv, module_env
 from bus_kv.runtime.process import OK, add_connection, connection_of, run_process, unless_stopped
 from bus_kv.tools.bench import cpu
-from bus_kv.tools.bench.measure import P50, RATE, Spread, compare, in_turn, run_callers
-from bus_kv.tools.bench.workloads import Workload, load, private_cluster, run
+from bus_kv.tools.bench.measure import run_callers
+from bus_kv.tools.bench.workloads import Workload, load, run
+from tests.bench.rounds import P50, RATE, Spread, compare, in_turn, private_cluster
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
     from bus_kv.client.watch import Watch
     from bus_kv.local.cluster import LocalCluster
     from bus_kv.tools.bench.measure import Result
-    from bus_kv.tools.bench.workloads import Data, Plan, Rows, Setup
+    from bus_kv.tools.bench.workloads import Data, Rows, Setup
+    from tests.bench.rounds import Experiment
 
 _READY = "ready"
 """The key that the watchers' process writes when all its watches have begun."""
 _READY_DEADLINE_S = 60.0
 
 
-async def measure_watchers(plan: Plan, setup: Setup) -> Rows:
+async def measure_watchers(plan: Experiment, setup: Setup) -> Rows:
     """Compare puts in a cluster with watchers and in one without. Raises ClusterError."""
     data, count = plan.data(), plan.watchers
     cases = {
@@ -49,7 +51,7 @@ async def measure_watchers(plan: Plan, setup: Setup) -> Rows:
         for name, prefixes in cases.items():
             setup.note(f"measuring {count} watchers of {name}")
             options = watched[0].connection
-            argv = module_argv("bus_kv.tools.bench.watch", *options.argv(), *prefixes)
+            argv = module_argv("tests.bench.watch", *options.argv(), *prefixes)
             log = setup.folder / "watchers.log"
             child = Child("watchers", argv, module_env() | options.env(), log, guard)
             rows += await _compare(f"{count} of {name}", watched, alone, child, plan, data)
@@ -61,7 +63,7 @@ async def _compare(
     watched: tuple[LocalCluster, Client],
     alone: tuple[LocalCluster, Client],
     watchers: Child,
-    plan: Plan,
+    plan: Experiment,
     data: Data,
 ) -> Rows:
     cpu_us: dict[Client, list[float]] = {watched[1]: [], alone[1]: []}
@@ -93,7 +95,7 @@ async def _compare(
     ]
 
 
-async def _latency(db: Client, plan: Plan, data: Data) -> dict[str, object]:
+async def _latency(db: Client, plan: Experiment, data: Data) -> dict[str, object]:
     """Compare the time until a lone watcher has a put with the time until the put is acknowledged."""
     watch = await db.watch(key=_READY)
 
@@ -112,7 +114,7 @@ async def _latency(db: Client, plan: Plan, data: Data) -> dict[str, object]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bus_kv.tools.bench.watch", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.watch", description=__doc__)
     parser.add_argument("prefixes", nargs="+")
     add_connection(parser)
     arguments = parser.parse_args()

@@ -146,7 +146,7 @@ class Logged:
 
 @dataclass
 class Evidence:
-    """The data that `bus-kv chaos` reads from the healed cluster."""
+    """The data that `make chaos` reads from the healed cluster."""
 
     log: list[Logged] = field(default_factory=list)
     final: dict[bytes, tuple[Version | None, bytes | None]] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""The faults of `bus-kv chaos`. A fault is a function that chooses targets, and a context manager that injects it."""
+"""The faults of `make chaos`. A fault is a function that chooses targets, and a context manager that injects it."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import bus_kv
-from bus_kv.chaos.cluster import COORDINATORS, ChaosCluster, in_time, order
 from bus_kv.client.admin import drained, move
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import ClusterError
+from tests.chaos.cluster import COORDINATORS, ChaosCluster, in_time, order
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -7,12 +7,13 @@ from functools import partial
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.tools.bench.measure import Spread, run_callers
-from bus_kv.tools.bench.workloads import Rows, Setup, load_into, private_cluster
+from bus_kv.tools.bench.measure import run_callers
+from tests.bench.rounds import Spread, load_into, private_cluster
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
-    from bus_kv.tools.bench.workloads import Plan
+    from bus_kv.tools.bench.workloads import Rows, Setup
+    from tests.bench.rounds import Experiment
 
 FILTERS = {
     "comparison": "value_text = 'absent'",
@@ -22,7 +23,7 @@ FILTERS = {
 """The primaries evaluate a comparison. For LIKE they send the whole column to the node that runs the query."""
 
 
-async def measure_sql(plan: Plan, setup: Setup) -> Rows:
+async def measure_sql(plan: Experiment, setup: Setup) -> Rows:
     """Spread the keys over one group per node, each with its primary on another node. Raises ClusterError."""
     data, rows = plan.data(), []
     async with private_cluster(setup.folder, setup.nodes) as (cluster, db):

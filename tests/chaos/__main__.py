@@ -1,4 +1,4 @@
-"""`bus-kv chaos`: options and output. The faults and checks are in bus_kv/chaos."""
+"""The options and the output of `make chaos`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import asyncio
 import json
 import secrets
 import shutil
+import sys
 import tempfile
 from dataclasses import asdict
 from pathlib import Path
@@ -16,13 +17,15 @@ import typer
 
 from bus_kv.protocol.shard_map import GROUPS_MAX
 from bus_kv.runtime.process import FAILED, OK, knobs_of
+from bus_kv.tools.cli.app import main, program
 from bus_kv.tools.cli.command import Call, UsageError, file_failure, stop_on_sigterm
+from tests.chaos.cycles import elle_lines
+from tests.chaos.faults import FAULTS, Fault
+from tests.chaos.run import Plan, Report, Trial
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bus_kv.chaos.faults import Fault
-    from bus_kv.chaos.run import Plan, Report
 
 _VIOLATIONS_SHOWN_MAX = 5
 
@@ -85,16 +88,13 @@ async def chaos(
 
     Examples:
 
-    - `bus-kv chaos --fault kill-primary --times 50`
-    - `bus-kv chaos --fault kill-primary --times 10 --shards 200`
-    - `bus-kv chaos --operations 5000 --times 1 --knob heartbeat_interval_s=0.5`
-    - `bus-kv chaos --fault split-and-kill-primary --shards 16 --groups 2 --transactions`
-    - `bus-kv chaos --fault reshape --transactions --times 10`
-    - `bus-kv chaos --seed 7 --report seven.json`
+    - `python -m tests.chaos --fault kill-primary --times 50`
+    - `python -m tests.chaos --fault kill-primary --times 10 --shards 200`
+    - `python -m tests.chaos --operations 5000 --times 1 --knob heartbeat_interval_s=0.5`
+    - `python -m tests.chaos --fault split-and-kill-primary --shards 16 --groups 2 --transactions`
+    - `python -m tests.chaos --fault reshape --transactions --times 10`
+    - `python -m tests.chaos --seed 7 --report seven.json`
     """
-    from bus_kv.chaos.cycles import elle_lines
-    from bus_kv.chaos.faults import FAULTS
-    from bus_kv.chaos.run import Plan
 
     for name in fault:
         if name not in FAULTS:
@@ -134,7 +134,6 @@ def _knobs(texts: list[str]) -> dict[str, float]:
 
 async def _run(call: Call, fault: Fault, plan: Plan, parent: Path, save: Callable[[Report, Path | None], None]) -> None:
     """Run one fault and save its report, even if interrupted. Keep the cluster's data after a violation."""
-    from bus_kv.chaos.run import Trial
 
     call.out.note(f"{fault.name}: at least {plan.operations:,} operations")
     try:
@@ -188,3 +187,9 @@ def _print_report(call: Call, document: dict[str, Any], path: Path) -> None:
         if fault["violations"]:
             call.out.line(f"{fault['fault']}: seed {document['seed']}, data in {fault['data']}")
     return call.out.line(f"Full report: {path}")
+
+
+app = program(chaos)
+
+if __name__ == "__main__":
+    sys.exit(main(app, "python -m tests.chaos"))

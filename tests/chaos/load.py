@@ -1,4 +1,4 @@
-"""The clients of `bus-kv chaos`. They write and read a few hot keys and record every reply."""
+"""The clients of `make chaos`. They write and read a few hot keys and record every reply."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING
 
 import bus_kv
-from bus_kv.chaos.cluster import FAILURES
-from bus_kv.chaos.history import Call, Kind, Outcome, group_of, hot_key
-from bus_kv.chaos.plain import PlainClient
 from bus_kv.errors import BusKVError, ConsistencyNotMet, PreconditionFailed
 from bus_kv.protocol.batch import LEFT_OUT
+from tests.chaos.cluster import FAILURES
+from tests.chaos.history import Call, Kind, Outcome, group_of, hot_key
+from tests.chaos.plain import PlainClient
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence

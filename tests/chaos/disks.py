@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from bus_kv.chaos.history import Call
     from bus_kv.protocol.batch import Version
+    from tests.chaos.history import Call
 
 _LOG_NAME = "log.sqlite"
 _ENDS_SQL = """

@@ -1,4 +1,4 @@
-"""Ordinary nats-py clients for `bus-kv bench`: one for bus_kv (`--plain`), one for JetStream KV (`--jetstream`)."""
+"""Ordinary nats-py clients for the experiments `plain` and `jetstream`: one for bus_kv, one for JetStream KV."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client of `bus-kv chaos` that has no shard map. It sends plain requests to any node.
+"""A client of `make chaos` that has no shard map. It sends plain requests to any node.
 
 The client resends the same body, sometimes several times at once, until it gets a reply without `"retry":true`. A
 delayed duplicate may arrive long after that. The client keeps listening, because every duplicate must get the same
@@ -12,11 +12,11 @@ from contextlib import suppress
 from time import monotonic, monotonic_ns
 from typing import TYPE_CHECKING, Any, Self
 
-from bus_kv.chaos.history import Call, Kind, Outcome
 from bus_kv.errors import Internal, MalformedRequest, PreconditionFailed, ShardUnavailable, from_body
 from bus_kv.protocol.codec import decode_body, encode_cbor, encode_json
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import Subjects
+from tests.chaos.history import Call, Kind, Outcome
 
 if TYPE_CHECKING:
     import random

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bus_kv.tools.bench.echo", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.echo", description=__doc__)
     parser.add_argument("--subject", required=True)
     add_connection(parser)
     arguments = parser.parse_args()

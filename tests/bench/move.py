@@ -8,16 +8,17 @@ from itertools import cycle, pairwise
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.local.map_events import MapEvents
 from bus_kv.runtime.nats_bus import NatsBus
-from bus_kv.tools.bench.measure import Result, Spread
-from bus_kv.tools.bench.workloads import Rows, Setup, load_into, private_cluster
+from bus_kv.tools.bench.measure import Result
+from tests.bench.rounds import Spread, load_into, private_cluster
+from tests.chaos.map_events import MapEvents
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from bus_kv.client.client import Client
-    from bus_kv.tools.bench.workloads import Data, Plan
+    from bus_kv.tools.bench.workloads import Data, Rows, Setup
+    from tests.bench.rounds import Experiment
 
     Window = tuple[int, int]
     Figures = dict[str, tuple[float, float | None]]
@@ -33,7 +34,7 @@ _AFTER_S = 0.5
 """Time for the nodes to clean up. It is measured as part of the move."""
 
 
-async def measure_moves(plan: Plan, setup: Setup, *, is_far: bool = False) -> Rows:
+async def measure_moves(plan: Experiment, setup: Setup, *, is_far: bool = False) -> Rows:
     """Move a shard back and forth between two groups on the same nodes. Raises ClusterError.
 
     With `is_far`, move it once to a group on other nodes.
@@ -70,7 +71,7 @@ async def _lay_out(db: Client, is_far: bool) -> None:
         await db.move_shard(shard, second)
 
 
-async def _round(db: Client, plan: Plan, data: Data, giver: str, taker: str) -> Figures:
+async def _round(db: Client, plan: Experiment, data: Data, giver: str, taker: str) -> Figures:
     async with _writing(db, data) as writes:
         await asyncio.sleep(plan.timing.warmup_s)
         warm_ns = monotonic_ns()

@@ -1,4 +1,4 @@
-"""The cluster that `bus-kv chaos` injects faults into: local processes, optionally behind links that can be cut."""
+"""The cluster that `make chaos` injects faults into: local processes, optionally behind links that can be cut."""
 
 from __future__ import annotations
 
@@ -12,12 +12,8 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import urlsplit
 
-from bus_kv.chaos.disks import Disks
-from bus_kv.chaos.history import group_of, hot_key
-from bus_kv.chaos.link import Link
 from bus_kv.errors import BusKVError
 from bus_kv.local.cluster import COORDINATOR, ClusterError, LocalCluster
-from bus_kv.local.map_events import MapEvents
 from bus_kv.local.nats_program import NatsServerError
 from bus_kv.local.nats_server import NatsCluster, NatsServer
 from bus_kv.protocol.format import FORMAT
@@ -25,6 +21,10 @@ from bus_kv.protocol.shard_map import Group, GroupState, Keyspace, Member, Shard
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import BusError, NatsBus
 from bus_kv.subjects import Subjects
+from tests.chaos.disks import Disks
+from tests.chaos.history import group_of, hot_key
+from tests.chaos.link import Link
+from tests.chaos.map_events import MapEvents
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence

@@ -10,17 +10,18 @@ from time import perf_counter
 from typing import TYPE_CHECKING
 
 from bus_kv.errors import ShardUnavailable
-from bus_kv.tools.bench.measure import Spread, run_callers
-from bus_kv.tools.bench.workloads import Rows, Setup, load_into, private_cluster
+from bus_kv.tools.bench.measure import run_callers
+from tests.bench.rounds import Spread, load_into, private_cluster
 
 if TYPE_CHECKING:
     from bus_kv.client.client import Client
-    from bus_kv.tools.bench.workloads import Plan
+    from bus_kv.tools.bench.workloads import Rows, Setup
+    from tests.bench.rounds import Experiment
 
 CUT_INTERVAL_S = 0.1
 
 
-async def measure_backup(plan: Plan, setup: Setup) -> Rows:
+async def measure_backup(plan: Experiment, setup: Setup) -> Rows:
     """Spread the keys over one group per node. Raises ClusterError."""
     data, rounds = plan.data(), list[dict[str, float]]()
     async with private_cluster(setup.folder, setup.nodes) as (_, db):
@@ -54,7 +55,7 @@ async def _cut_for_ever(db: Client) -> None:
         await asyncio.sleep(CUT_INTERVAL_S)
 
 
-async def _copy(db: Client, plan: Plan, setup: Setup, keyspaces: list[str]) -> dict[str, float]:
+async def _copy(db: Client, plan: Experiment, setup: Setup, keyspaces: list[str]) -> dict[str, float]:
     # Imported late: pyarrow is slow to load.
     from bus_kv.tools.backup.folder import Folder
     from bus_kv.tools.backup.restore import restore

@@ -1,0 +1,133 @@
+"""The options and the output of the experiments."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bus_kv.protocol.shard_map import GROUPS_MAX
+from bus_kv.tools.bench import cpu
+from bus_kv.tools.bench.measure import Timing
+from bus_kv.tools.bench.workloads import Distribution, Rows, Setup, Workload
+from bus_kv.tools.cli.app import main, program
+from bus_kv.tools.cli.bench import (
+    WORKLOADS,
+    Accesses,
+    Callers,
+    Folder,
+    Keys,
+    Nodes,
+    Seconds,
+    ValueBytes,
+    Warmup,
+    set_up,
+)
+from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
+from tests.bench import comparisons
+from tests.bench.backup import measure_backup
+from tests.bench.floor import measure_floors
+from tests.bench.jetstream import measure_jetstream
+from tests.bench.move import measure_moves
+from tests.bench.rounds import Experiment
+from tests.bench.sql import measure_sql
+from tests.bench.watch import measure_watchers
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+_PUT = [Workload.PUT]
+_PUT_GET = [Workload.PUT, Workload.GET]
+EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], list[Workload]]] = {
+    "floors": (measure_floors, WORKLOADS),
+    "flush": (comparisons.measure_flush, WORKLOADS),
+    "jetstream": (measure_jetstream, [*_PUT_GET, Workload.PUT_MANY]),
+    "plain": (partial(measure_jetstream, is_plain=True), _PUT_GET),
+    "shards": (comparisons.measure_shards, _PUT_GET),
+    "idle": (comparisons.measure_idle, _PUT),
+    "doubled": (comparisons.measure_doubled, _PUT_GET),
+    "transactions": (comparisons.measure_transactions, _PUT),
+    "watchers": (measure_watchers, _PUT),
+    "move": (measure_moves, _PUT),
+    "move-far": (partial(measure_moves, is_far=True), _PUT),
+    "sql": (measure_sql, _PUT),
+    "backup": (measure_backup, _PUT),
+}
+"""Name -> the measurement, and the workloads that it can run."""
+
+
+async def experiment(
+    call: Call,
+    name: Annotated[str, typer.Argument(help="the experiment")],
+    workload: Annotated[Workload, typer.Argument(help="what to measure")] = Workload.ALL,
+    callers: Callers = 256,
+    keys: Keys = 100_000,
+    value_bytes: ValueBytes = 100,
+    distribution: Accesses = Distribution.UNIFORM,
+    seconds: Seconds = 3.0,
+    warmup: Warmup = 1.0,
+    nodes: Nodes = 3,
+    data: Folder = Path(),
+    rounds: Annotated[int, typer.Option(min=1, max=100, help="rounds per comparison")] = 5,
+    shards: Annotated[list[int], typer.Option(min=1, max=5000, help="for shards and idle; repeatable")] = [],  # noqa: B006
+    keyspaces: Annotated[int, typer.Option(min=0, max=1000, help="for shards")] = 0,
+    groups: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="for shards")] = 0,
+    watchers: Annotated[int, typer.Option(min=1, max=5000, help="for watchers")] = 300,
+) -> None:
+    """Run one experiment in a private cluster. Comparisons alternate between their sides, and show medians (min–max).
+
+    - floors: each workload, beside a NATS echo with one message per call and a bare commit to a node's log. "x echo"
+      and "x log" are the throughput relative to these. They can exceed 1, because concurrent calls share both.
+    - flush: a node that flushes, and one that never does.
+    - jetstream: bus_kv, and a JetStream KV bucket with three replicas on the same three nats-servers. JetStream
+      acknowledges before it fsyncs, so a lone put is also compared with servers that fsync first.
+    - plain: like jetstream, with plain NATS requests.
+    - shards: --shards, --keyspaces and --groups, each against one. Shards are measured twice: created with a hash
+      keyspace, and split from the single shard of a range keyspace.
+    - idle (Linux): --shards idle shards against one. It shows the time to create them, the CPU usage of the busiest
+      node, and the time from kill -9 of the primary until every shard has accepted a write.
+    - doubled: twice the nodes in two groups, and one group.
+    - transactions: a transaction of two puts and a single put, over two shards of one group and over two groups.
+    - watchers (Linux): puts with and without --watchers watchers.
+    - move: write latency before and while a shard with all keys moves to another group on the same nodes.
+    - move-far: like move, once, to other nodes.
+    - sql: filters over all keys in one group per node, and the p99 of a lone writer with and without them.
+    - backup: a backup and a restore of all keys, and write latency with and without cuts.
+
+    Examples:
+
+    - `python -m tests.bench jetstream put`
+    - `python -m tests.bench shards --shards 16 --shards 1000 --keyspaces 100 --groups 3`
+    - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
+    - `python -m tests.bench sql --keys 3000000`
+    """
+    if name not in EXPERIMENTS:
+        raise UsageError(f"there is no experiment {name!r}; choose from: {', '.join(EXPERIMENTS)}")
+    measure, possible = EXPERIMENTS[name]
+    if workload not in (Workload.ALL, *possible):
+        raise UsageError(f"{name} cannot measure {workload}: choose from {', '.join(possible)}")
+    if call.names_nats:
+        raise UsageError("experiments need a private cluster: omit --nats and unset BUS_KV_NATS")
+    if name == "shards" and not (shards or keyspaces or groups):
+        raise UsageError("shards needs --shards, --keyspaces or --groups")
+    if name == "idle" and (len(shards) != 1 or nodes < 3):
+        raise UsageError("idle needs --shards once, and --nodes 3 or more, because it kills a node")
+    if name in ("idle", "watchers") and not cpu.is_available():
+        raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
+
+    workloads = possible if workload is Workload.ALL else [workload]
+    timing = Timing(warmup, seconds)
+    plan = Experiment(
+        workloads, callers, keys, value_bytes, distribution, timing, rounds, shards, keyspaces, groups, watchers
+    )
+    with set_up(call, data, nodes) as setup:
+        rows = await measure(plan, setup)
+    call.out.document({"plan": plan, "rows": rows})
+    call.out.table([*rows[0]], [[*row.values()] for row in rows])
+
+
+if __name__ == "__main__":
+    sys.exit(main(program(experiment), "python -m tests.bench"))
