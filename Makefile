@@ -7,7 +7,7 @@ SHELL := bash
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help setup clients demo test check up traces sim chaos bench pictures lock dist release clean
+.PHONY: help setup clients demo test test-all check up traces sim chaos bench pictures lock dist release clean
 
 # The interpreter for .venv: 3.11 or later. Default: the first suitable one in PYTHONS, preferably an optimized build.
 PYTHON ?=
@@ -25,8 +25,8 @@ HAS_NODE = type npm >/dev/null 2>&1 && node -e 'process.exit(+(parseInt(process.
 HAS_GO = go -C $(GO) list -m >/dev/null 2>&1
 
 help:  ## list the targets
-	@sed -nE 's/^([a-z]+):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | while IFS=$$'\t' read -r name text; do
-		printf '  make %-8s %s\n' "$$name" "$$text"
+	@sed -nE 's/^([a-z-]+):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | while IFS=$$'\t' read -r name text; do
+		printf '  make %-9s %s\n' "$$name" "$$text"
 	done
 
 setup: .venv/installed  ## install bus-kv and its locked dependencies in .venv; find or download nats-server
@@ -49,8 +49,13 @@ demo: setup  ## run a self-checking demo on real data
 	@exec $(BIN)/bus-kv demo $(ARGS)
 
 # Integration tests spend half of their time waiting, so it takes four workers to keep two cores busy.
-test: setup clients  ## run all tests
-	@exec $(BIN)/python -m pytest --numprocesses=4 $(ARGS)
+PYTEST := $(BIN)/python -m pytest --numprocesses=4
+
+test: setup clients  ## prove every feature once, in five minutes on two cores
+	@exec $(PYTEST) -m 'not slow' $(ARGS)
+
+test-all: setup clients  ## also run the slow tests: browser, upgrade, packaging, long fault runs, more seeds
+	@exec $(PYTEST) $(ARGS)
 
 check: setup clients  ## check formatting, lint, types and import rules
 	@$(BIN)/ruff format --check

@@ -4,6 +4,7 @@ import os
 import re
 import secrets
 import signal
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -42,6 +43,15 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> _Scheduler:
     # In the order of collection the long integration files start first, and short tests fill the end.
     config.option.loadscopereorder = False
     return _Scheduler(config, log)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print one line for each reason to skip, because a skipped test guards nothing."""
+    reasons = Counter(
+        report.longrepr[2].removeprefix("Skipped: ") for report in terminalreporter.stats.get("skipped", ())
+    )
+    for reason, count in reasons.most_common():
+        terminalreporter.write_line(f"skipped {count}: {reason}", yellow=True)
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
