@@ -11,8 +11,8 @@ import json
 import os
 import signal
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -309,3 +309,13 @@ def _write(path: Path, text: str) -> Path:
 def _base64url(raw: str | bytes) -> str:
     raw = raw.encode() if isinstance(raw, str) else raw
     return base64.urlsafe_b64encode(raw).decode().rstrip("=")
+
+
+Start = Callable[[Path], AbstractAsyncContextManager[SecureNats]]
+STARTS: dict[str, Start] = {
+    "user_password": user_password_nats,
+    "nkey": nkey_nats,
+    "jwt": jwt_nats,
+    "tls": tls_nats,
+    "domain": domain_nats,
+}

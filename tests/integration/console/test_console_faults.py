@@ -18,12 +18,12 @@ import pytest
 
 from bus_kv.local.cluster import CONSOLE, ClusterError, LocalCluster
 from bus_kv.runtime.connection import ConnectOptions
-from tests.integration.security.test_permissions import ROOT, flags, url  # noqa: F401
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.command import DEADLINE_S, environment, start_module
 from tests.support.console import console_on
 from tests.support.console_http import Http
 from tests.support.replicas import NO_DETECTION
+from tests.support.roles import ROOT, flags, url  # noqa: F401
 
 if TYPE_CHECKING:
     from pathlib import Path

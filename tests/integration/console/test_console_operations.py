@@ -11,17 +11,17 @@ import pytest_asyncio
 import bus_kv
 from bus_kv.protocol.format import FORMAT
 from bus_kv.tools.backup.folder import BackupError, Folder
-from tests.integration.upgrade.test_rolling import MixedCluster, previous  # noqa: F401
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.console import console_on
 from tests.support.console_http import Http
+from tests.support.releases import MixedCluster, previous  # noqa: F401
 from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
     from pathlib import Path
 
-    from tests.integration.upgrade.previous import Release
+    from tests.support.releases import Release
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 shared = pytest_asyncio.fixture(scope="module", loop_scope="session")

@@ -14,23 +14,13 @@ from bus_kv.client.admin import rebalance
 from bus_kv.errors import ShardUnavailable
 from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S
+from tests.support.writers import write
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from bus_kv.client.client import Client
 
 BOUNDS = ["1", "2", "3", "4", "5", "6", "7", "8", "9"]
-
-
-async def write(db: Client, written: dict[str, str], stop: asyncio.Event) -> None:
-    count = 0
-    while not stop.is_set():
-        count += 1
-        key = f"{count % 10}/{count}"
-        await db.put(key, str(count), keyspace="spread")
-        written[key] = str(count)
-        await asyncio.sleep(0.02)  # leaves CPU time for the moves
 
 
 async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(nats_url: str, tmp_path: Path) -> None:

@@ -10,8 +10,8 @@ import pytest
 import bus_kv
 from bus_kv.client.admin import merge, migrate
 from bus_kv.errors import PreconditionFailed
-from tests.integration.operations.test_split import write
 from tests.support.cluster import cluster_on
+from tests.support.writers import overwrite
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -25,7 +25,7 @@ async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path
         first = await db.call("put", before)
         last = (await db.admin("split", {"shard": right, "at": "x"}))["new"]["id"]
         written, stop = {"m/once": "1"}, asyncio.Event()
-        writers = [asyncio.create_task(write(db, str(i), written, stop)) for i in range(8)]
+        writers = [asyncio.create_task(overwrite(db, str(i), written, stop)) for i in range(8)]
         outside = {m for s in (await db.map())["shards"] for m in s["members"]}
         spare = ({"n1", "n2", "n3", "n4"} - outside).pop()
         await db.move_shard(right, "g2")

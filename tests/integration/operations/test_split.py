@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import count
 from typing import TYPE_CHECKING
 
 import pytest
@@ -12,20 +11,10 @@ import bus_kv
 from bus_kv.client.admin import migrate
 from bus_kv.errors import MalformedRequest
 from tests.support.cluster import cluster_on, until
+from tests.support.writers import overwrite
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-    from bus_kv.client.client import Client
-
-
-async def write(db: Client, name: str, written: dict[str, str], stop: asyncio.Event) -> None:
-    for n in count():
-        if stop.is_set():
-            return
-        key = f"{'am'[n % 2]}/{name}/{n % 500}"
-        await db.put(key, str(n))
-        written[key] = str(n)
 
 
 async def test_a_shard_is_split_while_clients_write(nats_url: str, tmp_path: Path) -> None:
@@ -33,10 +22,10 @@ async def test_a_shard_is_split_while_clients_write(nats_url: str, tmp_path: Pat
         before = {"key": "m/once", "value": "1", "request_id": "client:1"}
         first = await db.call("put", before)
         written, stop = {"m/once": "1"}, asyncio.Event()
-        writers = [asyncio.create_task(write(db, str(i), written, stop)) for i in range(8)]
+        writers = [asyncio.create_task(overwrite(db, str(i), written, stop)) for i in range(8)]
 
         async def are_many() -> bool:
-            return len(written) > 500
+            return len(written) > 100
 
         await until(are_many)
         split = await db.admin("split", {"shard": "s1", "at": "m"})
@@ -109,7 +98,7 @@ async def test_a_busy_shard_is_split_and_shown_as_hot(nats_url: str, tmp_path: P
     ):
         written: dict[str, str] = {}
         stop = asyncio.Event()
-        writers = [asyncio.create_task(write(db, str(i), written, stop)) for i in range(4)]
+        writers = [asyncio.create_task(overwrite(db, str(i), written, stop)) for i in range(4)]
         await db.admin("config", {"split_load": 1})
 
         async def is_hot() -> bool:

@@ -9,8 +9,8 @@ import pytest
 
 import bus_kv
 from bus_kv.errors import KeyspaceUnknown, MalformedRequest
-from tests.integration.operations.test_balance import write
 from tests.support.cluster import cluster_on, until
+from tests.support.writers import write
 
 if TYPE_CHECKING:
     from pathlib import Path

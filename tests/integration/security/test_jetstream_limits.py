@@ -13,10 +13,10 @@ from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
-from tests.integration.security.test_permissions import ROOT, flags, user
 from tests.support.cluster import Bus, Cluster, cluster_on, until
 from tests.support.command import run_module
 from tests.support.probes import free_ports
+from tests.support.roles import ROOT, flags, user
 from tests.support.secure_nats import running
 
 if TYPE_CHECKING:

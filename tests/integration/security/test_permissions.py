@@ -17,6 +17,7 @@ from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
 from tests.support.cluster import Bus, Cluster, flush, until
 from tests.support.command import DEADLINE_S, run_module
+from tests.support.roles import ROOT, flags, url, user  # noqa: F401
 from tests.support.secure_nats import running
 
 if TYPE_CHECKING:
@@ -26,30 +27,9 @@ if TYPE_CHECKING:
 
     from bus_kv.client.client import Client
 
-ROOT = "guarded.kv"
-
-
-def user(role: str) -> dict[str, Any]:
-    """Return the connection options of a role."""
-    return {"user": role, "password": f"secret of {role}", "inbox_prefix": f"_INBOX_{role}"}
-
-
-def flags(role: str) -> list[str]:
-    return [f"--{name.replace('_', '-')}={value}" for name, value in user(role).items()]
-
 
 @pytest_asyncio.fixture
-async def url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
-    """The URL of a server that is configured with the printed permissions."""
-    for role in ROLES:
-        monkeypatch.setenv(f"BUS_KV_{role.upper()}_PASSWORD", f'"secret of {role}"')
-    printed = await run_module("bus_kv", "permissions", "--root", ROOT)
-    async with running(tmp_path, printed.out.decode()) as server:
-        yield server.url
-
-
-@pytest_asyncio.fixture
-async def cluster(url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
+async def cluster(url: str, tmp_path: Path) -> AsyncIterator[Cluster]:  # noqa: F811
     cluster = Cluster(url, ROOT, tmp_path / "cluster", {"layout_wait_s": 10})
     cluster.folder.mkdir()
     options = {**user("operator"), "inbox_prefix": b"_INBOX_operator"}

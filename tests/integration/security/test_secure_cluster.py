@@ -11,9 +11,9 @@ import pytest_asyncio
 import bus_kv
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.runtime.nats_bus import CredentialsRefused
-from tests.integration.security.test_secure_nats import STARTS
 from tests.support.cluster import until
 from tests.support.command import run_module
+from tests.support.secure_nats import STARTS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -5,8 +5,8 @@ The later tests pin how nats-py reacts to revoked credentials and a lost server,
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,20 +24,12 @@ from bus_kv.runtime.nats_bus import CredentialsRefused, NatsBus
 from tests.support import secure_nats
 from tests.support.cluster import flush
 from tests.support.command import DEADLINE_S
-from tests.support.secure_nats import SecureNats
+from tests.support.secure_nats import STARTS, SecureNats
 
 pytestmark = pytest.mark.asyncio
 
 
 RETRY_S = 0.02
-Start = Callable[[Path], AbstractAsyncContextManager[SecureNats]]
-STARTS: dict[str, Start] = {
-    "user_password": secure_nats.user_password_nats,
-    "nkey": secure_nats.nkey_nats,
-    "jwt": secure_nats.jwt_nats,
-    "tls": secure_nats.tls_nats,
-    "domain": secure_nats.domain_nats,
-}
 
 
 @pytest_asyncio.fixture(params=STARTS)

@@ -26,9 +26,9 @@ from coordinator.coordinator import CoordinatorMachine, next_map
 from coordinator.view import ClusterView
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
-from tests.integration.upgrade.previous import last_release
 from tests.support.cluster import cluster_on
 from tests.support.maps import a_group, a_map, a_node
+from tests.support.releases import last_release
 
 if TYPE_CHECKING:
     from pathlib import Path

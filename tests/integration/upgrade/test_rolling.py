@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from bus_kv.protocol.format import FORMAT, FORMAT_OLDEST
-from tests.integration.upgrade.previous import Release, install, isolated_environment, last_release
-from tests.support.cluster import Cluster
 from tests.support.command import DEADLINE_S, environment
-from tests.support.fork import fork_module
+from tests.support.releases import MixedCluster, Release, isolated_environment, previous  # noqa: F401
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from tests.support.cluster import Cluster
 
 KNOBS = {
     "starts_empty": 1,
@@ -32,35 +32,7 @@ KNOBS = {
 NODES, COORDINATORS = ("n1", "n2", "n3"), ("c1", "c2")
 
 
-@pytest.fixture
-def previous() -> Release:
-    ref = last_release()
-    if ref is None:
-        pytest.skip("the git history has no release; set BUS_KV_PREVIOUS to test against a commit")
-    return install(ref)
-
-
-NEW_KNOBS = ("--knob=refill_wait_s=",)
-"""Settings of test clusters that the previous release does not have."""
-
-
-class MixedCluster(Cluster):
-    """A cluster whose processes run the previous release if their names are in `old`."""
-
-    previous: Release
-    old: set[str]
-
-    def _start(self, name: str) -> None:
-        if name not in self.old:
-            return super()._start(name)
-        path = self._log_path(name)
-        self._logs_read[name] = path.stat().st_size if path.exists() else 0
-        arguments = [a for a in self._arguments[name] if not a.startswith(NEW_KNOBS)]
-        self._processes[name] = fork_module(
-            arguments, isolated_environment(), self.folder, path, path, fresh=True, python=self.previous.python
-        )
-        return None
-
+class RollingCluster(MixedCluster):
     async def replace(self, name: str, *, old: bool, how: str = "stop") -> None:
         """Replace a process as nodes/RUNNING.md says. `how` may also be "kill", or "wipe" for a new disk."""
         if how == "kill":
@@ -114,11 +86,15 @@ async def client(cluster: Cluster, python: str, name: str) -> AsyncIterator[Call
         await process.wait()
 
 
+@pytest.mark.slow
 async def test_a_rolling_upgrade_fails_no_write_and_loses_none(
-    previous: Release, nats_url: str, root: str, tmp_path: Path
+    previous: Release,  # noqa: F811
+    nats_url: str,
+    root: str,
+    tmp_path: Path,
 ) -> None:
     assert FORMAT_OLDEST <= previous.format <= FORMAT, "V3: raise the format once per release"
-    cluster = MixedCluster(nats_url, root, tmp_path, {**KNOBS, "layout_wait_s": 10})
+    cluster = RollingCluster(nats_url, root, tmp_path, {**KNOBS, "layout_wait_s": 10})
     cluster.previous, cluster.old = previous, {*NODES, *COORDINATORS}
     async with AsyncExitStack() as stack:
         await cluster.open()

@@ -1,4 +1,4 @@
-"""Finds the last release in the git history, and installs it beside the present tree."""
+"""Finds the last release in the git history, installs it beside the present tree, and runs both in a cluster."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
+from tests.support.cluster import Cluster
 from tests.support.command import REPOSITORY, environment
+from tests.support.fork import fork_module
 
 CACHE = REPOSITORY / ".tools" / "releases"
 _DESCRIBE = "import bus_kv, bus_kv.protocol.format as f; print(bus_kv.__version__, f.FORMAT, f.__file__)"
@@ -77,3 +81,33 @@ def _run(*argv: str, cwd: Path) -> str:
     done = subprocess.run(argv, cwd=cwd, env=isolated_environment(), capture_output=True, text=True)
     assert not done.returncode, f"{' '.join(argv)}: {done.stdout}{done.stderr}"
     return done.stdout.strip()
+
+
+@pytest.fixture
+def previous() -> Release:
+    ref = last_release()
+    if ref is None:
+        pytest.skip("the git history has no release; set BUS_KV_PREVIOUS to test against a commit")
+    return install(ref)
+
+
+NEW_KNOBS = ("--knob=refill_wait_s=",)
+"""Settings of test clusters that the previous release does not have."""
+
+
+class MixedCluster(Cluster):
+    """A cluster whose processes run the previous release if their names are in `old`."""
+
+    previous: Release
+    old: set[str]
+
+    def _start(self, name: str) -> None:
+        if name not in self.old:
+            return super()._start(name)
+        path = self._log_path(name)
+        self._logs_read[name] = path.stat().st_size if path.exists() else 0
+        arguments = [a for a in self._arguments[name] if not a.startswith(NEW_KNOBS)]
+        self._processes[name] = fork_module(
+            arguments, isolated_environment(), self.folder, path, path, fresh=True, python=self.previous.python
+        )
+        return None
