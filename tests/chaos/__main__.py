@@ -40,6 +40,7 @@ async def chaos(
     groups: Annotated[int, typer.Option(min=1, max=GROUPS_MAX, help="number of groups")] = 1,
     plain: Annotated[int, typer.Option(min=0, max=4, help="how many of the 4 clients use plain NATS requests")] = 2,
     transactions: Annotated[bool, typer.Option("--transactions", help="also run cross-shard transactions")] = False,
+    light: Annotated[bool, typer.Option("--light", help="save CPU time: light load while a fault lasts")] = False,
     seed: Annotated[int | None, typer.Option(help="schedule seed (default: random)")] = None,
     report: Annotated[Path, typer.Option(help="JSON report file")] = Path("chaos-report.json"),
     elle: Annotated[
@@ -104,7 +105,7 @@ async def chaos(
     seed = secrets.randbelow(1 << 32) if seed is None else seed
     shards = max(shards, groups)
     keys = max(keys, shards)
-    plan = Plan(operations, times, keys, shards, seed, _knobs(knob), plain, transactions, groups)
+    plan = Plan(operations, times, keys, shards, seed, _knobs(knob), plain, transactions, groups, light)
     clients = f"{plain} of 4 clients use plain NATS requests"
     call.out.note(f"seed {plan.seed}; {len(faults)} fault(s), {times} time(s) each; {clients}")
     document: dict[str, Any] = {**asdict(plan), "faults": []}

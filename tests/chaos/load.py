@@ -42,7 +42,7 @@ _SHARES = {"get": 40, "put": 36, "put if version": 12, "put if absent": 4, "dele
 _BATCH_SHARE, _PREFIX_SHARE = 0.12, 0.02
 """Fractions of a plain client's requests that are batches and delete_prefix requests, respectively."""
 _BATCH_KEYS_MAX = 5
-_SLOW_CALLS_PER_S = 480
+_SLOW_CALLS_PER_S, _LIGHT_CALLS_PER_S = 480, 100
 _CANCELLED_SHARE, _CLOSED_SHARE = 0.05, 0.002
 """Fractions of the Python client's puts that are cancelled, and whose client is closed while they are in flight."""
 _CANCELLED_S_MAX = 0.3
@@ -59,11 +59,13 @@ class Load:
         plain: int = PLAIN_CLIENTS,
         extra: Sequence[ExtraLoad] = (),
         groups: int = 1,
+        is_light: bool = False,
     ) -> None:
         self.calls: list[Call] = []
         self.on_reply: Callable[[Call], None] = lambda _: None
         self.is_slow = False
         """Whether workers pause between calls, which keeps the history small during long waits."""
+        self._slow_calls_per_s = _LIGHT_CALLS_PER_S if is_light else _SLOW_CALLS_PER_S
         self.keys = [*map(hot_key, range(keys))]
         self._shard_of = {key: min(i, shards - 1) for i, key in enumerate(self.keys)}
         self._keys_of: dict[int, list[bytes]] = {}
@@ -179,7 +181,7 @@ class Load:
             await do(rng, calls)
             self._note(calls)
             if self.is_slow:
-                await asyncio.sleep(CLIENTS * self._workers_each / _SLOW_CALLS_PER_S)
+                await asyncio.sleep(rng.uniform(0, 2) * CLIENTS * self._workers_each / self._slow_calls_per_s)
 
     def _note(self, calls: list[Call]) -> None:
         for call in calls:

@@ -66,6 +66,8 @@ class Plan:
     """Number of clients that use plain NATS requests."""
     transactions: bool = False
     groups: int = 1
+    light: bool = False
+    """Whether the load is light from each strike until the recovery, and transactions are rare."""
 
 
 @dataclass(slots=True)
@@ -183,9 +185,9 @@ class Trial:
         self._servers = servers or server_processes(folder, fault.servers)
         seed = f"{plan.seed}/{fault.name}"
         self._random = random.Random(seed)
-        self._transactions = TransactionLoad(seed)
+        self._transactions = TransactionLoad(seed, plan.light)
         extra = [self._transactions.run] if plan.transactions else []
-        self._load = Load(plan.keys, plan.shards, seed, plan.plain, extra, plan.groups)
+        self._load = Load(plan.keys, plan.shards, seed, plan.plain, extra, plan.groups, plan.light)
         history = self._transactions.ledger.history
         self.report = Report(fault.name, self._load.calls, transactions=history)
         """The measurements so far. They remain valid if the run is cancelled."""
@@ -236,6 +238,7 @@ class Trial:
                 self._note(f"  {self._fault.name} {i + 1}/{self._plan.times}: recovered")
             missing = self._plan.operations - len(self._load.calls)
             await self._until_more(max(missing, 1))
+            self._load.is_slow = self._plan.light
             await order(db, "config", {"auto_balance": False})
             await cluster.wait_whole(db)
         if self._plan.transactions:
@@ -254,6 +257,7 @@ class Trial:
             self._load.is_slow = False
         injection.targets = await self._fault.choose(cluster, db, self._random)
         self.report.injections.append(injection)
+        self._load.is_slow = self._plan.light
         injection.began_ns = monotonic_ns()
         async with self._fault.act(cluster, injection.targets):
             injection.struck_ns = monotonic_ns()

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 WORKERS = 6
 PAUSE_S_MAX = 0.1
 """Maximum pause between transactions. It limits the growth of the lists, which every append rewrites."""
+LIGHT_PAUSE_S_MAX = 0.5
 
 
 class Ledger:
@@ -80,8 +81,9 @@ class Ledger:
 class TransactionLoad:
     """Runs transactions on keys in the first and the last shard, so that some span two groups if there are several."""
 
-    def __init__(self, seed: str) -> None:
+    def __init__(self, seed: str, is_light: bool = False) -> None:
         self._random = random.Random(f"{seed}/transactions")
+        self._pause_s_max = LIGHT_PAUSE_S_MAX if is_light else PAUSE_S_MAX
         lists, accounts = [
             [f"{end}/{kind}{i}".encode() for end in "az" for i in range(2)] for kind in ("list", "account")
         ]
@@ -108,7 +110,7 @@ class TransactionLoad:
                     await self._request(clients)
             except BusKVError:
                 pass  # The history has the outcome.
-            await asyncio.sleep(self._random.uniform(0, PAUSE_S_MAX))
+            await asyncio.sleep(self._random.uniform(0, self._pause_s_max))
 
     async def read_all(self, db: Client, timeout_s: float = 10.0) -> None:
         txn = self.ledger.begin("snapshot", monotonic_ns())

@@ -8,6 +8,7 @@ import json
 import os
 import secrets
 import signal
+import time
 from collections import deque
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -39,7 +40,8 @@ KNOBS = {
     "split_load_s": 3600,
 }
 """Settings of all test clusters: shorter timeouts than the defaults, and no splits by load."""
-POLL_S = 0.02
+POLL_S, POLL_S_MAX = 0.02, 0.2
+"""The pause between two polls grows with the wait, because each poll costs CPU time."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,7 @@ _latest_replies: deque[str] = deque(maxlen=5)
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:
     """Poll until the condition holds. A request timeout or a retriable error counts as false."""
+    began_s = time.monotonic()
     try:
         async with asyncio.timeout(DEADLINE_S):
             while True:
@@ -95,7 +98,7 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
                 except BusKVError as error:
                     if not error.retriable:
                         raise
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(min(POLL_S + (time.monotonic() - began_s) / 8, POLL_S_MAX))
     except TimeoutError:
         replies = "\n".join(_latest_replies)
         raise AssertionError(f"not true within {DEADLINE_S} s; latest replies:\n{replies}") from None

@@ -20,11 +20,18 @@ if TYPE_CHECKING:
     from tests.support.cluster import Cluster
 
 
-async def sql(cluster: Cluster, query: str) -> list[list[Any]]:
-    """Return the rows of a query, retrying if necessary."""
-    pages = [await cluster.until_ok("sql", query=query)]
+PAUSE_S = 0.1
+
+
+async def sql(cluster: Cluster, query: str, node: str = "") -> list[list[Any]]:
+    """Return the rows of a query, retrying if necessary.
+
+    The first query on each node starts a process, which takes a second. Naming a `node` pays for that only once.
+    """
+    subject = f"node.{node}.verb.sql" if node else "sql"
+    pages = [await cluster.until_ok(subject, query=query)]
     while "cursor" in pages[-1]:
-        pages.append(await cluster.until_ok("sql", cursor=pages[-1]["cursor"]))
+        pages.append(await cluster.until_ok(subject, cursor=pages[-1]["cursor"]))
     return [row for page in pages for row in page["rows"]]
 
 
@@ -39,12 +46,13 @@ class Operation:
     request_id: str | None
 
 
-async def oplog(cluster: Cluster) -> list[Operation]:
+async def oplog(cluster: Cluster, node: str = "") -> list[Operation]:
     """Return all operations of the cluster's only group in order."""
     rows = await sql(
         cluster,
         "SELECT epoch, seq, op, key_text, value_text, request_id FROM oplog "
         "WHERE outcome <> 'rolled_back' ORDER BY seq, op",
+        node,
     )
     return [Operation((epoch, seq), *rest) for epoch, seq, *rest in rows]
 
@@ -79,6 +87,9 @@ class Recorder:
 
     Each task has its own keys and one of the consistency `levels`. A write at ALL that only reached QUORUM counts as
     acknowledged.
+
+    The tasks run at full speed during `until_more`, so a fault that follows it meets writes in flight. At other times
+    they pause between writes, so that the cost of a test does not grow with the time that it waits.
     """
 
     def __init__(self, cluster: Cluster, tasks: int = 6, keys: int = 8, levels: Sequence[str] = ("quorum",)) -> None:
@@ -87,7 +98,7 @@ class Recorder:
         self.expiring: set[str] = set()
         """Keys that were written once, with a TTL."""
         self._cluster, self._keys = cluster, keys
-        self._stopping = False
+        self._stopping, self._wanted = False, 0
         self._tasks = [asyncio.create_task(self._write(f"w{i}", levels[i % len(levels)])) for i in range(tasks)]
 
     async def _write(self, client: str, level: str) -> None:
@@ -110,6 +121,8 @@ class Recorder:
                 present.add(key)
             if chance > 0.7:
                 await self._read_back(f"{client}:{number}")
+            if not self._wanted:
+                await asyncio.sleep(choose.uniform(0, 2 * PAUSE_S))
 
     async def _ask(
         self, op: str, request_id: str, key: str, value: str | None, level: str, **more: Any
@@ -130,15 +143,16 @@ class Recorder:
 
     async def until_more(self, count: int) -> None:
         """Wait for this many more acknowledged writes."""
-        wanted = len(self.done) + count
+        self._wanted = len(self.done) + count
 
         async def are_there() -> bool:
             for task in self._tasks:
                 if task.done():
                     task.result()
-            return len(self.done) >= wanted
+            return len(self.done) >= self._wanted
 
         await until(are_there)
+        self._wanted = 0
 
     async def stop(self) -> None:
         self._stopping = True
@@ -168,9 +182,10 @@ class Recorder:
 
     async def assert_oplog(self) -> None:
         """Assert that the oplog has each acknowledged write once, and otherwise only expirations."""
-        operations = await oplog(self._cluster)
+        node = await self._cluster.primary()
+        operations = await oplog(self._cluster, node)
         counted = "SELECT count(*) FROM oplog WHERE outcome = 'rolled_back'"
-        ((count,),) = await sql(self._cluster, counted)
+        ((count,),) = await sql(self._cluster, counted, node)
         assert_gapless(operations, count)
         requested = [o for o in operations if o.op != "expire"]
         assert len({o.request_id for o in requested}) == len(requested)
@@ -206,7 +221,7 @@ class Recorder:
                 return False
             # The expiration is logged shortly after the key disappears.
             counted = "SELECT count(*) FROM oplog WHERE op = 'expire' AND outcome = 'deleted'"
-            ((count,),) = await sql(self._cluster, counted)
+            ((count,),) = await sql(self._cluster, counted, await self._cluster.primary())
             return bool(count >= len(keys))
 
         await until(are_gone)

@@ -10,6 +10,8 @@ import pytest
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on
 
+pytestmark = pytest.mark.slow
+
 FOREIGN = "the data directory belongs to another cluster"
 
 

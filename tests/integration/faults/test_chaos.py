@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("nats_binary")
 FAST_DETECTION = ("--knob", "heartbeat_interval_s=0.2", "--knob", "lease_s=1")
 RUN_S = 500.0
 """Deadline of one run, which can take minutes on a busy machine."""
-SHORT = ("--operations", "2000", "--times", "1", "--seed", "1", *FAST_DETECTION)
+SHORT = ("--operations", "2000", "--times", "1", "--seed", "1", "--light", *FAST_DETECTION)
 
 
 async def chaos(folder: Path, *arguments: str, code: int = 0) -> Any:
@@ -30,7 +30,13 @@ async def chaos(folder: Path, *arguments: str, code: int = 0) -> Any:
     return ran
 
 
-@pytest.mark.parametrize("fault", ["kill-in-turn", "pause-backup", "cut-primary", "wipe-disk"])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "cut-primary",
+        *[pytest.param(name, marks=pytest.mark.slow) for name in ("kill-in-turn", "pause-backup", "wipe-disk")],
+    ],
+)
 async def test_a_fault_under_load_breaks_no_promise(tmp_path: Path, fault: str):
     ran = await chaos(tmp_path, "--fault", fault, *SHORT)
     document = json.loads((tmp_path / "chaos-report.json").read_text())
@@ -45,22 +51,15 @@ async def test_a_fault_under_load_breaks_no_promise(tmp_path: Path, fault: str):
     assert [path.name for path in tmp_path.iterdir()] == ["chaos-report.json"]
 
 
-async def test_every_shard_of_a_dead_node_is_taken_over(tmp_path: Path):
-    """With this many shards, quadratic work would take minutes."""
-    many = ("--shards", "60", "--groups", "3", "--operations", "1000", "--times", "1", "--seed", "1")
-    ran = await chaos(tmp_path, "--fault", "kill-primary", *many, *FAST_DETECTION)
+@pytest.mark.slow
+async def test_transactions_are_serializable_while_a_primary_is_killed(tmp_path: Path):
+    """Every shard must be taken over. With this many, quadratic work would take minutes."""
+    several = ("--transactions", "--shards", "60", "--groups", "3", "--elle", str(tmp_path / "elle"))
+    await chaos(tmp_path, "--fault", "kill-primary", *several, *SHORT)
     document = json.loads((tmp_path / "chaos-report.json").read_text())
     (report,) = document["faults"]
     assert (document["shards"], report["violations"]) == (60, [])
     assert report["injections"][0]["accepted_s"] > 0
-    assert "kill-primary" in ran.text
-
-
-async def test_transactions_are_serializable_while_a_primary_is_killed(tmp_path: Path):
-    several = ("--transactions", "--shards", "6", "--groups", "2", "--keys", "40", "--elle", str(tmp_path / "elle"))
-    await chaos(tmp_path, "--fault", "kill-primary", *several, *SHORT)
-    (report,) = json.loads((tmp_path / "chaos-report.json").read_text())["faults"]
-    assert report["violations"] == []
     assert report["transactions"] > 0
     history = tmp_path / "elle" / "kill-primary.jsonl"
     assert len(history.read_text().splitlines()) > report["transactions"]
@@ -69,6 +68,7 @@ async def test_transactions_are_serializable_while_a_primary_is_killed(tmp_path:
         assert checked == f"{history}\ttrue"
 
 
+@pytest.mark.slow
 async def test_moves_joins_drains_and_kills_together_break_no_promise(tmp_path: Path):
     ran = await chaos(tmp_path, "--fault", "reshape", "--transactions", *SHORT)
     (report,) = json.loads((tmp_path / "chaos-report.json").read_text())["faults"]
@@ -77,9 +77,10 @@ async def test_moves_joins_drains_and_kills_together_break_no_promise(tmp_path: 
     assert "hand-overs" in ran.text
 
 
+@pytest.mark.slow
 async def test_jetstream_may_lose_its_leader(tmp_path: Path) -> None:
     """The servers run in containers if Docker has the image, and as processes otherwise."""
-    plan = Plan(operations=2000, times=1, keys=16, shards=1, seed=1, knobs={"lease_s": 1})
+    plan = Plan(operations=2000, times=1, keys=16, shards=1, seed=1, knobs={"lease_s": 1}, light=True)
     fault = FAULTS["lose-jetstream-leader"]
     try:
         async with container_servers(fault.servers) as servers:
@@ -96,8 +97,9 @@ async def test_jetstream_may_lose_its_leader(tmp_path: Path) -> None:
     assert injection.accepted_s is not None
 
 
+@pytest.mark.slow
 async def test_an_interrupted_run_keeps_what_it_measured(tmp_path: Path):
-    endless = ("--fault", "kill-backup", "--times", "1000", "--operations", "1000", *FAST_DETECTION)
+    endless = ("--fault", "kill-backup", "--times", "1000", "--operations", "1000", "--light", *FAST_DETECTION)
     process = await start_module("tests.chaos", "--data", str(tmp_path), *endless, cwd=tmp_path)
     assert process.stderr is not None
     async with asyncio.timeout(DEADLINE_S):

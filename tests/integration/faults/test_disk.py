@@ -47,20 +47,13 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 # ---- ownership ----
 
 
-async def test_a_directory_in_use_is_refused(cluster: Cluster) -> None:
+async def test_a_directory_is_locked_until_its_process_is_killed(cluster: Cluster) -> None:
     cluster.start_node("n1")
     cluster.start_coordinator()
     await cluster.wait_healthy()
     line = await refusal(cluster, cluster.data("n1"), id="n2")
     assert str(cluster.data("n1")) in line
     assert "in use by another process" in line
-    await cluster.bus.ok("put", key="a", value="1")
-
-
-async def test_a_killed_process_leaves_no_lock(cluster: Cluster) -> None:
-    cluster.start_node("n1")
-    cluster.start_coordinator()
-    await cluster.wait_healthy()
     version = (await cluster.bus.ok("put", key="a", value="1"))["version"]
     cluster.restart("n1")
     assert (await cluster.until_ok("get", key="a"))["version"] == version
@@ -224,6 +217,7 @@ async def _assert_all_there(cluster: Cluster, acked: dict[str, list[int]]) -> No
     assert found == acked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stop", "kill"])
 async def test_a_restart_after_a_full_disk_keeps_acknowledged_writes(
     small_disk: Path, nats_url: str, tmp_path: Path, how: str
@@ -243,6 +237,7 @@ async def test_a_restart_after_a_full_disk_keeps_acknowledged_writes(
         await _assert_all_there(cluster, acked)
 
 
+@pytest.mark.slow
 async def test_a_deleted_directory_causes_no_traceback(cluster: Cluster) -> None:
     """The node keeps writing to its open files or exits with a message. `Cluster.close` checks for tracebacks."""
     cluster.start_node("n1")

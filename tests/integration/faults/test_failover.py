@@ -72,10 +72,10 @@ async def test_a_killed_primary_is_replaced_without_an_operator(cluster: Cluster
     events = Events()
     await events.listen(cluster)
     recorder = Recorder(cluster, levels=LEVELS)
-    await recorder.until_more(100)
+    await recorder.until_more(50)
     cluster.kill("n1")
     report = await events.until_state("completed")
-    await recorder.until_more(100)
+    await recorder.until_more(50)
     # A stall before the kill may have raised a suspicion that was dismissed.
     states = [*dict.fromkeys(state for state in events.states if state != "normal")]
     assert states[:3] == ["detecting", "recovering", "completed"]
@@ -86,20 +86,23 @@ async def test_a_killed_primary_is_replaced_without_an_operator(cluster: Cluster
     assert report["sealed"].keys() == {"n2", "n3"}
     assert report["unknown_from_seq"] == report["longest"][1] + 1
     assert report["duration_ms"].keys() == {"detecting", "sealing", "opening", "announcing", "total"}
+    explained = (await cluster.command("explain", "failover", "s1")).text
+    assert explained.startswith(f"group g1: {report['new_primary']} took over from n1 on ")
     cluster.restart("n1")
     await cluster.until_members(*NODES)
     await assert_kept(cluster, recorder, *NODES)
 
 
+@pytest.mark.slow
 async def test_the_next_coordinator_replaces_a_primary_that_died_with_the_active_one(cluster: Cluster) -> None:
     recorder = Recorder(cluster, levels=LEVELS)
-    await recorder.until_more(100)
+    await recorder.until_more(50)
     cluster.start_coordinator("c2")
     await cluster.until_standby()
     cluster.kill("c1")
     cluster.kill("n1")
     await until_replaced(cluster, "n1")
-    await recorder.until_more(100)
+    await recorder.until_more(50)
     cluster.restart("n1")
     await cluster.until_members(*NODES)
     await assert_kept(cluster, recorder, *NODES)
@@ -109,6 +112,11 @@ async def test_with_auto_failover_off_only_an_operator_replaces_the_primary(clus
     ran = await cluster.command("config", "set", "auto_failover", "off")
     assert ran.text == "auto_failover of the cluster is off\n"
     await cluster.bus.ok("put", key="a", value="1")
+    # A primary that restarts serves again by itself.
+    cluster.restart("n1")
+    assert (await cluster.until_ok("get", key="a"))["value"] == "1"
+    assert await cluster.primary() == "n1"
+    await cluster.until_members(*NODES)
     await cluster.lose("n1")
     put: dict[str, Any] = {"key": "a", "value": "2", "request_id": "me:1"}
     reply = await cluster.bus.ask("put", **put)
@@ -128,14 +136,7 @@ async def test_with_auto_failover_off_only_an_operator_replaces_the_primary(clus
     assert (await cluster.until_ok("get", key="a"))["value"] == "2"
 
 
-async def test_with_auto_failover_off_a_primary_that_restarts_serves_again(cluster: Cluster) -> None:
-    await cluster.admin("config", auto_failover=False)
-    await cluster.bus.ok("put", key="a", value="1")
-    cluster.restart("n1")
-    assert (await cluster.until_ok("get", key="a"))["value"] == "1"
-    assert await cluster.primary() == "n1"
-
-
+@pytest.mark.slow
 async def test_backups_detect_the_death_of_an_idle_primary(cluster: Cluster) -> None:
     """The backups notice long before three heartbeats are missed."""
     events = Events()
@@ -147,6 +148,7 @@ async def test_backups_detect_the_death_of_an_idle_primary(cluster: Cluster) -> 
     assert report["cause"] == "no reply to 3 probes"
 
 
+@pytest.mark.slow
 async def test_explain_describes_a_takeover_after_coordinator_changes(cluster: Cluster) -> None:
     nothing = await cluster.command("explain", "failover")
     assert (nothing.code, "no takeover of any group is known" in nothing.text) == (0, True)
@@ -179,6 +181,7 @@ async def test_explain_describes_a_takeover_after_coordinator_changes(cluster: C
     assert (unknown.code, "SHARD_UNKNOWN" in unknown.err) == (1, True)
 
 
+@pytest.mark.slow
 async def test_a_returning_primary_reports_its_truncation(cluster: Cluster) -> None:
     """Only the old primary has the write at ONE. The takeover reports the first seq that may be lost."""
     events = Events()
@@ -201,6 +204,7 @@ async def test_a_returning_primary_reports_its_truncation(cluster: Cluster) -> N
     assert (await cluster.until_ok("get", key="a"))["value"] == "1"
 
 
+@pytest.mark.slow
 async def test_stats_and_status_show_suspects_and_missing_replicas(cluster: Cluster) -> None:
     await cluster.admin("config", auto_failover=False)
     async with bus_kv.connect(cluster.url, root=cluster.root) as db:

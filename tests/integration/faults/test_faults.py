@@ -54,6 +54,7 @@ async def has_no_responders(bus: Bus) -> bool:
     return False
 
 
+@pytest.mark.slow
 async def test_without_its_only_member_a_shard_is_unavailable(nats_url: str, tmp_path: Path) -> None:
     """The refusal is definite only if "no responders" arrives in time. The last attempt starts early for that."""
     async with alone_on(
@@ -73,14 +74,7 @@ async def test_without_its_only_member_a_shard_is_unavailable(nats_url: str, tmp
         assert (await alone.until_ok("get", key="a"))["value"] == "1"
 
 
-async def test_health_reports_a_dead_primary_without_a_backup(alone: Cluster) -> None:
-    alone.kill("n1")
-    await until(lambda: is_degraded(alone.bus, "n1"))
-    await until(lambda: is_down(alone.bus, "n1"))
-    alone.restart("n1")
-    await alone.wait_healthy()
-
-
+@pytest.mark.slow
 async def test_health_reports_a_dead_backup_immediately(cluster: Cluster) -> None:
     await cluster.lose("n3")
     health = await cluster.bus.ok("health")
@@ -88,6 +82,7 @@ async def test_health_reports_a_dead_backup_immediately(cluster: Cluster) -> Non
     assert "node n3" in " ".join(health["reasons"])
 
 
+@pytest.mark.slow
 async def test_health_recovers_when_a_paused_primary_resumes(alone: Cluster) -> None:
     """Health recovers without another request for the shard."""
     alone.pause("n1")
@@ -97,6 +92,7 @@ async def test_health_recovers_when_a_paused_primary_resumes(alone: Cluster) -> 
     await alone.wait_healthy()
 
 
+@pytest.mark.slow
 async def test_health_recovers_after_a_takeover(cluster: Cluster) -> None:
     cluster.kill("n1")
     await until(lambda: is_down(cluster.bus, "n1"))
@@ -104,9 +100,11 @@ async def test_health_recovers_after_a_takeover(cluster: Cluster) -> None:
     assert (await cluster.shard())["members"] == ["n2", "n3"]
 
 
-async def test_health_reports_a_primary_that_has_lost_its_disk(alone: Cluster) -> None:
-    """The node is up, so the map alone does not show that the data is gone."""
+@pytest.mark.slow
+async def test_health_reports_a_primary_that_is_dead_or_has_lost_its_disk(alone: Cluster) -> None:
+    """Once the node is up again, the map alone does not show that the data is gone."""
     alone.kill("n1")
+    await until(lambda: is_degraded(alone.bus, "n1"))
     await until(lambda: is_down(alone.bus, "n1"))
     kept = alone.data("n1").rename(alone.data("n1").with_name("kept"))
     alone.restart("n1")
@@ -128,6 +126,7 @@ async def is_down(bus: Bus, node: str) -> bool:
     return [n["state"] for n in nodes if n["id"] == node] == ["down"]
 
 
+@pytest.mark.slow
 async def test_without_a_majority_nothing_is_acknowledged(cluster: Cluster) -> None:
     """The primary has logged the writes and cannot know their outcome."""
     await cluster.bus.ok("put", key="a", value="1")
@@ -148,6 +147,7 @@ async def test_without_a_majority_nothing_is_acknowledged(cluster: Cluster) -> N
     assert [(await cluster.until_ok("put", **put))["version"] for put in puts] == versions
 
 
+@pytest.mark.slow
 async def test_a_write_to_a_paused_primary_has_an_unknown_outcome(alone: Cluster) -> None:
     suspicions = await alone.bus.client.subscribe(f"{alone.root}.event.suspect.n1")
     alone.pause("n1")
@@ -168,6 +168,7 @@ async def test_a_write_to_a_paused_primary_has_an_unknown_outcome(alone: Cluster
     assert sorted(seqs) == list(range(min(seqs), min(seqs) + 12)), "a repeat was written twice"
 
 
+@pytest.mark.slow
 async def test_forwards_over_the_limit_are_refused_immediately(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=2, calls_max=2, **NO_DETECTION) as cluster:
         primary = await cluster.primary()
@@ -196,6 +197,7 @@ async def _first_code(bus: Bus, subject: str) -> str | None:
     return done.pop().result().code
 
 
+@pytest.mark.slow
 async def test_a_full_inbox_refuses_and_loses_nothing_it_acknowledged(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=1, inbox_messages_max=4) as cluster:
         bodies: list[dict[str, Any]] = [{"key": f"a{i}", "value": str(i)} for i in range(500)]

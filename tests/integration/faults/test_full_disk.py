@@ -9,7 +9,9 @@ import pytest
 from tests.support.cluster import Cluster, assert_failure, cluster_on, until
 from tests.support.disk import fill, mounted
 from tests.support.recorded import Recorder, oplog
-from tests.support.replicas import assert_once_in_log, until_logs_equal
+from tests.support.replicas import assert_once_in_log, heartbeats, until_logs_equal
+
+pytestmark = pytest.mark.slow
 
 FLUSH_AT_ONCE = (
     "--knob=flush_interval_ms=100",
@@ -95,12 +97,20 @@ async def test_a_backup_takes_over_from_a_primary_with_a_full_disk(
         recorder = Recorder(cluster)
         await recorder.until_more(100)
         filler = fill(small_disk)
-        await recorder.until_more(1000)
-        assert await cluster.primary() != "n1"
+
+        async def is_replaced() -> bool:
+            """The log has room for some more writes in the pages that it owns."""
+            await recorder.until_more(50)
+            return await cluster.primary() != "n1"
+
+        await until(is_replaced)
+        await cluster.until_members(*names[1:])
         epoch = (await cluster.shard())["epoch"]
         await _until_health(cluster, "degraded", says="node n1 cannot write its log")
         await cluster.until_logged("n1", "this node cannot write its log")
-        await recorder.until_more(300)
+        await recorder.until_more(100)
+        for _ in range(3):  # each heartbeat is an occasion to take the node back too early
+            await heartbeats(cluster, "n1")
         assert (await cluster.shard())["epoch"] == epoch
         filler.unlink()
         await cluster.until_members(*names)
@@ -143,5 +153,5 @@ async def _until_health(cluster: Cluster, status: str, *, says: str) -> None:
 
 
 async def _assert_there(cluster: Cluster, acked: dict[str, list[int]]) -> None:
-    for key, version in acked.items():
-        assert (await cluster.until_ok("get", key=key))["version"] == version
+    results = (await cluster.until_ok("batch", ops=[{"op": "get", "key": key} for key in acked]))["results"]
+    assert {result["key"]: result.get("version") for result in results} == acked

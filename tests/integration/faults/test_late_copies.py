@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 DELETE_PREFIX = {"op": "delete_prefix", "prefix": "late"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("verb", "fields", "is_done"),
     [

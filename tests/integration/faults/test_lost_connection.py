@@ -191,6 +191,7 @@ def test_after_a_long_pause_a_process_drops_its_backlog_and_reconnects(
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_listening", [True, False])
 async def test_no_cancellation_is_lost_while_a_client_connects_or_closes(nats_url: str, is_listening: bool) -> None:
     """A lost cancellation kept `bus-kv backup --every` running after SIGTERM."""

@@ -63,6 +63,7 @@ JUNK: list[Callable[[dict[str, Any]], Any]] = [  # None: the key is deleted
 ]
 
 
+@pytest.mark.slow
 async def test_a_corrupt_map_crashes_no_process_and_is_replaced(cluster: Cluster) -> None:
     """The lease record is damaged too, and in one round the coordinator restarts."""
     await cluster.bus.ok("put", key="a", value="1")
@@ -84,7 +85,7 @@ async def test_a_corrupt_map_crashes_no_process_and_is_replaced(cluster: Cluster
     assert (await cluster.until_ok("get", key="a"))["value"] == "1"
 
 
-@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("restarts", [pytest.param(False, marks=pytest.mark.slow), True])
 async def test_a_deleted_bucket_is_restored_from_the_nodes(cluster: Cluster, restarts: bool) -> None:
     await cluster.bus.ok("put", key="a", value="1")
     before = await until_version(cluster, 1)
@@ -102,6 +103,7 @@ async def test_a_deleted_bucket_is_restored_from_the_nodes(cluster: Cluster, res
     assert (await cluster.until_ok("get", key="a"))["value"] == "1"
 
 
+@pytest.mark.slow
 async def test_restoring_the_map_without_a_majority_needs_an_operator(cluster: Cluster) -> None:
     """One member of three cannot know whether the others have continued without it."""
     before = await until_version(cluster, 1)
@@ -129,6 +131,7 @@ async def test_restoring_the_map_without_a_majority_needs_an_operator(cluster: C
     await cluster.until_members("n1", "n2", "n3")
 
 
+@pytest.mark.slow
 async def test_an_older_map_is_restored_without_a_coordinator_restart(cluster: Cluster) -> None:
     store = await store_of(cluster)
     old = (await store.get("map")).value or b""

@@ -78,6 +78,7 @@ async def test_one_disk_acknowledges_nothing_and_any_two_nodes_serve_again(nats_
         await bus.ok("put", key="after", value="5")
 
 
+@pytest.mark.slow
 async def test_a_node_with_an_empty_disk_refills_the_group(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3) as cluster:
         await cluster.bus.ok("put", key="before", value="1")
@@ -97,6 +98,7 @@ async def test_a_node_with_an_empty_disk_refills_the_group(nats_url: str, tmp_pa
         assert [item["key"] for item in page["items"]] == ["after", "before", "weak"]
 
 
+@pytest.mark.slow
 async def test_an_operator_lowers_the_floor_of_one_keyspace(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, **LONG_OUTAGE) as cluster:
         bus = cluster.bus
@@ -124,6 +126,7 @@ async def test_an_operator_lowers_the_floor_of_one_keyspace(nats_url: str, tmp_p
         assert (await bus.ok("health"))["warnings"] == []
 
 
+@pytest.mark.slow
 async def test_with_two_replicas_a_spare_node_restores_writes(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=2, replication_factor=2) as cluster:
         await cluster.bus.ok("put", key="before", value="1")

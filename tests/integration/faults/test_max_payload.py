@@ -74,6 +74,7 @@ async def until_followed(cluster: Cluster, max_payload: int) -> None:
     await until(has_followed)
 
 
+@pytest.mark.slow
 async def test_before_the_nodes_notice_a_reload(nats_server: NatsServer, tmp_path: Path):
     async with cluster_on(nats_server.url, tmp_path, nodes=3, max_payload_check_s=3600) as cluster:
         await reload(nats_server, 8 * MB)
@@ -98,6 +99,7 @@ async def test_before_the_nodes_notice_a_reload(nats_server: NatsServer, tmp_pat
             await check_small_requests(db)
 
 
+@pytest.mark.slow
 async def test_all_processes_follow_a_reload(nats_server: NatsServer, tmp_path: Path):
     async with (
         cluster_on(nats_server.url, tmp_path, nodes=3, max_payload_check_s=0.2) as cluster,
@@ -120,6 +122,7 @@ async def test_all_processes_follow_a_reload(nats_server: NatsServer, tmp_path: 
         await check_small_requests(db)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_the_servers_of_a_nats_cluster_differ(tmp_path: Path):
     async with NatsCluster(tmp_path / "nats", sync_always=False) as servers:

@@ -6,6 +6,8 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
+import pytest
+
 from tests.support.cluster import cluster_on
 from tests.support.load import Report, run_load
 
@@ -25,6 +27,7 @@ async def load(cluster: Cluster, verb: str, body: str, **settings: float) -> Rep
     return await asyncio.to_thread(ask, **settings)
 
 
+@pytest.mark.slow
 async def test_overload_is_refused_and_no_primary_is_replaced(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, heartbeat_interval_s=5) as cluster:
         before = await cluster.shard()

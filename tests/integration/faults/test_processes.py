@@ -94,6 +94,7 @@ async def test_a_wrong_description_of_a_node_is_named(empty: Cluster, option: st
     assert option.partition("=")[0].strip("-") in last_line(text)
 
 
+@pytest.mark.slow
 async def test_without_nats_a_start_exits_with_3(empty: Cluster) -> None:
     empty.fresh = True
     empty.spawn("c", "coordinator", "--id=c", f"--nats={NOBODY_LISTENS}")
@@ -155,6 +156,7 @@ async def test_the_later_of_two_nodes_with_one_id_ends(single: Cluster, tmp_path
     await single.bus.ok("put", key="a", value="1")
 
 
+@pytest.mark.slow
 async def test_a_paused_node_that_was_replaced_exits_when_it_resumes(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=2) as cluster:
         cluster.pause("n2")
@@ -173,6 +175,7 @@ async def _heard(cluster: Cluster, node: str) -> None:
     await beats.unsubscribe()
 
 
+@pytest.mark.slow
 async def test_a_node_may_have_the_longest_name(nats_url: str, tmp_path: Path) -> None:
     name = "n" * 64
     async with cluster_on(nats_url, tmp_path, nodes=0, replication_factor=1) as cluster:
@@ -193,24 +196,20 @@ async def test_a_node_may_have_the_longest_name(nats_url: str, tmp_path: Path) -
 # ---- crashes under load ----
 
 
-async def test_a_repeat_after_a_kill_gives_the_first_result(single: Cluster) -> None:
+async def test_results_and_ttls_survive_a_kill(single: Cluster) -> None:
     fields: dict[str, Any] = {"key": "a", "value": "1", "request_id": "me:7"}
     first = await single.bus.ok("put", **fields)
     ops = [{"op": "put", "key": f"b{i}", "value": "1"} for i in range(3)]
     batch = await single.bus.ok("batch", ops=ops, request_id="me:5")
     await single.bus.ok("delete", key="a", request_id="me:8")
-    single.restart("n1")
-    assert await single.until_ok("put", **fields) == first
-    assert await single.bus.ok("batch", ops=ops, request_id="me:5") == batch
-    assert (await single.bus.ok("get", key="a"))["found"] is False
-
-
-async def test_a_ttl_survives_a_kill(single: Cluster) -> None:
     await single.bus.ok("put", key="short", value="1", ttl_ms=1500)
     await single.bus.ok("put", key="long", value="1", ttl_ms=600_000)
     expires_at = (await single.bus.ok("get", key="long"))["expires_at"]
     single.restart("n1")
-    assert (await single.until_ok("get", key="long"))["expires_at"] == expires_at
+    assert await single.until_ok("put", **fields) == first
+    assert await single.bus.ok("batch", ops=ops, request_id="me:5") == batch
+    assert (await single.bus.ok("get", key="a"))["found"] is False
+    assert (await single.bus.ok("get", key="long"))["expires_at"] == expires_at
 
     async def is_absent() -> bool:
         return not (await single.bus.ok("get", key="short"))["found"]
@@ -218,6 +217,7 @@ async def test_a_ttl_survives_a_kill(single: Cluster) -> None:
     await until(is_absent)
 
 
+@pytest.mark.slow
 async def test_a_stopped_node_finishes_accepted_requests(single: Cluster) -> None:
     single.fresh = True
     single.restart("n1")
@@ -231,18 +231,14 @@ async def test_a_stopped_node_finishes_accepted_requests(single: Cluster) -> Non
     await assert_kept(single, recorder, "n1")
 
 
-async def test_a_stopped_coordinator_exits_with_0(single: Cluster) -> None:
-    code, text = await single.stop("c1")
-    assert code == 0, text
-
-
 # ---- without the coordinator or the bus ----
 
 
+@pytest.mark.slow
 async def test_the_data_path_needs_no_coordinator(single: Cluster) -> None:
     single.kill("c1")
     recorder = Recorder(single)
-    await recorder.until_more(200)
+    await recorder.until_more(50)
     single.restart("c1")
     # Only a coordinator gives a restarted node its shard back.
     single.restart("n1")
@@ -250,7 +246,7 @@ async def test_the_data_path_needs_no_coordinator(single: Cluster) -> None:
     await assert_kept(single, recorder, "n1")
 
 
-@pytest.mark.parametrize("how", ["kill", "stop"])
+@pytest.mark.parametrize("how", [pytest.param("kill", marks=pytest.mark.slow), "stop"])
 async def test_a_standby_takes_over(single: Cluster, how: str) -> None:
     single.start_coordinator("c2")
     version = (await single.bus.ok("put", key="a", value="1"))["version"]
@@ -258,7 +254,8 @@ async def test_a_standby_takes_over(single: Cluster, how: str) -> None:
     if how == "kill":
         single.kill("c1")
     else:
-        await single.stop("c1")
+        code, text = await single.stop("c1")
+        assert code == 0, text
     single.restart("n1")
     assert (await single.until_ok("get", key="a"))["version"] == version
 
@@ -282,6 +279,7 @@ async def test_all_processes_reconnect_after_a_nats_restart(nats_server: NatsSer
         assert (await cluster.until_ok("get", key="a"))["value"] == "2"
 
 
+@pytest.mark.slow
 async def test_a_node_stops_while_the_bus_is_down(nats_server: NatsServer, tmp_path: Path) -> None:
     async with cluster_on(nats_server.url, tmp_path / "c", nodes=1, fresh=True) as cluster:
         await cluster.bus.ok("put", key="a", value="1")

@@ -6,9 +6,11 @@ import random
 from pathlib import Path
 from typing import Any
 
+import pytest
 from nats.errors import NoRespondersError
 
 from tests.support.cluster import Cluster, cluster_on, encode
+from tests.support.command import DEADLINE_S
 from tests.support.recorded import Recorder
 from tests.support.replicas import LEVELS, NODES, state_of, until_flushed
 
@@ -34,7 +36,7 @@ class Faults:
             self._random.choice(faults)(name)
 
     async def end(self) -> None:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(DEADLINE_S):
             await asyncio.gather(*self._endings)
 
     def _kill(self, name: str) -> None:
@@ -71,6 +73,7 @@ class Faults:
         self._away.discard(name)
 
 
+@pytest.mark.slow
 async def test_random_faults_lose_nothing(nats_url: str, tmp_path: Path) -> None:
     """Heartbeats are frequent enough that the longer pauses cause takeovers."""
     async with cluster_on(nats_url, tmp_path, nodes=3, heartbeat_interval_s=0.2, **SHORT_LOGS) as cluster:

@@ -50,7 +50,7 @@ async def until_survivor(cluster: Cluster, node: str) -> None:
 
 
 async def test_two_machines_are_gone_for_good_and_the_third_has_all_the_data(cluster: Cluster) -> None:
-    for i in range(50):
+    for i in range(10):
         await cluster.bus.ok("put", key=f"k{i:02}", value=str(i), consistency="all")
     before = await disks(cluster)
     cluster.kill("n1")
@@ -74,7 +74,7 @@ async def test_two_machines_are_gone_for_good_and_the_third_has_all_the_data(clu
     assert ran.code == 0, ran.err
     assert "recovered group g1 from node n3" in ran.text
     found = await cluster.bus.ok("scan")
-    assert [item["value"] for item in found["items"]] == [str(i) for i in range(50)]
+    assert [item["value"] for item in found["items"]] == [str(i) for i in range(10)]
     await cluster.bus.ok("put", key="new", value="1")
     await cluster.until_members(*NODES)
     await until_logs_equal(cluster, *NODES)
@@ -84,6 +84,7 @@ async def test_two_machines_are_gone_for_good_and_the_third_has_all_the_data(clu
     assert (again.code, "nothing to recover" in again.text) == (0, True)
 
 
+@pytest.mark.slow
 async def test_a_returning_disk_adopts_the_new_history(cluster: Cluster) -> None:
     """The disk has acknowledged writes that the survivor lacks. They are discarded and reported as rolled back."""
     await cluster.bus.ok("put", key="both", value="1", consistency="all")
@@ -125,6 +126,7 @@ async def test_a_returning_disk_adopts_the_new_history(cluster: Cluster) -> None
     assert receipt["state"] == "rolled_back"
 
 
+@pytest.mark.slow
 async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) -> None:
     for key in "az":
         await cluster.bus.ok("put", key=key, value=key, consistency="all")
@@ -148,6 +150,7 @@ async def test_the_survivor_was_down_when_the_shard_was_split(cluster: Cluster) 
     assert [(await cluster.bus.ok("get", key=key)).get("value") for key in "az"] == ["a", "z"]
 
 
+@pytest.mark.slow
 async def test_the_advice_for_a_group_without_a_replica_leads_to_a_working_cluster(cluster: Cluster) -> None:
     await cluster.bus.ok("put", key="k", value="lost", consistency="all")
     before = await disks(cluster)

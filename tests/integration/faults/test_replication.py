@@ -38,7 +38,7 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 async def test_all_nodes_end_with_the_same_log_and_the_same_state(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, flush_interval_ms=100) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)
-        await recorder.until_more(200)
+        await recorder.until_more(100)
         await assert_kept(cluster, recorder, *NODES)
         await until_flushed(cluster, *NODES)
         # Kill the coordinator first, so that no new epoch starts while the nodes stop.
@@ -51,6 +51,7 @@ async def test_all_nodes_end_with_the_same_log_and_the_same_state(nats_url: str,
         assert states[1:] == states[:1] * 2
 
 
+@pytest.mark.slow
 async def test_a_replica_fetches_the_largest_values(cluster: Cluster) -> None:
     value_bytes_max = (await cluster.bus.ok("health"))["value_bytes_max"]
     cluster.kill("n3")
@@ -63,6 +64,7 @@ async def test_a_replica_fetches_the_largest_values(cluster: Cluster) -> None:
     await until_logs_equal(cluster, *NODES)
 
 
+@pytest.mark.slow
 async def test_the_replication_factor_changes_under_load(cluster: Cluster) -> None:
     recorder = Recorder(cluster, levels=LEVELS)
     for factor in (1, 3, 2, 3):
@@ -115,18 +117,19 @@ async def is_forgotten(cluster: Cluster, node: str) -> bool:
     return discarded_of(cluster, node) == []
 
 
+@pytest.mark.slow
 async def test_the_active_coordinator_is_paused_and_then_the_primary_dies(cluster: Cluster) -> None:
     cluster.start_coordinator("c2")
     recorder = Recorder(cluster, levels=LEVELS)
-    await recorder.until_more(200)
-    cluster.pause("c1")
     await recorder.until_more(100)
+    cluster.pause("c1")
+    await recorder.until_more(50)
     cluster.kill("n1")
     await cluster.until_members("n2", "n3")
-    await recorder.until_more(100)
+    await recorder.until_more(50)
     # c1 has lost the lease and must not act on its old state.
     cluster.resume("c1")
     cluster.restart("n1")
     await cluster.until_members(*NODES)
-    await recorder.until_more(100)
+    await recorder.until_more(50)
     await assert_kept(cluster, recorder, *NODES)

@@ -7,6 +7,8 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from tests.support.cluster import cluster_on, until
 from tests.support.recorded import entries_in_log
 from tests.support.replicas import FAST_DETECTION
@@ -45,6 +47,7 @@ async def test_a_node_that_missed_more_than_the_log_has_takes_a_snapshot(nats_ur
         assert log_begins_at(cluster, "n3") > COUNT // 2, "its log begins where the snapshot ended"
 
 
+@pytest.mark.slow
 async def test_a_snapshot_completes_while_more_is_written_than_the_log_keeps(nats_url: str, tmp_path: Path) -> None:
     slow = {**TRIMMED, "snapshot_bytes_per_s": 100_000}
     async with cluster_on(nats_url, tmp_path, nodes=3, **slow) as cluster:
@@ -56,6 +59,7 @@ async def test_a_snapshot_completes_while_more_is_written_than_the_log_keeps(nat
             while not is_done:
                 await cluster.until_ok("put", key="live", value=f"{written + 1}")
                 written += 1
+                await asyncio.sleep(0.01)
 
         cluster.restart("n3")
         writing = asyncio.create_task(write())
@@ -82,8 +86,8 @@ async def leave_behind(cluster: Cluster, node: str) -> None:
         return not await is_member(cluster, node)
 
     await until(is_out)
-    for first in range(0, COUNT, 20):
-        puts = [{"op": "put", "key": f"k{i:05}", "value": f"v{i}"} for i in range(first, first + 20)]
+    for first in range(0, COUNT, 100):
+        puts = [{"op": "put", "key": f"k{i:05}", "value": f"v{i}"} for i in range(first, first + 100)]
         await cluster.until_ok("batch", ops=puts)
 
     async def is_trimmed() -> bool:

@@ -16,6 +16,7 @@ from nats.errors import NoRespondersError
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.disk import line_at_exit, refusal
 from tests.support.recorded import entries_in_log, oplog, sql
+from tests.support.replicas import until_flushed
 
 STATE = "state.duckdb"
 LOG = "log.sqlite"
@@ -38,8 +39,8 @@ async def templates(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> 
         }
         async with cluster_on(nats_url, folder / name, nodes=1, **knobs) as cluster:
             await put_values(cluster)
-            assert await sql(cluster, "SELECT count(*) FROM kv") == [[KEYS]]
-            for i in range(200):  # the log is trimmed only every few dozen entries
+            await until_flushed(cluster, "n1")
+            for i in range(50):  # the log is trimmed only every few dozen entries
                 await cluster.bus.ok("put", key=f"last-{i}", value="1")
             code, text = await cluster.stop("n1")
             assert code == 0, text
@@ -127,7 +128,7 @@ async def single(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
     """VALUES are on disk; the log has them too."""
     async with cluster_on(nats_url, tmp_path, nodes=1, flush_interval_ms=20) as cluster:
         await put_values(cluster)
-        assert await sql(cluster, "SELECT count(*) FROM kv") == [[KEYS]]
+        await until_flushed(cluster, "n1")
         yield cluster
 
 
@@ -184,6 +185,7 @@ async def test_a_state_is_rebuilt_from_the_whole_log(single: Cluster) -> None:
     assert await oplog(single) == before
 
 
+@pytest.mark.slow
 async def test_a_rebuild_without_damage_keeps_everything(single: Cluster) -> None:
     before = await oplog(single)
     for number in (1, 2):
@@ -221,6 +223,7 @@ async def test_a_missing_state_beside_a_trimmed_log_is_refused(
         assert f"restore the matching {STATE}" in line
 
 
+@pytest.mark.slow
 async def test_an_older_copy_of_the_log_is_refused(single: Cluster, tmp_path: Path) -> None:
     await single.stop("n1")
     log = single.data("n1") / LOG

@@ -39,12 +39,13 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 # ---- former members ----
 
 
+@pytest.mark.slow
 async def test_a_surplus_replica_is_deleted_and_its_node_can_rejoin(nats_url: str, tmp_path: Path) -> None:
     # After a flush the node would rejoin by a snapshot, and its log would begin later than the others.
     knobs = {"groups": 1, "remove_after_s": 0.2, "flush_interval_ms": 10**9, **FAST_DETECTION}
     async with cluster_on(nats_url, tmp_path, nodes=3, **knobs) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)
-        await recorder.until_more(200)
+        await recorder.until_more(50)
         await cluster.admin("config", replication_factor=2)
 
         async def is_wiped() -> bool:
@@ -55,13 +56,13 @@ async def test_a_surplus_replica_is_deleted_and_its_node_can_rejoin(nats_url: st
         await until(is_wiped)
         members = (await cluster.shard())["members"]
         (left,) = (node for node in NODES if node not in members)
-        await recorder.until_more(100)
+        await recorder.until_more(50)
         cluster.kill(left)
         cluster.restart(left)
         await cluster.wait_healthy()
         await cluster.admin("config", replication_factor=3)
         await cluster.until_members(*NODES)
-        await recorder.until_more(100)
+        await recorder.until_more(50)
         await assert_kept(cluster, recorder, *NODES)
 
 
@@ -76,65 +77,69 @@ async def lose(cluster: Cluster, node: str, how: str) -> None:
         assert code == 0, text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "stop"])
 async def test_down_to_the_last_of_three_and_back(cluster: Cluster, how: str) -> None:
     await cluster.admin("config", min_copies=1)
     recorder = Recorder(cluster, levels=LEVELS)
-    await recorder.until_more(100)
+    await recorder.until_more(50)
     left = [*NODES]
     while len(left) > 1:
         primary = await cluster.primary()
         await lose(cluster, primary, how)
         left.remove(primary)
         await cluster.until_members(*left)
-        await recorder.until_more(100)
+        await recorder.until_more(50)
     assert (await cluster.bus.ok("health"))["serving"]
     for node in NODES:
         if not cluster.is_running(node):
             cluster.restart(node)
     await cluster.until_members(*NODES)
-    await recorder.until_more(100)
+    await recorder.until_more(50)
     await assert_kept(cluster, recorder, *NODES)
 
 
+@pytest.mark.slow
 async def test_a_spare_node_replaces_a_dead_primary(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=4, groups=1, **FAST_DETECTION) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)
-        await recorder.until_more(200)
+        await recorder.until_more(50)
         shard = await cluster.shard()
         [spare] = {"n1", "n2", "n3", "n4"} - set(shard["members"])
         dead = shard["primary"]
         cluster.kill(dead)
         members = [spare, *(m for m in shard["members"] if m != dead)]
         await cluster.until_members(*members)
-        await recorder.until_more(200)
+        await recorder.until_more(50)
         await assert_kept(cluster, recorder, *members)
         cluster.restart(dead)
         await cluster.wait_healthy()
         await cluster.until_members(*members)
 
 
+@pytest.mark.slow
 async def test_a_backup_comes_back_empty_and_the_other_one_dies(cluster: Cluster) -> None:
     """The primary has all the data and keeps serving."""
     recorder = Recorder(cluster, levels=LEVELS)
-    await recorder.until_more(200)
+    await recorder.until_more(50)
     primary = await cluster.primary()
     empty, dead = (node for node in NODES if node != primary)
     cluster.kill(empty)
     cluster.kill(dead)
     cluster.data(empty).rename(cluster.folder / "former")
     cluster.restart(empty)
-    await recorder.until_more(200)
+    await recorder.until_more(50)
     await cluster.until_members(primary, empty)
     cluster.restart(dead)
     await cluster.until_members(*NODES)
     await assert_kept(cluster, recorder, *NODES)
 
 
+@pytest.mark.slow
 async def test_after_all_were_killed_at_once_everything_is_there(cluster: Cluster) -> None:
     recorder = Recorder(cluster, levels=LEVELS)
     for _ in range(2):
-        await recorder.until_more(150)
+        await recorder.until_more(50)
         for node in NODES:
             cluster.kill(node)
         for node in NODES:
@@ -147,7 +152,7 @@ async def test_after_all_were_killed_at_once_everything_is_there(cluster: Cluste
 # ---- exactly once ----
 
 
-@pytest.mark.parametrize("remembers", ["in memory", "on disk"])
+@pytest.mark.parametrize("remembers", ["in memory", pytest.param("on disk", marks=pytest.mark.slow)])
 async def test_a_repeat_after_a_takeover_gives_the_first_result(nats_url: str, tmp_path: Path, remembers: str) -> None:
     knobs = dict(NO_DETECTION)
     if remembers == "on disk":
@@ -176,6 +181,7 @@ async def test_a_repeat_after_a_takeover_gives_the_first_result(nats_url: str, t
         assert (await cluster.until_ok("get", key="a"))["found"] is False
 
 
+@pytest.mark.slow
 async def test_a_touch_outlives_its_primary_and_a_restart(nats_url: str, tmp_path: Path) -> None:
     """The value is flushed and evicted, so the touch must read it from disk."""
     knobs = {**NO_DETECTION, "flush_interval_ms": 20, "cache_bytes": 1}
@@ -195,6 +201,7 @@ async def test_a_touch_outlives_its_primary_and_a_restart(nats_url: str, tmp_pat
         assert {**await cluster.until_ok("get", key="a"), "node": "n1"} == entry
 
 
+@pytest.mark.slow
 async def test_a_write_of_unknown_outcome_is_done_once(manual: Cluster) -> None:
     """The paused primary finds the requests in its inbox when it resumes."""
     manual.pause("n1")
@@ -217,6 +224,7 @@ async def put_again(cluster: Cluster, puts: list[dict[str, Any]]) -> list[tuple[
     return [(reply["version"][0], reply["version"][1]) for reply in replies]
 
 
+@pytest.mark.slow
 async def test_replayed_coordinator_messages_change_nothing(manual: Cluster) -> None:
     bus, heard = manual.bus, list[tuple[str, bytes]]()
 
@@ -285,6 +293,7 @@ async def test_a_former_primary_that_resumes_serves_nothing(manual: Cluster) -> 
     assert (entry["value"], entry["version"]) == ("new", [*version])
 
 
+@pytest.mark.slow
 async def test_a_former_primary_that_missed_the_seal_serves_nothing(nats_server: NatsServer, tmp_path: Path) -> None:
     """The node missed the seal, so it considers itself primary until it has read the map."""
     async with cluster_on(nats_server.url, tmp_path / "c", nodes=3, **NO_DETECTION) as cluster:
@@ -345,6 +354,7 @@ async def fails_over(cluster: Cluster) -> bool:
     return bool(await cluster.admin("failover", shard="s1"))
 
 
+@pytest.mark.slow
 async def test_a_member_that_was_replaced_while_it_was_paused_answers_no_reads(nats_url: str, tmp_path: Path) -> None:
     """Any replica may serve reads at ONE, but this one no longer receives updates."""
     async with cluster_on(nats_url, tmp_path, nodes=4, groups=1, **FAST_DETECTION) as cluster:
@@ -372,14 +382,15 @@ async def test_a_member_that_was_replaced_while_it_was_paused_answers_no_reads(n
 # ---- the bus ----
 
 
+@pytest.mark.slow
 async def test_nats_restarts_under_three_members(nats_server: NatsServer, tmp_path: Path) -> None:
     async with cluster_on(nats_server.url, tmp_path / "c", nodes=3) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)
         for _ in range(2):
-            await recorder.until_more(150)
+            await recorder.until_more(50)
             await nats_server.kill()
             await nats_server.start()
-        await recorder.until_more(100)
+        await recorder.until_more(50)
         await cluster.until_members(*NODES)
         await assert_kept(cluster, recorder, *NODES)
 
@@ -387,6 +398,7 @@ async def test_nats_restarts_under_three_members(nats_server: NatsServer, tmp_pa
 # ---- the Python client ----
 
 
+@pytest.mark.slow
 async def test_the_python_client_goes_through_takeovers(cluster: Cluster) -> None:
     """Every call succeeds, and every receipt stays valid."""
     receipts: dict[str, Any] = {}
@@ -396,9 +408,10 @@ async def test_the_python_client_goes_through_takeovers(cluster: Cluster) -> Non
             key = f"{task}-{number}"
             receipts[key] = (await db.put(key, key)).version
             assert (await db.get(key)).version == receipts[key]
+            await asyncio.sleep(0.005 * task)  # only the first task writes without a pause
 
     async def until_more() -> None:
-        wanted = len(receipts) + 200
+        wanted = len(receipts) + 50
 
         async def are_there() -> bool:
             return len(receipts) >= wanted

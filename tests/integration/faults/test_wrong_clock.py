@@ -10,6 +10,7 @@ from tests.support.replicas import FAST_DETECTION
 LIBRARIES = [*Path("/usr/lib").glob("**/faketime/libfaketime.so.1")]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not LIBRARIES, reason="needs libfaketime: apt-get install libfaketime")
 async def test_a_node_that_starts_weeks_ahead_lets_nothing_expire(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

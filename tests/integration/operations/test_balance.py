@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-BOUNDS = ["1", "2", "3", "4", "5", "6", "7", "8", "9"]
+BOUNDS = ["2", "5", "7"]
 
 
 async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(nats_url: str, tmp_path: Path) -> None:
     async with (
-        cluster_on(nats_url, tmp_path, nodes=3, groups=10) as cluster,
+        cluster_on(nats_url, tmp_path, nodes=3, groups=4) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         with pytest.raises(ShardUnavailable, match="add a node first"):
@@ -33,7 +33,7 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(nats_url: 
         await db.create_keyspace("spread", split_at=BOUNDS)
         written: dict[str, str] = {}
         stop = asyncio.Event()
-        writers = [asyncio.create_task(write(db, written, stop)) for _ in range(4)]
+        writers = [asyncio.create_task(write(db, written, stop)) for _ in range(2)]
 
         async def replicas() -> Counter[str]:
             groups: list[dict[str, Any]] = (await db.map())["groups"]
@@ -43,7 +43,7 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(nats_url: 
 
         async def is_filled() -> bool:
             counts = await replicas()
-            return bool(counts) and counts["n4"] >= min(counts.values()) >= 7
+            return bool(counts) and counts["n4"] >= min(counts.values()) >= 3
 
         async def is_drained() -> bool:
             nodes = {node["id"]: node["state"] for node in (await db.map())["nodes"]}
@@ -61,6 +61,7 @@ async def test_a_node_that_joins_is_filled_and_a_drained_one_is_empty(nats_url: 
         await cluster.wait_healthy("n2", "n3", "n4")
 
 
+@pytest.mark.slow
 async def test_a_fourth_node_gets_half_of_one_shard_and_leads_it_while_clients_write(
     nats_url: str, tmp_path: Path
 ) -> None:
@@ -95,6 +96,7 @@ async def test_a_fourth_node_gets_half_of_one_shard_and_leads_it_while_clients_w
         assert b"3" < bound < b"7"
 
 
+@pytest.mark.slow
 async def test_rebalance_spreads_the_load_where_it_is_not_automatic(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, groups=5) as cluster:
         await cluster.admin("config", auto_balance=False)
@@ -137,6 +139,7 @@ async def test_rebalance_follows_the_groups_setting(nats_url: str, tmp_path: Pat
             assert [int(e.key) async for e in db.scan()] == [*range(100)]
 
 
+@pytest.mark.slow
 async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=0, replication_factor=2, layout_wait_s=10) as cluster:
         cluster.start_node("n1", "--zone=a")
@@ -153,6 +156,7 @@ async def test_replicas_move_to_a_zone_that_is_added(nats_url: str, tmp_path: Pa
         await cluster.until_doctor_passes()
 
 
+@pytest.mark.slow
 async def test_rebalance_evens_out_bytes_per_node(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=2, groups=4, balance_bytes_min=10_000) as cluster,

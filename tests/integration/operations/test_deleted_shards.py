@@ -7,11 +7,24 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.errors import KeyspaceUnknown, NoShard, PreconditionFailed
-from tests.support.cluster import Cluster, assert_failure, until
+from tests.support.cluster import Cluster, assert_failure, cluster_on, until
 from tests.support.replicas import heartbeats
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
     from bus_kv.client.client import Client
+
+
+@pytest.fixture
+async def cluster(request: pytest.FixtureRequest, nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
+    """One node, unless the test asks for more."""
+    async with cluster_on(nats_url, tmp_path, nodes=getattr(request, "param", 1)) as cluster:
+        yield cluster
+
+
+THREE_NODES = pytest.mark.parametrize("cluster", [3], indirect=True)
 
 
 async def keys(db: Client, **fields: Any) -> list[str]:
@@ -40,6 +53,8 @@ async def test_keys_in_no_shard_are_refused_and_scans_skip_the_gap(cluster: Clus
     assert (await cluster.bus.ok("health"))["status"] == "ok"
 
 
+@pytest.mark.slow
+@THREE_NODES
 async def test_a_shard_with_the_id_of_a_deleted_one_begins_empty_everywhere(cluster: Cluster, db: Client) -> None:
     old = await db.put("k", "old", request_id="client-of-this-test:7")
     with pytest.raises(PreconditionFailed, match="keys: 1"):
@@ -70,6 +85,8 @@ async def test_a_shard_with_the_id_of_a_deleted_one_begins_empty_everywhere(clus
     assert (await db.sql("SELECT value_text FROM oplog")).rows == [["new"]]
 
 
+@pytest.mark.slow
+@THREE_NODES
 async def test_a_keyspace_is_deleted_with_its_shards(cluster: Cluster, db: Client) -> None:
     await db.create_keyspace("fruit", split_at=["m"], group="g2")
     await db.put_many([("apple", "1"), ("plum", "2")], keyspace="fruit")
@@ -91,6 +108,7 @@ async def test_a_keyspace_is_deleted_with_its_shards(cluster: Cluster, db: Clien
     assert await keys(db, keyspace="fruit") == []
 
 
+@pytest.mark.slow
 async def test_create_and_delete_commands_report_results_and_remedies(cluster: Cluster) -> None:
     async def run(line: str) -> tuple[int, str]:
         ran = await cluster.command(*line.split())

@@ -11,6 +11,7 @@ import bus_kv
 from bus_kv.client.admin import merge, migrate
 from bus_kv.errors import PreconditionFailed
 from tests.support.cluster import cluster_on
+from tests.support.recorded import sql
 from tests.support.writers import overwrite
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path
         first = await db.call("put", before)
         last = (await db.admin("split", {"shard": right, "at": "x"}))["new"]["id"]
         written, stop = {"m/once": "1"}, asyncio.Event()
-        writers = [asyncio.create_task(overwrite(db, str(i), written, stop)) for i in range(8)]
+        writers = [asyncio.create_task(overwrite(db, str(i), written, stop)) for i in range(4)]
         outside = {m for s in (await db.map())["shards"] for m in s["members"]}
         spare = ({"n1", "n2", "n3", "n4"} - outside).pop()
         await db.move_shard(right, "g2")
@@ -43,10 +44,10 @@ async def test_neighbours_are_merged_while_clients_write(nats_url: str, tmp_path
             assert (await db.call("put", before))["version"] == first["version"]
             versions = (await db.call("history", {"key": "m/once"}))["versions"]
             assert [version["version"] for version in versions] == [first["version"]]
-            rows = (await db.sql("SELECT key_text, value_text FROM kv")).rows
+            rows = await sql(cluster, "SELECT key_text, value_text FROM kv", "n1")
             assert sorted(map(tuple, rows)) == sorted(written.items())
             query = "SELECT epoch, seq FROM oplog WHERE key_text = 'm/once'"
-            assert (await db.sql(query)).rows == [first["version"]]
+            assert await sql(cluster, query, "n1") == [first["version"]]
 
         await check()
         for node in ("n1", "n2", "n3", "n4"):

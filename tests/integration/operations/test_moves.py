@@ -14,6 +14,7 @@ from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import Knobs
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.command import DEADLINE_S, Ran
+from tests.support.recorded import sql
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
     from bus_kv.client.client import Client
     from bus_kv.client.transactions import Transaction
+
+pytestmark = pytest.mark.slow  # test_merge.py also moves a shard while clients write
 
 NODES = ("n1", "n2", "n3", "n4")
 HOUR_MS = 3_600_000
@@ -79,7 +82,7 @@ async def send_requests(cluster: Cluster) -> list[dict[str, Any]]:
     return [{name: r.get(name) for name in ("code", "version", "value", "deleted")} for r in results]
 
 
-async def contents(db: Client) -> dict[str, Any]:
+async def contents(cluster: Cluster, db: Client) -> dict[str, Any]:
     """Return everything that a client can read about the keys before "z"."""
     entries = [entry async for entry in db.scan(end="z")]
     found: dict[str, Any] = {
@@ -89,8 +92,8 @@ async def contents(db: Client) -> dict[str, Any]:
     for key in ("a", "x/put", "x/old/2"):
         found[key] = [astuple(past) async for past in db.history(key)]
     for view in ("kv", "oplog"):
-        query = f"SELECT shard, key, epoch, seq, value FROM {view} WHERE key_text < 'z'"
-        found[view] = sorted((await db.sql(query)).rows, key=str)
+        query = f"SELECT shard, key_text, epoch, seq, value_text FROM {view} WHERE key_text < 'z'"
+        found[view] = sorted(await sql(cluster, query, "n1"), key=str)
     return found
 
 
@@ -103,18 +106,18 @@ async def test_data_history_and_request_ids_move_with_a_shard(cluster: Cluster, 
     await db.put_many({"x/put": "second", "x/old/1": "again"})
     cursor = (await cluster.bus.ok("scan", end="z", limit=100))["cursor"]
     page = await cluster.bus.ok("scan", end="z", limit=10, cursor=cursor)
-    before = await contents(db)
+    before = await contents(cluster, db)
     assert (len(before["scan"]), len(before["x/put"])) == (308, 2)
     versions = [(await cluster.bus.ok("put", key="z", value="0"))["version"]]
 
     async def check(group: str) -> None:
         assert await send_requests(cluster) == first
-        assert await contents(db) == before
+        assert await contents(cluster, db) == before
         assert await cluster.bus.ok("scan", end="z", limit=10, cursor=cursor) == page
         for version in versions:
             receipt = await cluster.bus.ok("receipt", shard="s2", version=version)
             assert receipt["state"] in ("quorum", "all")
-        assert (await db.sql("SELECT DISTINCT group_id FROM kv WHERE shard = 's2'")).rows == [[group]]
+        assert await sql(cluster, "SELECT DISTINCT group_id FROM kv WHERE shard = 's2'", "n1") == [[group]]
 
         await cluster.wait_healthy()
         shard = await cluster.shard("s2")
@@ -160,6 +163,7 @@ async def repeating(*calls: Callable[[], Awaitable[Any]]) -> AsyncIterator[list[
         while not stop.is_set():
             await calls[i]()
             counts[i] += 1
+            await asyncio.sleep(0.02)  # leaves CPU time for the moves
 
     async with asyncio.TaskGroup() as group:
         for i in range(len(calls)):
@@ -180,6 +184,7 @@ async def test_clients_see_no_failure_and_lose_nothing(cluster: Cluster, db: Cli
         assert [entry.key async for entry in db.scan("l", "n")] == fixed
         rows = (await db.sql("SELECT key FROM kv WHERE key_text BETWEEN 'l' AND 'n'")).rows
         assert sorted(key for (key,) in rows) == fixed
+        await asyncio.sleep(0.2)  # a query costs much more than a write
 
     async def until_all_progressed() -> None:
         before = [*counts]

@@ -19,6 +19,7 @@ async def states(cluster: Cluster) -> dict[str, str]:
     return {node["id"]: node["state"] for node in (await cluster.bus.ok("map"))["nodes"]}
 
 
+@pytest.mark.slow
 async def test_a_removed_node_is_forgotten_and_can_join_again(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         cluster.start_node("n4")
@@ -37,6 +38,7 @@ async def test_a_removed_node_is_forgotten_and_can_join_again(nats_url: str, tmp
             """Write until n1 has left. Every request must get a reply."""
             while not has_left.is_set():
                 await cluster.bus.ok("put", key=key, value="1")
+                await asyncio.sleep(0.01)
 
         async with asyncio.TaskGroup() as group:
             for i in range(8):

@@ -33,6 +33,7 @@ async def test_a_rolling_restart_loses_nothing_and_leaves_a_spare_node_empty(nat
         assert "follows" not in cluster.log("n4")
 
 
+@pytest.mark.slow
 async def test_nodes_wait_names_what_a_restart_will_interrupt(cluster: Cluster) -> None:
     assert "bus-kv:" not in (await cluster.command("nodes", "wait")).err
     await cluster.admin("create_keyspace", keyspace="strict", consistency="all")
@@ -44,6 +45,7 @@ async def test_nodes_wait_names_what_a_restart_will_interrupt(cluster: Cluster) 
     assert "CONSISTENCY_NOT_MET: strict" in ready.err
 
 
+@pytest.mark.slow
 async def test_a_node_is_ready_once_it_is_a_member_again(cluster: Cluster) -> None:
     (port,) = free_ports(1)
     await cluster.stop("n3")
@@ -58,6 +60,7 @@ async def test_a_node_is_ready_once_it_is_a_member_again(cluster: Cluster) -> No
     assert "n3" in (await cluster.shard())["members"]
 
 
+@pytest.mark.slow
 async def test_a_node_is_ready_while_its_group_waits_for_lost_members(cluster: Cluster) -> None:
     """Otherwise a rolling update would never reach the nodes that it is meant to repair."""
     (port,) = free_ports(1)

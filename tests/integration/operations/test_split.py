@@ -11,6 +11,7 @@ import bus_kv
 from bus_kv.client.admin import migrate
 from bus_kv.errors import MalformedRequest
 from tests.support.cluster import cluster_on, until
+from tests.support.recorded import sql
 from tests.support.writers import overwrite
 
 if TYPE_CHECKING:
@@ -42,10 +43,10 @@ async def test_a_shard_is_split_while_clients_write(nats_url: str, tmp_path: Pat
             assert (await db.call("put", before))["version"] == first["version"]
             versions = (await db.call("history", {"key": "m/once"}))["versions"]
             assert [version["version"] for version in versions] == [first["version"]]
-            rows = (await db.sql("SELECT key_text, value_text FROM kv")).rows
+            rows = await sql(cluster, "SELECT key_text, value_text FROM kv", "n1")
             assert sorted(map(tuple, rows)) == sorted(written.items())
             query = "SELECT epoch, seq FROM oplog WHERE key_text = 'm/once'"
-            assert (await db.sql(query)).rows == [first["version"]]
+            assert await sql(cluster, query, "n1") == [first["version"]]
 
         await check()
         for node in ("n1", "n2", "n3"):
@@ -66,6 +67,7 @@ async def test_a_shard_is_split_while_clients_write(nats_url: str, tmp_path: Pat
         await check()
 
 
+@pytest.mark.slow
 async def test_a_shard_that_has_outgrown_its_size_is_split_and_merged_when_it_has_shrunk(
     nats_url: str, tmp_path: Path
 ) -> None:
@@ -91,6 +93,7 @@ async def test_a_shard_that_has_outgrown_its_size_is_split_and_merged_when_it_ha
         assert [int(e.key) async for e in db.scan()] == [*range(250)]
 
 
+@pytest.mark.slow
 async def test_a_busy_shard_is_split_and_shown_as_hot(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=1, load_window_s=1, split_load_s=1) as cluster,

@@ -22,8 +22,10 @@ if TYPE_CHECKING:
 
 KEYS = [f"{letter}{i}" for letter in "az" for i in range(20)]
 ABOVE_EPOCH = 2_000_000_000
+PAUSE_S = 0.005
 
 
+@pytest.mark.slow
 async def test_a_staged_keyspace_is_hidden_until_it_is_revealed(cluster: Cluster, db: Client) -> None:
     staged = await db.stage_keyspace("orders", above_epoch=ABOVE_EPOCH, split_at=["m"])
     left = await db.stage_keyspace("orders")
@@ -95,6 +97,7 @@ class Load:
             assert len(values) == len(KEYS)
             assert [*{*values}] in allowed
             self.has_seen_new |= values[0] == b"new"
+            await asyncio.sleep(PAUSE_S)
 
     async def write(self) -> None:
         for i in count():
@@ -107,8 +110,10 @@ class Load:
                 continue
             assert version
             self.puts[key] = was_new, version
+            await asyncio.sleep(PAUSE_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["coordinator", "primary"])
 async def test_a_replacement_under_load_survives_a_kill_in_the_middle(
     nats_url: str, tmp_path: Path, victim: str

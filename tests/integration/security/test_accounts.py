@@ -127,7 +127,9 @@ def inbox_of(user: str) -> dict[str, Any]:
     return {"inbox_prefix": f"_INBOX_keyspace.orders.{user}"} if TEAMS.get(user) else {}
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module", params=[configuration, operator_mode])
+@pytest_asyncio.fixture(
+    scope="module", loop_scope="module", params=[configuration, pytest.param(operator_mode, marks=pytest.mark.slow)]
+)
 async def company(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Company]:
     folder = tmp_path_factory.mktemp("accounts")
     with pytest.MonkeyPatch.context() as patch:
@@ -158,6 +160,7 @@ async def test_a_plain_request_from_another_account_is_answered(company: Company
         assert (await Bus(shop, ROOT).ask("get.orders", key="n", keyspace="default")).code == "FORBIDDEN"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("team", ["ALL", "SHOP"])
 @pytest.mark.parametrize("language", programs.LANGUAGES)
 async def test_each_client_writes_reads_and_watches(company: Company, language: str, team: str) -> None:
@@ -185,7 +188,7 @@ async def test_each_client_writes_reads_and_watches(company: Company, language: 
             assert len((await call("scan", prefix=key))["entries"]) == 1
 
 
-@pytest.mark.parametrize("team", ["ALL", "SHOP"])
+@pytest.mark.parametrize("team", [pytest.param("ALL", marks=pytest.mark.slow), "SHOP"])
 async def test_the_python_client_has_all_features(company: Company, team: str) -> None:
     async with company.client(team) as db:
         await db.put_many([(f"{team}/{i:04}", "v") for i in range(1000)], **ORDERS)
@@ -224,6 +227,7 @@ async def test_a_team_reaches_nothing_else(company: Company) -> None:
                     await client.request(subject, b"{}", DEADLINE_S)
 
 
+@pytest.mark.slow
 async def test_a_team_hears_the_published_changes_of_its_keyspaces(company: Company) -> None:
     cluster, teams = company.cluster, (*TEAMS, STRANGER)
     clients = [await company.plain(team) for team in teams]
@@ -242,12 +246,14 @@ async def test_a_team_hears_the_published_changes_of_its_keyspaces(company: Comp
         await client.close()
 
 
+@pytest.mark.slow
 async def test_a_team_that_forgets_its_keyspace_is_told_what_to_set(company: Company) -> None:
     ran = await company.cluster.command("get", "n", "--keyspace", "orders", *company.flags("SHOP"))
     assert ran.code == 3
     assert "bus-kv permissions --team" in ran.err
 
 
+@pytest.mark.slow
 async def test_teams_follow_a_takeover(company: Company) -> None:
     cluster = company.cluster
     async with company.client("ALL") as everything, company.client("SHOP") as shop:

@@ -71,61 +71,58 @@ async def until_handled(cluster: Cluster) -> None:
     """Wait until all processes have handled the messages published so far."""
     for node in ("n1", "n2", "n3"):
         inbox = f"{cluster.root}.node.{node}.inbox"
-        await cluster.bus.client.request(inbox, cbor2.dumps({"type": "beat"}), 5)
+        await cluster.bus.client.request(inbox, cbor2.dumps({"type": "beat"}), DEADLINE_S)
     await cluster.admin("check")
 
 
-@pytest.mark.parametrize(
-    "columns",
-    [
-        {"kinds": "a", "keys": [b"x"]},
-        {"keys": [b"x"]},
-        {"kinds": 1, "keys": [b"x"]},
-        {**COLUMNS, "values": 1},
-        {**COLUMNS, "conditions": [[[], 1]]},
-        {**COLUMNS, "ttls_ms": [[0, 0]]},
-        {**COLUMNS, "consistency": ["one"]},
-        {**COLUMNS, "numbers": 2**64 - 1, "client": 1},
-    ],
-)
+WRONG_COLUMNS: list[dict[str, Any]] = [
+    {"kinds": "a", "keys": [b"x"]},
+    {"keys": [b"x"]},
+    {"kinds": 1, "keys": [b"x"]},
+    {**COLUMNS, "values": 1},
+    {**COLUMNS, "conditions": [[[], 1]]},
+    {**COLUMNS, "ttls_ms": [[0, 0]]},
+    {**COLUMNS, "consistency": ["one"]},
+    {**COLUMNS, "numbers": 2**64 - 1, "client": 1},
+]
+
+
 @pytest.mark.parametrize("channel", ["read", "request"])
-async def test_a_batch_with_columns_of_the_wrong_kind_is_refused(
-    cluster: Cluster, channel: str, columns: dict[str, Any]
-) -> None:
+async def test_a_batch_with_columns_of_the_wrong_kind_is_refused(cluster: Cluster, channel: str) -> None:
     epoch = {"epoch": (await cluster.shard())["epoch"]} if channel == "request" else {}
-    body = cbor2.dumps({**epoch, "batch": cbor2.dumps(columns)})
-    reply = await cluster.bus.ask_raw(f"shard.s1.{channel}", body)
-    if reply.code is not None:  # a batch of gets ignores its identity columns
-        assert_failure(reply, "MALFORMED_REQUEST", 400)
+    for columns in WRONG_COLUMNS:
+        body = cbor2.dumps({**epoch, "batch": cbor2.dumps(columns)})
+        reply = await cluster.bus.ask_raw(f"shard.s1.{channel}", body)
+        if reply.code is not None:  # a batch of gets ignores its identity columns
+            assert_failure(reply, "MALFORMED_REQUEST", 400)
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"zone": ...},
-        {"zone": ["a"]},
-        {"run": ...},
-        {"run": [1]},
-        {"run": [[], {}]},
-        {"weight": 2**70},
-        {"weight": -1},
-        {"groups": ...},
-        {"groups": [{}]},
-        {"groups": [[]]},
-        {"node": "a b"},
-        {"node": ["n1"]},
-        {"map_version": "7"},
-        {"incarnation": {}},
-        {"leaving": 1},
-    ],
-)
-async def test_a_malformed_heartbeat_is_ignored(
-    cluster: Cluster, nats: NatsClient, subjects: Subjects, change: dict[str, Any]
-) -> None:
-    beat = {**await heartbeat_of(cluster, "n2"), **change}
-    forged = {name: value for name, value in beat.items() if value is not ...}
-    await nats.publish(subjects.heartbeat("n2"), json.dumps(forged).encode())
-    await until_handled(cluster)
+HEARTBEAT_CHANGES: list[dict[str, Any]] = [
+    {"zone": ...},
+    {"zone": ["a"]},
+    {"run": ...},
+    {"run": [1]},
+    {"run": [[], {}]},
+    {"weight": 2**70},
+    {"weight": -1},
+    {"groups": ...},
+    {"groups": [{}]},
+    {"groups": [[]]},
+    {"node": "a b"},
+    {"node": ["n1"]},
+    {"map_version": "7"},
+    {"incarnation": {}},
+    {"leaving": 1},
+]
+
+
+async def test_a_malformed_heartbeat_is_ignored(cluster: Cluster, nats: NatsClient, subjects: Subjects) -> None:
+    beat = await heartbeat_of(cluster, "n2")
+    for change in HEARTBEAT_CHANGES:
+        forged = {name: value for name, value in (beat | change).items() if value is not ...}
+        await nats.publish(subjects.heartbeat("n2"), json.dumps(forged).encode())
+        await until_handled(cluster)
+        await cluster.wait_healthy()
 
 
 async def test_a_newer_process_is_believed_only_when_it_answers(
@@ -178,7 +175,7 @@ async def test_an_implausible_epoch_is_refused(cluster: Cluster, nats: NatsClien
                 "best": [0, 0],
                 "source": [member.node, member.incarnation],
             }
-            reply = await nats.request(inbox, cbor2.dumps(asked), 5)
+            reply = await nats.request(inbox, cbor2.dumps(asked), DEADLINE_S)
             assert cbor2.loads(reply.data)["type"] == "refused"
     await until_handled(cluster)
     assert (await cluster.shard())["epoch"] == shard["epoch"], "no new epoch was needed"
@@ -223,11 +220,11 @@ CONTROL: list[Any] = [
 ]
 
 
-@pytest.mark.parametrize("message", CONTROL)
-async def test_a_malformed_control_message_is_refused(nats: NatsClient, subjects: Subjects, message: Any) -> None:
-    reply = await nats.request(subjects.node_inbox("n2"), cbor2.dumps(message), 5)
-    refusal = cbor2.loads(reply.data)
-    assert (refusal["type"], refusal["reason"][:14]) == ("refused", "not understood")
+async def test_a_malformed_control_message_is_refused(nats: NatsClient, subjects: Subjects) -> None:
+    for message in CONTROL:
+        reply = await nats.request(subjects.node_inbox("n2"), cbor2.dumps(message), DEADLINE_S)
+        refusal = cbor2.loads(reply.data)
+        assert (refusal["type"], refusal["reason"][:14]) == ("refused", "not understood"), message
 
 
 async def test_dropped_messages_are_counted(cluster: Cluster, nats: NatsClient) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import cbor2
+import pytest
 
 import bus_kv
 from bus_kv.subjects import Subjects
@@ -31,6 +32,7 @@ RSS_MB_MAX = 250
 KEPT = {f"~kept/{i:03}": f"value {i}" for i in range(200)}
 
 
+@pytest.mark.slow
 async def test_damaged_messages_change_nothing(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster:
         fuzzer = Fuzzer(SEED)

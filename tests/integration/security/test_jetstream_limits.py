@@ -81,6 +81,7 @@ async def test_a_coordinator_names_the_quota_that_it_needs(tmp_path: Path, limit
     assert "needs 2 streams and 16 MB on disk" in output
 
 
+@pytest.mark.slow
 async def test_a_full_account_is_reported(tmp_path: Path) -> None:
     """Another stream takes the quota. The map can still be read, but failover would not work."""
     async with account(tmp_path, "max_file: 2MB") as url, cluster_on(url, tmp_path) as cluster:
@@ -104,7 +105,7 @@ async def test_a_full_account_is_reported(tmp_path: Path) -> None:
         await until(is_well)
 
 
-@pytest.mark.parametrize("where", ["leaf", "hub"])
+@pytest.mark.parametrize("where", ["leaf", pytest.param("hub", marks=pytest.mark.slow)])
 async def test_a_domain_works_with_the_printed_rights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:

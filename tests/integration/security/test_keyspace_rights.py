@@ -117,6 +117,7 @@ async def assert_refused(cluster: Cluster, options: dict[str, Any], publish: lis
     assert {subject.lower() for subject in publish + subscribe} - refused == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", ["node", "go"])
 async def test_the_clients_for_other_languages_need_no_other_rights(cluster: Cluster, language: str) -> None:
     connect = {"call": "connect", "url": cluster.url, "root": ROOT, "timeout_ms": 60_000, **ORDERS}
@@ -137,6 +138,7 @@ async def test_the_clients_for_other_languages_need_no_other_rights(cluster: Clu
     await cluster.bus.ok("delete.orders", key=language)
 
 
+@pytest.mark.slow
 async def test_the_python_client_works_with_the_rights_of_one_keyspace(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -219,6 +221,7 @@ async def test_a_read_only_user_reads_in_every_way_and_never_writes(cluster: Clu
             await db.watch("w/")
 
 
+@pytest.mark.slow
 async def test_sql_shows_one_keyspace_and_continues_on_its_subject(cluster: Cluster) -> None:
     await cluster.bus.ok("put.orders", key="seen", value="1")
     async with connected(cluster, "re-ports") as db:
@@ -326,6 +329,7 @@ async def test_a_reply_subject_gives_a_user_no_rights_of_a_node(cluster: Cluster
         assert trouble not in cluster.log("n1")[logged:]
 
 
+@pytest.mark.slow
 async def test_a_user_follows_a_move_and_a_takeover_without_events(cluster: Cluster) -> None:
     async with connected(cluster, "shop") as db:
         shard = (await db.put("counter", "0", **ORDERS)).shard
@@ -354,6 +358,7 @@ async def test_wrong_options_print_no_rights(options: str) -> None:
     assert (ran.code, ran.out) == (2, b"")
 
 
+@pytest.mark.slow
 async def test_a_publisher_needs_the_operator_and_reaches_only_the_users_of_its_keyspace(cluster: Cluster):
     assert "FORBIDDEN" in (await cluster.command("publish", "orders", *flags("client"))).err
     async with publisher(cluster, "orders", *flags("operator")), plain(cluster, tenant("re-ports")) as (client, _):

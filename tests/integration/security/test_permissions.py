@@ -29,14 +29,16 @@ if TYPE_CHECKING:
 
 
 @pytest_asyncio.fixture
-async def cluster(url: str, tmp_path: Path) -> AsyncIterator[Cluster]:  # noqa: F811
-    cluster = Cluster(url, ROOT, tmp_path / "cluster", {"layout_wait_s": 10})
+async def cluster(request: pytest.FixtureRequest, url: str, tmp_path: Path) -> AsyncIterator[Cluster]:  # noqa: F811
+    """One node, unless the test asks for more."""
+    nodes = getattr(request, "param", 1)
+    cluster = Cluster(url, ROOT, tmp_path / "cluster", {"layout_wait_s": 10, "replication_factor": nodes})
     cluster.folder.mkdir()
     options = {**user("operator"), "inbox_prefix": b"_INBOX_operator"}
     cluster.bus = Bus(await nats.connect(url, **options), ROOT)
     try:
-        for node in ("n1", "n2", "n3"):
-            cluster.start_node(node, *flags("node"))
+        for i in range(nodes):
+            cluster.start_node(f"n{i + 1}", *flags("node"))
         cluster.start_coordinator("c1", *flags("coordinator"))
         await cluster.wait_healthy()
         yield cluster
@@ -48,6 +50,7 @@ def connected(cluster: Cluster, role: str) -> AbstractAsyncContextManager[Client
     return bus_kv.connect(cluster.url, root=ROOT, **user(role))
 
 
+@pytest.mark.parametrize("cluster", [3], indirect=True)
 async def test_every_role_can_do_its_work(cluster: Cluster) -> None:
     async with connected(cluster, "client") as db, connected(cluster, "operator") as operator:
         await db.put_many([(f"k{i:03}", "v") for i in range(300)])
@@ -186,6 +189,7 @@ async def allowed(cluster: Cluster, role: str, sent: list[str], heard: list[str]
     return [text for text in tried if not any(text.lower() in error for error in errors)]
 
 
+@pytest.mark.slow
 async def test_a_node_answers_the_default_inbox_and_reports_a_forbidden_reply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

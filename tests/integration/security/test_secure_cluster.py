@@ -28,6 +28,9 @@ async def secure(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterato
         yield started
 
 
+@pytest.mark.parametrize(
+    "secure", [name if name == "tls" else pytest.param(name, marks=pytest.mark.slow) for name in STARTS], indirect=True
+)
 async def test_nodes_client_and_command_line_reach_a_guarded_cluster(
     secure: SecureNats, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

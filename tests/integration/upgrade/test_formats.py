@@ -231,6 +231,7 @@ def test_an_unknown_field_of_a_mark_is_ignored() -> None:
 # ---- real processes ----
 
 
+@pytest.mark.slow
 async def test_status_waits_for_a_coordinator_that_is_missing(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path) as cluster:
         wait = ("upgrade", "status", "--wait")

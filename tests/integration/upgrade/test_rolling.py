@@ -24,8 +24,8 @@ KNOBS = {
     "starts_empty": 1,
     "auto_balance": 0,
     "heartbeat_misses_max": 20,
-    "flush_interval_ms": 300,
-    "checkpoint_interval_s": 1,
+    "flush_interval_ms": 1000,
+    "checkpoint_interval_s": 2,
     "log_keep_bytes": 1,
 }
 """The logs are short, so that each release has to read the other's state, and an empty node needs a snapshot."""

@@ -1,4 +1,4 @@
-"""A client that writes without a pause and checks what it has written: `workload.py URL ROOT NAME`.
+"""A client that keeps writing and checks what it has written: `workload.py URL ROOT NAME`.
 
 Both releases run this program, so it uses only the public API. Each line on stdin starts a check, and the program
 prints the number of completed rounds after it. Any failure ends the program with a traceback.
@@ -16,7 +16,7 @@ from bus_kv.knobs import Knobs
 PATIENCE_S = 150.0
 """The client retries for this long, as the contract allows. The machine may be busy."""
 HOUR_MS = 3_600_000
-PAUSE_S = 0.02
+PAUSE_S = 0.2
 
 
 class Workload:
