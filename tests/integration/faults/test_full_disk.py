@@ -104,7 +104,7 @@ async def test_a_backup_takes_over_from_a_primary_with_a_full_disk(
             return await cluster.primary() != "n1"
 
         await until(is_replaced)
-        await cluster.until_members(*names[1:])
+        await recorder.until_more(100)
         epoch = (await cluster.shard())["epoch"]
         await _until_health(cluster, "degraded", says="node n1 cannot write its log")
         await cluster.until_logged("n1", "this node cannot write its log")
