@@ -7,7 +7,7 @@ SHELL := bash
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help setup clients demo test check up traces sim chaos bench pictures lock dist release clean
+.PHONY: help setup clients demo test check docs up traces sim chaos bench pictures lock dist release clean
 
 # The interpreter for .venv: 3.11 or later. Default: the first suitable one in PYTHONS, preferably an optimized build.
 PYTHON ?=
@@ -52,17 +52,21 @@ demo: setup  ## run a self-checking demo on real data
 test: setup clients  ## run all tests
 	@exec $(BIN)/python -m pytest --numprocesses=4 $(ARGS)
 
-check: setup clients  ## check formatting, lint, types and import rules
+check: setup clients  ## check formatting, lint, types, import rules and the documents
 	@$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
+	$(BIN)/python -m tests.docs --check
 	if $(HAS_NODE); then npm --prefix $(JS) run --silent check; fi
 	if $(HAS_GO); then
 		gofmt -d $(GO) tests/clients | { ! grep ''; }
 		go -C $(GO) vet ./...
 		go -C $(GO) vet "$(CURDIR)/tests/clients/runner.go"
 	fi
+
+docs: setup  ## regenerate docs/reference from the code, and build the site of docs/ in build/docs/site
+	@exec $(BIN)/python -m tests.docs
 
 up: setup  ## run a development cluster in the foreground
 	@exec $(BIN)/bus-kv up $(ARGS)
@@ -84,7 +88,7 @@ pictures: setup  ## make the README's pictures of the console (needs chromium)
 
 lock:  ## regenerate requirements.lock from pyproject.toml (needs uv)
 	@uv pip compile --quiet --universal --generate-hashes --python-version 3.11 --no-emit-index-url \
-		--no-header --no-annotate --all-extras --group dev pyproject.toml --output-file requirements.lock
+		--no-header --no-annotate --all-extras --group dev --group docs pyproject.toml --output-file requirements.lock
 
 dist: .venv/locked  ## build the wheel and the sdist of the last commit in dist/
 	@exec $(BIN)/python .ci/release.py dist

@@ -22,12 +22,16 @@ from coordinator.process import CoordinatorOptions, serve_coordinator
 from observability.log import set_up_logging
 
 
-def main() -> int:
+def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="bus-kv serve coordinator", description="Run one coordinator.")
     parser.add_argument("--id", required=True, help="name of the coordinator, unique in the cluster")
     add_connection(parser)
     add_server_options(parser)
-    arguments = parser.parse_args()
+    return parser
+
+
+def main() -> int:
+    arguments = parser().parse_args()
     if not is_id(arguments.id):
         print("bus-kv: --id must be 1 to 64 letters, digits, '-' and '_'", file=sys.stderr)
         return USAGE

@@ -167,7 +167,7 @@ async def _warn_of_one_replica(store: MapStore) -> None:
         if await store.has_one_replica():
             log.warning(
                 "the store of the shard map has one replica, so the loss of one NATS server can "
-                "stop failover: see nodes/TROUBLE.md"
+                "stop failover: see docs/how-to/troubleshoot.md"
             )
         await asyncio.sleep(REPLICAS_CHECK_S)
 

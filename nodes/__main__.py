@@ -24,7 +24,7 @@ from nodes.process import NodeOptions, serve_node
 from observability.log import set_up_logging
 
 
-def main() -> int:
+def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="bus-kv serve node", description="Run one node.")
     parser.add_argument("--id", required=True, help="name of the node, unique in the cluster")
     parser.add_argument("--data", required=True, type=Path, help="directory for the log and the state")
@@ -38,7 +38,11 @@ def main() -> int:
     )
     add_connection(parser)
     add_server_options(parser)
-    arguments = parser.parse_args()
+    return parser
+
+
+def main() -> int:
+    arguments = parser().parse_args()
     if not is_id(arguments.id):
         print("bus-kv: --id must have 1 to 64 letters, digits, '-' and '_'", file=sys.stderr)
         return USAGE

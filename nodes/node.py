@@ -379,7 +379,7 @@ class NodeMachine(Context):
             f"map has {stored.cluster}): check --root, or move the directory away and start the node "
             "with an empty one. If the stored map is the wrong one, stop all coordinators and the new "
             f"nodes, delete the JetStream bucket {self.config.subjects.bucket}, and start the old "
-            "nodes before the coordinators (nodes/TROUBLE.md)"
+            "nodes before the coordinators (docs/how-to/troubleshoot.md)"
         )
 
     def _on_stored(self, stored: Stored) -> None:

@@ -9,7 +9,7 @@ groups:
         annotations:
           summary: Shards have no active primary or too few members, or no node can be scraped.
           action: "`bus-kv doctor` lists the affected groups. Start the nodes that are down."
-          runbook: nodes/TROUBLE.md#buskvnoprimary
+          runbook: docs/how-to/troubleshoot.md#buskvnoprimary
       - alert: BusKvReplicaMissing
         expr: max(bus_kv_replicas_missing) > 0
         for: 5m
@@ -17,7 +17,7 @@ groups:
         annotations:
           summary: Groups have fewer members than the replication factor requires.
           action: Start the node that is down, or a replacement.
-          runbook: nodes/TROUBLE.md#buskvreplicamissing
+          runbook: docs/how-to/troubleshoot.md#buskvreplicamissing
       - alert: BusKvClockOff
         expr: abs(bus_kv_clock_offset_seconds) > 0
         for: 1m
@@ -25,7 +25,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.bus_kv_process }} is off by {{ $value }} s."
           action: Fix its time synchronization. Until then, other nodes are preferred as primaries.
-          runbook: nodes/TROUBLE.md#buskvclockoff
+          runbook: docs/how-to/troubleshoot.md#buskvclockoff
       - alert: BusKvDiskFull
         expr: bus_kv_disk_stalled > 0
         for: 10s
@@ -33,7 +33,7 @@ groups:
         annotations:
           summary: "{{ $labels.bus_kv_process }} cannot write its log or its state."
           action: Free up disk space. The node resumes automatically.
-          runbook: nodes/TROUBLE.md#buskvdiskfull
+          runbook: docs/how-to/troubleshoot.md#buskvdiskfull
       - alert: BusKvDiskFilling
         expr: bus_kv_disk_free_bytes < 5e9
         for: 5m
@@ -41,7 +41,7 @@ groups:
         annotations:
           summary: "{{ $labels.bus_kv_process }} has {{ $value | humanize1024 }}B of disk space left."
           action: Free up disk space, or keep a shorter operation log (--knob oplog_keep_mb).
-          runbook: nodes/TROUBLE.md#buskvdiskfilling
+          runbook: docs/how-to/troubleshoot.md#buskvdiskfilling
       - alert: BusKvReplicationLag
         expr: max by (bus_kv_group, bus_kv_replica) (bus_kv_replication_lag) > 10000
         for: 1m
@@ -49,7 +49,7 @@ groups:
         annotations:
           summary: "The replica of group {{ $labels.bus_kv_group }} on {{ $labels.bus_kv_replica }} lags by {{ $value }} positions."
           action: Check the disk and network of that node.
-          runbook: nodes/TROUBLE.md#buskvreplicationlag
+          runbook: docs/how-to/troubleshoot.md#buskvreplicationlag
       - alert: BusKvRefusedRequests
         expr: sum by (bus_kv_process, bus_kv_outcome) (rate(bus_kv_request_duration_seconds_count{bus_kv_outcome=~"OVERLOADED|SHARD_UNAVAILABLE|OUTCOME_UNKNOWN"}[5m])) > 1
         for: 2m
@@ -57,7 +57,7 @@ groups:
         annotations:
           summary: "{{ $labels.bus_kv_process }} fails {{ $value | humanize }} requests a second with {{ $labels.bus_kv_outcome }}."
           action: For OVERLOADED, reduce the load or add nodes. Otherwise see `bus-kv doctor`.
-          runbook: nodes/TROUBLE.md#buskvrefusedrequests
+          runbook: docs/how-to/troubleshoot.md#buskvrefusedrequests
       - alert: BusKvSlowCommits
         expr: histogram_quantile(0.99, sum by (le, bus_kv_process) (rate(bus_kv_log_commit_duration_seconds_bucket[5m]))) > 0.25
         for: 5m
@@ -65,7 +65,7 @@ groups:
         annotations:
           summary: "The p99 commit latency of {{ $labels.bus_kv_process }} is {{ $value | humanizeDuration }}."
           action: Check for other processes that use its disk. Quorum writes wait for a majority to commit.
-          runbook: nodes/TROUBLE.md#buskvslowcommits
+          runbook: docs/how-to/troubleshoot.md#buskvslowcommits
       - alert: BusKvNoActiveCoordinator
         expr: (sum(bus_kv_coordinator_active) or vector(0)) < 1
         for: 30s
@@ -73,7 +73,7 @@ groups:
         annotations:
           summary: No coordinator is active, so failover does not work.
           action: Start a coordinator, and check that NATS JetStream has a leader.
-          runbook: nodes/TROUBLE.md#buskvnoactivecoordinator
+          runbook: docs/how-to/troubleshoot.md#buskvnoactivecoordinator
       - alert: BusKvNoStandbyCoordinator
         expr: count(bus_kv_coordinator_active) == 1
         for: 15m
@@ -81,4 +81,4 @@ groups:
         annotations:
           summary: Only one coordinator is running.
           action: Start a second coordinator on another machine.
-          runbook: nodes/TROUBLE.md#buskvnostandbycoordinator
+          runbook: docs/how-to/troubleshoot.md#buskvnostandbycoordinator

@@ -1,7 +1,6 @@
 """The catalogue of all metrics. The exporters, the dashboard and the alerts use only these.
 
-A `Reading` is (metric, value, attribute values). `python -m observability.catalogue` prints the table for
-DESIGN.md.
+A `Reading` is (metric, value, attribute values). `make docs` lists the metrics in docs/reference/metrics.md.
 """
 
 from __future__ import annotations
@@ -151,16 +150,3 @@ CLIENT_DURATION = Metric(
 
 METRICS = tuple(value for value in [*globals().values()] if isinstance(value, Metric))
 SERVER_METRICS = tuple(metric for metric in METRICS if metric is not CLIENT_DURATION)
-
-
-def table() -> str:
-    """Return the catalogue as a Markdown table."""
-    rows = ["| metric | kind | unit | attributes | meaning |", "|---|---|---|---|---|"]
-    for m in METRICS:
-        attributes = ", ".join(f"`{attribute}`" for attribute in m.attributes)
-        rows.append(f"| `{m.name}` | {m.kind} | {m.unit} | {attributes} | {m.meaning} |")
-    return "\n".join(rows)
-
-
-if __name__ == "__main__":
-    print(table())

@@ -535,7 +535,7 @@ class Client(Administration):
     async def sql(self, query: str, *, keyspace: str | None = None) -> Rows:
         """Run a SELECT over the whole cluster, or over one keyspace, and return all rows.
 
-        nodes/SQL.md lists views and limits. Raises SqlRefused or SqlFailed.
+        docs/reference/sql.md lists views and limits. Raises SqlRefused or SqlFailed.
         """
         replies = await result_pages(self._call_live_node, query, keyspace)
         return Rows(replies[0]["columns"], [row for reply in replies for row in reply["rows"]])
@@ -569,7 +569,7 @@ class Client(Administration):
         keyspace: str = "default",
         request_id: str | None = None,
     ) -> list[dict[str, Any]]:
-        """Send operations such as `{"op": "put", "key": …, "value": …}` in one request (see REQUESTS.md).
+        """Send operations such as `{"op": "put", "key": …, "value": …}` in one request (see docs/reference/requests.md).
 
         Return one result per operation. A failed operation does not raise; its result has a `code`. The request must
         fit into one message, with at most `sizes.operations` operations. `request_id` is as in `put`.
@@ -621,7 +621,7 @@ class Client(Administration):
         return self._session.new_request_id()
 
     async def call(self, verb: str, fields: dict[str, Any], *, node: str = "") -> dict[str, Any]:
-        """Send a verb of REQUESTS.md to any node. Return the reply's fields, or raise its error.
+        """Send a verb of docs/reference/requests.md to any node. Return the reply's fields, or raise its error.
 
         With `node`, the request goes to that node and is not retried.
         """

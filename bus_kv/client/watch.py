@@ -52,7 +52,7 @@ class Change:
     time_ms: int | None
     expires_at: int | None
     details: dict[str, Any] | None
-    """Set with `details=True`, except for initial values: see REQUESTS.md."""
+    """Set with `details=True`, except for initial values: see docs/reference/requests.md."""
     _reply: _Reply = field(repr=False)
 
     @property

@@ -1,4 +1,4 @@
-"""The shape of the reply to `samples` (REQUESTS.md, "Samples"), for readers that keep what they receive."""
+"""The shape of the reply to `samples` (docs/reference/requests.md, "Samples"), for readers that keep what they receive."""
 
 from typing import Annotated, NotRequired, TypedDict
 

@@ -1,4 +1,4 @@
-"""The verbs of REQUESTS.md: parsing a decoded body into a typed request, and formatting the result of an operation.
+"""The verbs of docs/reference/requests.md: parsing a decoded body into a typed request, and formatting the result of an operation.
 
 A msgspec struct declares the fields, types and limits of each verb. The parsers add the rules that span fields.
 """
@@ -653,7 +653,7 @@ def _without_nulls(body: Any) -> Any:
 
 
 def result_of(batch: Batch, reply: BatchReply, i: int, shard: str, node: str) -> dict[str, Any]:
-    """Return the result of operation `i` as REQUESTS.md describes it, or its failure body."""
+    """Return the result of operation `i` as docs/reference/requests.md describes it, or its failure body."""
     if i in reply.failures:
         return reply.failures[i]
     outcome, version = reply.outcomes[i], reply.version(i)

@@ -55,7 +55,7 @@ SUBSCRIPTION_MESSAGES_MAX = 65_536
 TOO_FEW_SERVERS, NO_LEADER = 10005, 10008
 TRANSIENT_CODES = (TOO_FEW_SERVERS, NO_LEADER)
 """JetStream's error codes while servers are starting."""
-QUOTA = "the account needs 2 streams and 16 MB on disk (nodes/RUNNING.md, Accounts)"
+QUOTA = "the account needs 2 streams and 16 MB on disk (docs/how-to/nats-server.md)"
 STREAM_BYTES_MIN = 256 << 10
 """The size of a stream in an account that allows no more. It holds the map of several hundred shards."""
 KEPT_PER_SUBJECT = 30

@@ -87,13 +87,17 @@ def say(text: str = "") -> None:
     print(text, flush=True)
 
 
-def main() -> int:
+def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="bus-kv demo", description=__doc__)
     parser.add_argument("--characters", type=int, help="characters to load (default: all)")
     parser.add_argument("--nodes", type=int, default=3, help="number of nodes")
-    arguments = parser.parse_args()
+    return parser
+
+
+def main() -> int:
+    arguments = parser().parse_args()
     if arguments.characters is not None and arguments.characters < _CHARACTERS_MIN:
-        parser.error(f"--characters must be at least {_CHARACTERS_MIN}")
+        parser().error(f"--characters must be at least {_CHARACTERS_MIN}")
     return run(Output(as_json=False), _demo(arguments.characters, arguments.nodes))
 
 

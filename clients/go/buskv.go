@@ -48,7 +48,7 @@ func Connect(ctx context.Context, nc *nats.Conn, config Config) (*KeyValue, erro
 	return kv, nil
 }
 
-// Error is a failure with a code of REQUESTS.md. A write may have been applied if the code is
+// Error is a failure with a code of docs/reference/errors.md. A write may have been applied if the code is
 // OUTCOME_UNKNOWN, CONSISTENCY_NOT_MET or INTERNAL, and is applied if it is SUM_TOO_LARGE. It wraps
 // the error of a context that ended.
 type Error struct {
@@ -102,7 +102,7 @@ func (e *Entry) Created() (created time.Time) {
 	return created
 }
 
-// Info holds the other fields of a reply. REQUESTS.md says which reply has which.
+// Info holds the other fields of a reply. docs/reference/requests.md says which reply has which.
 type Info struct {
 	Op, Shard, Node, Consistency string
 	RequestID                    string `cbor:"request_id"`
@@ -113,7 +113,7 @@ type Info struct {
 var operations = map[string]jetstream.KeyValueOp{
 	"delete": jetstream.KeyValueDelete, "expire": jetstream.KeyValuePurge}
 
-// Option holds request fields of REQUESTS.md. A call refuses fields that do not apply to it.
+// Option holds request fields of docs/reference/requests.md. A call refuses fields that do not apply to it.
 type Option map[string]any
 
 // KeyTTL makes the key expire. It applies to all writes, but to Incr only if it creates the key.
@@ -328,7 +328,7 @@ var final = slices.Concat(invalid, indefinite, []string{"", "PRECONDITION_FAILED
 // encoder sorts the fields, so that each attempt has the same bytes.
 var encoder, _ = cbor.EncOptions{Sort: cbor.SortBytewiseLexical}.EncMode()
 
-// reply is a reply, one of its items, or a failure. The names match the fields of REQUESTS.md.
+// reply is a reply, one of its items, or a failure. The names match the fields of docs/reference/requests.md.
 type reply struct {
 	Info
 	Code, Message, Met, Cursor, From, Slice string

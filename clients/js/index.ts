@@ -50,7 +50,7 @@ const FINAL = [...INVALID, ...INDEFINITE, undefined, "PRECONDITION_FAILED", "CON
 const OPERATIONS: Fields = { delete: "DEL", expire: "PURGE" };
 const CBOR = { ignoreUndefinedProperties: true, mapSorter: undefined };
 
-/** A failure with a code of REQUESTS.md. `definite` means that nothing was or will be written. */
+/** A failure with a code of docs/reference/errors.md. `definite` means that nothing was or will be written. */
 export class KvError extends Error {
   readonly name = "KvError";
   readonly code: string;

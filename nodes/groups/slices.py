@@ -1,4 +1,4 @@
-"""Delivers a reply that exceeds a message to a client, in slices (bus_kv/REQUESTS.md).
+"""Delivers a reply that exceeds a message to a client, in slices (docs/reference/requests.md).
 
 Even one value may not fit: JSON inflates it, and a cursor contains keys. The node keeps the encoded reply, and refuses
 the request with the name of the first slice. The client asks any node for each slice, on the subject of its request.

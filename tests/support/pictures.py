@@ -1,4 +1,4 @@
-"""Makes the pictures of the console in README.md, from a real cluster under load: `make pictures`.
+"""Makes the pictures of the console in docs/pictures, from a real cluster under load: `make pictures`.
 
 Run it on an idle machine, because the pictures show the real latencies.
 """

@@ -50,7 +50,7 @@ async def doctor(
     """Check the cluster and suggest a fix for each problem. Exits with 1 if there is a problem.
 
     If JetStream has lost the shard map or holds an outdated one, the nodes keep serving, but the map cannot be
-    changed. --restore-map restores the newest map stored on any node. nodes/TROUBLE.md explains every line.
+    changed. --restore-map restores the newest map stored on any node. docs/how-to/troubleshoot.md explains every line.
 
     - `bus-kv doctor`
     - `bus-kv doctor --restore-map`

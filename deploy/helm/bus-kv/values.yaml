@@ -6,7 +6,7 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The chart does not install NATS. See nodes/RUNNING.md, "The NATS server".
+# The chart does not install NATS. See docs/how-to/nats-server.md.
 nats:
   # Servers, separated by commas.
   url: nats://nats:4222
@@ -32,7 +32,7 @@ nodes:
     # Enough for about 10 GB of keys and values, with the default limits of the logs.
     size: 75Gi
     className: ""
-  # See nodes/RUNNING.md, "Sizing". A CPU limit would delay heartbeats and cause failovers.
+  # See docs/how-to/size.md. A CPU limit would delay heartbeats and cause failovers.
   resources:
     requests: {cpu: "1", memory: 3Gi}
     limits: {memory: 5Gi}

@@ -342,7 +342,7 @@ async def test_an_interrupted_restore_leaves_nothing_or_says_that_it_may_have_ta
 
 
 async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Path):
-    """The steps of nodes/RUNNING.md, with an operator who has forgotten to stop the backups."""
+    """The steps of docs/how-to/backup.md, with an operator who has forgotten to stop the backups."""
     path = tmp_path / "backups"
     async with cluster_on(nats_url, tmp_path / "a", **FAST_DETECTION) as cluster:
         async with connect(cluster) as db:
@@ -521,8 +521,8 @@ async def test_duckdb_reads_the_state_with_the_documented_query_and_dump_prints_
     await kv.put("c", "2")
     await ok(shared, "backup", tmp_path, "--keyspace", "default")
 
-    design = (REPOSITORY / "bus_kv/tools/backup/DESIGN.md").read_text()
-    (query,) = re.findall(r"```sql\n(.*?)```", design, re.DOTALL)
+    page = (REPOSITORY / "docs/how-to/backup.md").read_text()
+    (query,) = re.findall(r"```sql\n(.*?)```", page, re.DOTALL)
     monkeypatch.chdir(tmp_path)
     with duckdb.connect() as connection:
         assert connection.execute(query).fetchall() == [("c", "2")]

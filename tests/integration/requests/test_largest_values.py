@@ -126,7 +126,7 @@ async def test_a_plain_json_client_reads_them(filled: Filled) -> None:
         return (await filled.cluster.bus.final(f"node.{next(nodes)}.verb.{verb}", **fields)).fields
 
     async def read(verb: str, **fields: Any) -> dict[str, Any]:
-        """Do what REQUESTS.md says under "Replies that are larger than a message"."""
+        """Do what docs/reference/requests.md says under "Replies that are larger than a message"."""
         reply, body = await ask_any(verb, **fields), b""
         while reply.get("slice"):
             reply = await ask_any(verb, slice=reply["slice"])

@@ -77,7 +77,7 @@ async def operator_mode(folder: Path) -> str:
     if shutil.which("nsc") is None:
         pytest.skip("nsc is not on PATH: go install github.com/nats-io/nsc/v2@v2.12.2")
     script = ["nsc add operator --name company --sys", await printed("--account KV --nsc")]
-    # The strictest quota that RUNNING.md calls sufficient.
+    # The strictest quota that docs/how-to/nats-server.md calls sufficient.
     script.append(
         "nsc edit account --name KV --js-mem-storage 0 --js-disk-storage 16mib --js-streams 2 --js-max-bytes-required"
     )

@@ -62,7 +62,7 @@ class MixedCluster(Cluster):
         return None
 
     async def replace(self, name: str, *, old: bool, how: str = "stop") -> None:
-        """Replace a process as nodes/RUNNING.md says. `how` may also be "kill", or "wipe" for a new disk."""
+        """Replace a process as docs/how-to/upgrade.md says. `how` may also be "kill", or "wipe" for a new disk."""
         if how == "kill":
             self.kill(name)
         else:

@@ -1,4 +1,4 @@
-"""nodes/TROUBLE.md has an entry for each line of `bus-kv doctor`, each alert and each reason for not being ready."""
+"""docs/how-to/troubleshoot.md has an entry for each line of `bus-kv doctor`, each alert and each reason for not being ready."""
 
 import ast
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "nodes/TROUBLE.md").read_text()
+PAGE = (ROOT / "docs/how-to/troubleshoot.md").read_text()
 ENTRIES = dict(re.findall(r"^#+ (.+)\n((?:(?!#).*\n)*)", PAGE, re.MULTILINE))
 ALERTS = (ROOT / "observability/alerts.yml").read_text().split("- alert: ")[1:]
 REASONS = {
@@ -80,11 +80,11 @@ def test_each_alert_links_to_its_entry_and_is_listed_for_operators() -> None:
     names = [alert.split()[0] for alert in ALERTS]
     assert {*names} == {title for title in ENTRIES if title.startswith("BusKv")}
     for name, alert in zip(names, ALERTS, strict=True):
-        assert f"runbook: nodes/TROUBLE.md#{name.lower()}\n" in alert
+        assert f"runbook: docs/how-to/troubleshoot.md#{name.lower()}\n" in alert
         assert f"(TROUBLE.md#{name.lower()})" in (ROOT / "nodes/RUNNING.md").read_text()
 
 
-@pytest.mark.parametrize("file", ["nodes/RUNNING.md", "nodes/TROUBLE.md", "deploy/README.md"])
+@pytest.mark.parametrize("file", ["nodes/RUNNING.md", "docs/how-to/troubleshoot.md", "deploy/README.md"])
 def test_links_lead_somewhere(file: str) -> None:
     page = ROOT / file
     for path, anchor in re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", page.read_text()):

@@ -14,7 +14,7 @@ from opentelemetry import trace
 from bus_kv.core.operations import summary
 from bus_kv.runtime.otlp import is_otlp_enabled
 from observability import log as log_module
-from observability.catalogue import PROCESS, SERVER_METRICS, prometheus_label, table
+from observability.catalogue import PROCESS, SERVER_METRICS, prometheus_label
 from observability.log import JsonFormatter, Repeats, set_up_logging
 
 FOLDER = Path(log_module.__file__).parent
@@ -51,11 +51,6 @@ def test_dashboard_and_alerts_use_names_from_the_catalogue(expression: str) -> N
 
 def test_every_alert_has_an_expression() -> None:
     assert len(alerts()) == (FOLDER / "alerts.yml").read_text().count("- alert: ") >= 8
-
-
-def test_the_document_has_the_catalogue() -> None:
-    shown = (FOLDER / "DESIGN.md").read_text()
-    assert table() in shown, "put the output of `python -m observability.catalogue` there"
 
 
 @pytest.mark.parametrize(

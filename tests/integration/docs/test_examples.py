@@ -1,4 +1,4 @@
-"""The examples in README.md and REQUESTS.md produce the documented output."""
+"""The examples in README.md and docs/reference/requests.md produce the documented output."""
 
 import asyncio
 import json
@@ -39,7 +39,7 @@ async def check_requests(cluster: Cluster, document: str) -> None:
 
 async def test_examples_of_requests_md(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path) as cluster:
-        await check_requests(cluster, (ROOT / "bus_kv" / "REQUESTS.md").read_text())
+        await check_requests(cluster, (ROOT / "bus_kv" / "docs/reference/requests.md").read_text())
 
 
 async def test_examples(nats_url: str, tmp_path: Path) -> None:
