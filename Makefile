@@ -7,7 +7,7 @@ SHELL := bash
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help setup clients demo test test-all check up traces sim chaos bench pictures lock dist release clean
+.PHONY: help runtime setup clients demo test test-all check up traces sim chaos bench pictures lock dist release clean
 
 # The interpreter for .venv: 3.11 or later. Default: the first suitable one in PYTHONS, preferably an optimized build.
 PYTHON ?=
@@ -29,8 +29,12 @@ help:  ## list the targets
 		printf '  make %-9s %s\n' "$$name" "$$text"
 	done
 
-setup: .venv/installed  ## install bus-kv and its locked dependencies in .venv; find or download nats-server
-	@$(BIN)/python bus_kv/local/nats_program.py --get || exit 1
+# All that a cluster needs, and no more.
+runtime: .venv/installed
+	@$(BIN)/python bus_kv/local/nats_program.py || exit 1
+
+setup: .venv/with-dev  ## install bus-kv and the tools for development in .venv; get nats-server and nats
+	@$(BIN)/python bus_kv/local/nats_program.py --for-tests || exit 1
 
 clients:  ## build the clients for Node.js and Go, their examples and their test runners
 	@if $(HAS_NODE); then
@@ -45,7 +49,7 @@ clients:  ## build the clients for Node.js and Go, their examples and their test
 		echo 'make clients: skipping the Go client, which needs Go 1.26 or later' >&2
 	fi
 
-demo: setup  ## run a self-checking demo on real data
+demo: runtime  ## run a self-checking demo on real data
 	@exec $(BIN)/bus-kv demo $(ARGS)
 
 # Integration tests spend half of their time waiting, so it takes four workers to keep two cores busy.
@@ -69,10 +73,10 @@ check: setup clients  ## check formatting, lint, types and import rules
 		go -C $(GO) vet "$(CURDIR)/tests/clients/runner.go"
 	fi
 
-up: setup  ## run a development cluster in the foreground
+up: runtime  ## run a development cluster in the foreground
 	@exec $(BIN)/bus-kv up $(ARGS)
 
-traces: setup  ## run a development cluster with Jaeger and trace sample requests
+traces: runtime  ## run a development cluster with Jaeger and trace sample requests
 	@exec $(BIN)/bus-kv up --traces $(ARGS)
 
 sim: setup  ## run the simulator: SEEDS=n runs n seeds, SEED=n replays one
@@ -81,20 +85,26 @@ sim: setup  ## run the simulator: SEEDS=n runs n seeds, SEED=n replays one
 chaos: setup  ## inject faults into real processes under load, and check the history
 	@exec $(BIN)/python -m tests.chaos $(ARGS)
 
-bench: setup  ## measure a private cluster; python -m tests.bench has the experiments
+bench: runtime  ## measure a private cluster; python -m tests.bench has the experiments
 	@exec $(BIN)/bus-kv bench $(ARGS)
 
 pictures: setup  ## make the README's pictures of the console (needs chromium)
 	@exec $(BIN)/python -m tests.support.pictures
 
-lock:  ## regenerate requirements.lock from pyproject.toml (needs uv)
-	@uv pip compile --quiet --universal --generate-hashes --python-version 3.11 --no-emit-index-url \
-		--no-header --no-annotate --all-extras --group dev pyproject.toml --output-file requirements.lock
+# uv keeps the pins that it finds in its output file. So the files in .ci/ are subsets of requirements.lock.
+lock:  ## regenerate requirements.lock and its subsets in .ci/ from pyproject.toml (needs uv)
+	@compile() {
+		uv pip compile --quiet --universal --generate-hashes --python-version 3.11 --no-emit-index-url \
+			--no-header --no-annotate --output-file "$$@"
+	}
+	compile requirements.lock --all-extras --group dev pyproject.toml
+	cp requirements.lock .ci/build.lock && compile .ci/build.lock --group build
+	cp requirements.lock .ci/node.lock && compile .ci/node.lock --extra node pyproject.toml
 
-dist: .venv/locked  ## build the wheel and the sdist of the last commit in dist/
+dist: .venv/with-build  ## build the wheel and the sdist of the last commit in dist/
 	@exec $(BIN)/python .ci/release.py dist
 
-release: .venv/locked  ## make release VERSION=1.2.3: set the version, date the changelog, commit, tag and build
+release: .venv/with-build  ## make release VERSION=1.2.3: set the version, date the changelog, commit, tag and build
 	@exec $(BIN)/python .ci/release.py release '$(VERSION)'
 
 clean:  ## remove generated files, but keep cluster data
@@ -111,26 +121,31 @@ $(JS)/node_modules/.package-lock.json: $(JS)/package-lock.json
 	@npm --prefix $(JS) ci --ignore-scripts --no-audit --no-fund --loglevel=error >&2
 	touch $@
 
-# Without "compat", a folder named bus_kv in the working directory, such as the clone, would shadow the package.
-.venv/installed: .venv/locked pyproject.toml
-	@$(PIP) install --quiet --no-index --no-build-isolation --no-deps \
-		--config-settings editable_mode=compat --editable . >.venv/pip.log 2>&1 ||
+.venv/installed: .venv/with-node pyproject.toml
+	@$(PIP) install --quiet --no-index --no-build-isolation --no-deps --editable . >.venv/pip.log 2>&1 ||
 		{ cat .venv/pip.log >&2; echo 'make setup: bus_kv itself could not be installed: see above' >&2; exit 1; }
 	touch $@
 
-# Source packages are built with the locked setuptools, not with one that pip picks.
-.venv/locked: requirements.lock .venv/created
-	@echo 'make setup: installing the locked packages into .venv (the first run takes a few minutes)' >&2
-	sed -n '/^setuptools==/,/[^\\]$$/p' requirements.lock >.venv/build.lock
-	install() { $(PIP) install --require-hashes "$$@" >>.venv/pip.log 2>&1; }
-	: >.venv/pip.log
-	install -r .venv/build.lock && install --no-build-isolation --use-pep517 -r requirements.lock || {
-		echo "make setup: pip could not install the locked packages:" \
-			"$$(grep '^ERROR' .venv/pip.log | tail -n 1) (log: .venv/pip.log):" \
-			"check the network, or set a mirror in pip's configuration (pip config set global.index-url URL)" >&2
-		exit 1
-	}
-	touch $@
+# Installs the lock file that is the first prerequisite. Source packages are built with the locked setuptools.
+define install_locked
+@echo 'make setup: installing $(1) into .venv' >&2
+$(PIP) install --require-hashes --no-build-isolation --use-pep517 -r $< >$@.log 2>&1 || {
+	echo "make setup: pip could not install the locked packages:" \
+		"$$(grep '^ERROR' $@.log | tail -n 1) (log: $@.log):" \
+		"check the network, or set a mirror in pip's configuration (pip config set global.index-url URL)" >&2
+	exit 1
+}
+touch $@
+endef
+
+.venv/with-build: .ci/build.lock .venv/created
+	$(call install_locked,the build backend)
+
+.venv/with-node: .ci/node.lock .venv/with-build
+	$(call install_locked,the packages that a cluster needs)
+
+.venv/with-dev: requirements.lock .venv/installed
+	$(call install_locked,the tools for development (the first run takes a few minutes))
 
 .venv/created:
 	@python= slow=

@@ -1,25 +1,21 @@
-"""`make dist` and `make release`. Run it in the root of the repository, with the locked setuptools.
+"""`make dist` and `make release`. Run it in the root of the repository, with the locked hatchling.
 
 A release is two commits. "Release X.Y.Z" sets the version and dates the changelog, and gets the tag. The next commit
 sets a development version. Both are made and built in a temporary worktree, and the branch moves last, so a failure
 leaves the repository as it was. Nothing is pushed.
 
-The built files depend only on the commit, on setuptools and on zlib: not on the path, the user, the umask or the time.
+The built files depend only on the commit, on hatchling and on zlib: not on the path, the user, the umask or the time.
 """
 
 import argparse
 import contextlib
-import gzip
 import hashlib
-import io
 import re
 import shutil
 import signal
 import subprocess
 import sys
-import tarfile
 import tempfile
-import zipfile
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -142,35 +138,12 @@ def commit_version(tree: Path, old: str, new: str, subject: str) -> str:
 
 def build(commit: str, folder: Path) -> list[Path]:
     """Build the wheel and the sdist of a commit in `folder`."""
-    time_s = int(git("log", "-1", "--no-show-signature", "--format=%ct", commit))
-    source = folder / "source"
-    files = {}
-    archive = run("git", "-c", "core.autocrlf=false", "archive", "--format=tar", commit)
-    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        for member in tar:
-            if content := tar.extractfile(member):
-                files[member.name] = (content.read(), 0o755 if member.mode & 0o100 else 0o644)
-    for name, (data, mode) in files.items():
-        (source / name).parent.mkdir(parents=True, exist_ok=True)
-        (source / name).write_bytes(data)
-        (source / name).chmod(mode)
-
-    backend = "import sys, setuptools.build_meta as backend; backend.build_wheel(sys.argv[1])"
-    env = {"SOURCE_DATE_EPOCH": str(time_s), "HOME": str(folder)}
-    run(sys.executable, "-I", "-c", backend, str(folder), cwd=source, env=env)
-    (wheel,) = folder.glob("*.whl")
-
-    # The sdist of setuptools records times and owners. This one is the commit and the wheel's metadata.
-    stem = "-".join(wheel.name.split("-")[:2])
-    with zipfile.ZipFile(wheel) as packed:
-        files["PKG-INFO"] = (packed.read(f"{stem}.dist-info/METADATA"), 0o644)
-    sdist = folder / f"{stem}.tar.gz"
-    with gzip.GzipFile(sdist, "wb", mtime=0) as out, tarfile.open(fileobj=out, mode="w") as tar:
-        for name, (data, mode) in sorted(files.items()):
-            member = tarfile.TarInfo(f"{stem}/{name}")
-            member.size, member.mode, member.mtime = len(data), mode, time_s
-            tar.addfile(member, io.BytesIO(data))
-    return [wheel, sdist]
+    source, built = folder / "source", folder / "built"
+    git("clone", "--quiet", "--shared", "--no-checkout", "--config=core.autocrlf=false", ".", str(source))
+    git("-C", str(source), "checkout", "--quiet", git("rev-parse", commit))
+    env = {"SOURCE_DATE_EPOCH": git("log", "-1", "--no-show-signature", "--format=%ct", commit)}
+    run(sys.executable, "-I", "-m", "hatchling", "build", "--directory", str(built), cwd=source, env=env)
+    return sorted(built.iterdir())
 
 
 def print_checksums(files: list[Path]) -> None:

@@ -8,12 +8,11 @@ FROM ${BASE} AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 WORKDIR /source
 # Fetch the locked packages and check their hashes. Source packages are built with the locked setuptools.
-COPY requirements.lock ./
+COPY .ci/build.lock .ci/node.lock ./
 RUN python -m venv /tools \
- && sed -n '/^setuptools==/,/[^\\]$/p' requirements.lock > build.lock \
  && /tools/bin/pip install --require-hashes -r build.lock \
- && /tools/bin/pip wheel --require-hashes --no-build-isolation --use-pep517 -r requirements.lock --wheel-dir /wheels
-# Install only those that a node needs. C++ headers and the tests of pyarrow are never used.
+ && /tools/bin/pip wheel --require-hashes --no-build-isolation --use-pep517 -r node.lock --wheel-dir /wheels
+# C++ headers and the tests of pyarrow are never used.
 COPY . .
 RUN python -m venv --without-pip /opt/bus_kv \
  && /tools/bin/pip wheel --no-index --no-build-isolation --no-deps --wheel-dir /wheels . \
@@ -32,6 +31,6 @@ WORKDIR /var/lib/bus-kv
 EXPOSE 9464
 # Healthy means ready. `docker inspect` shows the reason for a failure.
 HEALTHCHECK --interval=5s --timeout=10s --start-period=60s --retries=3 \
-  CMD ["python", "-m", "observability.healthcheck"]
+  CMD ["bus-kv", "healthcheck"]
 ENTRYPOINT ["bus-kv"]
 CMD ["--help"]

@@ -1,6 +1,6 @@
 """Finds or fetches the nats-server program.
 
-Setup runs `python bus_kv/local/nats_program.py --get`, so this file imports only the standard library.
+Setup runs `python bus_kv/local/nats_program.py`, so this file imports only the standard library.
 """
 
 import argparse
@@ -197,10 +197,10 @@ def _download_package(package: str, folder: Path) -> None:
 
 
 def main() -> int:
-    """`--get`: find or fetch the server and the `nats` command, and print where they are."""
-    parser = argparse.ArgumentParser(prog="python bus_kv/local/nats_program.py")
-    parser.add_argument("--get", action="store_true", required=True, help=main.__doc__)
-    parser.parse_args()
+    """Find or fetch nats-server, and print where it is."""
+    parser = argparse.ArgumentParser(prog="python bus_kv/local/nats_program.py", description=main.__doc__)
+    parser.add_argument("--for-tests", action="store_true", help="also build the `nats` command")
+    is_for_tests = parser.parse_args().for_tests
     try:
         server = get_nats_server(_report)
         version = ".".join(map(str, server_version(server)))
@@ -211,7 +211,7 @@ def main() -> int:
     except NatsServerError as error:
         _report(str(error))
         return 1
-    cli = find_nats_cli() or _go_install(_CLI_MODULE, _report)
+    cli = find_nats_cli() or (_go_install(_CLI_MODULE, _report) if is_for_tests else None)
     _report(f"nats-server {version} is {server}" + (f", nats is {cli}" if cli else ""))
     return 0
 

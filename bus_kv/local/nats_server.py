@@ -56,15 +56,20 @@ def next_free_port(first: int = DEFAULT_PORT) -> int:
     """Return the first free port at or above `first`. Raises NatsServerError."""
     end = min(first + _PORTS_TRIED_MAX, _PORT_END)
     for port in range(first, end):
-        with socket.socket() as probe:
-            # The server sets this option too, so a port that it has just released counts as free.
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind((_HOST, port))
-            except OSError:
-                continue
+        if is_free_port(port):
             return port
     raise NatsServerError(f"no free port on {_HOST} from {first} on: name another")
+
+
+def is_free_port(port: int) -> bool:
+    with socket.socket() as probe:
+        # The server sets this option too, so a port that it has just released counts as free.
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((_HOST, port))
+        except OSError:
+            return False
+    return True
 
 
 async def read_info(host: str, port: int) -> dict[str, Any]:

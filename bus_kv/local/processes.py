@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import site
 import subprocess
 import sys
 from pathlib import Path
@@ -28,10 +29,16 @@ def module_argv(module: str, *arguments: str) -> list[str]:
 
 
 def module_env() -> dict[str, str]:
-    """Return the environment that lets a child import bus_kv from an uninstalled checkout."""
-    checkout = str(Path(bus_kv.__file__).resolve().parents[1])
+    """Return the environment in which a child imports our `nodes`, `coordinator` and `observability`, not the user's.
+
+    A wheel has them in bus_kv/_servers, and a checkout beside bus_kv. A node's SQL workers inherit the environment.
+    """
+    package = Path(bus_kv.__file__).resolve().parent
+    # Python finds site-packages by itself. On PYTHONPATH, its modules would hide those of the standard library.
+    sites = [Path(folder).resolve() for folder in (*site.getsitepackages(), site.getusersitepackages())]
+    ours = [str(folder) for folder in (package / "_servers", package.parent) if folder.is_dir() and folder not in sites]
     others = os.environ.get("PYTHONPATH")
-    return {"PYTHONPATH": os.pathsep.join([checkout, others] if others else [checkout])}
+    return {"PYTHONPATH": os.pathsep.join([*ours, others] if others else ours)}
 
 
 class Guard:

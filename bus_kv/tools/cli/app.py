@@ -117,6 +117,7 @@ _COMMANDS: list[Command] = [
 ]
 for _body in _COMMANDS:
     add_command(app, _body.__name__, _body)
+app.command("healthcheck")(up.healthcheck)
 
 # The demo, the console and the servers parse their own options, including --help.
 _PASS_THROUGH = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}

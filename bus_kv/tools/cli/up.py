@@ -14,13 +14,15 @@ import typer
 
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.local.nats_program import find_nats_cli, get_nats_server
-from bus_kv.local.nats_server import next_free_port
+from bus_kv.local.nats_server import is_free_port, next_free_port
 from bus_kv.local.processes import module_argv, module_env
 from bus_kv.runtime.process import stop_event, unless_stopped
-from bus_kv.tools.cli.command import Call, in_thread
+from bus_kv.tools.cli.command import Call, UsageError, in_thread
 from bus_kv.tools.cli.jaeger import ENDPOINT, running_jaeger
+from bus_kv.tools.healthcheck import probe
 
 DEFAULT_URL = "nats://127.0.0.1:4222"
+PORT = typer.Option(min=1, max=65_535, help="port of the nats-server; default: 4222, or the next free one")
 METRICS_PORT = typer.Option(
     envvar="BUS_KV_METRICS_PORT", min=1, max=65_000, help="Prometheus port of c1; n1, n2, … use the following ports"
 )
@@ -30,27 +32,36 @@ async def up(
     call: Call,
     nodes: Annotated[int, typer.Option(min=1, max=64, help="number of nodes")] = 3,
     data: Annotated[Path, typer.Option(help="directory for data and logs")] = Path("bus_kv-data"),
+    port: Annotated[int | None, PORT] = None,
     metrics_port: Annotated[int | None, METRICS_PORT] = None,
     traces: Annotated[bool, typer.Option("--traces", help="also run Jaeger and trace sample requests")] = False,
     console: Annotated[bool, typer.Option(help="serve the console on loopback")] = True,
 ) -> None:
     """Run a development cluster in the foreground: nats-server, a coordinator, nodes and the console.
 
-    Press Ctrl-C to stop it. Without --nats, the command starts a nats-server on port 4222 or the next free port.
+    Press Ctrl-C to stop it. Without --nats, the command starts a nats-server on 127.0.0.1, at --port.
     If nats-server is not installed, it is fetched with Go or apt-get. The data in --data is kept for the next start.
     With --json, the command prints one document once the cluster is healthy.
 
     - `bus-kv up`
-    - `bus-kv up --nodes 1 --data /tmp/try`
+    - `bus-kv up --nodes 1 --port 4333 --data /tmp/try`
     - `bus-kv up --nats nats://127.0.0.1:4222`
     - `bus-kv up --traces`
     """
     options = call.options
     if call.names_nats:
+        if port is not None:
+            raise UsageError("--port is for a new nats-server, and --nats or $BUS_KV_NATS names another: leave out one")
         cluster = LocalCluster(data, nodes=nodes, connection=options, metrics_port=metrics_port)
     else:
+        if port is not None and not is_free_port(port):
+            raise ClusterError(
+                f"port {port} is in use or not permitted: choose another --port, or use a NATS server that "
+                f"listens there with --nats nats://127.0.0.1:{port}"
+            )
         await in_thread(lambda: get_nats_server(call.out.note))
-        cluster = LocalCluster(data, nodes=nodes, root=options.root, port=next_free_port(), metrics_port=metrics_port)
+        port = port or next_free_port()
+        cluster = LocalCluster(data, nodes=nodes, root=options.root, port=port, metrics_port=metrics_port)
     stop = stop_event()
     async with contextlib.AsyncExitStack() as stack:
         jaeger_url = ""
@@ -149,7 +160,8 @@ def _suggest(call: Call, cluster: LocalCluster, jaeger_url: str) -> None:
         call.out.line(f"  export {ENDPOINT[0]}={ENDPOINT[1]}")
     call.out.line(f"  bus-kv put apple fruit{flags}")
     call.out.line(f"  bus-kv get apple{flags}")
-    call.out.line(f"""  nats{server} req {root}.put '{{"key":"pear","value":"fruit"}}'""")
+    if find_nats_cli():
+        call.out.line(f"""  nats{server} req {root}.put '{{"key":"pear","value":"fruit"}}'""")
     call.out.line(f"  bus-kv scan{flags}")
     call.out.line(f"  bus-kv status{flags}")
     call.out.line("\nPress Ctrl-C to stop. The data is kept.")
@@ -161,6 +173,19 @@ def _path_of_programs() -> str:
     programs = [Path(sys.executable).with_name("bus-kv"), *([nats] if nats else [])]
     missing = [str(program.parent) for program in programs if shutil.which(program.name) is None]
     return ":".join(dict.fromkeys(missing))
+
+
+def healthcheck(
+    url: Annotated[str, typer.Argument(help="default: /readyz on this host, at $BUS_KV_METRICS_PORT or 9464")] = "",
+) -> None:
+    """Ask a node or a coordinator whether it is ready, print the reply, and exit with 1 if it is not.
+
+    The command starts fast and needs no NATS. It is the healthcheck of the container image.
+
+    - `bus-kv healthcheck`
+    - `bus-kv healthcheck http://127.0.0.1:9464/livez`
+    """
+    raise typer.Exit(probe(url))
 
 
 # ---- programs that replace this process ----

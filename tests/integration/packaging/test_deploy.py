@@ -126,11 +126,11 @@ async def test_the_commands_of_compose_and_of_the_chart_form_a_cluster(nats_url:
             env = {"NATS": nats_url, "ROOT": cluster.root, "METRICS_PORT": str(port), "ZONE": ""}
             argv = bus_kv([*shlex.split(line), "--knob=layout_wait_s=0.1"])
             commands.append((argv, {f"BUS_KV_{name}": text for name, text in env.items()}))
-        (module,) = re.findall(r'CMD \["python", "-m", "(.+)"\]', DOCKERFILE)
-        assert (await run_module(module, env=commands[0][1])).code == 1
+        (check,) = re.findall(r'CMD \["bus-kv", "(.+)"\]', DOCKERFILE)
+        assert (await run_module("bus_kv", check, env=commands[0][1])).code == 1
 
         async def are_healthy() -> bool:
-            return all([(await run_module(module, env=env)).code == 0 for _, env in commands])
+            return all([(await run_module("bus_kv", check, env=env)).code == 0 for _, env in commands])
 
         async with running(tmp_path, *commands):
             await until_probe(ports[1], "/readyz")
@@ -191,7 +191,7 @@ HELM_VALUES = "image.repository=x,podMonitor.enabled=true,nats.auth.secret=a,nat
         f"helm template helm/bus-kv --kube-version 1.27.0 --set {HELM_VALUES},nats.auth.kind=creds",
         "docker-compose --file compose/compose.yaml config --quiet",
         "hadolint Dockerfile",
-        "promtool check rules ../../observability/alerts.yml",
+        "promtool check rules ../observability/alerts.yml",
     ],
 )
 def test_linter(command: str) -> None:

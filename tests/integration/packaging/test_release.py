@@ -1,4 +1,4 @@
-"""`make release` and `make dist` in a copy of the repository, and the client from the wheel that they build."""
+"""`make release` and `make dist` in a copy of the repository, and what they build, once it is installed."""
 
 import json
 import re
@@ -18,6 +18,9 @@ import bus_kv
 from tests.support.cluster import cluster_on
 from tests.support.command import DEADLINE_S, REPOSITORY
 
+pytestmark = pytest.mark.slow
+
+SERVERS = ("nodes", "coordinator", "observability")
 VERSION, NEXT = "90.2.0", "90.3.0.dev0"
 WHEEL, SDIST = f"dist/bus_kv-{VERSION}-py3-none-any.whl", f"dist/bus_kv-{VERSION}.tar.gz"
 CHANGELOG = "# Changelog\n\n## [Unreleased]\n### Added\n- News.\n\n## [90.1.0] - 2020-01-01\n- Old.\n"
@@ -32,8 +35,11 @@ ENV = {
 }
 
 
-def run(folder: Path, *argv: str | Path, umask: int = -1) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(argv, cwd=folder, env=ENV, umask=umask, capture_output=True, text=True, timeout=DEADLINE_S)
+def run(
+    folder: Path, *argv: str | Path, umask: int = -1, env: dict[str, str] | None = None
+) -> subprocess.CompletedProcess[str]:
+    env = ENV | (env or {})
+    return subprocess.run(argv, cwd=folder, env=env, umask=umask, capture_output=True, text=True, timeout=DEADLINE_S)
 
 
 def git(folder: Path, *arguments: str | Path) -> str:
@@ -124,14 +130,15 @@ def test_a_refused_or_failed_release_changes_nothing(unreleased: Path, tmp_path:
     assert_refused(VERSION, "git merge --ff-only")
 
 
-def test_the_wheel_and_the_sdist_have_every_file(released: Path):
+def test_the_wheel_has_every_file_under_one_name_and_the_sdist_is_the_commit(released: Path):
     tracked = {*git(released, "ls-files").splitlines()}
-    packages = re.compile(r"(bus_kv/(?!clients/)|nodes/|coordinator/|observability/(?!.*png))")
+    servers = {name for name in tracked if name.startswith(tuple(f"{package}/" for package in SERVERS))}
     with zipfile.ZipFile(released / WHEEL) as wheel:
-        packed = {name for name in wheel.namelist() if ".dist-info/" not in name}
-    assert {*filter(packages.match, tracked)} == {n for n in packed if "/clients/" not in n}
-    static = ("index.html", "app.js", "uplot/uPlot.iife.min.js", "uplot/LICENSE")
-    assert {f"observability/console/static/{name}" for name in static} <= packed
+        assert {name for name in wheel.namelist() if ".dist-info/" not in name} == {
+            *(name for name in tracked if name.startswith("bus_kv/")),
+            *(f"bus_kv/{name}" for name in tracked if name.startswith("deploy/systemd/")),
+            *(f"bus_kv/_servers/{name}" for name in servers),
+        }
     with tarfile.open(released / SDIST) as sdist:
         assert {name.partition("/")[2] for name in sdist.getnames()} == {*tracked, "PKG-INFO"}
 
@@ -154,15 +161,8 @@ except bus_kv.BusKVError as error:
 
 
 async def test_the_client_works_without_the_packages_of_the_servers(released: Path, nats_url: str, tmp_path: Path):
-    venv.create(tmp_path / "env", symlinks=True)
-    python = tmp_path / "env" / "bin" / "python"
-    pip = (sys.executable, "-m", "pip", "--python", python, "install", "--no-compile")
-    assert run(tmp_path, *pip, "--no-index", "--no-deps", released / WHEEL).returncode == 0
-    (site,) = tmp_path.glob("env/lib/*/site-packages")
-    (installed,) = metadata.distributions(path=[str(site)])
-    link_requirements(installed, {""}, site)
-
-    async with cluster_on(nats_url, tmp_path / "cluster") as cluster:
+    python, _ = install(released / WHEEL, tmp_path, extra="")
+    async with cluster_on(nats_url, tmp_path / "cluster", nodes=1, replication_factor=1) as cluster:
         done = run(tmp_path, python, "-c", CLIENT, cluster.url, cluster.root)
     *results, refusal = done.stdout.splitlines() or [""]
     assert results == ["[]", f"{VERSION} fruit [b'apple']", "b'apple' 1"], done.stderr
@@ -171,19 +171,76 @@ async def test_the_client_works_without_the_packages_of_the_servers(released: Pa
     done = run(tmp_path, python.with_name("bus-kv"), "up")
     assert (done.returncode, done.stderr.count("\n")) == (1, 1)
     assert done.stderr.endswith(f"{remedy}\n")
+    # The healthcheck starts fast because it imports none of these packages.
+    done = run(tmp_path, python.with_name("bus-kv"), "healthcheck", "http://127.0.0.1:9/readyz")
+    assert (done.returncode, "does not answer" in done.stdout) == (1, True)
 
-    link_requirements(installed, {"node"}, site)
-    for command in ("demo", "serve node", "serve coordinator"):
-        done = run(tmp_path, python.with_name("bus-kv"), *command.split(), "--help")
-        assert done.stdout.startswith(f"usage: bus-kv {command}"), done.stderr
-    for command in ("console", "top"):
-        done = run(tmp_path, python.with_name("bus-kv"), command, "--help")
+    (tmp_path / "test_user.py").write_text("def test_without(): pass\ndef test_with(kv): pass\n")
+    done = run(tmp_path, python, "-m", "pytest", "--basetemp=t", "test_user.py")
+    assert "1 passed, 1 error" in done.stdout
+    assert remedy in done.stdout
+
+
+USER_TEST = """
+import re, subprocess, sys, urllib.request
+from pathlib import Path
+
+def test_the_names_are_mine():
+    import nodes, coordinator, observability
+    assert {nodes.PLACE, coordinator.PLACE, observability.PLACE} == {"work"}
+    for options, place in (("-P", "path"), ("-I", "site")):
+        code = "import nodes as n, coordinator as c, observability as o; print(n.PLACE, c.PLACE, o.PLACE)"
+        assert subprocess.check_output([sys.executable, options, "-c", code], text=True).split() == [place] * 3
+
+def test_a_cluster_runs_sql_and_the_console(kv):
+    kv.db.put("apple", "fruit")
+    assert kv.db.sql("SELECT count(*) FROM kv").rows[0][0] == 1
+    argv = [Path(sys.executable).with_name("bus-kv"), "console", "--nats", kv.url]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as console:
+        try:
+            (address,) = re.findall(r"http://[^/]+", console.stdout.readline())
+            for page in ("/", "/app.js", "/uplot/uPlot.iife.min.js"):
+                assert urllib.request.urlopen(address + page).read()
+        finally:
+            console.terminate()
+"""
+
+
+@pytest.mark.parametrize("file", [WHEEL, SDIST], ids=["wheel", "sdist"])
+def test_a_cluster_runs_beside_packages_of_the_user_with_our_names(
+    file: str, released: Path, nats_binary: Path, tmp_path: Path
+):
+    python, site = install(released / file, tmp_path, extra="node")
+    for place, folder in {"work": tmp_path / "work", "path": tmp_path / "path", "site": site}.items():
+        for name in SERVERS:
+            (folder / name).mkdir(parents=True)
+            (folder / name / "__init__.py").write_text(f"PLACE = {place!r}")
+    (tmp_path / "work" / "test_user.py").write_text(USER_TEST)
+    env = {"PYTHONPATH": str(tmp_path / "path"), "NATS_SERVER": str(nats_binary)}
+    done = run(tmp_path / "work", python, "-m", "pytest", "--basetemp=t", env=env)
+    assert "2 passed" in done.stdout, done.stdout + done.stderr
+    for command in ("demo", "serve node", "serve coordinator", "top"):
+        done = run(tmp_path / "work", python.with_name("bus-kv"), *command.split(), "--help", env=env)
         assert f"bus-kv {command}" in done.stdout, done.stderr
 
 
-def link_requirements(distribution: metadata.Distribution, extras: set[str], site: Path) -> None:
-    """Link what the distribution requires from this environment into `site`, as pip would install it."""
-    for needed in map(Requirement, distribution.requires or []):
+def install(file: Path, folder: Path, extra: str) -> tuple[Path, Path]:
+    """Install the file and pytest into a new environment, without the network. Return its python and site-packages."""
+    venv.create(folder / "env", symlinks=True)
+    python = folder / "env" / "bin" / "python"
+    (site,) = folder.glob("env/lib/*/site-packages")
+    link_requirements(["pytest", "hatchling"], {""}, site)
+    offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir")
+    done = run(folder, sys.executable, "-m", "pip", "--python", python, "install", "--no-compile", *offline, file)
+    assert done.returncode == 0, done.stderr
+    (installed,) = metadata.distributions(name="bus_kv", path=[str(site)])
+    link_requirements(installed.requires or [], {extra}, site)
+    return python, site
+
+
+def link_requirements(requirements: list[str], extras: set[str], site: Path) -> None:
+    """Link these packages and what they require from this environment into `site`, as pip would install them."""
+    for needed in map(Requirement, requirements):
         if needed.marker is None or any(needed.marker.evaluate({"extra": e}) for e in extras):
             found = metadata.distribution(needed.name)
             # Several distributions share the folder opentelemetry. Other folders are linked whole.
@@ -192,4 +249,4 @@ def link_requirements(distribution: metadata.Distribution, extras: set[str], sit
                 if not (site / name).is_symlink():
                     (site / name).parent.mkdir(parents=True, exist_ok=True)
                     (site / name).symlink_to(str(found.locate_file(name)))
-            link_requirements(found, {"", *needed.extras}, site)
+            link_requirements(found.requires or [], {"", *needed.extras}, site)
