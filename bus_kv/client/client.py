@@ -569,7 +569,7 @@ class Client(Administration):
         keyspace: str = "default",
         request_id: str | None = None,
     ) -> list[dict[str, Any]]:
-        """Send operations such as `{"op": "put", "key": …, "value": …}` in one request (see docs/reference/requests.md).
+        """Send operations such as `{"op": "put", "key": …, "value": …}` in one request (docs/reference/requests.md).
 
         Return one result per operation. A failed operation does not raise; its result has a `code`. The request must
         fit into one message, with at most `sizes.operations` operations. `request_id` is as in `put`.

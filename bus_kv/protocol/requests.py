@@ -1,4 +1,4 @@
-"""The verbs of docs/reference/requests.md: parsing a decoded body into a typed request, and formatting the result of an operation.
+"""The verbs of docs/reference/requests.md: parsing a body into a typed request, and formatting a result.
 
 A msgspec struct declares the fields, types and limits of each verb. The parsers add the rules that span fields.
 """
