@@ -67,6 +67,7 @@ class Knobs:
     starts_in_oldest_format: bool = False
     """Whether the cluster starts in the format of the previous release, until `bus-kv upgrade finish`."""
     heartbeat_interval_s: float = 5.0
+    """Interval between the heartbeats of a node."""
     heartbeat_misses_max: int = 3
     """A node is declared down after this many intervals without a heartbeat."""
     heartbeat_good_min: int = 3

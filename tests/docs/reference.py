@@ -50,6 +50,7 @@ def _prose(text: str) -> str:
         if re.match(r" *((async )?(with|for) .*:\n|\w+ = )", paragraph):
             paragraphs.append(f"```python\n{textwrap.dedent(paragraph)}\n```")
         else:
+            paragraph = re.sub(r"docs/reference/(\w+\.md)", r"[\1](\1)", paragraph)
             paragraphs.append(re.sub(r"(`[^`]*`)|<", lambda found: found[1] or "&lt;", paragraph))
     return "\n\n".join(paragraphs)
 
@@ -59,8 +60,9 @@ def _prose(text: str) -> str:
 _FIRST = ["connect", "Client", "Transaction", "Watch", "Entry", "Receipt", "Count", "Change", "DistributedKVDB"]
 _INTERNAL = {
     *("from_wire", "has_met_a_node", "leave_transaction", "places", "validate", "take", "is_known_at"),
-    *("stage_keyspace", "staged_keyspaces", "reveal_keyspaces", "LocalCluster.watch"),
+    *("stage_keyspace", "staged_keyspaces", "reveal_keyspaces", "LocalCluster.watch", "start_console"),
     *("addresses", "argv", "bucket_subject", "env", "js_api", "nats_kwargs", "user_label", "uses_tls"),
+    *("console_url", "ConnectOptions.load"),
 }
 """Members that only bus_kv's own tools call."""
 
@@ -77,20 +79,23 @@ def python() -> Iterator[str]:
             yield _signature(node, name)
         yield _prose(ast.get_docstring(node) or "")
         # The other blocking classes repeat the methods of their asyncio forms.
-        if isinstance(node, ast.ClassDef) and not name.startswith("Blocking"):
-            yield from _members(node)
+        if inspect.isclass(public) and not name.startswith("Blocking"):
+            for base in public.__mro__:
+                if base is public or (base.__module__.startswith("bus_kv") and base.__name__ not in bus_kv.__all__):
+                    yield from _members(name, ast.parse(inspect.getsource(base)).body[0])
 
 
-def _members(owner: ast.ClassDef) -> Iterator[str]:
-    fields = [ast.unparse(n) for n in owner.body if isinstance(n, ast.AnnAssign)]
+def _members(owner: str, source: ast.stmt) -> Iterator[str]:
+    assert isinstance(source, ast.ClassDef)
+    fields = [ast.unparse(n).partition(" = ")[0] for n in source.body if isinstance(n, ast.AnnAssign)]
     if fields := [field for field in fields if not field.startswith("_")]:
         yield "```python\n" + "\n".join(fields) + "\n```"
-    for node in owner.body:
+    for node in source.body:
         if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             continue
-        name, text = f"{owner.name}.{node.name}", ast.get_docstring(node)
+        name, text = f"{owner}.{node.name}", ast.get_docstring(node)
         if name == "LocalCluster.__init__":
-            yield _signature(node, owner.name)
+            yield _signature(node, owner)
         elif text and not node.name.startswith("_") and _INTERNAL.isdisjoint((name, node.name)):
             yield f"### {name}\n{_signature(node, node.name)}\n{_prose(text)}"
 

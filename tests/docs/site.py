@@ -59,4 +59,7 @@ def build(root: Path = ROOT, folder: Path = BUILD) -> str:
         return "\n".join(problems)
     command = [sys.executable, "-m", "zensical", "build", "--strict"]
     built = subprocess.run(command, cwd=folder, capture_output=True, text=True)
-    return f"{built.stdout}{built.stderr}Correct these pages in docs/." if built.returncode else ""
+    # The builder colours its report even in a pipe, and ends it with a traceback.
+    report = re.sub(r"\x1b\[[\d;]*m", "", built.stdout + built.stderr)
+    report = re.sub(r"Traceback.*\n( .*\n)*", "", report)
+    return f"{report}Correct these pages in docs/. A page below source/ is that file." if built.returncode else ""

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 import bus_kv
-from bus_kv.local.nats_server import next_free_port
 from tests.clients import programs
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.command import DEADLINE_S, REPOSITORY, environment, run_module, start_module
+from tests.support.probes import free_ports
 
 URL = "nats://127.0.0.1:4222"
 VARYING = ("node", "time", "request_id", "state", "from")
@@ -92,7 +92,7 @@ async def test_the_tutorial(tmp_path: Path) -> None:
     """`make up` and the shell's own features are replaced; all other commands run as they are shown."""
     steps = re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", "".join(blocks("docs/tutorial.md", "console")), re.MULTILINE)
     assert len(steps) > 10
-    port = str(next_free_port(14222))
+    port = str(free_ports(1)[0])
     env = {"BUS_KV_NATS": f"nats://127.0.0.1:{port}", "COLUMNS": "300"}
 
     async def stop(process: asyncio.subprocess.Process) -> None:

@@ -42,7 +42,7 @@ def test_every_document_that_is_mentioned_exists_with_its_section():
     files = [ROOT / "nats.conf", ROOT / "README.md", *[p for p in FILES if p.suffix in kinds and "dist" not in p.parts]]
     wrong, count = [], 0
     for file in files:
-        if file.is_relative_to(ROOT / "tests/docs") or file.parent == Path(__file__).parent:
+        if file.is_relative_to(ROOT / "tests") and file.parent.name == "docs":  # these name made-up pages
             continue
         text = re.sub(r"\[[^]]*\]\([^)]*\)", "", file.read_text()) if file.suffix == ".md" else file.read_text()
         for path, anchor, title in re.findall(r'([\w./-]+\.md)\b(?:#([\w-]+)|, "([A-Z][^"\n]+)")?', text):
