@@ -5,6 +5,9 @@ async with bus_kv.connect("nats://127.0.0.1:4222") as db:
     print((await db.get("apple")).text)
 
 `DistributedKVDB` is the blocking API. `LocalCluster` starts a cluster for tests. `bus_kv.errors` lists the errors.
+
+This package also has the code that all processes share. Read client/client.py first. tools/ has the command `bus-kv`,
+and tools/backup/ writes backups.
 """
 
 from __future__ import annotations

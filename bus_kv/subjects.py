@@ -1,4 +1,4 @@
-"""All NATS subjects of bus_kv. Only cli/permissions.py adds wildcards of its own."""
+"""All NATS subjects of bus_kv. Only tools/cli/permissions.py adds wildcards of its own."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A worker of the job queue (DESIGN.md). Usage: python worker.py. It reads BUS_KV_NATS and BUS_KV_ROOT."""
+"""A worker of the job queue (docs/how-to/job-queue.md).
+
+Usage: python worker.py. It reads BUS_KV_NATS and BUS_KV_ROOT.
+"""
 
 import asyncio
 from contextlib import suppress

@@ -1,1 +1,1 @@
-"""Logs, metrics and traces of the server processes."""
+"""Logs, metrics, traces and probes of the server processes, and the console. Read catalogue.py first."""

@@ -1,4 +1,4 @@
-"""A watch: a loop around the long poll `bkv.changes`. All its state is the cursor (nodes/WATCH.md)."""
+"""A watch: a loop around the long poll `bkv.changes`. All its state is the cursor (nodes/gateway/DESIGN.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The floor: the number of disks behind every request at QUORUM (R13 in nodes/DESIGN.md).
+"""The floor: the number of disks behind every request at QUORUM (R13 in docs/invariants.md).
 
 The floor of a keyspace is a majority of its replication factor, unless an operator has lowered `min_copies`. It does
 not fall when a group loses members. Kafka's `min.insync.replicas` is the same idea. Three rules keep it:

@@ -1,4 +1,4 @@
-"""The format: one number for the messages, the map, the log and the state (nodes/UPGRADE.md).
+"""The format: one number for the messages, the map, the log and the state (coordinator/admin/DESIGN.md, "Upgrades").
 
 A release reads and writes its own format and the one before. The map says which one the cluster writes, and
 `bus-kv upgrade finish` raises it.

@@ -225,7 +225,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Staging:
-    """Marks a keyspace that a restore fills under a temporary name (coordinator/DESIGN.md, "Staged keyspaces")."""
+    """Marks a keyspace that a restore fills under a temporary name (coordinator/shards/DESIGN.md)."""
 
     target: Id
     """The name that the keyspace gets when it is revealed."""

@@ -1,4 +1,4 @@
-"""The messages by which nodes run an SQL query together (nodes/DESIGN.md, "SQL"), and the columns of the views."""
+"""The messages by which nodes run an SQL query together (nodes/sql/DESIGN.md), and the columns of the views."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The encoding of cross-group transactions in logs and marks (nodes/DESIGN.md, "Transactions")."""
+"""The encoding of cross-group transactions in logs and marks (nodes/gateway/DESIGN.md, "Transactions")."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cursor of a watch, and the reads that a gateway sends to the members of a group (nodes/WATCH.md).
+"""The cursor of a watch, and the reads that a gateway sends to the members of a group (nodes/gateway/DESIGN.md).
 
 The versions of a key only grow, whichever group owns it. So a cursor needs no knowledge of groups: it divides the
 keyspace into segments, and stores for each the version up to which its changes were delivered.

@@ -1,6 +1,6 @@
 """The router sends each operation to its group, and retries until the operation has an outcome.
 
-The client's `Session` and a node's `Gateway` are routers. The rules C1-C11 are in bus_kv/DESIGN.md.
+The client's `Session` and a node's `Gateway` are routers. The rules C1–C12 are in docs/invariants.md.
 
 1. `get` and `write` append an operation to a lane. There is one lane per group, consistency level and kind.
 2. At the end of the turn, `send` turns the lanes into `PendingBatch`es and sends one message to each node.

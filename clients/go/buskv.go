@@ -319,7 +319,7 @@ func (kv *KeyValue) Watch(ctx context.Context, keys string, opts ...Option) (*Ke
 	return w, nil
 }
 
-// ---- Requests. The rules L1 to L8 are in ../DESIGN.md. ----
+// ---- Requests. The rules J1 to J8 are in docs/invariants.md. ----
 
 var indefinite = []string{"OUTCOME_UNKNOWN", "CONSISTENCY_NOT_MET", "INTERNAL"}
 var invalid = []string{"MALFORMED_REQUEST", "KEY_TOO_LARGE", "VALUE_TOO_LARGE"}
@@ -351,7 +351,7 @@ type message struct {
 	done            chan struct{}
 }
 
-// do executes one operation. It repeats it alone if the mistake may be another caller's (L5).
+// do executes one operation. It repeats it alone if the mistake may be another caller's (J5).
 func (kv *KeyValue) do(ctx context.Context, op Op) *reply {
 	if r := kv.call(ctx, "", nil, op)[0]; !slices.Contains(invalid, r.Code) {
 		return r
@@ -360,7 +360,7 @@ func (kv *KeyValue) do(ctx context.Context, op Op) *reply {
 }
 
 // call returns the reply to a request, or for a batch the result of each operation.
-// Without a verb, its operation may share a message with those of other callers (L4).
+// Without a verb, its operation may share a message with those of other callers (J4).
 func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...Op) []*reply {
 	deadline, _ := ctx.Deadline()
 	ctx, stop := context.WithDeadline(ctx, cmp.Or(deadline, time.Now().Add(10*time.Second)))
@@ -378,7 +378,7 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 			written = append(written, op.Key)
 		}
 		bytes += int64(400 + len(op.Key) + len(op.Value))
-		if cancels, ok := kv.abandoned.Load(op.Key); ok && op.Verb != "get" { // L6
+		if cancels, ok := kv.abandoned.Load(op.Key); ok && op.Verb != "get" { // J6
 			for _, cancel := range *cancels.(*[]Option) {
 				if r := kv.call(ctx, "cancel", cancel)[0]; r.Retry {
 					return slices.Repeat([]*reply{noReply(false, r.err())}, len(own))
@@ -420,7 +420,7 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 			results[i].RequestID = m.id
 		}
 	}
-	for i, op := range ops { // L6
+	for i, op := range ops { // J6
 		if op.Verb != "get" && results[min(i, len(own)-1)].Code == "OUTCOME_UNKNOWN" {
 			cancels := []Option{merge(field("key", op.Key), Option{"index": first + i})}
 			if verb == "txn" { // its lowest key decides it
@@ -436,8 +436,8 @@ func (kv *KeyValue) call(ctx context.Context, verb string, body Option, ops ...O
 	return results
 }
 
-// send lets callers join while the previous message is in flight (L4). It then repeats the message
-// while a caller waits for a result that another attempt can bring (L1).
+// send lets callers join while the previous message is in flight (J4). It then repeats the message
+// while a caller waits for a result that another attempt can bring (J1).
 func (kv *KeyValue) send(m, previous *message, body Option) {
 	defer close(m.done)
 	if previous != nil {
@@ -463,7 +463,7 @@ func (kv *KeyValue) send(m, previous *message, body Option) {
 		}
 		pause := min(25*time.Millisecond<<min(try, 5), 500*time.Millisecond)
 		again := m.isAwaited(pause) && slices.ContainsFunc(results, func(r *reply) bool { return r.Retry })
-		for i, r := range results { // L3
+		for i, r := range results { // J3
 			isFinal := !r.Retry && slices.Contains(final, r.Code)
 			if slices.Contains(indefinite, r.Code) {
 				inDoubt = m.isWrite
@@ -489,7 +489,7 @@ func (m *message) isAwaited(pause time.Duration) bool {
 	})
 }
 
-// whole makes one attempt, and fetches the slices of a reply that is larger than a message (L7).
+// whole makes one attempt, and fetches the slices of a reply that is larger than a message (J7).
 func (kv *KeyValue) whole(m *message, body Option, timeout time.Duration) *reply {
 	r, data := kv.attempt(m, body, timeout), []byte{}
 	if r.Slice == "" {
@@ -507,7 +507,7 @@ func (kv *KeyValue) whole(m *message, body Option, timeout time.Duration) *reply
 	return r
 }
 
-// attempt sends a message once (L2). It turns the errors of NATS into failures.
+// attempt sends a message once (J2). It turns the errors of NATS into failures.
 func (kv *KeyValue) attempt(m *message, body Option, timeout time.Duration) *reply {
 	subject := cmp.Or(kv.config.Root, "bkv") + "." + m.verb + "." + cmp.Or(kv.config.Keyspace, "default")
 	if !m.isWrite && (m.verb == "batch" || m.verb == "txn") {

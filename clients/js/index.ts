@@ -1,5 +1,5 @@
 // A client for bus_kv, with the names and habits of NATS KV's client.
-// The rules L1 to L8 are in ../DESIGN.md.
+// The rules J1 to J8 are in docs/invariants.md.
 import { isUtf8 } from "node:buffer";
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -97,7 +97,7 @@ export class KV {
   #name = randomUUID();
   #number = 0;
   #lanes: { gets: Lane; writes: Lane } = { gets: {}, writes: {} };
-  /** By key, the cancel requests that precede its next write (L6). */
+  /** By key, the cancel requests that precede its next write (J6). */
   #abandoned = new Map<string, Fields[]>();
 
   constructor(
@@ -262,7 +262,7 @@ export class KV {
     }) as AsyncGenerator<KvWatchEntry> & { stop(): void; isCurrent: boolean; lagMs: number };
   }
 
-  /** Executes one operation. Repeats it alone if the mistake may be another caller's (L5). */
+  /** Executes one operation. Repeats it alone if the mistake may be another caller's (J5). */
   async #do(op: Op, opts?: CallOptions): Promise<Fields> {
     const results = await this.#call("", {}, [op], opts);
     const isInvalid = INVALID.includes(results[0].code);
@@ -271,7 +271,7 @@ export class KV {
 
   /**
    * Returns the reply to a request, or for a batch the result of each operation. Without a verb,
-   * its operation may share a message with those of other callers (L4).
+   * its operation may share a message with those of other callers (J4).
    */
   async #call(verb: string, body: Fields, ops: Op[], opts: CallOptions = {}): Promise<Fields[]> {
     const { signal, timeout = this.options.timeout ?? 10_000 } = opts;
@@ -322,7 +322,7 @@ export class KV {
     return results;
   }
 
-  /** Returns the open message if the call may join it. Otherwise schedules a new one (L4). */
+  /** Returns the open message if the call may join it. Otherwise schedules a new one (J4). */
   #messageFor(verb: string, body: Fields, isWrite: boolean, bytes: number): Message {
     const isShared = !verb && this.options.batching !== false;
     const lane = isShared ? this.#lanes[isWrite ? "writes" : "gets"] : {};
@@ -338,7 +338,7 @@ export class KV {
     return message;
   }
 
-  /** Repeats a message while a caller waits for a result that another attempt can bring (L1). */
+  /** Repeats a message while a caller waits for a result that another attempt can bring (J1). */
   async #send({ id, isWrite, ops, waiters }: Message, verb: string, body: Fields) {
     body = { request_id: id, consistency: this.options.consistency, ...body };
     if (ops.length === 1 && verb !== "batch" && verb !== "txn") {
@@ -354,7 +354,7 @@ export class KV {
       const again = waiters.some((w, i) => !w.isDone && results[i]?.retry && w.deadline > next);
       for (const [i, waiter] of waiters.entries()) {
         const result = results[i] ?? noReply(isWrite, "the reply is incomplete");
-        const isFinal = !result.retry && FINAL.includes(result.code); // L3
+        const isFinal = !result.retry && FINAL.includes(result.code); // J3
         if (isFinal || (!again && !inDoubt)) settle(waiter, result);
         else if (!again) settle(waiter, noReply(true, `${result.code}: ${result.message}`));
       }
@@ -363,7 +363,7 @@ export class KV {
     }
   }
 
-  /** Sends a message once (L2). Turns the errors of NATS into failures. */
+  /** Sends a message once (J2). Turns the errors of NATS into failures. */
   async #attempt(
     verb: string,
     data: Uint8Array,
@@ -392,7 +392,7 @@ export class KV {
   }
 }
 
-/** Returns the reply, or fetches its slices if it is larger than a message (L7). */
+/** Returns the reply, or fetches its slices if it is larger than a message (J7). */
 async function whole(reply: Fields, attempt: (data: Uint8Array) => Promise<Fields>) {
   const slices: Uint8Array[] = [];
   while (reply.slice) {

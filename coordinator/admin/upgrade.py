@@ -1,4 +1,4 @@
-"""Rolling upgrades (nodes/UPGRADE.md): which release each process runs, and when the map's format may be raised."""
+"""Rolling upgrades (DESIGN.md, "Upgrades"): which release each process runs, and when the format may be raised."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""Decides which replicas and shards should move, split or merge. Read balancer.py first."""

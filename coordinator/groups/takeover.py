@@ -1,4 +1,4 @@
-"""Replaces the primary of a group (DESIGN.md, "Life of a takeover").
+"""Decides and drives a failover: replaces the primary of a group (docs/architecture.md, "Life of a failover").
 
 detector.py declares the old primary down. At the end of each turn, coordinator.py calls `next_groups` and writes the
 result to the map store by compare-and-set. So only one of two competing coordinators can proceed.
@@ -10,7 +10,7 @@ result to the map store by compare-and-set. So only one of two competing coordin
 - Activate: `next_groups` sets the state to ACTIVE.
 
 Every other change of a group's members takes the same steps. nodes/groups/takeover.py is the nodes' side. The
-invariants R1–R12 are in nodes/DESIGN.md, and I1–I7 in coordinator/DESIGN.md.
+invariants R1–R13 and I1–I7 are in docs/invariants.md.
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""Decides the steps that create, delete, split, merge and move shards. Read layout.py first."""

@@ -1,4 +1,4 @@
-"""The gateway's side of a watch: the long poll `bkv.changes` (nodes/WATCH.md).
+"""The gateway's side of a watch: the long poll `bkv.changes` (DESIGN.md, "Watches").
 
 A poll *sweeps* the groups of its keys one after the other, and replies with the first changes that it finds. If there
 are none, it waits until a member of one of these groups wakes it, and sweeps again. Sweeps begin at *ticks*. The more

@@ -1,4 +1,4 @@
-"""A member's side of a watch: it answers reads of changes, and wakes the gateways that wait (nodes/WATCH.md)."""
+"""A member's side of a watch: it answers reads of changes, and wakes waiting gateways (nodes/gateway/DESIGN.md)."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Executes a coordinator's orders to lose and gain ranges (DESIGN.md, "Ranges" and "Hand-over").
+"""Executes a coordinator's orders to lose and gain ranges (DESIGN.md, "Hand-over").
 
 An order without a hand-over creates or deletes shards. In a hand-over the giver's primary logs the loss, and each of
 its replicas flushes the lost rows into a part. The taker's primary logs the gain once the members have that part, and
-each of its replicas adopts the part in a flush. H1–H9 are the invariants in coordinator/DESIGN.md.
+each of its replicas adopts the part in a flush. H1–H9 are in docs/invariants.md.
 """
 
 from __future__ import annotations

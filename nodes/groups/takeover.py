@@ -1,4 +1,4 @@
-"""A node's side of a takeover, in the order in which it happens.
+"""A node's side of a failover (a *takeover*), in the order in which it happens.
 
 Every change of a group's primary or members begins a new epoch. A coordinator drives it in four steps:
 
@@ -13,7 +13,7 @@ Every change of a group's primary or members begins a new epoch. A coordinator d
 Messages carry the group's configuration in the field `record`.
 
 This module validates each step; `ReplicatedLog.promise`, `open` and `activate` execute it. Any message may arrive late,
-twice, or from a coordinator whose attempt was superseded. R1–R12 are the invariants in nodes/DESIGN.md.
+twice, or from a coordinator whose attempt was superseded. R1–R13 are in docs/invariants.md.
 """
 
 from __future__ import annotations

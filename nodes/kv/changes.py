@@ -1,4 +1,4 @@
-"""Reads the committed changes after a watch's cursor, from memory or from the oplog (nodes/WATCH.md).
+"""Reads the committed changes after a watch's cursor, from memory or from the oplog (nodes/gateway/DESIGN.md).
 
 Every member can do this, because all members apply the same entries, and the history of a key moves with the key.
 """

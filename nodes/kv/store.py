@@ -344,7 +344,7 @@ class Store:
     def is_ready_for(self, entry: LogEntry) -> bool:
         """Return whether a backup may log the entry: a gain requires its part. Raises MalformedRequest.
 
-        This is H5 in coordinator/DESIGN.md.
+        This is H5 in docs/invariants.md.
         """
         name = part_gained_by(entry)
         return not name or name in self._parts

@@ -10,7 +10,7 @@ On the primary a write passes these methods, which appear below in the same orde
 3. `on_durable` and `on_acknowledgement` record how far each replica's disk has the log.
 4. `_commit_and_reply` commits the entries that W members, at least a majority, have. Then it sends the queued replies.
 
-After the replies have left, `apply_committed` updates the store. R1–R12 are the invariants in nodes/DESIGN.md.
+After the replies have left, `apply_committed` updates the store. R1–R13 are in docs/invariants.md.
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""Decides which groups an SQL query reads, and fetches their rows. Read query.py first."""

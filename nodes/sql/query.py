@@ -1,4 +1,4 @@
-"""Runs SQL queries on the node that was asked, and feeds them the rows of all groups (DESIGN.md, "SQL").
+"""Runs SQL queries on the node that was asked, and feeds them the rows of all groups (DESIGN.md).
 
 An attempt reads the map and starts the query's process. When the process first asks for rows, every primary begins
 a read transaction, and each shard is assigned to one group that has it there (Q2). A scan then fetches pieces from

@@ -59,7 +59,7 @@ def _waits_for(own: Member, group: Group, map: ShardMap, beats: Beats) -> str:
 
 
 def _is_stopped(group: Group, map: ShardMap, beats: Beats) -> bool:
-    """Return whether the group cannot continue until a lost member returns (D2)."""
+    """Return whether the group cannot continue until a lost member returns (P2)."""
     if (last := group.served) is None:
         return False
     up = [id for id, node in map.nodes.items() if id in beats or node.state is NodeState.UP]

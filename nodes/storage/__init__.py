@@ -1,1 +1,1 @@
-"""A node's files, and the processes that run user SQL. This package executes effects and makes no decisions."""
+"""A node's files, and the processes that run user SQL. It executes effects and decides nothing. Read log.py first."""

@@ -1,4 +1,4 @@
-"""Decides which HTTP requests reach the console (DESIGN.md, G1 to G5)."""
+"""Decides which HTTP requests reach the console (G1 to G3 in docs/invariants.md)."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ class Operation(Struct, forbid_unknown_fields=True):
 class Plan:
     title: str
     steps: list[str]
-    """What will happen. The steps name nodes and epochs, so they differ once the cluster has changed (P1)."""
+    """What will happen. The steps name nodes and epochs, so they differ once the cluster has changed (G9)."""
     effect: str
     """What it costs. It has estimates, which may change before the plan runs."""
     execute: Callable[[], Awaitable[object]]

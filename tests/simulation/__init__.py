@@ -1,0 +1,1 @@
+"""Seeds, scripted faults and planted bugs, all run in simulator/. Read test_stories.py first."""

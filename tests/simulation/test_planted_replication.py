@@ -1,4 +1,4 @@
-"""Broken rules of replication (R1–R8: nodes/DESIGN.md). Some are caught by the checkers within a few seeds; those that
+"""Broken rules of replication (R1–R8). Some are caught by the checkers within a few seeds; those that
 need more luck are caught by the stories in unit/nodes/test_replication.py and unit/coordinator/test_reconfiguration.py.
 """
 

@@ -1,4 +1,4 @@
-"""Broken rules of transactions over several groups (nodes/DESIGN.md, "Transactions"), caught by the checkers."""
+"""Broken rules of transactions over several groups (T1–T8), caught by the checkers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A restore replaces a keyspace under load and faults (S1–S7 in coordinator/DESIGN.md)."""
+"""A restore replaces a keyspace under load and faults (S1–S7)."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""The measurements of `bus-kv bench`, which size a cluster. Read workloads.py first."""

@@ -1,4 +1,4 @@
-"""The format of `bus-kv dump`, its writer and its reader. DESIGN.md shows an example, and the rules D1 to D4."""
+"""The format of `bus-kv dump`, its writer and its reader (D1–D3). docs/how-to/load-and-dump.md shows an example."""
 
 from __future__ import annotations
 

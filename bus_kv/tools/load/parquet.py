@@ -1,4 +1,4 @@
-"""Reads the rows of a Parquet file as values that JSON holds exactly. DESIGN.md, "Loading files", lists the forms.
+"""Reads the rows of a Parquet file as values that JSON holds exactly. docs/how-to/load-and-dump.md lists the forms.
 
 Arrow decodes most files. DuckDB decodes its own and those with a VARIANT, because Arrow returns variants and intervals
 as raw bytes and fails on an array that is NULL. DuckDB cannot decode all files: it rounds wide decimals and INT96.

@@ -1,4 +1,4 @@
-// A worker of the job queue (../../DESIGN.md). Usage: node examples/worker.mjs
+// A worker of the job queue (docs/how-to/job-queue.md). Usage: node examples/worker.mjs
 import { connect } from "@nats-io/transport-node";
 import { Kvm } from "bus-kv";
 

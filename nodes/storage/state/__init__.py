@@ -1,0 +1,1 @@
+"""The flushed data and its history, in DuckDB. Read store.py first."""

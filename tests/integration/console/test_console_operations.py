@@ -1,4 +1,4 @@
-"""Each plan of the console says what the cluster then does, and only a plan that was shown runs (P1, P2)."""
+"""Each plan of the console says what the cluster then does, and only a plan that was shown runs (G9, G10)."""
 
 from __future__ import annotations
 

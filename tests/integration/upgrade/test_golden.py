@@ -1,4 +1,4 @@
-"""The present tree reads and writes each of its formats as the golden files show (nodes/UPGRADE.md)."""
+"""The present tree reads and writes each of its formats as the golden files show (docs/contributing.md)."""
 
 from __future__ import annotations
 

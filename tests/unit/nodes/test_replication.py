@@ -1,4 +1,4 @@
-"""The rules of replication, message by message and fsync by fsync (nodes/DESIGN.md, R1–R8)."""
+"""The rules of replication, message by message and fsync by fsync (R1–R8)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The printable form of keys and values in the console (D2, G4)."""
+"""The printable form of keys and values in the console (G4, G7)."""
 
 import pytest
 from hypothesis import given

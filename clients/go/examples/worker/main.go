@@ -1,4 +1,4 @@
-// A worker of the job queue (../../../DESIGN.md). Usage: go run ./examples/worker
+// A worker of the job queue (docs/how-to/job-queue.md). Usage: go run ./examples/worker
 package main
 
 import (
