@@ -1,4 +1,4 @@
-"""A folder of backups, on a disk or in S3: its manifests and its Parquet files (docs/how-to/backup.md).
+"""A folder of backups, on a disk or in S3: its manifests and its Parquet files (DESIGN.md, "The manifest").
 
 All methods block. They raise BackupError, with a message that names the file.
 """
