@@ -27,7 +27,10 @@ def build(root: Path = ROOT, folder: Path = BUILD) -> str:
     shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(docs, pages)
     (pages / "zensical.toml").rename(folder / "zensical.toml")
-    files, problems = sorted(docs.rglob("*.md")), []
+    # Documents that no page links to are built too, so that their links are checked.
+    folders = [one for one in root.glob("[!.]*/") if one.name not in ("build", "dist")]
+    files = [*root.glob("*.md"), *docs.rglob("*.md"), *[page for one in folders for page in one.rglob("DESIGN.md")]]
+    problems = []
 
     def place(file: Path) -> Path:
         if file.is_relative_to(docs) and file.is_file():
