@@ -5,6 +5,7 @@ import asyncio
 import json
 import re
 import shlex
+import shutil
 import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -87,6 +88,7 @@ async def test_the_readme_and_the_guides_for_python(
                 assert capsys.readouterr().out == shown(example)
 
 
+@pytest.mark.skipif(not shutil.which("pkill"), reason="the tutorial needs pkill: apt-get install procps")
 @pytest.mark.usefixtures("nats_binary")
 async def test_the_tutorial(tmp_path: Path) -> None:
     """`make up` and the shell's own features are replaced; all other commands run as they are shown."""
@@ -156,6 +158,7 @@ nc, err := nats.Connect("%s")
 async def test_the_guide_for_go(cluster: Cluster, tmp_path: Path) -> None:
     programs.command("go", "worker")  # skips without Go
     example = "".join(blocks("docs/how-to/go.md", "go")).replace("Config{", f'Config{{Root: "{cluster.root}", ')
+    # Check `err` after each statement that sets it.
     checked = re.sub(
         r"^(\S.*err :?= .*(?<!unchanged)|\tbuskv\.Op.*)$", r"\1\nif err != nil { panic(err) }", example, flags=re.M
     )

@@ -46,7 +46,7 @@ def test_every_document_that_is_mentioned_exists_with_its_section():
             continue
         text = re.sub(r"\[[^]]*\]\([^)]*\)", "", file.read_text()) if file.suffix == ".md" else file.read_text()
         if file.parent == ROOT / "docs":
-            text = text.replace("DESIGN.md` beside", "").replace("DESIGN.md beside", "")  # any of them
+            text = text.replace("`DESIGN.md`", "")  # any of them
         for path, anchor, title in re.findall(r'([\w./-]+\.md)\b(?:#([\w-]+)|, "([A-Z][^"\n]+)")?', text):
             count += 1
             pages = [folder / path for folder in file.parents if (folder / path).is_file()]
