@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import pytest
+
 from bus_kv.local.nats_program import NatsServerMissing, docker_answers, find_nats_server
 from bus_kv.local.nats_server import NatsServer, next_free_port, read_info
 
-IMAGE = "nats:2.12-alpine"
-"""Overridden by $BUS_KV_TEST_NATS_IMAGE."""
+IMAGE = os.environ.get("BUS_KV_TEST_NATS_IMAGE") or "nats:2.12-alpine"
 _PORT = 4222
 _ROUTE_PORT = 6222
 _PORTS_FIRST = 24_222
@@ -35,20 +36,16 @@ async def any_nats(folder: Path) -> AsyncIterator[str]:
         async with NatsServer(folder, binary=binary) as server:
             yield server.url
     else:
-        async with container_nats() as url:
-            yield url
-
-
-@asynccontextmanager
-async def container_nats() -> AsyncIterator[str]:
-    """Yield the URL of a server in a container. Raises NatsServerMissing without Docker or the image."""
-    async with container_servers(1) as (server,):
-        yield server.url
+        async with container_servers(1) as (container,):
+            yield container.url
 
 
 @asynccontextmanager
 async def container_servers(count: int) -> AsyncIterator[list["ContainerServer"]]:
-    """Run servers in containers, clustered if there are several. Raises NatsServerMissing."""
+    """Run servers in containers, clustered if there are several.
+
+    Raises NatsServerMissing without Docker. Fails the test if Docker answers but cannot run the image.
+    """
     # Check first, because testcontainers leaks a socket when Docker is not running.
     if not await asyncio.to_thread(docker_answers):
         raise NatsServerMissing
@@ -63,9 +60,11 @@ async def container_servers(count: int) -> AsyncIterator[list["ContainerServer"]
         servers = [ContainerServer(name, names, network) for name in names]
         try:
             try:
-                await asyncio.gather(*(server.start() for server in servers))
+                for server in servers:
+                    await server.start()
             except DockerException as error:
-                raise NatsServerMissing from error
+                advice = "pull it, or name another in $BUS_KV_TEST_NATS_IMAGE"
+                raise pytest.fail.Exception(f"Docker cannot run {IMAGE}: {advice} ({error})", pytrace=False) from None
             yield servers
         finally:
             await asyncio.gather(*(server.remove() for server in servers))
@@ -86,9 +85,8 @@ class ContainerServer:
             routes = ",".join(f"nats://{other}:{_ROUTE_PORT}" for other in all_names)
             # Clients are outside the container network and cannot reach advertised addresses.
             command += f" --cluster_name bus_kv --cluster nats://0.0.0.0:{_ROUTE_PORT} --no_advertise --routes {routes}"
-        image = os.environ.get("BUS_KV_TEST_NATS_IMAGE", IMAGE)
         self._container = (
-            DockerContainer(image)
+            DockerContainer(IMAGE)
             .with_command(command)
             .with_bind_ports(_PORT, self._port)
             .with_network(network)

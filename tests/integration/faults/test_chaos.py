@@ -77,8 +77,10 @@ async def test_moves_joins_drains_and_kills_together_break_no_promise(tmp_path: 
     assert "hand-overs" in ran.text
 
 
+@pytest.mark.slow
+@pytest.mark.containers
 async def test_jetstream_may_lose_its_leader(tmp_path: Path) -> None:
-    """The servers run in containers if Docker has the image, and as processes otherwise."""
+    """The servers run in containers where Docker answers, and as processes otherwise."""
     plan = Plan(operations=2000, times=1, keys=16, shards=1, seed=1, knobs={"lease_s": 1})
     fault = FAULTS["lose-jetstream-leader"]
     try:

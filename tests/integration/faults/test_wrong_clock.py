@@ -15,6 +15,7 @@ async def test_a_node_that_starts_weeks_ahead_lets_nothing_expire(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
+        await cluster.admin("config", min_copies=1)  # in the end n2 serves alone
         await cluster.bus.ok("put", key="a", value="1", ttl_ms=3_600_000)
         cluster.kill("n2")
         with monkeypatch.context() as wrong:

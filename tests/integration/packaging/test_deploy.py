@@ -56,6 +56,7 @@ def bus_kv(arguments: list[str]) -> list[str]:
     return [sys.executable, "-m", "bus_kv", *arguments]
 
 
+@pytest.mark.slow
 async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(tmp_path: Path, nats_binary: Path) -> None:
     ports = free_ports(11)
     clients, routes, monitors, probes = ports[:3], ports[3:6], ports[6:9], ports[9:]
@@ -114,6 +115,7 @@ async def test_the_systemd_files_start_a_cluster_with_tls_and_passwords(tmp_path
             assert "rack-1" in ran.text
 
 
+@pytest.mark.slow
 async def test_the_commands_of_compose_and_of_the_chart_form_a_cluster(nats_url: str, tmp_path: Path) -> None:
     lines = [line.replace(", ", " ") for line in re.findall(r"command: \[(serve.*1\b.*)\]", COMPOSE)]
     lines += re.findall(r"\$args := list (.*) }}", TEMPLATES)
@@ -143,6 +145,7 @@ async def test_the_commands_of_compose_and_of_the_chart_form_a_cluster(nats_url:
             assert "bus_kv_shards_unserved" in (await probe(ports[1], "/metrics"))[1]
 
 
+@pytest.mark.slow
 async def test_the_hooks_of_the_chart_drain_and_remove_a_node(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=2, replication_factor=1) as cluster:
 
@@ -184,6 +187,7 @@ def test_variables_ports_and_files_agree() -> None:
 HELM_VALUES = "image.repository=x,podMonitor.enabled=true,nats.auth.secret=a,nats.tls.secret=b"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -193,6 +197,7 @@ HELM_VALUES = "image.repository=x,podMonitor.enabled=true,nats.auth.secret=a,nat
         "hadolint Dockerfile",
         "promtool check rules ../observability/alerts.yml",
     ],
+    ids=["helm lint", "helm template", "docker-compose", "hadolint", "promtool"],
 )
 def test_linter(command: str) -> None:
     argv = command.split()
@@ -202,6 +207,7 @@ def test_linter(command: str) -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd is not installed")
 @pytest.mark.parametrize("unit", sorted((DEPLOY / "systemd").glob("*.service")), ids=lambda p: p.stem)
 def test_systemd_accepts_the_unit(unit: Path, tmp_path: Path) -> None:

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from nats.js.errors import APIError
 
-from bus_kv.local.nats_program import NatsServerError, NatsServerMissing, find_nats_server, server_version
+from bus_kv.local.nats_program import NatsServerError, find_nats_server, server_version
 from bus_kv.local.nats_server import NatsCluster, NatsServer, next_free_port
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, decode, until
-from tests.support.nats import container_nats, greeting
+from tests.support.nats import greeting
 
 NATS_CONF = Path(__file__).parents[3] / "nats.conf"
 
@@ -100,18 +100,6 @@ async def test_a_folder_that_cannot_be_written_is_reported(nats_binary: Path, tm
 async def test_a_mistake_in_the_configuration_is_reported(nats_binary: Path, tmp_path: Path) -> None:
     with pytest.raises(NatsServerError, match="no_such_option"):
         await NatsServer(tmp_path, binary=nats_binary, extra="no_such_option: 1").start()
-
-
-async def test_the_shared_server_has_jetstream(nats_url: str) -> None:
-    assert (await greeting(nats_url))["jetstream"] is True
-
-
-async def test_a_container_serves_where_there_is_no_program() -> None:
-    try:
-        async with container_nats() as url:
-            assert (await greeting(url))["jetstream"] is True
-    except NatsServerMissing:
-        pytest.skip("needs Docker and the image nats")
 
 
 def test_the_next_free_port_is_past_a_taken_one() -> None:

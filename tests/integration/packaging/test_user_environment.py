@@ -18,6 +18,7 @@ TESTS = (
 """Between them they use a server, nodes, a client, help texts, HTTP and git."""
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 def test_the_settings_of_the_user_do_not_reach_the_tests(tmp_path: Path) -> None:
     (tmp_path / ".gitconfig").write_text("[commit]\ngpgsign = true\n[gpg]\nprogram = false\n")
