@@ -20,7 +20,8 @@ from bus_kv.tools import demo
 from bus_kv.tools.cli import admin
 from bus_kv.tools.cli.app import app, program
 from observability.catalogue import METRICS
-from observability.console.__main__ import console, top
+from observability.console.__main__ import console
+from observability.console.top import top
 from tests.docs.site import ROOT
 
 MARK = "<!-- `make docs` generates the rest of this page from the code. -->\n"

@@ -15,7 +15,8 @@ COMMENT_OR_STRING = re.compile(r'#.*|"""(?s:.*?)"""|"[^"\n]*"')
 TEXTS = {
     path: path.read_text()
     for path in [*ROOT.glob("*.md"), *[path for name in FOLDERS for path in (ROOT / name).rglob("*")]]
-    if path.suffix in (".md", ".py", ".go", ".ts", ".js", ".mjs") and not {"node_modules", "dist", "uplot"} & {*path.parts}
+    if path.suffix in (".md", ".py", ".go", ".ts", ".js", ".mjs")
+    and not {"node_modules", "dist", "uplot"} & {*path.parts}
 }
 DEFINED = Counter(DEFINITION.findall(TEXTS[PAGE]))
 
