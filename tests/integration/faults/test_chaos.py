@@ -78,8 +78,9 @@ async def test_moves_joins_drains_and_kills_together_break_no_promise(tmp_path: 
 
 
 @pytest.mark.slow
+@pytest.mark.containers
 async def test_jetstream_may_lose_its_leader(tmp_path: Path) -> None:
-    """The servers run in containers if Docker has the image, and as processes otherwise."""
+    """The servers run in containers where Docker answers, and as processes otherwise."""
     plan = Plan(operations=2000, times=1, keys=16, shards=1, seed=1, knobs={"lease_s": 1}, light=True)
     fault = FAULTS["lose-jetstream-leader"]
     try:

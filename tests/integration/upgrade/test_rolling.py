@@ -34,7 +34,7 @@ NODES, COORDINATORS = ("n1", "n2", "n3"), ("c1", "c2")
 
 class RollingCluster(MixedCluster):
     async def replace(self, name: str, *, old: bool, how: str = "stop") -> None:
-        """Replace a process as nodes/RUNNING.md says. `how` may also be "kill", or "wipe" for a new disk."""
+        """Replace a process as docs/how-to/upgrade.md says. `how` may also be "kill", or "wipe" for a new disk."""
         if how == "kill":
             self.kill(name)
         else:
