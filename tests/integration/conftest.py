@@ -18,6 +18,13 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 
 
 @pytest.fixture
+async def one_node(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
+    """One node without failure detection, for tests in which replicas would prove nothing more."""
+    async with cluster_on(nats_url, tmp_path / "cluster", **NO_DETECTION) as cluster:
+        yield cluster
+
+
+@pytest.fixture
 async def manual(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
     """Three nodes without failure detection. Only an operator replaces a dead primary."""
     async with cluster_on(nats_url, tmp_path, nodes=3, **NO_DETECTION) as cluster:

@@ -3,14 +3,16 @@
 import asyncio
 import json
 import os
+import signal
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from multiprocessing.process import BaseProcess
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
-from tests.support.fork import fork_module
+from tests.support.fork import fork_with_pipes
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 DEADLINE_S = 180.0
@@ -39,9 +41,69 @@ def environment(changes: Mapping[str, str] | None = None) -> dict[str, str]:
     return {**clean, "PYTHONPATH": str(REPOSITORY), **(changes or {})}
 
 
+class Fork:
+    """A program in a fork (see fork.py), with the methods of an asyncio subprocess."""
+
+    def __init__(
+        self,
+        process: BaseProcess,
+        stdin: asyncio.WriteTransport,
+        stdout: asyncio.StreamReader,
+        stderr: asyncio.StreamReader,
+    ) -> None:
+        self._process, self._stdin, self.stdout, self.stderr = process, stdin, stdout, stderr
+
+    @property
+    def returncode(self) -> int | None:
+        return self._process.exitcode
+
+    def send_signal(self, number: signal.Signals) -> None:
+        if self._process.pid and self.returncode is None:
+            with suppress(ProcessLookupError):
+                os.kill(self._process.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+    async def wait(self) -> int:
+        while True:
+            if (code := self.returncode) is not None:
+                return code
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+    async def communicate(self, stdin: bytes = b"") -> tuple[bytes, bytes]:
+        """Send the input, and return the rest of the output once the program has exited. This closes the pipes."""
+        if stdin:
+            self._stdin.write(stdin)
+        self._stdin.close()
+        out, err = await asyncio.gather(self.stdout.read(), self.stderr.read())
+        await self.wait()
+        return out, err
+
+
+async def start_fork(
+    module: str, *arguments: str, env: Mapping[str, str] | None = None, cwd: Path | None = None
+) -> Fork:
+    """Start a program in a fork. The caller must call `communicate` in the end."""
+    loop = asyncio.get_running_loop()
+    process, (stdin, stdout, stderr) = fork_with_pipes([module, *arguments], environment(env), cwd or REPOSITORY)
+
+    async def reader_of(descriptor: int) -> asyncio.StreamReader:
+        reader = asyncio.StreamReader()
+        await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(descriptor, "rb", 0))
+        return reader
+
+    writer, _ = await loop.connect_write_pipe(asyncio.Protocol, os.fdopen(stdin, "wb", 0))
+    return Fork(process, writer, await reader_of(stdout), await reader_of(stderr))
+
+
 async def start_module(
     module: str, *arguments: str, env: Mapping[str, str] | None = None, cwd: Path | None = None
 ) -> asyncio.subprocess.Process:
+    """Start a program in a new interpreter, which costs several times as much as `start_fork`."""
     return await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", module, *arguments),
         env=environment(env),
@@ -63,30 +125,19 @@ async def run_module(
 ) -> Ran:
     """Run a program to its end, and assert that it prints no traceback.
 
-    It runs in a fork (see fork.py) unless `fresh` is set or it needs a pipe for `stdin`.
+    It runs in a fork (see fork.py) unless `fresh` is set.
     """
-    async with asyncio.timeout(deadline_s):
-        if fresh or stdin:
-            process = await start_module(module, *arguments, env=env, cwd=cwd)
+    start = start_module if fresh else start_fork
+    process = await start(module, *arguments, env=env, cwd=cwd)
+    try:
+        async with asyncio.timeout(deadline_s):
             out, err = await process.communicate(stdin)
-            ran = Ran(await process.wait(), out, err.decode())
-        else:
-            ran = await _run_forked([module, *arguments], environment(env), cwd or REPOSITORY)
+    finally:
+        if process.returncode is None:
+            process.kill()
+    ran = Ran(await process.wait(), out, err.decode())
     assert "Traceback" not in ran.err, ran.err
     return ran
-
-
-async def _run_forked(argv: list[str], env: Mapping[str, str], cwd: Path) -> Ran:
-    with TemporaryDirectory() as folder:
-        out, err = Path(folder) / "out", Path(folder) / "err"
-        process = fork_module(argv, env, cwd, out, err, fresh=False)
-        try:
-            while True:
-                if (code := process.exitcode) is not None:
-                    return Ran(code, out.read_bytes(), err.read_text())
-                await asyncio.sleep(_POLL_INTERVAL_S)
-        finally:
-            process.kill()
 
 
 async def until_gone(pid: int) -> None:

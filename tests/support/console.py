@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.async_api import async_playwright, expect
 
-from tests.support.command import DEADLINE_S, start_module
+from tests.support.command import DEADLINE_S, start_fork, start_module
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping
@@ -22,11 +22,15 @@ if TYPE_CHECKING:
 
 @asynccontextmanager
 async def console_on(
-    nats_url: str, root: str, *options: str, env: Mapping[str, str] | None = None
+    nats_url: str, root: str, *options: str, env: Mapping[str, str] | None = None, fresh: bool = False
 ) -> AsyncIterator[str]:
-    """Run a console on a free port and yield its address. It must stop cleanly, and print no warning."""
+    """Run a console on a free port and yield its address. It must stop cleanly, and print no warning.
+
+    With `fresh` it is `bus-kv console` in a new interpreter. Otherwise a fork runs the module behind that command.
+    """
     where = ("--nats", nats_url, "--root", root, "--port", "0", "--json")
-    process = await start_module("bus_kv", "console", *where, *options, env=env)
+    start, module = (start_module, "bus_kv") if fresh else (start_fork, "observability.console")
+    process = await start(module, "console", *where, *options, env=env)
     try:
         assert process.stdout is not None
         started = json.loads(await asyncio.wait_for(process.stdout.readline(), DEADLINE_S))

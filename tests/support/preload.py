@@ -16,6 +16,9 @@ os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
 for name in ("nodes.process", "coordinator.process", "rich.table", "typer.rich_utils", "uvloop"):
     import_module(name)
 
+for name in ("observability.console.app", "observability.console.top", "uvicorn"):
+    import_module(name)
+
 # Typer builds its parser on every call, and imports its validators when it first parses a command.
 typer.main.get_command = functools.cache(typer.main.get_command)
 commands = vars(typer.main.get_command(app))["commands"]

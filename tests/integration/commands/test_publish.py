@@ -5,39 +5,21 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote_to_bytes
 
 import bus_kv
 from bus_kv.knobs import Knobs
-from tests.support.cluster import Cluster, cluster_on, flush, until
-from tests.support.command import DEADLINE_S, start_module
+from tests.support.cluster import cluster_on, flush, until
+from tests.support.command import DEADLINE_S
+from tests.support.publisher import publisher
 
 if TYPE_CHECKING:
-    from asyncio.subprocess import Process
-    from collections.abc import AsyncIterator
     from pathlib import Path
 
     from bus_kv.local.nats_server import NatsServer
 
 KNOBS = Knobs(client_timeout_s=DEADLINE_S)
-
-
-@asynccontextmanager
-async def publisher(cluster: Cluster, *options: str) -> AsyncIterator[Process]:
-    """Run the command. Enter once it has begun, and kill it at the end."""
-    env = {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
-    process = await start_module("bus_kv", "publish", "--json", *options, env=env)
-    assert process.stdout is not None
-    try:
-        async with asyncio.timeout(DEADLINE_S):
-            assert "subjects" in json.loads(await process.stdout.readline())
-        yield process
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        assert b"Traceback" not in (await process.communicate())[1]
 
 
 async def test_subscribers_filter_by_prefix_and_a_second_publisher_replaces_the_first(nats_url: str, tmp_path: Path):
@@ -72,7 +54,6 @@ async def test_subscribers_filter_by_prefix_and_a_second_publisher_replaces_the_
                     return first.returncode is not None
 
                 await until(has_ended)
-                assert first.stdout is not None
                 assert json.loads(await first.stdout.readline())["code"] == "REPLACED"
                 second.send_signal(signal.SIGINT)
                 assert await second.wait() == 0

@@ -343,6 +343,7 @@ async def test_sql_keeps_numbers_exact_and_csv_runs_no_formula(web: Http) -> Non
 # ---- load ----
 
 
+@pytest.mark.slow
 async def test_the_load_reaches_the_page_and_the_terminal(cluster: Cluster, web: Http, db: bus_kv.Client) -> None:
     hostile = "\x1b]0;owned\x07\x1b[2J[red]\u009b"
     await db.get_many([hostile] * 3000, keyspace="hashed")
@@ -405,6 +406,7 @@ async def test_help(name: str, option: str) -> None:
     assert all(text in ran.text for text in (f"Usage: bus-kv {name}", option, "--nats"))
 
 
+@pytest.mark.slow
 async def test_a_closed_page_stops_all_requests(cluster: Cluster, root: str, key: str) -> None:
     """Another console shares this root, so requests are told apart by their inbox."""
     requests: dict[str, float] = {}

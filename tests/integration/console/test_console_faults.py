@@ -36,6 +36,7 @@ def is_served(view: Any) -> bool:
     return view["status"] in ("healthy", "degraded") and bool(view["nodes"][0]["memory_bytes"])
 
 
+@pytest.mark.slow
 async def test_the_page_follows_outages_of_the_nodes_and_of_nats(
     nats_server: NatsServer, root: str, tmp_path: Path
 ) -> None:
@@ -68,6 +69,7 @@ async def test_the_page_follows_outages_of_the_nodes_and_of_nats(
         await stream.until("keys", lambda page: page["rows"])
 
 
+@pytest.mark.slow
 async def test_unreadable_replies_are_reported_and_do_not_freeze_the_page(nats_url: str, tmp_path: Path) -> None:
     """The test takes the place of the only node, and damages its true replies."""
     async with (
@@ -118,6 +120,7 @@ async def test_unreadable_replies_are_reported_and_do_not_freeze_the_page(nats_u
         assert await Http(address).shown("load")
 
 
+@pytest.mark.slow
 async def test_each_role_gets_what_its_permissions_allow(url: str, tmp_path: Path) -> None:  # noqa: F811
     cluster = Cluster(url, ROOT, tmp_path, {**NO_DETECTION, "replication_factor": 1})
     cluster.start_node("n1", *flags("node"))
@@ -152,6 +155,7 @@ async def test_each_role_gets_what_its_permissions_allow(url: str, tmp_path: Pat
             cluster.kill(name)
 
 
+@pytest.mark.slow
 async def test_top_fits_a_small_terminal_and_restores_it(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, **NO_DETECTION) as cluster:
         ours, theirs = pty.openpty()
@@ -209,6 +213,7 @@ async def test_top_fits_a_small_terminal_and_restores_it(nats_url: str, tmp_path
 # ---- bus-kv up ----
 
 
+@pytest.mark.slow
 async def test_up_serves_a_console_beside_another(nats_url: str, root: str, tmp_path: Path) -> None:
     where = ("--nats", nats_url, "--root", root)
     other = await start_module("bus_kv", "console", "--json", *where)
@@ -229,6 +234,7 @@ async def test_up_serves_a_console_beside_another(nats_url: str, root: str, tmp_
     assert (up.returncode, ended[1][1]) == (0, b"")
 
 
+@pytest.mark.slow
 async def test_up_does_not_wait_for_a_console_that_fails_or_hangs(nats_url: str, root: str, tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, nodes=1, connection=ConnectOptions((nats_url,), root=root))
     await cluster.start()

@@ -199,10 +199,11 @@ async def test_backups_go_to_the_given_folder(cluster: Cluster, web: Http, tmp_p
     assert [*tmp_path.iterdir()] == []
 
 
+@pytest.mark.slow
 async def test_sigterm_ends_open_streams_and_a_backup(cluster: Cluster, tmp_path: Path) -> None:
     """Without the coordinator, the backup waits for its cut. `console_on` asserts a clean exit."""
     backups = ("--backups", str(tmp_path))
-    async with asyncio.TaskGroup() as tasks, console_on(cluster.url, cluster.root, *backups) as url:
+    async with asyncio.TaskGroup() as tasks, console_on(cluster.url, cluster.root, *backups, fresh=True) as url:
         web, is_open = Http(url), asyncio.Event()
 
         async def read_to_the_end() -> None:
@@ -224,6 +225,7 @@ async def test_sigterm_ends_open_streams_and_a_backup(cluster: Cluster, tmp_path
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.slow
 async def test_an_upgrade_from_the_last_release(
     previous: Release,  # noqa: F811
     nats_url: str,

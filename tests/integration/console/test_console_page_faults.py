@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from tests.support.cluster import Cluster
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 shared = pytest_asyncio.fixture(scope="module", loop_scope="module")
 
 TAKEOVER_LINES = """takeover => [...takeover.querySelectorAll("li, p")].map(

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from bus_kv import Client
     from tests.support.cluster import Cluster
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 shared = pytest_asyncio.fixture(scope="module", loop_scope="module")
 
 JAEGER = "http://jaeger.example:16686"

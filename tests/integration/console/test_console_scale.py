@@ -17,7 +17,7 @@ from tests.support.command import run_module
 from tests.support.console import chromium, console_on, page_of
 from tests.support.replicas import NO_DETECTION
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -123,7 +123,7 @@ async def test_top_shows_a_hundred_nodes_without_reading_their_whole_hour(nats_u
 async def test_every_page_works_with_a_thousand_shards(nats_url: str, tmp_path: Path, browser: Browser) -> None:
     keys = [f"k{i:03}" for i in range(999)]
     async with (
-        cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0, **NO_DETECTION) as cluster,
+        cluster_on(nats_url, tmp_path, auto_balance=0, **NO_DETECTION) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
         console_on(nats_url, cluster.root) as url,
     ):

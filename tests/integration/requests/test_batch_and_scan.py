@@ -1,12 +1,12 @@
 """Batches and scans: many keys in one request."""
 
 from collections.abc import AsyncIterator
-from typing import Any
 
 import pytest
 import pytest_asyncio
 
 from tests.support.cluster import Bus, assert_failure, cluster_on
+from tests.support.verbs import scan_all
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -80,18 +80,6 @@ async def test_an_oversized_batch_reply_still_reports_its_writes(bus: Bus, key: 
 
 
 # ---- scans ----
-
-
-async def scan_all(bus: Bus, **fields: Any) -> list[dict[str, Any]]:
-    """Return the items of all pages of a scan."""
-    items: list[dict[str, Any]] = []
-    cursor = None
-    while True:
-        page = await bus.ok("scan", **fields, **({"cursor": cursor} if cursor else {}))
-        items += page["items"]
-        cursor = page["cursor"]
-        if cursor is None:
-            return items
 
 
 async def filled(bus: Bus, prefix: str, count: int) -> list[str]:

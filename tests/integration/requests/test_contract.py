@@ -12,12 +12,11 @@ import pytest_asyncio
 
 from tests.support.cluster import Bus, Cluster, assert_failure, cluster_on, decode, encode, unique, until
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
+from tests.support.verbs import VERBS
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 KEY_BYTES_MAX = 4096
-VERBS: list[tuple[str, dict[str, Any]]] = [("get", {}), ("put", {"value": "1"}), ("delete", {})]
-"""Verbs and their required fields other than the key."""
 REQUESTS_TO_REACH_ALL_NODES = 12
 """Requests needed to reach a given one of three nodes with 99 % probability."""
 

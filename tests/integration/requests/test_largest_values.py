@@ -26,9 +26,9 @@ from bus_kv.tools.backup.state import chains, state
 from bus_kv.tools.backup.take import Backup
 from tests.clients.programs import LANGUAGES, ask, command, running
 from tests.clients.proxy import Proxy
-from tests.integration.commands.test_publish import publisher
 from tests.support.cluster import Cluster, assert_failure, cluster_on, decode, flush, unique
 from tests.support.command import DEADLINE_S
+from tests.support.publisher import publisher
 from tests.support.replicas import NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -9,11 +9,10 @@ import pytest
 import pytest_asyncio
 
 from bus_kv.protocol.shard_map import GroupState, Keyspace, ShardState, to_document
-from tests.integration.requests.test_batch_and_scan import scan_all
-from tests.integration.requests.test_contract import VERBS
 from tests.support.cluster import Bus, Cluster, assert_failure, cluster_on, until
 from tests.support.command import DEADLINE_S
 from tests.support.maps import a_group, a_map, a_shard, members_of
+from tests.support.verbs import VERBS, scan_all
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

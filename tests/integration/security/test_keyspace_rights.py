@@ -17,10 +17,10 @@ from bus_kv.protocol.requests import VERBS
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.permissions import ROLES
 from tests.clients import programs
-from tests.integration.commands.test_publish import publisher
 from tests.integration.security.test_permissions import ROOT, flags, user
 from tests.support.cluster import Bus, Cluster, flush, until
 from tests.support.command import DEADLINE_S, run_module
+from tests.support.publisher import publisher
 from tests.support.replicas import FAST_DETECTION
 from tests.support.secure_nats import running
 
