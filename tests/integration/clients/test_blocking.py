@@ -17,11 +17,21 @@ from bus_kv.errors import BusKVError, NoShard, PreconditionFailed
 from tests.support.command import DEADLINE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from bus_kv import BlockingTransaction
 
 pytestmark = pytest.mark.usefixtures("nats_binary")
+
+
+@pytest.fixture(scope="module")
+def db() -> Iterator[DistributedKVDB]:
+    """A client with a private cluster of one node. Each test has its own keys."""
+    with DistributedKVDB() as db:
+        db.initialize("node1")
+        assert db.stats()["keys"] == 0
+        db.create_shard("all")  # the cluster has no shard yet
+        yield db
 
 
 def test_a_change_is_in_effect_when_the_call_returns() -> None:
@@ -61,20 +71,18 @@ def test_a_change_is_in_effect_when_the_call_returns() -> None:
         db.get("k1")
 
 
-def test_a_transaction_is_atomic() -> None:
-    with DistributedKVDB() as db:
-        db.initialize("node1")
-        db.put("old_key", "1")
-        tx = db.begin_transaction()
-        tx.put("key1", "value1")
-        tx.put("key2", "value2")
-        tx.delete_key("old_key")
-        assert tx.commit()
-        texts = [db.get(key).text for key in ("key1", "key2", "old_key")]
-        assert texts == ["value1", "value2", None]
-        with db.begin_transaction() as tx:
-            tx.put("key3", tx.get("key1").text or "")
-        assert db.get("key3").text == "value1"
+def test_a_transaction_is_atomic(db: DistributedKVDB) -> None:
+    db.put("old_key", "1")
+    tx = db.begin_transaction()
+    tx.put("key1", "value1")
+    tx.put("key2", "value2")
+    tx.delete_key("old_key")
+    assert tx.commit()
+    texts = [db.get(key).text for key in ("key1", "key2", "old_key")]
+    assert texts == ["value1", "value2", None]
+    with db.begin_transaction() as tx:
+        tx.put("key3", tx.get("key1").text or "")
+    assert db.get("key3").text == "value1"
 
 
 def test_the_blocking_client_has_all_methods_of_the_asyncio_client() -> None:
@@ -93,52 +101,46 @@ def test_the_blocking_client_has_all_methods_of_the_asyncio_client() -> None:
     assert DistributedKVDB.incr.__doc__ == Client.incr.__doc__
 
 
-def test_blocking_calls_return_their_results() -> None:
-    with DistributedKVDB() as db:
-        db.initialize("node1")
-        assert db.stats()["keys"] == 0
-        db.create_shard("all")  # the cluster has no shard yet
-        assert [db.incr("n", ttl_ms=600_000).value for _ in range(3)] == [1, 2, 3]
-        assert db.touch("n", None).found
-        assert [past.op for past in db.history("n")] == ["touch", "incr", "incr", "incr"]
-        receipts = db.put_many({f"k{i:03}": str(i) for i in range(500)})
-        db.wait(receipts[-1].all())
-        assert db.count() == 501
-        entries = db.scan(prefix="k", page_size=100)
-        assert next(entries).key == b"k000"
-        db.delete("k499")
-        assert [entry.text for entry in entries] == [str(i) for i in range(1, 499)]
-        assert [entry.text for entry in db.get_many(["k007", "n"])] == ["7", "3"]
-        assert [row.n for row in db.sql("SELECT count(*) AS n FROM kv")] == [500]
-        with pytest.raises(TypeError, match="prefix must be"):
-            db.scan(prefix=5)  # type: ignore[arg-type]
+def test_blocking_calls_return_their_results(db: DistributedKVDB) -> None:
+    assert [db.incr("m", ttl_ms=600_000).value for _ in range(3)] == [1, 2, 3]
+    assert db.touch("m", None).found
+    assert [past.op for past in db.history("m")] == ["touch", "incr", "incr", "incr"]
+    receipts = db.put_many({f"m/{i:03}": str(i) for i in range(500)})
+    db.wait(receipts[-1].all())
+    assert db.count(prefix="m") == 501
+    entries = db.scan(prefix="m/", page_size=100)
+    assert next(entries).key == b"m/000"
+    db.delete("m/499")
+    assert [entry.text for entry in entries] == [str(i) for i in range(1, 499)]
+    assert [entry.text for entry in db.get_many(["m/007", "m"])] == ["7", "3"]
+    assert [row.n for row in db.sql("SELECT count(*) AS n FROM kv WHERE key_text LIKE 'm%'")] == [500]
+    with pytest.raises(TypeError, match="prefix must be"):
+        db.scan(prefix=5)  # type: ignore[arg-type]
 
 
-def test_a_transaction_is_retried_in_the_calling_thread() -> None:
-    with DistributedKVDB() as db:
-        db.initialize("node1")
-        db.put("alice", "100")
-        attempts = []
+def test_a_transaction_is_retried_in_the_calling_thread(db: DistributedKVDB) -> None:
+    db.put("alice", "100")
+    attempts = []
 
-        def withdraw(tx: BlockingTransaction) -> int:
-            attempts.append(current_thread())
-            left = int(tx.get("alice").text or "") - 1
-            if len(attempts) == 1:
-                db.put("alice", "50")  # a concurrent write
-            tx.put("alice", str(left))
-            return left
+    def withdraw(tx: BlockingTransaction) -> int:
+        attempts.append(current_thread())
+        left = int(tx.get("alice").text or "") - 1
+        if len(attempts) == 1:
+            db.put("alice", "50")  # a concurrent write
+        tx.put("alice", str(left))
+        return left
 
-        assert db.run(withdraw) == 49
-        assert attempts == [current_thread()] * 2
-        assert db.get("alice").text == "49"
+    assert db.run(withdraw) == 49
+    assert attempts == [current_thread()] * 2
+    assert db.get("alice").text == "49"
 
-        def fail(tx: BlockingTransaction) -> None:
-            tx.put("alice", "0")
-            raise LookupError("no such account")
+    def fail(tx: BlockingTransaction) -> None:
+        tx.put("alice", "0")
+        raise LookupError("no such account")
 
-        with pytest.raises(LookupError, match="no such account"):
-            db.run(fail)
-        assert db.get("alice").text == "49"
+    with pytest.raises(LookupError, match="no such account"):
+        db.run(fail)
+    assert db.get("alice").text == "49"
 
 
 def failure_of(call: Callable[[], object]) -> str:
@@ -148,31 +150,30 @@ def failure_of(call: Callable[[], object]) -> str:
         return type(error).__name__
 
 
-def test_blocking_calls_raise_in_callbacks_and_forked_processes() -> None:
+def test_blocking_calls_raise_in_callbacks_and_forked_processes(db: DistributedKVDB) -> None:
     """A blocking call would hang there. In a callback it would also block all later calls."""
-    with DistributedKVDB() as db:
-        db.initialize("node1")
-        failures: Queue[str] = Queue()
+    failures: Queue[str] = Queue()
 
-        def on_done(_: object) -> None:
-            # A future that is already done runs the callback in the calling thread, where blocking is fine.
-            if current_thread() is caller:
-                db.get_async("k").add_done_callback(on_done)
-            else:
-                failures.put(failure_of(lambda: db.get("k")))
+    def on_done(_: object) -> None:
+        # A future that is already done runs the callback in the calling thread, where blocking is fine.
+        if current_thread() is caller:
+            db.get_async("k").add_done_callback(on_done)
+        else:
+            failures.put(failure_of(lambda: db.get("k")))
 
-        caller = current_thread()
-        db.get_async("k").add_done_callback(on_done)
-        assert failures.get(timeout=DEADLINE_S) == "RuntimeError"
-        context = get_context("fork")
-        replies = context.Queue()
-        child = context.Process(target=lambda: replies.put([failure_of(lambda: db.get("k")), failure_of(db.close)]))
-        child.start()
-        assert replies.get(timeout=DEADLINE_S) == ["ClientClosed", "None"]
-        child.join(DEADLINE_S)
-        assert not db.get("k").found
+    caller = current_thread()
+    db.get_async("k").add_done_callback(on_done)
+    assert failures.get(timeout=DEADLINE_S) == "RuntimeError"
+    context = get_context("fork")
+    replies = context.Queue()
+    child = context.Process(target=lambda: replies.put([failure_of(lambda: db.get("k")), failure_of(db.close)]))
+    child.start()
+    assert replies.get(timeout=DEADLINE_S) == ["ClientClosed", "None"]
+    child.join(DEADLINE_S)
+    assert not db.get("k").found
 
 
+@pytest.mark.slow
 def test_a_write_that_was_interrupted_does_not_undo_the_next_one() -> None:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
@@ -197,6 +198,7 @@ def test_a_write_that_was_interrupted_does_not_undo_the_next_one() -> None:
         assert [entry.text for entry in db.get_many(keys)] == ["new"] * len(keys)
 
 
+@pytest.mark.slow
 def test_each_process_can_be_paused_killed_and_restarted_by_name() -> None:
     with LocalCluster(nodes=1) as cluster, DistributedKVDB() as db:
         db.initialize(servers=cluster.url)
@@ -216,6 +218,7 @@ def test_each_process_can_be_paused_killed_and_restarted_by_name() -> None:
             cluster.kill("n2")
 
 
+@pytest.mark.slow
 def test_a_program_joins_a_cluster_that_loses_nodes() -> None:
     with LocalCluster() as cluster, DistributedKVDB() as db:
         host, port = cluster.url.removeprefix("nats://").split(":")
@@ -238,6 +241,7 @@ def test_a_program_joins_a_cluster_that_loses_nodes() -> None:
         assert db.get_cluster_stats().total_nodes == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("knobs", "afterwards"), [({}, None), ({"min_copies": 1}, 1)])
 def test_a_second_node_restores_the_majority_unless_the_user_has_lowered_it(
     knobs: dict[str, float], afterwards: int | None

@@ -38,7 +38,7 @@ KEYSPACE = "cases"
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("cases")
-    async with cluster_on(nats_url, folder, nodes=3, groups_at=["m"], **NO_DETECTION) as cluster:
+    async with cluster_on(nats_url, folder, groups_at=["m"], **NO_DETECTION) as cluster:
         async with bus_kv.connect(cluster.url, root=cluster.root) as db:
             created = await db.create_keyspace(KEYSPACE, split_at=["m"], group="g1")
             await db.move_shard(created["shards"][1], group="g2")

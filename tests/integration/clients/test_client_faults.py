@@ -6,6 +6,8 @@ from collections import Counter
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
+
 import bus_kv
 from tests.clients.programs import LANGUAGES, Process, ask, command, running
 from tests.support.cluster import Cluster, cluster_on, until
@@ -14,6 +16,7 @@ from tests.support.replicas import FAST_DETECTION
 KEY = b"n".hex()
 
 
+@pytest.mark.slow
 async def test_every_job_is_done_once_while_the_primary_is_killed(nats_url: str, tmp_path: Path) -> None:
     commands = [command(language, "worker") for language in LANGUAGES]
     async with AsyncExitStack() as stack:

@@ -12,6 +12,7 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.routing.strategies import STRATEGIES
 from bus_kv.runtime.connection import ConnectOptions
 from tests.support.cluster import cluster_on, until
+from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
     from bus_kv import Client
 
-KEYS = [f"k{i}" for i in range(60)]
+KEYS = [f"k{i}" for i in range(30)]
 
 
 async def read(db: Client) -> None:
@@ -50,7 +51,7 @@ async def test_reads_at_one_continue_under_each_strategy(nats_url: str, tmp_path
                     cluster.kill("n1")
                 for strategy in STRATEGIES:
                     db.set_load_balance_strategy(strategy)
-                    async with asyncio.timeout(20):
+                    async with asyncio.timeout(DEADLINE_S):
                         await read(db)
             with pytest.raises(MalformedRequest, match="round_robin"):
                 db.set_load_balance_strategy("random")

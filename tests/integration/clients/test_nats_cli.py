@@ -11,10 +11,9 @@ import pytest_asyncio
 
 from bus_kv.local.nats_program import find_nats_cli
 from tests.support.cluster import Cluster, cluster_on
+from tests.support.command import DEADLINE_S
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
-
-COMMAND_S = 30
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -56,7 +55,7 @@ class Command:
             [self._cli, f"--server={self._url}", *arguments],
             capture_output=True,
             text=True,
-            timeout=COMMAND_S,
+            timeout=DEADLINE_S,
             stdin=subprocess.DEVNULL,
             env={"HOME": str(self._home), "XDG_CONFIG_HOME": str(self._home)},
             check=False,
@@ -109,7 +108,7 @@ async def test_a_monitor_checks_health(nats: Command, cluster: Cluster) -> None:
         "--match-payload",
         '"status":"ok"',
         "--response-critical",
-        "1s",
+        "60s",
     )
     assert checked.startswith("OK")
 

@@ -69,6 +69,7 @@ async def test_a_cancelled_write_does_not_undo_the_next_one(cluster: Cluster) ->
         assert [entry.key for entry in await db.get_many(keys) if entry.text != "new"] == []
 
 
+@pytest.mark.slow
 async def test_a_write_of_a_closed_client_does_not_undo_that_of_the_next_one(cluster: Cluster) -> None:
     async with client(cluster) as db:
         await db.put("k", "0")
@@ -85,6 +86,7 @@ async def test_a_write_of_a_closed_client_does_not_undo_that_of_the_next_one(clu
         assert (await db.get("k")).text == "new"
 
 
+@pytest.mark.slow
 async def test_a_named_request_can_be_repeated_after_the_client_was_closed(cluster: Cluster) -> None:
     async with client(cluster) as db:
         await db.put("k", "0")
@@ -98,25 +100,25 @@ async def test_a_named_request_can_be_repeated_after_the_client_was_closed(clust
         assert (await db.get("k")).text == "1"
 
 
-async def test_any_client_can_cancel_a_request(cluster: Cluster) -> None:
-    done = await cluster.bus.ok("put", key="k", value="1", request_id="secret:1")
-    result = await cluster.bus.ok("cancel", key="k", request_id="secret:1")
+async def test_any_client_can_cancel_a_request(one_node: Cluster) -> None:
+    done = await one_node.bus.ok("put", key="k", value="1", request_id="secret:1")
+    result = await one_node.bus.ok("cancel", key="k", request_id="secret:1")
     assert result["state"] == "done"
     assert result["version"] == done["version"]
-    assert await cluster.bus.ok("cancel", key="k", request_id="secret:2") == {"state": "cancelled"}
-    assert await cluster.bus.ok("cancel", key="k", request_id="secret:2") == {"state": "cancelled"}
-    late = await cluster.bus.ask("put", key="k", value="2", request_id="secret:2")
+    assert await one_node.bus.ok("cancel", key="k", request_id="secret:2") == {"state": "cancelled"}
+    assert await one_node.bus.ok("cancel", key="k", request_id="secret:2") == {"state": "cancelled"}
+    late = await one_node.bus.ask("put", key="k", value="2", request_id="secret:2")
     assert_failure(late, "PRECONDITION_FAILED", 412, says="was cancelled")
-    assert (await cluster.bus.ok("get", key="k"))["value"] == "1"
+    assert (await one_node.bus.ok("get", key="k"))["value"] == "1"
 
 
 @pytest.mark.parametrize("group", ["g1", "g2"])
-async def test_a_cancelled_transaction_over_two_shards_never_happens(cluster: Cluster, group: str) -> None:
-    await cluster.admin("create_keyspace", keyspace="other", group=group)
+async def test_a_cancelled_transaction_over_two_shards_never_happens(one_node: Cluster, group: str) -> None:
+    await one_node.admin("create_keyspace", keyspace="other", group=group)
     put = {"op": "put", "value": "1"}
     ops = [{**put, "key": "a"}, {**put, "key": "z", "keyspace": "other"}]
-    assert await cluster.bus.ok("cancel", key="a", request_id="secret:1") == {"state": "cancelled"}
-    late = await cluster.bus.ask("txn", ops=ops, request_id="secret:1")
+    assert await one_node.bus.ok("cancel", key="a", request_id="secret:1") == {"state": "cancelled"}
+    late = await one_node.bus.ask("txn", ops=ops, request_id="secret:1")
     assert late.code == "CONFLICT"
-    assert (await cluster.bus.ok("txn", ops=ops, request_id="secret:2"))["committed"]
-    assert (await cluster.bus.ok("cancel", key="a", request_id="secret:2"))["state"] == "done"
+    assert (await one_node.bus.ok("txn", ops=ops, request_id="secret:2"))["committed"]
+    assert (await one_node.bus.ok("cancel", key="a", request_id="secret:2"))["state"] == "done"

@@ -104,6 +104,7 @@ async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -
     assert ["consistency", "all"] in [line.split() for line in lines]
 
 
+@pytest.mark.slow
 async def test_config_sets_how_many_members_a_shard_has(cluster: Cluster) -> None:
     assert (await cluster.command("config", "set", "replication_factor", "2")).code == 0
 
@@ -145,6 +146,7 @@ async def test_status_and_shards_list_show_the_replicas(cluster: Cluster) -> Non
     await until(has_no_lag)
 
 
+@pytest.mark.slow
 async def test_a_group_with_too_few_members_is_shown(cluster: Cluster) -> None:
     cluster.kill("n3")
 
@@ -188,6 +190,7 @@ async def test_a_group_with_too_few_members_is_shown(cluster: Cluster) -> None:
 # ---- doctor ----
 
 
+@pytest.mark.slow
 async def test_a_map_that_the_store_has_lost_is_restored_from_the_nodes(cluster: Cluster) -> None:
     jetstream = cluster.bus.client.jetstream()
     store = await jetstream.key_value(Subjects(cluster.root).bucket)

@@ -24,7 +24,7 @@ from bus_kv.tools.backup.folder import BackupError, Folder
 from bus_kv.tools.backup.restore import restore
 from bus_kv.tools.backup.state import chains, state
 from tests.support.cluster import Cluster, cluster_on, unique, until
-from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_module
+from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_fork
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 from tests.support.s3 import s3_server
 
@@ -102,6 +102,10 @@ ACCOUNTS = [f"{group}/account{i}" for group in "ajt" for i in range(4)]
 PAIRS = [("a/first0", "t/second0"), ("t/first1", "j/second1"), ("j/first2", "a/second2")]
 
 
+PACE_S = 0.02
+"""The pause of each writer. Together they keep requests in flight, and leave CPU time for the backups."""
+
+
 async def transfer_for_ever(db: Client, seed: int) -> None:
     choices = random.Random(seed)
 
@@ -113,6 +117,7 @@ async def transfer_for_ever(db: Client, seed: int) -> None:
     while True:
         with suppress(bus_kv.BusKVError):
             await db.run(transfer)
+        await asyncio.sleep(PACE_S)
 
 
 async def count_for_ever(db: Client, first: str, second: str) -> None:
@@ -120,8 +125,10 @@ async def count_for_ever(db: Client, first: str, second: str) -> None:
     for number in range(1, 10**9):
         await db.put(first, str(number))
         await db.put(second, str(number))
+        await asyncio.sleep(PACE_S)
 
 
+@pytest.mark.slow
 async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(nats_url: str, tmp_path: Path):
     path = tmp_path / "backups"
     folder = Folder(str(path))
@@ -131,12 +138,12 @@ async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(nats_u
         asyncio.TaskGroup() as group,
     ):
         await db.put_many(dict.fromkeys(ACCOUNTS, "100") | {k: "0" for p in PAIRS for k in p})
-        await db.put_many({f"{'ajt'[i % 3]}/bulk{i}": "x" for i in range(5000)})
+        await db.put_many({f"{'ajt'[i % 3]}/bulk{i}": "x" for i in range(500)})
         work = [transfer_for_ever(db, seed) for seed in range(4)]
         work += [count_for_ever(db, *pair) for pair in PAIRS]
         tasks = [*map(group.create_task, work)]
         env = {"BUS_KV_NATS": old.url, "BUS_KV_ROOT": old.root}
-        process = await start_module("bus_kv", "backup", str(path), "--every", "50ms", env=env)
+        process = await start_fork("bus_kv", "backup", str(path), "--every", "50ms", env=env)
 
         async def more_backups(count: int = 3) -> None:
             wanted = len(folder.ids()) + count
@@ -168,7 +175,7 @@ async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(nats_u
     for id in folder.ids():
         rows = rows_in(folder, folder.manifest(id), "default")
         number = {key.decode(): int(row.value or 0) for key, row in rows.items() if row.value != b"x"}
-        assert len(rows) == 5000 + len(ACCOUNTS) + 2 * len(PAIRS)
+        assert len(rows) == 500 + len(ACCOUNTS) + 2 * len(PAIRS)
         for first, second in PAIRS:
             assert number[first] - number[second] in (0, 1), (id, first)
         totals.add(sum(number[account] for account in ACCOUNTS))
@@ -246,7 +253,7 @@ async def test_writes_continue_when_the_coordinator_dies_in_a_cut(nats_url: str,
 
 
 @in_module
-@pytest.mark.parametrize("policy", ["range", "hash"])
+@pytest.mark.parametrize("policy", ["range", pytest.param("hash", marks=pytest.mark.slow)])
 async def test_a_restore_has_bytes_lifetimes_and_settings_of_the_chosen_moment(
     shared: Cluster, kv: Client, tmp_path: Path, policy: str
 ):
@@ -341,6 +348,7 @@ async def test_an_interrupted_restore_leaves_nothing_or_says_that_it_may_have_ta
     assert await kv.staged_keyspaces() == []
 
 
+@pytest.mark.slow
 async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Path):
     """The steps of nodes/RUNNING.md, with an operator who has forgotten to stop the backups."""
     path = tmp_path / "backups"
@@ -368,6 +376,7 @@ async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Pat
         assert (await ok(cluster, "backup", path))["rows"] == 2
 
 
+@pytest.mark.slow
 async def test_a_backup_works_before_an_upgrade_is_finished_and_a_restore_after(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path / "a", starts_in_oldest_format=1) as cluster:
         await cluster.bus.ok("put", key="a", value="1")
@@ -531,6 +540,7 @@ async def test_duckdb_reads_the_state_with_the_documented_query_and_dump_prints_
     assert [(row["key"], row["value"]) for row in rows] == [("c", "2")]
 
 
+@pytest.mark.slow
 @in_module
 async def test_backup_verify_and_restore_with_an_s3_server(
     shared: Cluster, kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

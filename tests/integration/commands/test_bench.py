@@ -24,14 +24,15 @@ async def measured(folder: Path, module: str, *arguments: str) -> dict[str, Any]
     return ran.document()
 
 
-async def test_bench_of_a_given_cluster_leaves_no_keys_behind(cluster: Cluster, tmp_path: Path):
-    ran = await cluster.command("bench", *BRIEF, "--data", str(tmp_path))
+async def test_bench_of_a_given_cluster_leaves_no_keys_behind(one_node: Cluster, tmp_path: Path):
+    ran = await one_node.command("bench", *BRIEF, "--data", str(tmp_path))
     assert ran.code == 0, ran.err
     for word in ("put", "get", "put_many", "scan", "p99 ms"):
         assert word in ran.text
-    assert (await cluster.bus.ok("scan"))["items"] == []
+    assert (await one_node.bus.ok("scan"))["items"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_bench_starts_a_private_cluster(tmp_path: Path):
     document = await measured(tmp_path, "bus_kv", "bench", "--distribution=zipfian", "--nodes=1")
@@ -44,6 +45,7 @@ async def test_bench_starts_a_private_cluster(tmp_path: Path):
         assert row["latency_ms"].keys() == {"p50", "p90", "p99", "max"}
 
 
+@pytest.mark.slow
 @needs_proc
 @pytest.mark.usefixtures("nats_binary")
 async def test_bench_profiles_cpu_by_process_and_thread(tmp_path: Path):
@@ -61,6 +63,7 @@ async def test_bench_profiles_cpu_by_process_and_thread(tmp_path: Path):
         assert profile["cpu_us"] == pytest.approx(sum(used.values()))
 
 
+@pytest.mark.slow
 @needs_proc
 @pytest.mark.usefixtures("nats_binary")
 async def test_bench_shows_what_keys_cost(tmp_path: Path):
@@ -92,6 +95,7 @@ async def experiment(folder: Path, words: str) -> list[dict[str, Any]]:
     return (await measured(folder, "tests.bench", "--rounds=1", "--nodes=1", *words.split()))["rows"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 @pytest.mark.parametrize(
     ("words", "column", "expected"),
@@ -109,6 +113,7 @@ async def test_a_comparison_has_a_ratio_in_each_row(tmp_path: Path, words: str, 
     assert all(0 < row["ratio"]["min"] <= row["ratio"]["median"] <= row["ratio"]["max"] for row in rows)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_floors(tmp_path: Path):
     rows = await experiment(tmp_path, "floors")
@@ -117,6 +122,7 @@ async def test_floors(tmp_path: Path):
     assert [row["keys/s"] > 0 for row in rows if "floor" in row["workload"]] == [True] * 5
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_idle_shards(tmp_path: Path):
     rows = await experiment(tmp_path, "idle --shards 50 --nodes 3")
@@ -124,18 +130,21 @@ async def test_idle_shards(tmp_path: Path):
     assert rows[-1]["ratio"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_sql(tmp_path: Path):
     rows = await experiment(tmp_path, "sql")
     assert [row["rows/s"]["min"] > 0 and row["ratio"]["min"] > 0 for row in rows] == [True] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_backup_and_restore(tmp_path: Path):
     rows = await experiment(tmp_path, "backup")
     assert [row["value"]["min"] > 0 for row in rows if "/s" in row["figure"]] == [True] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_a_move(tmp_path: Path):
     figures = {row["name"]: row["meanwhile"] for row in await experiment(tmp_path, "move --rounds=2")}
@@ -144,6 +153,7 @@ async def test_a_move(tmp_path: Path):
     assert figures["bytes copied between nodes"]["max"] == 0
 
 
+@pytest.mark.slow
 async def test_jetstream(nats_binary: Path, tmp_path: Path):
     rows = await experiment(tmp_path, "jetstream put")
     fsynced = ["lone put, JetStream fsynced"] if server_version(nats_binary) >= SYNC_ALWAYS_VERSION_MIN else []

@@ -15,6 +15,7 @@ import pytest_asyncio
 
 from bus_kv.local.cluster import ClusterError, LocalCluster
 from bus_kv.runtime.connection import ConnectOptions
+from tests.support.cluster import Cluster, cluster_on
 from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_module, until_gone
 from tests.support.replicas import NO_DETECTION
 
@@ -22,9 +23,9 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
-    options = ConnectOptions(servers=(nats_url,), root=f"test.cli-{secrets.token_hex(4)}")
-    async with LocalCluster(tmp_path_factory.mktemp("cluster"), connection=options, knobs=NO_DETECTION) as cluster:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    folder, root = tmp_path_factory.mktemp("cluster"), f"test.cli-{secrets.token_hex(4)}"
+    async with cluster_on(nats_url, folder, nodes=3, root=root, **NO_DETECTION) as cluster:
         yield cluster
 
 
@@ -33,15 +34,9 @@ class Command(Protocol):
 
 
 @pytest.fixture
-def bus_kv(cluster: LocalCluster) -> Command:
+def bus_kv(cluster: Cluster) -> Command:
     """A function that runs a command on the shared cluster. Each test must use its own keys."""
-    connection = cluster.connection
-    env = {"BUS_KV_NATS": connection.servers[0], "BUS_KV_ROOT": connection.root}
-
-    async def run(*arguments: str, stdin: bytes = b"") -> Ran:
-        return await run_module("bus_kv", *arguments, env=env, stdin=stdin)
-
-    return run
+    return cluster.command
 
 
 def unused_port() -> int:
@@ -241,8 +236,8 @@ async def test_a_healthy_cluster_has_no_findings(bus_kv: Command):
     assert "nothing to restore" in nothing.err
 
 
-async def test_options_come_from_flags_environment_and_file(cluster: LocalCluster, tmp_path: Path):
-    (url,), root = cluster.connection.servers, cluster.connection.root
+async def test_options_come_from_flags_environment_and_file(cluster: Cluster, tmp_path: Path):
+    url, root = cluster.url, cluster.root
     config = tmp_path / "bus_kv.toml"
     config.write_text(f'nats = ["{url}"]\nroot = "{root}"\n')
     rans = await asyncio.gather(
@@ -353,8 +348,8 @@ async def ended(process: asyncio.subprocess.Process) -> tuple[int, str]:
 
 @pytest.mark.usefixtures("nats_binary")
 async def test_up_keeps_data_and_leaves_no_process(start_up, tmp_path: Path):
-    process, about = await start_up(tmp_path)
-    assert about["processes"].keys() == {"nats-server", "c1", "n1", "n2", "n3", "console"}
+    process, about = await start_up(tmp_path, "--nodes", "1")
+    assert about["processes"].keys() == {"nats-server", "c1", "n1", "console"}
     url = about["nats"][0]
     assert (await run_module("bus_kv", "put", "apple", "fruit", "--nats", url)).code == 0
     second = await run_module("bus_kv", "up", "--data", str(tmp_path))
@@ -365,7 +360,7 @@ async def test_up_keeps_data_and_leaves_no_process(start_up, tmp_path: Path):
     for pid in about["processes"].values():
         await until_gone(pid)
 
-    process, about = await start_up(tmp_path)
+    process, about = await start_up(tmp_path, "--nodes", "1", "--no-console")
     url = about["nats"][0]
     assert (await run_module("bus_kv", "get", "apple", "--nats", url)).out == b"fruit"
     process.kill()
@@ -374,6 +369,7 @@ async def test_up_keeps_data_and_leaves_no_process(start_up, tmp_path: Path):
         await until_gone(pid)
 
 
+@pytest.mark.slow
 async def test_user_modules_do_not_shadow_our_packages(start_up, nats_url: str, root: str, tmp_path: Path):
     """The user's modules have the names of our packages and come first on the search path."""
     for name in ("observability", "nodes", "coordinator"):
@@ -389,6 +385,7 @@ async def test_user_modules_do_not_shadow_our_packages(start_up, nats_url: str, 
     assert await ended(process) == (0, "")
 
 
+@pytest.mark.slow
 async def test_up_reports_a_death_and_continues(start_up, nats_url: str, root: str, tmp_path: Path):
     where = ("--nats", nats_url, "--root", root)
     process, about = await start_up(tmp_path, "--no-console", *where)
@@ -422,6 +419,7 @@ async def test_up_reports_an_unwritable_data_directory(tmp_path: Path):
     assert "cannot be written" in ran.err
 
 
+@pytest.mark.slow
 async def test_a_cluster_reports_why_its_nodes_exited(nats_url: str, root: str, tmp_path: Path):
     options = ConnectOptions(servers=(nats_url,), root=root)
     (tmp_path / "n1").write_text("in the way")

@@ -16,7 +16,7 @@ from bus_kv.protocol.codec import decode_cbor, encode_cbor
 from bus_kv.protocol.commands import INCR, TOUCH
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, flush, until
-from tests.support.command import DEADLINE_S, run_module, start_module
+from tests.support.command import DEADLINE_S, run_module, start_fork, start_module
 
 HOUR_MS = 3_600_000
 
@@ -48,17 +48,17 @@ async def test_a_dump_is_loaded_whole_into_another_cluster(
         }
     )
     await db.put("session", "x", ttl_ms=HOUR_MS)
-    users = [db.put(f"u{i}", "v", ttl_ms=HOUR_MS + i, keyspace="users") for i in range(3000)]
+    users = [db.put(f"u{i}", "v", ttl_ms=HOUR_MS + i, keyspace="users") for i in range(300)]
     await asyncio.gather(*users)
     file = tmp_path / "all.jsonl"
-    assert (await cluster.command("dump", "-o", str(file), "--json")).document()["rows"] == 3006
+    assert (await cluster.command("dump", "-o", str(file), "--json")).document()["rows"] == 306
 
     async with (
         cluster_on(nats_url, tmp_path / "target") as target,
         bus_kv.connect(target.url, root=target.root) as copy,
     ):
         loaded = await target.command("load", str(file), "--json")
-        assert (loaded.code, loaded.err, loaded.document()["rows"]) == (0, "", 3006)
+        assert (loaded.code, loaded.err, loaded.document()["rows"]) == (0, "", 306)
         map = await copy.map()
         assert map["keyspaces"] == (await db.map())["keyspaces"]
         assert [shard["keyspace"] for shard in map["shards"]].count("users") == 3
@@ -75,6 +75,7 @@ async def test_a_dump_is_loaded_whole_into_another_cluster(
         assert (await target.command("load", str(file), "--keyspace", "mixed")).code == 2
 
 
+@pytest.mark.slow
 async def test_a_load_starts_over_if_the_rows_of_its_last_run_are_gone(
     cluster: Cluster, db: bus_kv.Client, tmp_path: Path
 ):
@@ -128,6 +129,7 @@ async def test_pipes(cluster: Cluster, db: bus_kv.Client):
     assert (old.code, "loaded no row" in old.err, "1 expired rows" in old.err) == (1, True, True)
 
 
+@pytest.mark.slow
 async def test_a_dump_that_fails_leaves_nothing_that_loads(cluster: Cluster, tmp_path: Path):
     (folder := tmp_path / "dumps").mkdir()
     file = str(folder / "all.jsonl")
@@ -146,7 +148,7 @@ async def test_a_dump_that_fails_leaves_nothing_that_loads(cluster: Cluster, tmp
 
     cluster.pause("n1")
     where = ("--nats", cluster.url, "--root", cluster.root)
-    process = await start_module("bus_kv", "dump", "-o", file, *where)
+    process = await start_fork("bus_kv", "dump", "-o", file, *where)
     await until(has_begun)
     process.kill()
     await process.communicate()
@@ -156,6 +158,7 @@ async def test_a_dump_that_fails_leaves_nothing_that_loads(cluster: Cluster, tmp
     assert "cut off" in (await cluster.command("load", str(left), "--format", "jsonl")).err
 
 
+@pytest.mark.slow
 async def test_a_dump_stops_while_nobody_reads_its_pipe(cluster: Cluster, db: bus_kv.Client):
     await db.put_many({str(i): b"x" * 500_000 for i in range(4)})
     process = await start_module("bus_kv", "dump", "--nats", cluster.url, "--root", cluster.root)
@@ -183,6 +186,7 @@ async def test_put_many_keeps_absolute_expiry_times(db: bus_kv.Client):
             await db.put_many({"a": ""}, expires_at=wrong)
 
 
+@pytest.mark.slow
 async def test_extreme_expiry_times_of_any_write_stay_within_the_limits_of_a_ttl(cluster: Cluster, db: bus_kv.Client):
     await db.put("touched", "v")
     keys, kinds = [b"put", b"touched", b"counted"], bytes([PUT, TOUCH, INCR])

@@ -15,7 +15,7 @@ import pytest
 import bus_kv
 from bus_kv.tools.load.bucket import duration_ns
 from tests.support.cluster import cluster_on, until
-from tests.support.command import DEADLINE_S, run_module, start_module
+from tests.support.command import DEADLINE_S, Fork, run_module, start_fork
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 from tests.support.secure_nats import running
 
@@ -88,22 +88,20 @@ async def contents(db: bus_kv.Client, keyspace: str = "default") -> dict[str, by
 
 
 @asynccontextmanager
-async def following(cluster: Cluster) -> AsyncIterator[asyncio.subprocess.Process]:
+async def following(cluster: Cluster) -> AsyncIterator[Fork]:
     """Run the command with --follow, and yield it once it has caught up."""
     where = ("--nats", cluster.url, "--root", cluster.root)
-    process = await start_module("bus_kv", "load", "--from-bucket", cluster.root, "--follow", *where)
+    process = await start_fork("bus_kv", "load", "--from-bucket", cluster.root, "--follow", *where)
     try:
         async with asyncio.timeout(DEADLINE_S):
-            assert process.stderr is not None
             assert b"caught up" in await process.stderr.readline()
             yield process
     finally:
-        if process.returncode is None:
-            process.kill()
-        await process.wait()
+        process.kill()
+        await process.communicate()
 
 
-@pytest.mark.parametrize("history", [1, 5])
+@pytest.mark.parametrize("history", [pytest.param(1, marks=pytest.mark.slow), 5])
 async def test_a_copy_has_the_newest_values_and_can_be_repeated(
     cluster: Cluster, db: bus_kv.Client, history: int
 ) -> None:
@@ -131,6 +129,7 @@ async def test_a_copy_has_the_newest_values_and_can_be_repeated(
     assert {past.value async for past in db.history("k.1", keyspace="copy")} == {b"1"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("history", [1, 5])
 async def test_a_repeated_copy_finds_the_keys_that_have_left_the_bucket(
     cluster: Cluster, db: bus_kv.Client, history: int
@@ -185,6 +184,7 @@ async def test_follow_deletes_what_has_left_without_a_marker_and_no_other_key(
     assert (process.returncode, b"deleted 2 keys" in err) == (0, True), err
 
 
+@pytest.mark.slow
 async def test_keys_keep_the_time_that_they_have_left(cluster: Cluster, db: bus_kv.Client) -> None:
     source = await Source(cluster).create(max_age=2 * HOUR_MS * 10**6)
     if not source.has_ttls:
@@ -217,6 +217,7 @@ def test_every_form_of_a_ttl_is_understood() -> None:
     assert [duration_ns(text) / 1e9 for text in texts] == [0, 0, 90, 90, 90, 90, 90]
 
 
+@pytest.mark.slow
 async def test_follow_applies_every_change_through_a_restart_of_nats_and_a_takeover(
     nats_server: NatsServer, tmp_path: Path
 ) -> None:
@@ -295,6 +296,7 @@ async def test_a_value_that_is_too_large_is_reported(cluster: Cluster, db: bus_k
     assert "KEYSPACE_UNKNOWN" in ran.err
 
 
+@pytest.mark.slow
 async def test_a_bucket_on_another_server_and_its_errors(cluster: Cluster, db: bus_kv.Client, tmp_path: Path) -> None:
     needed = ["STREAM.INFO.KV_b", "CONSUMER.CREATE.KV_b.>", "CONSUMER.MSG.NEXT.KV_b.*"]
     users = [

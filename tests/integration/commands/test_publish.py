@@ -8,6 +8,8 @@ import signal
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote_to_bytes
 
+import pytest
+
 import bus_kv
 from bus_kv.knobs import Knobs
 from tests.support.cluster import cluster_on, flush, until
@@ -60,6 +62,7 @@ async def test_subscribers_filter_by_prefix_and_a_second_publisher_replaces_the_
         assert (await cluster.command("publish", "absent")).err.startswith("bus-kv: KEYSPACE_UNKNOWN")
 
 
+@pytest.mark.slow
 async def test_a_stream_gets_every_change_once_in_order_although_everything_restarts(
     nats_server: NatsServer, tmp_path: Path
 ):

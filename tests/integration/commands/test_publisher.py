@@ -107,6 +107,7 @@ async def test_a_stream_stores_a_hot_key_in_order_without_a_wait_per_change(
     await check_stream(nats_server.url, bus.client.jetstream(timeout=DEADLINE_S), 1, waits)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_a_replicated_stream_does_so_too(tmp_path: Path, waits: list[None]):
     async with NatsCluster(tmp_path / "three", sync_always=False) as servers:

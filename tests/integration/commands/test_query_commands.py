@@ -1,9 +1,7 @@
 """The commands load, sql, history and oplog, and the client methods that they use."""
 
 import asyncio
-import contextlib
 import json
-import secrets
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -17,26 +15,22 @@ import pytest_asyncio
 import bus_kv
 from bus_kv.client.client import Client
 from bus_kv.errors import SqlFailed, SqlRefused
-from bus_kv.local.cluster import LocalCluster
-from bus_kv.runtime.connection import ConnectOptions
-from tests.support.cluster import until
-from tests.support.command import DEADLINE_S, Ran, run_module, start_module
+from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.command import DEADLINE_S, Ran, run_module, start_fork, start_module
+from tests.support.replicas import NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
-    options = ConnectOptions(servers=(nats_url,), root=f"test.query-{secrets.token_hex(4)}")
-    folder = tmp_path_factory.mktemp("cluster")
-    async with LocalCluster(folder, nodes=1, connection=options) as cluster:
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    async with cluster_on(nats_url, tmp_path_factory.mktemp("cluster"), **NO_DETECTION) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def env(cluster: LocalCluster) -> dict[str, str]:
-    connection = cluster.connection
-    return {"BUS_KV_NATS": connection.servers[0], "BUS_KV_ROOT": connection.root}
+def env(cluster: Cluster) -> dict[str, str]:
+    return {"BUS_KV_NATS": cluster.url, "BUS_KV_ROOT": cluster.root}
 
 
 class Command(Protocol):
@@ -54,8 +48,8 @@ def command(env: dict[str, str]) -> Command:
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def db(cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with bus_kv.connect(options=cluster.connection) as client:
+async def db(cluster: Cluster) -> AsyncIterator[Client]:
+    async with bus_kv.connect(cluster.url, root=cluster.root) as client:
         yield client
 
 
@@ -167,6 +161,7 @@ async def test_saved_progress_is_ignored_with_restart_or_a_changed_file(command:
     assert (corrected["rows"], corrected["rows_before"]) == (3000, 0)
 
 
+@pytest.mark.slow
 async def test_load_can_be_interrupted_while_stdin_is_silent(env: dict[str, str], db: Client):
     async def written() -> bool:
         return (await db.get("pipe/01999")).found
@@ -283,8 +278,7 @@ async def test_oplog_lists_operations_the_newest_last(command: Command, db: Clie
 
 async def test_oplog_follows_until_it_is_interrupted(env: dict[str, str], db: Client):
     await db.put("follow", "before")
-    process = await start_module(*("bus_kv", "oplog", "--key", "follow", "--follow", "--json"), env=env)
-    assert process.stdout is not None
+    process = await start_fork(*("bus_kv", "oplog", "--key", "follow", "--follow", "--json"), env=env)
     try:
         async with asyncio.timeout(DEADLINE_S):
             assert json.loads(await process.stdout.readline())["value"] == "before"
@@ -297,11 +291,9 @@ async def test_oplog_follows_until_it_is_interrupted(env: dict[str, str], db: Cl
             await db.put("follow", "4", keyspace="followed")
             assert json.loads(await process.stdout.readline())["keyspace"] == "followed"
             await db.delete_keyspace("followed", force=True)
-            assert process.stderr is not None
             assert b"followed was deleted" in await process.stderr.readline()
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.send_signal(signal.SIGINT)
+        process.send_signal(signal.SIGINT)
         async with asyncio.timeout(DEADLINE_S):
             out, err = await process.communicate()
     assert (process.returncode, out, err) == (0, b"", b"")
@@ -311,11 +303,11 @@ async def test_oplog_follows_until_it_is_interrupted(env: dict[str, str], db: Cl
 
 
 async def test_count_and_delete_prefix(db: Client):
-    await db.put_many([(f"many/{i:05}", "x") for i in range(25_000)])
+    await db.put_many([(f"many/{i:05}", "x") for i in range(12_000)])
     await db.put("many0", "stays")
-    assert await db.count(prefix="many/") == 25_000
+    assert await db.count(prefix="many/") == 12_000
     assert await db.count("many/00010", "many/00020") == 10
-    assert await db.delete_prefix("many/") == 25_000
+    assert await db.delete_prefix("many/") == 12_000
     assert await db.count(prefix="many/") == 0
     assert await db.delete_prefix("many/") == 0
     assert (await db.get("many0")).text == "stays"

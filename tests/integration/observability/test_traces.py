@@ -266,6 +266,7 @@ async def test_a_command_is_traced_when_the_environment_says_so(cluster: Cluster
     await until(is_traced)
 
 
+@pytest.mark.slow
 async def test_an_unreachable_collector_blocks_no_process(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -321,6 +322,7 @@ async def test_a_takeover_is_a_trace_of_its_own(
     await until(is_done)
 
 
+@pytest.mark.slow
 async def test_each_process_of_a_local_cluster_is_a_service_of_its_own(
     nats_url: str, root: str, tmp_path: Path, collector: Collector, monkeypatch: pytest.MonkeyPatch
 ) -> None:

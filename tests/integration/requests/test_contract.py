@@ -291,7 +291,7 @@ async def without_n3(nats_url: str, folder: Path, *, is_member: bool) -> AsyncIt
         yield cluster
 
 
-@pytest.mark.parametrize("is_member", [True, False])
+@pytest.mark.parametrize("is_member", [True, pytest.param(False, marks=pytest.mark.slow)])
 async def test_all_without_enough_members_is_written_at_quorum(nats_url: str, tmp_path: Path, is_member: bool) -> None:
     put: dict[str, Any] = {"key": "a", "value": "1", "consistency": "all", "request_id": "me:1"}
     async with without_n3(nats_url, tmp_path, is_member=is_member) as cluster:
@@ -315,6 +315,7 @@ async def test_all_without_enough_members_is_written_at_quorum(nats_url: str, tm
         await until(is_met)
 
 
+@pytest.mark.slow
 async def test_every_node_reports_that_all_was_not_met(nats_url: str, tmp_path: Path) -> None:
     """This includes reads, and nodes that forward the request to the primary."""
     requests: list[tuple[str, dict[str, Any]]] = [

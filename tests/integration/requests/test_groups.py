@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from nats.errors import NoRespondersError
 
+import bus_kv
 from bus_kv.client.admin import set_replication_factor
 from tests.support.cluster import Cluster, cluster_on, until
 from tests.support.replicas import NODES, log_of, until_flushed
@@ -23,6 +24,14 @@ if TYPE_CHECKING:
 async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
     async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster:
         yield cluster
+
+
+@pytest.fixture
+async def alone(one_node: Cluster) -> AsyncIterator[Client]:
+    """A client of one node. A group of one member orders and evaluates requests as any other does."""
+    await one_node.admin("config", auto_balance=False)
+    async with bus_kv.connect(one_node.url, root=one_node.root) as db:
+        yield db
 
 
 async def split(cluster: Cluster, at: str) -> str:
@@ -72,8 +81,9 @@ async def test_the_subjects_of_shards_follow_split_takeover_and_merge(cluster: C
 
 @pytest.mark.parametrize("is_plain", [False, True])
 async def test_a_transaction_over_shards_and_keyspaces_of_a_group_is_one_entry(
-    cluster: Cluster, db: Client, is_plain: bool
+    one_node: Cluster, alone: Client, is_plain: bool
 ) -> None:
+    cluster, db = one_node, alone
     right = await split(cluster, "m")
     await db.create_keyspace("users", policy="hash")
     places = [("default", "a"), ("default", "z"), ("users", "a")]
@@ -97,9 +107,10 @@ async def test_a_transaction_over_shards_and_keyspaces_of_a_group_is_one_entry(
 
 @pytest.mark.parametrize("has_gap", [False, True])
 async def test_delete_prefix_reaches_the_second_shard_of_a_group_once(
-    cluster: Cluster, db: Client, has_gap: bool
+    one_node: Cluster, alone: Client, has_gap: bool
 ) -> None:
     """The shards share their request ids, so the empty result of the first must not count for the second."""
+    cluster, db = one_node, alone
     await split(cluster, "p/m")
     if has_gap:
         await db.delete_shard(await split(cluster, "p/g"))
@@ -114,6 +125,7 @@ async def test_delete_prefix_reaches_the_second_shard_of_a_group_once(
     assert [entry.key async for entry in db.scan()] == [b"p/a", b"p/x", b"q"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deleted", ["shard", "keyspace"])
 async def test_a_recreated_range_is_empty_and_ignores_late_copies(cluster: Cluster, db: Client, deleted: str) -> None:
     """H8. The settings ask for a second group, which would not know the request id."""
@@ -162,6 +174,7 @@ async def test_new_shards_go_to_new_groups_with_different_primaries(cluster: Clu
     assert await table(cluster, "groups list", "shards") == {"g1": "5", "g2": "2", "g3": "2", "own": "2"}
 
 
+@pytest.mark.slow
 async def test_keyspaces_move_to_separate_groups_when_their_factors_differ(cluster: Cluster, db: Client) -> None:
     await db.create_keyspace("safe", group="g1")
     await db.put("k", "v")
@@ -170,6 +183,7 @@ async def test_keyspaces_move_to_separate_groups_when_their_factors_differ(clust
     assert (await db.get("k")).text == "v"
 
 
+@pytest.mark.slow
 async def test_a_hundred_keyspaces_share_a_log_and_no_key(cluster: Cluster, db: Client) -> None:
     names = [f"tenant{i}" for i in range(100)]
     await asyncio.gather(*map(db.create_keyspace, names))
@@ -184,6 +198,7 @@ async def test_a_hundred_keyspaces_share_a_log_and_no_key(cluster: Cluster, db: 
     assert sorted(rows) == sorted([name, name] for name in names)
 
 
+@pytest.mark.slow
 async def test_five_thousand_shards_are_served_and_shown(cluster: Cluster, db: Client) -> None:
     await cluster.admin("config", heartbeat_interval_s=5)  # the default: these heartbeats are large
     # The command only repeats this request. It would give up early while the nodes are busy with the new map.

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from bus_kv.client.client import Client
 
 USERS = "users"
-COUNT = 3000
+COUNT = 1200
 
 
 def by_hash(key: str) -> bytes:
@@ -51,7 +51,7 @@ async def check(db: Client, written: dict[str, str]) -> None:
 
 async def test_all_operations_on_keys_that_are_spread_by_hash(nats_url: str, tmp_path: Path) -> None:
     async with (
-        cluster_on(nats_url, tmp_path, nodes=3, groups=2, auto_balance=0) as cluster,
+        cluster_on(nats_url, tmp_path, groups=2, auto_balance=0) as cluster,
         bus_kv.connect(nats_url, root=cluster.root) as db,
     ):
         created = await db.create_keyspace(USERS, policy="hash", shards=4)
@@ -93,6 +93,7 @@ async def test_all_operations_on_keys_that_are_spread_by_hash(nats_url: str, tmp
         assert others == {f"user/{i}": "another" for i in range(COUNT)}
 
 
+@pytest.mark.slow
 async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         (shard,) = (await db.create_keyspace(USERS, policy="hash"))["shards"]

@@ -51,7 +51,9 @@ def digest(key: bytes, value: bytes | None) -> tuple[bytes, bytes]:
     return sha256(key).digest(), sha256(value or b"").digest()
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module", params=[1 << 20, MAX_PAYLOAD_BYTES_MIN])
+@pytest_asyncio.fixture(
+    scope="module", loop_scope="module", params=[pytest.param(1 << 20, marks=pytest.mark.slow), MAX_PAYLOAD_BYTES_MIN]
+)
 async def filled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Filled]:
     if find_nats_server() is None:
         pytest.skip("needs a nats-server program of its own")

@@ -6,16 +6,35 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import pytest_asyncio
 
 import bus_kv
 from bus_kv.errors import ConsistencyNotMet, ShardUnknown
 from bus_kv.knobs import Knobs
 from bus_kv.runtime.connection import ConnectOptions
 from tests.support.cluster import Cluster, assert_failure, cluster_on, until
+from tests.support.command import DEADLINE_S
+from tests.support.replicas import NO_DETECTION
 
 REQUESTS_TO_REACH_ALL_NODES = 12
 READS = 40
 """Reads needed to reach all three replicas, except once in three million runs."""
+
+
+in_module = pytest.mark.asyncio(loop_scope="module")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    """Three nodes for the tests that change neither roles nor settings."""
+    async with cluster_on(nats_url, tmp_path_factory.mktemp("receipts"), nodes=3, **NO_DETECTION) as cluster:
+        yield cluster
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def kv(shared: Cluster) -> AsyncIterator[bus_kv.Client]:
+    async with bus_kv.connect(shared.url, root=shared.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db:
+        yield db
 
 
 @pytest.fixture
@@ -33,28 +52,28 @@ def version_of(receipt: bus_kv.Receipt) -> list[int]:
 # ---- receipts ----
 
 
-async def test_a_write_at_one_reaches_quorum_and_all(cluster: Cluster, db: bus_kv.Client) -> None:
-    receipt = await db.put("k", "v", consistency="one")
+@in_module
+async def test_a_write_at_one_reaches_quorum_and_all(shared: Cluster, kv: bus_kv.Client) -> None:
+    receipt = await kv.put("k", "v", consistency="one")
     assert receipt.consistency == "one"
     await receipt.quorum()
     await receipt.all()
     assert await receipt.state() == "all"
-    named = await db.delete("k", consistency="one", request_id="me:1")
+    named = await kv.delete("k", consistency="one", request_id="me:1")
     await named.all()
-    many = await db.put_many([("a", "1"), ("b", "2")], consistency="one")
+    many = await kv.put_many([("a", "1"), ("b", "2")], consistency="one")
     await asyncio.gather(*(one.quorum() for one in many))
-    nothing = await db.delete("never there")
+    nothing = await kv.delete("never there")
     await nothing.all()
     for codec in ("json", "cbor"):
         fields: dict[str, Any] = {"shard": "s1", "version": version_of(named)}
         for _ in range(REQUESTS_TO_REACH_ALL_NODES):
-            assert await cluster.bus.ok("receipt", codec=codec, **fields) == {"state": "all"}
+            assert await shared.bus.ok("receipt", codec=codec, **fields) == {"state": "all"}
 
 
-async def test_future_versions_are_unknown_and_invalid_receipts_are_refused(
-    cluster: Cluster, db: bus_kv.Client
-) -> None:
-    ask, epoch = cluster.bus.ask, (await cluster.shard())["epoch"]
+@in_module
+async def test_future_versions_are_unknown_and_invalid_receipts_are_refused(shared: Cluster, kv: bus_kv.Client) -> None:
+    ask, epoch = shared.bus.ask, (await shared.shard())["epoch"]
     for version in ([epoch, 9999], [epoch + 1, 1]):
         assert (await ask("receipt", shard="s1", version=version)).fields == {"state": "unknown"}
     for shard in ("s9", "no id"):
@@ -65,12 +84,13 @@ async def test_future_versions_are_unknown_and_invalid_receipts_are_refused(
     reply = await ask("receipt", shard="s1", version=[1, 1], keyspace="nope")
     assert_failure(reply, "KEYSPACE_UNKNOWN", 404)
     with pytest.raises(ShardUnknown):
-        await bus_kv.Receipt("s9", (1, 1), False, "one", db._status).state()
+        await bus_kv.Receipt("s9", (1, 1), False, "one", kv._status).state()
 
 
-async def test_the_primary_serves_receipts_on_the_shard_subject(cluster: Cluster, db: bus_kv.Client) -> None:
-    version = version_of(await db.put("k", "v"))
-    ask, epoch = cluster.bus.ask, (await cluster.shard())["epoch"]
+@in_module
+async def test_the_primary_serves_receipts_on_the_shard_subject(shared: Cluster, kv: bus_kv.Client) -> None:
+    version = version_of(await kv.put("k", "v"))
+    ask, epoch = shared.bus.ask, (await shared.shard())["epoch"]
     result = await ask("shard.s1.request", epoch=epoch, receipt=version)
     assert result.fields["state"] in ("quorum", "all")
     stale = await ask("shard.s1.request", epoch=epoch - 1, receipt=version)
@@ -82,6 +102,7 @@ async def test_the_primary_serves_receipts_on_the_shard_subject(cluster: Cluster
     assert_failure(anywhere, "MALFORMED_REQUEST", 400)
 
 
+@pytest.mark.slow
 async def test_all_waits_for_a_member_that_is_down(cluster: Cluster, db: bus_kv.Client) -> None:
     primary = await cluster.primary()
     backup = next(node for node in ("n1", "n2", "n3") if node != primary)
@@ -122,28 +143,30 @@ async def seen_everywhere(db: bus_kv.Client) -> None:
     await until(is_seen)
 
 
-async def test_every_replica_answers_reads_at_one(cluster: Cluster, db: bus_kv.Client) -> None:
-    receipt = await db.put("k", "v", consistency="all")
+@in_module
+async def test_every_replica_answers_reads_at_one(shared: Cluster, kv: bus_kv.Client) -> None:
+    receipt = await kv.put("k", "v", consistency="all")
     ops, nodes = [{"op": "get", "key": "k"}], set[str]()
     for _ in range(READS):
-        (result,) = (await cluster.bus.ok("shard.s1.read", ops=ops))["results"]
+        (result,) = (await shared.bus.ok("shard.s1.read", ops=ops))["results"]
         nodes.add(result["node"])
         assert result["consistency"] == "one"
         assert result["read"].keys() == {"epoch", "seq", "age_ms"}
     assert nodes == {"n1", "n2", "n3"}
-    await seen_everywhere(db)
-    entry = await db.get("k", consistency="one")
+    await seen_everywhere(kv)
+    entry = await kv.get("k", consistency="one")
     assert entry.read is not None
     assert entry.read.seq >= version_of(receipt)[1]
-    assert (await db.get("k")).read is None
+    assert (await kv.get("k")).read is None
 
 
-async def test_any_node_answers_reads_at_one_from_its_own_replica(cluster: Cluster) -> None:
-    await cluster.bus.ok("put", key="k", value="v", consistency="all")
+@in_module
+async def test_any_node_answers_reads_at_one_from_its_own_replica(shared: Cluster) -> None:
+    await shared.bus.ok("put", key="k", value="v", consistency="all")
     ops, nodes = [{"op": "get", "key": "k"}, {"op": "get", "key": "no"}], set[str]()
     for _ in range(READS):
-        nodes.add((await cluster.bus.ok("get", key="k", consistency="one"))["node"])
-        both = (await cluster.bus.ok("batch", ops=ops, consistency="one"))["results"]
+        nodes.add((await shared.bus.ok("get", key="k", consistency="one"))["node"])
+        both = (await shared.bus.ok("batch", ops=ops, consistency="one"))["results"]
         assert both[0]["node"] == both[1]["node"]
     assert nodes == {"n1", "n2", "n3"}
 
@@ -179,6 +202,7 @@ async def test_without_a_primary_reads_at_one_continue(cluster: Cluster, db: bus
     assert reply.code == "SHARD_UNAVAILABLE"
 
 
+@pytest.mark.slow
 async def test_a_paused_replica_does_not_block_reads(cluster: Cluster, db: bus_kv.Client) -> None:
     await db.put("k", "v", consistency="all")
     await seen_everywhere(db)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import csv
+import functools
 import io
 import json
 import random
@@ -47,7 +48,6 @@ class Model:
         self.data = {
             key: json.dumps({"n": pick.randrange(50), "to": pick.choice(keys), "pad": "x" * 1500}) for key in keys
         }
-        self._rows = pa.table({"key_text": [*self.data], "value_text": [*self.data.values()]})
 
     def query(self) -> str:
         pick = self.random
@@ -80,10 +80,14 @@ class Model:
         )
 
     def rows(self, query: str) -> list[list[Any]]:
-        with duckdb.connect() as db:
-            db.register("rows", self._rows)
-            db.execute("CREATE TABLE kv AS SELECT *, encode(key_text) AS key FROM rows")
-            return [[*row] for row in db.execute(query).fetchall()]
+        return [[*row] for row in self._db.execute(query).fetchall()]
+
+    @functools.cached_property
+    def _db(self) -> duckdb.DuckDBPyConnection:
+        db = duckdb.connect(config={"threads": 1})
+        db.register("rows", pa.table({"key_text": [*self.data], "value_text": [*self.data.values()]}))
+        db.execute("CREATE TABLE kv AS SELECT *, encode(key_text) AS key FROM rows")
+        return db
 
 
 @contextlib.asynccontextmanager
@@ -326,6 +330,7 @@ async def test_the_read_of_a_dead_node_expires(cluster: Cluster) -> None:
 # ---- faults ----
 
 
+@pytest.mark.slow
 async def test_results_stay_right_while_shards_move_and_nodes_die(nats_url: str, tmp_path: Path) -> None:
     async with three_groups(nats_url, tmp_path, **FAST_DETECTION) as (cluster, db):
         model, checked = Model(1), 0
@@ -399,6 +404,7 @@ async def test_results_stay_right_while_shards_move_and_nodes_die(nats_url: str,
         assert takeover == ["completed", True, True, 1]
 
 
+@pytest.mark.slow
 async def test_a_result_that_is_lost_with_its_node_is_computed_again(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -423,6 +429,7 @@ async def test_a_result_that_is_lost_with_its_node_is_computed_again(
         assert not restarts
 
 
+@pytest.mark.slow
 async def test_no_query_waits_for_a_paused_node_that_is_known_to_be_down(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
         cluster.pause("n3")

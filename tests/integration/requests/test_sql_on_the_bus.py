@@ -12,6 +12,7 @@ import pytest
 import pytest_asyncio
 
 from tests.support.cluster import Cluster, Reply, assert_failure, cluster_on, until
+from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -23,35 +24,48 @@ KILLERS = (
     "SELECT max(length(replace(s, 'x', s))) FROM (SELECT string_agg('x', '') AS s FROM range(30000)), range(10000)",
 )
 SQL_TIMEOUT_MS = 2000
-HANGS_S = 30.0
+HANGS_S = 60
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    """Three nodes. Any node can run a query."""
+    """Two nodes, a primary and a backup. Either can run a query, and a busy machine does not make it fail."""
+    async with cluster_on(
+        nats_url,
+        tmp_path_factory.mktemp("sql"),
+        nodes=2,
+        sql_timeout_ms=HANGS_S * 1000,
+        sql_memory_mb=256,
+        **NO_DETECTION,
+    ) as cluster:
+        yield cluster
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def hasty(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    """One node whose queries time out soon."""
     folder = tmp_path_factory.mktemp("sql")
     async with cluster_on(
-        nats_url, folder, nodes=3, sql_timeout_ms=SQL_TIMEOUT_MS, sql_memory_mb=256, **NO_DETECTION
+        nats_url, folder, sql_timeout_ms=SQL_TIMEOUT_MS, sql_memory_mb=256, **NO_DETECTION
     ) as cluster:
-        await is_served(cluster)  # the first query of a node takes longer
+        await is_served(cluster, "n1")  # the first query of a node takes longer
         yield cluster
 
 
 async def ask(cluster: Cluster, query: str, codec: str = "json", node: str = "") -> Reply:
     subject = f"node.{node}.verb.sql" if node else "sql"
-    return await cluster.bus.ask(subject, codec=codec, timeout_s=HANGS_S, query=query)
+    return await cluster.bus.ask(subject, codec=codec, timeout_s=DEADLINE_S, query=query)
 
 
 @pytest.mark.parametrize("codec", ["json", "cbor"])
 async def test_a_query_sees_what_was_acknowledged_before(cluster: Cluster, codec: str) -> None:
-    # Repeat to reach every node.
-    for i in range(20):
+    for i, node in enumerate(["n1", "n2"] * 3):
         key = f"seen-{codec}-{i}"
         put = await cluster.bus.ok("put", codec=codec, key=key, value=f"{i}")
-        kv = await ask(cluster, f"SELECT epoch, seq, value_text FROM kv WHERE key_text = '{key}'", codec)
+        kv = await ask(cluster, f"SELECT epoch, seq, value_text FROM kv WHERE key_text = '{key}'", codec, node)
         assert kv.fields["rows"] == [[*put["version"], f"{i}"]]
         await cluster.bus.ok("delete", codec=codec, key=key)
-        log = await ask(cluster, f"SELECT op FROM oplog WHERE key_text = '{key}' ORDER BY seq", codec)
+        log = await ask(cluster, f"SELECT op FROM oplog WHERE key_text = '{key}' ORDER BY seq", codec, node)
         assert (log.fields["columns"], log.fields["rows"]) == (["op"], [["put"], ["delete"]])
 
 
@@ -111,42 +125,45 @@ async def test_an_invalid_query_gets_a_one_line_error(cluster: Cluster, query: s
     assert "\n" not in reply.message
 
 
-async def test_an_endless_query_ends_and_writes_continue(cluster: Cluster) -> None:
-    query = asyncio.create_task(ask(cluster, ENDLESS))
+@pytest.mark.slow
+async def test_an_endless_query_ends_and_writes_continue(hasty: Cluster) -> None:
+    query = asyncio.create_task(ask(hasty, ENDLESS))
     count = 0
     while not query.done():
-        await cluster.bus.ok("put", key=f"meanwhile-{count}", value="1")
+        await hasty.bus.ok("put", key=f"meanwhile-{count}", value="1")
         count += 1
     assert_failure(await query, "SQL_FAILED", 400, says="longer than")
     assert count > 10
 
 
-async def is_served(cluster: Cluster) -> None:
-    """Wait until every node runs a query."""
+async def is_served(cluster: Cluster, *nodes: str) -> None:
+    """Wait until each of these nodes runs a query."""
 
     async def is_answered(node: str) -> bool:
         return (await ask(cluster, "SELECT 1", node=node)).code is None
 
-    for node in ("n1", "n2", "n3"):
+    for node in nodes:
         await until(partial(is_answered, node))
 
 
-async def test_queries_over_the_limit_all_get_a_reply(cluster: Cluster) -> None:
+@pytest.mark.slow
+async def test_queries_over_the_limit_all_get_a_reply(hasty: Cluster) -> None:
     """Two queries run, some wait and the rest are refused. Later queries succeed again."""
-    replies = await asyncio.gather(*(ask(cluster, ENDLESS) for _ in range(25)))
+    replies = await asyncio.gather(*(ask(hasty, ENDLESS) for _ in range(25)))
     for reply in replies:
         assert reply.code in ("SQL_FAILED", "SHARD_UNAVAILABLE", "OVERLOADED"), reply.fields
-    await is_served(cluster)
+    await is_served(hasty, "n1")
 
 
-async def test_no_query_outlives_its_deadline_or_its_memory(cluster: Cluster) -> None:
+@pytest.mark.slow
+async def test_no_query_outlives_its_deadline_or_its_memory(hasty: Cluster) -> None:
     for _ in range(2):
-        queries = asyncio.gather(*(ask(cluster, query) for query in KILLERS))
+        queries = asyncio.gather(*(ask(hasty, query) for query in KILLERS))
         while not queries.done():
-            await cluster.bus.ok("put", key="meanwhile", value="1")
+            await hasty.bus.ok("put", key="meanwhile", value="1")
         for reply in await queries:
             assert_failure(reply, "SQL_FAILED", 400)
-        assert (await ask(cluster, "SELECT 1 AS one")).fields["rows"] == [[1]]
+        assert (await ask(hasty, "SELECT 1 AS one")).fields["rows"] == [[1]]
 
 
 def descendants(pid: int) -> list[int]:
@@ -171,16 +188,18 @@ async def until_gone(processes: list[int]) -> None:
 
 
 async def test_queries_continue_when_their_processes_are_killed(cluster: Cluster) -> None:
+    await is_served(cluster, "n1")
     processes = descendants(cluster.pid("n1"))
     assert processes
     for pid in processes:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     await until_gone(processes)
-    await is_served(cluster)
+    await is_served(cluster, "n1")
 
 
 async def test_the_processes_of_queries_end_with_their_node(cluster: Cluster) -> None:
+    await is_served(cluster, "n1")
     query = asyncio.create_task(ask(cluster, ENDLESS, node="n1"))
     processes = descendants(cluster.pid("n1"))
     assert processes

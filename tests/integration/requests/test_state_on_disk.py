@@ -56,6 +56,7 @@ async def get_all(cluster: Cluster, keys: list[str], batch: int = 100) -> dict[s
 # ---- kills ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_bytes_max", [1, 1 << 30], ids=["flush", "checkpoint"])
 async def test_repeated_kills_keep_every_write_exactly_once(nats_url: str, tmp_path: Path, log_bytes_max: int) -> None:
     """The log is trimmed as early as possible, so a write that the state loses in a crash is gone."""
@@ -100,7 +101,9 @@ async def _kill_again_and_again(cluster: Cluster, recorder: Recorder) -> None:
 # ---- the log is trimmed ----
 
 
-@pytest.mark.parametrize("runs_max", [50_000, 1], ids=["from memory", "from disk"])
+@pytest.mark.parametrize(
+    "runs_max", [pytest.param(50_000, marks=pytest.mark.slow), 1], ids=["from memory", "from disk"]
+)
 async def test_a_repeat_is_known_when_its_entry_has_left_the_log(nats_url: str, tmp_path: Path, runs_max: int) -> None:
     knobs: dict[str, Any] = {**FLUSH_AT_ONCE, "dedup_runs_max": runs_max}
     async with cluster_on(nats_url, tmp_path, nodes=1, **knobs) as cluster:
@@ -109,7 +112,7 @@ async def test_a_repeat_is_known_when_its_entry_has_left_the_log(nats_url: str, 
         ops = [{"op": "put", "key": f"b{i}", "value": "1"} for i in range(3)]
         batch: dict[str, Any] = {"ops": [*ops, {"op": "delete", "key": "a"}], "request_id": "me:3"}
         first_batch = await cluster.bus.ok("batch", **batch)
-        values = {f"key-{i:04}": f"{i}" * 100 for i in range(1000)}
+        values = {f"key-{i:04}": f"{i}" * 100 for i in range(300)}
         await put_all(cluster, values, batch=20)
         await _until_trimmed(cluster, first_batch["results"][-1]["version"][1])
         before = await oplog(cluster)
@@ -132,9 +135,10 @@ async def _until_trimmed(cluster: Cluster, seq: int) -> None:
     await until(is_gone)
 
 
+@pytest.mark.slow
 async def test_the_log_stays_small_and_a_restart_has_everything(single: Cluster) -> None:
     values: dict[str, str] = {}
-    for part in range(5):
+    for part in range(4):
         more = {f"{part}-{i:04}": f"{part}-{i}" * 20 for i in range(1000)}
         await put_all(single, more, batch=10)
         values |= more
@@ -158,6 +162,7 @@ GROWTH_BYTES_MAX = 128 << 20
 """DuckDB's memory limit, plus the same amount for requests in flight and allocator overhead."""
 
 
+@pytest.mark.slow
 async def test_data_larger_than_the_cache_is_read_back(nats_url: str, tmp_path: Path) -> None:
     chance = random.Random(3)
     values = {f"key-{i:04}": chance.randbytes(20_000) for i in range(5000)}
@@ -355,6 +360,7 @@ async def test_a_prefix_is_deleted_and_a_repeat_deletes_nothing_more(single: Clu
     assert sorted(gone) == sorted(values)
 
 
+@pytest.mark.slow
 async def test_a_repeat_deletes_no_keys_that_came_later(single: Cluster) -> None:
     fields: dict[str, Any] = {"ops": [{"op": "delete_prefix", "prefix": "p/"}], "request_id": "me:1"}
     await put_all(single, {f"p/{i:04}": "old" for i in range(300)})

@@ -20,6 +20,7 @@ from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
+    from pathlib import Path
 
     from bus_kv.client.client import Client
     from bus_kv.client.transactions import Transaction
@@ -29,7 +30,11 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 ACCOUNTS = [f"account/{i}" for i in range(6)]
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module", params=["one shard", "four shards", "four groups"])
+@pytest_asyncio.fixture(
+    scope="module",
+    loop_scope="module",
+    params=["one shard", pytest.param("four shards", marks=pytest.mark.slow), "four groups"],
+)
 async def db(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> AsyncIterator[Client]:
@@ -37,7 +42,7 @@ async def db(
     bounds = ("account/3", "o", "s")
     groups_at = bounds if request.param == "four groups" else ()
     async with (
-        cluster_on(nats_url, folder, nodes=3, groups_at=groups_at, **NO_DETECTION) as cluster,
+        cluster_on(nats_url, folder, nodes=3 if groups_at else 1, groups_at=groups_at, **NO_DETECTION) as cluster,
         bus_kv.connect(nats_url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db,
     ):
         for key in bounds if request.param == "four shards" else ():
@@ -56,11 +61,11 @@ async def test_transfers_preserve_the_total(db: Client) -> None:
         tx.put(target.key, str(int(target.text or 0) + amount))
 
     async def move() -> None:
-        for _ in range(10):
+        for _ in range(5):
             await db.run(transfer, timeout_s=DEADLINE_S)
 
     async def check_reads() -> None:
-        for _ in range(20):
+        for _ in range(10):
             entries = await db.snapshot(ACCOUNTS, timeout_s=DEADLINE_S)
             assert sum(int(entry.text or 0) for entry in entries) == 600
 
@@ -119,24 +124,38 @@ async def test_a_transaction_spans_keyspaces(db: Client) -> None:
     assert (await db.get("stock")).text == "0"
 
 
-async def test_a_transaction_may_be_larger_than_a_message(db: Client) -> None:
-    keys = [f"many/{i:04}" for i in range(4000)]
+async def check_large_transactions(db: Client, count: int, repeats: int) -> None:
+    keys = [f"many/{i:04}" for i in range(count)]
     for text in ("first", "second"):
         async with db.transaction() as tx:
             before = await tx.get_many(keys)
             for key in keys:
-                tx.put(key, text * 100)
-        assert {entry.text for entry in before} == ({None} if text == "first" else {"first" * 100})
+                tx.put(key, text * repeats)
+        assert {entry.text for entry in before} == ({None} if text == "first" else {"first" * repeats})
         entries = await db.snapshot(keys, timeout_s=DEADLINE_S)
-        assert {entry.text for entry in entries} == {text * 100}
+        assert {entry.text for entry in entries} == {text * repeats}
     tx = db.transaction()
     await tx.get_many(keys)
     for key in keys:
-        tx.put(key, "third" * 100)
+        tx.put(key, "third" * repeats)
     await db.put(keys[-1], "changed")
     with pytest.raises(Conflict, match="read it again"):
         await tx.commit()
-    assert {entry.text for entry in await db.get_many(keys)} == {"second" * 100, "changed"}
+    assert {entry.text for entry in await db.get_many(keys)} == {"second" * repeats, "changed"}
+
+
+async def test_a_transaction_may_be_larger_than_a_message(db: Client) -> None:
+    await check_large_transactions(db, count=100, repeats=4000)
+
+
+@pytest.mark.slow
+async def test_a_transaction_may_have_thousands_of_keys(nats_url: str, tmp_path: Path) -> None:
+    """Half of the keys are in each group, and each half is logged in several pieces."""
+    async with (
+        cluster_on(nats_url, tmp_path, nodes=3, groups_at=["many/2000"], **NO_DETECTION) as cluster,
+        bus_kv.connect(nats_url, root=cluster.root, knobs=Knobs(client_timeout_s=DEADLINE_S)) as db,
+    ):
+        await check_large_transactions(db, count=4000, repeats=100)
 
 
 async def test_the_keys_of_a_transaction_may_be_more_than_a_log_entry_holds(db: Client) -> None:

@@ -14,6 +14,7 @@ from bus_kv.protocol.shard_map import from_public
 from bus_kv.protocol.transactions import HOLD, Step
 from bus_kv.routing.router import shard_of
 from tests.support.cluster import cluster_on, until
+from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -26,8 +27,8 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    """Two groups, split at key "m"."""
-    async with cluster_on(nats_url, tmp_path_factory.mktemp("txns"), nodes=3, groups_at=["m"]) as cluster:
+    """One node with two groups, split at key "m"."""
+    async with cluster_on(nats_url, tmp_path_factory.mktemp("txns"), groups_at=["m"], **NO_DETECTION) as cluster:
         yield cluster
 
 

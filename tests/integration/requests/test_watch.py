@@ -18,7 +18,7 @@ from bus_kv.errors import CursorTooOld, KeyspaceUnknown, MalformedRequest, Shard
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.watch import SEGMENTS_MAX, Cursor, Segment
 from tests.support.cluster import Cluster, assert_failure, cluster_on, unique, until
-from tests.support.command import DEADLINE_S, start_module
+from tests.support.command import DEADLINE_S, start_fork
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 
 if TYPE_CHECKING:
@@ -266,8 +266,7 @@ async def test_the_command_prints_changes_and_the_cursor_to_continue(shared: Clu
     assert (ran.code, ran.text.split()[1:]) == (0, ["put", "cli/1", "a"])
     env = {"BUS_KV_NATS": shared.url, "BUS_KV_ROOT": shared.root}
     arguments = ("watch", "cli/", "--since", ran.err.split()[-1], "--json")
-    process = await start_module("bus_kv", *arguments, env=env)
-    assert process.stdout is not None
+    process = await start_fork("bus_kv", *arguments, env=env)
     try:
         async with asyncio.timeout(DEADLINE_S):
             assert json.loads(await process.stdout.readline())["value_b64"] == "/w=="
@@ -318,6 +317,7 @@ async def test_a_cursor_of_another_cluster_is_refused(nats_url: str, tmp_path: P
         assert [line.split()[2] for line in ran.text.splitlines()] == ["a", "b"]
 
 
+@pytest.mark.slow
 async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path, oplog_keep_s=0.001) as cluster, connect(cluster) as db:
         old = await db.watch()
@@ -341,6 +341,7 @@ async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes
         assert (await take(after_gap, 1))[0].key == b"later"
 
 
+@pytest.mark.slow
 async def test_a_forced_recovery_ends_the_watches_that_had_passed_lost_writes(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
         await cluster.admin("config", auto_failover=False)
@@ -389,10 +390,11 @@ async def test_an_outage_is_an_error_and_the_watch_continues_after_it(nats_url: 
         assert [change.key for change in told] == [b"before", b"after"]
 
 
+@pytest.mark.slow
 async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves(nats_url: str, tmp_path: Path):
     """As etcd's robustness tests do: record what each watcher is told, and compare it with the history."""
     keys = [f"{letter}/{i}" for letter in "agnt" for i in range(6)]
-    knobs = {"watch_buffer_bytes": 50_000, "flush_interval_ms": 300, **FAST_DETECTION}
+    knobs = {"watch_buffer_bytes": 10_000, "flush_interval_ms": 300, **FAST_DETECTION}
     async with cluster_on(nats_url, tmp_path, nodes=4, groups_at=["m"], **knobs) as cluster, connect(cluster) as db:
         await db.put_many([(key, "first") for key in keys])
         is_writing, writes = True, 0
@@ -407,7 +409,7 @@ async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves
                 else:
                     await db.put(key, f"{seed}.{writes}", ttl_ms=20 if kind < 0.3 else None)
                 writes += 1
-                await asyncio.sleep(0.005)
+                await asyncio.sleep(0.03)
 
         async def record(prefix: str, values: bool, pause_s: float, told: list[Change]) -> None:
             """Take a few changes, and then begin again from the cursor, as a restarted program does."""
