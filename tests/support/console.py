@@ -54,6 +54,8 @@ async def chromium(*flags: str) -> AsyncIterator[Browser]:
         pytest.skip("needs chromium: apt-get install chromium")
     expect.set_options(timeout=DEADLINE_S * 1000)
     offline = ["--disable-background-networking", "--disable-component-update", "--disable-quic"]
+    # Without a graphics card chromium emulates one, which costs more than drawing without it.
+    flags = ("--disable-gpu", "--disable-software-rasterizer", *flags)
     async with (
         async_playwright() as playwright,
         await playwright.chromium.launch(executable_path=program, args=[*offline, *flags]) as browser,

@@ -19,10 +19,11 @@ for name in ("nodes.process", "coordinator.process", "rich.table", "typer.rich_u
 for name in ("observability.console.app", "observability.console.top", "uvicorn"):
     import_module(name)
 
-# Typer builds its parser on every call, and imports its validators when it first parses a command.
+# Typer builds its parser on every call, and the validators of a command when it first parses that command.
 typer.main.get_command = functools.cache(typer.main.get_command)
 commands = vars(typer.main.get_command(app))["commands"]
-commands["scan"].make_context("scan", ["--limit=1"])
+for name in ("put", "get", "delete", "scan", "batch", "load", "dump", "sql", "restore", "status", "doctor"):
+    commands[name].make_context(name, [], resilient_parsing=True)
 
 # Otherwise the first collection in each fork would copy all pages. DuckDB reports frozen objects as leaks at exit.
 gc.freeze()

@@ -34,6 +34,7 @@ def db() -> Iterator[DistributedKVDB]:
         yield db
 
 
+@pytest.mark.slow
 def test_a_change_is_in_effect_when_the_call_returns() -> None:
     with DistributedKVDB() as db:
         db.initialize("node1")

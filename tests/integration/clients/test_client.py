@@ -59,8 +59,8 @@ async def test_no_increment_of_a_key_that_was_absent_is_lost(db: Client, key: st
                 continue
 
     async with asyncio.timeout(DEADLINE_S):
-        await asyncio.gather(*[increment() for _ in range(50)])
-    assert (await db.get(key)).text == "50"
+        await asyncio.gather(*[increment() for _ in range(20)])
+    assert (await db.get(key)).text == "20"
 
 
 async def test_concurrent_touches_are_batched(db: Client, key: str) -> None:

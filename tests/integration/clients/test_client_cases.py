@@ -33,6 +33,13 @@ from tests.support.replicas import NO_DETECTION
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 CASES = json.loads((REPOSITORY / "tests" / "clients" / "cases.json").read_text())
 KEYSPACE = "cases"
+QUICK_FAULTS = ("retriable failures are retried", "after a lost reply a write is applied once")
+"""The other cases with faults are slow, because most of them wait for the timeouts of the clients."""
+
+
+def marks_of(case: str) -> list[pytest.MarkDecorator]:
+    has_faults = any("faults" in step for step in CASES[case])
+    return [pytest.mark.slow] if has_faults and case not in QUICK_FAULTS else []
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -87,7 +94,7 @@ def matches(result: Any, expected: Any, names: dict[str, Any]) -> bool:
     return result == expected
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", [pytest.param(case, marks=marks_of(case)) for case in CASES])
 async def test_case(cluster: Cluster, language: str, runner: Process, case: str) -> None:
     async with bus_kv.connect(cluster.url, root=cluster.root) as db:
         keys = [entry.key async for entry in db.scan(keys_only=True, keyspace=KEYSPACE)]

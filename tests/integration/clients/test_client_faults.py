@@ -61,6 +61,7 @@ async def test_every_job_is_done_once_while_the_primary_is_killed(nats_url: str,
         assert results == Counter((f"done/{key}", work.upper()) for key, work in jobs.items())
 
 
+@pytest.mark.slow
 async def test_a_paused_node_delays_calls_but_fails_none(cluster: Cluster) -> None:
     target = {"url": cluster.url, "root": cluster.root, "keyspace": "default", "timeout_ms": 120_000}
     increment = {"call": "incr", "key": KEY, "by": 1}

@@ -58,21 +58,21 @@ async def test_shards_transfer_makes_a_member_the_primary(cluster: Cluster) -> N
     assert same.document()["epoch"] == after["epoch"]
 
 
-async def test_without_a_coordinator_the_exit_code_is_3(cluster: Cluster) -> None:
-    cluster.kill("c1")
+async def test_without_a_coordinator_the_exit_code_is_3(one_node: Cluster) -> None:
+    one_node.kill("c1")
     for words in (
         ("failover", "run", "s1"),
         ("shards", "transfer", "s1", "--to", "n2"),
         ("config", "set", "consistency", "one"),
         ("doctor", "--restore-map", "--yes"),
     ):
-        ran = await cluster.command(*words)
+        ran = await one_node.command(*words)
         assert (ran.code, ran.out) == (3, b"")
         assert ran.err.startswith("bus-kv: UNREACHABLE: no coordinator answers")
         assert ran.err.count("\n") == 1
-    as_json = await cluster.command("failover", "run", "s1", "--json")
+    as_json = await one_node.command("failover", "run", "s1", "--json")
     assert (as_json.code, as_json.document()["code"]) == (3, "UNREACHABLE")
-    assert (await cluster.command("config", "get")).code == 0
+    assert (await one_node.command("config", "get")).code == 0
 
 
 # ---- settings ----
@@ -120,6 +120,7 @@ async def test_config_sets_how_many_members_a_shard_has(cluster: Cluster) -> Non
 # ---- status ----
 
 
+@pytest.mark.slow
 async def test_status_and_shards_list_show_the_replicas(cluster: Cluster) -> None:
     await cluster.command("put", "k", "v")
     (shard,) = (await cluster.command("shards", "list", "--json")).document()["shards"]

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 NODES = ("n1", "n2", "n3")
 
 
@@ -43,7 +45,6 @@ async def findings(cluster: Cluster) -> dict[str, dict[str, Any]]:
     return {finding["check"]: finding for finding in checks}
 
 
-@pytest.mark.slow
 async def test_after_all_disks_are_wiped_doctor_leads_to_the_restore(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster:
         await cluster.admin("create_keyspace", keyspace="orders", group="g2")
@@ -94,7 +95,6 @@ async def succeeds(call: Callable[[], Awaitable[Any]]) -> bool:
     return True
 
 
-@pytest.mark.slow
 async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(manual: Cluster, tmp_path: Path) -> None:
     cluster, incr = manual, {"op": "incr", "key": "batch"}
     (tmp_path / "ops").write_text(json.dumps(incr | {"key": "cli batch"}))
@@ -161,7 +161,6 @@ async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(manual: Clu
         assert stored == once | {"b": "2", "c": "3"}
 
 
-@pytest.mark.slow
 async def test_refusals_name_the_keyspace_whose_factor_is_in_the_way(cluster: Cluster) -> None:
     await cluster.admin("config", replication_factor=2)
     await cluster.admin("create_keyspace", keyspace="wide", replication_factor=3)
@@ -193,7 +192,6 @@ async def test_a_backup_that_finds_a_shard_lost_leads_to_its_restore(nats_url: s
         assert (await cluster.command("backup", folder)).code == 0
 
 
-@pytest.mark.slow
 async def test_a_command_that_reached_only_a_hanging_node_is_repeated_safely(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, **NO_DETECTION) as cluster:
         cluster.pause("n1")

@@ -232,6 +232,7 @@ async def test_writes_during_the_scan_of_a_full_backup_are_in_it(
     assert newest(tmp_path, space) == dict.fromkeys([b"a", b"c", b"y"], b"new")
 
 
+@pytest.mark.slow
 async def test_writes_continue_when_the_coordinator_dies_in_a_cut(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path) as cluster, connect(cluster) as db:
 
@@ -295,6 +296,7 @@ async def test_a_restore_has_bytes_lifetimes_and_settings_of_the_chosen_moment(
     assert await kv.staged_keyspaces() == []
 
 
+@pytest.mark.slow
 @in_module
 async def test_a_key_that_has_expired_since_the_backup_is_not_restored(
     shared: Cluster, kv: Client, space: str, tmp_path: Path
@@ -313,6 +315,7 @@ async def test_a_key_that_has_expired_since_the_backup_is_not_restored(
     assert done["keyspaces"] == {space: {"keys": 0, "expired": 1}}
 
 
+@pytest.mark.slow
 async def test_a_default_keyspace_with_keys_is_not_replaced_silently(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path / "a") as cluster, connect(cluster) as db:
         await ok(cluster, "backup", tmp_path / "b")
@@ -321,6 +324,7 @@ async def test_a_default_keyspace_with_keys_is_not_replaced_silently(nats_url: s
         assert (await db.get("a")).value == b"written since"
 
 
+@pytest.mark.slow
 @in_module
 @pytest.mark.parametrize("step", ["stage_keyspace", "put_many", "reveal_keyspaces"])
 async def test_an_interrupted_restore_leaves_nothing_or_says_that_it_may_have_taken_effect(
@@ -400,6 +404,7 @@ def flip_a_byte(file: Path) -> None:
     file.write_bytes(data)
 
 
+@pytest.mark.slow
 @in_module
 async def test_a_damaged_file_is_named_and_nothing_is_restored_from_it(
     shared: Cluster, kv: Client, space: str, tmp_path: Path
@@ -470,6 +475,7 @@ async def test_a_run_that_dies_leaves_no_backup_and_its_files_are_deleted_later(
 # ---- chains ----
 
 
+@pytest.mark.slow
 @in_module
 async def test_a_deleted_shard_and_a_new_keyspace_of_the_same_name_begin_a_full_backup(
     kv: Client, space: str, tmp_path: Path

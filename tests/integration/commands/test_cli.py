@@ -196,6 +196,7 @@ async def test_unknown_shards_and_nodes_are_reported(bus_kv: Command):
     assert (await bus_kv("failover", "run")).code == 2
 
 
+@pytest.mark.slow
 async def test_invalid_settings_are_refused(bus_kv: Command):
     wrong = [
         ("consistency", "some"),
@@ -288,6 +289,7 @@ WRONG = [
 ]
 
 
+@pytest.mark.slow
 async def test_wrong_usage_is_exit_code_2():
     rans = await asyncio.gather(*(run_module("bus_kv", *arguments) for arguments in WRONG))
     assert {arguments: ran.code for arguments, ran in zip(WRONG, rans, strict=True)} == (dict.fromkeys(WRONG, 2))

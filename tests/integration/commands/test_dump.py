@@ -91,6 +91,7 @@ async def test_a_load_starts_over_if_the_rows_of_its_last_run_are_gone(
     assert "starting over" in again.err
 
 
+@pytest.mark.slow
 async def test_a_dump_is_loaded_at_quorum_into_a_keyspace_of_level_one(cluster: Cluster):
     """At the keyspace's own level, a failover could lose rows that the load has counted."""
     await cluster.admin("config", consistency="one")

@@ -274,6 +274,7 @@ async def test_follow_applies_every_change_through_a_restart_of_nats_and_a_takeo
         assert newest_first == sorted(newest_first, reverse=True)
 
 
+@pytest.mark.slow
 async def test_follow_fails_when_the_bucket_is_deleted(cluster: Cluster) -> None:
     source = await Source(cluster).create()
     async with following(cluster) as process:
@@ -282,6 +283,7 @@ async def test_follow_fails_when_the_bucket_is_deleted(cluster: Cluster) -> None
     assert (process.returncode, b"BUCKET: there is no bucket" in err) == (1, True), err
 
 
+@pytest.mark.slow
 async def test_a_value_that_is_too_large_is_reported(cluster: Cluster, db: bus_kv.Client) -> None:
     source = await Source(cluster).create()
     await source.put("large", bytes(db.sizes.value + 1))

@@ -120,6 +120,7 @@ async def test_a_replicated_stream_does_so_too(tmp_path: Path, waits: list[None]
             await bus.close()
 
 
+@pytest.mark.slow
 async def test_two_publishers_share_a_stream(nats_server: NatsServer, bus: Bus):
     jetstream = bus.client.jetstream(timeout=DEADLINE_S)
     await jetstream.add_stream(name="both", subjects=["c.>"])

@@ -147,6 +147,7 @@ async def test_skip_bad_names_every_row_and_fails_without_a_good_one(command: Co
     assert await texts(db, "skip/") == {"skip/a": "1"}
 
 
+@pytest.mark.slow
 async def test_saved_progress_is_ignored_with_restart_or_a_changed_file(command: Command, tmp_path: Path):
     file = tmp_path / "rows.jsonl"
     text = json_lines("re/", range(3000))
@@ -179,6 +180,7 @@ async def test_load_can_be_interrupted_while_stdin_is_silent(env: dict[str, str]
         process.stdin.close()
 
 
+@pytest.mark.slow
 async def test_load_reports_invalid_files_and_options(command: Command, tmp_path: Path):
     table, plain, rows = tmp_path / "a.csv", tmp_path / "a.txt", tmp_path / "a.jsonl"
     table.write_text("id,name\n1,x\n")

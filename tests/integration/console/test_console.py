@@ -343,7 +343,6 @@ async def test_sql_keeps_numbers_exact_and_csv_runs_no_formula(web: Http) -> Non
 # ---- load ----
 
 
-@pytest.mark.slow
 async def test_the_load_reaches_the_page_and_the_terminal(cluster: Cluster, web: Http, db: bus_kv.Client) -> None:
     hostile = "\x1b]0;owned\x07\x1b[2J[red]\u009b"
     await db.get_many([hostile] * 3000, keyspace="hashed")
@@ -399,7 +398,9 @@ async def test_forged_events_do_not_disturb_the_page(cluster: Cluster, web: Http
 # ---- the commands ----
 
 
-@pytest.mark.parametrize(("name", "option"), [("console", "--read-only"), ("top", "--once")])
+@pytest.mark.parametrize(
+    ("name", "option"), [pytest.param("console", "--read-only", marks=pytest.mark.slow), ("top", "--once")]
+)
 async def test_help(name: str, option: str) -> None:
     ran = await run_module("bus_kv", name, "--help")
     assert ran.code == 0

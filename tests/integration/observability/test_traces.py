@@ -251,6 +251,7 @@ async def test_an_unsampled_request_leaves_no_span(cluster: Cluster, collector: 
     assert collector.tree(unsampled, CALLER) == ""
 
 
+@pytest.mark.slow
 async def test_a_command_is_traced_when_the_environment_says_so(cluster: Cluster, collector: Collector) -> None:
     flags = ("--nats", cluster.url, "--root", cluster.root)
     env = collector.environment()

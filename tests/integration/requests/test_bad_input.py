@@ -35,8 +35,11 @@ async def has_no_effect(cluster: Cluster) -> AsyncIterator[None]:
     ended = cluster.exited()
     for name in ended:
         cluster.restart(name)
-    await cluster.wait_healthy()
+    if ended:
+        await cluster.wait_healthy()
     assert not ended, f"a message crashed {ended}"
+    for node in ("n1", "n2"):
+        assert (await cluster.until_ok(f"node.{node}.verb.health"))["node"] == node
     assert await _next_seq(cluster) == before + 1, "something was written"
 
 

@@ -51,6 +51,7 @@ async def table(cluster: Cluster, command: str, column: str) -> dict[str, str]:
     return {row.split()[0]: row[header.index(column) :].split()[0] for row in rows}
 
 
+@pytest.mark.slow
 async def test_the_subjects_of_shards_follow_split_takeover_and_merge(cluster: Cluster) -> None:
     async def owners(shard: str) -> list[str]:
         """Send keys of both shards to this shard's subject. Return the shards named in the reply."""
@@ -105,7 +106,7 @@ async def test_a_transaction_over_shards_and_keyspaces_of_a_group_is_one_entry(
     assert sorted(result.rows) == sorted([shard, "g1"] for shard in ("s1", right, "users-1"))
 
 
-@pytest.mark.parametrize("has_gap", [False, True])
+@pytest.mark.parametrize("has_gap", [False, pytest.param(True, marks=pytest.mark.slow)])
 async def test_delete_prefix_reaches_the_second_shard_of_a_group_once(
     one_node: Cluster, alone: Client, has_gap: bool
 ) -> None:

@@ -16,6 +16,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+pytestmark = pytest.mark.slow
+
+
 async def test_a_keyspace_is_separate_and_its_shards_are_spread(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, groups=3) as cluster,
@@ -51,7 +54,6 @@ async def test_a_keyspace_is_separate_and_its_shards_are_spread(nats_url: str, t
         assert (await db.get("apple")).text == "a company"
 
 
-@pytest.mark.slow
 async def test_a_keyspace_changes_its_factor_alone_while_clients_write(nats_url: str, tmp_path: Path) -> None:
     async with (
         cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster,

@@ -72,6 +72,7 @@ async def filled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
         yield Filled(cluster, db, data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", LANGUAGES)
 async def test_a_client_reads_and_writes_them(filled: Filled, language: str) -> None:
     cluster, db, data = filled

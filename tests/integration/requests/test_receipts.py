@@ -121,6 +121,7 @@ async def test_all_waits_for_a_member_that_is_down(cluster: Cluster, db: bus_kv.
     await receipt.all()
 
 
+@pytest.mark.slow
 async def test_a_committed_write_stays_committed_under_the_next_primary(cluster: Cluster, db: bus_kv.Client) -> None:
     receipt = await db.put("k", "v")
     await db.admin("failover", {"shard": "s1"})
@@ -181,6 +182,7 @@ async def test_a_node_without_a_replica_forwards_reads_at_one(nats_url: str, tmp
             assert result["read"]["age_ms"] == 0
 
 
+@pytest.mark.slow
 async def test_without_a_primary_reads_at_one_continue(cluster: Cluster, db: bus_kv.Client) -> None:
     await db.put("k", "v", consistency="all")
     await seen_everywhere(db)
@@ -216,6 +218,7 @@ async def test_a_paused_replica_does_not_block_reads(cluster: Cluster, db: bus_k
         cluster.resume(backup)
 
 
+@pytest.mark.slow
 async def test_a_default_of_one_sends_reads_to_replicas(cluster: Cluster, db: bus_kv.Client) -> None:
     await db.put("k", "v")
     assert (await db.get("k")).read is None

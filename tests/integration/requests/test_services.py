@@ -97,6 +97,7 @@ async def test_every_process_answers_on_all_three_subjects(cluster: Cluster, ver
         jsonschema.validate(alone, SCHEMAS[verb])
 
 
+@pytest.mark.slow
 async def test_each_instance_has_its_own_id_and_a_restarted_one_a_new_one(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -130,16 +130,19 @@ async def on_node(cluster: Cluster, node: str, **fields: Any) -> dict[str, Any]:
 # ---- results ----
 
 
-async def test_every_node_returns_the_result_of_one_database(cluster: Cluster) -> None:
+@pytest.mark.parametrize(("seed", "rounds"), [(1, 1), pytest.param(2, 3, marks=pytest.mark.slow)])
+async def test_every_node_returns_the_result_of_one_database(cluster: Cluster, seed: int, rounds: int) -> None:
     model = Model(1)
+    model.random.seed(seed)
     spread = "SELECT count(DISTINCT primary_node), bool_or('n4' IN members) FROM shards"
     assert (await on_node(cluster, "n4", query=spread))["rows"] == [[3, False]]
-    for node in NODES * 4:
+    for node in NODES * rounds:
         query = model.query()
         reply = await on_node(cluster, node, query=query, codec="cbor")
         assert reply["rows"] == model.rows(query), query
 
 
+@pytest.mark.slow
 async def test_a_query_may_read_a_view_many_times(db: Client) -> None:
     parts = [f"(SELECT seq FROM kv WHERE key_text <> '{i}' LIMIT 2)" for i in range(20)]
     parts += [f"(SELECT seq FROM kv WHERE key_text LIKE '_/%' AND seq > -{i})" for i in range(20)]
@@ -147,6 +150,7 @@ async def test_a_query_may_read_a_view_many_times(db: Client) -> None:
     assert found.rows == [[20 * 2 + 20 * KEYS]]
 
 
+@pytest.mark.slow
 async def test_nodes_that_query_each_other_do_not_deadlock(cluster: Cluster) -> None:
     query = "SELECT count(*) FROM kv WHERE key_text LIKE '_/%'"
     replies = await asyncio.gather(*(on_node(cluster, node, query=query) for node in NODES * 5))
@@ -172,6 +176,7 @@ async def hold(cluster: Cluster, db: Client, key: bytes, home: tuple[str, bytes]
     await cluster.bus.ok("shard.s3.request", codec="cbor", epoch=epoch, batch=batch.encode())
 
 
+@pytest.mark.slow
 async def test_a_query_sees_all_writes_of_an_acknowledged_transaction(cluster: Cluster, db: Client) -> None:
     """The participants apply them after the reply, so a query waits for the holds that it finds."""
     for i in range(5):

@@ -337,6 +337,7 @@ async def _scan(cluster: Cluster, fields: dict[str, Any]) -> list[Item]:
         cursor = {"cursor": page["cursor"]}
 
 
+@pytest.mark.slow
 async def test_a_prefix_is_deleted_and_a_repeat_deletes_nothing_more(single: Cluster) -> None:
     values = {f"p/{i:04}": "v" for i in range(2500)}
     await put_all(single, {**values, "o": "stays", "p0": "stays"}, batch=500)
@@ -380,6 +381,7 @@ async def test_a_repeat_deletes_no_keys_that_came_later(single: Cluster) -> None
 # ---- TTLs ----
 
 
+@pytest.mark.slow
 async def test_keys_expire_after_a_restart(single: Cluster) -> None:
     await sql(single, "SELECT 1")  # the first query of a node takes longer
     ops: list[dict[str, Any]] = [

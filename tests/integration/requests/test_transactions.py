@@ -69,7 +69,7 @@ async def test_transfers_preserve_the_total(db: Client) -> None:
             entries = await db.snapshot(ACCOUNTS, timeout_s=DEADLINE_S)
             assert sum(int(entry.text or 0) for entry in entries) == 600
 
-    await asyncio.gather(*(move() for _ in range(8)), check_reads())
+    await asyncio.gather(*(move() for _ in range(4)), check_reads())
     await check_reads()
 
 

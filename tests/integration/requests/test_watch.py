@@ -296,6 +296,7 @@ async def test_forged_messages_between_nodes_are_refused(shared: Cluster, kv: Cl
 # ---- with faults ----
 
 
+@pytest.mark.slow
 async def test_a_large_value_from_disk_is_the_whole_start_of_a_watch(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path, cache_bytes=1) as cluster, connect(cluster) as db:
         await db.put("large", b"v" * 700_000)
@@ -306,6 +307,7 @@ async def test_a_large_value_from_disk_is_the_whole_start_of_a_watch(nats_url: s
         assert await watch.fetch(0) == []
 
 
+@pytest.mark.slow
 async def test_a_cursor_of_another_cluster_is_refused(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path / "old") as old, connect(old) as db:
         cursor = (await db.watch()).cursor
