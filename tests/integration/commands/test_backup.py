@@ -102,10 +102,6 @@ ACCOUNTS = [f"{group}/account{i}" for group in "ajt" for i in range(4)]
 PAIRS = [("a/first0", "t/second0"), ("t/first1", "j/second1"), ("j/first2", "a/second2")]
 
 
-PACE_S = 0.02
-"""The pause of each writer. Together they keep requests in flight, and leave CPU time for the backups."""
-
-
 async def transfer_for_ever(db: Client, seed: int) -> None:
     choices = random.Random(seed)
 
@@ -117,7 +113,6 @@ async def transfer_for_ever(db: Client, seed: int) -> None:
     while True:
         with suppress(bus_kv.BusKVError):
             await db.run(transfer)
-        await asyncio.sleep(PACE_S)
 
 
 async def count_for_ever(db: Client, first: str, second: str) -> None:
@@ -125,7 +120,6 @@ async def count_for_ever(db: Client, first: str, second: str) -> None:
     for number in range(1, 10**9):
         await db.put(first, str(number))
         await db.put(second, str(number))
-        await asyncio.sleep(PACE_S)
 
 
 @pytest.mark.slow
@@ -138,7 +132,7 @@ async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(nats_u
         asyncio.TaskGroup() as group,
     ):
         await db.put_many(dict.fromkeys(ACCOUNTS, "100") | {k: "0" for p in PAIRS for k in p})
-        await db.put_many({f"{'ajt'[i % 3]}/bulk{i}": "x" for i in range(500)})
+        await db.put_many({f"{'ajt'[i % 3]}/bulk{i}": "x" for i in range(5000)})
         work = [transfer_for_ever(db, seed) for seed in range(4)]
         work += [count_for_ever(db, *pair) for pair in PAIRS]
         tasks = [*map(group.create_task, work)]
@@ -175,7 +169,7 @@ async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(nats_u
     for id in folder.ids():
         rows = rows_in(folder, folder.manifest(id), "default")
         number = {key.decode(): int(row.value or 0) for key, row in rows.items() if row.value != b"x"}
-        assert len(rows) == 500 + len(ACCOUNTS) + 2 * len(PAIRS)
+        assert len(rows) == 5000 + len(ACCOUNTS) + 2 * len(PAIRS)
         for first, second in PAIRS:
             assert number[first] - number[second] in (0, 1), (id, first)
         totals.add(sum(number[account] for account in ACCOUNTS))

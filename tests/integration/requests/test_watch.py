@@ -396,7 +396,7 @@ async def test_an_outage_is_an_error_and_the_watch_continues_after_it(nats_url: 
 async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves(nats_url: str, tmp_path: Path):
     """As etcd's robustness tests do: record what each watcher is told, and compare it with the history."""
     keys = [f"{letter}/{i}" for letter in "agnt" for i in range(6)]
-    knobs = {"watch_buffer_bytes": 10_000, "flush_interval_ms": 300, **FAST_DETECTION}
+    knobs = {"watch_buffer_bytes": 50_000, "flush_interval_ms": 300, **FAST_DETECTION}
     async with cluster_on(nats_url, tmp_path, nodes=4, groups_at=["m"], **knobs) as cluster, connect(cluster) as db:
         await db.put_many([(key, "first") for key in keys])
         is_writing, writes = True, 0
@@ -411,7 +411,7 @@ async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves
                 else:
                     await db.put(key, f"{seed}.{writes}", ttl_ms=20 if kind < 0.3 else None)
                 writes += 1
-                await asyncio.sleep(0.03)
+                await asyncio.sleep(0.005)
 
         async def record(prefix: str, values: bool, pause_s: float, told: list[Change]) -> None:
             """Take a few changes, and then begin again from the cursor, as a restarted program does."""
