@@ -35,11 +35,16 @@ CASES = json.loads((REPOSITORY / "tests" / "clients" / "cases.json").read_text()
 KEYSPACE = "cases"
 QUICK_FAULTS = ("retriable failures are retried", "after a lost reply a write is applied once")
 """The other cases with faults are slow, because most of them wait for the timeouts of the clients."""
+LARGE = (
+    "a value may be almost as large as a message",
+    "shared messages stay below the size limit",
+    "concurrent gets may exceed one reply",
+)
 
 
 def marks_of(case: str) -> list[pytest.MarkDecorator]:
     has_faults = any("faults" in step for step in CASES[case])
-    return [pytest.mark.slow] if has_faults and case not in QUICK_FAULTS else []
+    return [pytest.mark.slow] if case in LARGE or (has_faults and case not in QUICK_FAULTS) else []
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -112,6 +112,7 @@ async def test_any_client_can_cancel_a_request(one_node: Cluster) -> None:
     assert (await one_node.bus.ok("get", key="k"))["value"] == "1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", ["g1", "g2"])
 async def test_a_cancelled_transaction_over_two_shards_never_happens(one_node: Cluster, group: str) -> None:
     await one_node.admin("create_keyspace", keyspace="other", group=group)

@@ -433,6 +433,7 @@ async def test_a_damaged_file_is_named_and_nothing_is_restored_from_it(
     assert verified.document()["intact"] == folder.ids()[-2]
 
 
+@pytest.mark.slow
 @in_module
 async def test_a_run_that_dies_leaves_no_backup_and_its_files_are_deleted_later(
     kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -494,6 +495,7 @@ async def test_a_deleted_shard_and_a_new_keyspace_of_the_same_name_begin_a_full_
     assert newest(tmp_path, space) == {b"b": b"2"}
 
 
+@pytest.mark.slow
 @in_module
 async def test_long_chains_end_and_keep_deletes_only_what_nothing_needs(
     kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -237,6 +237,7 @@ async def test_a_healthy_cluster_has_no_findings(bus_kv: Command):
     assert "nothing to restore" in nothing.err
 
 
+@pytest.mark.slow
 async def test_options_come_from_flags_environment_and_file(cluster: Cluster, tmp_path: Path):
     url, root = cluster.url, cluster.root
     config = tmp_path / "bus_kv.toml"
@@ -406,6 +407,7 @@ async def test_up_reports_a_death_and_continues(start_up, nats_url: str, root: s
         await until_gone(pid)
 
 
+@pytest.mark.slow
 async def test_up_without_the_given_nats_is_exit_code_3(tmp_path: Path):
     url = f"nats://127.0.0.1:{unused_port()}"
     ran = await run_module("bus_kv", "up", "--data", str(tmp_path), "--nats", url)
@@ -413,6 +415,7 @@ async def test_up_without_the_given_nats_is_exit_code_3(tmp_path: Path):
     assert ran.err.startswith("bus-kv: UNREACHABLE: ")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_up_reports_an_unwritable_data_directory(tmp_path: Path):
     (tmp_path / "file").write_text("")

@@ -162,6 +162,7 @@ async def test_a_repeated_copy_finds_the_keys_that_have_left_the_bucket(
     assert await contents(db) == {"kept": b"2"}
 
 
+@pytest.mark.slow
 async def test_follow_deletes_what_has_left_without_a_marker_and_no_other_key(
     cluster: Cluster, db: bus_kv.Client
 ) -> None:

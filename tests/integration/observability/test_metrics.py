@@ -136,6 +136,7 @@ async def test_a_cluster_emits_the_catalogue(nats_url: str, tmp_path: Path, coll
         }
 
 
+@pytest.mark.slow
 async def test_a_port_in_use_is_reported(nats_url: str, tmp_path: Path, collector: Collector) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=0) as cluster:
         cluster.start_node("n1", f"--metrics-port={collector.server.server_port}")

@@ -144,6 +144,7 @@ async def test_invalid_json_is_refused_in_json(bus: Bus, body: bytes) -> None:
         assert reply.body.startswith(b"{")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", NOT_CBOR.values(), ids=NOT_CBOR.keys())
 async def test_invalid_cbor_is_refused_in_cbor(bus: Bus, body: bytes) -> None:
     for verb in (*VERBS, "shard.s1.request"):

@@ -101,9 +101,8 @@ async def _kill_again_and_again(cluster: Cluster, recorder: Recorder) -> None:
 # ---- the log is trimmed ----
 
 
-@pytest.mark.parametrize(
-    "runs_max", [pytest.param(50_000, marks=pytest.mark.slow), 1], ids=["from memory", "from disk"]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("runs_max", [50_000, 1], ids=["from memory", "from disk"])
 async def test_a_repeat_is_known_when_its_entry_has_left_the_log(nats_url: str, tmp_path: Path, runs_max: int) -> None:
     knobs: dict[str, Any] = {**FLUSH_AT_ONCE, "dedup_runs_max": runs_max}
     async with cluster_on(nats_url, tmp_path, nodes=1, **knobs) as cluster:

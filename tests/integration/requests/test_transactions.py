@@ -33,7 +33,7 @@ ACCOUNTS = [f"account/{i}" for i in range(6)]
 @pytest_asyncio.fixture(
     scope="module",
     loop_scope="module",
-    params=["one shard", pytest.param("four shards", marks=pytest.mark.slow), "four groups"],
+    params=[*(pytest.param(name, marks=pytest.mark.slow) for name in ("one shard", "four shards")), "four groups"],
 )
 async def db(
     nats_url: str, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest

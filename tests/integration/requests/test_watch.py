@@ -373,6 +373,7 @@ async def test_a_forced_recovery_ends_the_watches_that_had_passed_lost_writes(na
                 assert (await take(db.watch(since=cursor), 1))[0].key == b"new"
 
 
+@pytest.mark.slow
 async def test_an_outage_is_an_error_and_the_watch_continues_after_it(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path) as cluster, connect(cluster) as db:
         watch = await db.watch(timeout_s=0.1)
