@@ -1,22 +1,19 @@
 """Each command, option and knob that a message or a document names exists."""
 
+import argparse
 import ast
 import dataclasses
 import re
 from collections.abc import Iterator
 from typing import Any
 
-import typer.main
-
 from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import Knobs
-from bus_kv.tools.cli.app import app
-from tests.support.command import run_module
+from tests.docs.reference import all_commands
 from tests.unit.docs.test_documents import DOCUMENTS, ROOT, SOURCES
 
 COMMAND = re.compile(r"(?<![\w/.-])bus-kv((?: (?:(?!bus-kv)[^\s`():;,|#&])+)+)")
 OPTION = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
-OWN_PARSERS = ("console", "top", "demo", "serve node", "serve coordinator")
 OF_OTHER_PROGRAMS = ("--get", "--enable-optimizations")
 NSC = re.compile(r"\bnsc (add|edit|describe|generate) ")
 """The commands that `bus-kv permissions --nsc` prints. tests/integration/security/test_accounts.py runs them."""
@@ -45,19 +42,14 @@ MESSAGES = [
 PAGES = [(str(path.relative_to(ROOT)), path.read_text()) for path in DOCUMENTS]
 
 
-def commands(command: Any, name: str = "") -> Iterator[tuple[str, set[str]]]:
-    """Yield the name and the options of each command and group."""
-    own = {option for p in command.params for option in (*p.opts, *p.secondary_opts)}
-    yield name, {"--help", *own}
-    for word, child in getattr(command, "commands", {}).items():
-        yield from commands(child, f"{name} {word}".strip())
+def options_of(command: Any) -> set[str]:
+    if isinstance(command, argparse.ArgumentParser):
+        return {*OPTION.findall(command.format_help())}
+    return {"--help", *(option for p in command.params for option in (*p.opts, *p.secondary_opts))}
 
 
-async def test_each_command_that_is_named_exists_with_its_options() -> None:
-    known = dict(commands(typer.main.get_command(app)))
-    for name in OWN_PARSERS:
-        ran = await run_module("bus_kv", *name.split(), "--help", env={"COLUMNS": "200"})
-        known[name] = {*OPTION.findall(ran.text)}
+def test_each_command_that_is_named_exists_with_its_options() -> None:
+    known = {name: options_of(command) for name, command in all_commands().items()}
     known["backup"], known["operations"] = known["backup create"], known["operations list"]
     groups = {name.rpartition(" ")[0] for name in known} - {"backup", "operations"}
     named = [(file, m[1].split()) for file, text in MESSAGES + PAGES for m in COMMAND.finditer(text)]
