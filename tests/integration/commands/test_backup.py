@@ -24,7 +24,7 @@ from bus_kv.tools.backup.folder import BackupError, Folder
 from bus_kv.tools.backup.restore import restore
 from bus_kv.tools.backup.state import chains, state
 from tests.support.cluster import Cluster, cluster_on, unique, until
-from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_module
+from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_fork
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 from tests.support.s3 import s3_server
 
@@ -122,6 +122,7 @@ async def count_for_ever(db: Client, first: str, second: str) -> None:
         await db.put(second, str(number))
 
 
+@pytest.mark.slow
 async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(nats_url: str, tmp_path: Path):
     path = tmp_path / "backups"
     folder = Folder(str(path))
@@ -136,7 +137,7 @@ async def test_every_backup_is_one_moment_under_transfers_moves_and_kills(nats_u
         work += [count_for_ever(db, *pair) for pair in PAIRS]
         tasks = [*map(group.create_task, work)]
         env = {"BUS_KV_NATS": old.url, "BUS_KV_ROOT": old.root}
-        process = await start_module("bus_kv", "backup", str(path), "--every", "50ms", env=env)
+        process = await start_fork("bus_kv", "backup", str(path), "--every", "50ms", env=env)
 
         async def more_backups(count: int = 3) -> None:
             wanted = len(folder.ids()) + count
@@ -225,6 +226,7 @@ async def test_writes_during_the_scan_of_a_full_backup_are_in_it(
     assert newest(tmp_path, space) == dict.fromkeys([b"a", b"c", b"y"], b"new")
 
 
+@pytest.mark.slow
 async def test_writes_continue_when_the_coordinator_dies_in_a_cut(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path) as cluster, connect(cluster) as db:
 
@@ -246,7 +248,7 @@ async def test_writes_continue_when_the_coordinator_dies_in_a_cut(nats_url: str,
 
 
 @in_module
-@pytest.mark.parametrize("policy", ["range", "hash"])
+@pytest.mark.parametrize("policy", ["range", pytest.param("hash", marks=pytest.mark.slow)])
 async def test_a_restore_has_bytes_lifetimes_and_settings_of_the_chosen_moment(
     shared: Cluster, kv: Client, tmp_path: Path, policy: str
 ):
@@ -288,6 +290,7 @@ async def test_a_restore_has_bytes_lifetimes_and_settings_of_the_chosen_moment(
     assert await kv.staged_keyspaces() == []
 
 
+@pytest.mark.slow
 @in_module
 async def test_a_key_that_has_expired_since_the_backup_is_not_restored(
     shared: Cluster, kv: Client, space: str, tmp_path: Path
@@ -306,6 +309,7 @@ async def test_a_key_that_has_expired_since_the_backup_is_not_restored(
     assert done["keyspaces"] == {space: {"keys": 0, "expired": 1}}
 
 
+@pytest.mark.slow
 async def test_a_default_keyspace_with_keys_is_not_replaced_silently(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path / "a") as cluster, connect(cluster) as db:
         await ok(cluster, "backup", tmp_path / "b")
@@ -314,6 +318,7 @@ async def test_a_default_keyspace_with_keys_is_not_replaced_silently(nats_url: s
         assert (await db.get("a")).value == b"written since"
 
 
+@pytest.mark.slow
 @in_module
 @pytest.mark.parametrize("step", ["stage_keyspace", "put_many", "reveal_keyspaces"])
 async def test_an_interrupted_restore_leaves_nothing_or_says_that_it_may_have_taken_effect(
@@ -341,6 +346,7 @@ async def test_an_interrupted_restore_leaves_nothing_or_says_that_it_may_have_ta
     assert await kv.staged_keyspaces() == []
 
 
+@pytest.mark.slow
 async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Path):
     """The steps of docs/how-to/backup.md, with an operator who has forgotten to stop the backups."""
     path = tmp_path / "backups"
@@ -368,6 +374,7 @@ async def test_all_disks_are_lost_and_nats_survives(nats_url: str, tmp_path: Pat
         assert (await ok(cluster, "backup", path))["rows"] == 2
 
 
+@pytest.mark.slow
 async def test_a_backup_works_before_an_upgrade_is_finished_and_a_restore_after(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path / "a", starts_in_oldest_format=1) as cluster:
         await cluster.bus.ok("put", key="a", value="1")
@@ -391,6 +398,7 @@ def flip_a_byte(file: Path) -> None:
     file.write_bytes(data)
 
 
+@pytest.mark.slow
 @in_module
 async def test_a_damaged_file_is_named_and_nothing_is_restored_from_it(
     shared: Cluster, kv: Client, space: str, tmp_path: Path
@@ -425,6 +433,7 @@ async def test_a_damaged_file_is_named_and_nothing_is_restored_from_it(
     assert verified.document()["intact"] == folder.ids()[-2]
 
 
+@pytest.mark.slow
 @in_module
 async def test_a_run_that_dies_leaves_no_backup_and_its_files_are_deleted_later(
     kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -461,6 +470,7 @@ async def test_a_run_that_dies_leaves_no_backup_and_its_files_are_deleted_later(
 # ---- chains ----
 
 
+@pytest.mark.slow
 @in_module
 async def test_a_deleted_shard_and_a_new_keyspace_of_the_same_name_begin_a_full_backup(
     kv: Client, space: str, tmp_path: Path
@@ -485,6 +495,7 @@ async def test_a_deleted_shard_and_a_new_keyspace_of_the_same_name_begin_a_full_
     assert newest(tmp_path, space) == {b"b": b"2"}
 
 
+@pytest.mark.slow
 @in_module
 async def test_long_chains_end_and_keep_deletes_only_what_nothing_needs(
     kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -531,6 +542,7 @@ async def test_duckdb_reads_the_state_with_the_documented_query_and_dump_prints_
     assert [(row["key"], row["value"]) for row in rows] == [("c", "2")]
 
 
+@pytest.mark.slow
 @in_module
 async def test_backup_verify_and_restore_with_an_s3_server(
     shared: Cluster, kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

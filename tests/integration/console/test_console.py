@@ -398,13 +398,16 @@ async def test_forged_events_do_not_disturb_the_page(cluster: Cluster, web: Http
 # ---- the commands ----
 
 
-@pytest.mark.parametrize(("name", "option"), [("console", "--read-only"), ("top", "--once")])
+@pytest.mark.parametrize(
+    ("name", "option"), [pytest.param("console", "--read-only", marks=pytest.mark.slow), ("top", "--once")]
+)
 async def test_help(name: str, option: str) -> None:
     ran = await run_module("bus_kv", name, "--help")
     assert ran.code == 0
     assert all(text in ran.text for text in (f"Usage: bus-kv {name}", option, "--nats"))
 
 
+@pytest.mark.slow
 async def test_a_closed_page_stops_all_requests(cluster: Cluster, root: str, key: str) -> None:
     """Another console shares this root, so requests are told apart by their inbox."""
     requests: dict[str, float] = {}

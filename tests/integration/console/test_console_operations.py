@@ -152,6 +152,7 @@ async def test_a_replica_moves(cluster: Cluster, web: Http) -> None:
     await settled(cluster, lambda now: {*now["g1"]["members"]} == NODES - {old})
 
 
+@pytest.mark.slow
 async def test_a_shard_moves_to_a_new_group_and_to_other_nodes(cluster: Cluster, web: Http) -> None:
     before = await settled(cluster)
     steps = await run(web, kind="move", shard="s2", to="fresh")
@@ -165,6 +166,7 @@ async def test_a_shard_moves_to_a_new_group_and_to_other_nodes(cluster: Cluster,
     await settled(cluster, lambda now: now["s2"]["group"] == "g1")
 
 
+@pytest.mark.slow
 async def test_drain_and_undrain(cluster: Cluster, web: Http) -> None:
     before = await settled(cluster)
     node, other, _ = before["g1"]["members"]
@@ -199,10 +201,11 @@ async def test_backups_go_to_the_given_folder(cluster: Cluster, web: Http, tmp_p
     assert [*tmp_path.iterdir()] == []
 
 
+@pytest.mark.slow
 async def test_sigterm_ends_open_streams_and_a_backup(cluster: Cluster, tmp_path: Path) -> None:
     """Without the coordinator, the backup waits for its cut. `console_on` asserts a clean exit."""
     backups = ("--backups", str(tmp_path))
-    async with asyncio.TaskGroup() as tasks, console_on(cluster.url, cluster.root, *backups) as url:
+    async with asyncio.TaskGroup() as tasks, console_on(cluster.url, cluster.root, *backups, fresh=True) as url:
         web, is_open = Http(url), asyncio.Event()
 
         async def read_to_the_end() -> None:
@@ -224,6 +227,7 @@ async def test_sigterm_ends_open_streams_and_a_backup(cluster: Cluster, tmp_path
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.slow
 async def test_an_upgrade_from_the_last_release(
     previous: Release,  # noqa: F811
     nats_url: str,

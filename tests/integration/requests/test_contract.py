@@ -12,12 +12,11 @@ import pytest_asyncio
 
 from tests.support.cluster import Bus, Cluster, assert_failure, cluster_on, decode, encode, unique, until
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
+from tests.support.verbs import VERBS
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 KEY_BYTES_MAX = 4096
-VERBS: list[tuple[str, dict[str, Any]]] = [("get", {}), ("put", {"value": "1"}), ("delete", {})]
-"""Verbs and their required fields other than the key."""
 REQUESTS_TO_REACH_ALL_NODES = 12
 """Requests needed to reach a given one of three nodes with 99 % probability."""
 
@@ -292,7 +291,7 @@ async def without_n3(nats_url: str, folder: Path, *, is_member: bool) -> AsyncIt
         yield cluster
 
 
-@pytest.mark.parametrize("is_member", [True, False])
+@pytest.mark.parametrize("is_member", [True, pytest.param(False, marks=pytest.mark.slow)])
 async def test_all_without_enough_members_is_written_at_quorum(nats_url: str, tmp_path: Path, is_member: bool) -> None:
     put: dict[str, Any] = {"key": "a", "value": "1", "consistency": "all", "request_id": "me:1"}
     async with without_n3(nats_url, tmp_path, is_member=is_member) as cluster:
@@ -316,6 +315,7 @@ async def test_all_without_enough_members_is_written_at_quorum(nats_url: str, tm
         await until(is_met)
 
 
+@pytest.mark.slow
 async def test_every_node_reports_that_all_was_not_met(nats_url: str, tmp_path: Path) -> None:
     """This includes reads, and nodes that forward the request to the primary."""
     requests: list[tuple[str, dict[str, Any]]] = [

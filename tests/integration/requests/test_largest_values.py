@@ -26,9 +26,9 @@ from bus_kv.tools.backup.state import chains, state
 from bus_kv.tools.backup.take import Backup
 from tests.clients.programs import LANGUAGES, ask, command, running
 from tests.clients.proxy import Proxy
-from tests.integration.commands.test_publish import publisher
 from tests.support.cluster import Cluster, assert_failure, cluster_on, decode, flush, unique
 from tests.support.command import DEADLINE_S
+from tests.support.publisher import publisher
 from tests.support.replicas import NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -51,7 +51,9 @@ def digest(key: bytes, value: bytes | None) -> tuple[bytes, bytes]:
     return sha256(key).digest(), sha256(value or b"").digest()
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module", params=[1 << 20, MAX_PAYLOAD_BYTES_MIN])
+@pytest_asyncio.fixture(
+    scope="module", loop_scope="module", params=[pytest.param(1 << 20, marks=pytest.mark.slow), MAX_PAYLOAD_BYTES_MIN]
+)
 async def filled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Filled]:
     if find_nats_server() is None:
         pytest.skip("needs a nats-server program of its own")
@@ -70,6 +72,7 @@ async def filled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
         yield Filled(cluster, db, data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", LANGUAGES)
 async def test_a_client_reads_and_writes_them(filled: Filled, language: str) -> None:
     cluster, db, data = filled

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import csv
+import functools
 import io
 import json
 import random
@@ -47,7 +48,6 @@ class Model:
         self.data = {
             key: json.dumps({"n": pick.randrange(50), "to": pick.choice(keys), "pad": "x" * 1500}) for key in keys
         }
-        self._rows = pa.table({"key_text": [*self.data], "value_text": [*self.data.values()]})
 
     def query(self) -> str:
         pick = self.random
@@ -80,10 +80,14 @@ class Model:
         )
 
     def rows(self, query: str) -> list[list[Any]]:
-        with duckdb.connect() as db:
-            db.register("rows", self._rows)
-            db.execute("CREATE TABLE kv AS SELECT *, encode(key_text) AS key FROM rows")
-            return [[*row] for row in db.execute(query).fetchall()]
+        return [[*row] for row in self._db.execute(query).fetchall()]
+
+    @functools.cached_property
+    def _db(self) -> duckdb.DuckDBPyConnection:
+        db = duckdb.connect(config={"threads": 1})
+        db.register("rows", pa.table({"key_text": [*self.data], "value_text": [*self.data.values()]}))
+        db.execute("CREATE TABLE kv AS SELECT *, encode(key_text) AS key FROM rows")
+        return db
 
 
 @contextlib.asynccontextmanager
@@ -126,16 +130,19 @@ async def on_node(cluster: Cluster, node: str, **fields: Any) -> dict[str, Any]:
 # ---- results ----
 
 
-async def test_every_node_returns_the_result_of_one_database(cluster: Cluster) -> None:
+@pytest.mark.parametrize(("seed", "rounds"), [(1, 1), pytest.param(2, 3, marks=pytest.mark.slow)])
+async def test_every_node_returns_the_result_of_one_database(cluster: Cluster, seed: int, rounds: int) -> None:
     model = Model(1)
+    model.random.seed(seed)
     spread = "SELECT count(DISTINCT primary_node), bool_or('n4' IN members) FROM shards"
     assert (await on_node(cluster, "n4", query=spread))["rows"] == [[3, False]]
-    for node in NODES * 4:
+    for node in NODES * rounds:
         query = model.query()
         reply = await on_node(cluster, node, query=query, codec="cbor")
         assert reply["rows"] == model.rows(query), query
 
 
+@pytest.mark.slow
 async def test_a_query_may_read_a_view_many_times(db: Client) -> None:
     parts = [f"(SELECT seq FROM kv WHERE key_text <> '{i}' LIMIT 2)" for i in range(20)]
     parts += [f"(SELECT seq FROM kv WHERE key_text LIKE '_/%' AND seq > -{i})" for i in range(20)]
@@ -143,6 +150,7 @@ async def test_a_query_may_read_a_view_many_times(db: Client) -> None:
     assert found.rows == [[20 * 2 + 20 * KEYS]]
 
 
+@pytest.mark.slow
 async def test_nodes_that_query_each_other_do_not_deadlock(cluster: Cluster) -> None:
     query = "SELECT count(*) FROM kv WHERE key_text LIKE '_/%'"
     replies = await asyncio.gather(*(on_node(cluster, node, query=query) for node in NODES * 5))
@@ -168,6 +176,7 @@ async def hold(cluster: Cluster, db: Client, key: bytes, home: tuple[str, bytes]
     await cluster.bus.ok("shard.s3.request", codec="cbor", epoch=epoch, batch=batch.encode())
 
 
+@pytest.mark.slow
 async def test_a_query_sees_all_writes_of_an_acknowledged_transaction(cluster: Cluster, db: Client) -> None:
     """The participants apply them after the reply, so a query waits for the holds that it finds."""
     for i in range(5):
@@ -326,6 +335,7 @@ async def test_the_read_of_a_dead_node_expires(cluster: Cluster) -> None:
 # ---- faults ----
 
 
+@pytest.mark.slow
 async def test_results_stay_right_while_shards_move_and_nodes_die(nats_url: str, tmp_path: Path) -> None:
     async with three_groups(nats_url, tmp_path, **FAST_DETECTION) as (cluster, db):
         model, checked = Model(1), 0
@@ -399,6 +409,7 @@ async def test_results_stay_right_while_shards_move_and_nodes_die(nats_url: str,
         assert takeover == ["completed", True, True, 1]
 
 
+@pytest.mark.slow
 async def test_a_result_that_is_lost_with_its_node_is_computed_again(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -423,6 +434,7 @@ async def test_a_result_that_is_lost_with_its_node_is_computed_again(
         assert not restarts
 
 
+@pytest.mark.slow
 async def test_no_query_waits_for_a_paused_node_that_is_known_to_be_down(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
         cluster.pause("n3")

@@ -18,7 +18,7 @@ from bus_kv.errors import CursorTooOld, KeyspaceUnknown, MalformedRequest, Shard
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.watch import SEGMENTS_MAX, Cursor, Segment
 from tests.support.cluster import Cluster, assert_failure, cluster_on, unique, until
-from tests.support.command import DEADLINE_S, start_module
+from tests.support.command import DEADLINE_S, start_fork
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 
 if TYPE_CHECKING:
@@ -266,8 +266,7 @@ async def test_the_command_prints_changes_and_the_cursor_to_continue(shared: Clu
     assert (ran.code, ran.text.split()[1:]) == (0, ["put", "cli/1", "a"])
     env = {"BUS_KV_NATS": shared.url, "BUS_KV_ROOT": shared.root}
     arguments = ("watch", "cli/", "--since", ran.err.split()[-1], "--json")
-    process = await start_module("bus_kv", *arguments, env=env)
-    assert process.stdout is not None
+    process = await start_fork("bus_kv", *arguments, env=env)
     try:
         async with asyncio.timeout(DEADLINE_S):
             assert json.loads(await process.stdout.readline())["value_b64"] == "/w=="
@@ -297,6 +296,7 @@ async def test_forged_messages_between_nodes_are_refused(shared: Cluster, kv: Cl
 # ---- with faults ----
 
 
+@pytest.mark.slow
 async def test_a_large_value_from_disk_is_the_whole_start_of_a_watch(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path, cache_bytes=1) as cluster, connect(cluster) as db:
         await db.put("large", b"v" * 700_000)
@@ -307,6 +307,7 @@ async def test_a_large_value_from_disk_is_the_whole_start_of_a_watch(nats_url: s
         assert await watch.fetch(0) == []
 
 
+@pytest.mark.slow
 async def test_a_cursor_of_another_cluster_is_refused(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path / "old") as old, connect(old) as db:
         cursor = (await db.watch()).cursor
@@ -318,6 +319,7 @@ async def test_a_cursor_of_another_cluster_is_refused(nats_url: str, tmp_path: P
         assert [line.split()[2] for line in ran.text.splitlines()] == ["a", "b"]
 
 
+@pytest.mark.slow
 async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path, oplog_keep_s=0.001) as cluster, connect(cluster) as db:
         old = await db.watch()
@@ -341,6 +343,7 @@ async def test_retention_ends_an_old_cursor_and_says_from_when_there_are_changes
         assert (await take(after_gap, 1))[0].key == b"later"
 
 
+@pytest.mark.slow
 async def test_a_forced_recovery_ends_the_watches_that_had_passed_lost_writes(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path, nodes=3, **FAST_DETECTION) as cluster:
         await cluster.admin("config", auto_failover=False)
@@ -370,6 +373,7 @@ async def test_a_forced_recovery_ends_the_watches_that_had_passed_lost_writes(na
                 assert (await take(db.watch(since=cursor), 1))[0].key == b"new"
 
 
+@pytest.mark.slow
 async def test_an_outage_is_an_error_and_the_watch_continues_after_it(nats_url: str, tmp_path: Path):
     async with cluster_on(nats_url, tmp_path) as cluster, connect(cluster) as db:
         watch = await db.watch(timeout_s=0.1)
@@ -389,6 +393,7 @@ async def test_an_outage_is_an_error_and_the_watch_continues_after_it(nats_url: 
         assert [change.key for change in told] == [b"before", b"after"]
 
 
+@pytest.mark.slow
 async def test_watchers_are_told_the_history_under_kills_pauses_splits_and_moves(nats_url: str, tmp_path: Path):
     """As etcd's robustness tests do: record what each watcher is told, and compare it with the history."""
     keys = [f"{letter}/{i}" for letter in "agnt" for i in range(6)]
