@@ -53,7 +53,8 @@ demo: runtime  ## run a self-checking demo on real data
 	@exec $(BIN)/bus-kv demo $(ARGS)
 
 # Integration tests spend half of their time waiting, so it takes four workers to keep two cores busy.
-PYTEST := $(BIN)/python -m pytest --numprocesses=4
+# .tools/bin has the optional programs that .ci/with-tools has installed.
+PYTEST := env PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numprocesses=4
 
 test: setup clients  ## prove every feature once, in five minutes on two cores
 	@exec $(PYTEST) -m 'not slow' $(ARGS)

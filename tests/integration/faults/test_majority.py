@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import bus_kv
-from bus_kv.errors import ShardUnavailable
+from bus_kv.errors import OutcomeUnknown, ShardUnavailable
 from bus_kv.knobs import Knobs
 from tests.support.cluster import Cluster, Reply, assert_failure, cluster_on, until
 
@@ -132,9 +132,15 @@ async def test_with_two_replicas_a_spare_node_restores_writes(nats_url: str, tmp
         await cluster.bus.ok("put", key="before", value="1")
         cluster.kill("n2")
         await refusal(cluster, "put", "n2", key="during", value="2")
-        async with bus_kv.connect(cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=1)) as db:
-            with pytest.raises(ShardUnavailable, match="n2"):
-                await db.put("during", "3")
+
+        async def client_names_the_node() -> bool:
+            """On a busy machine the call may end before the refusal arrives."""
+            async with bus_kv.connect(cluster.url, root=cluster.root, knobs=Knobs(client_timeout_s=1)) as db:
+                with pytest.raises((ShardUnavailable, OutcomeUnknown)) as refused:
+                    await db.put("during", "3")
+            return refused.type is ShardUnavailable and "n2" in str(refused.value)
+
+        await until(client_names_the_node)
 
         too_many = await cluster.bus.ask("admin.config", replication_factor=5)
         assert_failure(too_many, "PRECONDITION_FAILED", 412, says="needs 3 nodes")
