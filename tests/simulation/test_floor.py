@@ -9,13 +9,12 @@ import pytest
 from bus_kv.errors import BusKVError
 from coordinator.groups import takeover
 from nodes.groups.requests import Requests
+from tests.simulation.planted.search import run_with
 from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.traces import Story
 from tests.simulation.simulator.world import Violation
-from tests.simulation.test_forgetting import request
-from tests.simulation.test_moves import Move, entries_of
-from tests.simulation.test_seeds import run_with
+from tests.simulation.stage import Move, entries_of, request
 
 
 def members(story: Story | Move, group: str = "g1") -> list[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from typing import Any
 
@@ -20,11 +19,12 @@ from coordinator.groups.roles import Roles, reconfigured
 from coordinator.view import ClusterView
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
-from tests.simulation import test_planted_replication as planted
+from tests.simulation.planted import replication as planted
 from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.traces import Story
 from tests.simulation.simulator.world import SECOND_NS, Violation
+from tests.simulation.stage import request
 from tests.support.maps import EMPTY_MAP, a_configuration, a_group, a_map
 
 
@@ -226,22 +226,6 @@ def test_a_write_without_the_primary_s_disk_is_lost_when_it_goes_on_alone(monkey
     planted.commits_without_the_primary_s_disk(monkeypatch)
     with pytest.raises(Violation, match="R3"):
         primary_goes_on_alone()
-
-
-def request(story: Story, verb: str, **fields: Any) -> dict[str, Any]:
-    """Send an admin request and return the reply."""
-    answers: list[dict[str, Any]] = []
-
-    def tap(message: Publish) -> None:
-        if message.subject == "_INBOX.client.0.1":
-            answers.append(json.loads(message.body))
-
-    (coordinator,) = story.cluster.coordinators
-    coordinator.tap = tap
-    subject = story.cluster.subjects.admin(verb)
-    story.cluster.bus.publish(story.client, subject, encode_json(fields), "_INBOX.client.0.1")
-    story.until(lambda: bool(answers))
-    return answers[0]
 
 
 def recover_and_return() -> Story:

@@ -8,92 +8,34 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.core.timers import NEVER_NS
-from bus_kv.protocol.codec import decode_body
+from tests.simulation.planted.moves import (
+    ended_before_the_gain,
+    gain_in_an_older_epoch,
+    gain_with_one_part,
+    gain_without_the_part,
+    giver_leaves_too_soon,
+    loss_does_not_wait_for_decisions,
+    loss_does_not_wait_for_holds,
+    moved_again_during_a_hand_over,
+    part_before_the_commit,
+    parts_dropped_at_the_end,
+    request_ids_stay_behind,
+    snapshot_spans_a_hand_over,
+    snapshots_without_parts,
+)
+from tests.simulation.planted.ranges import refused_from_the_commit_only, the_map_decides
 from tests.simulation.simulator.disaster import Disaster, without_waiting
-from tests.simulation.simulator.faults import Faults
-from tests.simulation.simulator.run import check_groups
-from tests.simulation.simulator.shape import Layout
 from tests.simulation.simulator.state import Group
-from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS
-from tests.simulation.test_transaction_kills import NOISE, Stage
+from tests.simulation.simulator.world import MICROSECOND_NS
+from tests.simulation.stage import FIRST, NOISE, Move, entries_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.simulation.simulator.process import Process
-
     Filter = Callable[[str, dict[str, Any]], bool]
     """Selects messages by receiver and fields."""
 
-FIRST = {"key": "p", "value": "first", "request_id": "someone:1"}
 SHORT_LOG: dict[str, Any] = {"flush_interval_ms": 1, "log_keep_bytes": 0, "log_bytes_max": 0}
-
-
-class Move(Stage):
-    """Group g1 has the shards s1 and s2, g2 has s3. Their keys are "a", "p" and "z"."""
-
-    def __init__(self, **knobs: Any) -> None:
-        layouts = [Layout("default", [b"m", b"t"], ["g1", "g1", "g2"])]
-        usual = {"auto_balance": 0, "keepalive_idle_ms": 1000, "flush_interval_ms": 500}
-        super().__init__(layouts, **(usual | knobs))
-        self.is_lost: Filter | None = None
-        self._deliver = self.cluster.bus._deliver
-        self.cluster.bus._deliver = self._filter  # type: ignore[method-assign]
-        self.faults = Faults(self.cluster)
-        self.connect()
-        self.first = self.request("put", **FIRST)["version"]
-
-    def _filter(self, sender: str, process: Process, life: int, event: Any) -> None:
-        if not (self.is_lost and event.body and self.is_lost(process.name, decode_body(event.body)[1])):
-            self._deliver(sender, process, life, event)
-
-    def order(self, group: str = "g2", shard: str = "s2") -> None:
-        self.cluster.order(self.client, "move", shard=shard, group=group)
-
-    def rest(self, ms: int) -> None:
-        self.world.run_until(self.world.now_ns + ms * MILLISECOND_NS)
-
-    def is_in(self, group: str, shard: str = "s2") -> bool:
-        return self.cluster.map().shards[shard].group == group
-
-    def end(self, group: str = "g2", shard: str = "s2") -> None:
-        """Stop losing messages, wait for the shard to arrive, and check all replicas against the logs."""
-        self.is_lost = None
-        self.until(lambda: self.is_in(group, shard), "the end of the move")
-        self.rest(100)
-        self.until(lambda: self.cluster.is_at_rest, "a cluster at rest")
-        check_groups(self.cluster)
-        self.until(lambda: not self.cluster.parts, "the end of all parts")
-
-    def value(self, key: str = "p") -> Any:
-        return self.request("get", key=key).get("value")
-
-    def lead(self, node: str) -> None:
-        """Make the node the primary of all groups."""
-        cluster = self.cluster
-        for id in cluster.map().groups:
-            cluster.order(self.client, "transfer", shard=id, to=node)
-        self.until(lambda: all(g.primary == node for g in cluster.map().groups.values()), "transfers")
-        self.until(lambda: cluster.is_at_rest, "the new epochs")
-
-    def trim(self) -> None:
-        """Write until all logs of g1 are trimmed past their current end, so that a learner needs a snapshot."""
-        cluster = self.cluster
-        last = self.request("put", key="a", value="")["version"][1]
-        logs = [node.disk.entries for node in cluster.nodes if node.disk]
-        for i in range(500):
-            if all(row.last > last for log in logs for row in log["g1"]):
-                return
-            self.request("put", key=f"a{i % 20}", value="")
-            self.rest(50)
-        pytest.fail("the logs are not trimmed")
-
-    def is_member(self, node: Process) -> bool:
-        """Return whether the node, with its current disk, is a member of all groups."""
-        assert node.disk is not None
-        members = [group.member(node.name) for group in self.cluster.map().groups.values()]
-        is_active = all(group.state == "active" for group in self.cluster.map().groups.values())
-        return is_active and all(m and m.incarnation == node.disk.incarnation for m in members)
 
 
 def orders(_receiver: str, fields: dict[str, Any]) -> bool:
@@ -103,10 +45,6 @@ def orders(_receiver: str, fields: dict[str, Any]) -> bool:
 def news_of_the_loss(_receiver: str, fields: dict[str, Any]) -> bool:
     """Select the reports of the loss, without which the coordinator orders no gain."""
     return fields.get("type") in ("ranges", "part") and "handed" in fields
-
-
-def entries_of(group: str, *nodes: str) -> Filter:
-    return lambda to, f: to in nodes and f.get("type") == "append" and f["group"] == group
 
 
 def test_a_shard_moves_to_and_fro_with_its_requests_and_receipts() -> None:
@@ -363,3 +301,35 @@ def test_a_move_survives_a_kill_at_any_step(victim: str, factor: int) -> None:
     while kill_at(victim, factor, step):
         step += 1
     assert step > 15
+
+
+to_and_fro = test_a_shard_moves_to_and_fro_with_its_requests_and_receipts
+late_part = test_members_that_get_the_part_late_gain_it_late
+unsettled = test_a_shard_moves_while_a_committed_transaction_is_not_settled
+CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str]] = {
+    refused_from_the_commit_only: (test_writes_go_on_while_their_shard_moves, "R11"),
+    the_map_decides: (test_writes_go_on_while_their_shard_moves, "R11"),
+    part_before_the_commit: (test_nothing_is_gained_while_the_loss_is_not_committed, "H3"),
+    gain_without_the_part: (partial(late_part, ["n3"], 1800), "H5"),
+    gain_with_one_part: (partial(late_part, ["n2", "n3"], 300), "H5"),
+    parts_dropped_at_the_end: (test_a_member_keeps_the_part_until_it_has_taken_it, "H7"),
+    snapshots_without_parts: (test_a_part_outlasts_all_disks_on_which_it_was_made, "waiting for the end of the move"),
+    snapshot_spans_a_hand_over: (test_a_range_is_lost_while_a_learner_copies_its_group, "not what the log says"),
+    giver_leaves_too_soon: (test_a_group_leaves_when_its_last_shard_has_arrived, "H9"),
+    request_ids_stay_behind: (to_and_fro, "applied twice"),
+    gain_in_an_older_epoch: (to_and_fro, "versions do not grow"),
+    ended_before_the_gain: (partial(late_part, ["n3"], 1800), "R11"),
+    moved_again_during_a_hand_over: (test_a_shard_gets_another_target_between_loss_and_gain, "R11"),
+    loss_does_not_wait_for_holds: (partial(unsettled, "s3"), "half of a transaction"),
+    loss_does_not_wait_for_decisions: (partial(unsettled, "s2"), "half of a transaction"),
+}
+
+
+@pytest.mark.parametrize("plant", CAUGHT)
+def test_a_planted_bug_makes_its_story_fail(
+    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    story, promise = CAUGHT[plant]
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match=promise):
+        story()

@@ -6,7 +6,7 @@ import pytest
 
 from bus_kv.errors import BusKVError, Overloaded
 from nodes.kv.store import Store
-from tests.simulation.test_transaction_kills import Stage
+from tests.simulation.stage import Stage
 
 
 @pytest.mark.parametrize("group", ["g1", "g2"], ids=["home", "participant"])

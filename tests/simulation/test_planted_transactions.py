@@ -11,15 +11,12 @@ from nodes.gateway.read_transactions import ReadOnlyTransactions
 from nodes.gateway.transactions import Transactions
 from nodes.kv.locks import Locks, LockTable
 from nodes.kv.write import Evaluator
-from tests.simulation import test_transaction_kills as kills
+from tests.simulation.planted.search import run_with
 from tests.simulation.simulator import run, transactions
 from tests.simulation.simulator.world import SECOND_NS, Violation
-from tests.simulation.test_seeds import run_with
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    from bus_kv.protocol.batch import Batch
 
 
 def holds_do_not_block_writes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,17 +56,6 @@ def reads_are_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
         evaluate(self, i, b.DECIDE if kind == b.CHECK else kind)
 
     monkeypatch.setattr(Evaluator, "_evaluate_no_write", without_checks)
-
-
-def reads_are_not_held(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys that a transaction has read can be written before it is decided."""
-    blocked = LockTable.blocked
-
-    def blocked_by_writers(self: LockTable, batch: Batch, run: str = "") -> list[int]:
-        self._readers = {}
-        return blocked(self, batch, run)
-
-    monkeypatch.setattr(LockTable, "blocked", blocked_by_writers)
 
 
 def versions_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,9 +109,3 @@ def test_a_planted_bug_is_caught(
     plant(monkeypatch)
     with pytest.raises(Violation, match=promise):
         run_with(plant)
-
-
-def test_a_read_that_is_not_held_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    reads_are_not_held(monkeypatch)
-    with pytest.raises(AssertionError, match="write skew"):
-        kills.test_two_transactions_do_not_both_write_what_the_other_has_read()

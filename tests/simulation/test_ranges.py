@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -10,10 +10,20 @@ from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.ranges import NO_HAND_OVER
 from nodes import replica
+from tests.simulation.planted.ranges import (
+    any_neighbours_are_merged,
+    created_again_in_any_group,
+    group_leaves_with_its_last_shard,
+    late_orders_are_obeyed,
+)
 from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.shape import Layout
-from tests.simulation.simulator.world import SECOND_NS
-from tests.simulation.test_transaction_kills import Stage
+from tests.simulation.simulator.world import SECOND_NS, Violation
+from tests.simulation.stage import Stage
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 
 OLD = {"keyspace": "k", "key": "pz", "value": "old", "request_id": "someone:1"}
 DELETE_PREFIX = {"keyspace": "k", "ops": [{"op": "delete_prefix", "prefix": "p"}], "request_id": "e:1"}
@@ -148,3 +158,27 @@ def test_a_group_without_shards_leaves_once_its_requests_are_forgotten() -> None
     stage.until(lambda: not any("g2" in disk.replicas for disk in cluster.disks), "its removal")
     operate(stage, "create_shard", shard="s3", keyspace="k", start="pm", group="g2")
     assert value(stage) is None
+
+
+@pytest.mark.parametrize(
+    "story", [test_shards_of_two_groups_are_merged_with_their_keys, test_a_shard_is_not_merged_while_it_is_deleted]
+)
+def test_a_wrong_merge_is_caught(story: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    any_neighbours_are_merged(monkeypatch)
+    with pytest.raises(Violation, match="R11"):
+        story()
+
+
+def test_a_late_order_that_is_obeyed_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    late_orders_are_obeyed(monkeypatch)
+    with pytest.raises(Violation, match="H2"):
+        test_a_late_order_does_not_delete_a_range_that_was_created_again()
+
+
+@pytest.mark.parametrize("plant", [created_again_in_any_group, group_leaves_with_its_last_shard])
+def test_another_group_applies_a_late_duplicate_again(
+    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match="applied twice"):
+        test_a_late_duplicate_is_not_applied_to_a_range_that_was_created_again("shard", "g2")

@@ -19,7 +19,7 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Sizes
 from tests.simulation.simulator import bus, cluster
 from tests.simulation.simulator.world import SECOND_NS
-from tests.simulation.test_transaction_kills import Stage
+from tests.simulation.stage import Stage
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

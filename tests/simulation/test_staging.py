@@ -18,7 +18,7 @@ from tests.simulation.simulator.cluster import Cluster
 from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.shape import Layout, draw_shape
 from tests.simulation.simulator.world import World
-from tests.simulation.test_transaction_kills import Stage
+from tests.simulation.stage import Stage
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,98 +7,23 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.client.session import Session
 from bus_kv.errors import Conflict, OutcomeUnknown
-from bus_kv.knobs import Knobs
 from nodes.gateway.transactions import Transactions
 from nodes.kv.locks import Locks, LockTable
 from nodes.kv.store import Store
 from nodes.replication.log import ReplicatedLog
-from tests.simulation.simulator.cluster import Cluster
+from tests.simulation.planted.ranges import lost_keys_stay_held
 from tests.simulation.simulator.run import check_groups
-from tests.simulation.simulator.shape import Layout, Shape
 from tests.simulation.simulator.state import Group
-from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, World
+from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
+from tests.simulation.stage import KEYS, NOISE, VICTIMS, Stage
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from bus_kv.core.machine import Publish
+    from bus_kv.protocol.batch import Batch
     from bus_kv.protocol.shard_map import Group as GroupRecord
-    from tests.simulation.simulator.process import Process
-
-KEYS = ("a", "z")
-"""One key in the home group, and one in the other group."""
-TWO_GROUPS = (Layout("default", [b"m"], ["g1", "g2"]),)
-VICTIMS = ("home", "participant", "executor", "coordinator", "client")
-NOISE = ("heartbeat", "leader =", "event.", ": beat", "here I am")
-"""Words that mark trace lines as unrelated to the transaction."""
-
-
-class Stage:
-    """A quiet cluster with two groups, whose primaries are two of the three nodes. Clients come and go."""
-
-    def __init__(self, layouts: Sequence[Layout] = TWO_GROUPS, **knobs: Any) -> None:
-        quiet = {"flush_interval_ms": 60_000, "keepalive_idle_ms": 60_000}
-        self.knobs = Knobs(heartbeat_interval_s=1.0, lease_s=1.0, **{**quiet, **knobs})
-        shape = Shape(3, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, self.knobs, layouts=layouts)
-        self.world = World(1)
-        self.cluster = Cluster(self.world, shape)
-        self.cluster.start()
-        self.outcomes: dict[str, Any] = {}
-        self.client: Process
-        self.home: Process
-        self.participant: Process
-        self.executor: Process
-        self.last_line = ""
-        self._count = 0
-
-    def until(self, condition: Callable[[], bool], what: str) -> None:
-        self.world.poll_until(self.world.now_ns + 60 * SECOND_NS, condition)
-        assert condition(), f"timed out waiting for {what}"
-
-    def connect(self) -> None:
-        """Wait for all members, and start a new client."""
-        cluster = self.cluster
-        self.until(lambda: cluster.is_at_rest, "a whole cluster")
-        self._count += 1
-        self.client = cluster.start_client(f"client{self._count}", self._done)
-        self.request("get", key=KEYS[0])  # it reads the map
-
-    def begin(self, victim: str) -> Process:
-        """Start a new client, assign the roles, and return the process with the role `victim`."""
-        self.connect()
-        cluster = self.cluster
-        primaries = [cluster.map().groups[id].primary for id in ("g1", "g2")]
-        self.home, self.participant = [cluster.peers[name] for name in primaries]
-        (self.executor,) = [node for node in cluster.nodes if node.name not in primaries]
-        nodes = (self.home, self.participant, self.executor)
-        cast = (*nodes, cluster.coordinators[0], self.client)
-        return cast[VICTIMS.index(victim)]
-
-    def send(self, verb: str, fields: dict[str, Any], only: str = "") -> str:
-        """Send a request and return its key in `outcomes`."""
-        assert isinstance(self.client.machine, Session)
-        self._count += 1
-        handle = f"{verb} {self._count}"
-        self.client.machine.call(verb, fields, handle, self.client.now_ns, node=only)
-        self.client.schedule()
-        return handle
-
-    def _done(self, handles: Any, outcomes: Any) -> None:
-        self.outcomes |= dict(zip(handles, outcomes, strict=True))
-
-    def request(self, verb: str, **fields: Any) -> Any:
-        handle = self.send(verb, fields)
-        self.until(lambda: handle in self.outcomes, f"the outcome of {verb} {fields}")
-        return self.outcomes[handle]
-
-    @property
-    def is_held(self) -> bool:
-        """Whether any group still has holds or decisions, or lacks its primary."""
-        groups = self.cluster.map().groups.values()
-        copies = [self.cluster.replica(group.primary, group.id) for group in groups]
-        return any(copy is None or copy.store.locks for copy in copies)
 
 
 def kill_at(stage: Stage, role: str, step: int) -> bool:
@@ -331,3 +256,26 @@ def test_a_planted_bug_is_caught(
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=f"{role} killed after"):
         test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role)
+
+
+def test_a_hold_that_outlasts_its_range_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    lost_keys_stay_held(monkeypatch)
+    with pytest.raises(AssertionError, match=r"R11|contradicts the reply"):
+        test_a_held_key_is_deleted()
+
+
+def reads_are_not_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keys that a transaction has read can be written before it is decided."""
+    blocked = LockTable.blocked
+
+    def blocked_by_writers(self: LockTable, batch: Batch, run: str = "") -> list[int]:
+        self._readers = {}
+        return blocked(self, batch, run)
+
+    monkeypatch.setattr(LockTable, "blocked", blocked_by_writers)
+
+
+def test_a_read_that_is_not_held_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    reads_are_not_held(monkeypatch)
+    with pytest.raises(AssertionError, match="write skew"):
+        test_two_transactions_do_not_both_write_what_the_other_has_read()

@@ -3,7 +3,7 @@
 import logging
 import queue
 import random
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection
@@ -12,7 +12,7 @@ from typing import Any
 
 import cbor2
 
-from bus_kv.core.disk import Feed, Flush, Lookup, Mark, ShardBounds, Sql
+from bus_kv.core.disk import Feed, Flush, Load, Lookup, Mark, ShardBounds, SnapshotRead, Sql
 from bus_kv.core.machine import Answered, Checkpointed, RowsWanted
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
@@ -26,6 +26,7 @@ from nodes.storage.state.views import Scans
 from tests.support.maps import PREFIX, WHOLE
 
 ANSWER_WITHIN_S = 120.0
+CHUNK_BYTES = 8000
 INCARNATION = "incarnation"
 S1 = ShardBounds(WHOLE[0], WHOLE[1], "default", "s1")
 
@@ -316,3 +317,23 @@ def flushed_until(seed: int, mark: Mark) -> Contents:
     while writer.flushes < mark.time_ms:
         writer.next_flush()
     return writer.on_disk
+
+
+def transfer(
+    source: State,
+    target: State,
+    mark: Mark,
+    between: Callable[[], None] = lambda: None,
+    chunk_bytes: int = CHUNK_BYTES,
+    name: str = "g1",
+) -> int:
+    """Copy a group or a part as it is at `mark`. Return the number of chunks."""
+    target.ask(Load(1, name, "", b"", ranges=mark.ranges))
+    cursor, chunks, last = None, 0, (mark.epoch, mark.last)
+    while chunks == 0 or cursor is not None:
+        table, chunk, cursor = source.ask(SnapshotRead(1, name, last, cursor, chunk_bytes))
+        target.ask(Load(2, name, table, chunk))
+        chunks += 1
+        between()
+    target.ask(Load(3, name, "", b"", mark))
+    return chunks

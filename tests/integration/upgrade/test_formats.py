@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.core.disk import Mark, mark_of
-from bus_kv.core.machine import Halt, Publish, Received, Responded, SendRequest, StoreCas, Stored, StoreGet
+from bus_kv.core.machine import Publish, Received, Stored, StoreGet
 from bus_kv.errors import MalformedRequest, PreconditionFailed
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.batch import CREATED, Batch, check_logged
@@ -21,12 +21,12 @@ from bus_kv.protocol.shard_map import NodeState, ShardMap, delta, stored_map, to
 from bus_kv.subjects import Subjects
 from bus_kv.tools.cli.upgrade import summary_of
 from coordinator.admin.upgrade import upgrade_status, with_newest_format
-from coordinator.context import CoordinatorConfig
-from coordinator.coordinator import CoordinatorMachine, next_map
+from coordinator.coordinator import next_map
 from coordinator.view import ClusterView
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
 from tests.integration.upgrade.previous import last_release
+from tests.support.active_coordinator import MAP, Coordinator, halts
 from tests.support.cluster import cluster_on
 from tests.support.maps import a_group, a_map, a_node
 
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
 OLD, NEW = (FORMAT - 1, FORMAT - 1), (FORMAT - 1, FORMAT)
 """The formats of the previous release and of this one."""
-MAP = a_map(a_group(), version=7, nodes=[a_node("n1"), a_node("n2"), a_node("n3")])
 FUTURE = {"format": FORMAT + 1, "format_release": "9.0.0", "anything": "else"}
 """The document of a newer release's map."""
 ADVICE = "install release 9.0.0 or later"
@@ -89,53 +88,6 @@ def test_a_new_cluster_starts_in_the_newest_format(knob: bool, format: int) -> N
 
 
 # ---- a coordinator ----
-
-
-class Coordinator:
-    """An active coordinator that has read this document."""
-
-    def __init__(self, document: dict[str, Any] | None) -> None:
-        self.machine = CoordinatorMachine(CoordinatorConfig("c1", Subjects("x"), lambda: "r"), Knobs())
-        self.documents: dict[str, Any] = {"leader": None, "map": document}
-        self.now_ns, self.effects = SECOND_NS, list[Any]()
-        self.machine.start(self.now_ns)
-        self.run()
-
-    def run(self, *events: Any, replies: dict[str, bytes] | None = None) -> None:
-        """Handle the events, and answer the store requests and these types of node request."""
-        pending = [*events]
-        while True:
-            for event in pending:
-                self.machine.step(event, self.now_ns)
-            effects, pending = self.machine.take_ready(self.now_ns).effects, []
-            self.effects += effects
-            for effect in effects:
-                if isinstance(effect, StoreCas):
-                    self.documents[effect.key] = effect.document
-                if isinstance(effect, StoreCas | StoreGet):
-                    pending.append(Stored(effect.correlation, 1, self.documents[effect.key]))
-                elif isinstance(effect, SendRequest) and replies:
-                    pending.append(Responded(effect.correlation, replies[decode_cbor(effect.body)["type"]]))
-            if not pending or halts(effects):
-                return
-
-    def hear(self, beat: bytes, **replies: bytes) -> None:
-        self.run(Received("heartbeat", "", beat), replies={"beat": beat, **replies})
-
-    def pass_s(self, seconds: int, **replies: bytes) -> None:
-        for _ in range(seconds):
-            self.now_ns += SECOND_NS
-            self.machine.on_deadline(self.now_ns)
-            self.run(replies=replies)
-
-    def coordinators(self) -> list[str]:
-        self.run(Received("admin", "upgrade", b"", "reply"))
-        replies = [e for e in self.effects if isinstance(e, Publish) and e.subject == "reply"]
-        return [p["id"] for p in json.loads(replies[-1].body)["processes"] if p["role"] != "node"]
-
-
-def halts(effects: list[Any]) -> list[str]:
-    return [effect.message for effect in effects if isinstance(effect, Halt) and effect.exit_code]
 
 
 def test_a_coordinator_does_not_take_a_newer_map_for_a_lost_one() -> None:

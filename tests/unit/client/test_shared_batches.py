@@ -12,7 +12,7 @@ from bus_kv.protocol.requests import ScanRequest, parse_shard_scan
 from bus_kv.protocol.shard_map import Keyspace
 from nodes.gateway.pages import Page
 from tests.support.maps import a_deleted_range, a_group, a_map, a_shard
-from tests.unit.client.test_session import Client, Sent
+from tests.support.session import Client, Sent
 
 PLACES = [("default", b"a"), ("other", b"a"), ("default", b"z")]
 

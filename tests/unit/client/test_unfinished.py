@@ -11,7 +11,7 @@ from bus_kv.protocol.batch import Batch, BatchReply, decode_batch
 from bus_kv.protocol.codec import decode_cbor
 from bus_kv.protocol.shard_map import Keyspace
 from tests.support.maps import a_map, a_shard
-from tests.unit.client.test_session import Client, Sent
+from tests.support.session import Client, Sent
 
 ABORTED = {"code": "PRECONDITION_FAILED", "message": "it was given up", "retry": False}
 

@@ -15,7 +15,7 @@ from coordinator.coordinator import next_map
 from coordinator.view import ClusterView
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
-from tests.integration.upgrade.test_formats import MAP, Coordinator, halts
+from tests.support.active_coordinator import MAP, Coordinator, halts
 
 OWN = replace(MAP, cluster="own")
 OTHER = replace(MAP, cluster="other", map_version=99, last_epoch=99, groups={}, shards={})

@@ -2,92 +2,17 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from bus_kv.errors import BusKVError, MalformedRequest
-from bus_kv.knobs import Knobs
 from bus_kv.protocol.codec import encode_cbor
-from bus_kv.protocol.messages import Heartbeat
-from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, HandOver, Ranges, prefix_of, token_range
-from bus_kv.protocol.shard_map import Group, Shard, ShardState, from_document, to_document
-from coordinator.admin.operations import Operations
-from coordinator.admin.verbs import Admin
-from coordinator.coordinator import next_map
-from coordinator.shards.ranges import generation_of, order_for, reported_ranges, waiting_groups
-from coordinator.view import ClusterView, Confirmed
-from tests.support.maps import PREFIX, WHOLE, a_group, a_map, a_node, a_shard, members_of
-
-MESSAGE_BYTES = 100_000
-LEFT, RIGHT = a_shard("s1", b"", b"m"), a_shard("s2", b"m")
-APART = replace(RIGHT, group="g2")
-BELOW, ABOVE = Ranges(token_range(PREFIX, b"", b"m")), Ranges(token_range(PREFIX, b"m"))
-
-
-class Cluster:
-    """`Admin` and `next_map`, with fake logs that execute their orders on demand."""
-
-    def __init__(self, *records: Group | Shard) -> None:
-        nodes = [a_node(f"n{i}") for i in (1, 2, 3)]
-        self.map = map = a_map(*records or [a_shard()], nodes=nodes)
-        self.logs = {id: map.ranges_of(map.shards_of(id)) for id in map.groups}
-        self.handed: dict[str, HandOver] = {}
-        self.keys = 0
-        beats = {node.id: Heartbeat(node.id, "i", (1, "r")) for node in nodes}
-        self.view = ClusterView(beats, auto_balance=False, ask=self._count)
-        self.admin = Admin(self.view, Operations(), Knobs(), MESSAGE_BYTES)
-
-    def _count(self, node: str, _question: Any, then: Any) -> None:
-        then(None if node in self.view.down else {"keys": self.keys})
-
-    def ask(self, verb: str, **fields: Any) -> list[Any]:
-        """Start a request. Return the list that will receive its reply."""
-        replies: list[Any] = []
-        self.admin.on_request(verb, encode_cbor(fields), self.map, 0, replies.append)
-        return replies
-
-    def plan(self) -> None:
-        """Apply at most one compare-and-set."""
-        self.admin.check(self.map, 0)
-        self.view.opened = {id: (g.epoch, g.nonce) for id, g in self.map.groups.items()}
-        document = json.dumps(to_document(next_map(self.map, self.view, Knobs(), str)), separators=(",", ":"))
-        assert len(document) <= MESSAGE_BYTES
-        self.map = from_document(json.loads(document))
-        self.admin.check(self.map, 0)
-
-    def obey(self, *only: str) -> None:
-        for group in waiting_groups(self.map):
-            if group.primary not in self.view.down and (group.id in only or not only):
-                version, lose, gain, _ = order_for(group, self.map)["change"]
-                ranges = (self.logs.get(group.id, NO_TOKENS) - Ranges(lose)) | Ranges(gain)
-                self.logs[group.id] = ranges
-                history, handed = (generation_of(group, self.map), self.handed.get(group.id, HandOver()))
-                self.view.confirmed[group.id] = Confirmed(history, version, ranges, handed)
-
-    def settle(self) -> None:
-        for _ in range(6):
-            self.plan()
-            self.obey()
-
-    def do(self, verb: str, **fields: Any) -> Any:
-        replies = self.ask(verb, **fields)
-        self.settle()
-        (answer,) = replies
-        if isinstance(answer, BusKVError):
-            raise answer
-        return answer
-
-    def restore(self) -> None:
-        self.view.newest, self.view.restoring = self.map, True
-        self.plan()
-        self.view.newest, self.view.restoring = None, False
-
-    def places(self, keyspace: str = "default") -> list[tuple[bytes, str]]:
-        return [(shard.start, shard.group) for shard in self.map.ordered(keyspace)]
-
+from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, Ranges, prefix_of, token_range
+from bus_kv.protocol.shard_map import ShardState
+from coordinator.shards.ranges import reported_ranges, waiting_groups
+from tests.support.hand_over import ABOVE, APART, BELOW, LEFT, MESSAGE_BYTES, RIGHT, Cluster
+from tests.support.maps import PREFIX, WHOLE, a_group, a_shard, members_of
 
 # ---- creation and deletion ----
 

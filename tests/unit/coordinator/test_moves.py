@@ -17,8 +17,8 @@ from coordinator.admin.operations import Operations
 from coordinator.coordinator import next_map
 from coordinator.groups.roles import with_record
 from coordinator.shards.hand_over import HandOverDriver
+from tests.support.hand_over import ABOVE, APART, BELOW, LEFT, RIGHT, Cluster
 from tests.support.maps import WHOLE, a_group, a_node, a_shard, members_of
-from tests.unit.coordinator.test_hand_over import ABOVE, APART, BELOW, LEFT, RIGHT, Cluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -22,12 +22,10 @@ from bus_kv.core.machine import (
 )
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
-from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import (
     Group,
     GroupState,
     Keyspace,
-    Member,
     NodeState,
     ShardMap,
     from_document,
@@ -36,8 +34,8 @@ from bus_kv.protocol.shard_map import (
 )
 from bus_kv.subjects import Subjects
 from coordinator import coordinator as machine
-from coordinator.context import QUERY_TIMEOUT_NS, CoordinatorConfig
-from coordinator.coordinator import CoordinatorMachine, next_map
+from coordinator.context import QUERY_TIMEOUT_NS
+from coordinator.coordinator import next_map
 from coordinator.groups import roles as role_changes
 from coordinator.groups.roles import Roles
 from coordinator.groups.takeover import Attempt, groups_below_floor, next_roles, nodes_to_poll
@@ -46,29 +44,14 @@ from coordinator.view import ClusterView
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
 from nodes.replication.local_log import Status
-from tests.simulation import test_planted_replication as planted
-from tests.support.maps import WHOLE, a_configuration, a_group, a_map, nodes_of
+from tests.simulation.planted import replication as planted
+from tests.support.coordinator import MEMBERS, Coordinator, answer_requests, beat, group_of, map_of, replies
+from tests.support.maps import WHOLE, a_configuration, a_map
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-MEMBERS = tuple(Member(f"n{i}", f"i{i}") for i in range(1, 6))
-
-
-def group_of(members: int = 3, **fields: Any) -> Group:
-    base = a_group(epoch=5, members=MEMBERS[:members])
-    return replace(base, **fields)
-
-
-def map_of(group: Group, nodes: int = 5) -> ShardMap:
-    known = nodes_of(MEMBERS[:nodes]).values()
-    return a_map(group, version=7, keyspace=Keyspace(replication_factor=group.factor), nodes=known)
-
-
-def beat(node: int, group: Group, status: str = "following", seq: int = 10, **fields: Any) -> Heartbeat:
-    values = {"epoch": group.epoch, "nonce": group.nonce, "last": (group.epoch, seq), **fields}
-    report = ReplicaReport("g1", status=status, commit_seq=seq, flushed=0, keys=0, bytes=0, operations=0, **values)
-    return Heartbeat(f"n{node}", f"i{node}", (1, "r"), groups=[report])
+    from bus_kv.protocol.messages import Heartbeat
 
 
 def view_of(group: Group, *beats: Heartbeat) -> ClusterView:
@@ -426,54 +409,6 @@ def test_all_groups_of_a_dead_node_fail_over_in_one_map_change() -> None:
 # ---- the proof that a map was written ----
 
 
-class Coordinator:
-    """An active coordinator over a map in which n1, the primary of g1, has just restarted or has another status."""
-
-    def __init__(self, knobs: Knobs | None = None, map: ShardMap | None = None, primary: str = "restarted") -> None:
-        self.statuses = {1: primary, 2: "following", 3: "following"}
-        nonces = count()
-        config = CoordinatorConfig("c1", Subjects("x"), lambda: f"nonce{next(nonces)}")
-        self.machine = CoordinatorMachine(config, knobs or Knobs())
-        self.now_ns = SECOND_NS
-        self.map = map or map_of(group_of(), nodes=3)
-        self.machine.start(self.now_ns)
-        self.answer(self.take(StoreGet), 0, None)
-        cas = self.take(StoreCas)
-        self.answer(cas, 1, cas.document)
-        self.answer(self.take(StoreGet), 2, to_document(self.map))
-        self.beat()
-        answer_requests(self, self.effects(), self.beats())
-
-    def beats(self) -> dict[str, bytes]:
-        """Return the heartbeat of each node."""
-        beats: dict[str, bytes] = {}
-        for node, status in self.statuses.items():
-            heartbeat = beat(node, group_of(), status)
-            reports = [replace(heartbeat.groups[0], id=id) for id in self.map.groups]
-            beats[f"n{node}"] = replace(heartbeat, groups=reports).encode()
-        return beats
-
-    def beat(self) -> None:
-        for node, heartbeat in self.beats().items():
-            self.step(Received("heartbeat", node, heartbeat))
-
-    def step(self, event: Any) -> None:
-        self.machine.step(event, self.now_ns)
-
-    def answer(self, query: Any, revision: int, document: Any) -> None:
-        self.step(Stored(query.correlation, revision, document))
-
-    def effects(self) -> list[Any]:
-        return self.machine.take_ready(self.now_ns).effects
-
-    def take(self, kind: Any) -> Any:
-        return next(effect for effect in self.effects() if isinstance(effect, kind))
-
-    def pass_ms(self, ms: int) -> None:
-        self.now_ns += ms * MILLISECOND_NS
-        self.machine.on_deadline(self.now_ns)
-
-
 def seals(effects: list[Any]) -> list[str]:
     requests = [effect for effect in effects if isinstance(effect, SendRequest)]
     bodies = [decode_cbor(request.body) for request in requests]
@@ -516,16 +451,6 @@ def test_only_the_attempt_that_opened_becomes_active() -> None:
 
 
 # ---- failed attempts ----
-
-
-def answer_requests(coordinator: Coordinator, effects: list[Any], replies: dict[str, Any]) -> None:
-    """Reply to the requests that were sent to these nodes."""
-    for effect in effects:
-        node = effect.subject.split(".")[2] if isinstance(effect, SendRequest) else ""
-        if node in replies:
-            answer = replies[node]
-            body = answer if isinstance(answer, bytes) else encode_cbor(answer)
-            coordinator.step(Responded(effect.correlation, body))
 
 
 def test_the_holder_of_the_newest_log_leads_if_it_cannot_be_fetched() -> None:
@@ -706,11 +631,6 @@ def test_a_seal_report_includes_entries_that_are_not_durable_yet() -> None:
     node.step(AppendCompleted(ready.append.ticket), SECOND_NS)
     (report,) = replies(node.take_ready(SECOND_NS).effects)
     assert (report["type"], report["last"]) == ("sealed", [5, 1])
-
-
-def replies(effects: list[Any]) -> list[dict[str, Any]]:
-    sent = [e for e in effects if isinstance(e, Publish) and e.subject == "reply"]
-    return [decode_cbor(publish.body) for publish in sent]
 
 
 # ---- planted bugs make these tests fail ----

@@ -14,7 +14,7 @@ from bus_kv.protocol.entry import decode_entry
 from bus_kv.protocol.requests import CheckedTxn, DataRequest, parse_operations, parse_request
 from bus_kv.routing.pending import Columns
 from tests.support.state import tokens
-from tests.unit.nodes.test_store_alone import Alone
+from tests.support.store import Alone
 
 A, M, Z = tokens(b"a", b"m", b"z")
 LARGE = b"x" * 700_000

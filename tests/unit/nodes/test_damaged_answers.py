@@ -12,9 +12,9 @@ from bus_kv.core.machine import Publish, Received, Responded, SendRequest, Store
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.batch import FOUND, BatchReply
 from bus_kv.protocol.shard_map import group_to_document, to_document
+from tests.support.coordinator import Coordinator
 from tests.support.fuzz import Fuzzer
-from tests.unit.coordinator.test_reconfiguration import Coordinator
-from tests.unit.nodes.test_gateway import GROUP, Gateway
+from tests.support.gateway import GROUP, Gateway
 
 FOUND_ONE = BatchReply(bytes([FOUND]), 2, [7], [b"v"], {0: 5}, {}, (2, 7, 3))
 ITEM = {"key": b"k", "value": b"v", "version": [2, 7]}

@@ -18,9 +18,9 @@ from coordinator.coordinator import next_map
 from coordinator.view import ClusterView
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
+from tests.support.log import Log
 from tests.support.maps import EMPTY_MAP, a_group, a_map, a_node
 from tests.support.state import State, Writer, puts, tokens
-from tests.unit.storage.test_log import Log
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -13,7 +13,7 @@ from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.transactions import HOLD, SETTLE, Step
 from nodes.kv.expiry import Expiry
 from nodes.kv.scan import Scans
-from tests.unit.nodes.test_store_alone import Alone
+from tests.support.store import Alone
 
 KEYS = [b"%03d" % i for i in range(200)]
 

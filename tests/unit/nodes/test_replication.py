@@ -12,7 +12,7 @@ from bus_kv.protocol.batch import BatchReply
 from bus_kv.protocol.entry import OPENING, LogEntry, LogRecord
 from nodes.replication.follower import reply_to_fetch
 from nodes.replication.local_log import Status
-from tests.simulation import test_planted_replication as planted
+from tests.simulation.planted import replication as planted
 from tests.support.trio import Trio
 
 

@@ -22,8 +22,8 @@ from nodes.kv.store import Recovered
 from nodes.replica import delete_prefix_batch, delete_prefix_result
 from tests.simulation.simulator.state import Group
 from tests.support.maps import PREFIX, WHOLE
+from tests.support.store import Alone
 from tests.support.trio import calling
-from tests.unit.nodes.test_store_alone import Alone
 
 A, M, Z = PREFIX + b"a", PREFIX + b"m", PREFIX + b"z"
 LOWER, UPPER = Ranges([WHOLE[0], M]), Ranges([M, WHOLE[1]])

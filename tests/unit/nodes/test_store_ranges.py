@@ -20,8 +20,8 @@ from nodes.kv.store import Recovered
 from tests.simulation.simulator.state import Group
 from tests.support.maps import WHOLE
 from tests.support.state import puts, tokens
+from tests.support.store import Alone
 from tests.support.trio import calling
-from tests.unit.nodes.test_store_alone import Alone
 
 A, M, Z = tokens(b"a", b"m", b"z")
 UPPER = Ranges([M, WHOLE[1]])

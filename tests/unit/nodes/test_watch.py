@@ -16,8 +16,7 @@ from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges
 from bus_kv.subjects import Subjects
 from nodes.kv.ownership import ORIGINS_MAX, changed_origins
 from tests.support.maps import WHOLE, a_group, a_map, a_node
-from tests.support.state import State, Writer, puts, tokens
-from tests.unit.storage.test_state_snapshot import transfer
+from tests.support.state import State, Writer, puts, tokens, transfer
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -1,6 +1,5 @@
 """The log on disk: appends, trims, reads and the stored map."""
 
-import queue
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,22 +14,7 @@ from bus_kv.protocol.codec import encode_cbor
 from bus_kv.protocol.format import FORMAT
 from nodes.storage.log import LOG_NAME, DiskError, NodeLog
 from tests.support.command import DEADLINE_S
-
-
-class Log:
-    """A running log with its events."""
-
-    def __init__(self, directory: Path) -> None:
-        self.log = NodeLog(directory, "n1")
-        self.events: queue.Queue[Any] = queue.Queue()
-        self.log.start(self.events.put, self.events.put)
-
-    def append(self, ticket: int, *entries: EntryRow) -> None:
-        self.log.append(Append(ticket, [*entries], []))
-
-    def until_completed(self, ticket: int) -> None:
-        while self.events.get(timeout=DEADLINE_S) != AppendCompleted(ticket):
-            pass
+from tests.support.log import Log
 
 
 @pytest.fixture

@@ -19,8 +19,7 @@ from nodes.storage.state import snapshot as state_snapshot
 from nodes.storage.state.layout import Layout
 from nodes.storage.state.queries import Reader
 from tests.support.maps import PREFIX, WHOLE
-from tests.support.state import ANSWER_WITHIN_S, Contents, State, Writer, open_state, puts, tokens
-from tests.unit.storage.test_state_snapshot import transfer
+from tests.support.state import ANSWER_WITHIN_S, Contents, State, Writer, open_state, puts, tokens, transfer
 
 KEYS = tokens(*[b"%02d" % n for n in range(25)])
 SHARDS = [*pairwise(KEYS[::4])]

@@ -18,8 +18,7 @@ from nodes.storage.state import file as state_file
 from nodes.storage.state.file import StateFile
 from nodes.storage.state.views import COMPARISONS
 from tests.support.maps import PREFIX, WHOLE
-from tests.support.state import ANSWER_WITHIN_S, State, Writer, puts, tokens
-from tests.unit.storage.test_state_snapshot import transfer
+from tests.support.state import ANSWER_WITHIN_S, State, Writer, puts, tokens, transfer
 
 KEYS = [b"%03d" % n for n in range(200)]
 ONE_RANGE = Ranges(tokens(b"050", b"150"))

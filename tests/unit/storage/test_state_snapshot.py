@@ -12,15 +12,13 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.logged import LoggedBatch
 from nodes.storage.state import snapshot as state_snapshot
 from tests.support.maps import WHOLE
-from tests.support.state import RandomWriter, State, Writer, puts, tokens
+from tests.support.state import CHUNK_BYTES, RandomWriter, State, Writer, puts, tokens, transfer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
     from pathlib import Path
 
     from bus_kv.core.disk import Flush
-
-CHUNK_BYTES = 8000
 
 
 @pytest.fixture
@@ -38,26 +36,6 @@ def target(tmp_path: Path) -> Iterator[State]:
     state.do(Writer("g3").flush(puts([b"first here"])))
     yield state
     state.store.close()
-
-
-def transfer(
-    source: State,
-    target: State,
-    mark: Mark,
-    between: Callable[[], None] = lambda: None,
-    chunk_bytes: int = CHUNK_BYTES,
-    name: str = "g1",
-) -> int:
-    """Copy a group or a part as it is at `mark`. Return the number of chunks."""
-    target.ask(Load(1, name, "", b"", ranges=mark.ranges))
-    cursor, chunks, last = None, 0, (mark.epoch, mark.last)
-    while chunks == 0 or cursor is not None:
-        table, chunk, cursor = source.ask(SnapshotRead(1, name, last, cursor, chunk_bytes))
-        target.ask(Load(2, name, table, chunk))
-        chunks += 1
-        between()
-    target.ask(Load(3, name, "", b"", mark))
-    return chunks
 
 
 def test_a_snapshot_copies_the_whole_group(source: State, target: State) -> None:

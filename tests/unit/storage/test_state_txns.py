@@ -14,8 +14,7 @@ from bus_kv.protocol.batch import Batch, joined, shown_client
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, position_of, prefix_of, token_range
 from bus_kv.protocol.transactions import ABORTED, COMMITTED, HOLD, SETTLE, Held, Hold, Step
 from tests.support.maps import PREFIX, WHOLE
-from tests.support.state import S1, State, Writer, puts, tokens
-from tests.unit.storage.test_state_snapshot import transfer
+from tests.support.state import S1, State, Writer, puts, tokens, transfer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -1,12 +1,10 @@
-"""Broken rules of hand-overs (H1–H9). Each one makes a story fail that passes in test_moves.py."""
+"""Broken rules of hand-overs (H1–H9). Each one makes a story of test_moves.py fail."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
-
-import pytest
 
 from bus_kv.core.disk import Flush, Mark
 from bus_kv.protocol.entry import RANGES
@@ -17,11 +15,9 @@ from nodes.groups import snapshot
 from nodes.groups.hand_over import HandOvers
 from nodes.kv.ownership import part_gained_by
 from nodes.kv.store import Store
-from tests.simulation import test_moves as stories
-from tests.simulation.test_planted_ranges import refused_from_the_commit_only, the_map_decides
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    import pytest
 
     from bus_kv.protocol.entry import LogEntry
     from bus_kv.protocol.messages import RangesChange
@@ -137,39 +133,3 @@ def _wait_only_for(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
         return bool(getattr(replica.store.locks.end, what))
 
     monkeypatch.setattr(HandOvers, "_has_transactions", has_transactions)
-
-
-to_and_fro = stories.test_a_shard_moves_to_and_fro_with_its_requests_and_receipts
-late_part = stories.test_members_that_get_the_part_late_gain_it_late
-unsettled = stories.test_a_shard_moves_while_a_committed_transaction_is_not_settled
-CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str]] = {
-    refused_from_the_commit_only: (stories.test_writes_go_on_while_their_shard_moves, "R11"),
-    the_map_decides: (stories.test_writes_go_on_while_their_shard_moves, "R11"),
-    part_before_the_commit: (stories.test_nothing_is_gained_while_the_loss_is_not_committed, "H3"),
-    gain_without_the_part: (partial(late_part, ["n3"], 1800), "H5"),
-    gain_with_one_part: (partial(late_part, ["n2", "n3"], 300), "H5"),
-    parts_dropped_at_the_end: (stories.test_a_member_keeps_the_part_until_it_has_taken_it, "H7"),
-    snapshots_without_parts: (
-        stories.test_a_part_outlasts_all_disks_on_which_it_was_made,
-        "waiting for the end of the move",
-    ),
-    snapshot_spans_a_hand_over: (
-        stories.test_a_range_is_lost_while_a_learner_copies_its_group,
-        "not what the log says",
-    ),
-    giver_leaves_too_soon: (stories.test_a_group_leaves_when_its_last_shard_has_arrived, "H9"),
-    request_ids_stay_behind: (to_and_fro, "applied twice"),
-    gain_in_an_older_epoch: (to_and_fro, "versions do not grow"),
-    ended_before_the_gain: (partial(late_part, ["n3"], 1800), "R11"),
-    moved_again_during_a_hand_over: (stories.test_a_shard_gets_another_target_between_loss_and_gain, "R11"),
-    loss_does_not_wait_for_holds: (partial(unsettled, "s3"), "half of a transaction"),
-    loss_does_not_wait_for_decisions: (partial(unsettled, "s2"), "half of a transaction"),
-}
-
-
-@pytest.mark.parametrize("plant", CAUGHT)
-def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
-    story, promise = CAUGHT[plant]
-    plant(monkeypatch)
-    with pytest.raises(AssertionError, match=promise):
-        story()

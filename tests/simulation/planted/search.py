@@ -1,0 +1,53 @@
+"""The search for a seed that catches a planted bug."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tests.simulation.simulator.run import run
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+FIRST = {
+    "all_is_every_reachable_member": 6,
+    "any_single_member_is_sealed": 47,
+    "condition_ignored": 2,
+    "created_again_in_any_group": 14,
+    "cut_below_commit_seq": 16,
+    "decided_twice": 2,
+    "dedup_lost_at_takeover": 3,
+    "dedup_lost_in_a_snapshot": 2,
+    "dedup_not_shared_while_uncommitted": 2,
+    "deleted_records_stay_cached": 39,
+    "deleted_rows_stay": 2,
+    "done_before_it_is_decided": 3,
+    "expiry_too_early": 4,
+    "freshness_taken_from_the_arrival": 15,
+    "holds_do_not_block_writes": 8,
+    "holds_lost_in_a_restart": 11,
+    "loaded_records_replace_newer_ones": 14,
+    "mark_behind_the_flush": 5,
+    "ok_before_it_is_gained": 24,
+    "old_records_under_a_new_version": 60,
+    "reads_are_not_checked": 3,
+    "reads_by_the_clock": 18,
+    "reads_do_not_wait": 3,
+    "refusals_forgotten": 2,
+    "refusals_of_a_retry_are_definite": 14,
+    "refused_from_the_commit_only": 13,
+    "request_ids_on_disk_ignored": 4,
+    "the_map_decides": 3,
+    "unfinished_writes_forgotten": 11,
+    "versions_read_once": 20,
+    "written_without_an_expiration": 16,
+}
+"""Planted bug -> a seed that catches it. The search starts there to save time."""
+
+
+def run_with(plant: Callable[..., object], seeds: int = 400) -> None:
+    """Run seeds until one raises Violation."""
+    first = FIRST.get(plant.__name__, 1)
+    for seed in range(first, first + seeds):
+        run(seed)

@@ -1,0 +1,74 @@
+"""A Store without replication. The test commits its entries and answers its queries."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from bus_kv.knobs import Knobs
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Batch, BatchReply, Sizes
+from bus_kv.protocol.entry import LogEntry, LogRecord
+from nodes.kv.request import Request
+from nodes.kv.scan import Scans
+from nodes.kv.store import Recovered, Store
+from nodes.replica import delete_prefix_batch, delete_prefix_result
+from tests.support.trio import EMPTY, calling
+
+if TYPE_CHECKING:
+    from bus_kv.protocol.requests import ScanRequest
+
+
+class Log:
+    epoch, clock_ms, uncommitted_ns = 1, 1000, 0
+
+    def __init__(self) -> None:
+        self.entries: list[LogEntry] = []
+
+    @property
+    def last(self) -> tuple[int, int]:
+        return (self.entries[-1].epoch, self.entries[-1].last) if self.entries else (0, 0)
+
+    def ns_at(self, time_ms: int) -> int:
+        return time_ms * 1_000_000
+
+    def append(self, record: LogRecord, size: int) -> int:
+        first, last = self.last[1] + 1, self.last[1] + record.seqs
+        self.entries.append(LogEntry("g1", self.epoch, first, last, self.last, self.clock_ms, [record]))
+        return first
+
+
+class Alone:
+    def __init__(self, knobs: Knobs | None = None, recovered: Recovered = EMPTY) -> None:
+        self.asked: list[Any] = []
+        """Pending disk queries with their callbacks."""
+        self.store = Store(
+            "g1", recovered, knobs or Knobs(), Sizes(1 << 20), lambda *question: self.asked.append(question), lambda: 0
+        )
+        self.log = self.store.log = Log()
+        self.committed = 0
+
+    def do(self, batch: Batch) -> BatchReply:
+        replies: list[Any] = []
+        request = Request(batch, batch.encode(), 1, 2**62, calling(replies.append))
+        self.store.execute(request, lambda reply, _has_grown: replies.append(reply))
+        [reply] = replies
+        assert isinstance(reply, BatchReply)
+        return reply
+
+    def put(self, key: bytes, value: bytes, number: int = 0, **fields: Any) -> BatchReply:
+        ids: dict[str, Any] = {"client": "c", "numbers": [number]} if number else {}
+        return self.do(Batch(bytes([b.PUT]), [key], [value], **ids, **fields))
+
+    def get(self, key: bytes) -> bytes | None:
+        values = self.do(Batch(bytes([b.GET]), [key])).values
+        return values[0] if values else None
+
+    def delete_prefix(self, request: ScanRequest) -> Any:
+        pages: list[Any] = []
+        Scans(self.store, lambda: 0).scan(request, pages.append)
+        return delete_prefix_result(request, self.do(delete_prefix_batch(request, pages[0])), may_be_gained=False)
+
+    def commit(self) -> None:
+        for entry in self.log.entries[self.committed :]:
+            self.store.apply(entry, ())
+        self.committed = len(self.log.entries)
