@@ -9,15 +9,18 @@ import pytest
 from nodes.groups import cut as pauses
 from nodes.groups.cut import Pauses
 from nodes.kv.store import Store
+from tests.simulation.planted.search import run_with
 from tests.simulation.simulator.run import run
 from tests.simulation.simulator.world import Violation
+from tests.support.slow import SOME_OR_ALL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
 
-def test_cuts_are_consistent_under_faults() -> None:
-    assert sum(run(seed, has_cuts=True).cuts for seed in range(1, 11)) > 0
+@pytest.mark.parametrize("total", SOME_OR_ALL)
+def test_cuts_are_consistent_under_faults(total: Callable[[Iterable[int]], int]) -> None:
+    assert total(run(seed, has_cuts=True).cuts for seed in range(1, 11)) > 0
 
 
 def writes_do_not_stop(patch: pytest.MonkeyPatch) -> None:
@@ -61,20 +64,13 @@ def resumes_before_all_have_stopped(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Pauses, "on_stop", on_stop)
 
 
-BUGS: dict[Callable[[pytest.MonkeyPatch], None], int] = {
-    writes_do_not_stop: 23,
-    commits_are_not_drained: 8,
-    commits_go_on: 12,
-    resumes_before_all_have_stopped: 12,
-}
-"""Planted bug -> the first seed that catches it."""
-
-
-@pytest.mark.parametrize("plant", BUGS, ids=lambda plant: plant.__name__)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "plant", [writes_do_not_stop, commits_are_not_drained, commits_go_on, resumes_before_all_have_stopped]
+)
 def test_the_check_catches_a_planted_bug(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
-    with pytest.raises(Violation, match=r"B1|transactions"):  # noqa: PT012
-        for seed in range(BUGS[plant], BUGS[plant] + 200):
-            run(seed, has_cuts=True)
+    with pytest.raises(Violation, match=r"B1|transactions"):
+        run_with(plant, has_cuts=True)

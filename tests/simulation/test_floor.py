@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import permutations
-
 import pytest
 
 from bus_kv.errors import BusKVError
@@ -15,6 +13,7 @@ from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.traces import Story
 from tests.simulation.simulator.world import Violation
 from tests.simulation.stage import Move, entries_of, request
+from tests.support.slow import slow
 
 
 def members(story: Story | Move, group: str = "g1") -> list[str]:
@@ -34,7 +33,7 @@ def has(story: Story, key: str) -> bool:
 
 
 @pytest.mark.parametrize("gone", range(3))
-@pytest.mark.parametrize("order", [*permutations(range(3))][::2])
+@pytest.mark.parametrize("order", [(0, 1, 2), slow((1, 0, 2)), slow((2, 0, 1))])
 def test_any_two_of_three_nodes_serve_again(order: tuple[int, ...], gone: int) -> None:
     story = Story()
     nodes, written = story.cluster.nodes, []
@@ -147,6 +146,7 @@ def the_last_member_acknowledges(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Requests, "_check_floor", lambda *_: None)
 
 
+@pytest.mark.slow
 def test_the_simulator_counts_the_disks(monkeypatch: pytest.MonkeyPatch) -> None:
     the_last_member_acknowledges(monkeypatch)
     with pytest.raises(Violation, match="R13"):

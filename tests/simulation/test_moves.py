@@ -28,6 +28,7 @@ from tests.simulation.simulator.disaster import Disaster, without_waiting
 from tests.simulation.simulator.state import Group
 from tests.simulation.simulator.world import MICROSECOND_NS
 from tests.simulation.stage import FIRST, NOISE, Move, entries_of
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -292,14 +293,14 @@ def kill_at(name: str, factor: int, step: int) -> bool:
     return steps[0] >= step
 
 
+@pytest.mark.parametrize(("step", "stride"), [(8, 15), slow(1, 1)], ids=["some steps", "every step"])
 @pytest.mark.parametrize(
     ("victim", "factor"), [("n1", 3), ("n2", 3), ("n3", 3), ("c1", 3), ("n1", 1), ("n2", 1), ("c1", 1)]
 )
-def test_a_move_survives_a_kill_at_any_step(victim: str, factor: int) -> None:
+def test_a_move_survives_a_kill_at_any_step(victim: str, factor: int, step: int, stride: int) -> None:
     """With one replica each the groups are on different nodes, so the shard travels in a carrier."""
-    step = 1
     while kill_at(victim, factor, step):
-        step += 1
+        step += stride
     assert step > 15
 
 
@@ -325,6 +326,7 @@ CAUGHT: dict[Callable[[pytest.MonkeyPatch], None], tuple[Callable[[], None], str
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", CAUGHT)
 def test_a_planted_bug_makes_its_story_fail(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch

@@ -89,6 +89,7 @@ def decided_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Evaluator, "_repeat_decision", decide_again)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "promise"),
     [

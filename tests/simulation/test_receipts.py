@@ -19,9 +19,10 @@ from tests.simulation.simulator.logs import Logs
 from tests.simulation.simulator.run import LIVENESS_NS
 from tests.simulation.simulator.shape import Shape, draw_shape
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, START_NS, Violation, World
+from tests.support.slow import SOME_OR_ALL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from tests.simulation.simulator.process import Process
 
@@ -158,9 +159,15 @@ def check_last(seed: int, cluster: Cluster, queries: list[Query]) -> None:
             raise Violation(f"seed {seed}: {one}, in the log: {one.version in log}")
 
 
-def test_the_final_state_of_a_receipt_never_changes() -> None:
-    queries = [query for seed in range(1, 21) for query in run(seed)]
-    assert {"primary", "quorum", "all"} <= {one.state for one in queries}
+@pytest.mark.parametrize("total", SOME_OR_ALL)
+def test_the_final_state_of_a_receipt_never_changes(total: Callable[[Iterable[int]], int]) -> None:
+    states: set[str | None] = set()
+
+    def has_seen_every_state(seed: int) -> bool:
+        states.update(query.state for query in run(seed))
+        return {"primary", "quorum", "all"} <= states
+
+    assert total(map(has_seen_every_state, range(1, 21))), states
 
 
 def cut_between(cluster: Cluster, *, name: str) -> None:
@@ -220,6 +227,7 @@ def test_a_primary_that_replies_without_confirmation_is_caught(monkeypatch: pyte
     assert {*story()} == {"rolled_back", "primary"}
 
 
+@pytest.mark.slow
 def test_a_primary_that_gives_up_writes_too_soon_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """An uncommitted write is reported as rolled back."""
     write_status = ReplicatedLog.write_status

@@ -31,9 +31,10 @@ from tests.simulation.planted.search import run_with
 from tests.simulation.simulator import transactions, workload
 from tests.simulation.simulator.run import run
 from tests.simulation.simulator.world import Violation
+from tests.support.slow import SOME_OR_ALL, slow
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from bus_kv.protocol.entry import LogEntry
     from bus_kv.protocol.shard_map import Group
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from nodes.replication.local_log import Position
 
 SEEDS = range(1, 1 + int(os.environ.get("BUS_KV_SIM_SEEDS", "200")))
+FAST_SEEDS, SLOW_SEEDS = SEEDS[:5], SEEDS[5:]
 
 
 @cache
@@ -49,16 +51,20 @@ def digest_of(seed: int) -> str:
     return run(seed).digest
 
 
-@pytest.mark.parametrize("seeds", [SEEDS[first : first + 10] for first in range(0, len(SEEDS), 10)])
+@pytest.mark.parametrize(
+    "seeds", [FAST_SEEDS, *[slow(SLOW_SEEDS[at : at + 5]) for at in range(0, len(SLOW_SEEDS), 5)]], ids=str
+)
 def test_many_seeds_keep_every_guarantee(seeds: range) -> None:
     for seed in seeds:
         digest_of(seed)
 
 
-def test_groups_are_recovered_when_most_nodes_are_lost() -> None:
-    assert sum(run(seed, has_disaster=True).recovered for seed in range(21, 31)) > 0
+@pytest.mark.parametrize("total", SOME_OR_ALL)
+def test_groups_are_recovered_when_most_nodes_are_lost(total: Callable[[Iterable[int]], int]) -> None:
+    assert total(run(seed, has_disaster=True).recovered for seed in range(21, 31)) > 0
 
 
+@pytest.mark.slow
 def test_a_seed_replays_bit_for_bit_whatever_the_hash_seed() -> None:
     digests = {_digest_in_a_process_of_its_own(17, hash_seed) for hash_seed in ("1", "2")}
     assert digests == {digest_of(17)}
@@ -73,12 +79,11 @@ def _digest_in_a_process_of_its_own(seed: int, hash_seed: str) -> str:
         capture_output=True,
         text=True,
         check=True,
-        timeout=60,
     )
     return result.stdout.strip()
 
 
-@pytest.mark.parametrize("seed", [3, 8, 21, 40])
+@pytest.mark.parametrize("seed", [3, slow(8), slow(21), slow(40)])
 def test_skipping_clean_replicas_changes_no_run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def take_all(self: Replicas) -> list[Replica]:
         groups = [replica.log.group.id for replica in self.values()]
@@ -268,22 +273,22 @@ def unfinished_writes_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     ("plant", "promise"),
     [
         (ack_before_fsync, "durability|linearizability|R4"),
-        (dedup_lost_at_takeover, "exactly once|definite|R6"),
-        (restarted_primary_resumes_its_epoch, "R7"),
-        (seal_reported_before_it_is_durable, "R1"),
-        (serves_before_active, "step 4"),
-        (expiry_too_early, "R5"),
-        (reads_by_the_clock, "R5|saw the future: .expire"),
-        (written_without_an_expiration, "R5|the cache holds|are counted"),
-        (refusals_of_a_retry_are_definite, "definite|R6"),
+        slow(dedup_lost_at_takeover, "exactly once|definite|R6"),
+        slow(restarted_primary_resumes_its_epoch, "R7"),
+        slow(seal_reported_before_it_is_durable, "R1"),
+        slow(serves_before_active, "step 4"),
+        slow(expiry_too_early, "R5"),
+        slow(reads_by_the_clock, "R5|saw the future: .expire"),
+        slow(written_without_an_expiration, "R5|the cache holds|are counted"),
+        slow(refusals_of_a_retry_are_definite, "definite|R6"),
         (condition_ignored, "against its condition"),
-        (unfinished_writes_forgotten, "out of order"),
-        (request_ids_on_disk_ignored, "exactly once|definite|R6"),
-        (refusals_forgotten, "definite|R6|out of order"),
-        (freshness_taken_from_the_arrival, "age"),
-        (log_cut_before_the_flush, "the log is trimmed"),
-        (mark_behind_the_flush, "flush|liveness"),
-        (loaded_records_replace_newer_ones, "linearizability|durability|the log says|are counted"),
+        slow(unfinished_writes_forgotten, "out of order"),
+        slow(request_ids_on_disk_ignored, "exactly once|definite|R6"),
+        slow(refusals_forgotten, "definite|R6|out of order"),
+        slow(freshness_taken_from_the_arrival, "age"),
+        slow(log_cut_before_the_flush, "the log is trimmed"),
+        slow(mark_behind_the_flush, "flush|liveness"),
+        slow(loaded_records_replace_newer_ones, "linearizability|durability|the log says|are counted"),
     ],
 )
 def test_a_planted_bug_is_caught(

@@ -20,6 +20,7 @@ from bus_kv.protocol.batch import Sizes
 from tests.simulation.simulator import bus, cluster
 from tests.simulation.simulator.world import SECOND_NS
 from tests.simulation.stage import Stage
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -66,7 +67,7 @@ async def commit(stage: Stage, items: Iterable[tuple[str, bytes]]) -> None:
 
 @pytest.mark.parametrize(
     ("keys", "value_bytes", "ns_per_byte"),
-    [(2000, 1, 40_000), (TXN_KEYS_MAX, 1, 15_000), (36, TXN_BYTES_MAX // 37, 850)],
+    [(2000, 1, 40_000), slow(TXN_KEYS_MAX, 1, 15_000), slow(36, TXN_BYTES_MAX // 37, 850)],
     ids=["one message", "most keys", "most bytes"],
 )
 async def test_a_large_transaction_over_two_groups_commits(

@@ -19,6 +19,7 @@ from tests.simulation.simulator.faults import Faults
 from tests.simulation.simulator.shape import Layout, draw_shape
 from tests.simulation.simulator.world import World
 from tests.simulation.stage import Stage
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -190,7 +191,7 @@ class Restore:
             assert max(version for _, version in old) < min(version for _, version in new), "S5"
 
 
-@pytest.mark.parametrize("seed", range(1, SEEDS + 1))
+@pytest.mark.parametrize("seed", [seed if seed == 1 else slow(seed) for seed in range(1, SEEDS + 1)])
 def test_clients_see_the_old_keyspace_and_then_the_new_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def drop(node: NodeMachine, kind: str, error: BusKVError) -> None:
         # A node that has missed the skipped epochs refuses messages until it has read the map.
@@ -259,7 +260,7 @@ def test_a_gateway_with_the_old_map_deletes_and_scans_the_new_keyspace(policy: s
     assert {item["key"] for item in stage.request("scan")["items"]} == {b"a", b"z"}
 
 
-@pytest.mark.parametrize("changes", range(1, 6))
+@pytest.mark.parametrize("changes", [slow(1), 2, slow(3), 4, slow(5)])
 @pytest.mark.parametrize("loss", ["coordinator", "map"])
 def test_a_reveal_ends_without_its_client_whenever_it_is_interrupted(loss: str, changes: int) -> None:
     stage = staged_in("g2", above_epoch=ABOVE_EPOCH)

@@ -17,6 +17,7 @@ from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.state import Group
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
 from tests.simulation.stage import KEYS, NOISE, VICTIMS, Stage
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -74,11 +75,12 @@ def check(stage: Stage, value: bytes, replied: list[Any]) -> None:
         assert "version" in stage.request("put", key=key, value="later"), stage.last_line
 
 
+@pytest.mark.parametrize("stride", [7, slow(1)], ids=["some steps", "every step"])
 @pytest.mark.parametrize("role", VICTIMS)
-def test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role: str) -> None:
+def test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role: str, stride: int) -> None:
     stage, step = Stage(heartbeat_good_min=1), 1
     while kill_at(stage, role, step):
-        step += 1
+        step += stride
     assert step > 20
 
 
@@ -167,14 +169,15 @@ def test_a_shard_is_split_between_the_keys_of_a_transaction() -> None:
     assert len(cluster.map().shards) == 22
 
 
-def test_a_held_key_is_deleted() -> None:
+@pytest.mark.parametrize("stride", [6, slow(1)], ids=["some offsets", "every offset"])
+def test_a_held_key_is_deleted(stride: int) -> None:
     """The key's shard is deleted at offsets of 0.5 ms. The other keys stay atomic, and the new shard is empty."""
     stage = Stage()
     cluster, client = stage.cluster, stage.begin("client")
     cluster.order(client, "split", shard="s2", at="x")
     stage.until(lambda: len(cluster.map().shards) == 3 and cluster.is_at_rest, "the split")
     shard, committed = cluster.shard_of(b"z"), set()
-    for i in range(60):
+    for i in range(0, 60, stride):
         cluster.order(client, "delete_shard", shard=shard, force=True)
         stage.world.run_until(stage.world.now_ns + i * MILLISECOND_NS // 2)
         replied = stage.request("txn", ops=[{"op": "put", "key": key, "value": f"{i}"} for key in "anz"])
@@ -242,6 +245,7 @@ def holds_lost_at_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReplicatedLog, "activate", forget)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "role"),
     [
@@ -255,13 +259,14 @@ def test_a_planted_bug_is_caught(
 ) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=f"{role} killed after"):
-        test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role)
+        test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role, stride=1)
 
 
+@pytest.mark.slow
 def test_a_hold_that_outlasts_its_range_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     lost_keys_stay_held(monkeypatch)
     with pytest.raises(AssertionError, match=r"R11|contradicts the reply"):
-        test_a_held_key_is_deleted()
+        test_a_held_key_is_deleted(stride=1)
 
 
 def reads_are_not_held(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,24 +10,28 @@ import pytest
 from nodes.groups import changes as feeds
 from nodes.kv import changes, store
 from nodes.kv.recent import Chunk, Recent
+from tests.simulation.planted.search import run_with
 from tests.simulation.simulator.run import run
 from tests.simulation.simulator.world import Violation
+from tests.support.slow import SOME_OR_ALL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
 
-@pytest.mark.parametrize("first", [1, 11])
-def test_watchers_are_told_exactly_the_history(first: int) -> None:
-    assert sum(run(seed, has_watchers=True).told for seed in range(first, first + 10)) > 0
+@pytest.mark.parametrize("total", SOME_OR_ALL)
+def test_watchers_are_told_exactly_the_history(total: Callable[[Iterable[int]], int]) -> None:
+    assert total(run(seed, has_watchers=True).told for seed in range(1, 21)) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [267, 2476])
 def test_seeds_that_have_found_a_bug(seed: int) -> None:
     """An empty page claimed to have caught up. A former owner that lagged reported a cursor as lost."""
     run(seed, has_watchers=True)
 
 
+@pytest.mark.slow
 def test_watchers_notice_what_a_forced_recovery_has_lost() -> None:
     runs = [run(seed, has_disaster=True, has_watchers=True) for seed in range(21, 26)]
     assert sum(result.recovered for result in runs) > 0
@@ -105,24 +109,19 @@ def refused_write_is_told(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-PLANTED: dict[Any, int] = {
-    page_at_an_earlier_position: 4,
-    buffer_across_a_gain: 9,
-    gain_skips_the_giver: 2,
-    recreation_is_not_noticed: 13,
-    waiter_overlooks_a_change: 7,
-    refused_write_is_told: 3,
-}
-"""Each bug with the seed at which the search begins."""
-
-
-@pytest.mark.parametrize("plant", PLANTED)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "plant",
+    [
+        page_at_an_earlier_position,
+        buffer_across_a_gain,
+        gain_skips_the_giver,
+        recreation_is_not_noticed,
+        waiter_overlooks_a_change,
+        refused_write_is_told,
+    ],
+)
 def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-
-    def run_seeds() -> None:
-        for seed in range(PLANTED[plant], 150):
-            run(seed, has_watchers=True)
-
     with pytest.raises(Violation, match=r"watcher \d+ .*: W\d"):
-        run_seeds()
+        run_with(plant, has_watchers=True)

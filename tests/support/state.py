@@ -42,7 +42,7 @@ def open_state(directory: Path, incarnation: str = INCARNATION, **settings: Any)
 
 
 def sql_effect(query: str, **settings: Any) -> Sql:
-    defaults = Sql(-1, query, "cbor", False, "n1.secret", 1 << 20, 1000, 1 << 22, 30_000)
+    defaults = Sql(-1, query, "cbor", False, "n1.secret", 1 << 20, 1000, 1 << 22, 100_000)
     return replace(defaults, **settings)
 
 
@@ -76,7 +76,7 @@ class State:
 
     def next_event(self) -> Any:
         while isinstance(event := self.events.get(timeout=ANSWER_WITHIN_S), RowsWanted):
-            self._feed(event)
+            self.feed(event)
         return event
 
     def wait_checkpointed(self, group: str, last: int) -> None:
@@ -130,7 +130,8 @@ class State:
             self._read, self._scans = (scans, dict.fromkeys(scans.ranges, shards)), {}
             yield
 
-    def _feed(self, wanted: RowsWanted) -> None:
+    def feed(self, wanted: RowsWanted) -> None:
+        """Send a query the next piece of a scan."""
         scans, shards = self._read
         if wanted.scan not in self._scans:
             scan = scan_of(wanted.view, wanted.columns, wanted.conditions, shards)

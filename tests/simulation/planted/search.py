@@ -10,9 +10,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
+SEEDS_MAX = 400
 FIRST = {
     "all_is_every_reachable_member": 6,
     "any_single_member_is_sealed": 47,
+    "buffer_across_a_gain": 9,
+    "commits_are_not_drained": 8,
+    "commits_go_on": 12,
     "condition_ignored": 2,
     "created_again_in_any_group": 14,
     "cut_below_commit_seq": 16,
@@ -25,29 +29,37 @@ FIRST = {
     "done_before_it_is_decided": 3,
     "expiry_too_early": 4,
     "freshness_taken_from_the_arrival": 15,
+    "gain_skips_the_giver": 2,
     "holds_do_not_block_writes": 8,
     "holds_lost_in_a_restart": 11,
     "loaded_records_replace_newer_ones": 14,
     "mark_behind_the_flush": 5,
     "ok_before_it_is_gained": 24,
     "old_records_under_a_new_version": 60,
+    "page_at_an_earlier_position": 4,
     "reads_are_not_checked": 3,
     "reads_by_the_clock": 18,
     "reads_do_not_wait": 3,
+    "recreation_is_not_noticed": 13,
     "refusals_forgotten": 2,
     "refusals_of_a_retry_are_definite": 14,
     "refused_from_the_commit_only": 13,
+    "refused_write_is_told": 3,
     "request_ids_on_disk_ignored": 4,
+    "resumes_before_all_have_stopped": 12,
     "the_map_decides": 3,
     "unfinished_writes_forgotten": 11,
     "versions_read_once": 20,
+    "waiter_overlooks_a_change": 7,
+    "writes_do_not_stop": 23,
     "written_without_an_expiration": 16,
 }
-"""Planted bug -> a seed that catches it. The search starts there to save time."""
+"""Planted bug -> a seed that catches it. The search starts there to save time, and goes on if the runs have changed."""
 
 
-def run_with(plant: Callable[..., object], seeds: int = 400) -> None:
-    """Run seeds until one raises Violation."""
+def run_with(plant: Callable[..., object], **options: bool) -> None:
+    """Run seeds until one raises Violation. `pytest -rP` shows that seed as the last one, for updating FIRST."""
     first = FIRST.get(plant.__name__, 1)
-    for seed in range(first, first + seeds):
-        run(seed)
+    for seed in range(first, first + SEEDS_MAX):
+        print(f'"{plant.__name__}": {seed},')
+        run(seed, **options)

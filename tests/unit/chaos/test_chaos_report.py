@@ -17,6 +17,7 @@ from tests.chaos.history import Call, Kind, Outcome
 from tests.chaos.link import Link
 from tests.chaos.map_events import MapEvents
 from tests.chaos.run import Injection, Report, Trial, percentile
+from tests.support.command import DEADLINE_S
 
 
 @pytest.fixture
@@ -136,7 +137,7 @@ async def test_one_direction_is_cut_alone(echo: Any):
     server, link, reader, writer = echo
     link.cut(to_bus=False)
     writer.write(b"heard")
-    await asyncio.wait_for(server.more.wait(), 5)
+    await asyncio.wait_for(server.more.wait(), DEADLINE_S)
     assert server.got == b"heard"
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(reader.read(5), 0.1)

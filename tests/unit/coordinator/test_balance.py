@@ -256,7 +256,7 @@ def layouts(draw: st.DrawFn) -> tuple[ShardMap, list[tuple[int, int]]]:
 
 
 @given(layouts())
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 def test_every_plan_converges(drawn: tuple[ShardMap, list[tuple[int, int]]]) -> None:
     map, sizes = drawn
     plan = planned(map, weighed(map, *sizes))

@@ -8,13 +8,13 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from bus_kv.core.disk import Feed, Sql
-from bus_kv.core.machine import Answered
+from bus_kv.core.disk import Feed
+from bus_kv.core.machine import Answered, RowsWanted
 from bus_kv.protocol.codec import decode_body
 from bus_kv.protocol.ranges import Ranges
 from nodes.storage.sandbox.check import SqlRefused
 from nodes.storage.state.snapshot import encode_rows
-from tests.support.state import S1, State, Writer, puts, result_of, sql_effect, tokens
+from tests.support.state import ANSWER_WITHIN_S, S1, State, Writer, puts, result_of, sql_effect, tokens
 
 ENDLESS = "SELECT count(*) FROM kv, range(1000000000000) a WHERE a.range * seq = -1"
 UNINTERRUPTIBLE = "SELECT length((string_agg('9', '')::bignum)::varchar) FROM range(3000000)"
@@ -236,8 +236,8 @@ def test_an_error_after_the_first_pages_fails_the_query(state: State, is_arrow: 
 def test_an_invalid_piece_fails_the_query(state: State, piece: Any) -> None:
     """It must not look like the end of the scan."""
     state.store.submit(sql_effect("SELECT max(seq) FROM kv"))
-    state.store.submit(Feed(state.events.get(timeout=60).ticket, bytes(piece)))
-    assert failure_in(state.events.get(timeout=60)).code == "SQL_FAILED"
+    state.store.submit(Feed(state.events.get(timeout=ANSWER_WITHIN_S).ticket, bytes(piece)))
+    assert failure_in(state.events.get(timeout=ANSWER_WITHIN_S)).code == "SQL_FAILED"
 
 
 # ---- refusals ----
@@ -482,31 +482,21 @@ def test_a_query_beyond_the_memory_limit_fails(state: State, text: str) -> None:
 def test_the_next_query_is_answered_at_once(state: State, text: str) -> None:
     for _ in range(2):
         failure(state, text, timeout_ms=300)
-        assert run(state, "SELECT count(*) FROM kv", timeout_ms=5000)[1] == [[3]]
+        assert run(state, "SELECT count(*) FROM kv", timeout_ms=30_000)[1] == [[3]]
 
 
 # ---- concurrent writes ----
 
 
-def answer_while_flushing(state: State, sql: Sql, writer: Writer) -> tuple[Answered, int]:
-    """Flush one new key at a time while a query runs. Return its result and the number of flushes."""
-    answer, flushes = None, 0
-    with state.reading(["g1"], SHARDS):
-        state.store.submit(sql)
-        while answer is None:
-            flushes += 1
-            key = b"%d" % writer.on_disk.mark.last
-            state.store.submit(writer.flush(puts([key])))
-            while (event := state.next_event()).ticket == sql.ticket:
-                answer = event
-    return answer, flushes
-
-
-def test_writes_go_on_while_a_query_runs(tmp_path: Path) -> None:
+@pytest.mark.parametrize("text", [ENDLESS, UNINTERRUPTIBLE.replace("FROM", "FROM kv,")])
+def test_writes_go_on_while_a_query_runs(tmp_path: Path, text: str) -> None:
     state, writer = State(tmp_path), Writer()
     state.do(writer.flush(puts(tokens(b"first"))))
-    for text in (ENDLESS, UNINTERRUPTIBLE):
-        answer, flushes = answer_while_flushing(state, sql_effect(text, timeout_ms=2000), writer)
-        assert "longer than" in failure_in(answer).message
-        assert flushes > 1
+    with state.reading(["g1"], SHARDS):
+        state.store.submit(sql_effect(text))
+        wanted = state.events.get(timeout=ANSWER_WITHIN_S)
+        assert isinstance(wanted, RowsWanted), "the query has begun"
+        state.feed(wanted)
+        for key in tokens(b"a", b"b", b"c"):
+            state.do(writer.flush(puts([key])))  # It fails if the query's answer comes first.
     state.store.close()

@@ -146,7 +146,7 @@ def test_an_invalid_flush_stops_the_node(tmp_path: Path, writer: Writer) -> None
         cursor.execute("DROP TABLE state.requests")
     before = state.store.marks()
     state.store.submit(writer.flush(puts(keys(2), client="c", numbers=range(1))))
-    assert "--rebuild" in str(state.failures.get(timeout=30))
+    assert "--rebuild" in str(state.failures.get(timeout=ANSWER_WITHIN_S))
     assert state.store.marks() == before
     assert state.records(keys(2)) == []
     state.store.close()

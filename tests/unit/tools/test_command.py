@@ -8,6 +8,7 @@ import pytest
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.tools.cli import command
 from bus_kv.tools.cli.command import CommandFailed
+from tests.support.command import DEADLINE_S
 
 
 class Nodes:
@@ -20,22 +21,22 @@ class Nodes:
         await asyncio.Event().wait()
 
 
-async def run(monkeypatch: pytest.MonkeyPatch, has_met_a_node: bool) -> str:
+async def run(monkeypatch: pytest.MonkeyPatch, has_met_a_node: bool, work_s: float) -> str:
     monkeypatch.setattr(command, "PROBE_AFTER_S", 0)
     monkeypatch.setattr(command, "PROBE_TIMEOUT_S", 0.01)
     nodes: Any = Nodes(has_met_a_node)
 
     async def work(_: Any) -> str:
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(work_s)
         return "done"
 
     return await command._run_if_reachable(ConnectOptions(), nodes, work)
 
 
 async def test_a_command_waits_for_busy_nodes(monkeypatch: pytest.MonkeyPatch):
-    assert await run(monkeypatch, has_met_a_node=True) == "done"
+    assert await run(monkeypatch, has_met_a_node=True, work_s=0.05) == "done"
 
 
 async def test_a_command_fails_if_no_node_replies(monkeypatch: pytest.MonkeyPatch):
     with pytest.raises(CommandFailed, match="no node with root"):
-        await run(monkeypatch, has_met_a_node=False)
+        await run(monkeypatch, has_met_a_node=False, work_s=DEADLINE_S)
