@@ -61,7 +61,8 @@ def test_many_seeds_keep_every_guarantee(seeds: range) -> None:
 
 @pytest.mark.parametrize("total", SOME_OR_ALL)
 def test_groups_are_recovered_when_most_nodes_are_lost(total: Callable[[Iterable[int]], int]) -> None:
-    assert total(run(seed, has_disaster=True).recovered for seed in range(21, 31)) > 0
+    seeds = [28, *range(21, 28), 29, 30]  # The first one is short.
+    assert total(run(seed, has_disaster=True).recovered for seed in seeds) > 0
 
 
 @pytest.mark.slow

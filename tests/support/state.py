@@ -6,8 +6,10 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import cache
 from multiprocessing.connection import Connection
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import cbor2
@@ -19,6 +21,7 @@ from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
 from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, is_part
 from bus_kv.protocol.sql import Scan
+from nodes.storage.state.file import STATE_NAME, _create
 from nodes.storage.state.layout import EMPTY_SCOPE
 from nodes.storage.state.snapshot import encode_rows, rows_of
 from nodes.storage.state.store import StateStore
@@ -38,7 +41,18 @@ def tokens(*keys: bytes) -> list[bytes]:
 
 def open_state(directory: Path, incarnation: str = INCARNATION, **settings: Any) -> StateStore:
     defaults = {"oplog_keep_s": 1e9, "oplog_keep_bytes": 1 << 50, "dedup_window_ms": 10**12}
+    if incarnation == INCARNATION and not any(directory.glob("*")):
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / STATE_NAME).write_bytes(_new_file())
     return StateStore(directory, incarnation, **{**defaults, **settings})
+
+
+@cache
+def _new_file() -> bytes:
+    """Create a state file once. That takes longer than most tests."""
+    with TemporaryDirectory() as directory:
+        _create(Path(directory), INCARNATION)
+        return Path(directory, STATE_NAME).read_bytes()
 
 
 def sql_effect(query: str, **settings: Any) -> Sql:

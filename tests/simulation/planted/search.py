@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 SEEDS_MAX = 400
 FIRST = {
     "all_is_every_reachable_member": 6,
-    "any_single_member_is_sealed": 47,
+    "any_single_member_is_sealed": 102,
     "buffer_across_a_gain": 9,
     "commits_are_not_drained": 8,
     "commits_go_on": 12,
     "condition_ignored": 2,
     "created_again_in_any_group": 14,
-    "cut_below_commit_seq": 16,
+    "cut_below_commit_seq": 29,
     "decided_twice": 2,
     "dedup_lost_at_takeover": 3,
     "dedup_lost_in_a_snapshot": 2,
@@ -47,11 +47,12 @@ FIRST = {
     "refused_write_is_told": 3,
     "request_ids_on_disk_ignored": 4,
     "resumes_before_all_have_stopped": 12,
+    "the_last_member_acknowledges": 5,
     "the_map_decides": 3,
     "unfinished_writes_forgotten": 11,
     "versions_read_once": 20,
     "waiter_overlooks_a_change": 7,
-    "writes_do_not_stop": 23,
+    "writes_do_not_stop": 26,
     "written_without_an_expiration": 16,
 }
 """Planted bug -> a seed that catches it. The search starts there to save time, and goes on if the runs have changed."""

@@ -12,6 +12,7 @@ import pytest
 from bus_kv.protocol.batch import shown_client
 from tests.chaos.checker import Verdict, _KeyHistory, check_evidence, check_history, check_without_log
 from tests.chaos.history import Call, Evidence, Kind, Logged, Outcome
+from tests.support.slow import slow
 
 KEY = b"k"
 SHOWN = shown_client("c")
@@ -486,15 +487,16 @@ def tiny(seed: int) -> list[Call]:
     return [c for c in calls if c.read is None or c.read in written]
 
 
-def test_some_log_is_accepted_exactly_if_an_order_exists():
+@pytest.mark.parametrize("seeds", [range(800), slow(range(800, 4000))], ids=str)
+def test_some_log_is_accepted_exactly_if_an_order_exists(seeds: range):
     verdicts = []
-    for seed in range(4000):
+    for seed in seeds:
         calls = tiny(seed)
         expected = is_explained(calls)
         accepted = any(not [*_KeyHistory(KEY, calls, log).check()] for log in possible_logs(calls))
         assert accepted == expected, [*map(str, calls)]
         verdicts.append(expected)
-    assert 400 < sum(verdicts) < 3600
+    assert 0.1 < sum(verdicts) / len(seeds) < 0.9
 
 
 def test_one_unknown_delete_does_not_explain_two_rows():

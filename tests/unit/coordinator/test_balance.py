@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bus_kv.errors import MalformedRequest, ShardUnavailable
@@ -20,6 +19,7 @@ from coordinator.balance.balancer import next_steps
 from coordinator.balance.nodes import Lead, MoveReplica, ended_moves
 from coordinator.view import ClusterView
 from tests.support.maps import EMPTY_MAP, a_group, a_map, a_node, members_of
+from tests.support.slow import for_all
 
 
 def map_of(*groups: str, nodes: str, zones: str = "") -> ShardMap:
@@ -255,8 +255,7 @@ def layouts(draw: st.DrawFn) -> tuple[ShardMap, list[tuple[int, int]]]:
     return replace(map, nodes=weighted), sizes
 
 
-@given(layouts())
-@settings(max_examples=200)
+@for_all(layouts(), examples=200)
 def test_every_plan_converges(drawn: tuple[ShardMap, list[tuple[int, int]]]) -> None:
     map, sizes = drawn
     plan = planned(map, weighed(map, *sizes))

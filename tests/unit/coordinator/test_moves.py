@@ -19,6 +19,7 @@ from coordinator.groups.roles import with_record
 from coordinator.shards.hand_over import HandOverDriver
 from tests.support.hand_over import ABOVE, APART, BELOW, LEFT, RIGHT, Cluster
 from tests.support.maps import WHOLE, a_group, a_node, a_shard, members_of
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -333,7 +334,7 @@ def test_a_range_that_has_moved_between_two_deletions_returns_to_its_last_group(
 
 
 @pytest.mark.parametrize("nodes", ["n1 n2 n3", "n1 n2 n4"])
-@pytest.mark.parametrize("forgotten", [0, 2, 100])
+@pytest.mark.parametrize("forgotten", [slow(0), 2, slow(100)])
 def test_a_restored_map_drops_no_range_at_any_step_of_a_move(nodes: str, forgotten: int) -> None:
     for turns in range(1, 22):
         cluster = beside(nodes)

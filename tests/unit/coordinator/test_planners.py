@@ -13,6 +13,7 @@ from coordinator.balance.shards import expedite_spare_groups, pinned_shards
 from coordinator.groups.roles import nodes_of, sharing_a_zone, zones_of
 from coordinator.shards.layout import NewKeyspace, with_keyspace
 from tests.support.balancing import KNOBS, World
+from tests.support.slow import slow
 
 MB = 1 << 20
 LONG_S = KNOBS.tidy_after_s + 100
@@ -227,7 +228,7 @@ def test_a_keyspace_is_not_created_in_a_group_of_another_factor() -> None:
 # ---- all together ----
 
 
-@pytest.mark.parametrize("seed", [*range(12), 21, 70])
+@pytest.mark.parametrize("seed", [*range(5), *map(slow, [*range(5, 12), 21, 70])])
 def test_every_cluster_converges(seed: int) -> None:
     random, world = Random(seed), World()
     zones = random.choice([[""], ["a", "b"], ["a", "b", "c", ""]])

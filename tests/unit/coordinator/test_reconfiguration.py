@@ -47,6 +47,7 @@ from nodes.replication.local_log import Status
 from tests.simulation.planted import replication as planted
 from tests.support.coordinator import MEMBERS, Coordinator, answer_requests, beat, group_of, map_of, replies
 from tests.support.maps import WHOLE, a_configuration, a_map
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -538,7 +539,7 @@ def test_an_epoch_begins_with_the_right_time_although_the_message_was_late(clock
     assert log.time_ms == begins_ms
 
 
-@pytest.mark.parametrize(("refusal", "most"), [(None, 40), ("promised", 330)])
+@pytest.mark.parametrize(("refusal", "most"), [(None, 40), slow("promised", 330)])
 def test_the_record_stays_small_for_a_day_without_success(refusal: str | None, most: int) -> None:
     """Attempts back off while the nodes send heartbeats but ignore or refuse every seal."""
     coordinator = Coordinator(Knobs(heartbeat_interval_s=60.0))
@@ -641,6 +642,10 @@ def test_a_seal_report_includes_entries_that_are_not_durable_yet() -> None:
     [
         (planted.seals_the_pending_attempt, test_the_last_active_configuration_is_sealed_not_an_unfinished_attempt),
         (planted.too_few_sealed, lambda: test_the_seal_quorum_intersects_every_majority(3, 2)),
+        (
+            planted.any_single_member_is_sealed,
+            lambda: test_without_a_majority_sealing_the_old_primary_is_enough(1, False),
+        ),
         (planted.newest_heartbeat_wins, test_the_new_primary_is_sent_to_the_newest_sealed_log),
         (planted.unanswered_cas_is_success, test_nothing_is_sealed_before_the_map_change_is_confirmed),
         (planted.report_leaves_out_what_is_in_flight, test_a_seal_report_includes_entries_that_are_not_durable_yet),

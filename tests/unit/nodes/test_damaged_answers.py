@@ -15,6 +15,7 @@ from bus_kv.protocol.shard_map import group_to_document, to_document
 from tests.support.coordinator import Coordinator
 from tests.support.fuzz import Fuzzer
 from tests.support.gateway import GROUP, Gateway
+from tests.support.slow import slow
 
 FOUND_ONE = BatchReply(bytes([FOUND]), 2, [7], [b"v"], {0: 5}, {}, (2, 7, 3))
 ITEM = {"key": b"k", "value": b"v", "version": [2, 7]}
@@ -34,12 +35,13 @@ ASKED: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
 }
 
 
+@pytest.mark.parametrize("rounds", [30, slow(150)])
 @pytest.mark.parametrize("asked", ASKED)
-def test_a_gateway_still_replies_exactly_once(asked: str) -> None:
+def test_a_gateway_still_replies_exactly_once(asked: str, rounds: int) -> None:
     verb, fields, answer = ASKED[asked]
     fuzzer = Fuzzer(7)
     fuzzer.add(asked, cbor2.dumps(answer))
-    for codec in (cbor2.dumps, lambda fields: json.dumps(fields).encode()) * 150:
+    for codec in (cbor2.dumps, lambda fields: json.dumps(fields).encode()) * rounds:
         gateway, answers = Gateway(), 0
         node, now_ns = gateway.node, gateway.now_ns
         node.step(Received("verb", verb, codec(fields), "_INBOX.client"), now_ns)

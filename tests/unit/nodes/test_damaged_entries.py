@@ -16,6 +16,7 @@ from bus_kv.protocol.logged import LoggedBatch, write_record
 from nodes.replication.local_log import LocalLog, Tail
 from nodes.storage.state.flush import _operations, _requests, _txns
 from tests.support.fuzz import Fuzzer
+from tests.support.slow import slow
 from tests.support.trio import Trio
 
 PUTS = Batch(bytes([b.PUT] * 3), [b"a", b"b", b"c"], [b"1", b"2", b"3"], "client", range(7, 10))
@@ -69,7 +70,7 @@ def receive(log: LocalLog, body: bytes) -> LogEntry:
     return entry
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, *map(slow, range(1, 4))])
 def test_every_accepted_entry_can_be_applied(seed: int) -> None:
     """Otherwise the node would crash on commit, and again at every start."""
     fuzzer, refused, replica = Fuzzer(seed), 0, Trio(1).nodes["n1"].replica

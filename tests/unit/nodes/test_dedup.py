@@ -3,13 +3,13 @@
 from typing import Any
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.batch import ABSENT, CREATED, DELETED, PUT, REFUSED, REPEATED, REPLACED, Batch, digests
 from nodes.kv import dedup
 from nodes.kv.dedup import DedupWindow, DiskRuns, Run
+from tests.support.slow import for_all
 
 WINDOW_MS = 1000
 KNOBS = Knobs(dedup_window_ms=WINDOW_MS, dedup_clients_max=10)
@@ -44,7 +44,7 @@ def log(window: DedupWindow, batch: Batch, outcomes: bytes, first: int, time_ms:
     return run
 
 
-@given(st.lists(BATCHES, max_size=12), st.data())
+@for_all(st.lists(BATCHES, max_size=12), st.data())
 def test_the_window_remembers_the_first_result_of_each_identity(batches: list[Batch], data: st.DataObject) -> None:
     """This includes refusals and deletes of absent keys."""
     window, model = DedupWindow(KNOBS, (), 0), dict[Any, Any]()
@@ -57,7 +57,7 @@ def test_the_window_remembers_the_first_result_of_each_identity(batches: list[Ba
         model |= {identities[i]: o for i, o in enumerate(outcomes) if o != REPEATED}
 
 
-@given(st.lists(BATCHES, max_size=12), st.integers(0, 3))
+@for_all(st.lists(BATCHES, max_size=12), st.integers(0, 3))
 def test_an_evicted_request_is_never_treated_as_new(batches: list[Batch], runs_max: int) -> None:
     window, model = DedupWindow(Knobs(dedup_runs_max=runs_max), (), 0), dict[Any, Any]()
     disk: list[tuple[str, Run]] = []

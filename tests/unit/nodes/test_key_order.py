@@ -1,12 +1,12 @@
 """Compares `KeyOrder` with a sorted set, during and after the pass over the keys on disk."""
 
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch
 from nodes.kv.cache import KeyOrder
+from tests.support.slow import for_all
 
 KEYS = st.sampled_from([b"a", b"b", b"c", b"d", b"e"])
 STEPS = st.lists(st.lists(st.tuples(KEYS, st.booleans()), min_size=1, max_size=4), max_size=10)
@@ -26,7 +26,7 @@ def logged(keys: set[bytes], operations: list[tuple[bytes, bool]]) -> LoggedBatc
     return LoggedBatch(Batch(kinds, [key for key, _ in operations]), bytes(outcomes), b"", 1, 1, 0)
 
 
-@given(st.sets(KEYS), STEPS, STEPS, st.booleans())
+@for_all(st.sets(KEYS), STEPS, STEPS, st.booleans())
 def test_the_order_has_exactly_the_existing_keys(on_disk: set[bytes], during: list, after: list, reverse: bool) -> None:
     keys = set(on_disk)
     order = KeyOrder(complete=not on_disk)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from bus_kv.core.disk import EntryRow, Flush, KeysAfter, Lookup
 from bus_kv.errors import BusKVError, ShardUnavailable, WrongShard
@@ -31,6 +31,7 @@ from nodes.replica import Replica
 from nodes.replication.local_log import Environment
 from tests.simulation.simulator import state
 from tests.support.maps import KEYSPACE, PREFIX, WHOLE, a_group
+from tests.support.slow import slow
 from tests.support.trio import calling
 
 if TYPE_CHECKING:
@@ -504,8 +505,9 @@ def check_found_again(first: BatchReply, reply: BatchReply, i: int) -> None:
     assert (reply.values and reply.values[i]) == (first.values and first.values[i])
 
 
-ReplicaMachine.TestCase.settings = settings(max_examples=300, stateful_step_count=40, deadline=None)
-TestReplicaModel = ReplicaMachine.TestCase
+@pytest.mark.parametrize("examples", [40, slow(300)])
+def test_a_replica_behaves_like_a_dictionary(examples: int) -> None:
+    run_state_machine_as_test(ReplicaMachine, settings=settings(max_examples=examples, stateful_step_count=40))  # type: ignore[no-untyped-call]
 
 
 # ---- rare interleavings: a flush ends between the execution of a query and its delivery ----

@@ -22,6 +22,7 @@ from nodes.kv.store import Recovered
 from nodes.replica import delete_prefix_batch, delete_prefix_result
 from tests.simulation.simulator.state import Group
 from tests.support.maps import PREFIX, WHOLE
+from tests.support.slow import slow
 from tests.support.store import Alone
 from tests.support.trio import calling
 
@@ -92,7 +93,7 @@ def move(giver: Side, taker: Side, ranges: Ranges) -> None:
     taker.work()
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(4), *map(slow, range(4, 20))])
 def test_ranges_move_back_and_forth_while_the_cache_catches_up(
     sides: tuple[Side, Side], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.core.disk import Mark
 from nodes.kv.cache import RECORD_BYTES, UNKNOWN, KeyFilter, Table
+from tests.support.slow import for_all
 
 if TYPE_CHECKING:
     from nodes.kv.cache import Writes
@@ -57,7 +57,7 @@ def test_a_write_during_a_flush_takes_precedence() -> None:
     assert table.freeze() == write(b"a", seq=2)
 
 
-@given(st.sets(st.binary(min_size=1, max_size=8), max_size=50), st.binary(min_size=1, max_size=8))
+@for_all(st.sets(st.binary(min_size=1, max_size=8), max_size=50), st.binary(min_size=1, max_size=8))
 def test_the_filter_has_no_false_negatives(keys: set[bytes], other: bytes) -> None:
     filter = KeyFilter(len(keys), complete=True)
     assert not filter.may_hold(other)

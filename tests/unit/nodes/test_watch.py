@@ -6,7 +6,6 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.client.watch import Watch
@@ -16,6 +15,7 @@ from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges
 from bus_kv.subjects import Subjects
 from nodes.kv.ownership import ORIGINS_MAX, changed_origins
 from tests.support.maps import WHOLE, a_group, a_map, a_node
+from tests.support.slow import for_all
 from tests.support.state import State, Writer, puts, tokens, transfer
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ def test_origins_stay_bounded_and_cover_the_ranges_after_many_moves() -> None:
 KEYS = st.lists(st.sampled_from([b".", b"a", b"%", b"2E", b"*", b">", b" ", b"\xff", b"a" * 499]), min_size=1)
 
 
-@given(KEYS.map(b"".join), KEYS.map(b"".join))
+@for_all(KEYS.map(b"".join), KEYS.map(b"".join))
 def test_every_key_has_a_valid_subject_of_its_own(key: bytes, other: bytes) -> None:
     subject = Subjects().change("k", key)
     assert all(token and token.isascii() and token.isprintable() for token in subject.split("."))

@@ -1,23 +1,23 @@
 """The printable form of keys and values in the console (D2, G4)."""
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.errors import MalformedRequest
 from observability.console.text import escaped, shown_value, unescaped
+from tests.support.slow import for_all
 
 PIECES = [b"\\", b"x", b"41", b"\n", b"\r", b"\t", b"\xe2\x80", b"\xae", b"\xed\xa0\x80"]
 DATA = st.binary() | st.text().map(str.encode) | st.lists(st.sampled_from(PIECES)).map(b"".join)
 
 
-@given(DATA)
+@for_all(DATA)
 def test_a_key_is_printable_and_keeps_its_bytes(key: bytes) -> None:
     assert escaped(key).isprintable()
     assert unescaped(escaped(key)) == key
 
 
-@given(DATA)
+@for_all(DATA)
 def test_a_value_keeps_its_bytes(value: bytes) -> None:
     text, is_escaped = shown_value(value)
     assert (unescaped(text) if is_escaped else text.encode()) == value

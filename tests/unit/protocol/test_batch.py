@@ -4,7 +4,6 @@ import contextlib
 from typing import Any
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.errors import KeyTooLarge, MalformedRequest, ValueTooLarge
@@ -23,6 +22,7 @@ from bus_kv.protocol.batch import (
     split_batch,
 )
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from tests.support.slow import for_all
 
 SIZES = Sizes(1 << 20)
 VERSIONS = st.tuples(st.integers(0, 9), st.integers(1, 2**40))
@@ -75,7 +75,7 @@ def operations(batch: Batch) -> list[Any]:
     ]
 
 
-@given(batches())
+@for_all(batches())
 def test_a_batch_round_trips(batch: Batch) -> None:
     check_batch(batch, SIZES)
     again = decode_batch(batch.encode())
@@ -84,7 +84,7 @@ def test_a_batch_round_trips(batch: Batch) -> None:
     assert (again.client, again.consistency, again.atomic) == ("c", batch.consistency, batch.atomic)
 
 
-@given(batches(), st.data())
+@for_all(batches(), st.data())
 def test_selected_operations_keep_all_fields(batch: Batch, data: st.DataObject) -> None:
     positions = sorted(data.draw(st.sets(st.integers(0, len(batch) - 1), min_size=1)))
     chosen = batch.select(positions)
@@ -95,7 +95,7 @@ def test_selected_operations_keep_all_fields(batch: Batch, data: st.DataObject) 
     assert operations(again) == operations(chosen)
 
 
-@given(batches(), st.integers(1, 300))
+@for_all(batches(), st.integers(1, 300))
 def test_splitting_preserves_the_operations(batch: Batch, bytes_max: int) -> None:
     pieces = split_batch(batch, bytes_max)
     assert [operation for piece in pieces for operation in operations(piece)] == operations(batch)
@@ -174,14 +174,14 @@ JUNK = st.recursive(
 )
 
 
-@given(batches(), st.dictionaries(st.sampled_from(FIELDS), JUNK, min_size=1, max_size=3))
+@for_all(batches(), st.dictionaries(st.sampled_from(FIELDS), JUNK, min_size=1, max_size=3))
 def test_arbitrary_columns_are_valid_or_malformed(batch: Batch, junk: dict[str, Any]) -> None:
     body = encode_cbor({**decode_cbor(batch.encode()), **junk})
     with contextlib.suppress(MalformedRequest):
         check_batch(decode_batch(body), SIZES)
 
 
-@given(st.binary(min_size=1, max_size=5), st.integers(0, 2**40) | st.none(), st.booleans(), st.data())
+@for_all(st.binary(min_size=1, max_size=5), st.integers(0, 2**40) | st.none(), st.booleans(), st.data())
 def test_a_reply_round_trips(outcomes: bytes, first: int | None, with_read: bool, data: st.DataObject) -> None:
     count = len(outcomes)
     numbers = st.lists(st.integers(0, 2**40), min_size=count, max_size=count)

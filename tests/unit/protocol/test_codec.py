@@ -5,11 +5,11 @@ from typing import Any
 
 import cbor2
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import BYTE_FIELDS, Codec, codec_of, decode_body, decode_cbor, encode_body, encode_json
+from tests.support.slow import for_all
 
 TEXT = st.text('aZ_{}[]":\\,u0\x00\n\u00e9\u2603\U0001f600', max_size=12)
 SCALARS = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | TEXT
@@ -19,13 +19,13 @@ BODIES = st.dictionaries(NAMES, PLAIN, max_size=4)
 BYTES_BODIES = st.dictionaries(st.sampled_from(sorted(BYTE_FIELDS)), st.binary(max_size=20))
 
 
-@given(BODIES, BYTES_BODIES, st.sampled_from(Codec))
+@for_all(BODIES, BYTES_BODIES, st.sampled_from(Codec))
 def test_a_body_round_trips(plain: dict[str, Any], raw: dict[str, bytes], codec: Codec) -> None:
     body = {**plain, **raw, "ops": [raw, raw]}
     assert decode_body(encode_body(codec, body)) == (codec, body)
 
 
-@given(st.binary(max_size=60))
+@for_all(st.binary(max_size=60))
 def test_json_uses_base64_only_for_invalid_utf8(value: bytes) -> None:
     (name,) = json.loads(encode_json({"value": value}))
     try:
@@ -36,7 +36,7 @@ def test_json_uses_base64_only_for_invalid_utf8(value: bytes) -> None:
         assert name == "value"
 
 
-@given(st.binary(max_size=200))
+@for_all(st.binary(max_size=200))
 def test_any_bytes_are_a_map_or_malformed(body: bytes) -> None:
     _decode_or_refuse(body)
 
@@ -47,11 +47,11 @@ SEEDS = [
 ]
 
 
-@given(
+@for_all(
     st.sampled_from(SEEDS),
     st.lists(st.tuples(st.integers(0, 80), st.binary(max_size=9), st.integers(0, 3)), max_size=4),
+    examples=500,
 )
-@settings(max_examples=500)
 def test_a_body_that_was_damaged_is_a_map_or_malformed(body: bytes, edits: list[tuple[int, bytes, int]]) -> None:
     for at, inserted, removed in edits:
         body = body[:at] + inserted + body[at + removed :]
@@ -129,6 +129,6 @@ def test_an_empty_body_is_an_empty_map() -> None:
     assert decode_body(b"") == (Codec.JSON, {})
 
 
-@pytest.mark.parametrize("first", range(256))
-def test_the_first_byte_selects_the_codec(first: int) -> None:
-    assert codec_of(bytes([first])) is (Codec.CBOR if 0xA0 <= first <= 0xBF else Codec.JSON)
+def test_the_first_byte_selects_the_codec() -> None:
+    for first in range(256):
+        assert codec_of(bytes([first])) is (Codec.CBOR if 0xA0 <= first <= 0xBF else Codec.JSON), first

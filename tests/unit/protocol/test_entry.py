@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.errors import MalformedRequest
@@ -11,6 +10,7 @@ from bus_kv.protocol.batch import ABSENT, CREATED, DELETED, PUT, REFUSED, REPLAC
 from bus_kv.protocol.codec import COUNT_MAX, TIME_MS_MAX, encode_cbor
 from bus_kv.protocol.entry import LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.logged import LoggedBatch, logged_in, seqs_taken, write_record
+from tests.support.slow import for_all
 
 SEQS = st.integers(0, COUNT_MAX - 15)
 TIMES_MS = st.integers(0, TIME_MS_MAX)
@@ -27,7 +27,7 @@ RECORDS = st.lists(
 )
 
 
-@given(SEQS, TIMES_MS, st.tuples(SEQS, SEQS), RECORDS)
+@for_all(SEQS, TIMES_MS, st.tuples(SEQS, SEQS), RECORDS)
 def test_an_entry_round_trips(epoch: int, time_ms: int, previous: tuple[int, int], records: list[LogRecord]) -> None:
     last = previous[1] + sum(record.seqs for record in records)
     entry = LogEntry("g1", epoch, previous[1] + 1, last, previous, time_ms, records)
@@ -50,7 +50,7 @@ def test_a_batch_uses_one_seq_per_applied_operation_and_at_least_one(outcomes: l
     assert seqs_taken(bytes(outcomes)) == count
 
 
-@given(st.binary(max_size=60))
+@for_all(st.binary(max_size=60))
 def test_invalid_bytes_are_refused(body: bytes) -> None:
     with pytest.raises(MalformedRequest):
         decode_entry(body)

@@ -4,7 +4,6 @@ import contextlib
 from typing import Any
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.core.machine import AppendCompleted, Publish, Received, Subscribe
@@ -29,6 +28,7 @@ from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
 from nodes.node import NodeMachine
 from tests.support.maps import a_group, a_map
+from tests.support.slow import for_all
 
 SIZES = Sizes(1 << 20)
 KEYS = st.binary(min_size=1, max_size=8)
@@ -120,7 +120,7 @@ def test_the_value_size_limit_is_exact() -> None:
         parse("put", key=b"k", value=b"v" * (SIZES.value + 1))
 
 
-@given(st.text("aZ-:.0 \n\u00e9\u2603", min_size=1, max_size=CLIENT_CHARS_MAX), st.integers(0, NUMBER_MAX))
+@for_all(st.text("aZ-:.0 \n\u00e9\u2603", min_size=1, max_size=CLIENT_CHARS_MAX), st.integers(0, NUMBER_MAX))
 def test_a_request_id_is_a_client_and_a_number(client: str, number: int) -> None:
     assert parse_request_id(f"{client}:{number}") == (client, number)
 
@@ -153,7 +153,7 @@ def test_an_invalid_request_id_is_refused(text: str) -> None:
         parse_request_id(text)
 
 
-@given(
+@for_all(
     st.dictionaries(
         st.sampled_from(
             [
@@ -197,7 +197,7 @@ def test_arbitrary_fields_parse_or_raise_a_request_error(fields: dict[str, Any],
         assert parse_request(verb, fields, SIZES).verb == verb
 
 
-@given(KEYS, KEYS)
+@for_all(KEYS, KEYS)
 def test_a_prefix_range_contains_exactly_the_keys_with_the_prefix(prefix: bytes, key: bytes) -> None:
     end = prefix_end(prefix)
     inside = prefix <= key and (end is None or key < end)
@@ -215,7 +215,7 @@ def located(policy: str, bounds: tuple[bytes, bytes | None], **fields: Any) -> S
     return request
 
 
-@given(RANGES, st.booleans(), KEYS)
+@for_all(RANGES, st.booleans(), KEYS)
 def test_a_cursor_narrows_the_scan_it_came_from(
     bounds: tuple[bytes, bytes | None], reverse: bool, position: bytes
 ) -> None:
@@ -232,7 +232,7 @@ def test_a_cursor_narrows_the_scan_it_came_from(
         parse("scan", reverse=not reverse, cursor=cursor)
 
 
-@given(RANGES, st.booleans(), KEYS)
+@for_all(RANGES, st.booleans(), KEYS)
 def test_a_cursor_in_a_hash_keyspace_keeps_the_key_filter(
     bounds: tuple[bytes, bytes | None], reverse: bool, position: bytes
 ) -> None:
@@ -244,7 +244,7 @@ def test_a_cursor_in_a_hash_keyspace_keeps_the_key_filter(
     assert (again.start, again.end) == ((b"", position) if reverse else (position, None))
 
 
-@given(st.sampled_from(["range", "hash"]), st.booleans(), KEYS)
+@for_all(st.sampled_from(["range", "hash"]), st.booleans(), KEYS)
 def test_a_truncated_page_resumes_at_the_key_of_its_cursor(policy: str, reverse: bool, key: bytes) -> None:
     token = position_of(policy, key)
     rest = located(policy, (b"", None), reverse=reverse, cursor=cursor_at(key))

@@ -5,7 +5,6 @@ import json
 from dataclasses import replace
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.protocol.codec import encode_json
@@ -28,6 +27,7 @@ from bus_kv.protocol.shard_map import (
     to_document,
 )
 from tests.support.maps import a_configuration, a_deleted_range, a_group, a_map, a_node, a_shard
+from tests.support.slow import for_all
 
 KEYS = st.binary(min_size=1, max_size=4)
 BOUNDS = KEYS | st.sampled_from([b"base64:x", b"\xff\xfe", b"base64:"])
@@ -83,7 +83,7 @@ def owner(map: ShardMap, token: bytes) -> str | None:
     return None
 
 
-@given(maps(), KEYS)
+@for_all(maps(), KEYS)
 def test_a_key_belongs_to_the_shard_whose_range_holds_it(map: ShardMap, key: bytes) -> None:
     shard = map.shard_of("default", key)
     assert (shard.id if shard else None) == owner(map, key)
@@ -91,7 +91,7 @@ def test_a_key_belongs_to_the_shard_whose_range_holds_it(map: ShardMap, key: byt
     assert (shard.id if shard else None) == owner(map, key)
 
 
-@given(maps(policy="hash"), KEYS)
+@for_all(maps(policy="hash"), KEYS)
 def test_a_hashed_position_is_the_hash_followed_by_the_key(map: ShardMap, key: bytes) -> None:
     token = hashlib.blake2b(key, digest_size=8).digest() + key
     assert position_of("hash", key) == token
@@ -99,20 +99,20 @@ def test_a_hashed_position_is_the_hash_followed_by_the_key(map: ShardMap, key: b
     assert (shard.id if shard else None) == owner(map, token)
 
 
-@given(maps())
+@for_all(maps())
 def test_a_map_round_trips_through_its_document(map: ShardMap) -> None:
     assert from_document(json.loads(json.dumps(to_document(map)))) == map
     assert stored_map(to_document(map), known=map) == map
 
 
-@given(maps(), KEYS)
+@for_all(maps(), KEYS)
 def test_a_stretch_routes_to_the_same_group_as_its_shards(map: ShardMap, other: bytes) -> None:
     for key in (other, *[shard.start for shard in map.shards.values()]):
         shard, stretch = map.shard_of("default", key), map.stretch_of("default", key)
         assert (stretch and stretch[2:]) == (shard and (shard.group, shard.state is ShardState.OK))
 
 
-@given(maps(), maps(), st.integers(1, 5))
+@for_all(maps(), maps(), st.integers(1, 5))
 def test_a_delta_leads_from_one_map_to_the_next(old: ShardMap, new: ShardMap, by: int) -> None:
     new = replace(new, map_version=old.map_version + by)
     change = decode_change(encode_json(delta(old, new)))
@@ -123,7 +123,7 @@ def test_a_delta_leads_from_one_map_to_the_next(old: ShardMap, new: ShardMap, by
     assert apply_delta(replace(old, map_version=old.map_version - 1), change) is None
 
 
-@given(maps(), maps(), st.lists(KEYS, min_size=1))
+@for_all(maps(), maps(), st.lists(KEYS, min_size=1))
 def test_a_client_follows_a_delta(old: ShardMap, new: ShardMap, keys: list[bytes]) -> None:
     new = replace(new, map_version=old.map_version + 1)
     change = decode_change(encode_json(delta(old, new)))

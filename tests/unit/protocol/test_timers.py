@@ -1,14 +1,14 @@
 """Timers, compared with a dictionary of deadlines."""
 
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.core.timers import NEVER_NS, Timers
+from tests.support.slow import for_all
 
 CALLS = st.sampled_from(["start", "start_once", "start_by", "stop", "pop_due"])
 
 
-@given(st.lists(st.tuples(CALLS, st.integers(0, 4), st.integers(0, 9)), min_size=20))
+@for_all(st.lists(st.tuples(CALLS, st.integers(0, 4), st.integers(0, 9)), min_size=20))
 def test_timers_fire_once_in_the_order_of_their_deadlines(calls):
     timers, model = Timers[int](), dict[int, int]()
     for call, key, ns in calls:

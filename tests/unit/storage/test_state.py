@@ -188,19 +188,20 @@ def test_a_lookup_ends_with_the_value_that_fills_it(
 def test_large_values_among_many_small_ones_are_not_read_all_at_once(
     tmp_path: Path, writer: Writer, monkeypatch: pytest.MonkeyPatch, restarted: bool
 ) -> None:
-    small, large = keys(*range(20_000)), [f"large-{i:02}".encode() for i in range(40)]
+    monkeypatch.setattr(state_queries, "PIECE_BYTES", state_queries.PIECE_BYTES // 100)
+    small, large = keys(*range(2000)), [f"large-{i:02}".encode() for i in range(40)]
     state = State(tmp_path)
     state.do(writer.flush(puts(small)))
-    state.do(writer.flush(puts(large, b"v" * 800_000)))
+    state.do(writer.flush(puts(large, b"v" * 8000)))
     if restarted:
         state.store.close()
         state = State(tmp_path)
     read = _sizes_read(monkeypatch)
     wanted = large
     while wanted:
-        reached, *rows = state.ask(Lookup(1, "g1", large, wanted, 1_000_000))
+        reached, *rows = state.ask(Lookup(1, "g1", large, wanted, 10_000))
         assert reached == min(len(wanted), 2)
-        assert [row[:2] for row in sorted(rows[40:])] == [(key, b"v" * 800_000) for key in wanted[:reached]]
+        assert [row[:2] for row in sorted(rows[40:])] == [(key, b"v" * 8000) for key in wanted[:reached]]
         wanted = wanted[reached:]
     assert max(read) <= state_queries.PIECE_BYTES
     state.store.close()

@@ -21,9 +21,9 @@ from nodes.storage.log import DiskError, DiskFull
 from nodes.storage.state.file import Undo, explain, set_aside, undo_unfinished
 from tests.support.command import environment
 from tests.support.fork import FORK_SERVER
+from tests.support.slow import slow
 from tests.support.state import RandomWriter, State, Writer, flush_for_ever, flushed_until, open_state, puts
 
-ROUNDS = 10
 CHECKPOINT_WAL_BYTES = 60_000
 CHILD_WITHIN_S = 60.0
 FILE = "state.duckdb"
@@ -52,11 +52,12 @@ def run_child(code: str, *arguments: object) -> str:
 # ---- kill -9 ----
 
 
-def test_a_killed_process_leaves_whole_flushes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("rounds", [2, slow(10)])
+def test_a_killed_process_leaves_whole_flushes(tmp_path: Path, rounds: int) -> None:
     randomness = random.Random(os.environ.get("SEED", "kill"))
     data, seed, last = tmp_path / "data", randomness.randrange(1000), 0
     data.mkdir()
-    for round in range(ROUNDS):
+    for round in range(rounds):
         acknowledged = max(last, kill_while_it_flushes(data, seed, randomness.randrange(1, 13)))
         # Inspect a copy, so that the next process finds the files as the kill left them.
         copy = tmp_path / f"copy-{round}"
@@ -69,7 +70,7 @@ def test_a_killed_process_leaves_whole_flushes(tmp_path: Path) -> None:
             assert state.contents("g1") == flushed_until(seed, mark)
         state.store.close()
         shutil.rmtree(copy)
-    assert last > ROUNDS
+    assert last > rounds
 
 
 def test_a_start_uses_the_last_checkpoint_if_the_log_can_be_replayed(tmp_path: Path) -> None:
@@ -334,12 +335,13 @@ state.store.close()
 
 
 @pytest.mark.parametrize(
-    "checkpoint_wal_bytes", [pytest.param(1 << 30, id="in the log"), pytest.param(1 << 19, id="in the checkpoint")]
+    "checkpoint_wal_bytes", [pytest.param(1 << 30, id="in the log"), slow(1 << 19, id="in the checkpoint")]
 )
 def test_a_flush_waits_for_space(tmp_path: Path, checkpoint_wal_bytes: int) -> None:
     run_child(LIMITED + GOES_ON, tmp_path, checkpoint_wal_bytes)
 
 
+@pytest.mark.slow
 def test_a_node_can_stop_while_the_disk_is_full(tmp_path: Path) -> None:
     run_child(LIMITED + "state.store.close()", tmp_path, 1 << 30)
     state = State(tmp_path)
@@ -529,6 +531,7 @@ def test_a_damaged_file_is_set_aside_and_recreated(stopped: Path) -> None:
     assert set_aside(stopped) is None
 
 
+@pytest.mark.slow
 def test_corrupt_bytes_stop_the_node(tmp_path: Path) -> None:
     """Damage is detected at the latest when the bytes are read."""
     data, values, writer = tmp_path / "data", random.Random(1), Writer()

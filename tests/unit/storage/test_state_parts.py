@@ -19,6 +19,7 @@ from nodes.storage.state import snapshot as state_snapshot
 from nodes.storage.state.layout import Layout
 from nodes.storage.state.queries import Reader
 from tests.support.maps import PREFIX, WHOLE
+from tests.support.slow import slow
 from tests.support.state import ANSWER_WITHIN_S, Contents, State, Writer, open_state, puts, tokens, transfer
 
 KEYS = tokens(*[b"%02d" % n for n in range(25)])
@@ -184,15 +185,15 @@ def step(node: Node, dice: random.Random) -> None:
     dice.choices(actions, weights)[0]()
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_every_owner_has_its_own_rows(node: Node, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("seed", "rounds"), [(0, 4), slow(0, 15), slow(1, 15), slow(2, 15)])
+def test_every_owner_has_its_own_rows(node: Node, seed: int, rounds: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nodes.storage.state.store.URGENT_S", seed % 2)
     monkeypatch.setattr(state_file, "SLICE_ROWS", 20)
     monkeypatch.setattr(state_snapshot, "SECTION_BYTES", 4000)
     monkeypatch.setattr(state_snapshot, "SECTION_RUNS", 3)
     monkeypatch.setattr(state_snapshot, "REMAINDERS_MAX", seed % 3)
     dice = random.Random(seed)
-    for _ in range(15):
+    for _ in range(rounds):
         for _ in range(4):
             node.now_ms += 1000
             step(node, dice)
@@ -251,6 +252,7 @@ def test_a_part_outlives_its_giver_and_its_requests_end_with_the_window(node: No
     node.check()
 
 
+@pytest.mark.slow
 def test_repeated_moves_leave_no_duplicate_requests(node: Node) -> None:
     for _ in range(3):
         node.take("g2", node.give("g1", LEFT))
@@ -263,6 +265,7 @@ def test_repeated_moves_leave_no_duplicate_requests(node: Node) -> None:
     node.check()
 
 
+@pytest.mark.slow
 def test_history_from_a_snapshot_is_deleted_by_size(node: Node) -> None:
     node.write("g1", node.batch(KEYS[:1], value_bytes=50_000))
     node.take("g2", node.give("g1", LEFT | RIGHT))

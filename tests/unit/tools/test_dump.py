@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from bus_kv.tools.load.dump import Contents, DumpReader, DumpRow, DumpWriter, Settings, whole_file
 from bus_kv.tools.load.files import Position, RowsError
 from bus_kv.tools.load.rows import Chunk, Shape, chunks
+from tests.support.slow import for_all
 
 CONTENTS = Contents({"a": Settings("range", 3, "quorum"), "b": Settings("hash", 1, "one", 4)})
 ROWS = [DumpRow("ab"[i // 3], b"%d" % i, b"\xff\n", (1, i), None) for i in range(6)]
@@ -43,7 +43,7 @@ def read(stream: io.BytesIO, position: Position = START, skip_bad: bool = False)
 DATA = st.binary(min_size=1) | st.text(min_size=1).map(str.encode)
 
 
-@given(
+@for_all(
     st.dictionaries(
         st.tuples(st.sampled_from("ab"), DATA), st.tuples(DATA | st.just(b""), st.none() | st.integers(1, 2**53))
     )
