@@ -282,7 +282,7 @@ def unfinished_writes_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
         slow(reads_by_the_clock, "R5|saw the future: .expire"),
         slow(written_without_an_expiration, "R5|the cache holds|are counted"),
         slow(refusals_of_a_retry_are_definite, "definite|R6"),
-        (condition_ignored, "against its condition"),
+        slow(condition_ignored, "against its condition"),
         slow(unfinished_writes_forgotten, "out of order"),
         slow(request_ids_on_disk_ignored, "exactly once|definite|R6"),
         slow(refusals_forgotten, "definite|R6|out of order"),

@@ -169,15 +169,14 @@ def test_a_shard_is_split_between_the_keys_of_a_transaction() -> None:
     assert len(cluster.map().shards) == 22
 
 
-@pytest.mark.parametrize("stride", [6, slow(1)], ids=["some offsets", "every offset"])
-def test_a_held_key_is_deleted(stride: int) -> None:
+def test_a_held_key_is_deleted() -> None:
     """The key's shard is deleted at offsets of 0.5 ms. The other keys stay atomic, and the new shard is empty."""
     stage = Stage()
     cluster, client = stage.cluster, stage.begin("client")
     cluster.order(client, "split", shard="s2", at="x")
     stage.until(lambda: len(cluster.map().shards) == 3 and cluster.is_at_rest, "the split")
     shard, committed = cluster.shard_of(b"z"), set()
-    for i in range(0, 60, stride):
+    for i in range(60):
         cluster.order(client, "delete_shard", shard=shard, force=True)
         stage.world.run_until(stage.world.now_ns + i * MILLISECOND_NS // 2)
         replied = stage.request("txn", ops=[{"op": "put", "key": key, "value": f"{i}"} for key in "anz"])
@@ -266,7 +265,7 @@ def test_a_planted_bug_is_caught(
 def test_a_hold_that_outlasts_its_range_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     lost_keys_stay_held(monkeypatch)
     with pytest.raises(AssertionError, match=r"R11|contradicts the reply"):
-        test_a_held_key_is_deleted(stride=1)
+        test_a_held_key_is_deleted()
 
 
 def reads_are_not_held(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -507,7 +507,7 @@ def check_found_again(first: BatchReply, reply: BatchReply, i: int) -> None:
 
 @pytest.mark.parametrize("examples", [40, slow(300)])
 def test_a_replica_behaves_like_a_dictionary(examples: int) -> None:
-    run_state_machine_as_test(ReplicaMachine, settings=settings(max_examples=examples, stateful_step_count=40))  # type: ignore[no-untyped-call]
+    run_state_machine_as_test(ReplicaMachine, settings=settings(max_examples=examples, stateful_step_count=40))
 
 
 # ---- rare interleavings: a flush ends between the execution of a query and its delivery ----
