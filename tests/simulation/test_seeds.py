@@ -30,7 +30,7 @@ from nodes.replication.log import Progress, ReplicatedLog
 from tests.simulation.planted.search import run_with
 from tests.simulation.simulator import transactions, workload
 from tests.simulation.simulator.run import run
-from tests.simulation.simulator.world import Violation
+from tests.simulation.simulator.world import SECOND_NS, Violation
 from tests.support.slow import SOME_OR_ALL, slow
 
 if TYPE_CHECKING:
@@ -161,6 +161,7 @@ def mark_behind_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
         return [*taken[:-1], replace(taken[-1], end=end)], size
 
     monkeypatch.setattr(Flusher, "_take", late)
+    monkeypatch.setattr("tests.simulation.simulator.run.LIVENESS_NS", 20 * SECOND_NS)  # The run never comes to rest.
 
 
 def loaded_records_replace_newer_ones(monkeypatch: pytest.MonkeyPatch) -> None:
