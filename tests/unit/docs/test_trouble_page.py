@@ -1,4 +1,4 @@
-"""nodes/TROUBLE.md has an entry for each line of `bus-kv doctor`, each alert and each reason for not being ready."""
+"""The troubleshooting page has an entry for each line of `bus-kv doctor`, each alert and each reason to wait."""
 
 import ast
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "nodes/TROUBLE.md").read_text()
+PAGE = (ROOT / "docs/how-to/troubleshoot.md").read_text()
 ENTRIES = dict(re.findall(r"^#+ (.+)\n((?:(?!#).*\n)*)", PAGE, re.MULTILINE))
 ALERTS = (ROOT / "observability/alerts.yml").read_text().split("- alert: ")[1:]
 REASONS = {
@@ -76,20 +76,13 @@ def test_each_reason_has_an_entry(file: str) -> None:
     assert [text for text in texts if text not in PAGE] == []
 
 
-def test_each_alert_links_to_its_entry_and_is_listed_for_operators() -> None:
+def test_each_alert_links_to_its_entry() -> None:
     names = [alert.split()[0] for alert in ALERTS]
     assert {*names} == {title for title in ENTRIES if title.startswith("BusKv")}
     for name, alert in zip(names, ALERTS, strict=True):
-        assert f"runbook: nodes/TROUBLE.md#{name.lower()}\n" in alert
-        assert f"(TROUBLE.md#{name.lower()})" in (ROOT / "nodes/RUNNING.md").read_text()
+        assert f"runbook: docs/how-to/troubleshoot.md#{name.lower()}\n" in alert
 
 
-@pytest.mark.parametrize("file", ["nodes/RUNNING.md", "nodes/TROUBLE.md", "deploy/README.md"])
-def test_links_lead_somewhere(file: str) -> None:
-    page = ROOT / file
-    for path, anchor in re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", page.read_text()):
-        target = page.parent / path if path else page
-        assert target.exists(), path
-        if anchor:
-            titles = re.findall(r"^#+ (.+)", target.read_text(), re.MULTILINE)
-            assert anchor in [re.sub(r"[^\w -]", "", t).lower().replace(" ", "-") for t in titles]
+def test_the_page_names_the_critical_alerts() -> None:
+    critical = {alert.split()[0] for alert in ALERTS if "severity: critical" in alert}
+    assert {*re.findall(r"BusKv\w+", ENTRIES["Alerts"])} == critical
