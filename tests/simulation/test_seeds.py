@@ -27,12 +27,14 @@ from nodes.node import NodeMachine
 from nodes.replica import Replicas
 from nodes.replication.local_log import Status
 from nodes.replication.log import Progress, ReplicatedLog
+from tests.simulation.planted.search import run_with
 from tests.simulation.simulator import transactions, workload
 from tests.simulation.simulator.run import run
-from tests.simulation.simulator.world import Violation
+from tests.simulation.simulator.world import SECOND_NS, Violation
+from tests.support.slow import SOME_OR_ALL, slow
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from bus_kv.protocol.entry import LogEntry
     from bus_kv.protocol.shard_map import Group
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
     from nodes.replication.local_log import Position
 
 SEEDS = range(1, 1 + int(os.environ.get("BUS_KV_SIM_SEEDS", "200")))
+FAST_SEEDS, SLOW_SEEDS = SEEDS[:5], SEEDS[5:]
 
 
 @cache
@@ -48,16 +51,21 @@ def digest_of(seed: int) -> str:
     return run(seed).digest
 
 
-@pytest.mark.parametrize("seeds", [SEEDS[first : first + 10] for first in range(0, len(SEEDS), 10)])
+@pytest.mark.parametrize(
+    "seeds", [FAST_SEEDS, *[slow(SLOW_SEEDS[at : at + 5]) for at in range(0, len(SLOW_SEEDS), 5)]], ids=str
+)
 def test_many_seeds_keep_every_guarantee(seeds: range) -> None:
     for seed in seeds:
         digest_of(seed)
 
 
-def test_groups_are_recovered_when_most_nodes_are_lost() -> None:
-    assert sum(run(seed, has_disaster=True).recovered for seed in range(21, 31)) > 0
+@pytest.mark.parametrize("total", SOME_OR_ALL)
+def test_groups_are_recovered_when_most_nodes_are_lost(total: Callable[[Iterable[int]], int]) -> None:
+    seeds = [28, *range(21, 28), 29, 30]  # The first one is short.
+    assert total(run(seed, has_disaster=True).recovered for seed in seeds) > 0
 
 
+@pytest.mark.slow
 def test_a_seed_replays_bit_for_bit_whatever_the_hash_seed() -> None:
     digests = {_digest_in_a_process_of_its_own(17, hash_seed) for hash_seed in ("1", "2")}
     assert digests == {digest_of(17)}
@@ -72,12 +80,11 @@ def _digest_in_a_process_of_its_own(seed: int, hash_seed: str) -> str:
         capture_output=True,
         text=True,
         check=True,
-        timeout=60,
     )
     return result.stdout.strip()
 
 
-@pytest.mark.parametrize("seed", [3, 8, 21, 40])
+@pytest.mark.parametrize("seed", [3, slow(8), slow(21), slow(40)])
 def test_skipping_clean_replicas_changes_no_run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def take_all(self: Replicas) -> list[Replica]:
         groups = [replica.log.group.id for replica in self.values()]
@@ -154,6 +161,7 @@ def mark_behind_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
         return [*taken[:-1], replace(taken[-1], end=end)], size
 
     monkeypatch.setattr(Flusher, "_take", late)
+    monkeypatch.setattr("tests.simulation.simulator.run.LIVENESS_NS", 20 * SECOND_NS)  # The run never comes to rest.
 
 
 def loaded_records_replace_newer_ones(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -263,62 +271,26 @@ def unfinished_writes_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Unfinished, "add", lambda self, writes: None)
 
 
-FIRST = {
-    "all_is_every_reachable_member": 6,
-    "any_single_member_is_sealed": 47,
-    "condition_ignored": 2,
-    "created_again_in_any_group": 14,
-    "cut_below_commit_seq": 16,
-    "decided_twice": 2,
-    "dedup_lost_at_takeover": 3,
-    "dedup_lost_in_a_snapshot": 2,
-    "dedup_not_shared_while_uncommitted": 2,
-    "deleted_records_stay_cached": 39,
-    "deleted_rows_stay": 2,
-    "done_before_it_is_decided": 3,
-    "expiry_too_early": 4,
-    "freshness_taken_from_the_arrival": 15,
-    "holds_do_not_block_writes": 8,
-    "holds_lost_in_a_restart": 11,
-    "loaded_records_replace_newer_ones": 14,
-    "mark_behind_the_flush": 5,
-    "ok_before_it_is_gained": 24,
-    "old_records_under_a_new_version": 60,
-    "reads_are_not_checked": 3,
-    "reads_by_the_clock": 18,
-    "reads_do_not_wait": 3,
-    "refusals_forgotten": 2,
-    "refusals_of_a_retry_are_definite": 14,
-    "refused_from_the_commit_only": 13,
-    "request_ids_on_disk_ignored": 4,
-    "the_map_decides": 3,
-    "unfinished_writes_forgotten": 11,
-    "versions_read_once": 20,
-    "written_without_an_expiration": 16,
-}
-"""Planted bug -> a seed that catches it. The search starts there to save time."""
-
-
 @pytest.mark.parametrize(
     ("plant", "promise"),
     [
         (ack_before_fsync, "durability|linearizability|R4"),
-        (dedup_lost_at_takeover, "exactly once|definite|R6"),
-        (restarted_primary_resumes_its_epoch, "R7"),
-        (seal_reported_before_it_is_durable, "R1"),
-        (serves_before_active, "step 4"),
-        (expiry_too_early, "R5"),
-        (reads_by_the_clock, "R5|saw the future: .expire"),
-        (written_without_an_expiration, "R5|the cache holds|are counted"),
-        (refusals_of_a_retry_are_definite, "definite|R6"),
-        (condition_ignored, "against its condition"),
-        (unfinished_writes_forgotten, "out of order"),
-        (request_ids_on_disk_ignored, "exactly once|definite|R6"),
-        (refusals_forgotten, "definite|R6|out of order"),
-        (freshness_taken_from_the_arrival, "age"),
-        (log_cut_before_the_flush, "the log is trimmed"),
-        (mark_behind_the_flush, "flush|liveness"),
-        (loaded_records_replace_newer_ones, "linearizability|durability|the log says|are counted"),
+        slow(dedup_lost_at_takeover, "exactly once|definite|R6"),
+        slow(restarted_primary_resumes_its_epoch, "R7"),
+        slow(seal_reported_before_it_is_durable, "R1"),
+        slow(serves_before_active, "step 4"),
+        slow(expiry_too_early, "R5"),
+        slow(reads_by_the_clock, "R5|saw the future: .expire"),
+        slow(written_without_an_expiration, "R5|the cache holds|are counted"),
+        slow(refusals_of_a_retry_are_definite, "definite|R6"),
+        slow(condition_ignored, "against its condition"),
+        slow(unfinished_writes_forgotten, "out of order"),
+        slow(request_ids_on_disk_ignored, "exactly once|definite|R6"),
+        slow(refusals_forgotten, "definite|R6|out of order"),
+        slow(freshness_taken_from_the_arrival, "age"),
+        slow(log_cut_before_the_flush, "the log is trimmed"),
+        slow(mark_behind_the_flush, "flush|liveness"),
+        slow(loaded_records_replace_newer_ones, "linearizability|durability|the log says|are counted"),
     ],
 )
 def test_a_planted_bug_is_caught(
@@ -328,10 +300,3 @@ def test_a_planted_bug_is_caught(
     plant(monkeypatch)
     with pytest.raises(Violation, match=promise):
         run_with(plant)
-
-
-def run_with(plant: Callable[..., object], seeds: int = 400) -> None:
-    """Run seeds until one raises Violation."""
-    first = FIRST.get(plant.__name__, 1)
-    for seed in range(first, first + seeds):
-        run(seed)

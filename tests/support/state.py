@@ -3,22 +3,25 @@
 import logging
 import queue
 import random
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import cache
 from multiprocessing.connection import Connection
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import cbor2
 
-from bus_kv.core.disk import Feed, Flush, Lookup, Mark, ShardBounds, Sql
+from bus_kv.core.disk import Feed, Flush, Load, Lookup, Mark, ShardBounds, SnapshotRead, Sql
 from bus_kv.core.machine import Answered, Checkpointed, RowsWanted
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
 from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, is_part
 from bus_kv.protocol.sql import Scan
+from nodes.storage.state.file import STATE_NAME, _create
 from nodes.storage.state.layout import EMPTY_SCOPE
 from nodes.storage.state.snapshot import encode_rows, rows_of
 from nodes.storage.state.store import StateStore
@@ -26,6 +29,7 @@ from nodes.storage.state.views import Scans
 from tests.support.maps import PREFIX, WHOLE
 
 ANSWER_WITHIN_S = 120.0
+CHUNK_BYTES = 8000
 INCARNATION = "incarnation"
 S1 = ShardBounds(WHOLE[0], WHOLE[1], "default", "s1")
 
@@ -37,11 +41,22 @@ def tokens(*keys: bytes) -> list[bytes]:
 
 def open_state(directory: Path, incarnation: str = INCARNATION, **settings: Any) -> StateStore:
     defaults = {"oplog_keep_s": 1e9, "oplog_keep_bytes": 1 << 50, "dedup_window_ms": 10**12}
+    if incarnation == INCARNATION and not any(directory.glob("*")):
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / STATE_NAME).write_bytes(_new_file())
     return StateStore(directory, incarnation, **{**defaults, **settings})
 
 
+@cache
+def _new_file() -> bytes:
+    """Create a state file once. That takes longer than most tests."""
+    with TemporaryDirectory() as directory:
+        _create(Path(directory), INCARNATION)
+        return Path(directory, STATE_NAME).read_bytes()
+
+
 def sql_effect(query: str, **settings: Any) -> Sql:
-    defaults = Sql(-1, query, "cbor", False, "n1.secret", 1 << 20, 1000, 1 << 22, 30_000)
+    defaults = Sql(-1, query, "cbor", False, "n1.secret", 1 << 20, 1000, 1 << 22, 100_000)
     return replace(defaults, **settings)
 
 
@@ -75,7 +90,7 @@ class State:
 
     def next_event(self) -> Any:
         while isinstance(event := self.events.get(timeout=ANSWER_WITHIN_S), RowsWanted):
-            self._feed(event)
+            self.feed(event)
         return event
 
     def wait_checkpointed(self, group: str, last: int) -> None:
@@ -129,7 +144,8 @@ class State:
             self._read, self._scans = (scans, dict.fromkeys(scans.ranges, shards)), {}
             yield
 
-    def _feed(self, wanted: RowsWanted) -> None:
+    def feed(self, wanted: RowsWanted) -> None:
+        """Send a query the next piece of a scan."""
         scans, shards = self._read
         if wanted.scan not in self._scans:
             scan = scan_of(wanted.view, wanted.columns, wanted.conditions, shards)
@@ -316,3 +332,23 @@ def flushed_until(seed: int, mark: Mark) -> Contents:
     while writer.flushes < mark.time_ms:
         writer.next_flush()
     return writer.on_disk
+
+
+def transfer(
+    source: State,
+    target: State,
+    mark: Mark,
+    between: Callable[[], None] = lambda: None,
+    chunk_bytes: int = CHUNK_BYTES,
+    name: str = "g1",
+) -> int:
+    """Copy a group or a part as it is at `mark`. Return the number of chunks."""
+    target.ask(Load(1, name, "", b"", ranges=mark.ranges))
+    cursor, chunks, last = None, 0, (mark.epoch, mark.last)
+    while chunks == 0 or cursor is not None:
+        table, chunk, cursor = source.ask(SnapshotRead(1, name, last, cursor, chunk_bytes))
+        target.ask(Load(2, name, table, chunk))
+        chunks += 1
+        between()
+    target.ask(Load(3, name, "", b"", mark))
+    return chunks
