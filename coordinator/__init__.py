@@ -1,4 +1,4 @@
 """A coordinator decides every change of the shard map. Read coordinator.py first.
 
-groups/takeover.py decides a failover. Reads and writes never pass through a coordinator.
+groups/failover.py decides a failover. Reads and writes never pass through a coordinator.
 """

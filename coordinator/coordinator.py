@@ -37,8 +37,8 @@ from coordinator.balance.nodes import ended_moves
 from coordinator.balance.shards import with_factors
 from coordinator.context import Context
 from coordinator.groups.detector import Detector, Monitor
+from coordinator.groups.failover import Takeovers, groups_below_floor, next_groups, nodes_to_poll
 from coordinator.groups.roles import new_epochs, with_write_quorums
-from coordinator.groups.takeover import Takeovers, groups_below_floor, next_groups, nodes_to_poll
 from coordinator.lease import Lease
 from coordinator.shards.hand_over import HandOverDriver, with_finished_hand_overs, with_shard_moves
 from coordinator.shards.layout import first_layout

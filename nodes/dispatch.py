@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     from nodes.context import Context
     from nodes.groups.changes import Feeds
     from nodes.groups.cut import Pauses
+    from nodes.groups.failover import Takeover
     from nodes.groups.hand_over import HandOvers
     from nodes.groups.snapshot import Snapshots
-    from nodes.groups.takeover import Takeover
     from nodes.groups.transport import Transport
     from nodes.replication.local_log import Reply
     from nodes.sql.query import SqlGateway

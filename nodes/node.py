@@ -51,12 +51,12 @@ from nodes.gateway.transactions import Transactions
 from nodes.gateway.uploads import Uploads
 from nodes.gateway.watches import Watches
 from nodes.groups.cut import Pauses
+from nodes.groups.failover import Takeover
 from nodes.groups.hand_over import HandOvers
 from nodes.groups.membership import Membership
 from nodes.groups.requests import Requests
 from nodes.groups.scope import Scope
 from nodes.groups.slices import Slices
-from nodes.groups.takeover import Takeover
 from nodes.groups.transport import Subscriptions, Transport
 from nodes.kv.request import ReplyTo
 from nodes.replication.local_log import Status

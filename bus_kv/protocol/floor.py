@@ -5,7 +5,7 @@ not fall when a group loses members. Kafka's `min.insync.replicas` is the same i
 
 - A group commits on W members, and W is at least the floor while the group has that many (`write_quorum`).
 - A primary whose W is below a keyspace's floor refuses its requests at QUORUM and ALL (nodes/groups/requests.py).
-- A coordinator shrinks a group below the floor only to refill it (coordinator/groups/takeover.py).
+- A coordinator shrinks a group below the floor only to refill it (coordinator/groups/failover.py).
 """
 
 from __future__ import annotations

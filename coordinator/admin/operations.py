@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import Group, ShardMap
     from coordinator.context import Context
     from coordinator.groups.detector import Outage, Suspicion
-    from coordinator.groups.takeover import Attempt
+    from coordinator.groups.failover import Attempt
     from coordinator.view import ClusterView
 
 KINDS: tuple[str, ...] = get_args(OperationKind)

@@ -1,6 +1,6 @@
 """Group records, planned changes of membership, and the placement of replicas.
 
-All functions are pure and break ties by id. `takeover.next_roles` decides which change applies.
+All functions are pure and break ties by id. `failover.next_roles` decides which change applies.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The replicated log of one group, and the primary's role in it.
 
 A replica takes part in one epoch at a time: the one that it has promised. It becomes that epoch's primary through
-`promise`, `open` and `activate` (nodes/groups/takeover.py), and never resumes an epoch that it has left (R7).
+`promise`, `open` and `activate` (nodes/groups/failover.py), and never resumes an epoch that it has left (R7).
 
 On the primary a write passes these methods, which appear below in the same order:
 

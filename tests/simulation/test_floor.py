@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bus_kv.errors import BusKVError
-from coordinator.groups import takeover
+from coordinator.groups import failover
 from nodes.groups.requests import Requests
 from tests.simulation.planted.search import run_with
 from tests.simulation.simulator.faults import Faults
@@ -142,7 +142,7 @@ def test_a_hand_over_ends_only_when_the_gain_is_on_a_majority() -> None:
 
 def the_last_member_acknowledges(monkeypatch: pytest.MonkeyPatch) -> None:
     """A group shrinks to its live members, and their majority counts as QUORUM."""
-    monkeypatch.setattr(takeover, "_members_to_keep", lambda *_: 0)
+    monkeypatch.setattr(failover, "_members_to_keep", lambda *_: 0)
     monkeypatch.setattr(Requests, "_check_floor", lambda *_: None)
 
 

@@ -15,7 +15,7 @@ from bus_kv.client import calls
 from bus_kv.client.unfinished import Unfinished
 from bus_kv.core.disk import Trim
 from bus_kv.protocol import batch as b
-from nodes.groups.takeover import Takeover
+from nodes.groups.failover import Takeover
 from nodes.kv import store
 from nodes.kv.dedup import DedupWindow, FirstResult, Runs
 from nodes.kv.flush import Flusher

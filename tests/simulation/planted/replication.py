@@ -15,10 +15,10 @@ from bus_kv.protocol.shard_map import Configuration, Group, GroupState
 from coordinator import coordinator
 from coordinator.admin import recovery
 from coordinator.coordinator import CoordinatorMachine
-from coordinator.groups import roles, takeover
+from coordinator.groups import failover, roles
+from coordinator.groups.failover import Attempt
 from coordinator.groups.roles import reconfigured
-from coordinator.groups.takeover import Attempt
-from nodes.groups.takeover import Takeover
+from nodes.groups.failover import Takeover
 from nodes.kv.cache import UNKNOWN
 from nodes.kv.store import Store
 from nodes.replication.follower import Follower
@@ -101,7 +101,7 @@ def seals_the_pending_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
             return new
         return replace(new, last_active=a_configuration(group.epoch, group.nonce, group.members))
 
-    for module in (roles, takeover, recovery):
+    for module in (roles, failover, recovery):
         monkeypatch.setattr(module, "reconfigured", wrong)
 
 

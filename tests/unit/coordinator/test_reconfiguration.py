@@ -37,8 +37,8 @@ from coordinator import coordinator as machine
 from coordinator.context import QUERY_TIMEOUT_NS
 from coordinator.coordinator import next_map
 from coordinator.groups import roles as role_changes
+from coordinator.groups.failover import Attempt, groups_below_floor, next_roles, nodes_to_poll
 from coordinator.groups.roles import Roles
-from coordinator.groups.takeover import Attempt, groups_below_floor, next_roles, nodes_to_poll
 from coordinator.shards.ranges import REFUSAL_RETRY_NS
 from coordinator.view import ClusterView
 from nodes.context import NodeConfig

@@ -8,8 +8,8 @@ import pytest
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.messages import Heartbeat, ReplicaReport
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState
+from coordinator.groups.failover import next_roles, nodes_to_poll
 from coordinator.groups.roles import Roles
-from coordinator.groups.takeover import next_roles, nodes_to_poll
 from coordinator.view import ClusterView
 from tests.support.maps import a_configuration, a_group, a_map, nodes_of
 

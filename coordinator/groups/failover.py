@@ -9,7 +9,7 @@ result to the map store by compare-and-set. So only one of two competing coordin
   replicates an opening entry to a majority.
 - Activate: `next_groups` sets the state to ACTIVE.
 
-Every other change of a group's members takes the same steps. nodes/groups/takeover.py is the nodes' side. The
+Every other change of a group's members takes the same steps. nodes/groups/failover.py is the nodes' side. The
 invariants R1–R13 and I1–I7 are in docs/invariants.md.
 """
 
