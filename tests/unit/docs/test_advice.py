@@ -10,7 +10,7 @@ from typing import Any
 from bus_kv.errors import ShardUnavailable
 from bus_kv.knobs import Knobs
 from tests.docs.reference import all_commands
-from tests.unit.docs.test_documents import DOCUMENTS, ROOT, SOURCES
+from tests.support.documents import DOCUMENTS, ROOT, SOURCES
 
 COMMAND = re.compile(r"(?<![\w/.-])bus-kv((?: (?:(?!bus-kv)[^\s`():;,|#&])+)+)")
 OPTION = re.compile(r"(?<![\w-])--[a-z][a-z-]*")

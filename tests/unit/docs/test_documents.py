@@ -1,15 +1,9 @@
 """Documents and comments refer only to files, sections and methods that exist. `make check` checks the links."""
 
 import re
-from pathlib import Path
 
 from bus_kv.errors import CODES
-
-ROOT = Path(__file__).parents[3]
-PACKAGES = ("bus_kv", "nodes", "coordinator", "observability", "tests", "clients", "deploy", "docs")
-FILES = [p for name in PACKAGES for p in (ROOT / name).rglob("*") if {"node_modules", "dist"}.isdisjoint(p.parts)]
-SOURCES = {path: path.read_text() for path in FILES if path.suffix == ".py"}
-DOCUMENTS = [ROOT / "README.md", *[path for path in FILES if path.suffix == ".md"]]
+from tests.support.documents import DOCUMENTS, FILES, ROOT, SOURCES
 
 
 def mentions(pattern: str) -> list[tuple[str, str]]:
