@@ -52,9 +52,9 @@ clients:  ## build the clients for Node.js and Go, their examples and their test
 demo: runtime  ## run a self-checking demo on real data
 	@exec $(BIN)/bus-kv demo $(ARGS)
 
-# Integration tests spend half of their time waiting, so it takes four workers to keep two cores busy.
+# Integration tests spend half of their time waiting, so it takes five workers to keep two cores busy.
 # .tools/bin has the optional programs that .ci/with-tools has installed.
-PYTEST := env PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numprocesses=4
+PYTEST := env PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numprocesses=5
 
 test: setup clients  ## prove every feature once, in five minutes on two cores
 	@exec $(PYTEST) -m 'not slow' $(ARGS)

@@ -169,6 +169,7 @@ def test_a_shard_is_split_between_the_keys_of_a_transaction() -> None:
     assert len(cluster.map().shards) == 22
 
 
+@pytest.mark.slow
 def test_a_held_key_is_deleted() -> None:
     """The key's shard is deleted at offsets of 0.5 ms. The other keys stay atomic, and the new shard is empty."""
     stage = Stage()

@@ -26,7 +26,8 @@ TRIMMED: dict[str, Any] = {"log_keep_bytes": 1, "log_bytes_max": 1, "flush_inter
 
 
 async def test_a_node_that_missed_more_than_the_log_has_takes_a_snapshot(nats_url: str, tmp_path: Path) -> None:
-    async with cluster_on(nats_url, tmp_path, nodes=3, **TRIMMED) as cluster:
+    # A log is not trimmed for four such intervals after a replica has fetched from it.
+    async with cluster_on(nats_url, tmp_path, nodes=3, snapshot_retry_ms=1000, **TRIMMED) as cluster:
         bus = cluster.bus
         await bus.ok("put", key="before", value="1", request_id="c:1")
         await leave_behind(cluster, "n3")

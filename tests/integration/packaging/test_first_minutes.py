@@ -59,14 +59,17 @@ async def test_shares_the_cluster_but_not_the_data(kv):
         assert [entry async for entry in db.scan()] == []
         await db.put("pear", "fruit")
     assert kv.db.get("pear").text == "fruit"
+"""
+ROUGH_TESTS = """
+def test_kills(kv):
+    kv.db.put("pear", "fruit")
     kv.cluster.kill("n1")
 
 def test_has_all_nodes_again(kv):
     kv.db.put("plum", "fruit", consistency="all")
     assert [entry.key for entry in kv.db.scan()] == [b"plum"]
     assert kv.cluster.obituaries() == {}
-"""
-ROUGH_TESTS = """
+
 def test_pauses(kv):
     kv.cluster.pause("n1")
 
