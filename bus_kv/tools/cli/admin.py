@@ -137,8 +137,8 @@ async def config_set(
 
     - consistency (one, quorum, all): the default level of requests. Running clients pick up the change.
     - replication_factor (1 to 7): members are added or removed one at a time; see bus-kv groups list. A keyspace
-      that shares its group moves to a group with the new factor. Requests at quorum wait until a majority of the
-      new factor has the data; to avoid that, set min_copies until the copy is complete.
+      that shares its group moves to a group with the new factor. Requests at quorum are refused until a majority of
+      the new factor has the data; to avoid that, set min_copies until the copy is complete.
     - min_copies: the disks that a request at quorum needs. The default, 0, means a majority of the replication
       factor. With fewer, a keyspace serves through more failures, but the loss of a minority can lose its writes.
 
