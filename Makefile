@@ -56,10 +56,10 @@ demo: runtime  ## run a self-checking demo on real data
 # .tools/bin has the optional programs that .ci/with-tools has installed.
 PYTEST := env PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numprocesses=5
 
-test: setup clients  ## prove every feature once, in five minutes on two cores
+test: setup clients .venv/collected  ## prove every feature once, in five minutes on two cores
 	@exec $(PYTEST) -m 'not slow' $(ARGS)
 
-test-all: setup clients  ## also run the slow tests: browser, upgrade, packaging, long fault runs, more seeds
+test-all: setup clients .venv/collected  ## also run the slow tests: browser, upgrade, packaging, long fault runs, more seeds
 	@exec $(PYTEST) $(ARGS)
 
 check: setup clients  ## check formatting, lint, types, import rules and the documents
@@ -151,6 +151,11 @@ endef
 
 .venv/with-dev: requirements.lock .venv/installed
 	$(call install_locked,the tools for development (the first run takes a few minutes))
+
+# Otherwise every worker of the first run compiles every test module. That run reports the errors.
+.venv/collected: .venv/with-dev
+	@$(BIN)/python -m pytest --collect-only >/dev/null 2>&1 || true
+	touch $@
 
 .venv/created:
 	@python= slow=

@@ -356,6 +356,7 @@ def test_a_group_that_is_lost_can_be_given_up() -> None:
     assert not story.cluster.map().groups
 
 
+@pytest.mark.slow
 def test_a_former_member_keeps_its_replica_while_all_members_are_down() -> None:
     story = with_three_keys()
     request(story, "config", replication_factor=2)
@@ -369,6 +370,7 @@ def test_a_former_member_keeps_its_replica_while_all_members_are_down() -> None:
     assert [copy["node"] for copy in request(story, "recover")["groups"][0]["copies"]] == ["n3"]
 
 
+@pytest.mark.slow
 def test_a_replica_that_may_have_holes_is_better_than_none() -> None:
     """A restarted former member cannot know whether its initial snapshot was completed."""
     story = with_three_keys()

@@ -46,6 +46,7 @@ async def db(options: ConnectOptions) -> AsyncIterator[Client]:
 
 
 @pytest.mark.parametrize("names_requests", [False, True])
+@pytest.mark.slow
 async def test_no_increment_of_a_key_that_was_absent_is_lost(db: Client, key: str, names_requests: bool) -> None:
     async def increment() -> None:
         while True:

@@ -53,6 +53,7 @@ WRITES: dict[str, Callable[[Client, str], Awaitable[Any]]] = {
 }
 
 
+@pytest.mark.slow
 async def test_a_cancelled_write_does_not_undo_the_next_one(cluster: Cluster) -> None:
     calls = [(name, f"{name} {i}") for name in WRITES for i in range(5)]
     keys = [key for _, key in calls]

@@ -350,6 +350,7 @@ async def ended(process: asyncio.subprocess.Process) -> tuple[int, str]:
 
 
 @pytest.mark.usefixtures("nats_binary")
+@pytest.mark.slow
 async def test_up_keeps_data_and_leaves_no_process(start_up, tmp_path: Path):
     process, about = await start_up(tmp_path, "--nodes", "1")
     assert about["processes"].keys() == {"nats-server", "c1", "n1", "console"}

@@ -59,6 +59,7 @@ async def test_a_directory_is_locked_until_its_process_is_killed(cluster: Cluste
     assert (await cluster.until_ok("get", key="a"))["version"] == version
 
 
+@pytest.mark.slow
 async def test_the_directory_of_another_node_is_refused(
     cluster: Cluster, templates: dict[str, Path], tmp_path: Path
 ) -> None:

@@ -260,6 +260,7 @@ async def test_a_standby_takes_over(single: Cluster, how: str) -> None:
     assert (await single.until_ok("get", key="a"))["version"] == version
 
 
+@pytest.mark.slow
 async def test_all_processes_reconnect_after_a_nats_restart(nats_server: NatsServer, tmp_path: Path) -> None:
     async with cluster_on(nats_server.url, tmp_path / "c", nodes=2) as cluster:
         async with bus_kv.connect(nats_server.url, root=cluster.root) as db:

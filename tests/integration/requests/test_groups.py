@@ -160,6 +160,7 @@ async def test_a_recreated_range_is_empty_and_ignores_late_copies(cluster: Clust
     await check()
 
 
+@pytest.mark.slow
 async def test_new_shards_go_to_new_groups_with_different_primaries(cluster: Cluster, db: Client) -> None:
     await db.create_keyspace("old", split_at=["m"])
     assert await lines(cluster, "config set groups 3") == ["groups of the cluster is 3"]

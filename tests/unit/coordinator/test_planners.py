@@ -116,6 +116,7 @@ def test_the_forecast_matches_a_manual_rebalance() -> None:
     assert plan_of(world) == {"steps": [], "bytes": 0, "copied": 0}
 
 
+@pytest.mark.slow
 def test_a_plan_for_a_large_cluster_is_cut_short_and_says_so() -> None:
     world = World()
     world.set_keyspace("many", shards=5000)

@@ -540,6 +540,7 @@ def test_an_epoch_begins_with_the_right_time_although_the_message_was_late(clock
 
 
 @pytest.mark.parametrize(("refusal", "most"), [(None, 40), slow("promised", 330)])
+@pytest.mark.slow
 def test_the_record_stays_small_for_a_day_without_success(refusal: str | None, most: int) -> None:
     """Attempts back off while the nodes send heartbeats but ignore or refuse every seal."""
     coordinator = Coordinator(Knobs(heartbeat_interval_s=60.0))

@@ -65,6 +65,7 @@ class Flushing:
         return self.asked.pop() if self.asked else None
 
 
+@pytest.mark.slow
 def test_a_large_backlog_is_split_into_several_flushes(tmp_path: Path) -> None:
     flushing, state = Flushing(), State(tmp_path, memory_mb=MEMORY_MB)
     flushes = 0

@@ -93,6 +93,7 @@ def test_a_hot_key_is_found_and_the_totals_are_unbiased(period: int, batch_size:
     assert total == pytest.approx(rounds * len(keys), rel=0.05)
 
 
+@pytest.mark.slow
 def test_late_operations_count_as_much_as_early_ones() -> None:
     node, counts = Node(), defaultdict[str, int](int)
     for _ in range(20):

@@ -67,6 +67,7 @@ def test_flushed_data_is_stored(state: State) -> None:
     assert state.contents("g1") == writer.on_disk
 
 
+@pytest.mark.slow
 def test_a_flush_of_many_pieces_is_stored(state: State) -> None:
     writer = RandomWriter(seed=4)
     batches = [batch for n in range(700) for batch in writer.next_batches(n)]
@@ -357,6 +358,7 @@ def test_expiring_returns_the_earliest_first(state: State, writer: Writer) -> No
 # ---- a walk over all keys ----
 
 
+@pytest.mark.slow
 def test_a_walk_misses_no_existing_key(tmp_path: Path, writer: Writer) -> None:
     state = State(tmp_path, checkpoint_wal_bytes=1)
     there = keys(*range(30_000))

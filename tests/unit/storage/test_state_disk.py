@@ -252,6 +252,7 @@ def test_only_the_store_makes_checkpoints(tmp_path: Path, monkeypatch: pytest.Mo
     state.store.close()
 
 
+@pytest.mark.slow
 def test_the_file_of_a_running_node_is_locked(tmp_path: Path) -> None:
     """The lock survives checkpoints, for which the node reads the file directly."""
     code = "import duckdb; duckdb.connect(args[0])"
@@ -337,6 +338,7 @@ state.store.close()
 @pytest.mark.parametrize(
     "checkpoint_wal_bytes", [pytest.param(1 << 30, id="in the log"), slow(1 << 19, id="in the checkpoint")]
 )
+@pytest.mark.slow
 def test_a_flush_waits_for_space(tmp_path: Path, checkpoint_wal_bytes: int) -> None:
     run_child(LIMITED + GOES_ON, tmp_path, checkpoint_wal_bytes)
 
@@ -350,6 +352,7 @@ def test_a_node_can_stop_while_the_disk_is_full(tmp_path: Path) -> None:
     state.store.close()
 
 
+@pytest.mark.slow
 def test_a_process_exits_silently(tmp_path: Path) -> None:
     code = """
 from pathlib import Path

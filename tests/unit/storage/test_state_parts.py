@@ -230,6 +230,7 @@ def test_a_failed_but_durable_hand_over_gives_the_same_result(node: Node, monkey
     assert "no part" in str(node.state.do(disk.SnapshotRead(1, part, (99, 99), None, MUCH)).failure)
 
 
+@pytest.mark.slow
 def test_a_part_outlives_its_giver_and_its_requests_end_with_the_window(node: Node) -> None:
     part = node.give("g1", LEFT)
     node.write("g1", node.batch(KEYS[20:21]))

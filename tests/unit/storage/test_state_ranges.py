@@ -117,6 +117,7 @@ def two_keyspaces(state: State) -> dict[bytes, bytes]:
 
 
 @pytest.mark.parametrize("step", [40, 1], ids=["few", "many"])
+@pytest.mark.slow
 def test_rows_are_listed_and_counted_by_shard(state: State, step: int) -> None:
     keys = two_keyspaces(state)
     shards = [

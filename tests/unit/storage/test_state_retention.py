@@ -60,6 +60,7 @@ def test_deleted_requests_raise_the_floor(tmp_path: Path, writer: Writer) -> Non
     state.store.close()
 
 
+@pytest.mark.slow
 def test_only_the_most_recent_clients_are_kept(tmp_path: Path, writer: Writer) -> None:
     state = State(tmp_path)
     for number in range(20):

@@ -60,6 +60,7 @@ def test_the_target_recomputes_key_hashes(source: State, target: State) -> None:
     assert [row[1] for row in target.ask(HistoryOf(1, "g1", b"key", None, 9, 1000))] == [1]
 
 
+@pytest.mark.slow
 def test_a_chunk_may_end_between_rows_with_the_same_seq(
     source: State, target: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
