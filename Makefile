@@ -150,7 +150,7 @@ endef
 	$(call install_locked,the packages that a cluster needs)
 
 .venv/with-dev: requirements.lock .venv/installed
-	$(call install_locked,the tools for development (the first run takes a few minutes))
+	$(call install_locked,the tools for development)
 
 # Otherwise every worker of the first run compiles every test module. That run reports the errors.
 .venv/collected: .venv/with-dev
