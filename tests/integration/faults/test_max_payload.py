@@ -17,6 +17,7 @@ from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.tools.cli.publisher import Message, Publisher
 from tests.support.cluster import Bus, Cluster, cluster_on, flush, until
 from tests.support.command import DEADLINE_S
+from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -102,12 +103,12 @@ async def test_before_the_nodes_notice_a_reload(nats_server: NatsServer, tmp_pat
 @pytest.mark.slow
 async def test_all_processes_follow_a_reload(nats_server: NatsServer, tmp_path: Path):
     async with (
-        cluster_on(nats_server.url, tmp_path, nodes=3, max_payload_check_s=0.2) as cluster,
+        cluster_on(nats_server.url, tmp_path, nodes=3, max_payload_check_s=0.2, **NO_DETECTION) as cluster,
         bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db,
     ):
         await reload(nats_server, 8 * MB)
         await until_followed(cluster, 8 * MB)
-        await db.put("large", b"v" * 3 * MB, consistency="all")
+        await (await db.put("large", b"v" * 3 * MB)).all()  # a busy disk may take longer than a put at ALL waits
         assert (await db.get("large")).value == b"v" * 3 * MB
 
         await reload(nats_server, 128 * KB)

@@ -184,7 +184,7 @@ async def test_a_node_without_a_replica_forwards_reads_at_one(nats_url: str, tmp
 
 @pytest.mark.slow
 async def test_without_a_primary_reads_at_one_continue(cluster: Cluster, db: bus_kv.Client) -> None:
-    await db.put("k", "v", consistency="all")
+    await (await db.put("k", "v")).all()
     await seen_everywhere(db)
     primary = await cluster.primary()
     cluster.kill("c1")
@@ -206,7 +206,7 @@ async def test_without_a_primary_reads_at_one_continue(cluster: Cluster, db: bus
 
 @pytest.mark.slow
 async def test_a_paused_replica_does_not_block_reads(cluster: Cluster, db: bus_kv.Client) -> None:
-    await db.put("k", "v", consistency="all")
+    await (await db.put("k", "v")).all()
     await seen_everywhere(db)
     primary = await cluster.primary()
     backup = next(node for node in ("n1", "n2", "n3") if node != primary)

@@ -349,7 +349,7 @@ async def test_a_forced_recovery_ends_the_watches_that_had_passed_lost_writes(na
         await cluster.admin("config", auto_failover=False)
         async with connect(cluster) as db:
             watch = await db.watch()
-            await db.put("kept", "1", consistency="all")
+            await (await db.put("kept", "1")).all()
             [kept] = await take(watch, 1)
             cluster.kill("n3")
             await db.put("lost", "1")
