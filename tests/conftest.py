@@ -1,11 +1,12 @@
 """Fixtures for all tests. Each worker has its own NATS server, and each test its own root subject."""
 
+import gc
 import os
 import re
 import secrets
 import signal
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Generator
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,23 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> _Scheduler:
     # In the order of collection the long integration files start first, and short tests fill the end.
     config.option.loadscopereorder = False
     return _Scheduler(config, log)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide modules and test items from the garbage collector. Scanning them costs each worker seconds."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_unconfigure() -> None:
+    # At exit DuckDB prints a hundred lines about leaks if frozen objects or hypothesis's callback keep it alive.
+    gc.unfreeze()
+    gc.callbacks.clear()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -12,15 +12,14 @@ from nodes.kv.store import Store
 from tests.simulation.planted.search import run_with
 from tests.simulation.simulator.run import run
 from tests.simulation.simulator.world import Violation
-from tests.support.slow import SOME_OR_ALL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
 
-@pytest.mark.parametrize("total", SOME_OR_ALL)
-def test_cuts_are_consistent_under_faults(total: Callable[[Iterable[int]], int]) -> None:
-    assert total(run(seed, has_cuts=True).cuts for seed in range(1, 11)) > 0
+@pytest.mark.slow
+def test_cuts_are_consistent_under_faults() -> None:
+    assert sum(run(seed, has_cuts=True).cuts for seed in range(1, 11)) > 0
 
 
 def writes_do_not_stop(patch: pytest.MonkeyPatch) -> None:

@@ -317,6 +317,7 @@ def recover_from_n3(story: Story) -> list[dict[str, Any]]:
     return [group["copies"][0] for group in plan["groups"]]
 
 
+@pytest.mark.slow
 def test_a_survivor_that_has_missed_splits_and_a_merge_has_the_keys_of_all_shards() -> None:
     story = with_three_keys()
     story.cluster.nodes[2].crash()

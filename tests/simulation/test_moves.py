@@ -28,7 +28,6 @@ from tests.simulation.simulator.disaster import Disaster, without_waiting
 from tests.simulation.simulator.state import Group
 from tests.simulation.simulator.world import MICROSECOND_NS
 from tests.simulation.stage import FIRST, NOISE, Move, entries_of
-from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -128,6 +127,7 @@ def test_a_member_keeps_the_part_until_it_has_taken_it() -> None:
     stage.end()
 
 
+@pytest.mark.slow
 def test_a_part_outlasts_all_disks_on_which_it_was_made() -> None:
     stage = Move(**SHORT_LOG)
     stage.is_lost = news_of_the_loss
@@ -141,6 +141,7 @@ def test_a_part_outlasts_all_disks_on_which_it_was_made() -> None:
     assert stage.value() == b"first"
 
 
+@pytest.mark.slow
 def test_a_range_is_lost_while_a_learner_copies_its_group() -> None:
     stage = Move(snapshot_bytes_per_s=200, **SHORT_LOG)
     node = stage.cluster.peers["n3"]
@@ -177,6 +178,7 @@ def test_a_shard_gets_another_target_between_loss_and_gain() -> None:
     assert stage.value() == b"first"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", ["s2", "s3"])
 def test_a_shard_moves_while_a_committed_transaction_is_not_settled(shard: str) -> None:
     """The node that executes the transaction gets no replies. The home key is in s2, the held key in s3."""
@@ -210,6 +212,7 @@ def recover_from_n3(stage: Move) -> None:
     stage.end()
 
 
+@pytest.mark.slow
 def test_a_recovered_taker_that_has_missed_the_gain_takes_its_part() -> None:
     stage = Move()
     stage.lead("n1")
@@ -238,6 +241,7 @@ def test_a_recovered_giver_that_has_missed_the_loss_saves_its_records(monkeypatc
     assert b"first" in saved
 
 
+@pytest.mark.slow
 def test_a_recovered_giver_that_has_missed_the_loss_takes_no_writes_of_the_shard() -> None:
     """Such writes would be missing from the part that the taker gains."""
     stage = Move()
@@ -293,14 +297,15 @@ def kill_at(name: str, factor: int, step: int) -> bool:
     return steps[0] >= step
 
 
-@pytest.mark.parametrize(("step", "stride"), [(8, 15), slow(1, 1)], ids=["some steps", "every step"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("victim", "factor"), [("n1", 3), ("n2", 3), ("n3", 3), ("c1", 3), ("n1", 1), ("n2", 1), ("c1", 1)]
 )
-def test_a_move_survives_a_kill_at_any_step(victim: str, factor: int, step: int, stride: int) -> None:
+def test_a_move_survives_a_kill_at_any_step(victim: str, factor: int) -> None:
     """With one replica each the groups are on different nodes, so the shard travels in a carrier."""
+    step = 1
     while kill_at(victim, factor, step):
-        step += stride
+        step += 1
     assert step > 15
 
 

@@ -31,10 +31,10 @@ from tests.simulation.planted.search import run_with
 from tests.simulation.simulator import transactions, workload
 from tests.simulation.simulator.run import run
 from tests.simulation.simulator.world import SECOND_NS, Violation
-from tests.support.slow import SOME_OR_ALL, slow
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Sequence
 
     from bus_kv.protocol.entry import LogEntry
     from bus_kv.protocol.shard_map import Group
@@ -59,10 +59,9 @@ def test_many_seeds_keep_every_guarantee(seeds: range) -> None:
         digest_of(seed)
 
 
-@pytest.mark.parametrize("total", SOME_OR_ALL)
-def test_groups_are_recovered_when_most_nodes_are_lost(total: Callable[[Iterable[int]], int]) -> None:
-    seeds = [28, *range(21, 28), 29, 30]  # The first one is short.
-    assert total(run(seed, has_disaster=True).recovered for seed in seeds) > 0
+@pytest.mark.slow
+def test_groups_are_recovered_when_most_nodes_are_lost() -> None:
+    assert sum(run(seed, has_disaster=True).recovered for seed in range(21, 31)) > 0
 
 
 @pytest.mark.slow

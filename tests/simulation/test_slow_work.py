@@ -94,6 +94,7 @@ def test_a_large_snapshot_over_two_groups_is_read(stage: Stage) -> None:
     assert len(stage.outcomes[handle]["results"]) == len(keys)
 
 
+@pytest.mark.slow
 def test_get_many_reads_large_values_for_longer_than_one_timeout(stage: Stage) -> None:
     """Each reply has room for one value."""
     session, keys = stage.client.machine, [b"a%d" % i for i in range(15)]

@@ -260,6 +260,7 @@ def test_a_gateway_with_the_old_map_deletes_and_scans_the_new_keyspace(policy: s
     assert {item["key"] for item in stage.request("scan")["items"]} == {b"a", b"z"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [slow(1), 2, slow(3), 4, slow(5)])
 @pytest.mark.parametrize("loss", ["coordinator", "map"])
 def test_a_reveal_ends_without_its_client_whenever_it_is_interrupted(loss: str, changes: int) -> None:

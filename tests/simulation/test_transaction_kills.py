@@ -17,7 +17,6 @@ from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.state import Group
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
 from tests.simulation.stage import KEYS, NOISE, VICTIMS, Stage
-from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -75,12 +74,12 @@ def check(stage: Stage, value: bytes, replied: list[Any]) -> None:
         assert "version" in stage.request("put", key=key, value="later"), stage.last_line
 
 
-@pytest.mark.parametrize("stride", [7, slow(1)], ids=["some steps", "every step"])
+@pytest.mark.slow
 @pytest.mark.parametrize("role", VICTIMS)
-def test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role: str, stride: int) -> None:
+def test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role: str) -> None:
     stage, step = Stage(heartbeat_good_min=1), 1
     while kill_at(stage, role, step):
-        step += stride
+        step += 1
     assert step > 20
 
 
@@ -259,7 +258,7 @@ def test_a_planted_bug_is_caught(
 ) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=f"{role} killed after"):
-        test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role, stride=1)
+        test_a_kill_at_any_step_leaves_all_of_a_transaction_or_nothing(role)
 
 
 @pytest.mark.slow

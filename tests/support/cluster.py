@@ -217,10 +217,10 @@ class Cluster:
         self.spawn(id, "nodes", "--id", id, "--data", str(data or self.data(id)), *options)
 
     def spawn(self, name: str, module: str, *options: str) -> None:
-        """Start a process under `name`. The given options override those of the cluster."""
+        """Start a module, which a subcommand may follow, under `name`. The options override those of the cluster."""
         knobs = [f"--knob={knob}={value}" for knob, value in self._knobs.items()]
         common = [f"--nats={self.url}", f"--root={self.root}", *knobs]
-        self._arguments[name] = [module, *common, *options]
+        self._arguments[name] = [*module.split(), *common, *options]
         self._start(name)
 
     def _start(self, name: str) -> None:

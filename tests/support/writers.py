@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
     from bus_kv.client.client import Client
 
 PAUSE_S = 0.02
@@ -32,3 +35,14 @@ async def overwrite(db: Client, name: str, written: dict[str, str], stop: asynci
         await db.put(key, str(count))
         written[key] = str(count)
         await asyncio.sleep(PAUSE_S)
+
+
+@asynccontextmanager
+async def overwriting(db: Client, written: dict[str, str]) -> AsyncIterator[None]:
+    """Run two tasks that `overwrite` during the block. A failed write fails the test."""
+    stop = asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        for name in ("0", "1"):
+            group.create_task(overwrite(db, name, written, stop))
+        yield
+        stop.set()

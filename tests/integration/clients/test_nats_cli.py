@@ -122,6 +122,7 @@ async def test_the_map_is_readable_in_its_bucket(nats: Command, cluster: Cluster
     assert leader["holder"] == "c1"
 
 
+@pytest.mark.slow
 async def test_the_bench_counts_every_reply_as_a_success(nats: Command, cluster: Cluster, tmp_path: Path) -> None:
     payload = tmp_path / "payload"
     for verb, body in (("put", '{"key":"b","value":"1"}'), ("get", '{"key":"b"}'), ("stats", "{}")):

@@ -5,13 +5,25 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import pytest_asyncio
 
 from bus_kv.subjects import Subjects
 from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.replicas import NO_DETECTION, NODES
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
-@pytest.fixture
-async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(nats_url: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    """Each test leaves three members and the default settings. Any of them may be the primary."""
+    async with cluster_on(nats_url, tmp_path_factory.mktemp("admin"), nodes=3, groups=1, **NO_DETECTION) as cluster:
+        yield cluster
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def detecting(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
+    """A cluster for one test, with failure detection."""
     async with cluster_on(nats_url, tmp_path, nodes=3, groups=1) as cluster:
         yield cluster
 
@@ -58,21 +70,23 @@ async def test_shards_transfer_makes_a_member_the_primary(cluster: Cluster) -> N
     assert same.document()["epoch"] == after["epoch"]
 
 
-async def test_without_a_coordinator_the_exit_code_is_3(one_node: Cluster) -> None:
-    one_node.kill("c1")
+async def test_without_a_coordinator_the_exit_code_is_3(cluster: Cluster) -> None:
+    cluster.kill("c1")
     for words in (
         ("failover", "run", "s1"),
         ("shards", "transfer", "s1", "--to", "n2"),
         ("config", "set", "consistency", "one"),
         ("doctor", "--restore-map", "--yes"),
     ):
-        ran = await one_node.command(*words)
+        ran = await cluster.command(*words)
         assert (ran.code, ran.out) == (3, b"")
         assert ran.err.startswith("bus-kv: UNREACHABLE: no coordinator answers")
         assert ran.err.count("\n") == 1
-    as_json = await one_node.command("failover", "run", "s1", "--json")
+    as_json = await cluster.command("failover", "run", "s1", "--json")
     assert (as_json.code, as_json.document()["code"]) == (3, "UNREACHABLE")
-    assert (await one_node.command("config", "get")).code == 0
+    assert (await cluster.command("config", "get")).code == 0
+    cluster.restart("c1")
+    await cluster.until_ok("admin.config", consistency="quorum")
 
 
 # ---- settings ----
@@ -86,7 +100,7 @@ async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -
         "consistency": "quorum",
         "replication_factor": 3,
         "heartbeat_interval_s": 0.5,
-        "heartbeat_misses_max": 3,
+        "heartbeat_misses_max": NO_DETECTION["heartbeat_misses_max"],
         "heartbeat_good_min": 3,
         "auto_failover": True,
         "auto_balance": True,
@@ -102,9 +116,9 @@ async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -
     assert reply == {**shown, "consistency": "all"}
     lines = (await cluster.command("config", "get")).text.splitlines()
     assert ["consistency", "all"] in [line.split() for line in lines]
+    await cluster.admin("config", consistency="quorum")
 
 
-@pytest.mark.slow
 async def test_config_sets_how_many_members_a_shard_has(cluster: Cluster) -> None:
     assert (await cluster.command("config", "set", "replication_factor", "2")).code == 0
 
@@ -120,15 +134,11 @@ async def test_config_sets_how_many_members_a_shard_has(cluster: Cluster) -> Non
 # ---- status ----
 
 
-@pytest.mark.slow
 async def test_status_and_shards_list_show_the_replicas(cluster: Cluster) -> None:
-    await cluster.command("put", "k", "v")
+    _, seq = (await cluster.bus.ok("put", key="k", value="v"))["version"]
     (shard,) = (await cluster.command("shards", "list", "--json")).document()["shards"]
-    assert {replica["node"]: replica["role"] for replica in shard["replicas"]} == {
-        "n1": "primary",
-        "n2": "member",
-        "n3": "member",
-    }
+    roles = dict.fromkeys(NODES, "member") | {await cluster.primary(): "primary"}
+    assert {replica["node"]: replica["role"] for replica in shard["replicas"]} == roles
     assert (shard["members_wanted"], shard["under_replicated"]) == (3, False)
     assert all(
         replica.keys() == {"node", "role", "status", "last_seq", "commit_seq", "copied", "lag"}
@@ -137,18 +147,19 @@ async def test_status_and_shards_list_show_the_replicas(cluster: Cluster) -> Non
     stats = (await cluster.command("status", "--json")).document()["stats"]
     assert stats["groups"][0]["members_wanted"] == 3
     for words in (("status",), ("shards", "list"), ("groups", "list")):
-        assert "n1,n2,n3" in (await cluster.command(*words)).text
+        assert ",".join(shard["members"]) in (await cluster.command(*words)).text
 
     async def has_no_lag() -> bool:
         (group,) = (await cluster.bus.ok("stats"))["groups"]
         lags = [replica["lag"] for replica in group["replicas"]]
-        return lags == [0, 0, 0] and all(r["commit_seq"] == 3 for r in group["replicas"])
+        return lags == [0, 0, 0] and all(r["commit_seq"] == seq for r in group["replicas"])
 
     await until(has_no_lag)
 
 
 @pytest.mark.slow
-async def test_a_group_with_too_few_members_is_shown(cluster: Cluster) -> None:
+async def test_a_group_with_too_few_members_is_shown(detecting: Cluster) -> None:
+    cluster = detecting
     cluster.kill("n3")
 
     async def is_short() -> bool:
@@ -191,7 +202,6 @@ async def test_a_group_with_too_few_members_is_shown(cluster: Cluster) -> None:
 # ---- doctor ----
 
 
-@pytest.mark.slow
 async def test_a_map_that_the_store_has_lost_is_restored_from_the_nodes(cluster: Cluster) -> None:
     jetstream = cluster.bus.client.jetstream()
     store = await jetstream.key_value(Subjects(cluster.root).bucket)

@@ -27,6 +27,7 @@ from tests.support.cluster import Cluster, cluster_on, unique, until
 from tests.support.command import DEADLINE_S, REPOSITORY, Ran, run_module, start_fork
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 from tests.support.s3 import s3_server
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -521,6 +522,34 @@ async def test_long_chains_end_and_keep_deletes_only_what_nothing_needs(
 
 
 @in_module
+async def test_every_repeats_a_backup_and_keep_deletes_the_old_ones_and_verify_finds_damage(
+    shared: Cluster, kv: Client, space: str, tmp_path: Path
+):
+    await kv.put("k", "v", keyspace=space)
+    folder = Folder(str(tmp_path))
+    old = await back_up(kv, folder, space)
+    options = ("--keyspace", space, "--full", "--every", "50ms", "--keep", "1ms")
+    process = await start_fork("bus_kv", "backup", str(tmp_path), *options, "--nats", shared.url, "--root", shared.root)
+
+    async def has_two_new_ones() -> bool:
+        assert process.returncode is None
+        ids = folder.ids()
+        return len(ids) >= 2 and old.id not in ids
+
+    try:
+        await until(has_two_new_ones)
+    finally:
+        process.terminate()
+        await process.communicate()
+    intact = await offline("backup", "verify", tmp_path, "--json")
+    assert (intact.code, intact.document()["keys"]) == (0, {space: 1})
+    path = folder.manifest(folder.ids()[0]).files[0].path
+    flip_a_byte(tmp_path / path)
+    damaged = await offline("backup", "verify", tmp_path)
+    assert (damaged.code, path in damaged.text) == (1, True)
+
+
+@in_module
 async def test_duckdb_reads_the_state_with_the_documented_query_and_dump_prints_it(
     shared: Cluster, kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -542,10 +571,10 @@ async def test_duckdb_reads_the_state_with_the_documented_query_and_dump_prints_
     assert [(row["key"], row["value"]) for row in rows] == [("c", "2")]
 
 
-@pytest.mark.slow
 @in_module
+@pytest.mark.parametrize("size", [pytest.param(10, id="small"), slow(800_000, id="uploaded in parts")])
 async def test_backup_verify_and_restore_with_an_s3_server(
-    shared: Cluster, kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    shared: Cluster, kv: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
 ):
     async with s3_server(tmp_path, bucket="backups") as variables:
         for name, value in variables.items():
@@ -553,7 +582,7 @@ async def test_backup_verify_and_restore_with_an_s3_server(
         url = "s3://backups/some/prefix"
         await kv.put("a", "deleted with the first backup", keyspace=space)
         await ok(shared, "backup", url, "--keyspace", space)
-        await kv.put_many({f"k{i}": os.urandom(800_000) for i in range(15)}, keyspace=space)
+        await kv.put_many({f"k{i}": os.urandom(size) for i in range(15)}, keyspace=space)
         await ok(shared, "backup", url, "--keyspace", space, "--full")
         await kv.put("a", "changed", keyspace=space)
         await ok(shared, "backup", url, "--keyspace", space, "--keep", "1ms")

@@ -32,7 +32,6 @@ async def test_bench_of_a_given_cluster_leaves_no_keys_behind(one_node: Cluster,
     assert (await one_node.bus.ok("scan"))["items"] == []
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_bench_starts_a_private_cluster(tmp_path: Path):
     document = await measured(tmp_path, "bus_kv", "bench", "--distribution=zipfian", "--nodes=1")

@@ -305,13 +305,17 @@ async def test_failures_of_the_cluster_have_their_code(bus_kv: Command):
     assert missing.err.startswith("bus-kv: FILE: ")
 
 
-async def test_help_and_version():
+@pytest.mark.slow
+async def test_help():
     helps = (), ("put",), ("shards", "list"), ("serve", "node"), ("serve", "coordinator")
     rans = await asyncio.gather(*(run_module("bus_kv", *words, "--help") for words in helps))
     assert [ran.code for ran in rans] == [0] * len(helps)
     assert "bus-kv put lock me --if-absent --ttl 60s" in rans[1].text
     assert "--data" in rans[3].text
     assert "--zone" not in rans[4].text
+
+
+async def test_version():
     assert (await run_module("bus_kv", "version", "--json", fresh=True)).document()["version"]
 
 

@@ -18,6 +18,7 @@ from tests.support.cluster import cluster_on, until
 from tests.support.command import DEADLINE_S, Fork, run_module, start_fork
 from tests.support.replicas import FAST_DETECTION, NO_DETECTION
 from tests.support.secure_nats import running
+from tests.support.slow import slow
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -101,14 +102,14 @@ async def following(cluster: Cluster) -> AsyncIterator[Fork]:
         await process.communicate()
 
 
-@pytest.mark.parametrize("history", [pytest.param(1, marks=pytest.mark.slow), 5])
+@pytest.mark.parametrize(("history", "is_large"), [(5, False), slow(1, True), slow(5, True)])
 async def test_a_copy_has_the_newest_values_and_can_be_repeated(
-    cluster: Cluster, db: bus_kv.Client, history: int
+    cluster: Cluster, db: bus_kv.Client, history: int, is_large: bool
 ) -> None:
     source = await Source(cluster).create(max_msgs_per_subject=history)
     await db.create_keyspace("copy")
-    expected = {f"k.{i}": b"%d" % i for i in range(2500)} | {"empty": b"", "b": bytes(range(256))}
-    expected |= {f"large/{i}": bytes([i]) * 900_000 for i in range(8)}  # more than one pull holds
+    expected = {f"k.{i}": b"%d" % i for i in range(2500 if is_large else 10)} | {"empty": b"", "b": bytes(range(256))}
+    expected |= {f"large/{i}": bytes([i]) * 900_000 for i in range(8 * is_large)}  # more than one pull holds
     await source.put_many({"k.1": b"old", "deleted": b"1", "purged": b"1"})
     await source.delete("k.2")
     await source.put_many(expected)
@@ -162,7 +163,6 @@ async def test_a_repeated_copy_finds_the_keys_that_have_left_the_bucket(
     assert await contents(db) == {"kept": b"2"}
 
 
-@pytest.mark.slow
 async def test_follow_deletes_what_has_left_without_a_marker_and_no_other_key(
     cluster: Cluster, db: bus_kv.Client
 ) -> None:

@@ -159,7 +159,7 @@ async def test_a_remote_read_only_console_with_https_and_a_login(
     ca.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "kv.pem")
     options = ["--host", "0.0.0.0", "--login", "ops", "--name", "KV.example", "--read-only"]
     options += ["--https-cert", str(tmp_path / "kv.pem")]
-    async with console_on(cluster.url, cluster.root, *options, env=PASSWORD) as url:
+    async with console_on(cluster.url, cluster.root, *options, env=PASSWORD, fresh=True) as url:
         assert url.startswith("https://")
         web = Http(url.replace("0.0.0.0", "127.0.0.1"), {"host": "kv.example"}, tls)
         for wrong in ({}, basic("ops:"), basic("other:a long pässword"), {"authorization": "ä"}):
@@ -398,9 +398,7 @@ async def test_forged_events_do_not_disturb_the_page(cluster: Cluster, web: Http
 # ---- the commands ----
 
 
-@pytest.mark.parametrize(
-    ("name", "option"), [pytest.param("console", "--read-only", marks=pytest.mark.slow), ("top", "--once")]
-)
+@pytest.mark.parametrize(("name", "option"), [("console", "--read-only"), ("top", "--once")])
 async def test_help(name: str, option: str) -> None:
     ran = await run_module("bus_kv", name, "--help")
     assert ran.code == 0

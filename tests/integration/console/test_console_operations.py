@@ -152,7 +152,6 @@ async def test_a_replica_moves(cluster: Cluster, web: Http) -> None:
     await settled(cluster, lambda now: {*now["g1"]["members"]} == NODES - {old})
 
 
-@pytest.mark.slow
 async def test_a_shard_moves_to_a_new_group_and_to_other_nodes(cluster: Cluster, web: Http) -> None:
     before = await settled(cluster)
     steps = await run(web, kind="move", shard="s2", to="fresh")
@@ -166,7 +165,6 @@ async def test_a_shard_moves_to_a_new_group_and_to_other_nodes(cluster: Cluster,
     await settled(cluster, lambda now: now["s2"]["group"] == "g1")
 
 
-@pytest.mark.slow
 async def test_drain_and_undrain(cluster: Cluster, web: Http) -> None:
     before = await settled(cluster)
     node, other, _ = before["g1"]["members"]

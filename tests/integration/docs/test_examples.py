@@ -127,6 +127,7 @@ def test_the_job_queue_is_the_worker_that_test_client_faults_runs() -> None:
     assert example in (REPOSITORY / "clients" / "worker.py").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nats_binary")
 async def test_the_example_that_blocks_leaves_nothing_behind(tmp_path: Path) -> None:
     (example,) = blocks("docs/how-to/blocking.md", "python")

@@ -30,13 +30,8 @@ async def chaos(folder: Path, *arguments: str, code: int = 0) -> Any:
     return ran
 
 
-@pytest.mark.parametrize(
-    "fault",
-    [
-        "cut-primary",
-        *[pytest.param(name, marks=pytest.mark.slow) for name in ("kill-in-turn", "pause-backup", "wipe-disk")],
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["cut-primary", "kill-in-turn", "pause-backup", "wipe-disk"])
 async def test_a_fault_under_load_breaks_no_promise(tmp_path: Path, fault: str):
     ran = await chaos(tmp_path, "--fault", fault, *SHORT)
     document = json.loads((tmp_path / "chaos-report.json").read_text())

@@ -11,6 +11,7 @@ import pytest_asyncio
 
 from tests.support.cluster import Cluster, cluster_on
 from tests.support.disk import fill, mounted, refusal
+from tests.support.slow import variants
 
 KEYS = 200
 LOG = "log.sqlite"
@@ -117,7 +118,7 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 }
 
 
-@pytest.mark.parametrize("damage", DAMAGE.values(), ids=DAMAGE.keys())
+@pytest.mark.parametrize("damage", variants(DAMAGE, "header overwritten", "no table"))
 async def test_a_damaged_log_is_refused(
     cluster: Cluster, templates: dict[str, Path], tmp_path: Path, damage: Callable[[Path], object]
 ) -> None:

@@ -100,6 +100,15 @@ async def test_before_the_nodes_notice_a_reload(nats_server: NatsServer, tmp_pat
             await check_small_requests(db)
 
 
+async def test_a_cluster_accepts_larger_values_after_a_reload(nats_server: NatsServer, tmp_path: Path):
+    async with cluster_on(nats_server.url, tmp_path, max_payload_check_s=0.2, **NO_DETECTION) as cluster:
+        await reload(nats_server, 2 * MB)
+        await until_followed(cluster, 2 * MB)
+        async with bus_kv.connect(cluster.url, root=cluster.root, knobs=KNOBS) as db:
+            await db.put("large", b"v" * (MB + 1))
+            assert (await db.get("large")).value == b"v" * (MB + 1)
+
+
 @pytest.mark.slow
 async def test_all_processes_follow_a_reload(nats_server: NatsServer, tmp_path: Path):
     async with (

@@ -35,6 +35,7 @@ async def cluster(nats_url: str, tmp_path: Path) -> AsyncIterator[Cluster]:
 # ---- identical replicas ----
 
 
+@pytest.mark.slow
 async def test_all_nodes_end_with_the_same_log_and_the_same_state(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, flush_interval_ms=100) as cluster:
         recorder = Recorder(cluster, levels=LEVELS)

@@ -108,6 +108,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("damage", "says"), DAMAGE.values(), ids=DAMAGE.keys())
 async def test_a_damaged_state_is_refused(
     cluster: Cluster, templates: dict[str, Path], tmp_path: Path, damage: Callable[[Path], object], says: str
@@ -199,6 +200,7 @@ async def test_a_rebuild_without_damage_keeps_everything(single: Cluster) -> Non
 # ---- files that do not belong together ----
 
 
+@pytest.mark.slow
 async def test_a_rebuild_from_a_trimmed_log_is_refused_and_touches_nothing(
     cluster: Cluster, templates: dict[str, Path], tmp_path: Path
 ) -> None:
@@ -211,6 +213,7 @@ async def test_a_rebuild_from_a_trimmed_log_is_refused_and_touches_nothing(
     assert [*data.glob("*.damaged*")] == []
 
 
+@pytest.mark.slow
 async def test_a_missing_state_beside_a_trimmed_log_is_refused(
     cluster: Cluster, templates: dict[str, Path], tmp_path: Path
 ) -> None:
@@ -238,6 +241,7 @@ async def test_an_older_copy_of_the_log_is_refused(single: Cluster, tmp_path: Pa
     assert "older copy" in line
 
 
+@pytest.mark.slow
 async def test_an_older_copy_of_the_state_beside_a_trimmed_log_is_refused(
     cluster: Cluster, templates: dict[str, Path], tmp_path: Path
 ) -> None:

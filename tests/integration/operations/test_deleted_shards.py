@@ -108,7 +108,6 @@ async def test_a_keyspace_is_deleted_with_its_shards(cluster: Cluster, db: Clien
     assert await keys(db, keyspace="fruit") == []
 
 
-@pytest.mark.slow
 async def test_create_and_delete_commands_report_results_and_remedies(cluster: Cluster) -> None:
     async def run(line: str) -> tuple[int, str]:
         ran = await cluster.command(*line.split())
@@ -123,6 +122,7 @@ async def test_create_and_delete_commands_report_results_and_remedies(cluster: C
     assert (code, "--force" in refusal) == (1, True)
     assert (await run("shards delete s2 --force --json"))[1] == '{"shard": "s2", "keys": 1}\n'
     await run("keyspaces create logs")
+    assert "logs" in (await run("keyspaces list"))[1]
     assert (await run("keyspaces delete logs"))[1] == "deleted keyspace logs\n"
     await run("keyspaces create logs")
     await run("put apple fruit --keyspace logs")

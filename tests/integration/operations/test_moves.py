@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from bus_kv.client.client import Client
     from bus_kv.client.transactions import Transaction
 
-pytestmark = pytest.mark.slow  # test_merge.py also moves a shard while clients write
 
 NODES = ("n1", "n2", "n3", "n4")
 HOUR_MS = 3_600_000
@@ -97,6 +96,7 @@ async def contents(cluster: Cluster, db: Client) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 async def test_data_history_and_request_ids_move_with_a_shard(cluster: Cluster, db: Client) -> None:
     await db.put_many({key: key for key in ("a", "b", "x/old/1", "x/old/2")})
     await db.put_many({f"n/{i:03}": str(i) for i in range(300)})
@@ -172,6 +172,7 @@ async def repeating(*calls: Callable[[], Awaitable[Any]]) -> AsyncIterator[list[
         stop.set()
 
 
+@pytest.mark.slow
 async def test_clients_see_no_failure_and_lose_nothing(cluster: Cluster, db: Client) -> None:
     accounts, fixed = ["a/account", "x/account"], [b"l/1", b"l/2", b"m/1", b"m/2"]
     await db.put_many([(key, "0") for key in (*map(str.encode, accounts), *fixed)])

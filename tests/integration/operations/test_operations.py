@@ -6,19 +6,19 @@ import json
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
-import pytest
-
 import bus_kv
 from bus_kv.client.admin import move
 from tests.support.cluster import cluster_on, until
 from tests.support.collector import running_collector
 from tests.support.command import run_module
+from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    import pytest
 
-@pytest.mark.slow
+
 async def test_operations_are_reported_and_traced(
     nats_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -26,7 +26,7 @@ async def test_operations_are_reported_and_traced(
         for name, value in collector.environment().items():
             monkeypatch.setenv(name, value)
         async with (
-            cluster_on(nats_url, tmp_path, nodes=4, auto_balance=0) as cluster,
+            cluster_on(nats_url, tmp_path, nodes=4, auto_balance=0, **NO_DETECTION) as cluster,
             bus_kv.connect(nats_url, root=cluster.root) as db,
         ):
             events: dict[str, list[dict[str, Any]]] = defaultdict(list)
@@ -65,7 +65,7 @@ async def test_operations_are_reported_and_traced(
             shard = await cluster.shard()
             spare = ({"n1", "n2", "n3", "n4"} - {*shard["members"]}).pop()
 
-            right = (await db.admin("split", {"shard": "s1", "at": "m"}))["new"]["id"]
+            right = (await run("shards", "split", "s1", "--at", "m"))["new"]["id"]
             assert (await ended("split-s1"))["to"] == right
             await move(db, right, shard["primary"], spare)
             await check("move", "g1", "copying", "leaving")
@@ -77,3 +77,4 @@ async def test_operations_are_reported_and_traced(
             drained = await run("nodes", "drain", leaving, "--wait")
             assert drained == {"node": leaving, "state": "drained"}
             assert (await ended(f"drain-{leaving}"))["from"] == leaving
+            assert await run("nodes", "undrain", leaving) == {"node": leaving, "state": "up"}

@@ -19,7 +19,6 @@ async def states(cluster: Cluster) -> dict[str, str]:
     return {node["id"]: node["state"] for node in (await cluster.bus.ok("map"))["nodes"]}
 
 
-@pytest.mark.slow
 async def test_a_removed_node_is_forgotten_and_can_join_again(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
         cluster.start_node("n4")
@@ -43,7 +42,7 @@ async def test_a_removed_node_is_forgotten_and_can_join_again(nats_url: str, tmp
         async with asyncio.TaskGroup() as group:
             for i in range(8):
                 group.create_task(write(f"k{i}"))
-            assert await db.admin("remove_node", {"node": "n1"}) == {"node": "n1"}
+            assert (await cluster.command("nodes", "remove", "n1", "--json")).document() == {"node": "n1"}
             code, log = await cluster.wait_exit("n1")
             has_left.set()
         assert (code, "is removed from the cluster" in log) == (0, True)

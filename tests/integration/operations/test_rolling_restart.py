@@ -1,5 +1,6 @@
 """The probes and `bus-kv nodes wait` make a rolling restart safe, and a restart copies no data."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -9,14 +10,18 @@ from tests.support.cluster import Cluster, cluster_on
 from tests.support.probes import free_ports, probe, until_probe
 from tests.support.recorded import Recorder
 from tests.support.replicas import NODES
+from tests.support.slow import slow
 
 
-async def test_a_rolling_restart_loses_nothing_and_leaves_a_spare_node_empty(nats_url: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("nodes", [pytest.param(["n1"], id="the primary"), slow(NODES, id="all")])
+async def test_a_spare_node_replaces_a_dead_member_but_none_that_restarts(
+    nats_url: str, tmp_path: Path, nodes: Sequence[str]
+) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=3, auto_balance=0) as cluster:
         cluster.start_node("n4")
         await cluster.wait_healthy()
         recorder = Recorder(cluster, tasks=2)
-        for node in NODES:
+        for node in nodes:
             await recorder.until_more(10)
             assert (await cluster.stop(node))[0] == 0
             await cluster.until_members(*{*NODES} - {node})
@@ -27,10 +32,12 @@ async def test_a_rolling_restart_loses_nothing_and_leaves_a_spare_node_empty(nat
             cluster.restart(node)
             assert (await cluster.command("nodes", "wait")).text == "all nodes are ready\n"
             assert sorted((await cluster.shard())["members"]) == [*NODES]
+        assert "follows" not in cluster.log("n4")
+        cluster.kill("n3")
+        await cluster.until_members("n1", "n2", "n4")
         await recorder.stop()
         await recorder.until_all_expired()
         await recorder.assert_values()
-        assert "follows" not in cluster.log("n4")
 
 
 @pytest.mark.slow
@@ -79,14 +86,16 @@ async def test_a_node_is_ready_while_its_group_waits_for_lost_members(cluster: C
 async def test_without_nats_processes_are_alive_but_not_ready(tmp_path: Path) -> None:
     ports = free_ports(2)
     async with NatsServer(tmp_path / "nats") as server, cluster_on(server.url, tmp_path, nodes=0) as cluster:
-        cluster.start_coordinator("c1", f"--metrics-port={ports[0]}")
-        cluster.start_node("n1", f"--metrics-port={ports[1]}")
+        cluster.spawn("c1", "bus_kv serve coordinator", "--id=c1", f"--metrics-port={ports[0]}")
+        cluster.spawn("n1", "bus_kv serve node", "--id=n1", f"--data={tmp_path}/n1", f"--metrics-port={ports[1]}")
         for port in ports:
             await until_probe(port, "/readyz")
         await server.stop()
         for port in ports:
             await until_probe(port, "/readyz", 503, "the store of the shard map does not answer")
             await until_probe(port, "/livez")
+        checks = [await cluster.command("healthcheck", f"http://127.0.0.1:{ports[1]}/{p}") for p in ("livez", "readyz")]
+        assert [ran.code for ran in checks] == [0, 1]
         await server.start()
         for port in ports:
             await until_probe(port, "/readyz")

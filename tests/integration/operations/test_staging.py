@@ -62,6 +62,7 @@ async def test_a_staged_keyspace_is_hidden_until_it_is_revealed(cluster: Cluster
     assert await db.staged_keyspaces() == []
 
 
+@pytest.mark.slow
 async def test_a_watch_and_a_condition_do_not_survive_the_exchange(db: Client) -> None:
     old = await db.put("k", "old")
     changes = await db.watch()

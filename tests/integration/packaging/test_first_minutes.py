@@ -14,19 +14,21 @@ from tests.support.probes import free_ports
 
 
 @pytest.mark.usefixtures("nats_binary")
-async def test_up_listens_on_the_given_port_and_its_hints_work(tmp_path: Path):
+async def test_up_listens_on_the_given_port_and_keeps_what_its_hints_write(tmp_path: Path):
     (port,) = free_ports(1)
-    up = await start_module("bus_kv", "up", f"--port={port}", "--nodes=1", "--no-console", f"--data={tmp_path}")
-    try:
-        assert up.stdout is not None
-        printed = (await asyncio.wait_for(up.stdout.readuntil(b"Press Ctrl-C"), DEADLINE_S)).decode()
-        put, get, *others = [line.split() for line in re.findall(r"^  (?:bus-kv|nats) (.+)", printed, re.MULTILINE)]
-        assert all(f"nats://127.0.0.1:{port}" in hint for hint in (put, get, *others))
-        await run_module("bus_kv", *put)
-        assert (await run_module("bus_kv", *get)).text == "fruit"
-    finally:
-        up.terminate()
-        await up.communicate()
+    for is_first in (True, False):
+        up = await start_module("bus_kv", "up", f"--port={port}", "--nodes=1", "--no-console", f"--data={tmp_path}")
+        try:
+            assert up.stdout is not None
+            printed = (await asyncio.wait_for(up.stdout.readuntil(b"Press Ctrl-C"), DEADLINE_S)).decode()
+            put, get, *others = [line.split() for line in re.findall(r"^  (?:bus-kv|nats) (.+)", printed, re.MULTILINE)]
+            assert all(f"nats://127.0.0.1:{port}" in hint for hint in (put, get, *others))
+            if is_first:
+                await run_module("bus_kv", *put)
+            assert (await run_module("bus_kv", *get)).text == "fruit"
+        finally:
+            up.terminate()
+            await up.communicate()
 
 
 async def test_up_refuses_a_port_that_it_cannot_use(tmp_path: Path):

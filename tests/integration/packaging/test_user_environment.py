@@ -11,7 +11,7 @@ from tests.support.command import DEADLINE_S, REPOSITORY, environment
 NOWHERE = "127.0.0.1:9"
 TESTS = (
     "tests/integration/docs/test_examples.py::test_the_readme_and_the_guides_for_python",
-    "tests/integration/commands/test_cli.py::test_help_and_version",
+    "tests/integration/commands/test_cli.py::test_help",
     "tests/integration/operations/test_rolling_restart.py::test_without_nats_processes_are_alive_but_not_ready",
     "tests/integration/upgrade/test_formats.py::test_the_last_release_is_found_with_and_without_tags",
 )

@@ -345,6 +345,7 @@ async def test_keys_have_at_most_4096_bytes(bus: Bus, key: str, codec: str) -> N
     assert (await bus.ok("get", codec=codec, key=longest))["found"] is True
 
 
+@pytest.mark.slow
 async def test_every_node_accepts_the_largest_value(bus: Bus, key: str) -> None:
     value_bytes_max = (await bus.ok("health"))["value_bytes_max"]
     longest_key, value = key.ljust(KEY_BYTES_MAX, "x"), b"v" * value_bytes_max

@@ -129,6 +129,7 @@ async def test_a_shard_is_split_in_the_middle_of_its_hashes_while_clients_write(
         await check(db, written)
 
 
+@pytest.mark.slow
 async def test_commands_show_shard_bounds_as_hashes(nats_url: str, tmp_path: Path) -> None:
     async with cluster_on(nats_url, tmp_path, nodes=1) as cluster, bus_kv.connect(nats_url, root=cluster.root) as db:
 

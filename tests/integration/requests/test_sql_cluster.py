@@ -157,6 +157,7 @@ async def test_nodes_that_query_each_other_do_not_deadlock(cluster: Cluster) -> 
     assert [reply["rows"] for reply in replies] == [[[KEYS]]] * 20
 
 
+@pytest.mark.slow
 async def test_a_row_may_be_larger_than_a_message(db: Client) -> None:
     value = b"v" * db.sizes.value
     await db.put_many({"big": value, "kbig": value, "zbig": value})

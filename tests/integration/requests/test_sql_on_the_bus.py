@@ -14,6 +14,7 @@ import pytest_asyncio
 from tests.support.cluster import Cluster, Reply, assert_failure, cluster_on, until
 from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION
+from tests.support.slow import slow
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 ENDLESS = "SELECT count(*) FROM range(1000000000000) WHERE range < 0"
@@ -57,7 +58,7 @@ async def ask(cluster: Cluster, query: str, codec: str = "json", node: str = "")
     return await cluster.bus.ask(subject, codec=codec, timeout_s=DEADLINE_S, query=query)
 
 
-@pytest.mark.parametrize("codec", ["json", "cbor"])
+@pytest.mark.parametrize("codec", ["json", slow("cbor")])
 async def test_a_query_sees_what_was_acknowledged_before(cluster: Cluster, codec: str) -> None:
     for i, node in enumerate(["n1", "n2"] * 3):
         key = f"seen-{codec}-{i}"
@@ -125,7 +126,6 @@ async def test_an_invalid_query_gets_a_one_line_error(cluster: Cluster, query: s
     assert "\n" not in reply.message
 
 
-@pytest.mark.slow
 async def test_an_endless_query_ends_and_writes_continue(hasty: Cluster) -> None:
     query = asyncio.create_task(ask(hasty, ENDLESS))
     count = 0

@@ -127,9 +127,7 @@ def inbox_of(user: str) -> dict[str, Any]:
     return {"inbox_prefix": f"_INBOX_keyspace.orders.{user}"} if TEAMS.get(user) else {}
 
 
-@pytest_asyncio.fixture(
-    scope="module", loop_scope="module", params=[configuration, pytest.param(operator_mode, marks=pytest.mark.slow)]
-)
+@pytest_asyncio.fixture(scope="module", loop_scope="module", params=[configuration, operator_mode])
 async def company(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Company]:
     folder = tmp_path_factory.mktemp("accounts")
     with pytest.MonkeyPatch.context() as patch:

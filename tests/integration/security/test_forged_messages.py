@@ -116,6 +116,7 @@ HEARTBEAT_CHANGES: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.slow
 async def test_a_malformed_heartbeat_is_ignored(cluster: Cluster, nats: NatsClient, subjects: Subjects) -> None:
     beat = await heartbeat_of(cluster, "n2")
     for change in HEARTBEAT_CHANGES:

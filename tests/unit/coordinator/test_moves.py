@@ -333,6 +333,7 @@ def test_a_range_that_has_moved_between_two_deletions_returns_to_its_last_group(
 # ---- disasters ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", ["n1 n2 n3", "n1 n2 n4"])
 @pytest.mark.parametrize("forgotten", [slow(0), 2, slow(100)])
 def test_a_restored_map_drops_no_range_at_any_step_of_a_move(nodes: str, forgotten: int) -> None:

@@ -123,6 +123,7 @@ def row() -> EntryRow:
     return trio.nodes["n1"].discarded[0][1]
 
 
+@pytest.mark.slow
 def test_the_oplog_lists_a_rolled_back_operation_once(tmp_path: Path, row: EntryRow) -> None:
     state = State(tmp_path)
     lost = [*logged_in(decode_entry(row.body))]

@@ -6,6 +6,7 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
+import pytest
 from hypothesis import strategies as st
 
 from bus_kv.client.watch import Watch
@@ -43,6 +44,7 @@ def test_the_oplog_is_read_in_pages_in_the_order_of_versions(tmp_path: Path) -> 
     state.store.close()
 
 
+@pytest.mark.slow
 def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: Path) -> None:
     """The left range came from a group with lower epochs. Its recent rows have lower versions than deleted ones."""
     origins = (Origin(WHOLE[0], MIDDLE, 1, (4, 9), (7, 9)), Origin(MIDDLE, WHOLE[1], 2, (0, 0), (1, 1)))
@@ -68,6 +70,7 @@ def test_retention_is_recorded_per_origin_and_travels_with_a_snapshot(tmp_path: 
         node.store.close()
 
 
+@pytest.mark.slow
 def test_the_record_of_a_taker_does_not_spread_to_what_the_giver_has_kept(tmp_path: Path) -> None:
     """The giver's mark still has the origin of the whole range."""
     whole = (Origin(WHOLE[0], WHOLE[1], 1, (0, 0), (1, 1)),)

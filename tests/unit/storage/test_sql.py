@@ -488,6 +488,7 @@ def test_the_next_query_is_answered_at_once(state: State, text: str) -> None:
 # ---- concurrent writes ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [ENDLESS, UNINTERRUPTIBLE.replace("FROM", "FROM kv,")])
 def test_writes_go_on_while_a_query_runs(tmp_path: Path, text: str) -> None:
     state, writer = State(tmp_path), Writer()

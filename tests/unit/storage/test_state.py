@@ -185,6 +185,7 @@ def test_a_lookup_ends_with_the_value_that_fills_it(
         assert all(len(row[1]) == len(batch.values[batch.keys.index(row[0])] or b"") for row in rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarted", [False, True])
 def test_large_values_among_many_small_ones_are_not_read_all_at_once(
     tmp_path: Path, writer: Writer, monkeypatch: pytest.MonkeyPatch, restarted: bool
@@ -434,6 +435,7 @@ def test_history_is_per_group(state: State, writer: Writer) -> None:
         assert [row[1] for row in rows] == seqs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_back", [False, True], ids=["there", "and back"])
 def test_history_survives_a_change_of_the_hash_function(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_back: bool
@@ -501,6 +503,7 @@ def test_sql_is_answered_or_refused_with_a_code(state: State, writer: Writer) ->
     assert str(state.do(sql_effect("SELECT nothing FROM kv")).failure).startswith("SQL_FAILED: ")
 
 
+@pytest.mark.slow
 def test_a_query_is_refused_when_the_queue_is_full(state: State, writer: Writer) -> None:
     endless = "SELECT count(*) FROM range(1000000000000) WHERE range < 0"
     for _ in range(SQL_THREADS + SQL_QUERIES_MAX + 1):

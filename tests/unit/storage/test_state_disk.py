@@ -73,6 +73,7 @@ def test_a_killed_process_leaves_whole_flushes(tmp_path: Path, rounds: int) -> N
     assert last > rounds
 
 
+@pytest.mark.slow
 def test_a_start_uses_the_last_checkpoint_if_the_log_can_be_replayed(tmp_path: Path) -> None:
     data = tmp_path / "data"
     acknowledged = kill_while_it_flushes(data, 3, 30)
@@ -457,6 +458,7 @@ def as_garbage(path: Path) -> None:
     path.write_bytes(b"garbage " * 100_000)
 
 
+@pytest.mark.slow
 def test_a_truncated_file_stops_the_node(tmp_path: Path) -> None:
     state, writer = State(tmp_path), Writer()
     batch = puts([b"%d" % i for i in range(20_000)])

@@ -215,6 +215,7 @@ def test_a_hand_over_copies_nothing_and_waits_for_no_checkpoint(node: Node, monk
     node.state.wait_checkpointed("g2", 3)
 
 
+@pytest.mark.slow
 def test_a_failed_but_durable_hand_over_gives_the_same_result(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: Any) -> None:
         monkeypatch.undo()
@@ -306,6 +307,7 @@ def test_shards_that_arrive_by_snapshots_share_few_tables() -> None:
     assert len(layout.owned) == 2
 
 
+@pytest.mark.slow
 def test_a_part_may_be_empty(node: Node) -> None:
     part = node.give("g1", NO_TOKENS)
     node.copy(part)

@@ -76,6 +76,7 @@ def test_a_range_that_is_gained_again_begins_empty(state: State) -> None:
     assert state.contents("g1") == writer.on_disk
 
 
+@pytest.mark.slow
 def test_dead_rows_leave_the_disk_despite_a_restart_and_a_full_disk(
     state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

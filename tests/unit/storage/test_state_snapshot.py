@@ -51,6 +51,7 @@ def test_a_snapshot_copies_the_whole_group(source: State, target: State) -> None
     assert sorted(target.ask(ClientsOf(1, "g1"))) == sorted(source.ask(ClientsOf(1, "g1")))
 
 
+@pytest.mark.slow
 def test_the_target_recomputes_key_hashes(source: State, target: State) -> None:
     writer = Writer()
     source.do(writer.flush(puts([b"key"])))
@@ -116,6 +117,7 @@ def test_flushes_during_a_snapshot_arrive_with_the_log(source: State, target: St
     assert target.contents("g1") == writer.on_disk
 
 
+@pytest.mark.slow
 def test_growth_during_a_snapshot_skips_no_key(source: State, target: State) -> None:
     """The number of sections must stay fixed. If it followed the size, keys would be skipped."""
     writer, value = Writer(), b"x" * 600
@@ -151,6 +153,7 @@ def test_an_incomplete_snapshot_is_discarded(source: State, tmp_path: Path) -> N
     again.store.close()
 
 
+@pytest.mark.slow
 def test_an_invalid_chunk_is_refused_and_the_snapshot_can_restart(source: State, target: State) -> None:
     writer = RandomWriter(seed=2)
     for _ in range(2):
