@@ -151,7 +151,8 @@ async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(manual: Clu
         await until(partial(succeeds, partial(db.incr, "single", request_id=single.request_id)))
         await until(partial(succeeds, partial(db.batch, [incr], request_id=batch.request_id)))
         for command, ran in zip(commands, rans, strict=True):
-            option = re.search(r"OUTCOME_UNKNOWN: .*(--request-id \w+:\d+)", ran.text + ran.err)
+            # A command has UNREACHABLE if NATS gave each of its few attempts to the paused node.
+            option = re.search(r"(?:OUTCOME_UNKNOWN|UNREACHABLE): .*(--request-id \w+:\d+)", ran.text + ran.err)
             assert option, (ran.text, ran.err)
             again = await cluster.command(*command, *option[1].split())
             assert again.code == 0, again.err
