@@ -175,15 +175,8 @@ class Bus:
         return reply
 
     async def ok(self, subject: str, *, codec: str = "json", **fields: Any) -> dict[str, Any]:
-        """Send a request whose final reply must be a success, and return its fields.
-
-        A put at ALL is repeated if a member was late, which a busy machine can cause.
-        """
-        async with asyncio.timeout(DEADLINE_S):
-            reply = await self.final(subject, codec=codec, **fields)
-            while subject == "put" and reply.code == "CONSISTENCY_NOT_MET":
-                await asyncio.sleep(RETRY_S)
-                reply = await self.final(subject, codec=codec, **fields)
+        """Send a request whose final reply must be a success, and return its fields."""
+        reply = await self.final(subject, codec=codec, **fields)
         assert reply.code is None, reply.fields
         return reply.fields
 

@@ -39,7 +39,7 @@ async def test_reads_at_one_continue_under_each_strategy(nats_url: str, tmp_path
     async with cluster_on(nats_url, tmp_path, nodes=3, **NO_DETECTION) as cluster:
         options = ConnectOptions(servers=(nats_url,), root=cluster.root)
         async with bus_kv.connect(options=options, load_balance="round_robin") as db:
-            await db.put_many({key: key for key in KEYS})
+            await db.put_many({key: key for key in KEYS}, consistency="all")
 
             async def are_all_chosen() -> bool:
                 turns = {await db.select_node_for_key("k1") for _ in range(3)}

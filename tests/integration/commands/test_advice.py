@@ -16,6 +16,7 @@ import bus_kv
 from bus_kv.errors import from_body
 from bus_kv.knobs import Knobs
 from tests.support.cluster import Cluster, cluster_on, until
+from tests.support.command import DEADLINE_S, Ran
 from tests.support.replicas import NO_DETECTION
 
 if TYPE_CHECKING:
@@ -103,6 +104,14 @@ async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(manual: Clu
     async def work(tx: bus_kv.Transaction) -> None:
         tx.put("run", "1")
 
+    async def run_until_answered(command: tuple[str, ...]) -> Ran:
+        """NATS may give all attempts of a command to the paused node. Then repeat it, as its message advises."""
+        ran = await cluster.command(*command)
+        async with asyncio.timeout(DEADLINE_S):
+            while option := re.search(r"UNREACHABLE: .*(--request-id \w+:\d+)", ran.err):
+                ran = await cluster.command(*command, *option[1].split())
+        return ran
+
     async def in_batch() -> None:
         (result,) = await db.batch([incr])
         raise from_body(result)
@@ -123,7 +132,7 @@ async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(manual: Clu
             "commit": tx.commit,
         }
         cluster.pause("n1")
-        running = asyncio.gather(*[cluster.command(*command) for command in commands])
+        running = asyncio.gather(*[run_until_answered(command) for command in commands])
         *errors, single, run, batch = await asyncio.gather(
             *[unknown(call()) for call in repeated.values()],
             unknown(db.incr("single")),
@@ -151,8 +160,7 @@ async def test_each_way_to_write_has_a_remedy_for_an_unknown_outcome(manual: Clu
         await until(partial(succeeds, partial(db.incr, "single", request_id=single.request_id)))
         await until(partial(succeeds, partial(db.batch, [incr], request_id=batch.request_id)))
         for command, ran in zip(commands, rans, strict=True):
-            # A command has UNREACHABLE if NATS gave each of its few attempts to the paused node.
-            option = re.search(r"(?:OUTCOME_UNKNOWN|UNREACHABLE): .*(--request-id \w+:\d+)", ran.text + ran.err)
+            option = re.search(r"OUTCOME_UNKNOWN: .*(--request-id \w+:\d+)", ran.text + ran.err)
             assert option, (ran.text, ran.err)
             again = await cluster.command(*command, *option[1].split())
             assert again.code == 0, again.err
