@@ -21,7 +21,7 @@ for name in ("nodes.process", "coordinator.process", "rich.table", "typer.rich_u
 for name in ("observability.console.app", "observability.console.top", "uvicorn"):
     import_module(name)
 
-for name in ("bus_kv.tools.backup.take", "rich.progress", "rich._emoji_codes"):
+for name in ("bus_kv.tools.backup.take", "rich.progress"):
     import_module(name)
 
 # msgspec inspects a class when it first decodes it.

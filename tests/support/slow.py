@@ -1,6 +1,6 @@
 """A test of many seeds, steps or examples has a small case for `make test`, and the rest for `make test-all`."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -11,15 +11,6 @@ from hypothesis.strategies import SearchStrategy
 def slow(*values: object, id: str | None = None) -> Any:
     """Return a case for `parametrize` that only `make test-all` runs."""
     return pytest.param(*values, id=id, marks=pytest.mark.slow)
-
-
-def variants(cases: Mapping[str, Any], *quick: str) -> list[Any]:
-    """Return named cases for `parametrize`. `make test` runs only the `quick` ones. A tuple is several arguments."""
-    assert {*quick} <= cases.keys()
-    return [
-        (pytest.param if name in quick else slow)(*(case if isinstance(case, tuple) else [case]), id=name)
-        for name, case in cases.items()
-    ]
 
 
 SOME_OR_ALL = [pytest.param(any, id="some seeds"), slow(sum, id="all seeds")]

@@ -26,23 +26,22 @@ async def write(db: Client, written: dict[str, str], stop: asyncio.Event) -> Non
         await asyncio.sleep(PAUSE_S)
 
 
-async def overwrite(db: Client, name: str, written: dict[str, str], stop: asyncio.Event) -> None:
-    """Put twenty keys again and again, on both sides of "m"."""
-    count = 0
-    while not stop.is_set():
-        count += 1
-        key = f"{'am'[count % 2]}/{name}/{count % 20}"
-        await db.put(key, str(count))
-        written[key] = str(count)
-        await asyncio.sleep(PAUSE_S)
-
-
 @asynccontextmanager
 async def overwriting(db: Client, written: dict[str, str]) -> AsyncIterator[None]:
-    """Run two tasks that `overwrite` during the block. A failed write fails the test."""
+    """During the block, two tasks put twenty keys each again and again, on both sides of "m". No put may fail."""
     stop = asyncio.Event()
+
+    async def overwrite(name: str) -> None:
+        count = 0
+        while not stop.is_set():
+            count += 1
+            key = f"{'am'[count % 2]}/{name}/{count % 20}"
+            await db.put(key, str(count))
+            written[key] = str(count)
+            await asyncio.sleep(PAUSE_S)
+
     async with asyncio.TaskGroup() as group:
         for name in ("0", "1"):
-            group.create_task(overwrite(db, name, written, stop))
+            group.create_task(overwrite(name))
         yield
         stop.set()

@@ -522,7 +522,7 @@ async def test_long_chains_end_and_keep_deletes_only_what_nothing_needs(
 
 
 @in_module
-async def test_every_repeats_a_backup_and_keep_deletes_the_old_ones_and_verify_finds_damage(
+async def test_repeated_backups_replace_old_ones_and_can_be_verified(
     shared: Cluster, kv: Client, space: str, tmp_path: Path
 ):
     await kv.put("k", "v", keyspace=space)

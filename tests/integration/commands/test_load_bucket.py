@@ -109,7 +109,8 @@ async def test_a_copy_has_the_newest_values_and_can_be_repeated(
     source = await Source(cluster).create(max_msgs_per_subject=history)
     await db.create_keyspace("copy")
     expected = {f"k.{i}": b"%d" % i for i in range(2500 if is_large else 10)} | {"empty": b"", "b": bytes(range(256))}
-    expected |= {f"large/{i}": bytes([i]) * 900_000 for i in range(8 * is_large)}  # more than one pull holds
+    if is_large:
+        expected |= {f"large/{i}": bytes([i]) * 900_000 for i in range(8)}  # more than one pull holds
     await source.put_many({"k.1": b"old", "deleted": b"1", "purged": b"1"})
     await source.delete("k.2")
     await source.put_many(expected)

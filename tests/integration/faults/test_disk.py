@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from tests.support.cluster import Cluster, cluster_on
 from tests.support.disk import fill, mounted, refusal
-from tests.support.slow import variants
+from tests.support.slow import slow
 
 KEYS = 200
 LOG = "log.sqlite"
@@ -118,7 +118,13 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 }
 
 
-@pytest.mark.parametrize("damage", variants(DAMAGE, "header overwritten", "no table"))
+@pytest.mark.parametrize(
+    "damage",
+    [
+        pytest.param(damage, id=name) if name in ("header overwritten", "no table") else slow(damage, id=name)
+        for name, damage in DAMAGE.items()
+    ],
+)
 async def test_a_damaged_log_is_refused(
     cluster: Cluster, templates: dict[str, Path], tmp_path: Path, damage: Callable[[Path], object]
 ) -> None:
