@@ -36,6 +36,8 @@ TAIL_BYTES_MAX = 64 << 20
 SQL_NICENESS = 5
 """Scheduling priority of SQL processes and scans. A node's requests come first."""
 REPLICATION_FACTOR_MAX = 7
+READ_LEASE_MS_MAX = 100
+"""The longest read lease. A node that starts assumes that it has granted this much, so no release may lower it."""
 TTL_MS_MAX = 100 * 366 * 24 * 3600 * 1000
 """A hundred years. A larger TTL is probably in the wrong unit."""
 
@@ -164,6 +166,8 @@ class Knobs:
     """Interval at which a primary repeats a message that its replicas have not acknowledged."""
     keepalive_idle_ms: int = 1000
     """Keepalive interval of an idle group, and thus the usual age of a read at ONE from it."""
+    read_lease_ms: int = READ_LEASE_MS_MAX
+    """Length of the read lease that a backup grants. Values above the default count as the default."""
     pull_retry_ms: int = 500
     """Retry interval of a request for another replica's log entries."""
     snapshot_retry_ms: int = 5000

@@ -59,6 +59,7 @@ from nodes.groups.scope import Scope
 from nodes.groups.slices import Slices
 from nodes.groups.transport import Subscriptions, Transport
 from nodes.kv.request import ReplyTo
+from nodes.replication.lease import lease_length_ms
 from nodes.replication.local_log import Status
 from nodes.sql.query import SqlGateway
 from nodes.status import reports as views
@@ -418,6 +419,8 @@ class NodeMachine(Context):
         self.returned.clear()  # a coordinator is active, so the map will show them
         if interval_ns != self._presence.interval_ns:
             self.beat()
+        for replica in self.replicas.values():
+            replica.log.lease.set_length(lease_length_ms(map, self.knobs))
         if self.is_running:
             is_same = old.nodes.keys() == map.nodes.keys()  # else R4 may change for every group
             groups = changed_records(old.groups, map.groups) if is_same else map.groups
@@ -493,6 +496,8 @@ class NodeMachine(Context):
     def start(self, now_ns: int) -> None:
         """Check that no other process has this node's id. `_run` follows."""
         self.now_ns = now_ns
+        for replica in self.replicas.values():
+            replica.log.lease.assume_longest_grant(now_ns)
         self._presence.start()
 
     def _run(self) -> None:

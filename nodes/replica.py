@@ -1,7 +1,7 @@
 """A node's replica of one group: a replicated log, and the key-value store that the log feeds.
 
 `Replica.submit` checks role, epoch and load. The store evaluates the request. The log holds the reply back until the
-request's consistency level is met.
+request's consistency level is met. A get under the read lease is answered at once.
 
 A turn has three phases:
 
@@ -38,7 +38,7 @@ from nodes.kv.store import Recovered, Store
 from nodes.replication.log import ReplicatedLog
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from bus_kv.core.disk import Trim
     from bus_kv.protocol.messages import RangesChange
@@ -62,6 +62,7 @@ class Replica:
         )
         self.log = ReplicatedLog(group, own, recovered.mark, self.store, knobs, sizes.entry, environment)
         self.store.log = self.log
+        self._lease, self._clock = self.log.lease, environment.clock
         self._scans = Scans(self.store, environment.clock)
         self.changes = Changes(self.store)
         self._expiry = Expiry(self.store)
@@ -73,8 +74,8 @@ class Replica:
         """Work that has to wait until this turn's messages are sent. `end_turn` moves it to `_deferred`."""
         self._deferred: list[Callable[[], None]] = []
         """Work that `run_deferred` may do now."""
-        self._delete_steps: list[Callable[[], None]] = []
-        """Steps of delete_prefix for the next turn. They append to the log, so they cannot be deferred work."""
+        self._next_turn: list[Callable[[], None]] = []
+        """Work for the next turn. It may append to the log, so it cannot be deferred work."""
 
     def resize(self, sizes: Sizes) -> None:
         """Adopt new limits. Lookups do not shrink, because a hold may need the values that it was accepted with."""
@@ -87,12 +88,18 @@ class Replica:
     def submit(self, request: Request) -> None:
         """Execute a validated request. It gets its reply by its deadline."""
         self.run_deferred()  # a reply's callback may submit before committed entries are applied
-        refusal = self.not_serving(request.epoch) or (None if request.is_read else self._overload())
+        is_read, lease = request.batch.is_read, self._lease
+        is_get_at_quorum = is_read and request.query is None and request.batch.consistency == "quorum"
+        if is_get_at_quorum and request.epoch == lease.epoch and lease.covers_read(self._clock()):
+            # One check is enough, even if the get waits for the disk: it then reads a later committed state.
+            self.store.execute(request, partial(self._on_leased_read, request))
+            return
+        refusal = self.not_serving(request.epoch) or (None if is_read else self._overload())
         if refusal is not None:
             request.respond(refusal)
         elif request.query is not None:
             self._query(request, request.query)
-        elif not request.is_read:
+        elif not is_read:
             self.store.execute(request, partial(self._on_written, request))
         elif round := self.log.request_round(request.batch.consistency):
             # Send the read-index round first, and read while the members confirm it.
@@ -123,13 +130,47 @@ class Replica:
         else:
             log.reply_when_confirmed(level, request.deadline_ns, request.respond, reply, log.last[1], is_read=False)
 
+    def _on_leased_read(self, request: Request, reply: BatchReply, _: bool) -> None:
+        if not (reply.expires_at and self._awaits_expiry(request, reply.expires_at.values())):
+            request.respond(reply)
+
     def _on_read(self, request: Request, round: int, reply: BatchReply, _: bool) -> None:
         """Queue the reply to gets until the members have confirmed the epoch (R5). ONE does not wait."""
         log, level = self.log, request.batch.consistency
         if level == "one":
             known_ns = min(log.fresh_ns, self.store.locks.complete_ns(request.batch))
             reply.read = (log.tail.base[0], log.applied_seq, log.ms_since(known_ns))
+        elif reply.expires_at and self._awaits_expiry(request, reply.expires_at.values()):
+            return
         log.reply_when_confirmed(level, request.deadline_ns, request.respond, reply, log.applied_seq, round=round)
+
+    # ---- reads that find an overdue record ----
+
+    def _awaits_expiry(self, request: Request, expires_at: Iterable[int]) -> bool:
+        """Return whether a read has found a record that is due by this clock. If so, it is executed again later (R5).
+
+        The record cannot just be left out: until an entry has advanced log time, the next primary might still return
+        it. A read waits only once, so that a stream of expirations cannot starve it.
+        """
+        now_ms = self.log.clock_ms
+        overdue = [at_ms for at_ms in expires_at if at_ms <= now_ms]
+        if not overdue or request.is_read_again:
+            return False
+        request.is_read_again = True
+        self._next_turn.append(partial(self._read_again, request, max(overdue)))
+        return True
+
+    def _read_again(self, request: Request, time_ms: int) -> None:
+        """Execute a read again when an entry with at least this log time is committed."""
+
+        def on_committed(failure: BusKVError | None) -> None:
+            return self.submit(request) if failure is None else request.respond(failure)
+
+        log = self.log
+        if log.is_active:
+            self._expiry.expire()
+            log.advance_time(time_ms)  # the task may wait for its last batch, or for the disk
+        log.reply_when_confirmed("quorum", request.deadline_ns, on_committed, None, log.last[1])
 
     # ---- refusals ----
 
@@ -211,11 +252,11 @@ class Replica:
     @property
     def is_waiting(self) -> bool:
         """Whether a reply waits for the log, for other replicas or for the disk."""
-        has_work = bool(self._to_defer or self._deferred or self._delete_steps)
+        has_work = bool(self._to_defer or self._deferred or self._next_turn)
         return self.log.waiting_count > 0 or self.store.is_waiting or has_work
 
     def next_deadline_ns(self) -> int:
-        if self._to_defer or self._delete_steps:
+        if self._to_defer or self._next_turn:
             return self.log.now_ns
         expiry_ns = self._expiry.next_ns() if self.log.is_active else NEVER_NS
         return min(self.log.next_deadline_ns(), self.store.next_deadline_ns(), expiry_ns)
@@ -223,7 +264,7 @@ class Replica:
     def on_deadline(self, now_ns: int) -> None:
         self.log.on_deadline(now_ns)
         self.store.on_deadline(now_ns)
-        steps, self._delete_steps = self._delete_steps, []
+        steps, self._next_turn = self._next_turn, []
         for step in steps:
             step()
         if self.log.is_active:
@@ -257,17 +298,22 @@ class Replica:
         return self._scans.scan(query, on_page, request.deadline_ns)
 
     def _on_page(self, request: Request, level: str, losses: int, page: dict[str, Any] | BusKVError) -> None:
-        """Queue a page until the members have confirmed the epoch (R5). `losses` is the count from before the read."""
+        """Send a page under the lease, or after a round (R5). `losses` is the count from before the read."""
         log, refusal = self.log, self.not_serving(request.epoch)
         if refusal is None and losses != self.store.ranges.losses:
             refusal = self.store.unavailable("a shard was moved or deleted")
         if refusal is not None or isinstance(page, BusKVError):
             return request.respond(refusal or page)
+        expires_at = [item["expires_at"] for item in page.get("items", ()) if "expires_at" in item]
+        if level != "one" and self._awaits_expiry(request, expires_at):
+            return None
         request.read_at = (*log.tail.base, self.store.ranges.committed_version)
+        if level == "quorum" and not request.needs_round and self._lease.covers_read(log.now_ns):
+            return request.respond(page)
         # The long deadline of a page is for the disk. The members get the usual time.
         timeout_ns = self._knobs.answer_within_ms * MILLISECOND_NS * 4 // 5
         deadline_ns = min(request.deadline_ns, log.now_ns + timeout_ns)
-        log.reply_when_confirmed(level, deadline_ns, request.respond, page, log.applied_seq)
+        return log.reply_when_confirmed(level, deadline_ns, request.respond, page, log.applied_seq)
 
     def _reply_to_receipt(self, request: Request, version: tuple[int, int], failure: BusKVError | None) -> None:
         """Report the state of a write. It is read after the epoch is confirmed, so it contradicts no earlier reply."""
@@ -300,7 +346,7 @@ class Replica:
             return request.respond(page)
         if rest and not page["items"] and page["next"] is None:
             # One range per turn: there may be thousands of empty ones.
-            return self._delete_steps.append(partial(self._find_keys, request, query, rest))
+            return self._next_turn.append(partial(self._find_keys, request, query, rest))
         batch = delete_prefix_batch(query, {**page, "next": rest[0][0]} if rest else page)
         batch.traces = [(0, len(batch), request.trace)] if request.trace else []
         may_be_gained = len(batch) > 1 and bool(self.store.inherited)

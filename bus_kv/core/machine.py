@@ -293,6 +293,7 @@ def turn(machine: Machine, inbox: Inbox, now_ns: int, deadline_ns: int) -> Ready
     """Run one turn: feed events to the machine until it is full, handle its deadline, and take its effects.
 
     The driver and the simulator both call this. `deadline_ns` is the machine's deadline after the previous turn.
+    The caller reads `now_ns` after all events in the inbox have arrived, because the read lease relies on that (RL2).
     """
     while inbox and not machine.is_full:
         machine.step(inbox.popleft(), now_ns)

@@ -18,7 +18,8 @@ OPENING, DISCARDED, WRITE, RANGES = 1, 2, 3, 4
 """Kinds of record:
 
 - OPENING starts an epoch. Its header is the group's record in the map.
-- DISCARDED reports entries that a replica rolled back. Its header holds their bytes.
+- DISCARDED reports entries that a replica rolled back. Its header holds their bytes. An empty one only advances
+  log time.
 - WRITE is a batch (logged.py).
 - RANGES changes the tokens that the group owns. Its header is a RangesChange.
 """

@@ -271,6 +271,8 @@ class _Ack(_Replica):
     at: tuple[Count, Count]
     watched: NotRequired[bool]
     """Whether the replica serves watches, and so wants to learn of commits early."""
+    lease_ms: NotRequired[Count]
+    """The read lease that the replica grants, from the arrival of the message `heard` (RL1)."""
 
 
 class _ReadChanges(_Message):
@@ -325,6 +327,8 @@ class _Changes(_Message):
 
 class _Sealed(_Replica):
     last: Position
+    lease_rest_ms: NotRequired[Count]
+    """What is left of the read leases that the replica has granted (RL3)."""
 
 
 class _Refused(_Message):

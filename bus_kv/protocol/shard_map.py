@@ -291,6 +291,8 @@ class Settings:
     split_load: Annotated[int, Meta(ge=0, le=10**9)] = 5000
     """Sustained operations per second above which a shard is split; 0 disables this."""
     groups: Annotated[int, Meta(ge=0, le=GROUPS_MAX)] = 0
+    read_lease: bool = True
+    """Whether primaries answer reads at QUORUM under a lease, from format 2 on (nodes/replication/lease.py)."""
 
 
 def _grouped(pairs: Iterable[tuple[T, Shard]]) -> dict[T, list[Shard]]:

@@ -22,6 +22,7 @@ CLUSTER_SETTINGS: dict[str, tuple[type, float, float]] = {
     "heartbeat_good_min": (int, 1, 1000),
     "auto_failover": (bool, False, True),
     "auto_balance": (bool, False, True),
+    "read_lease": (bool, False, True),
     "split_mb": (int, 0, 10**9),
     "split_load": (int, 0, 10**9),
     "groups": (int, 0, GROUPS_MAX),

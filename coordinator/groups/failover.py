@@ -5,6 +5,7 @@ result to the map store by compare-and-set. So only one of two competing coordin
 
 - New epoch: `next_groups` gives the group new roles, a new epoch and the state RECOVERING.
 - Seal: members of the last active configuration promise the new epoch and report the ends of their logs.
+  Unless the old primary is one of them, the coordinator then waits until its read lease has ended.
 - Open: the new primary fetches the newest sealed log, the one that ends at the greatest (epoch, seq). Then it
   replicates an opening entry to a majority.
 - Activate: `next_groups` sets the state to ACTIVE.
@@ -213,6 +214,10 @@ class Attempt:
     retry_ns: int
     sealed: dict[Member, tuple[int, int]] = field(default_factory=dict)
     """Member of the last active configuration -> (epoch, seq) of the end of its log."""
+    lease_ends_ns: int = 0
+    """The latest end of the read leases that the seal quorum has granted."""
+    awaits_lease: bool = False
+    """Whether `open` is held back until `open_from_ns`."""
     opened: bool = False
     sealed_ns: int = 0
     opened_ns: int = 0
@@ -221,7 +226,7 @@ class Attempt:
     def id(self) -> tuple[int, str]:
         return self.group.epoch, self.group.nonce
 
-    def messages(self) -> list[tuple[Member, dict[str, Any]]]:
+    def messages(self, now_ns: int) -> list[tuple[Member, dict[str, Any]]]:
         """Return the messages that still need a reply, with their receivers."""
         group = self.group
         if self.opened:
@@ -231,14 +236,19 @@ class Attempt:
             seal = {"type": "seal", "record": group_to_document(group)}
             unsealed = [m for m in group.last_active.members if m not in self.sealed]
             return [(m, {**seal, "incarnation": m.incarnation}) for m in unsealed]
+        if now_ns < self.open_from_ns:
+            return []
         primary = group.member(group.primary)
         assert primary is not None, "a primary is a member"
         return [(primary, self._open_message(primary))]
 
-    def on_reply(self, member: Member, reply: dict[str, Any]) -> None:
+    def on_reply(self, member: Member, reply: dict[str, Any], now_ns: int) -> None:
         if (reply.get("epoch"), reply.get("nonce")) != self.id:
             return
         if reply["type"] == "sealed":
+            if not self.is_sealed:  # one quorum is enough, so later replies do not prolong the wait
+                rest_ns = reply.get("lease_rest_ms", 0) * MILLISECOND_NS
+                self.lease_ends_ns = max(self.lease_ends_ns, now_ns + rest_ns)
             self.sealed[member] = reply["last"]
         elif reply["type"] == "opened":
             self.opened = True
@@ -256,6 +266,19 @@ class Attempt:
         if last.intersects_every_majority(self.group.members):
             return False  # enough members are up, so wait for their promises
         return last.primary in {member.node for member in self.sealed}
+
+    @property
+    def open_from_ns(self) -> int:
+        """The time from which no earlier primary answers reads under its lease (RL5).
+
+        A sealed primary has given up its lease (RL4). But `last_active` may name the wrong one: a forced recovery
+        names the surviving replica, and the map store may have lost the activation of an earlier attempt (R10).
+        """
+        group, last = self.group, self.group.last_active
+        is_primary_known = last is not None and not group.attempts and group.recovered <= last.epoch
+        if last and is_primary_known and last.primary in {member.node for member in self.sealed}:
+            return 0
+        return self.lease_ends_ns
 
     def _open_message(self, primary: Member) -> dict[str, Any]:
         """Build the `open` message. It names the sealed log with the greatest (epoch, seq), and its holder."""
@@ -304,17 +327,17 @@ class Takeovers:
         self._send([self.attempts[group.id] for group in groups])
 
     def _send(self, attempts: list[Attempt]) -> None:
-        """Send the seals of each attempt, or its `open` once it is sealed."""
+        """Send the seals of each attempt, or its `open` once it is sealed and the old lease has ended."""
         context, clocks = self._context, self._view.clocks
-        retry_ns = context.now_ns + context.retry_ns
         for attempt in attempts:
-            for member, message in attempt.messages():
+            for member, message in attempt.messages(context.now_ns):
                 if message["type"] == "open":
                     time_ms = context.now_ns // MILLISECOND_NS + clocks.ahead_ms
                     message["time"] = (time_ms, clocks.is_agreed)
                 context.ask(member.node, message, partial(self._on_reply, attempt, member))
-            attempt.retry_ns = retry_ns
-        context.timers.start_by("attempts", retry_ns, self._resend)
+            attempt.awaits_lease = attempt.is_sealed and context.now_ns < attempt.open_from_ns
+            attempt.retry_ns = attempt.open_from_ns if attempt.awaits_lease else context.now_ns + context.retry_ns
+            context.timers.start_by("attempts", attempt.retry_ns, self._resend)
 
     def _resend(self) -> None:
         waiting = [attempt for attempt in self.attempts.values() if not attempt.opened]
@@ -327,9 +350,11 @@ class Takeovers:
         if self.attempts.get(group.id) is not attempt:
             return
         was_sealed = attempt.is_sealed
-        attempt.on_reply(member, reply)
+        attempt.on_reply(member, reply, self._context.now_ns)
         if attempt.is_sealed and not was_sealed:
             attempt.sealed_ns = self._context.now_ns
+            self._send([attempt])
+        elif attempt.awaits_lease:  # this may be the old primary's reply, which ends the wait
             self._send([attempt])
         if attempt.opened:
             attempt.opened_ns = attempt.opened_ns or self._context.now_ns

@@ -193,7 +193,9 @@ def _read_values(replica: Replica, read: Read, tokens: tuple[bytes, bytes], dead
     scan = ScanRequest("", "quorum", *tokens, read.limit, keys_only=read.keys_only)
     if keyspace_in(tokens[0])[1] == "hash" and read.keys != (b"", None):
         scan.keys = read.keys
-    replica.submit(Request.for_query(scan, replica.log.group.epoch, deadline_ns, on_page))
+    request = Request.for_query(scan, replica.log.group.epoch, deadline_ns, on_page)
+    request.needs_round = True
+    replica.submit(request)
 
 
 def as_message(result: dict[str, Any] | BusKVError) -> dict[str, Any]:

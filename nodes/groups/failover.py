@@ -5,7 +5,8 @@ Every change of a group's primary or members begins a new epoch. A coordinator d
 - New epoch. It writes the group's new configuration to the map. The pair (epoch, random nonce) names this *attempt*.
   The nonce tells two attempts apart if the map store loses data and assigns an epoch twice.
 - Seal. The old members promise the attempt and report where their logs end. After enough promises the old primary
-  cannot commit, so the newest sealed log, by (epoch, seq), contains every committed entry.
+  cannot commit, so the newest sealed log, by (epoch, seq), contains every committed entry. They also report the
+  rest of the read lease that they have granted, and the coordinator waits for it.
 - Open. The new primary catches up with that log and appends an opening entry. It replies when that entry is durable on
   W members, a majority.
 - Activate. The coordinator marks the attempt ACTIVE in the map, and the primary starts to serve.
@@ -77,6 +78,8 @@ class Takeover:
             log.promise(*attempt)
         # The report includes entries that are not durable yet. They are durable before it is sent.
         report = log.message("sealed", last=log.last)
+        if rest_ms := log.lease.rest_ms(self._node.now_ns):
+            report["lease_rest_ms"] = rest_ms
         return self._node.when_durable(partial(reply, report))
 
     def _use_log(self, group: Group) -> ReplicatedLog | None:

@@ -28,6 +28,7 @@ from nodes.context import TimedComponent
 from nodes.groups.snapshot import Snapshots
 from nodes.kv.store import Recovered
 from nodes.replica import Replica
+from nodes.replication.lease import lease_length_ms
 from nodes.replication.local_log import Environment
 
 if TYPE_CHECKING:
@@ -95,6 +96,7 @@ class Membership(TimedComponent):
         )
         recovered = replace(recovered or Recovered(), parts=node.parts)
         replica = Replica(group, node.own, node.knobs, node.sizes, recovered, environment)
+        replica.log.lease.set_length(lease_length_ms(node.map, node.knobs))
         node.replicas.put(replica)
         return replica
 

@@ -54,6 +54,8 @@ class Request:
     """The group's last hand-over in the sender's map, if the request is about all keys of the group."""
     trace: str = ""
     """The trace context. Empty if the request is not traced."""
+    needs_round: bool = False
+    """Whether a page must not rely on the read lease, because a watch continues from it (RL6)."""
 
     # Set during processing, and read by `Requests.reply`.
     admitted_ns: int = 0
@@ -66,6 +68,8 @@ class Request:
     """For a write at ALL: the reply to send if only a majority acknowledges."""
     read_at: tuple[int, int, int] | None = None
     """For a page: the `Point` at which it was read. A watch continues from there."""
+    is_read_again: bool = False
+    """Whether the read has already waited for log time to pass the expiry of a record."""
     is_answered: bool = False
 
     @classmethod

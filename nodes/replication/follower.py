@@ -182,6 +182,8 @@ class Follower:
         }
         if log.now_ns < log.watched_until_ns:
             acknowledgement["watched"] = True
+        if not (log.group.learners and log.is_learner) and (lease_ms := log.lease.grant(self.heard_ns)):
+            acknowledgement["lease_ms"] = lease_ms
         log.environment.send(self.primary, acknowledgement)
         return self.fresh_ns > 0 and not was_readable
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 from bus_kv.core.disk import EntryRow, ReplicaRow, Truncation
 from bus_kv.protocol.entry import OPENING, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.shard_map import GroupState, Member
+from nodes.replication.lease import ReadLease
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -160,6 +161,7 @@ class LocalLog:
         """(epoch, nonce)."""
         self.opened_epoch = 0
         """The last epoch in which this replica was the primary."""
+        self.lease = ReadLease(environment.clock())
 
         self.tail = Tail((applied.epoch, applied.last))
         self.applied_seq = self._commit_seq = self.durable_seq = applied.last

@@ -86,6 +86,7 @@ class ReplicatedLog(LocalLog):
 
     def step_down(self, reason: str) -> None:
         """Give up the current role. The next epoch decides the fate of uncommitted entries."""
+        self.lease.give_up()
         if self.status is Status.ACTIVE:
             self.follower.fresh_ns = self.fresh_ns
         if self.progress is not None:
@@ -135,6 +136,7 @@ class ReplicatedLog(LocalLog):
         self._commit_and_reply()
         self.apply_committed()
         assert self.applied_seq >= self.progress.opening, "R5: reads begin at the opening entry"
+        self.lease.begin(group)
 
     # ---- a write, 1: append the record and queue the reply ----
 
@@ -227,6 +229,8 @@ class ReplicatedLog(LocalLog):
         if progress.incarnations.get(fields["node"]) != fields["incarnation"]:  # R8
             return False
         progress.on_acknowledgement(fields, self.now_ns)
+        if "lease_ms" in fields:
+            self.lease.on_grant(fields["node"], fields["heard"], fields["lease_ms"])
         return self._commit_and_reply() or progress.next_ns() <= self.now_ns
 
     # ---- 4: commit and reply ----
@@ -319,6 +323,7 @@ class ReplicatedLog(LocalLog):
             self._await_round.next_ns,
             self._await_all.next_ns,
             self.catch_up.retry_ns,
+            self.lease.renew_ns,
             self.discarded.next_ns(),
             self.progress.next_ns() if self.progress is not None and may_send else NEVER_NS,
         )
@@ -333,6 +338,8 @@ class ReplicatedLog(LocalLog):
                     late = self.progress.behind(waiting.seq, waiting.round) if self.progress else ()
                     waiting.fail(self.group.id, f"{', '.join(late)} did not acknowledge in time")
         self.catch_up.on_deadline(now_ns)
+        if self.lease.renew_ns <= now_ns and self.lease.take_renewal(now_ns):
+            self.request_round("quorum")
 
     def fail_waiting(self, reason: str) -> None:
         self._store.rollback(reason)
@@ -433,6 +440,11 @@ class ReplicatedLog(LocalLog):
     def clock_ms(self) -> int:
         """Current log time. Changes of the system clock during the epoch do not affect it."""
         return max(self.time_ms, self.now_ns // MILLISECOND_NS + self._clock_offset_ms)
+
+    def advance_time(self, time_ms: int) -> None:
+        """Append an entry without effect, unless the log's last entry has reached `time_ms`, which is not ahead."""
+        if self.time_ms < time_ms:
+            self.append(LogRecord(DISCARDED, []), 0)  # every format can read an empty list of rollbacks
 
     def ns_at(self, time_ms: int) -> int:
         """Convert a log time to local time."""

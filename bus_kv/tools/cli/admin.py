@@ -34,6 +34,7 @@ class Setting(StrEnum):
     HEARTBEAT_GOOD_MIN = "heartbeat_good_min"
     AUTO_FAILOVER = "auto_failover"
     AUTO_BALANCE = "auto_balance"
+    READ_LEASE = "read_lease"
     SPLIT_MB = "split_mb"
     SPLIT_LOAD = "split_load"
     GROUPS = "groups"
@@ -150,6 +151,8 @@ async def config_set(
     - auto_failover (on, off): if off, only bus-kv failover run replaces a primary.
     - auto_balance (on, off): if off, shards, replicas and primaries move only on request, for a drain, or to meet a
       replication factor.
+    - read_lease (on, off): if on, a primary answers reads at quorum without asking its backups. That assumes that
+      the rates of the machines' clocks differ by less than 10 %. If off, no read depends on a clock.
     - split_mb (default 256, 0 disables): a shard is split in half when its keys and values exceed this size.
     - split_load (default 5000, 0 disables): a shard that exceeds this many operations per second for 30 seconds is
       split into halves of equal load, unless one key causes most of the load. Automatically split shards merge
@@ -175,7 +178,7 @@ def _parse_setting(name: Setting, text: str) -> str | float | bool:
         if text not in [*Level]:
             raise typer.BadParameter(f"{text!r} is not a consistency level: use one, quorum or all")
         return text
-    if name in (Setting.AUTO_FAILOVER, Setting.AUTO_BALANCE):
+    if name in (Setting.AUTO_FAILOVER, Setting.AUTO_BALANCE, Setting.READ_LEASE):
         if text not in ("on", "off"):
             raise typer.BadParameter(f"{text!r} is neither on nor off")
         return text == "on"

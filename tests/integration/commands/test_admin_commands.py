@@ -104,6 +104,7 @@ async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -
         "heartbeat_good_min": 3,
         "auto_failover": True,
         "auto_balance": True,
+        "read_lease": True,
         "split_mb": 256,
         "split_load": 5000,
         "groups": 1,

@@ -91,7 +91,7 @@ def test_the_seal_quorum_intersects_every_majority(members: int, enough: int) ->
     attempt = Attempt(group, 0, 0)
     for i, member in enumerate(group.members):
         assert attempt.is_sealed is (i >= enough)
-        attempt.on_reply(member, {"type": "sealed", "epoch": 6, "nonce": "t6", "last": [5, i]})
+        attempt.on_reply(member, {"type": "sealed", "epoch": 6, "nonce": "t6", "last": [5, i]}, 0)
 
 
 @pytest.mark.parametrize(("survivor", "is_enough"), [(0, True), (1, False)])
@@ -100,7 +100,7 @@ def test_without_a_majority_sealing_the_old_primary_is_enough(survivor: int, is_
     member = MEMBERS[survivor]
     group = role_changes.reconfigured(group_of(), Roles((member,), member.node), 6, "t6")
     attempt = Attempt(group, 0, 0)
-    attempt.on_reply(member, {"type": "sealed", "epoch": 6, "nonce": "t6", "last": (5, 3)})
+    attempt.on_reply(member, {"type": "sealed", "epoch": 6, "nonce": "t6", "last": (5, 3)}, 0)
     assert attempt.is_sealed is is_enough
 
 
@@ -108,16 +108,16 @@ def test_the_new_primary_is_sent_to_the_newest_sealed_log() -> None:
     attempt = Attempt(role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0)
     for member, last in ((MEMBERS[1], (4, 99)), (MEMBERS[2], (5, 3))):
         fields = {"type": "sealed", "epoch": 6, "nonce": "t6", "last": last}
-        attempt.on_reply(member, fields)
-    ((to, message),) = attempt.messages()
+        attempt.on_reply(member, fields, 0)
+    ((to, message),) = attempt.messages(0)
     assert to == MEMBERS[1]
     assert (message["best"], message["source"]) == ((5, 3), ["n3", "i3"])
 
 
 def test_replies_for_another_attempt_are_ignored() -> None:
     attempt = Attempt(role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0)
-    attempt.on_reply(MEMBERS[1], {"type": "sealed", "epoch": 6, "nonce": "other", "last": [5, 3]})
-    attempt.on_reply(MEMBERS[1], {"type": "opened", "epoch": 5, "nonce": "t5"})
+    attempt.on_reply(MEMBERS[1], {"type": "sealed", "epoch": 6, "nonce": "other", "last": [5, 3]}, 0)
+    attempt.on_reply(MEMBERS[1], {"type": "opened", "epoch": 5, "nonce": "t5"}, 0)
     assert not attempt.sealed
     assert not attempt.opened
 
