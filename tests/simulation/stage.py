@@ -37,10 +37,10 @@ NOISE = ("heartbeat", "leader =", "event.", ": beat", "here I am")
 class Stage:
     """A quiet cluster with two groups, whose primaries are two of the three nodes. Clients come and go."""
 
-    def __init__(self, layouts: Sequence[Layout] = TWO_GROUPS, **knobs: Any) -> None:
-        quiet = {"flush_interval_ms": 60_000, "keepalive_idle_ms": 60_000}
-        self.knobs = Knobs(heartbeat_interval_s=1.0, lease_s=1.0, **{**quiet, **knobs})
-        shape = Shape(3, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, self.knobs, layouts=layouts)
+    def __init__(self, layouts: Sequence[Layout] = TWO_GROUPS, nodes: int = 3, **knobs: Any) -> None:
+        quiet = {"flush_interval_ms": 60_000, "keepalive_idle_ms": 60_000, "heartbeat_interval_s": 1.0}
+        self.knobs = Knobs(lease_s=1.0, **{**quiet, **knobs})
+        shape = Shape(nodes, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, self.knobs, layouts=layouts)
         self.world = World(1)
         self.cluster = Cluster(self.world, shape)
         self.cluster.start()

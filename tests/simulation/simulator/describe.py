@@ -152,7 +152,10 @@ _DESCRIBE: dict[Any, Any] = {
     "seal": _seal,
     "ranges": _ranges,
     "part": lambda f: f"it has part {f['handed'][0]}" if "handed" in f else f"part {f['number']}?",
-    "sealed": lambda f: f"sealed epoch {f['epoch']}, the log ends at {_position(f['last'])}",
+    "sealed": lambda f: (
+        f"sealed epoch {f['epoch']}, the log ends at {_position(f['last'])}"
+        + (f", {f['lease_rest_ms']} ms of a read lease are left" if "lease_rest_ms" in f else "")
+    ),
     "open": lambda f: f"open epoch {f['record']['epoch']}, newest log {_position(f['best'])} at {f['source'][0]}",
     "opened": lambda f: f"epoch {f['epoch']} is open",
     "active": lambda f: f"epoch {f['record']['epoch']} is ACTIVE",

@@ -56,6 +56,9 @@ if TYPE_CHECKING:
 
 TURN_NS = (10 * MICROSECOND_NS, 300 * MICROSECOND_NS)
 DEFERRED_NS = (0, 100 * MICROSECOND_NS)
+MILLION = 1_000_000
+DRIFT_PPM_MAX = 47_000
+"""How much faster or slower than true time a clock may run. Two rates then differ by just under 10 % (RL1)."""
 
 
 class Process:
@@ -89,7 +92,7 @@ class Process:
         self.tap: Callable[[Publish], None] = lambda _: None
         """Called with every published message before it is sent."""
         self.after_turn: Callable[[Ready], None] = lambda _: None
-        self._skew_ns = 0
+        self._skew_ns = self._drift_ppm = self._drift_since_ns = 0
         self._random = world.random(f"process/{name}")
         self._turn_due = False
         self._wake_ns: int | None = None
@@ -97,11 +100,20 @@ class Process:
     @property
     def now_ns(self) -> int:
         """The local clock. Its skew changes with each restart."""
-        return self.world.now_ns + self._skew_ns
+        return self._clock_at(self.world.now_ns)
+
+    def _clock_at(self, true_ns: int) -> int:
+        return true_ns + self._skew_ns + (true_ns - self._drift_since_ns) * self._drift_ppm // MILLION
+
+    def set_drift(self, ppm: int) -> None:
+        """Let the clock run this many millionths faster than true time, from now on and without a jump."""
+        self._skew_ns = self.now_ns - self.world.now_ns
+        self._drift_ppm, self._drift_since_ns = ppm, self.world.now_ns
 
     def set_clock(self, off_ns: int = 0) -> None:
         """Set the clock for the next start: a random skew of seconds, plus `off_ns`."""
         self._skew_ns = self._random.randint(-5, 5) * SECOND_NS // 2 + off_ns
+        self._drift_since_ns = self.world.now_ns
 
     def begin(self, machine: Machine) -> None:
         """Start the process with a new machine."""
@@ -141,7 +153,7 @@ class Process:
         if life != self.life or not self.alive or is_cut:
             return
         # A message for a paused process waits in its socket and is read after the pause.
-        read_ns = max(self.world.now_ns, self.paused_until_ns) + self._skew_ns
+        read_ns = self._clock_at(max(self.world.now_ns, self.paused_until_ns))
         if self.inbox.add(event, read_ns):
             self.schedule()
         elif isinstance(event, Received):
@@ -203,7 +215,7 @@ class Process:
         if deadline_ns >= NEVER_NS or (self._wake_ns is not None and self._wake_ns <= deadline_ns):
             return
         self._wake_ns, life = deadline_ns, self.life
-        self.world.at(deadline_ns - self._skew_ns, lambda: self._on_wake(life))
+        self.world.after((deadline_ns - self.now_ns) * MILLION // (MILLION + self._drift_ppm), lambda: self._on_wake(life))
 
     def _on_wake(self, life: int) -> None:
         if life == self.life and self.alive:
