@@ -103,16 +103,16 @@ async def _serve(
 
     await stack.enter_async_context(exported(source, read, options.metrics_port, why_not_ready))
     await bus.receive_replies(driver.offer)
-    await driver.listen("heartbeat", subjects.any_heartbeat)
-    await driver.listen("coordinator", subjects.coordinator_heartbeat("*"))
-    await driver.listen("admin", subjects.any_admin)
-    await driver.listen("suspect", subjects.any_suspect)
-    await driver.listen("failover", subjects.any_failover)
-    await driver.listen("operation", subjects.any_operation)
+    driver.listen("heartbeat", subjects.any_heartbeat)
+    driver.listen("coordinator", subjects.coordinator_heartbeat("*"))
+    driver.listen("admin", subjects.any_admin)
+    driver.listen("suspect", subjects.any_suspect)
+    driver.listen("failover", subjects.any_failover)
+    driver.listen("operation", subjects.any_operation)
     await bus.flush()
     replay = partial(_replay_takeovers, driver, bus, subjects, store_timeout_s)
     replays = [asyncio.create_task(replay())]
-    await _service(options.id, subjects, machine, clock, bus).start()
+    _service(options.id, subjects, machine, clock, bus).start()
     machine.start(clock.now_ns())
     driver.wake()
 

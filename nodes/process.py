@@ -168,7 +168,7 @@ class NodeProcess:
         loop = asyncio.get_running_loop()
         for disk in (self._log, self._state):
             disk.start(
-                lambda event: loop.call_soon_threadsafe(self._driver.offer, event),
+                lambda event: loop.call_soon_threadsafe(self._driver.handle, event),
                 lambda error: loop.call_soon_threadsafe(self._on_disk_failure, error),
             )
 
@@ -202,11 +202,11 @@ class NodeProcess:
     async def _listen(self) -> None:
         id, driver, subjects = self._options.id, self._driver, self._subjects
         await self._bus.receive_replies(driver.offer)
-        await driver.listen("node", subjects.node_inbox(id))
-        await driver.listen("heartbeat", subjects.any_heartbeat)
-        await driver.listen("coordinator", subjects.coordinator_heartbeat("*"), is_optional=True)
-        await driver.listen("map", subjects.map_event)
-        await driver.listen("suspect", subjects.any_suspect)
+        driver.listen("node", subjects.node_inbox(id))
+        driver.listen("heartbeat", subjects.any_heartbeat)
+        driver.listen("coordinator", subjects.coordinator_heartbeat("*"), is_optional=True)
+        driver.listen("map", subjects.map_event)
+        driver.listen("suspect", subjects.any_suspect)
         await self._bus.flush()
 
     async def _serve(self, stop: asyncio.Event) -> int:
@@ -214,7 +214,7 @@ class NodeProcess:
         self._driver.wake()
         self._bus.on_max_payload = self._on_max_payload
         self._on_max_payload(self._bus.max_payload_bytes)
-        await self._service().start()
+        self._service().start()
         checks = asyncio.create_task(self._bus.follow_max_payload(self._options.knobs.max_payload_check_s))
         turns = asyncio.create_task(self._driver.run())
         stopping = asyncio.create_task(stop.wait())

@@ -731,7 +731,7 @@ class Client(Administration):
             await self._bus.close()
             raise
         if not keyspace:  # the events show the shard bounds of all keyspaces
-            await self._driver.listen("map", subjects.map_event, is_optional=True)
+            self._driver.listen("map", subjects.map_event, is_optional=True)
         self._closed = ""
         self._task = self._loop.create_task(self._run())
         self._task.add_done_callback(lambda _: self._on_closed())

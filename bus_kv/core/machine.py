@@ -15,7 +15,10 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
+from msgspec import Struct
+
 from bus_kv.core.disk import Append, DiscardedRead, Drop, Flush, Load, LogRead, Query, Trim
+from bus_kv.core.timers import NEVER_NS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -41,6 +44,27 @@ class Received:
     headers: Mapping[str, str] | None = None
     scope: str = ""
     """The rest of a request's subject, if it names a keyspace: `orders` or `orders.read`."""
+
+
+CALLS = frozenset({"get", "put", "delete", "incr", "touch"})
+"""The verbs that arrive as `Calls`. A request with one of them is so cheap that an object would double its cost."""
+
+
+class Calls(Struct, gc=False):
+    """Plain requests on one subject that were read together, as columns. A lone request is a column of one."""
+
+    verb: str
+    scope: str
+    """As in `Received`."""
+    replies: list[bytes]
+    """The reply subjects; empty bytes for a request that wants no reply."""
+    bodies: list[bytes]
+    headers: Mapping[int, Mapping[str, str]] = {}
+    """The headers of the requests that have any, by position."""
+
+    def cut(self, start: int, end: int) -> Calls:
+        headers = {i - start: each for i, each in self.headers.items() if start <= i < end}
+        return Calls(self.verb, self.scope, self.replies[start:end], self.bodies[start:end], headers)
 
 
 @dataclass(slots=True)
@@ -119,6 +143,7 @@ class RowsWanted:
 
 Event: TypeAlias = (
     Received
+    | Calls
     | Responded
     | AppendCompleted
     | AppendStalled
@@ -137,6 +162,14 @@ class Publish:
     subject: str
     body: bytes
     headers: Mapping[str, str] | None = None
+
+
+class Replies(Struct, gc=False):
+    """Publish the replies to `Calls`, all with the same headers. An empty subject gets none."""
+
+    subjects: Sequence[bytes]
+    bodies: Sequence[bytes]
+    headers: Mapping[str, str] = {}
 
 
 @dataclass(slots=True)
@@ -159,6 +192,8 @@ class Subscribe:
     channel: str
     name: str
     active: bool
+    copies: int = 1
+    """How often the process is in the subject's queue group. A later effect may change the number."""
 
 
 @dataclass(slots=True)
@@ -238,6 +273,7 @@ class Span:
 
 Effect: TypeAlias = (
     Publish
+    | Replies
     | SendRequest
     | Subscribe
     | StoreGet
@@ -294,8 +330,10 @@ def turn(machine: Machine, inbox: Inbox, now_ns: int, deadline_ns: int) -> Ready
 
     The driver and the simulator both call this. `deadline_ns` is the machine's deadline after the previous turn.
     """
-    while inbox and not machine.is_full:
+    while inbox.size:
         machine.step(inbox.popleft(), now_ns)
+        if inbox.size and machine.is_full:
+            break
     if deadline_ns <= now_ns:
         machine.on_deadline(now_ns)
     return machine.take_ready(now_ns)
@@ -310,6 +348,8 @@ BATCHED_WAIT_FACTOR = 3
 """Batches may wait this many times longer, because refusing them wastes more work."""
 ABANDONED_FACTOR = 10
 """After this multiple of the wait limit, the client has given up."""
+CALLS_MAX = 256
+"""A machine handles `Calls` in one step, so a longer column is cut."""
 
 
 class Inbox:
@@ -320,58 +360,77 @@ class Inbox:
     """
 
     def __init__(self, messages_max: int, wait_max_ns: int) -> None:
-        self._messages_max, self._wait_max_ns = messages_max, wait_max_ns
-        self._events: deque[Event] = deque()
-        self._plain: deque[tuple[int, Received]] = deque()
-        """(time of arrival, request)"""
-        self._batched: deque[tuple[int, Received]] = deque()
-
-    def __len__(self) -> int:
-        return len(self._events) + self.requests
-
-    @property
-    def requests(self) -> int:
-        """The number of waiting requests."""
-        return len(self._plain) + len(self._batched)
-
-    def add(self, event: Event, now_ns: int) -> bool:
-        """Add an event. Return False if the inbox is full."""
-        if isinstance(event, Received):
-            if event.channel in REQUESTS:
-                requests = self._plain if event.channel == PLAIN else self._batched
-                if len(requests) >= self._messages_max:
-                    return False
-                requests.append((now_ns, event))
-                return True
-            if len(self._events) >= 2 * self._messages_max:
-                return False
-        self._events.append(event)
-        return True
+        self._messages_max, self.wait_max_ns = messages_max, wait_max_ns
+        self.clear()
 
     def clear(self) -> None:
-        for waiting in (self._events, self._plain, self._batched):
-            waiting.clear()
+        self._events: deque[Event] = deque()
+        self._plain: deque[tuple[int, Received | Calls]] = deque()
+        """(time of arrival, request)"""
+        self._batched: deque[tuple[int, Received | Calls]] = deque()
+        self.size = 0
+        """The number of events. Each request in `Calls` counts."""
+
+    def __len__(self) -> int:
+        return self.size
+
+    @property
+    def oldest_ns(self) -> int:
+        """The time at which the oldest request arrived, or NEVER_NS."""
+        return min(self._plain[0][0] if self._plain else NEVER_NS, self._batched[0][0] if self._batched else NEVER_NS)
+
+    def add(self, event: Event, now_ns: int) -> bool:
+        """Add an event other than `Calls`. Return False if the inbox is full. Only messages are refused."""
+        if type(event) is not Received:
+            self._events.append(event)
+        elif event.channel == PLAIN:
+            if self.size - len(self._events) - len(self._batched) >= self._messages_max:
+                return False
+            self._plain.append((now_ns, event))
+        elif event.channel in BATCHED:
+            if len(self._batched) >= self._messages_max:
+                return False
+            self._batched.append((now_ns, event))
+        elif len(self._events) >= 2 * self._messages_max:
+            return False
+        else:
+            self._events.append(event)
+        self.size += 1
+        return True
+
+    def add_calls(self, calls: Calls, now_ns: int) -> Calls | None:
+        """Add as many requests as fit, and return the others."""
+        count = len(calls.bodies)
+        taken = min(count, self._messages_max - (self.size - len(self._events) - len(self._batched)))
+        self.size += taken
+        if taken == count <= CALLS_MAX:
+            self._plain.append((now_ns, calls))
+        else:
+            self._plain += [(now_ns, calls.cut(at, min(at + CALLS_MAX, taken))) for at in range(0, taken, CALLS_MAX)]
+        return calls.cut(taken, count) if taken < count else None
 
     def popleft(self) -> Event:
-        if self._events:
-            return self._events.popleft()
         plain, batched = self._plain, self._batched
-        is_plain_next = plain and (not batched or plain[0][0] < batched[0][0])
-        return (plain if is_plain_next else batched).popleft()[1]
+        if self._events:
+            event = self._events.popleft()
+        else:
+            event = (plain if plain and (not batched or plain[0][0] < batched[0][0]) else batched).popleft()[1]
+        self.size -= len(event.bodies) if type(event) is Calls else 1
+        return event
 
-    def take_abandoned(self, now_ns: int) -> list[Received]:
+    def take_abandoned(self, now_ns: int) -> list[Received | Calls]:
         """Remove and return requests so old that this process must have been paused."""
-        since_ns = now_ns - ABANDONED_FACTOR * self._wait_max_ns
-        return _older(self._plain, since_ns) + _older(self._batched, since_ns)
+        since_ns = now_ns - ABANDONED_FACTOR * self.wait_max_ns
+        return self._take_older(self._plain, since_ns) + self._take_older(self._batched, since_ns)
 
-    def take_late(self, now_ns: int) -> list[Received]:
+    def take_late(self, now_ns: int) -> list[Received | Calls]:
         """Remove and return the requests that have waited too long."""
-        batched_ns = now_ns - BATCHED_WAIT_FACTOR * self._wait_max_ns
-        return _older(self._plain, now_ns - self._wait_max_ns) + _older(self._batched, batched_ns)
+        batched_ns = now_ns - BATCHED_WAIT_FACTOR * self.wait_max_ns
+        return self._take_older(self._plain, now_ns - self.wait_max_ns) + self._take_older(self._batched, batched_ns)
 
-
-def _older(requests: deque[tuple[int, Received]], since_ns: int) -> list[Received]:
-    late: list[Received] = []
-    while requests and requests[0][0] < since_ns:
-        late.append(requests.popleft()[1])
-    return late
+    def _take_older(self, requests: deque[tuple[int, Received | Calls]], since_ns: int) -> list[Received | Calls]:
+        late = []
+        while requests and requests[0][0] < since_ns:
+            late.append(request := requests.popleft()[1])
+            self.size -= len(request.bodies) if isinstance(request, Calls) else 1
+        return late

@@ -1,25 +1,30 @@
 """The driver runs one machine on the real bus, clock, log and store.
 
-One task runs the turns and performs their effects in order. Messages and results from disk and store enter through
-`offer`, which wakes that task.
+A turn runs in the callback that has brought its events: a read of a socket, or a result of a disk thread. If work is
+left, the next turn follows in the next pass of the event loop, so that the sockets are read in between.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from typing import TYPE_CHECKING, Any, Protocol
 
 from bus_kv.core.disk import DiscardedRead, LogRead, Trim
 from bus_kv.core.machine import (
+    CALLS,
+    PLAIN,
     REQUESTS,
     Answered,
+    Calls,
     Halt,
     Inbox,
     Note,
     Publish,
     ReadFailovers,
     Received,
+    Replies,
     SendRequest,
     Span,
     StoreCas,
@@ -31,23 +36,22 @@ from bus_kv.core.machine import (
 )
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
-from bus_kv.runtime.nats_bus import BusError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
     from bus_kv.core.disk import Append, Flush, Query
     from bus_kv.core.machine import Event, Machine
     from bus_kv.runtime.clock import Clock
+    from bus_kv.runtime.frames import Messages
     from bus_kv.runtime.nats_bus import MapStore, NatsBus, Subscription
 
 log = logging.getLogger("bus_kv")
 
 LATE_NS = 50 * MILLISECOND_NS
 LATE_PAUSE_S = 0.002
-REQUESTS_AT_ONCE = 200
-"""The driver yields after reading or refusing this many requests, so that probes are answered in time."""
 _NOTHING = Inbox(0, 0)
+_LOG_READS = (LogRead, DiscardedRead)
 
 
 class DiskLog(Protocol):
@@ -80,7 +84,7 @@ class Driver:
         log: DiskLog | None = None,
         state: State | None = None,
         subjects: dict[str, tuple[Callable[[str], str], str]] | None = None,
-        refuse: Callable[[Received], Publish | None] | None = None,
+        refuse: Callable[[Received | Calls], Publish | Replies | None] | None = None,
         express: Callable[[Received], Publish | None] | None = None,
         after_turn: Callable[[], None] = lambda: None,
         trace: Callable[[Span], None] = lambda _: None,
@@ -105,19 +109,26 @@ class Driver:
         self._refuse, self._express, self._after_turn = refuse, express, after_turn
         self._trace, self._failovers = trace, failovers
         self._inbox = Inbox(inbox_messages_max, inbox_wait_ms * MILLISECOND_NS)
-        self._received = 0
-        """The number of requests received."""
-        self._deadline_ns: int | None = None
-        """Cache of the machine's next deadline."""
-        self._wake = asyncio.Event()
-        self._turned = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._running: asyncio.Future[Halt] | None = None
+        """What `run` waits for. Turns run only meanwhile."""
+        self._next_turn: asyncio.Handle | asyncio.Task[None] | None = None
+        """What will start the next turn, if one is scheduled."""
+        self._is_woken = False
+        """Whether the machine was called directly since the last turn."""
+        self._deadline_ns = 0
+        """The machine's deadline after the last turn."""
+        self._late_ns = NEVER_NS
+        """If the next turn begins after this time, the process was paused."""
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_ns = 0
+        self._timer_ns = NEVER_NS
         """When the timer fires. It is not reset if the deadline moves later, which is the common case."""
-        self._has_appended = False
-        """Whether the last turn appended to the log."""
+        self._turned = asyncio.Event()
         self._subscriptions: dict[tuple[str, str], Subscription] = {}
+        self._leaving: dict[NatsBus, list[Subscription]] = {}
+        """The subscriptions that this turn has ended."""
         self._tasks: set[asyncio.Task[None]] = set()
+        bus.after_read = self._requests.after_read = self._turn_now
 
     @property
     def waiting(self) -> int:
@@ -126,165 +137,171 @@ class Driver:
 
     # ---- events in ----
 
-    def offer(self, event: Event) -> Publish | None:
-        """Queue an event for the next turn. If it is refused or answered at once, return the reply instead."""
-        if self._express is not None and isinstance(event, Received):
-            reply = self._express(event)
-            if reply is not None:
-                return reply
-        if self._inbox.add(event, self._clock.now_ns()):
-            self._wake.set()
-            return None
-        assert isinstance(event, Received), "only messages from the bus are refused"
-        return self._refuse(event) if self._refuse else None
+    def offer(self, event: Event) -> None:
+        """Queue an event that is not a request, and schedule a turn."""
+        self._inbox.add(event, 0)
+        self._schedule()
+
+    def handle(self, event: Event) -> None:
+        """Like `offer`, but run the turn at once. The caller must be the event loop itself."""
+        self._inbox.add(event, 0)
+        self._turn_now()
 
     def wake(self) -> None:
         """Schedule a turn, after a direct call to the machine."""
-        self._wake.set()
+        self._is_woken = True
+        if self._next_turn is None:
+            self._schedule()
 
-    async def listen(self, channel: str, subject: str, queue: str = "", is_optional: bool = False) -> Subscription:
-        """Subscribe to a subject and feed its messages to the machine as `Received` events.
+    def listen(self, channel: str, subject: str, queue: str = "", is_optional: bool = False) -> Subscription:
+        """Subscribe to a subject and feed its messages to the machine, as `Received` or `Calls`.
 
         If the subject ends with `>`, the tokens that match it become the event's `scope`.
         """
-        in_shard = channel in ("shard", "read", "replicate")
+        name_at = -2 if channel in ("shard", "read", "replicate") else -1
         scope_at = subject.count(".") if subject.endswith(".>") else 0
 
-        async def on_message(message: Any) -> None:
-            subject, body, reply, scope = message.subject, message.data, message.reply, ""
-            if scope_at:
-                name, scope = subject.split(".", scope_at)[-2:]
-            else:
-                name = subject.split(".")[-2] if in_shard else subject.rpartition(".")[2]
-            refusal = self.offer(Received(channel, name, body, reply, message.headers, scope))
-            if refusal is not None:
-                await self._perform(refusal)
-            if channel in REQUESTS:
-                self._received += 1
-                if self._received % REQUESTS_AT_ONCE == 0:
-                    await asyncio.sleep(0)
+        def on_messages(messages: Messages) -> None:
+            tokens, now_ns = messages.subject.decode(errors="replace").split(".", scope_at or -1), self._clock.now_ns()
+            name, scope = tokens[-2:] if scope_at else (tokens[name_at], "")
+            if channel == PLAIN and name in CALLS:
+                calls = Calls(name, scope, messages.replies, messages.bodies, messages.headers)
+                if (refused := self._inbox.add_calls(calls, now_ns)) is not None:
+                    self._refuse_all([refused])
+                return
+            for i, body in enumerate(messages.bodies):
+                reply = messages.replies[i].decode(errors="replace")
+                message = Received(channel, name, body, reply, messages.headers.get(i), scope)
+                if reply and self._express is not None and (answer := self._express(message)) is not None:
+                    self._perform(answer)
+                    self._bus.write()
+                elif not self._inbox.add(message, now_ns):
+                    self._refuse_all([message])
 
-        return await self._bus_of(channel).subscribe(subject, on_message, queue, is_optional)
+        bus = self._bus_of(channel)
+        return bus.listen(subject, on_messages, queue, is_optional=is_optional, gathers=channel == PLAIN)
 
     def _bus_of(self, channel: str) -> NatsBus:
         return self._requests if channel in REQUESTS else self._bus
 
     def replace(self, machine: Machine) -> None:
         """Use another machine from the next `run` on. Queued events are dropped."""
-        self.machine = machine
+        self.machine, self._deadline_ns = machine, 0
         self._inbox.clear()
-        self._deadline_ns = None
 
     # ---- the turn ----
 
     async def run(self) -> Halt:
-        """Run turns until the machine halts."""
-        while self.halt is None:
-            await self._wait()
-            if self._inbox.requests:
-                await self._refuse_all(self._inbox.take_abandoned(self._clock.now_ns()))
-            await self._turn(self._inbox)
-            self._after_turn()
-            if self._inbox.requests:
-                await self._refuse_all(self._inbox.take_late(self._clock.now_ns()))
-            if self._inbox:
-                await self._yield_to_callers()
-        return self.halt
+        """Run turns until the machine halts. Raises what the machine raises."""
+        running = self._running = self._loop.create_future()
+        self._deadline_ns = self.machine.next_deadline_ns()
+        if self._inbox or self._is_woken or self.halt is not None:
+            self._schedule()
+        else:
+            self._sleep()
+        try:
+            return await running
+        finally:
+            if self._running is running:
+                self._running = None
 
-    async def _refuse_all(self, requests: list[Received]) -> None:
-        for count, request in enumerate(requests, 1):
-            refusal = self._refuse(request) if self._refuse else None
-            if refusal is not None:
-                await self._perform(refusal)
-            if count % REQUESTS_AT_ONCE == 0:
-                await asyncio.sleep(0)
+    def _schedule(self) -> None:
+        if self._next_turn is None:
+            self._next_turn = self._loop.call_soon(self._on_scheduled)
 
-    async def _yield_to_callers(self) -> None:
-        """Let callers that got a reply run between turns and send their next requests at once.
+    def _on_scheduled(self) -> None:
+        self._next_turn = None
+        self._turn_now()
 
-        Otherwise requests stay bunched together, and the client and the node alternately wait for each other.
-        """
-        await asyncio.sleep(0)
-        await self._turn(_NOTHING)
-        await asyncio.sleep(0)
+    def _turn_now(self) -> None:
+        """Run a turn unless one is scheduled, and arrange for the next."""
+        running, inbox, now_ns = self._running, self._inbox, self._clock.now_ns()
+        if self._next_turn is not None or running is None or running.done():
+            return
+        if now_ns > self._late_ns:
+            # This process was paused. Read the replies in all its sockets before declaring a node silent.
+            self._late_ns, self._next_turn = NEVER_NS, self._loop.call_later(LATE_PAUSE_S, self._on_scheduled)
+            return
+        try:
+            if inbox.oldest_ns < now_ns - inbox.wait_max_ns:
+                self._refuse_all(inbox.take_abandoned(now_ns))
+            # Callers that have just got their replies send again at once. Otherwise requests stay bunched together, and
+            # the client and the node alternately wait for each other.
+            is_woken, self._is_woken, self._late_ns = self._is_woken, False, NEVER_NS
+            has_appended = self._turn(_NOTHING if is_woken and inbox else inbox, now_ns)
+            if self.halt is not None:
+                running.set_result(self.halt)
+            elif inbox:
+                self._refuse_all(inbox.take_late(self._clock.now_ns()))
+                self._deadline_ns = self.machine.next_deadline_ns()
+                self._schedule()
+            elif has_appended and self.machine.has_deferred:
+                self._loop.call_soon(self._run_deferred)  # let the log's thread start its fsync first
+                self._sleep()
+            else:
+                self._run_deferred()
+        except Exception as error:
+            running.set_exception(error)
 
-    async def _turn(self, inbox: Inbox) -> None:
-        ready = turn(self.machine, inbox, self._clock.now_ns(), self._next_ns())
-        self._deadline_ns = None
-        leaving: dict[NatsBus, list[Subscription]] = {}
+    def _turn(self, inbox: Inbox, now_ns: int) -> bool:
+        """Run the machine and perform its effects. Return whether it has appended to the log."""
+        ready = turn(self.machine, inbox, now_ns, self._deadline_ns)
         reads: list[LogRead | DiscardedRead] = []
         for effect in ready.effects:
-            if isinstance(effect, Subscribe) and not effect.active:
-                self._take_subscription(effect.channel, effect.name, leaving)
-            elif isinstance(effect, LogRead | DiscardedRead):
+            if isinstance(effect, _LOG_READS):
                 reads.append(effect)  # after the append, which may have the entries
             else:
-                await self._perform(effect)
+                self._perform(effect)
         if ready.effects:
-            self._bus.send()  # before the log's thread competes for the GIL
-        self._has_appended = ready.append is not None
+            self._write()  # before the log's thread competes for the GIL
         if ready.append is not None:
             self._disk.append(ready.append)
         for read in reads:
             self._disk.read(read)
-        if leaving:
-            for bus, subscriptions in leaving.items():
-                # Requests that have arrived are still answered.
-                self._spawn(bus.drain(*subscriptions))
-            await asyncio.sleep(0)  # unsubscribe before a later turn subscribes again
+        while self._leaving:
+            bus, subscriptions = self._leaving.popitem()
+            self._spawn(bus.drain(*subscriptions))  # requests that have arrived are still answered
         self._turned.set()
+        self._after_turn()
+        return ready.append is not None
 
-    @property
-    def _disk(self) -> DiskLog:
-        assert self._log is not None, "only a machine with a log appends"
-        return self._log
+    def _run_deferred(self) -> None:
+        """Run deferred work if no turn will do that. Then wait for an event or for the machine's deadline."""
+        running, machine = self._running, self.machine
+        if running is None or running.done():
+            return
+        try:
+            if self._next_turn is None and machine.has_deferred and machine.run_deferred(self._clock.now_ns()):
+                self._schedule()
+            self._sleep()
+        except Exception as error:
+            running.set_exception(error)
 
-    async def _wait(self) -> None:
-        """Run deferred work if nothing else is pending. Then wait for an event or for the machine's deadline."""
-        if self.machine.has_deferred and not self._has_work:
-            if self._has_appended:
-                await asyncio.sleep(0)  # let the log's thread start its fsync first
-            if not self._has_work and self.machine.run_deferred(self._clock.now_ns()):
-                self._wake.set()
-        if not self._has_work:
-            deadline_ns = self._next_ns()
-            if deadline_ns < NEVER_NS:
-                self._wake_at(deadline_ns)
-            await self._wake.wait()
-            if self._clock.now_ns() - deadline_ns > LATE_NS:
-                # This process was paused. Read the replies in its socket before declaring a node silent.
-                await asyncio.sleep(LATE_PAUSE_S)
-        self._wake.clear()
-
-    @property
-    def _has_work(self) -> bool:
-        return self._wake.is_set() or bool(self._inbox)
-
-    def _next_ns(self) -> int:
-        if self._deadline_ns is None:
-            self._deadline_ns = self.machine.next_deadline_ns()
-        return self._deadline_ns
-
-    def _wake_at(self, deadline_ns: int) -> None:
-        """Wake the driver at `deadline_ns` or earlier."""
-        if self._timer is not None:
-            if self._timer_ns <= deadline_ns:
-                return
-            self._timer.cancel()
-        delay_s = max((deadline_ns - self._clock.now_ns()) / 1e9, 0.0)
-        self._timer_ns = deadline_ns
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+    def _sleep(self) -> None:
+        """Set the timer to the machine's deadline or earlier."""
+        deadline_ns = self._deadline_ns = self.machine.next_deadline_ns()
+        now_ns = self._clock.now_ns()
+        self._late_ns = max(deadline_ns, now_ns) + LATE_NS
+        if deadline_ns < self._timer_ns:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_ns = deadline_ns
+            self._timer = self._loop.call_later(max(deadline_ns - now_ns, 0) / 1e9, self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer = None
-        self._wake.set()
+        self._timer, self._timer_ns = None, NEVER_NS
+        self._turn_now()
 
-    async def _perform(self, effect: Any) -> None:
+    # ---- effects out ----
+
+    def _perform(self, effect: Any) -> None:
         match effect:
-            case Publish(subject, body, headers):
-                await self._bus.publish(subject, body, headers=headers)
-            case SendRequest(correlation, subject, body, headers):
-                await self._bus.ask(correlation, subject, body, headers)
+            case Publish():
+                self._bus.queue(effect.subject, effect.body, effect.headers)
+            case Replies():
+                self._requests.queue_replies(effect.subjects, effect.bodies, effect.headers)
+            case SendRequest():
+                self._bus.ask(effect.correlation, effect.subject, effect.body, effect.headers)
             case StoreGet(correlation, key):
                 assert self._store is not None
                 self._spawn(self._await_store(correlation, self._store.get(correlation, key)))
@@ -295,7 +312,7 @@ class Driver:
             case ReadFailovers(ticket):
                 self._spawn(self._read_failovers(ticket))
             case Subscribe():
-                await self._subscribe(effect)
+                self._subscribe(effect)
             case Halt():
                 self.halt = effect
             case Warn(message) | Note(message):
@@ -309,10 +326,34 @@ class Driver:
                 assert self._state is not None
                 self._state.submit(query)
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(coroutine)
+    def _refuse_all(self, requests: Sequence[Received | Calls]) -> None:
+        for request in requests:
+            if self._refuse is not None and (refusal := self._refuse(request)) is not None:
+                self._perform(refusal)
+        self._write()
+
+    def _write(self) -> None:
+        """Write to the sockets. If a server lags behind, pause the turns, so that the inbox limits the output too."""
+        for bus in (self._bus, self._requests):
+            if bus.unsent and bus.write() and not isinstance(self._next_turn, asyncio.Task):
+                if self._next_turn is not None:
+                    self._next_turn.cancel()
+                self._next_turn = self._spawn(self._turn_when_written(bus))
+
+    async def _turn_when_written(self, bus: NatsBus) -> None:
+        await bus.written()
+        self._on_scheduled()
+
+    @property
+    def _disk(self) -> DiskLog:
+        assert self._log is not None, "only a machine with a log appends"
+        return self._log
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _await_store(self, correlation: int, call: Coroutine[Any, Any, Event]) -> None:
         """Offer the store's result. The machine waits for one, so an exception becomes a result too."""
@@ -328,17 +369,16 @@ class Driver:
         except Exception as error:  # the machine waits for a result
             self.offer(Answered(ticket, failure=str(error)))
 
-    async def _subscribe(self, effect: Subscribe) -> None:
-        key = (effect.channel, effect.name)
-        if key not in self._subscriptions:
-            subject, queue = self._subjects[effect.channel]
-            listening = await self.listen(effect.channel, subject(effect.name), queue)
-            self._subscriptions[key] = listening
-
-    def _take_subscription(self, channel: str, name: str, taken: dict[NatsBus, list[Subscription]]) -> None:
-        subscription = self._subscriptions.pop((channel, name), None)
-        if subscription is not None:
-            taken.setdefault(self._bus_of(channel), []).append(subscription)
+    def _subscribe(self, effect: Subscribe) -> None:
+        key, bus = (effect.channel, effect.name), self._bus_of(effect.channel)
+        if effect.active:
+            if key not in self._subscriptions:
+                subject, queue = self._subjects[effect.channel]
+                self._subscriptions[key] = self.listen(effect.channel, subject(effect.name), queue)
+            bus.set_copies(self._subscriptions[key], effect.copies)
+        elif (subscription := self._subscriptions.pop(key, None)) is not None:
+            bus.set_copies(subscription, 0)  # before a later effect subscribes again
+            self._leaving.setdefault(bus, []).append(subscription)
 
     # ---- shutdown ----
 
@@ -351,16 +391,14 @@ class Driver:
     @property
     def is_idle(self) -> bool:
         """Whether no event is pending and no request to the store is in flight."""
-        return not (self._wake.is_set() or self._inbox or self._tasks)
+        return not (self._next_turn or self._is_woken or self._inbox or self._tasks)
 
     async def drain(self, channels: tuple[str, ...], deadline_s: float) -> None:
         """Unsubscribe from these channels. Messages that have already arrived are still delivered."""
         leaving: dict[NatsBus, list[Subscription]] = {}
-        for channel, name in [key for key in self._subscriptions if key[0] in channels]:
-            self._take_subscription(channel, name, leaving)
-        try:
+        for key in [key for key in self._subscriptions if key[0] in channels]:
+            leaving.setdefault(self._bus_of(key[0]), []).append(self._subscriptions.pop(key))
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(deadline_s):
                 for bus, subscriptions in leaving.items():
                     await bus.drain(*subscriptions)
-        except (TimeoutError, BusError):
-            return

@@ -1,7 +1,7 @@
-"""The connection to NATS. Only this module imports nats-py.
+"""The connection to NATS. Only this module and nats_client.py import nats-py.
 
-`NatsBus` publishes, subscribes with non-blocking callbacks, and matches replies to requests by a correlation number
-in the reply subject. It reconnects indefinitely. Messages published while disconnected are dropped; their senders
+`NatsBus` publishes, calls its subscribers from the socket's callback, and matches replies to requests by a number in
+the reply subject. It reconnects indefinitely. Messages published while disconnected are dropped; their senders
 retry if they still need to.
 
 `MapStore` is the JetStream key-value bucket with the shard map and the coordinators' lease.
@@ -13,18 +13,17 @@ import asyncio
 import contextlib
 import json
 import logging
-import re
 import secrets
 import ssl
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from itertools import count, takewhile
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from nats.aio.client import Client as NatsClient
 from nats.errors import Error as NatsError
-from nats.errors import MaxPayloadError, SecureConnWantedError, StaleConnectionError
+from nats.errors import SecureConnWantedError
 from nats.js.api import DiscardPolicy, Header, StorageType, StreamConfig
 from nats.js.errors import APIError, NotFoundError, ServiceUnavailableError
-from nats.protocol import parser
 
 from bus_kv.core.counters import Dropped
 from bus_kv.core.machine import Responded, Stored
@@ -32,26 +31,21 @@ from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.knobs import SECOND_NS
 from bus_kv.protocol.codec import encode_cbor
 from bus_kv.runtime.clock import uptime_ns
+from bus_kv.runtime.frames import STATUS, Messages, Splitter, frame, frames, header_block
+from bus_kv.runtime.nats_client import NatsClient
 from bus_kv.runtime.rights import Rights
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 
-    from nats.aio.subscription import Subscription as NatsSubscription
     from nats.js import JetStreamContext
 
     from bus_kv.runtime.connection import ConnectOptions
-
-    OnMessage: TypeAlias = Callable[[Any], Awaitable[None]]
 
 log = logging.getLogger("bus_kv.bus")
 
 RECONNECT_WAIT_S = 0.25
 PING_INTERVAL_S = 5
-PAUSE_NS_MAX = 30 * SECOND_NS
-"""If a live connection has seen no pong for this long, the process or the machine was paused."""
-SUBSCRIPTION_MESSAGES_MAX = 65_536
-"""Large enough that the driver's bounded inbox always fills first."""
 TOO_FEW_SERVERS, NO_LEADER = 10005, 10008
 TRANSIENT_CODES = (TOO_FEW_SERVERS, NO_LEADER)
 """JetStream's error codes while servers are starting."""
@@ -71,11 +65,9 @@ KEPT_AGE_S = 30 * 24 * 3600.0
 WRONG_SEQUENCE_CODES = (10071, 10164)
 """JetStream's error codes for a failed compare-and-set."""
 
-# The server allows a vertical tab or form feed in a subject. nats-py takes it for a space and drops the connection, so
-# any client could disconnect a node with its reply subject.
-parser.MSG_RE, parser.HMSG_RE = (
-    re.compile(regex.pattern.replace(rb"[^\s]", rb"[^ \t\r\n]")) for regex in (parser.MSG_RE, parser.HMSG_RE)
-)
+REPLY_BYTES_MAX = 4000
+"""nats-server disconnects whoever sends a line of more than 4096 bytes, and a reply has longer sizes than its request."""
+_VISIBLE = bytes(range(32, 127))
 
 
 class BusError(BusKVError):
@@ -118,155 +110,37 @@ async def _timeout(timeout_s: float) -> AsyncIterator[Callable[[], None]]:
             raise_if_cancelled()
 
 
-async def _connect_tls(transport: Any, *arguments: Any, **options: Any) -> None:
-    """Start TLS, and tell the stream's protocol. nats-py does not, so asyncio would log a warning at each close."""
-    await type(transport).connect_tls(transport, *arguments, **options)
-    # The protocol is gone if the server has already closed the connection, as it does for a refused certificate.
-    with contextlib.suppress(AttributeError):
-        transport._io_writer.transport.get_protocol()._over_ssl = True
+class Message(NamedTuple):
+    subject: str
+    reply: str
+    data: bytes
+    headers: Mapping[str, str] | None
 
 
-class _Client(NatsClient):
-    """The nats-py client with five changes.
+@dataclass(slots=True, eq=False)
+class Subscription:
+    """A subject and its callback. It outlives the connection."""
 
-    - It bypasses nats-py's queues and tasks, which would double the cost of a message.
-    - It refuses a plaintext connection if TLS was requested. nats-py would send the credentials unprotected.
-    - It drops buffered messages after the process was paused.
-    - It closes a TLS connection without a warning from asyncio.
-    - It adopts the max_payload of its account or user, which the server announces after the login.
-    """
+    number: int
+    subject: str
+    on_messages: Callable[[Messages], object]
+    queue: str
+    is_optional: bool
+    gathers: bool
+    copies: int = 0
+    """How often the server has it. NATS picks each member of a queue group equally often."""
 
-    wants_tls = False
+    def sid(self, copy: int) -> bytes:
+        """Return the id of one copy. The ids of nats-py have only digits."""
+        return b"%d_%d" % (self.number, copy)
 
-    def __init__(self, root: str = "", dropped: Dropped | None = None) -> None:
-        super().__init__()
-        self._dropped = dropped or Dropped()
-        self._forbidden_reply_prefixes = ("$", f"{root}.".lower()) if root else ()
-        """No reply subject may begin with these. Otherwise a client could make this process write to JetStream, or send
-        messages to the cluster in its name. Case is ignored, as in `Rights`: the server's refusal of a reply must not
-        pass for the refusal of this process's own requests."""
-        self.listeners: dict[int, OnMessage] = {}
-        """Subscription id -> callback, which is called as soon as a message is read."""
-        self._writer: Any = None
-        self._write_scheduled = False
-        self._renewing: asyncio.Task[None] | None = None
-        self.last_pong_ns = 0
-        """Time of the last pong, or of the connect."""
-        self.on_max_payload: Callable[[int], None] = lambda _: None
+    def frames(self, copies: range) -> list[bytes]:
+        address = f"{self.subject} {self.queue}".strip().encode()
+        return [b"SUB %b %b\r\n" % (address, self.sid(copy)) for copy in copies]
 
-    def set_max_payload(self, limit_bytes: int) -> None:
-        self._max_payload = limit_bytes
-        self.on_max_payload(limit_bytes)
-
-    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
-        if self.wants_tls and initial_connection and not info.get("tls_required"):
-            raise SecureConnWantedError
-        if initial_connection:
-            self.last_pong_ns = uptime_ns()
-            self._ps.reset()  # the parser may hold bytes from the previous connection
-            transport: Any = self._transport
-            transport.connect_tls = partial(_connect_tls, transport)
-        elif info.get("max_payload", 0) > 0:
-            self.set_max_payload(info["max_payload"])
-        await super()._process_info(info, initial_connection)
-
-    # ---- reconnecting and receiving ----
-
-    def was_paused(self) -> bool:
-        """Return whether buffered messages may be too old: a duplicate is safe only while its id is remembered."""
-        return uptime_ns() - self.last_pong_ns > PAUSE_NS_MAX
-
-    async def _process_pong(self) -> None:
-        if self.was_paused():
-            return await self.renew()
-        self.last_pong_ns = uptime_ns()
-        if self._pongs and self._pongs[0].done():
-            # The flush that sent this ping was cancelled. nats-py would raise here and stop reading.
-            self._pongs[0] = asyncio.Future()
-        return await super()._process_pong()
-
-    async def renew(self) -> None:
-        """Reconnect, to drop the messages that the server, the kernel and this process have buffered."""
-        if self.is_connected:
-            log.warning("NATS: this process was paused; dropping buffered messages")
-            writer: Any = getattr(self._transport, "_io_writer", None)
-            if writer is not None:
-                writer.transport.abort()
-            await self._process_op_err(StaleConnectionError())
-
-    async def _attempt_reconnect(self) -> None:
-        # Buffered messages would arrive late. nats-py renews the subscriptions itself.
-        self._pending, self._pending_data_size = [], 0
-        await super()._attempt_reconnect()
-
-    async def leave(self, subscription: NatsSubscription) -> None:
-        """Unsubscribe. Messages in flight are still delivered until the listener is removed."""
-        self._subs.pop(subscription._id, None)  # otherwise nats-py renews it on reconnect
-        subscription._stop_processing()
-        if self.is_connected:
-            await self._send_unsubscribe(subscription._id)
-
-    async def _process_msg(self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes) -> None:
-        on_message = self.listeners.get(sid)
-        if on_message is None:
-            return await super()._process_msg(sid, subject, reply, data, headers)
-        if self.was_paused():
-            return await self.renew()
-        self.stats["in_msgs"] += 1
-        self.stats["in_bytes"] += len(data)
-        text = reply.decode(errors="replace").lower()
-        if text.startswith(self._forbidden_reply_prefixes) or not text.isprintable():
-            return self._drop(f"the reply subject must be an inbox, not {reply[:100]!r}")
-        try:
-            header = await self._process_headers(headers) if headers else None
-        except (ValueError, IndexError):
-            return self._drop("invalid headers")
-        try:
-            await on_message(self._build_message(sid, subject, reply, data, header))
-        except Exception as error:
-            await self._error_cb(error)
-        return None
-
-    def _drop(self, reason: str) -> None:
-        for warning in self._dropped.note("NATS", MalformedRequest(reason)):
-            log.warning("%s", warning.message)
-
-    # ---- sending ----
-
-    async def _flush_pending(self, force_flush: bool = False) -> Any:
-        """Schedule a `write` for when the running task yields."""
-        if force_flush:
-            return await super()._flush_pending(force_flush=True)
-        if not self._write_scheduled:
-            self._write_scheduled = True
-            asyncio.get_running_loop().call_soon(self.write)
-        return None
-
-    def write(self) -> None:
-        """Write the published messages to the socket now. If the socket is busy, leave them to nats-py's flusher."""
-        self._write_scheduled = False
-        if not self._pending_data_size:
-            return
-        if self.is_connected and self.was_paused():
-            self._pending, self._pending_data_size = [], 0
-            self._renewing = asyncio.get_running_loop().create_task(self.renew())
-            return
-        writer: Any = getattr(self._transport, "_io_writer", None)
-        try:
-            if writer and self.is_connected and not writer.transport.get_write_buffer_size():
-                if writer is not self._writer:
-                    # Otherwise the event loop buffers the data until it is idle.
-                    writer.transport.set_write_buffer_limits(high=0)
-                    self._writer = writer
-                pending, self._pending, self._pending_data_size = self._pending, [], 0
-                writer.writelines(pending)
-                return
-        except (OSError, RuntimeError) as error:
-            # The connection is lost, and these messages with it. nats-py will notice.
-            log.debug("not sent: %r", error)
-            return
-        if self._flush_queue is not None and self._flush_queue.empty():
-            self._flush_queue.put_nowait(asyncio.Future())
+    def is_named_in(self, error: Exception) -> bool:
+        """Return whether an error names this subject. nats-py converts the server's text to lower case."""
+        return f'"{self.subject}"'.lower() in str(error).lower()
 
 
 class NatsBus:
@@ -277,14 +151,21 @@ class NatsBus:
     ) -> None:
         """Only a connection that never replies accepts messages with any reply subject, such as JetStream's."""
         self._options = options
-        self._guarded_root = options.root if sends_replies else ""
+        self._root = f"{options.root}.".lower().encode() if sends_replies else b""
         self._on_restored = on_restored or (lambda: None)
         self._inbox = f"{options.inbox_prefix}.{secrets.token_hex(8)}"
         self._rights = Rights(options.user_label, self._inbox, options.root)
         self._on_response: Callable[[Responded], object] = lambda _: None
         self._dropped = Dropped()
-        self._client = _Client()
+        self._client = NatsClient()
         self._subscriptions: dict[Subscription, None] = {}
+        self._numbers = count(1)
+        self._receivers: dict[bytes, Subscription] = {}
+        """Subscription id -> subscription, including those whose last messages may be in flight."""
+        self.after_read: Callable[[], object] = lambda: None
+        """Called when the messages of a read have been delivered."""
+        self.unsent: list[bytes] = []
+        """The frames for the next `write`."""
         self._reopening: asyncio.Task[None] | None = None
         self._opened = self._closing = False
         self.on_max_payload: Callable[[int], None] = lambda _: None
@@ -294,8 +175,7 @@ class NatsBus:
 
     async def open(self, deadline_s: float = 10.0) -> None:
         """Connect. Raises BusUnreachable after `deadline_s`, or CredentialsRefused immediately."""
-        client, errors = _Client(self._guarded_root, self._dropped), list[Exception]()
-        client.wants_tls = self._options.uses_tls
+        client, errors = NatsClient(self._options.uses_tls), list[Exception]()
 
         async def on_first_error(error: Exception) -> None:
             raise_if_cancelled()  # otherwise nats-py would go on connecting for ever
@@ -329,13 +209,14 @@ class NatsBus:
         except (CredentialsRefused, asyncio.CancelledError):
             await self._abandon(client)
             raise
-        client._error_cb = self._on_error  # nats-py has no public setter
+        client.report_errors_to(self._on_error)
         client.on_max_payload = lambda limit_bytes: self.on_max_payload(limit_bytes)
         self._client, self._opened = client, True
+        client.take_over(partial(self._on_connected, client))
 
-    async def _abandon(self, client: _Client) -> None:
-        client._closed_cb = client._disconnected_cb = None  # closing must not trigger a reopen
-        client._error_cb = self._on_error
+    async def _abandon(self, client: NatsClient) -> None:
+        client.report_no_close()  # closing must not trigger a reopen
+        client.report_errors_to(self._on_error)
         with contextlib.suppress(TimeoutError, NatsError, OSError):
             async with _timeout(1.0):
                 await client.close()
@@ -368,9 +249,6 @@ class NatsBus:
         while not self._closing:
             try:
                 await self.open()
-                for subscription in list(self._subscriptions):
-                    if subscription in self._subscriptions:  # it may have ended during an await
-                        await subscription.start(self._client)
                 self._reopening = None
                 if self._client.is_closed:
                     return await self._on_closed()
@@ -398,14 +276,13 @@ class NatsBus:
             client, url = self._client, self._client.connected_url
             if url is None or uptime_ns() - self._checked_ns < SECOND_NS:
                 return
-            second, options = _Client(), {"servers": [url.geturl()], "allow_reconnect": False}
-            second.wants_tls = client.wants_tls
+            second, options = NatsClient(self._options.uses_tls), {"servers": [url.geturl()], "allow_reconnect": False}
             try:
                 async with _timeout(2.0):
                     await second.connect(**self._options.nats_kwargs() | options, error_cb=_raise)
                     await second.flush()  # the account's limit precedes this pong
                 # A load balancer may have chosen another server.
-                if second._server_info["server_id"] == client._server_info["server_id"]:
+                if second.server_info["server_id"] == client.server_info["server_id"]:
                     client.set_max_payload(second.max_payload)
             except (NatsError, TimeoutError, OSError, BusKVError, ValueError) as error:
                 log.debug("max_payload was not checked: %r", error)
@@ -430,7 +307,7 @@ class NatsBus:
 
     @property
     def is_clustered(self) -> bool:
-        return bool(self._client._server_info.get("cluster"))  # no public accessor
+        return bool(self._client.server_info.get("cluster"))
 
     def jetstream(self, timeout_s: float, unacknowledged_max: int = 4000) -> JetStreamContext:
         """Return a JetStream context. `unacknowledged_max` limits the messages that `publish_async` has in flight."""
@@ -454,90 +331,176 @@ class NatsBus:
         prefix = len(self._inbox) + 1
         self._on_response = on_response
 
-        async def on_message(message: Any) -> None:
-            headers = message.headers
-            no_responders = not message.data and headers and headers.get("Status") == "503"
-            correlation = message.subject[prefix:]
-            if correlation.isdecimal() and len(correlation) < 20:
+        def on_messages(messages: Messages) -> None:
+            correlation, [body] = messages.subject[prefix:], messages.bodies
+            no_responders = not body and messages.headers and messages.headers[0].get(STATUS) == "503"
+            if correlation.isdigit() and len(correlation) < 20:
                 self._rights.on_reply(int(correlation))
-                on_response(Responded(int(correlation), None if no_responders else message.data))
+                on_response(Responded(int(correlation), None if no_responders else body))
 
-        await self.subscribe(f"{self._inbox}.*", on_message)
+        self.listen(f"{self._inbox}.*", on_messages)
         with contextlib.suppress(BusError):
             await self.flush()
         if self._rights.inbox_refusal is not None:
             raise self._rights.inbox_refusal
 
-    async def ask(
+    # ---- sending ----
+
+    def ask(
         self, correlation: int, subject: str, body: bytes, headers: Mapping[str, str] | None = None, reply: str = ""
     ) -> None:
-        """Send a request. A permission error arrives as a Responded event. So does the reply, unless `reply` is set."""
+        """Queue a request. A permission error arrives as `Responded`. So does the reply, unless `reply` is set."""
         if self._rights.inbox_refusal is not None:
             refusal = encode_cbor(self._rights.inbox_refusal.to_body())
             self._on_response(Responded(correlation, refusal))
             return
         self._rights.on_request(correlation, subject)
-        reply = reply or self.reply_subject(correlation)
-        await self.publish(subject, body, reply=reply, headers=headers)
+        self.queue(f"{subject} {reply or self.reply_subject(correlation)}", body, headers)
+
+    def queue(self, address: str, body: bytes, headers: Mapping[str, str] | None = None) -> None:
+        """Queue a message for `write`. `address` is the subject, and after a space the reply subject, if any."""
+        block = header_block(headers) if headers else b""
+        if len(body) + len(block) > self._client.max_payload:  # the server would close the connection
+            log.error("a message of %d bytes to %s exceeds max_payload: not sent", len(body), address.split()[0])
+        else:
+            self.unsent.append(frame(address.encode(), body, block))
+
+    def queue_replies(self, subjects: Sequence[bytes], bodies: Sequence[bytes], headers: Mapping[str, str]) -> None:
+        """Queue replies, which the caller has kept within max_payload. An empty subject gets none."""
+        self.unsent += frames(subjects, bodies, header_block(headers) if headers else b"")
+
+    def write(self) -> bool:
+        """Send the queued messages at most once. Return whether the caller should await `written` before more."""
+        unsent, self.unsent = self.unsent, []
+        return self._client.write(b"".join(unsent)) if unsent else False
+
+    async def written(self) -> None:
+        """Wait until the kernel has taken all messages, or the connection is lost."""
+        await self._client.written()
 
     async def publish(
         self, subject: str, body: bytes, *, reply: str = "", headers: Mapping[str, str] | None = None
     ) -> None:
         """Send a message at most once. Without a connection, drop it."""
-        if not self._client.is_connected:
-            return
-        try:
-            await self._client.publish(subject, body, reply, dict(headers) if headers else None)
-        except MaxPayloadError:
-            log.error("a message of %d bytes to %s exceeds max_payload: not sent", len(body), subject)
-        except (NatsError, OSError) as error:
-            log.debug("not sent to %s: %r", subject, error)
+        self.queue(f"{subject} {reply}".strip(), body, headers)
+        await self.send_soon()
 
-    def send(self) -> None:
-        """Write the published messages now, without waiting for the event loop."""
-        self._client.write()
-
-    async def subscribe(
-        self, subject: str, on_message: OnMessage, queue: str = "", is_optional: bool = False
-    ) -> Subscription:
-        """Call `on_message` for each message, one at a time. The subscription survives reconnects.
-
-        If the server forbids an optional subscription, that is logged only at debug level.
-        """
-        subscription = Subscription(subject, on_message, queue, is_optional)
-        self._subscriptions[subscription] = None
-        try:
-            await subscription.start(self._client)
-        except NatsError as error:
-            # The connection has just closed. `_reopen` will start the subscription.
-            log.debug("not subscribed to %s yet: %r", subject, error)
-        return subscription
-
-    async def drain(self, *subscriptions: Subscription) -> None:
-        """Unsubscribe, and wait until the messages in flight have been delivered."""
-        started = [each.started for each in subscriptions if each.started is not None]
-        for subscription in subscriptions:
-            self._subscriptions.pop(subscription, None)
-        try:
-            with contextlib.suppress(BusError, NatsError):
-                for client, handle in started:
-                    await client.leave(handle)
-                await self.flush()  # messages sent before the unsubscribe arrive before the pong
-        finally:
-            for client, handle in started:
-                client.listeners.pop(handle._id, None)
+    async def send_soon(self) -> None:
+        """Write the queued messages when the running task yields. Wait while the server lags behind."""
+        if len(self.unsent) == 1:
+            asyncio.get_running_loop().call_soon(self.write)
+        elif self.write():
+            await self.written()
 
     async def flush(self, deadline_s: float = 2.0) -> None:
-        """Wait until the server has received everything sent so far. Raises BusError.
-
-        This takes two round trips, because nats-py's PING overtakes its queued commands.
-        """
+        """Wait until the server has received everything sent so far. Raises BusError."""
+        self.write()
         try:
             async with _timeout(deadline_s):
                 await self._client.flush()
-                await self._client.flush()
         except (NatsError, TimeoutError, OSError, RuntimeError) as error:
             raise BusError(f"NATS does not answer: {reason_of(error)}") from None
+
+    # ---- receiving ----
+
+    def listen(
+        self,
+        subject: str,
+        on_messages: Callable[[Messages], object],
+        queue: str = "",
+        *,
+        is_optional: bool = False,
+        gathers: bool = False,
+    ) -> Subscription:
+        """Call `on_messages` as soon as the socket has messages. The subscription survives reconnects.
+
+        With `gathers`, it gets all messages of one read and subject together; otherwise one at a time. If the server
+        forbids an optional subscription, that is logged only at debug level.
+        """
+        subscription = Subscription(next(self._numbers), subject, on_messages, queue, is_optional, gathers)
+        self._subscriptions[subscription] = None
+        self.set_copies(subscription, 1)
+        return subscription
+
+    def subscribe(self, subject: str, on_message: Callable[[Message], object], is_optional: bool = False) -> Subscription:
+        """Like `listen`, for a callback that takes one message."""
+
+        def on_messages(messages: Messages) -> None:
+            name, reply = messages.subject.decode(errors="replace"), messages.replies[0].decode(errors="replace")
+            on_message(Message(name, reply, messages.bodies[0], messages.headers.get(0)))
+
+        return self.listen(subject, on_messages, is_optional=is_optional)
+
+    def set_copies(self, subscription: Subscription, copies: int) -> None:
+        """Subscribe or unsubscribe until the server has this many copies. Messages in flight are still delivered."""
+        added, removed = range(subscription.copies, copies), range(copies, subscription.copies)
+        if not self.unsent:
+            asyncio.get_running_loop().call_soon(self.write)
+        self._receivers |= dict.fromkeys(map(subscription.sid, added), subscription)
+        self.unsent += subscription.frames(added) + [b"UNSUB %b\r\n" % subscription.sid(copy) for copy in removed]
+        subscription.copies = copies
+
+    async def drain(self, *subscriptions: Subscription) -> None:
+        """Unsubscribe, and wait until the messages in flight have been delivered."""
+        for subscription in subscriptions:
+            self._subscriptions.pop(subscription, None)
+            self.set_copies(subscription, 0)
+        try:
+            with contextlib.suppress(BusError):
+                await self.flush()  # messages sent before the unsubscribe arrive before the pong
+        finally:
+            for subscription in subscriptions:
+                for sid in [*takewhile(self._receivers.__contains__, map(subscription.sid, count()))]:
+                    del self._receivers[sid]
+
+    def _on_connected(self, client: NatsClient) -> Callable[[bytes], bytes]:
+        """Subscribe on a new socket. Messages that were queued for the old one are dropped."""
+        self.unsent = []
+        client.write(b"".join([frame for each in self._subscriptions for frame in each.frames(range(each.copies))]))
+        return partial(self._on_read, Splitter(self._receivers))
+
+    def _on_read(self, splitter: Splitter[Subscription], data: bytes) -> bytes:
+        """Deliver the messages in a read of the socket. Return the frames that belong to nats-py."""
+        found, others = splitter.split(data)
+        for subscription, messages in found:
+            text = b" ".join(messages.replies)
+            if text and self._root and self._may_be_forbidden(text, messages.replies):
+                messages = self._allowed(messages)  # noqa: PLW2901
+            try:
+                if messages.bodies:
+                    subscription.on_messages(messages)
+            except Exception as error:  # otherwise the event loop would close the socket
+                log.warning("NATS: a message on %s was not handled: %r", subscription.subject, error)
+        if found:
+            self.after_read()
+        return others
+
+    def _may_be_forbidden(self, text: bytes, replies: list[bytes]) -> bool:
+        """Check all reply subjects at once. `text` joins them."""
+        is_long = len(text) > REPLY_BYTES_MAX and max(map(len, replies)) > REPLY_BYTES_MAX
+        return bool(is_long or b"$" in text or self._root in text.lower() or text.translate(None, _VISIBLE))
+
+    def _allowed(self, messages: Messages) -> Messages:
+        """Drop the messages whose reply subject is no inbox.
+
+        Otherwise a client could make this process write to JetStream, or send messages to the cluster in its name. Case
+        is ignored, as in `Rights`: the server's refusal of a reply must not pass for that of this process's requests.
+        """
+        allowed = Messages(messages.subject, [], [], {})
+        for i, (reply, body) in enumerate(zip(messages.replies, messages.bodies, strict=True)):
+            text = reply.decode(errors="replace").lower()
+            if text.startswith(("$", self._root.decode())) or not text.isprintable() or len(reply) > REPLY_BYTES_MAX:
+                error = MalformedRequest(f"the reply subject must be an inbox, not {reply[:100]!r}")
+                for warning in self._dropped.note("NATS", error):
+                    log.warning("%s", warning.message)
+                continue
+            if i in messages.headers:
+                allowed.headers[len(allowed.bodies)] = messages.headers[i]
+            allowed.replies.append(reply)
+            allowed.bodies.append(body)
+        return allowed
+
+    # ---- JetStream ----
 
     def map_store(self, bucket: str, timeout_s: float) -> MapStore:
         return MapStore(self, self._options, bucket, timeout_s)
@@ -583,6 +546,7 @@ class NatsBus:
             self._reopening.cancel()
         if not self._opened:
             return
+        self.write()
         # uvloop raises RuntimeError for a closing transport while the server is down.
         with contextlib.suppress(TimeoutError, NatsError, OSError, RuntimeError):
             async with _timeout(2.0):
@@ -618,30 +582,6 @@ def _is_refusal(error: Exception) -> bool:
     text = str(error).lower()
     refused = "authorization violation" in text or "authentication" in text
     return refused or isinstance(error, ssl.SSLError | SecureConnWantedError)
-
-
-class Subscription:
-    """A subject and its callback. It outlives the connection."""
-
-    def __init__(self, subject: str, on_message: OnMessage, queue: str, is_optional: bool) -> None:
-        self._subject, self._on_message, self._queue = subject, on_message, queue
-        self.is_optional = is_optional
-        self.started: tuple[_Client, NatsSubscription] | None = None
-
-    async def start(self, client: _Client) -> None:
-        handle = await client.subscribe(
-            self._subject,
-            self._queue,
-            cb=self._on_message,
-            pending_msgs_limit=SUBSCRIPTION_MESSAGES_MAX,
-            pending_bytes_limit=1 << 30,
-        )
-        client.listeners[handle._id] = self._on_message
-        self.started = client, handle
-
-    def is_named_in(self, error: Exception) -> bool:
-        """Return whether an error names this subject. nats-py converts the server's text to lower case."""
-        return f'"{self._subject}"'.lower() in str(error).lower()
 
 
 class MapStore:

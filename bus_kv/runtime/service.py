@@ -17,7 +17,7 @@ from bus_kv.subjects import QUEUE
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from bus_kv.runtime.nats_bus import NatsBus
+    from bus_kv.runtime.nats_bus import Message, NatsBus
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +36,12 @@ class Service:
     def __init__(self, info: ServiceInfo, counters: Callable[[], Mapping[str, Endpoint]], bus: NatsBus) -> None:
         self._info, self._counters, self._bus = info, counters, bus
 
-    async def start(self) -> None:
+    def start(self) -> None:
         for verb in ("PING", "INFO", "STATS"):
             for suffix in ("", f".{self._info.name}", f".{self._info.name}.{self._info.id}"):
-                await self._bus.subscribe(f"$SRV.{verb}{suffix}", partial(self._reply, verb))
+                self._bus.subscribe(f"$SRV.{verb}{suffix}", partial(self._reply, verb))
 
-    async def _reply(self, verb: str, message: Any) -> None:
+    def _reply(self, verb: str, message: Message) -> None:
         info = self._info
         version = info.version.replace(".dev", "-dev")  # NATS tools accept only SemVer
         reply: dict[str, Any] = {
@@ -62,7 +62,8 @@ class Service:
             reply["started"] = started.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
             reply["endpoints"] = [each | self._statistics(each["name"]) for each in endpoints]
         if message.reply:
-            await self._bus.publish(message.reply, encode_json(reply))
+            self._bus.queue(message.reply, encode_json(reply))
+            self._bus.write()
 
     def _statistics(self, endpoint: str) -> dict[str, Any]:
         counters = self._counters().get(endpoint, Endpoint())

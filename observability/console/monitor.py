@@ -268,13 +268,13 @@ class Monitor:
 
     # ---- events ----
 
-    async def on_map_event(self, _message: Any) -> None:
+    def on_map_event(self, _message: Any) -> None:
         self._outdated.set()
 
-    async def on_coordinator_event(self, _message: Any) -> None:
+    def on_coordinator_event(self, _message: Any) -> None:
         self.coordinator_due_s = time.monotonic() + COORDINATOR_S
 
-    async def on_failover_event(self, message: Any) -> None:
+    def on_failover_event(self, message: Any) -> None:
         with suppress(BusKVError):
             event = decode_body(message.data)[1]
             if "truncated_after" in event:  # the coordinator adds that to a timeline
@@ -343,7 +343,7 @@ async def monitoring(db: Client, options: ConnectOptions) -> AsyncIterator[Monit
             (subjects.any_failover, monitor.on_failover_event),
             (subjects.coordinator_heartbeat("*"), monitor.on_coordinator_event),
         ):
-            await bus.subscribe(subject, on_event, is_optional=True)
+            bus.subscribe(subject, on_event, is_optional=True)
         yield monitor
     finally:
         task.cancel()

@@ -32,11 +32,13 @@ async def echo(options: ConnectOptions, subject: str, stop: asyncio.Event) -> in
     bus = NatsBus(options)
     await bus.open()
 
-    async def on_message(message: Any) -> None:
-        await bus.publish(message.reply, message.data)
+    def on_message(message: Any) -> None:
+        bus.queue(message.reply, message.data)
+
+    bus.after_read = bus.write
 
     try:
-        await bus.subscribe(subject, on_message)
+        bus.subscribe(subject, on_message)
         await stop.wait()
     finally:
         await bus.close()

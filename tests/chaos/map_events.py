@@ -35,10 +35,10 @@ class MapEvents:
         self._begun = asyncio.Event()
 
     async def listen(self, bus: NatsBus, root: str) -> None:
-        async def on_message(message: Any) -> None:
+        def on_message(message: Any) -> None:
             self.take(decode_body(message.data)[1], monotonic_ns())
 
-        await bus.subscribe(Subjects(root).map_event, on_message)
+        bus.subscribe(Subjects(root).map_event, on_message)
 
     def take(self, delta: dict[str, Any], now_ns: int) -> None:
         self.learners |= {(g["id"], node) for g in delta["groups"] for node in g["learners"]}

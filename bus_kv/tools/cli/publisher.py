@@ -197,7 +197,8 @@ class Publisher:
     ) -> asyncio.Future[bytes | None]:
         self._correlation += 1
         reply = self._replies[self._correlation] = asyncio.get_running_loop().create_future()
-        await self._bus.ask(self._correlation, subject, body, headers)
+        self._bus.ask(self._correlation, subject, body, headers)
+        await self._bus.send_soon()
         return reply
 
     def _on_reply(self, event: Responded) -> None:

@@ -213,12 +213,12 @@ class Bucket:
         subject = f"CONSUMER.CREATE.{self._stream}.{name}.{keys}"
         consumer = await self._call(subject, {"stream_name": self._stream, "config": config})
 
-        async def on_message(message: Any) -> None:
+        def on_message(message: Any) -> None:
             # An entry has a reply subject. A status has none, and may belong to an earlier pull.
             if self._consumer == name and (message.reply or message.subject == self._pull_inbox):
                 self._received.put_nowait(message)
 
-        self._subscription = await self._bus.subscribe(f"{self._inbox}.{name}.*", on_message)
+        self._subscription = self._bus.subscribe(f"{self._inbox}.{name}.*", on_message)
         self._consumer, self._delivered, self.pending = name, 0, consumer["num_pending"]
 
     async def _drop_consumer(self) -> None:
@@ -255,7 +255,8 @@ class Bucket:
         reply = self._pull_inbox if is_pull else ""
         self._received = asyncio.Queue()
         body = b"" if fields is None else encode_json(fields)
-        await self._bus.ask(self._correlation, f"{self._api}.{subject}", body, reply=reply)
+        self._bus.ask(self._correlation, f"{self._api}.{subject}", body, reply=reply)
+        await self._bus.send_soon()
 
     @property
     def _pull_inbox(self) -> str:

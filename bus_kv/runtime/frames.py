@@ -1,0 +1,135 @@
+"""The NATS wire protocol for messages, without I/O: splitting what a socket reads, and building what it writes.
+
+See https://docs.nats.io/reference/reference-protocols/nats-protocol. A read of the socket is split once, into columns.
+So a message costs no object and no function call.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+
+from msgspec import Struct
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+STATUS = "Status"
+"""The name under which `parse_headers` returns the code of a status message, such as "503" for "no responders"."""
+
+
+class Receiver(Protocol):
+    gathers: bool
+    """Whether its messages may overtake those on other subjects, to join an earlier column."""
+
+
+R = TypeVar("R", bound=Receiver)
+
+
+class Messages(Struct, gc=False):
+    """Messages on one subject, in order of arrival."""
+
+    subject: bytes
+    replies: list[bytes]
+    """The reply subjects; empty bytes for a message without one."""
+    bodies: list[bytes]
+    headers: dict[int, dict[str, str]]
+    """The headers of the messages that have any, by position."""
+
+
+class Splitter(Generic[R]):
+    """Splits the bytes of one connection. A read may end anywhere."""
+
+    def __init__(self, receivers: Mapping[bytes, R]) -> None:
+        """`receivers` maps subscription ids to their receivers. The caller may change it between reads."""
+        self._receivers = receivers
+        self._unfinished: list[bytes] = []
+        """The pieces of a frame whose end has not arrived."""
+        self._missing_bytes = 0
+
+    def split(self, data: bytes) -> tuple[list[tuple[R, Messages]], bytes]:
+        """Return the complete messages for each receiver, and all other complete frames, such as PING.
+
+        Raises ValueError if the bytes are not the protocol.
+        """
+        if self._unfinished:
+            self._unfinished.append(data)
+            self._missing_bytes -= len(data)
+            if self._missing_bytes > 0:
+                return [], b""
+            data, self._unfinished = b"".join(self._unfinished), []
+        found: list[tuple[R, Messages]] = []
+        gathered: dict[bytes, Messages] = {}
+        others: list[bytes] = []
+        receivers, size, at, missing_bytes = self._receivers, len(data), 0, 0
+        while (start := data.find(b"\r\n", at) + 2) > 1:
+            # A subject may contain a vertical tab or a form feed, which `split` without an argument takes for a space.
+            words, header_bytes = data[at : start - 2].split(b" "), 0
+            if len(words) == 5 and words[0] == b"MSG":
+                _, subject, sid, reply, length = words
+            elif words[0] in (b"MSG", b"HMSG"):
+                kind, subject, sid, *rest, length = filter(None, words)
+                header_bytes = int(rest.pop()) if kind == b"HMSG" and rest else 0
+                reply = rest[0] if rest else b""
+            else:
+                others.append(data[at:start])
+                at = start
+                continue
+            end = start + int(length)
+            if not start <= end <= size - 2:
+                if end < start:
+                    raise ValueError("a message has a negative length")
+                missing_bytes = end + 2 - size
+                break
+            if (receiver := receivers.get(sid)) is None:
+                others.append(data[at : end + 2])
+            else:
+                if (messages := gathered.get(subject)) is None or not receiver.gathers:
+                    messages = Messages(subject, [], [], {})
+                    found.append((receiver, messages))
+                    if receiver.gathers:
+                        gathered[subject] = messages
+                if header_bytes:
+                    messages.headers[len(messages.bodies)] = parse_headers(data[start : start + header_bytes])
+                    start += header_bytes
+                messages.replies.append(reply)
+                messages.bodies.append(data[start:end])
+            at = end + 2
+        if at < size:
+            self._unfinished, self._missing_bytes = [data[at:]], missing_bytes
+        return found, b"".join(others)
+
+
+def parse_headers(block: bytes) -> dict[str, str]:
+    """Return the headers of a message. The server passes on any bytes, so a line that is no header is skipped."""
+    first, *lines = block.decode(errors="replace").split("\r\n")
+    headers = {}
+    for line in lines:
+        name, colon, value = line.partition(":")
+        if colon:
+            headers[name.strip()] = value.strip()
+    if status := first.split(maxsplit=2)[1:]:  # NATS/1.0 408 Request Timeout
+        headers |= zip((STATUS, "Description"), status, strict=False)
+    return headers
+
+
+def header_block(headers: Mapping[str, str] | None) -> bytes:
+    """Encode headers. A line break in a value becomes a space. Without headers the block is empty."""
+    if not headers:
+        return b""
+    lines = [f"{name}: {' '.join(value.splitlines())}\r\n" for name, value in headers.items()]
+    return f"NATS/1.0\r\n{''.join(lines)}\r\n".encode()
+
+
+def frame(address: bytes, body: bytes, headers: bytes) -> bytes:
+    """Build one message. `address` is the subject, and after a space the reply subject, if there is one."""
+    if headers:
+        return b"HPUB %b %d %d\r\n%b%b\r\n" % (address, len(headers), len(headers) + len(body), headers, body)
+    return b"PUB %b %d\r\n%b\r\n" % (address, len(body), body)
+
+
+def frames(subjects: Sequence[bytes], bodies: Sequence[bytes], headers: bytes) -> list[bytes]:
+    """Build a message for each subject that is not empty."""
+    pairs = zip(subjects, bodies, strict=True)
+    if headers:
+        return [frame(subject, body, headers) for subject, body in pairs if subject]
+    return [b"PUB %b %d\r\n%b\r\n" % (subject, len(body), body) for subject, body in pairs if subject]
