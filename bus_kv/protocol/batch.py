@@ -5,6 +5,7 @@ so an operation is an index and not an object. Rare fields (conditions, TTLs) ar
 
 For exactly-once execution, an operation is identified by (client, number, index). A client that coalesces calls
 gives each a new number and index 0. The operations of a `batch` request share one number and have ascending indexes.
+A gateway gathers the writes of many clients into one batch, which then has a column of `clients`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from enum import Enum
 from functools import cached_property, lru_cache
 from hashlib import blake2b
 from itertools import pairwise, repeat
+from operator import lt
 from typing import TYPE_CHECKING, Any, Final, NotRequired, TypeAlias, TypedDict
 from zlib import crc32
 
@@ -55,6 +57,8 @@ KINDS = {name: kind for kind, name in KIND_NAMES.items()}
 _CLIENT_KINDS = bytes([GET, PUT, DELETE, CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION, *COMMANDS])
 """Kinds that a client may send."""
 _NO_COMMANDS = bytes([*range(DELETE_PREFIX + 1), CHECK, DECIDE, ABORT, TXN_STEP, GET_VERSION])
+_GATHERED_KINDS = bytes([PUT, DELETE, *COMMANDS])
+"""Kinds in a batch with a column of clients."""
 _READS = bytes([GET, GET_VERSION])
 _NO_WRITES = bytes([*_READS, CHECK, DECIDE])
 
@@ -91,6 +95,8 @@ Traces: TypeAlias = list[tuple[Count, Count, TraceContext]]
 """(first, end, context): the operations [first, end) of a batch belong to this trace. Ascending."""
 
 CONSISTENCIES = ("one", "quorum", "all")
+CLIENTS_FORMAT = 2
+"""The first format whose log may have a batch with a column of clients."""
 
 
 @dataclass(slots=True)
@@ -113,6 +119,9 @@ class Batch:
     traces: Traces = field(default_factory=list)
     keyspaces: Sequence[str] = ()
     """Keyspace of each operation; empty if all use the keyspace of the request."""
+    clients: Sequence[str] = ()
+    """Client of each operation; empty if all belong to `client`. With this column, each operation is a write request
+    of its own: `numbers` is a list in any order, an identity may occur twice, and there are no `indexes`."""
     steps: dict[int, Any] | None = field(default=None, init=False, compare=False, repr=False)
     """Cache of decoded transaction steps: see `step_of`."""
 
@@ -166,6 +175,8 @@ class Batch:
             self.consistency,
             self.atomic,
             self.traces,
+            (),
+            self.clients,
         )
         batch.steps = self.steps
         return batch
@@ -174,14 +185,28 @@ class Batch:
         """Return (number, index) of operation `i`."""
         return self.numbers[i], self.indexes[i] if self.indexes else 0
 
+    def client_of(self, i: int) -> str:
+        return self.clients[i] if self.clients else self.client
+
+    def request_id(self, i: int) -> str:
+        """Return the id under which the caller of operation `i` can repeat it."""
+        return f"{self.client_of(i)}:{self.numbers[i]}"
+
     def select(self, positions: Sequence[int]) -> Batch:
-        """Return a batch of the operations at `positions`. They keep their identities."""
+        """Return a batch of the operations at `positions`. They keep their identities.
+
+        The result has no column of clients if one client and ascending numbers can name them all.
+        """
+        client, clients = self.client, [self.clients[i] for i in positions] if self.clients else ()
+        numbers = [self.numbers[i] for i in positions] if self.numbers else ()
+        if clients and clients.count(clients[0]) == len(clients) and all(map(lt, numbers, numbers[1:])):
+            client, clients = clients[0], ()
         return Batch(
             kinds=bytes([self.kinds[i] for i in positions]),
             keys=[self.keys[i] for i in positions],
             values=[self.values[i] for i in positions] if self.values else [],
-            client=self.client,
-            numbers=[self.numbers[i] for i in positions] if self.numbers else (),
+            client=client,
+            numbers=numbers,
             indexes=[self.indexes[i] for i in positions] if self.indexes else (),
             conditions=_select_sparse(self.conditions, positions),
             ttls_ms=_select_sparse(self.ttls_ms, positions),
@@ -189,12 +214,13 @@ class Batch:
             consistency=self.consistency,
             atomic=self.atomic,
             keyspaces=[self.keyspaces[i] for i in positions] if self.keyspaces else (),
+            clients=clients,
         )
 
     def encode(self) -> bytes:
         """Return the bytes for the wire and the log. Empty fields are omitted."""
         numbers: Any = self.numbers
-        if numbers and numbers[-1] - numbers[0] == len(numbers) - 1 and not self.indexes:
+        if numbers and numbers[-1] - numbers[0] == len(numbers) - 1 and not (self.indexes or self.clients):
             numbers = numbers[0]
         fields = {
             "kinds": self.kinds,
@@ -209,6 +235,8 @@ class Batch:
             "keyspaces": self.keyspaces,
         }
         body = {name: value for name, value in fields.items() if value or value == 0}
+        if self.clients:
+            body["clients"] = self.clients
         body["consistency"] = self.consistency
         if self.atomic:
             body["atomic"] = True
@@ -241,6 +269,8 @@ def split_batch(batch: Batch, bytes_max: int) -> list[Batch]:
     """Split a batch into consecutive batches of at most `bytes_max` encoded bytes. An atomic batch stays whole."""
     values = batch.values or [None] * len(batch)
     sizes = [*map(operation_bytes, batch.keys, values)]
+    if batch.clients:
+        sizes = [size + CLIENT_BYTES for size in sizes]
     bytes_max -= ENVELOPE_BYTES
     if batch.atomic or sum(sizes) <= bytes_max:
         return [batch]
@@ -363,7 +393,7 @@ def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
         # The result of a command is logged like the value of a put.
         kinds = bytes([w or kind for w, kind in zip(wrote, kinds, strict=True)])
     _check_values(batch, kinds, 2**63)  # the primary has applied its own size limit
-    if batch.client or batch.numbers:
+    if batch.client or batch.numbers or batch.clients:
         _check_identity(batch, count)
     _check_sparse(batch, count)
 
@@ -409,10 +439,12 @@ def _check_values(batch: Batch, kinds: bytes, value_bytes_max: int) -> None:
 
 
 def _check_identity(batch: Batch, count: int) -> None:
-    if batch.is_read:
+    if batch.clients:
+        _check_clients(batch, count)
+    elif batch.is_read:
         return
-    is_named = type(batch.client) is str and 0 < len(batch.client) <= knobs.CLIENT_CHARS_MAX
-    _require(is_named, "client must have 1 to 64 characters")
+    elif type(batch.client) is not str or not 0 < len(batch.client) <= knobs.CLIENT_CHARS_MAX:
+        raise MalformedRequest("client must have 1 to 64 characters")
     numbers = batch.numbers
     _require(type(numbers) in (list, range) and len(numbers) == count, "numbers do not match keys")
     if type(numbers) is list:
@@ -426,8 +458,20 @@ def _check_identity(batch: Batch, count: int) -> None:
         _require(min(indexes) >= 0 and max(indexes) < 2**32, "indexes must be unsigned 32 bit")
         ascending = list(zip(numbers, indexes, strict=True))
         _require(all(a < b for a, b in pairwise(ascending)), "identities must ascend")
-    elif type(numbers) is list:
+    elif type(numbers) is list and not batch.clients:
         _require(sorted(set(numbers)) == numbers, "numbers must be ascending, each once")
+
+
+def _check_clients(batch: Batch, count: int) -> None:
+    clients = batch.clients
+    if type(clients) is not list or len(clients) != count or {*map(type, clients)} != {str}:
+        raise MalformedRequest("clients do not match keys")
+    if not all(clients) or max(map(len, clients)) > knobs.CLIENT_CHARS_MAX:
+        raise MalformedRequest("each client must have 1 to 64 characters")
+    if batch.client != "" or batch.indexes or batch.atomic or type(batch.numbers) is not list:
+        raise MalformedRequest("a batch with clients has a list of numbers, and no client, indexes or atomic")
+    if batch.kinds.translate(None, _GATHERED_KINDS):
+        raise MalformedRequest("a batch with clients has only put, delete, incr and touch")
 
 
 def _check_sparse(batch: Batch, count: int) -> None:
@@ -580,6 +624,8 @@ RESULT_VALUE_BYTES = 128
 """Share of RESULT_BYTES for the value that a command returns."""
 OPERATION_BYTES = 80
 """Largest overhead of an operation in a batch: kind, number, index, condition, TTL, and the key's prefix and hash."""
+CLIENT_BYTES = 4 * knobs.CLIENT_CHARS_MAX + 3
+"""Largest size of a name in the column `clients`, on top of OPERATION_BYTES. The envelope has space for one."""
 TRACE_BYTES = 72
 """Size of one trace in a batch. The envelope has space for one."""
 READ_BYTES = 48

@@ -44,6 +44,7 @@ from bus_kv.errors import (
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.batch import (
     ABORT,
+    CLIENTS_FORMAT,
     DECIDE,
     HEADERS_BYTES,
     KIND_NAMES,
@@ -233,6 +234,9 @@ class Requests:
         try:
             if request.query is None:
                 _check_batch(request, node.sizes)
+                if request.batch.clients and node.map.format < CLIENTS_FORMAT:
+                    # Older backups could not read the record. The sender may have a newer map than this node.
+                    raise WrongShard(f"a batch with clients needs format {CLIENTS_FORMAT}; read the map")
                 if request.batch.atomic and not request.batch.is_bundle and request.raw:
                     request.deadline_ns += request.batch.extra_time_ns  # as its sender does
             if scope is not None:
@@ -361,7 +365,8 @@ class Requests:
             self.send(reply_to, result)
 
         if request.span is not None:
-            node.tracer.end(request.span, result.code if isinstance(result, BusKVError) else "")
+            code = result.code if isinstance(result, BusKVError) and "cold" not in result.detail else ""
+            node.tracer.end(request.span, code)
 
     def send(self, to: ReplyTo, result: dict[str, Any] | bytes | BusKVError) -> None:
         """Encode a reply and queue it for the end of the turn. The gateway's replies pass here too."""
@@ -370,7 +375,7 @@ class Requests:
         failure = body if isinstance(body, BusKVError) else None
         if isinstance(body, BusKVError):
             body = encode_body(to.codec, body.to_body())
-        is_delivered = failure is None or "slice" in failure.detail
+        is_delivered = failure is None or "slice" in failure.detail or "cold" in failure.detail
         self._count(to.endpoint, node.now_ns - to.arrived_ns, None if is_delivered else failure)
         if to.subject and to.index is not None:
             self.replies.setdefault((to.subject, to.codec), []).append((to.index, body))

@@ -183,13 +183,13 @@ class DedupWindow:
             client.newest, client.on_disk = max(client.newest, newest), max(client.on_disk, newest)
             client.time_ms = time_ms
 
-    def needs_disk(self, batch: Batch) -> bool:
-        """Return whether the batch may repeat an operation whose run is only on disk."""
+    def cold(self, batch: Batch) -> list[int]:
+        """Return the operations that may repeat one whose run is only on disk."""
         client = self._clients.get(batch.client)
         if client is None or batch.numbers[0] > client.on_disk:
-            return False
-        identities = _identities(batch)
-        return any(n <= client.on_disk and not client.find(n, i) for n, i in identities)
+            return []
+        identities = enumerate(_identities(batch))
+        return [i for i, (n, index) in identities if n <= client.on_disk and not client.find(n, index)]
 
     def seen(self, batch: Batch, disk: DiskRuns | None) -> dict[int, FirstResult | None]:
         """Return the first result of each repeated operation, by index. None marks a forgotten result."""

@@ -54,6 +54,9 @@ class Request:
     """The group's last hand-over in the sender's map, if the request is about all keys of the group."""
     trace: str = ""
     """The trace context. Empty if the request is not traced."""
+    is_impatient: bool = False
+    """Whether the batch joins independent callers, so that it must not wait for the disk. If it had to, nothing is
+    evaluated: it gets ShardUnavailable, whose detail `cold` lists the operations that need the disk."""
 
     # Set during processing, and read by `Requests.reply`.
     admitted_ns: int = 0

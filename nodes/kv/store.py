@@ -220,6 +220,8 @@ class Store:
         if len(self._parked) > self.knobs.calls_max:
             return request.respond(Overloaded(f"group {self.group} has too many reads in flight"))
         records, is_known = self._committed(batch.keys)
+        if not is_known and request.is_impatient:
+            return self._refuse_cold(request, records)
         if not is_known:
             return self._park(_Parked(request, on_reply, batch, len(request.raw)), records)
         self.operations += len(batch)
@@ -250,9 +252,12 @@ class Store:
         raw = batch.encode() if has_held_writes else request.raw
         if disk is not None and disk.flushes != self.table.flushes:
             disk = None  # a flush has made this disk read stale (F3)
-        if disk is None and self._dedup.needs_disk(batch):
-            return self._park(_Parked(request, on_reply, batch, len(raw)))
+        cold = self._dedup.cold(batch) if disk is None else []
         records, is_known = self.latest(batch.keys)
+        if request.is_impatient and (cold or not is_known):
+            return self._refuse_cold(request, records, cold)
+        if cold:
+            return self._park(_Parked(request, on_reply, batch, len(raw)))
         if not is_known:
             return self._park(_Parked(request, on_reply, batch, len(raw), disk), records)
         self.operations += len(batch)
@@ -476,6 +481,13 @@ class Store:
         self.flusher.replicas = replicas
 
     # ---- requests that wait for the disk ----
+
+    def _refuse_cold(self, request: Request, records: Sequence[Any], repeats: Sequence[int] = ()) -> None:
+        """Tell the sender of an impatient batch which operations have UNKNOWN `records` or may be old `repeats`."""
+        cold = sorted({*repeats, *[i for i, record in enumerate(records) if record is UNKNOWN]})
+        request.counted_as = None  # no caller sees this refusal: its operations come again at once
+        text = f"group {self.group} has to read its disk for some operations; send them separately"
+        request.respond(ShardUnavailable(text, cold=cold))
 
     def _park(self, parked: _Parked, records: Sequence[Any] = ()) -> None:
         """Load the UNKNOWN `records` or, if none are given, the client's earlier requests. Then resume the request."""

@@ -118,7 +118,7 @@ def dedup_lost_at_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def request_ids_on_disk_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     """A duplicate is treated as new once its request id has left memory."""
-    monkeypatch.setattr(DedupWindow, "needs_disk", lambda self, batch: False)
+    monkeypatch.setattr(DedupWindow, "cold", lambda self, batch: [])
 
 
 def refusals_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -63,7 +63,7 @@ def test_an_evicted_request_is_never_treated_as_new(batches: list[Batch], runs_m
     disk: list[tuple[str, Run]] = []
     for seq, batch in enumerate(batches):
         runs = DiskRuns(-1, [run for client, run in disk if client == batch.client], 0)
-        seen = window.seen(batch, runs if window.needs_disk(batch) else None)
+        seen = window.seen(batch, runs if window.cold(batch) else None)
         identities = {i: (batch.client, *batch.identity(i)) for i in range(len(batch))}
         assert {i: evaluated and evaluated.seq for i, evaluated in seen.items()} == {
             i: model[id] for i, id in identities.items() if id in model
@@ -78,23 +78,23 @@ def test_an_evicted_request_is_never_treated_as_new(batches: list[Batch], runs_m
 
 def test_a_request_older_than_the_window_is_known_to_be_forgotten() -> None:
     window, batch = DedupWindow(KNOBS, [("a", 9)], 0), make_batch("a", [(7, 0)])
-    assert window.needs_disk(batch)
+    assert window.cold(batch)
     assert window.seen(batch, DiskRuns(floor=8, runs=[], flushes=0)) == {0: None}
 
 
 def test_a_number_above_those_on_disk_needs_no_disk_read() -> None:
     window = DedupWindow(KNOBS, [("a", 9)], 0)
-    assert not window.needs_disk(make_batch("a", [(10, 0)]))
-    assert not window.needs_disk(make_batch("b", [(1, 0)]))
+    assert not window.cold(make_batch("a", [(10, 0)]))
+    assert not window.cold(make_batch("b", [(1, 0)]))
 
 
 def test_idle_clients_are_forgotten_when_there_are_too_many() -> None:
     window = DedupWindow(KNOBS, [(f"c{i}", 1) for i in range(20)], time_ms=0)
     window.forget_idle(WINDOW_MS)
-    assert window.needs_disk(make_batch("c0", [(1, 0)])), "no client is forgotten within the window"
+    assert window.cold(make_batch("c0", [(1, 0)])), "no client is forgotten within the window"
     window.forget_idle(WINDOW_MS + 1)
-    assert not window.needs_disk(make_batch("c0", [(1, 0)]))
-    assert window.needs_disk(make_batch("c19", [(1, 0)]))
+    assert not window.cold(make_batch("c0", [(1, 0)]))
+    assert window.cold(make_batch("c19", [(1, 0)]))
 
 
 @pytest.mark.parametrize("on_disk", [False, True])
