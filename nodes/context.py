@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass
-from hashlib import blake2b
+from hashlib import blake2b, shake_128
+from itertools import repeat
+from operator import or_, rshift
+from struct import unpack
 from typing import TYPE_CHECKING, Any, Protocol
 
 from bus_kv.core.counters import Dropped, Durations, Endpoint
@@ -111,7 +114,7 @@ class Context:
         self.parts: dict[str, Mark] = {}
         """The parts of hand-overs on this node's disk, by name."""
         self.dropped = Dropped()
-        self.endpoints: dict[str, Endpoint] = {}
+        self.endpoints: defaultdict[str, Endpoint] = defaultdict(Endpoint)
         self.operations: defaultdict[tuple[str, str, str], Durations] = defaultdict(Durations)
         """Requests to the local replicas, by operation, consistency level and outcome."""
         self.samples = Samples(self.operations, self.endpoints)
@@ -206,8 +209,8 @@ class Context:
             raise MalformedRequest(f"epoch {epoch} is far beyond {newest}, the newest of the map")
 
 
-NOISE_BYTES = 3
-"""The unpredictable bytes of a request number. The other five are a counter, because numbers have to grow."""
+NOISE_BITS = 24
+"""The unpredictable bits of a request number. The other 40 are a counter, because numbers have to grow."""
 
 
 class RequestIds:
@@ -230,7 +233,12 @@ class RequestIds:
 
     def next(self) -> tuple[str, int]:
         """Return a new (client, number)."""
-        self._count += 1
-        count = self._count.to_bytes(8 - NOISE_BYTES, "big")
-        noise = blake2b(count, key=self._secret, digest_size=NOISE_BYTES).digest()
-        return self._client, int.from_bytes(count + noise, "big")
+        client, [number] = self.take(1)
+        return client, number
+
+    def take(self, count: int) -> tuple[str, list[int]]:
+        """Return the client and `count` new, ascending numbers, for the cost of one hash."""
+        first, self._count = self._count + 1, self._count + count
+        noise = unpack(f">{count}I", shake_128(self._secret + first.to_bytes(8)).digest(4 * count))
+        counters = range(first << NOISE_BITS, first + count << NOISE_BITS, 1 << NOISE_BITS)
+        return self._client, [*map(or_, counters, map(rshift, noise, repeat(32 - NOISE_BITS)))]

@@ -16,6 +16,7 @@ from bus_kv.core.machine import (
     Answered,
     AppendCompleted,
     AppendStalled,
+    Calls,
     Checkpointed,
     FlushStalled,
     Halt,
@@ -99,6 +100,7 @@ class NodeMachine(Context):
         self.gateway = Gateway(self, self.requests)
         self._transactions = Transactions(self, self.gateway)
         self.gateway.start_transaction = self._transactions.start
+        self.gateway.start_alone = self._on_verb
         self._uploads = Uploads(self)
         self._hand_overs = HandOvers(self)
         self._watches = Watches(self, self.requests, self.transport)
@@ -148,6 +150,10 @@ class NodeMachine(Context):
         if now_ns >= self.samples.end_ns:  # heartbeats arrive all the time, so this needs no timer
             self.samples.close(self.map, now_ns)
         match event:
+            case Calls():
+                if (longest := max(map(len, event.bodies))) > self.payload.own_bytes:
+                    self.payload.on_oversized(longest, now_ns)
+                self.gateway.accept(event, now_ns)
             case Received():
                 self._on_message(event)
             case AppendCompleted(ticket):

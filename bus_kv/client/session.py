@@ -32,14 +32,15 @@ from bus_kv.protocol.messages import decode_change
 from bus_kv.protocol.requests import CheckedTxn, DataRequest, parse_request, parse_request_id
 from bus_kv.protocol.shard_map import Keyspace, NodeState, ShardMap, apply_delta, from_public
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
-from bus_kv.routing.pending import READS, WRITES, Columns, PendingBatch
-from bus_kv.routing.router import TOO_MANY_CALLS, UNREADABLE, Router, too_large
+from bus_kv.routing.pending import READS, WRITES, Columns, Lane, PendingBatch
+from bus_kv.routing.router import UNREADABLE, Router, too_large
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from bus_kv.subjects import Subjects
 
+TOO_MANY_CALLS = "this client has too many calls in progress; await some of them first"
 OUTSTANDING_MAX = 200_000
 """Operations that may wait in one client. Further ones fail with OVERLOADED."""
 ADMIN_TIMEOUT_NS = 12 * SECOND_NS
@@ -67,9 +68,9 @@ class Session(Router):
             knobs,
             Sizes(max_payload_bytes),
             timeout_ns=int(knobs.client_timeout_s * SECOND_NS),
-            outstanding_max=OUTSTANDING_MAX,
             is_gateway=False,
         )
+        self._outstanding_max = OUTSTANDING_MAX
         self.client, self._client_ids = client, {client}
         self.status: StatusClient | None = None
         self.measure: Callable[[str, str, int, BusKVError | None], None] | None = None
@@ -89,6 +90,64 @@ class Session(Router):
         """Correlation of the map read in flight; -1 during the pause after a failed one."""
         self._map_retry_ns = 0
         self._accepts_cached_map = False
+
+    # ---- accepting operations ----
+
+    def get(
+        self,
+        key: bytes,
+        handle: Any,
+        now_ns: int,
+        keyspace: str = "default",
+        consistency: str | None = None,
+        trace: str = "",
+    ) -> None:
+        """Queue a get. `_deliver` receives `handle` and the outcome exactly once."""
+        if self.outstanding >= self._outstanding_max:
+            return self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
+        self.outstanding += 1
+        lane = self._lane_for_key(READS, key, keyspace, consistency)
+        self.dirty[lane] = None
+        waiting = lane.waiting
+        if trace:
+            waiting.traces.append((len(waiting.keys), len(waiting.keys) + 1, trace))
+        waiting.keys.append(key)
+        waiting.keyspaces.append(keyspace)
+        waiting.handles.append(handle)
+        waiting.deadlines_ns.append(now_ns + self.timeout_ns)
+
+    def write(
+        self,
+        kind: int,
+        key: bytes,
+        value: bytes | None,
+        handle: Any,
+        now_ns: int,
+        keyspace: str = "default",
+        consistency: str | None = None,
+        condition: b.Condition = b.LEFT_OUT,
+        ttl_ms: int | None = None,
+        trace: str = "",
+    ) -> None:
+        """Queue a put, delete, incr or touch. `_deliver` receives `handle` and the outcome exactly once."""
+        if self.outstanding >= self._outstanding_max:
+            return self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
+        self.outstanding += 1
+        lane = self._lane_for_key(WRITES, key, keyspace, consistency)
+        self.dirty[lane] = None
+        waiting = lane.waiting
+        if condition is not b.LEFT_OUT:
+            waiting.conditions[len(waiting.keys)] = condition
+        if ttl_ms is not None:
+            waiting.ttls_ms[len(waiting.keys)] = ttl_ms
+        if trace:
+            waiting.traces.append((len(waiting.keys), len(waiting.keys) + 1, trace))
+        waiting.kinds.append(kind)
+        waiting.keys.append(key)
+        waiting.keyspaces.append(keyspace)
+        waiting.values.append(value)
+        waiting.handles.append(handle)
+        waiting.deadlines_ns.append(now_ns + self.timeout_ns)
 
     # ---- sending and receiving ----
 
@@ -162,6 +221,12 @@ class Session(Router):
         if self.measure is not None:
             began_ns = pending.deadlines_ns[0] - self.timeout_ns
             self.measure(b.KIND_NAMES[batch.kinds[0]], pending.keyspace, began_ns, failure)
+
+    def _report(self, pending: PendingBatch, outcomes: Sequence[Any]) -> None:
+        self._deliver(pending.handles, outcomes)
+
+    def _due(self, lane: Lane, now_ns: int) -> int:
+        return lane.due(now_ns, self._knobs)
 
     def _deliver(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
         if handles and type(handles[0]) is tuple and type(handles[0][0]) is Collector:

@@ -48,8 +48,8 @@ class Endpoint:
     outcomes: defaultdict[str, Durations] = field(default_factory=lambda: defaultdict(Durations))
     last_failure: str = ""
 
-    def record(self, elapsed_ns: int, failure: BusKVError | None) -> None:
-        self.outcomes[OK if failure is None else failure.code].add(elapsed_ns)
+    def record(self, elapsed_ns: int, failure: BusKVError | None, count: int = 1) -> None:
+        self.outcomes[OK if failure is None else failure.code].add(elapsed_ns, count)
         if failure is not None:
             self.last_failure = f"{failure.status}:{failure.code}"
 

@@ -208,8 +208,8 @@ class Batch:
             client=client,
             numbers=numbers,
             indexes=[self.indexes[i] for i in positions] if self.indexes else (),
-            conditions=_select_sparse(self.conditions, positions),
-            ttls_ms=_select_sparse(self.ttls_ms, positions),
+            conditions=select_sparse(self.conditions, positions),
+            ttls_ms=select_sparse(self.ttls_ms, positions),
             traces=select_traces(self.traces, positions) if self.traces else [],
             consistency=self.consistency,
             atomic=self.atomic,
@@ -312,7 +312,7 @@ def select_traces(traces: Traces, positions: Sequence[int]) -> Traces:
     return [run for run in runs if run[0] < run[1]]
 
 
-def _select_sparse(column: dict[int, Any], positions: Sequence[int]) -> dict[int, Any]:
+def select_sparse(column: dict[int, Any], positions: Sequence[int]) -> dict[int, Any]:
     return {n: column[i] for n, i in enumerate(positions) if i in column} if column else {}
 
 

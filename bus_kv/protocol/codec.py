@@ -1,8 +1,8 @@
 """Message bodies: strict JSON and CBOR, the types and bounds of their fields, and trace contexts.
 
-A body is JSON if it starts with `{` or is empty (which means `{}`), and CBOR if it starts with a map (0xa0–0xbf).
-The decoders refuse trailing bytes, duplicate names, CBOR tags, JSON's NaN and infinities, lone surrogates and deep
-nesting.
+A body is JSON if it is an object or is empty (which means `{}`), and CBOR if it starts with a map (0xa0–0xbf).
+The decoders refuse trailing bytes, CBOR's tags and duplicate names, JSON's NaN and infinities, lone surrogates and deep
+nesting. If a name appears twice in JSON, the last one counts.
 
 Inside the program a byte field is always `bytes`. In JSON it is UTF-8 text, or base64 under `<name>_b64`. In CBOR it
 is a byte string or text.
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import base64
 import io
-import json
 import re
 from enum import Enum
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeAlias, TypeVar
@@ -30,6 +29,9 @@ BYTE_FIELDS = frozenset({"key", "value", "start", "end", "prefix"})
 """Names whose values are bytes."""
 _BASE64_FIELDS = {f"{name}_b64": name for name in BYTE_FIELDS}
 
+CBOR_STARTS = frozenset([bytes([first]) for first in range(0xA0, 0xC0)])
+"""The first byte of a CBOR map."""
+
 _DEPTH_MAX = 8
 """Maximum nesting depth of a body. The deepest valid request has four levels."""
 _TAGS = (*range(6), *range(21, 26), *range(28, 38), 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
@@ -45,14 +47,14 @@ class Codec(Enum):
 
 def codec_of(body: bytes) -> Codec:
     """Return the codec for the reply to `body`, even if `body` is malformed. The default is JSON."""
-    return Codec.CBOR if body and 0xA0 <= body[0] <= 0xBF else Codec.JSON
+    return Codec.CBOR if body[:1] in CBOR_STARTS else Codec.JSON
 
 
 def decode_body(body: bytes) -> tuple[Codec, dict[str, Any]]:
     """Decode a request or reply; byte fields become `bytes` at every level. Raises MalformedRequest."""
     if codec_of(body) is Codec.CBOR:
         return Codec.CBOR, _text_to_bytes(decode_cbor(body))
-    if body and body[:1] != b"{":
+    if body and body.lstrip(b" \t\r\n")[:1] != b"{":
         raise MalformedRequest("the body is neither a JSON object nor a CBOR map")
     return Codec.JSON, _from_json(_decode_json(body or b"{}"), _DEPTH_MAX)
 
@@ -136,30 +138,10 @@ _REFUSED_TAGS = dict.fromkeys(_TAGS, _refuse_tag)
 
 def _decode_json(body: bytes) -> dict[str, Any]:
     try:
-        text = body.decode()
-        value: dict[str, Any] = JSON_DECODER.decode(text)  # an object, because it starts with "{"
-        if "\\u" in text:
-            json.dumps(value, ensure_ascii=False).encode()
-    except UnicodeEncodeError:
-        raise MalformedRequest("the JSON text holds a lone surrogate") from None
-    except (ValueError, RecursionError) as error:
+        value: dict[str, Any] = msgspec.json.decode(body)  # an object, because it starts with "{"
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise MalformedRequest(f"the body is not valid JSON: {error}") from None
     return value
-
-
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    value = dict(pairs)
-    if len(value) != len(pairs):
-        raise ValueError("a name appears twice in one object")
-    return value
-
-
-def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is not allowed")
-
-
-JSON_DECODER = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_refuse_constant)
-"""The standard library's decoder. msgspec is faster but accepts duplicate names."""
 
 
 def _from_json(value: Any, depth: int) -> Any:

@@ -165,10 +165,12 @@ Request: TypeAlias = DataRequest | ShardRequest | ChangesRequest | SqlRequest | 
 
 _Key = Annotated[bytes, Meta(min_length=1, max_length=knobs.KEY_BYTES_MAX)]
 _Text = Annotated[str, Meta(min_length=1)]
-_TtlMs = Annotated[int, Meta(gt=0, le=knobs.TTL_MS_MAX)]
+TtlMs = Annotated[int, Meta(gt=0, le=knobs.TTL_MS_MAX)]
 _Limit = Annotated[int, Meta(gt=0, le=knobs.SCAN_LIMIT_MAX)]
 _Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-_Version = tuple[_Number, _Number]
+VersionField = tuple[_Number, _Number]
+Amount = int | Annotated[str, Meta(pattern=r"^-?[0-9]+\Z")]
+"""May be text, because CBOR without tags and many languages have no integers above 64 bits."""
 
 
 class _Common(Struct):
@@ -186,23 +188,22 @@ class _Keyed(_Fields):
 
 
 class _Write(_Keyed, kw_only=True):
-    if_version: _Version | UnsetType | None = UNSET
+    if_version: VersionField | UnsetType | None = UNSET
 
 
 class _Put(_Write):
     value: bytes
-    ttl_ms: _TtlMs = 0
+    ttl_ms: TtlMs = 0
     if_absent: bool = False
 
 
 class _Touch(_Write):
-    ttl_ms: _TtlMs | None
+    ttl_ms: TtlMs | None
 
 
 class _Incr(_Write):
-    by: int | Annotated[str, Meta(pattern=r"^-?[0-9]+\Z")] = 1
-    """May be text, because CBOR without tags and many languages have no integers above 64 bits."""
-    ttl_ms: _TtlMs = 0
+    by: Amount = 1
+    ttl_ms: TtlMs = 0
 
 
 class _Batch(_Fields):
@@ -221,7 +222,7 @@ class _Txn(_Fields):
 
 
 class _Read(_Keyed):
-    version: _Version | None
+    version: VersionField | None
 
 
 class _Cancel(_Keyed):
@@ -266,7 +267,7 @@ class _History(_Keyed):
 
 class _ShardHistory(_Keyed):
     limit: _Limit = knobs.SCAN_LIMIT_DEFAULT
-    before: _Version | None = None
+    before: VersionField | None = None
 
 
 class _Changes(_Fields):
@@ -292,7 +293,7 @@ class _Changes(_Fields):
 
 class _Receipt(_Fields):
     shard: _Text
-    version: _Version
+    version: VersionField
 
 
 class _Sql(_Fields):

@@ -7,10 +7,13 @@ from dataclasses import dataclass, field
 from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from msgspec import Struct
+
 from bus_kv.errors import BusKVError, Conflict, OutcomeUnknown, WrongShard, from_body
 from bus_kv.knobs import KEY_BYTES_MAX, MILLISECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import (
+    CLIENT_BYTES,
     ENVELOPE_BYTES,
     OPERATION_BYTES,
     TRACE_BYTES,
@@ -18,6 +21,7 @@ from bus_kv.protocol.batch import (
     Traces,
     Version,
     operation_bytes,
+    select_sparse,
     select_traces,
 )
 from bus_kv.protocol.shard_map import ShardMap, ShardState
@@ -32,24 +36,25 @@ SHORT_BACKOFF_NS = 4 * MILLISECOND_NS
 """About as long as a transaction holds a key. A hand-over takes a few times as long."""
 
 
-@dataclass(slots=True)
-class Columns:
+class Columns(Struct):
     """Operations as parallel arrays, which avoids an object per operation. Rare attributes are sparse."""
 
-    keys: list[bytes] = field(default_factory=list)
-    handles: list[Any] = field(default_factory=list)
-    deadlines_ns: list[int] = field(default_factory=list)
-    kinds: bytearray = field(default_factory=bytearray)
-    values: list[bytes | None] = field(default_factory=list)
+    keys: list[bytes] = []
+    handles: list[Any] = []
+    deadlines_ns: list[int] = []
+    kinds: bytearray = bytearray()
+    values: list[bytes | None] = []
     """Empty in a lane of gets, like `kinds`."""
-    conditions: dict[int, Version | None] = field(default_factory=dict)
-    ttls_ms: dict[int, int] = field(default_factory=dict)
-    traces: Traces = field(default_factory=list)
-    keyspaces: list[str] = field(default_factory=list)
+    conditions: dict[int, Version | None] = {}
+    ttls_ms: dict[int, int] = {}
+    traces: Traces = []
+    keyspaces: list[str] = []
     client: str = ""
-    numbers: list[int] = field(default_factory=list)
-    indexes: list[int] = field(default_factory=list)
-    """Set only for transactions, like `client` and `numbers`. Other writes are numbered when they are sent."""
+    numbers: list[int] = []
+    indexes: list[int] = []
+    """Set only for transactions, like `client`. Writes without `numbers` get theirs when they are sent."""
+    clients: list[str] = []
+    """Set, with `numbers`, for writes whose callers have chosen the request ids."""
 
     def __len__(self) -> int:
         return len(self.keys)
@@ -73,6 +78,24 @@ class Columns:
         self.keyspaces += [keyspace] * len(keys)
         self.handles += handles
         self.deadlines_ns += [deadline_ns] * len(keys)
+
+    def add(self, other: Columns) -> None:
+        """Append operations of the same kind of lane."""
+        at = len(self.keys)
+        if other.conditions:
+            self.conditions |= {at + i: condition for i, condition in other.conditions.items()}
+        if other.ttls_ms:
+            self.ttls_ms |= {at + i: ttl_ms for i, ttl_ms in other.ttls_ms.items()}
+        for first, end, trace in other.traces:
+            self.traces.append((at + first, at + end, trace))
+        self.keys += other.keys
+        self.handles += other.handles
+        self.deadlines_ns += other.deadlines_ns
+        self.kinds += other.kinds
+        self.values += other.values
+        self.keyspaces += other.keyspaces
+        self.numbers += other.numbers
+        self.clients += other.clients
 
     def add_transaction(self, keyspace: str, batch: Batch, handles: list[Any], deadline_ns: int) -> bool:
         """Append a transaction. Return False if the batch would not have one client and ascending numbers."""
@@ -98,25 +121,20 @@ class Columns:
 
     def fitting(self, count: int, bytes_max: int) -> int:
         """Return how many of the first `count` operations fit: at least one, and only whole transactions."""
-        keys, values = self.keys[:count], [v for v in self.values[:count] if v]
+        keys, values = self.keys[:count], filter(None, self.values[:count])
         bytes_max -= ENVELOPE_BYTES + _name_bytes(self.keyspaces[:count])
+        client_bytes = CLIENT_BYTES if self.clients else 0
         if self.traces:
             bytes_max -= TRACE_BYTES * len([first for first, _, _ in self.traces if first < count])
-        if sum(map(len, keys)) + sum(map(len, values)) + count * OPERATION_BYTES > bytes_max:
-            sizes = map(operation_bytes, keys, self.values or repeat(None))
+        if sum(map(len, keys)) + sum(map(len, values)) + count * (OPERATION_BYTES + client_bytes) > bytes_max:
+            sizes = [size + client_bytes for size in map(operation_bytes, keys, self.values or repeat(None))]
             count = max(1, bisect_right([*accumulate(sizes)], bytes_max))
-        if count < len(self.numbers):
+        if count < len(self.indexes):
             cut = self.numbers[count]
             return bisect_left(self.numbers, cut) or bisect_right(self.numbers, cut)
         return count
 
-    def split(self, count: int) -> tuple[Columns, Columns]:
-        """Return the first `count` operations and the rest."""
-        if count == len(self):
-            return self, Columns()
-        return self._slice(0, count), self._slice(count, len(self))
-
-    def _slice(self, start: int, end: int) -> Columns:
+    def slice(self, start: int, end: int) -> Columns:
         return Columns(
             self.keys[start:end],
             self.handles[start:end],
@@ -130,10 +148,31 @@ class Columns:
             self.client,
             self.numbers[start:end],
             self.indexes[start:end],
+            self.clients[start:end],
+        )
+
+    def select(self, positions: list[int]) -> Columns:
+        """Return the operations at these ascending positions. They must not belong to transactions."""
+
+        def of(column: Any) -> Any:
+            return [*map(column.__getitem__, positions)] if column else []
+
+        return Columns(
+            of(self.keys),
+            of(self.handles),
+            of(self.deadlines_ns),
+            bytearray(of(self.kinds)),
+            of(self.values),
+            select_sparse(self.conditions, positions),
+            select_sparse(self.ttls_ms, positions),
+            select_traces(self.traces, positions),
+            of(self.keyspaces),
+            numbers=of(self.numbers),
+            clients=of(self.clients),
         )
 
     def batch(self, consistency: str) -> Batch:
-        kinds = bytes(self.kinds) or bytes([b.GET]) * len(self)
+        kinds = bytes(self.kinds) or bytes([b.GET]) * len(self.keys)
         has_values = b.PUT in kinds or any(self.values)
         return Batch(
             kinds,
@@ -145,9 +184,10 @@ class Columns:
             self.conditions,
             self.ttls_ms,
             consistency,
-            bool(self.numbers),
+            bool(self.indexes),
             self.traces,
             self.keyspaces if _name_bytes(self.keyspaces) else (),
+            self.clients or (),
         )
 
 
@@ -156,8 +196,8 @@ def _name_bytes(keyspaces: list[str]) -> int:
     return 0 if keyspaces.count(keyspaces[0]) == len(keyspaces) else sum(map(len, keyspaces))
 
 
-READS, WRITES, TRANSACTIONS = range(3)
-"""The kinds of lanes."""
+READS, WRITES, NAMED_WRITES, TRANSACTIONS = range(4)
+"""The kinds of lanes. Only a gateway has NAMED_WRITES, whose callers have chosen the request ids."""
 
 
 class Route(NamedTuple):
@@ -166,7 +206,7 @@ class Route(NamedTuple):
     group: str
     """Empty if the map is unknown, or the key's shard is missing or changing."""
     kind: int
-    """READS, WRITES or TRANSACTIONS."""
+    """READS, WRITES, NAMED_WRITES or TRANSACTIONS."""
     level: str | None
     """None for the keyspace's default, if `group` is empty."""
     keyspace: str = ""
@@ -213,19 +253,22 @@ class Lane:
 
     def take(self, count: int) -> PendingBatch:
         """Remove the first `count` operations and return them as a batch."""
-        taken, self.waiting = self.waiting.split(count)
+        if count == len(self.waiting.keys):
+            taken, self.waiting = self.waiting, Columns()
+        else:
+            taken, self.waiting = self.waiting.slice(0, count), self.waiting.slice(count, len(self.waiting))
         batch = taken.batch(self.route.level or "")
         pending = PendingBatch(taken.keyspaces[0], taken.handles, taken.deadlines_ns, batch)
         pending.is_one_request = batch.atomic
         pending.at_one = pending.to_any_replica = self.at_one
         return pending
 
-    def on_sent(self, pending: PendingBatch, now_ns: int) -> None:
+    def on_sent(self, pending: PendingBatch, now_ns: int, late_ns_max: int) -> None:
         if now_ns >= self.late_ns:
             self.on_time.clear()
         self.in_flight += 1
         self.on_time[pending.id] = len(pending.handles)
-        self.late_ns = now_ns + max(LATE_NS_MIN, 2 * self.latency_ns)
+        self.late_ns = now_ns + min(max(LATE_NS_MIN, 2 * self.latency_ns), late_ns_max)
 
 
 class Retried:
@@ -312,6 +355,8 @@ class PendingBatch(Retried):
     """Added to the time limits of each attempt, if the batch is large and belongs to a transaction."""
     may_be_applied: bool = False
     attempts: int = 0
+    is_impatient: bool = False
+    """Whether the next attempt must not wait for the disk: see `Request.is_impatient` (nodes/kv/request.py)."""
 
     # The latest attempt:
     id: int = 0
@@ -343,7 +388,7 @@ class PendingBatch(Retried):
     def request_id(self) -> str | None:
         if self.query is not None:
             return self.query.request_id
-        return f"{self.batch.client}:{self.batch.numbers[0]}" if self.batch.numbers else None
+        return self.batch.request_id(0) if self.batch.numbers else None
 
     @property
     def resends_unanswered(self) -> bool:
@@ -362,6 +407,8 @@ class PendingBatch(Retried):
             head["keyspace"] = self.keyspace
         if not self.to_any_replica:
             head["epoch"] = self.epoch
+        if self.is_impatient:
+            head["impatient"] = True
         if self.query is not None:
             return {**head, **self.query.fields()}, 3 * KEY_BYTES_MAX + ENVELOPE_BYTES
         batch = self.batch.encode()
@@ -392,7 +439,7 @@ class PendingBatch(Retried):
         error = self.final_error(failure)
         if not isinstance(error, OutcomeUnknown) or self.query is not None or self.is_read:
             return [error] * len(self.handles)
-        ids = [f"{self.batch.client}:{number}" for number in self.batch.numbers]
+        ids = map(self.batch.request_id, range(len(self.batch)))
         return [from_body({**error.to_body(), "request_id": id}) for id in ids]
 
     def select(self, positions: Sequence[int]) -> PendingBatch:

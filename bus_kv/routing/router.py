@@ -2,7 +2,7 @@
 
 The client's `Session` and a node's `Gateway` are routers. The rules C1–C12 are in docs/invariants.md.
 
-1. `get` and `write` append an operation to a lane. There is one lane per group, consistency level and kind.
+1. The session or the gateway appends operations to a lane. There is one lane per group, consistency level and kind.
 2. At the end of the turn, `send` turns the lanes into `PendingBatch`es and sends one message to each node.
 3. `on_response` matches replies to batches. It reports each outcome with the handle that the caller passed in.
 
@@ -32,12 +32,12 @@ from bus_kv.errors import (
 )
 from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import LEFT_OUT, Batch, BatchReply
+from bus_kv.protocol.batch import Batch, BatchReply
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, encode_json
 from bus_kv.protocol.floor import below_floor, floors_in, members_up
 from bus_kv.protocol.shard_map import Group, GroupState, Shard, ShardMap
 from bus_kv.routing.peers import ANY, Peers
-from bus_kv.routing.pending import READS, TRANSACTIONS, WRITES, Lane, PendingBatch, Route
+from bus_kv.routing.pending import TRANSACTIONS, WRITES, Lane, PendingBatch, Route
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -46,38 +46,33 @@ if TYPE_CHECKING:
     from bus_kv.protocol.batch import Sizes
     from bus_kv.subjects import Subjects
 
-Reply: TypeAlias = tuple[BatchReply, list[Any]] | dict[str, Any] | BusKVError | None
-"""A batch reply with its results, the reply to a query, an error, or None for "no responders"."""
+Result: TypeAlias = tuple[BatchReply, list[Any]] | dict[str, Any] | BusKVError
+"""A batch reply with its results, the reply to a query, or an error."""
+Reply: TypeAlias = Result | None
+"""None stands for "no responders"."""
 UNREADABLE = (BusKVError, KeyError, TypeError, ValueError, AttributeError)
 """Exceptions that a malformed reply raises. Such a reply is ignored (C10)."""
 MAP_LAG_NS = 5 * MILLISECOND_NS
 """Delay between a map change and the retries. It gives the new primary time to receive the same change."""
 MAP_POLL_NS = 100 * MILLISECOND_NS
 """Interval between map reads while a lane waits for its group, in case the change event was lost."""
+GATHER_NS_MAX = 100 * MILLISECOND_NS
+"""Longest time for which a gateway holds writes back while the batch before them has no reply."""
 MESSAGE_BATCHES_MAX = 32
 """A node handles a message in one step, so a longer one would delay its first replies and all other senders."""
 ABANDONED_MESSAGES_MAX = 1024
-TOO_MANY_CALLS = "this client has too many calls in progress; await some of them first"
 
 
 class Router:
     map: ShardMap | None = None
 
     def __init__(
-        self,
-        name: str,
-        subjects: Subjects,
-        knobs: Knobs,
-        sizes: Sizes,
-        *,
-        timeout_ns: int,
-        outstanding_max: int,
-        is_gateway: bool,
+        self, name: str, subjects: Subjects, knobs: Knobs, sizes: Sizes, *, timeout_ns: int, is_gateway: bool
     ) -> None:
-        """A gateway never waits for a batch to fill, and does not retry OVERLOADED or a key without a shard."""
+        """A gateway does not retry OVERLOADED or a key without a shard."""
         self._name, self._subjects, self._knobs, self.sizes = name, subjects, knobs, sizes
-        self.timeout_ns, self._outstanding_max = timeout_ns, outstanding_max
-        self._is_gateway = is_gateway
+        self.timeout_ns, self._is_gateway = timeout_ns, is_gateway
+        self._late_ns_max = GATHER_NS_MAX if is_gateway else NEVER_NS
         self._suspect_after_ns = knobs.suspect_after_ms * MILLISECOND_NS
         self.peers = Peers()
         self.outstanding = 0
@@ -97,62 +92,6 @@ class Router:
         self._id = 0
 
     # ---- 1. accept operations ----
-
-    def get(
-        self,
-        key: bytes,
-        handle: Any,
-        now_ns: int,
-        keyspace: str = "default",
-        consistency: str | None = None,
-        trace: str = "",
-    ) -> None:
-        """Queue a get. `_deliver` receives `handle` and the outcome exactly once."""
-        if self.outstanding >= self._outstanding_max:
-            return self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
-        self.outstanding += 1
-        lane = self._lane_for_key(READS, key, keyspace, consistency)
-        self.dirty[lane] = None
-        waiting = lane.waiting
-        if trace:
-            waiting.traces.append((len(waiting.keys), len(waiting.keys) + 1, trace))
-        waiting.keys.append(key)
-        waiting.keyspaces.append(keyspace)
-        waiting.handles.append(handle)
-        waiting.deadlines_ns.append(now_ns + self.timeout_ns)
-
-    def write(
-        self,
-        kind: int,
-        key: bytes,
-        value: bytes | None,
-        handle: Any,
-        now_ns: int,
-        keyspace: str = "default",
-        consistency: str | None = None,
-        condition: b.Condition = LEFT_OUT,
-        ttl_ms: int | None = None,
-        trace: str = "",
-    ) -> None:
-        """Queue a put, delete, incr or touch. `_deliver` receives `handle` and the outcome exactly once."""
-        if self.outstanding >= self._outstanding_max:
-            return self._deliver((handle,), (Overloaded(TOO_MANY_CALLS),))
-        self.outstanding += 1
-        lane = self._lane_for_key(WRITES, key, keyspace, consistency)
-        self.dirty[lane] = None
-        waiting = lane.waiting
-        if condition is not LEFT_OUT:
-            waiting.conditions[len(waiting.keys)] = condition
-        if ttl_ms is not None:
-            waiting.ttls_ms[len(waiting.keys)] = ttl_ms
-        if trace:
-            waiting.traces.append((len(waiting.keys), len(waiting.keys) + 1, trace))
-        waiting.kinds.append(kind)
-        waiting.keys.append(key)
-        waiting.keyspaces.append(keyspace)
-        waiting.values.append(value)
-        waiting.handles.append(handle)
-        waiting.deadlines_ns.append(now_ns + self.timeout_ns)
 
     def submit_transaction(self, group: str, keyspace: str, batch: Batch, handles: list[Any], now_ns: int) -> bool:
         """Queue a single-group transaction for a bundle. Return False if it must be sent alone."""
@@ -214,8 +153,7 @@ class Router:
             check_ns = now_ns + MAP_POLL_NS
         else:
             while lane.waiting.keys and (lane.at_one or not self.peers[group.primary].is_blocked):
-                count = len(lane.waiting) if self._is_gateway else lane.due(now_ns, self._knobs)
-                if not count:
+                if not (count := self._due(lane, now_ns)):
                     break
                 if pending := self._before_send(self._take_batch(lane, count), now_ns):
                     pending.lane = lane
@@ -269,7 +207,7 @@ class Router:
         self._timers.start(pending.id, min(suspect_ns, pending.give_up_ns), pending)
         self.peers[node].in_flight += 1
         if lane := pending.lane:
-            lane.on_sent(pending, now_ns)
+            lane.on_sent(pending, now_ns, self._late_ns_max)
             if self.peers[node].is_silent:  # move the lane to the back, so another one probes next
                 self._lanes.pop(lane.route, None)
                 self._lanes[lane.route] = lane
@@ -365,6 +303,10 @@ class Router:
         if pending.node != ANY:
             peer.replied_ns, peer.avoid_until_ns = now_ns, 0
             self.on_sign_of_life(pending.node, now_ns)
+        return self._on_result(pending, reply, now_ns)
+
+    def _on_result(self, pending: PendingBatch, reply: Result, now_ns: int) -> None:
+        """Report the outcomes of a batch without an attempt in flight, and retry what has none."""
         if isinstance(reply, BusKVError):
             return self._on_failure(pending, reply, now_ns)
         if not pending.to_any_replica:
@@ -406,7 +348,7 @@ class Router:
         pending.id = 0
         outcomes = pending.final_errors(outcome) if isinstance(outcome, BusKVError) else outcome
         self.outstanding -= len(pending.handles)
-        self._deliver(pending.handles, outcomes)
+        self._report(pending, outcomes)
 
     # ---- failures and retries ----
 
@@ -416,10 +358,10 @@ class Router:
         failures = {i: from_body(failure) for i, failure in reply.failures.items()}
         left = [i for i, outcome in enumerate(reply.outcomes) if outcome == b.UNANSWERED]
         left = [i for i in left if i not in failures] if pending.resends_unanswered else []
-        done = [i for i in range(len(results)) if i not in failures and i not in left]
+        done = sorted({*range(len(results))} - failures.keys() - {*left})
         if done:
             self.outstanding -= len(done)
-            self._deliver([pending.handles[i] for i in done], [results[i] for i in done])
+            self._report(pending.select(done), [results[i] for i in done])
         # A request's operations on one held key are retried together, so that they keep their order.
         retries: dict[bytes | int, list[int]] = {}
         for i, failure in failures.items():
@@ -653,8 +595,12 @@ class Router:
         """Convert a columnar reply to one result per operation."""
 
     @abstractmethod
-    def _deliver(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
+    def _report(self, pending: PendingBatch, outcomes: Sequence[Any]) -> None:
         """Pass results or errors to the callers."""
+
+    @abstractmethod
+    def _due(self, lane: Lane, now_ns: int) -> int:
+        """Return how many of the waiting operations to send now."""
 
     def _before_send(self, pending: PendingBatch, now_ns: int) -> PendingBatch | None:
         """Return the operations that may be sent now, after failing or postponing the others."""

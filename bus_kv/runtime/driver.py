@@ -116,6 +116,8 @@ class Driver:
         """What will start the next turn, if one is scheduled."""
         self._is_woken = False
         """Whether the machine was called directly since the last turn."""
+        self._has_skipped = False
+        """Whether the last turn left the inbox alone."""
         self._deadline_ns = 0
         """The machine's deadline after the last turn."""
         self._late_ns = NEVER_NS
@@ -193,7 +195,8 @@ class Driver:
 
     async def run(self) -> Halt:
         """Run turns until the machine halts. Raises what the machine raises."""
-        running = self._running = self._loop.create_future()
+        running: asyncio.Future[Halt] = self._loop.create_future()
+        self._running = running
         self._deadline_ns = self.machine.next_deadline_ns()
         if self._inbox or self._is_woken or self.halt is not None:
             self._schedule()
@@ -227,11 +230,12 @@ class Driver:
                 self._refuse_all(inbox.take_abandoned(now_ns))
             # Callers that have just got their replies send again at once. Otherwise requests stay bunched together, and
             # the client and the node alternately wait for each other.
-            is_woken, self._is_woken, self._late_ns = self._is_woken, False, NEVER_NS
-            has_appended = self._turn(_NOTHING if is_woken and inbox else inbox, now_ns)
+            self._has_skipped = self._is_woken and inbox.size > 0 and not self._has_skipped
+            self._is_woken, self._late_ns = False, NEVER_NS
+            has_appended = self._turn(_NOTHING if self._has_skipped else inbox, now_ns)
             if self.halt is not None:
                 running.set_result(self.halt)
-            elif inbox:
+            elif inbox.size:
                 self._refuse_all(inbox.take_late(self._clock.now_ns()))
                 self._deadline_ns = self.machine.next_deadline_ns()
                 self._schedule()

@@ -66,7 +66,7 @@ WRONG_SEQUENCE_CODES = (10071, 10164)
 """JetStream's error codes for a failed compare-and-set."""
 
 REPLY_BYTES_MAX = 4000
-"""nats-server disconnects whoever sends a line of more than 4096 bytes, and a reply has longer sizes than its request."""
+"""nats-server disconnects a client that sends a line of more than 4096 bytes. The rest is room for a reply's sizes."""
 _VISIBLE = bytes(range(32, 127))
 
 
@@ -422,7 +422,9 @@ class NatsBus:
         self.set_copies(subscription, 1)
         return subscription
 
-    def subscribe(self, subject: str, on_message: Callable[[Message], object], is_optional: bool = False) -> Subscription:
+    def subscribe(
+        self, subject: str, on_message: Callable[[Message], object], is_optional: bool = False
+    ) -> Subscription:
         """Like `listen`, for a callback that takes one message."""
 
         def on_messages(messages: Messages) -> None:
@@ -465,7 +467,7 @@ class NatsBus:
         for subscription, messages in found:
             text = b" ".join(messages.replies)
             if text and self._root and self._may_be_forbidden(text, messages.replies):
-                messages = self._allowed(messages)  # noqa: PLW2901
+                messages = self._allowed(messages)
             try:
                 if messages.bodies:
                     subscription.on_messages(messages)

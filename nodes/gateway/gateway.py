@@ -1,33 +1,42 @@
 """The gateway routes `bkv.<verb>` requests for clients that do not have the shard map.
 
-Single operations without a request_id share the router's lanes, as if one client had sent them. Other requests keep
-their own request id and bypass the lanes. A batch for a local replica does not go over the bus.
+Gets, puts, deletes, incrs and touches arrive as columns, and stay columns until their replies (`accept`). They share
+the router's lanes, as if one client had sent them. Other requests bypass the lanes (`start`). A batch for a local
+replica does not go over the bus.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress, filterfalse, groupby
+from math import ceil
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from bus_kv.core.machine import Publish, SendRequest
+from bus_kv.core.counters import OK
+from bus_kv.core.machine import PLAIN, Publish, Received, Replies, SendRequest
 from bus_kv.errors import BusKVError, Overloaded, PreconditionFailed, ShardUnavailable, WrongShard
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import LEFT_OUT, split_batch
-from bus_kv.protocol.requests import DataRequest, ScanRequest, locate
+from bus_kv.protocol.batch import CLIENTS_FORMAT, HEADERS_BYTES, BatchReply, split_batch
+from bus_kv.protocol.codec import Codec, codec_of, context_in
+from bus_kv.protocol.requests import DataRequest, ScanRequest, locate, result_of
 from bus_kv.protocol.shard_map import STAGING_FORMAT
 from bus_kv.routing.atomic import Collector, submit_atomic, wire_results
-from bus_kv.routing.pending import PendingBatch
+from bus_kv.routing.pending import NAMED_WRITES, READS, TRANSACTIONS, WRITES, PendingBatch, Route
 from bus_kv.routing.router import Router, no_keyspace
+from nodes.gateway.calls import decode_calls, encode_results
 from nodes.gateway.pages import Page
-from nodes.kv.request import Request
+from nodes.groups.scope import Scope
+from nodes.kv.request import ReplyTo, Request
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
-    from bus_kv.protocol.batch import BatchReply
+    from bus_kv.core.machine import Calls
     from bus_kv.protocol.messages import Heartbeat
     from bus_kv.protocol.requests import ShardRequest
+    from bus_kv.protocol.shard_map import Stretch
+    from bus_kv.routing.pending import Columns, Lane
     from nodes.context import Context
     from nodes.groups.requests import Requests
 
@@ -36,14 +45,15 @@ if TYPE_CHECKING:
 OPERATIONS_MIN = 16
 GROWTH, REDUCTION = 1.01, 0.8
 """Factors applied to the concurrency limit after a reply, and after OVERLOADED."""
+_PLAIN = (bytes, ReplyTo)
+"""The types of the handles of `Calls`. Bytes are the reply subject of an untraced request in JSON."""
 
 
 @dataclass(slots=True)
 class Call:
-    """A client request in progress. It serves as the router's handle."""
+    """A client request in progress. It serves as the router's handle, except for `Calls`."""
 
     respond: Callable[[Result], None]
-    since_ns: int
     size: int = 0
     """Bytes of keys and values."""
 
@@ -56,7 +66,6 @@ class Gateway(Router):
             node.knobs,
             node.sizes,
             timeout_ns=node.answer_within_ns,
-            outstanding_max=2 * node.knobs.calls_max,
             is_gateway=True,
         )
         self.map = node.map
@@ -69,6 +78,107 @@ class Gateway(Router):
         """Time of the last reduction. Refusals of older requests do not reduce the limit again."""
         self.start_transaction: Callable[[DataRequest, tuple[str, int], Callable[[Result], None]], None]
         """Starts a transaction that spans groups. Set by the node."""
+        self.start_alone: Callable[[Received], None]
+        """Handles a request that `accept` cannot take, which is nearly always an invalid one. Set by the node."""
+
+    # ---- columns of gets, puts, deletes, incrs and touches ----
+
+    def accept(self, calls: Calls, now_ns: int) -> None:
+        """Decode a column of plain requests and route it. Each request gets exactly one reply."""
+        node, count = self._node, len(calls.bodies)
+        room = ceil(self._operations_max) - self.outstanding if self._bytes <= self._knobs.parked_bytes_max else 0
+        if room < count:  # refuse before the cost of decoding
+            node.add_effect(self._requests.refuse_calls(calls.cut(max(room, 0), count)))
+            return self.accept(calls.cut(0, room), now_ns) if room > 0 else None
+        try:
+            scope = Scope.parse(calls.scope) if calls.scope else None
+            keyspace = scope.keyspace if scope else "default"
+            columns, levels, is_text = decode_calls(calls.verb, calls.bodies, keyspace, self.sizes.value)
+            keyspaces = {*columns.keyspaces}
+            if scope is not None:
+                scope.check(keyspaces, has_writes=calls.verb != "get")
+            if not keyspaces <= node.map.keyspaces.keys():
+                raise no_keyspace("")
+        except BusKVError:
+            return self._divide(calls, now_ns)
+        columns.handles = calls.replies if is_text and not calls.headers else self._handles(calls, columns, now_ns)
+        columns.deadlines_ns = [now_ns + self.timeout_ns] * count
+        self.outstanding += count
+        self._bytes += sum(map(len, columns.keys)) + sum(map(len, filter(None, columns.values)))
+        self._requests.operations += count
+        for route, part in self._routes(columns, levels):
+            if route.kind == READS and self._read_here(route, part):
+                continue
+            lane = self._open_lane(route)
+            lane.waiting.add(part)
+            self.dirty[lane] = None
+            if route.kind == NAMED_WRITES and node.map.format < CLIENTS_FORMAT:  # a record has one client
+                pending = lane.take(len(part))
+                for i in range(len(part)):
+                    self._dispatch(pending.select([i]), now_ns)
+        return None
+
+    def _divide(self, calls: Calls, now_ns: int) -> None:
+        """Halve a column until the invalid requests are alone, so that they fail no other."""
+        count = len(calls.bodies)
+        if count > 1:
+            self.accept(calls.cut(0, count // 2), now_ns)
+            return self.accept(calls.cut(count // 2, count), now_ns)
+        reply = calls.replies[0].decode(errors="replace")
+        return self.start_alone(Received(PLAIN, calls.verb, calls.bodies[0], reply, calls.headers.get(0), calls.scope))
+
+    def _handles(self, calls: Calls, columns: Columns, now_ns: int) -> list[Any]:
+        """Return the reply subjects, with a ReplyTo in place of each that needs CBOR or ends a span."""
+        handles: list[Any] = [*calls.replies]
+        for i, body in enumerate(calls.bodies):
+            codec, trace = codec_of(body), context_in(calls.headers[i]) if i in calls.headers else ""
+            if trace or codec is Codec.CBOR:
+                handles[i] = ReplyTo(handles[i].decode(errors="replace"), codec, calls.verb, now_ns)
+            if trace:
+                span = self._node.tracer.begin(f"gateway {calls.verb}", [trace], {"db.operation.name": calls.verb})
+                handles[i].span = span
+                columns.traces.append((i, i + 1, span.context))
+        return handles
+
+    def _routes(self, columns: Columns, levels: list[str]) -> list[tuple[Route, Columns]]:
+        """Divide the operations by lane. Operations on one key keep their order."""
+        map, keyspace, count = self._node.map, columns.keyspaces[0], len(levels)
+        stretches: Sequence[Stretch | None] = map.stretches(keyspace)
+        kind = NAMED_WRITES if columns.clients else WRITES if columns.kinds else READS
+        are_alike = columns.keyspaces.count(keyspace) == levels.count(levels[0]) == count and all(columns.clients)
+        if are_alike and len(stretches) == 1 and (only := stretches[0]) and only[:2] == (b"", None):
+            return [(self._route(keyspace, only, kind, levels[0]), columns)]
+        stretches = [map.stretch_of(*each) for each in zip(columns.keyspaces, columns.keys, strict=True)]
+        kinds = [NAMED_WRITES if client else WRITES for client in columns.clients] or [kind] * count
+        routes: dict[tuple[str, Stretch | None, int, str], Route] = {}
+        positions: dict[Route, list[int]] = {}
+        for i, place in enumerate(zip(columns.keyspaces, stretches, kinds, levels, strict=True)):
+            if place not in routes:
+                routes[place] = self._route(*place)
+            positions.setdefault(routes[place], []).append(i)
+        parts = [(route, columns.select(chosen)) for route, chosen in positions.items()]
+        for route, part in parts:
+            if route.kind == WRITES:
+                part.clients, part.numbers = [], []
+        return parts
+
+    def _route(self, keyspace: str, stretch: Stretch | None, kind: int, level: str) -> Route:
+        level = level or self._node.map.keyspaces[keyspace].consistency
+        return Route(stretch.group, kind, level) if stretch and stretch.is_ok else Route("", kind, level, keyspace)
+
+    def _read_here(self, route: Route, gets: Columns) -> bool:
+        """Pass gets to the local replica, without lane, outbox and timer. Return False if it does not serve them."""
+        replica, at_one = self._node.replicas.get(route.group), route.level == "one"
+        if replica is None or not (replica.serves_at_one if at_one else replica.log.is_active):
+            return False
+        batch = gets.batch(route.level or "")
+        pending = PendingBatch(gets.keyspaces[0], gets.handles, gets.deadlines_ns, batch, at_one=at_one)
+        pending.to_any_replica, pending.is_impatient = at_one, len(gets.keys) > 1
+        pending.map, pending.group, pending.epoch = self.map, route.group, replica.log.group.epoch
+        self._admit(pending, gets.deadlines_ns[0])
+        return True
+
+    # ---- other requests ----
 
     def start(
         self, request: DataRequest | ShardRequest, now_ns: int, respond: Callable[[Result], None], trace: str = ""
@@ -88,23 +198,16 @@ class Gateway(Router):
                 identity = keyspace.identity if self._node.map.format >= STAGING_FORMAT else None
                 if request.erase == ("", 0):  # a delete_prefix without a request_id
                     request.erase = self._node.request_ids.next()
-            return self._start_page(Page(request, trace, identity), Call(respond, now_ns), now_ns)
+            return self._start_page(Page(request, trace, identity), Call(respond), now_ns)
         batch = request.batch
         if request.verb == "cancel":
             respond = partial(_respond_to_cancel, respond)
-        call = Call(respond, now_ns, batch.data_bytes)
+        call = Call(respond, batch.data_bytes)
         self._bytes += call.size
         if batch.atomic:
             return self._start_atomic(request, call, now_ns, trace)
-        if request.verb == "batch" or request.request_id is not None:
-            batch.traces = [(0, len(batch), trace)] if trace else []
-            return self._start_batch(request, call, now_ns)
-        key, scope = batch.keys[0], (request.keyspace, request.consistency)
-        if request.verb == "get":
-            return self.get(key, call, now_ns, *scope, trace)
-        value = batch.values[0] if batch.values else None
-        condition, ttl_ms = batch.conditions.get(0, LEFT_OUT), batch.ttls_ms.get(0)
-        return self.write(batch.kinds[0], key, value, call, now_ns, *scope, condition, ttl_ms, trace)
+        batch.traces = [(0, len(batch), trace)] if trace else []
+        return self._start_batch(request, call, now_ns)
 
     def _start_atomic(self, request: DataRequest, call: Call, now_ns: int, trace: str) -> None:
         """Execute an atomic request as one batch if possible, otherwise as a distributed transaction."""
@@ -151,7 +254,7 @@ class Gateway(Router):
                 call.respond(result)
 
         deadline_ns = now_ns + self.timeout_ns
-        pending = PendingBatch(page.request.keyspace, [Call(respond, now_ns)], [deadline_ns], query=page)
+        pending = PendingBatch(page.request.keyspace, [Call(respond)], [deadline_ns], query=page)
         self.submit(pending, self._node.now_ns)
 
     # ---- load ----
@@ -188,8 +291,7 @@ class Gateway(Router):
         self._node.fetch_map()
 
     def _next_request_ids(self, count: int) -> tuple[str, Sequence[int]]:
-        ids = [self._node.request_ids.next() for _ in range(count)]
-        return ids[0][0], [number for _, number in ids]
+        return self._node.request_ids.take(count)
 
     def _on_outcome(self, pending: PendingBatch, failure: BusKVError | None) -> None:
         if failure is not None and not pending.final_error(failure).definite:
@@ -199,44 +301,106 @@ class Gateway(Router):
     def _on_unreadable(self, error: Exception) -> None:
         self._node.drop("answer", error if isinstance(error, BusKVError) else BusKVError(repr(error)))
 
+    def _due(self, lane: Lane, now_ns: int) -> int:
+        """Gather writes while a batch is in flight, because a log entry costs as much as fifty of them.
+
+        A batch at ALL may wait for the slowest member, so nothing gathers behind it.
+        """
+        is_gathering = lane.on_time and now_ns < lane.late_ns and lane.route.kind in (WRITES, NAMED_WRITES)
+        return 0 if is_gathering and lane.route.level != "all" else len(lane.waiting.keys)
+
+    def _take_batch(self, lane: Lane, count: int) -> PendingBatch:
+        pending = super()._take_batch(lane, count)
+        pending.is_impatient = lane.route.kind != TRANSACTIONS and self._node.map.format >= CLIENTS_FORMAT
+        return pending
+
+    def _on_failure(self, pending: PendingBatch, failure: BusKVError, now_ns: int) -> None:
+        cold = failure.detail.get("cold") if pending.is_impatient else None
+        pending.is_impatient = False
+        if type(cold) is not list:
+            return super()._on_failure(pending, failure, now_ns)
+        # These operations wait for the disk in a batch of their own, outside the lane.
+        is_cold = {i for i in cold if type(i) is int}.__contains__
+        for choose in (filterfalse, filter):
+            if positions := [*choose(is_cold, range(len(pending.handles)))]:
+                piece = pending.select(positions)
+                piece.to_any_replica = pending.to_any_replica
+                self._dispatch(piece, now_ns)
+        return None
+
     def _submit_locally(self, pending: PendingBatch) -> bool:
-        node, reply = self._node, self._requests.reply
         if pending.node != self._name:
-            replica = node.replicas.try_use(pending.group) if pending.to_any_replica else None
-            if replica is None or not replica.serves_at_one:
+            replica = self._node.replicas.get(pending.group) if pending.to_any_replica else None
+            if replica is None or not self._node.replicas.use(pending.group).serves_at_one:
                 return False
         self._timers.start(pending.id, pending.give_up_ns, pending)  # never suspect this node
-        pending.replied_by = self._name
-        deadline_ns = node.now_ns + (pending.give_up_ns - node.now_ns) * 4 // 5
+        self._admit(pending, pending.give_up_ns)
+        return True
+
+    def _admit(self, pending: PendingBatch, give_up_ns: int) -> None:
+        """Pass a batch or a query to the local replica, which replies before `give_up_ns`."""
+        now_ns, requests = self._node.now_ns, self._requests
+        pending.replied_by, deadline_ns = self._name, now_ns + (give_up_ns - now_ns) * 4 // 5
         if isinstance(page := pending.query, Page):
-            request = Request.for_query(page.group_request, pending.epoch, deadline_ns, reply)
+            request = Request.for_query(page.group_request, pending.epoch, deadline_ns, requests.reply)
             request.last_hand_over, request.trace = page.handed, page.trace
         else:
             epoch = None if pending.to_any_replica else pending.epoch
-            request = Request(pending.batch, b"", epoch, deadline_ns, reply)
+            request = Request(pending.batch, b"", epoch, deadline_ns, requests.reply)
+            request.is_impatient, request.is_checked = pending.is_impatient, type(pending.handles[0]) in _PLAIN
         request.reply_to = partial(self._on_local_reply, pending, pending.id)
-        self._requests.admit(pending.group, pending.keyspace, request)
-        return True
+        requests.admit(pending.group, pending.keyspace, request)
 
     def _on_local_reply(self, pending: PendingBatch, id: int, reply: BatchReply | dict[str, Any] | BusKVError) -> None:
-        if pending.id != id:  # the attempt was abandoned
-            return
-        if isinstance(reply, dict | BusKVError):
-            return self._on_reply(pending, reply, self._node.now_ns)
-        self._on_reply(pending, (reply, wire_results(pending, reply)), self._node.now_ns)
+        if pending.id == id:  # otherwise the attempt was abandoned
+            result = (reply, self._results(pending, reply)) if isinstance(reply, BatchReply) else reply
+            (self._on_reply if pending.is_sent else self._on_result)(pending, result, self._node.now_ns)
+
+    # ---- replies ----
 
     def _results(self, pending: PendingBatch, reply: BatchReply) -> list[Any]:
-        return wire_results(pending, reply)
+        """Return the finished body for each caller whose handle is a reply subject, and a map for the others."""
+        handles, batch = pending.handles, pending.batch
+        if type(handles[0]) not in _PLAIN:
+            return wire_results(pending, reply)
+        shards = pending.shards()
+        try:
+            results: list[Any] = encode_results(batch, reply, shards, pending.replied_by)
+        except UnicodeDecodeError:
+            return wire_results(pending, reply)
+        room = self._node.payload.own_bytes - HEADERS_BYTES
+        if ReplyTo in map(type, handles) or max(map(len, results)) > room:
+            for i, handle in enumerate(handles):
+                if type(handle) is ReplyTo or len(results[i]) > room:
+                    results[i] = result_of(batch, reply, i, shards[i], pending.replied_by)
+        return results
 
-    def _deliver(self, handles: Sequence[Any], outcomes: Sequence[Any]) -> None:
-        first = handles[0][0] if type(handles[0]) is tuple else handles[0]
-        self._adapt(first.since_ns, isinstance(outcomes[0], Overloaded))
-        for handle, outcome in zip(handles, outcomes, strict=True):
-            if type(handle) is tuple:
-                collector, position = handle
-                collector.set_result(position, outcome)
-            else:
-                self._respond(handle, outcome)
+    def _report(self, pending: PendingBatch, outcomes: Sequence[Any]) -> None:
+        handles, node = pending.handles, self._node
+        self._adapt(pending.deadlines_ns[0] - self.timeout_ns, isinstance(outcomes[0], Overloaded))
+        if type(handles[0]) not in _PLAIN:
+            for handle, outcome in zip(handles, outcomes, strict=True):
+                if type(handle) is tuple:
+                    collector, position = handle
+                    collector.set_result(position, outcome)
+                else:
+                    self._respond(handle, outcome)
+            return
+        self._bytes -= pending.batch.data_bytes
+        calls: Iterable[tuple[int, int]] = zip(pending.batch.kinds, pending.deadlines_ns, strict=True)
+        if {*map(type, outcomes)} != {bytes}:
+            # Errors, CBOR, binary data, slices and traced requests are encoded one at a time.
+            is_body = [type(outcome) is bytes for outcome in outcomes]
+            for i in filterfalse(is_body.__getitem__, range(len(handles))):
+                verb, arrived_ns = b.KIND_NAMES[pending.batch.kinds[i]], pending.deadlines_ns[i] - self.timeout_ns
+                to = handles[i]
+                to = ReplyTo(to.decode(errors="replace"), Codec.JSON, verb, arrived_ns) if type(to) is bytes else to
+                self._requests.send(to, outcomes[i])
+            handles, outcomes, calls = ([*compress(column, is_body)] for column in (handles, outcomes, calls))
+        for (kind, deadline_ns), run in groupby(calls):
+            took_ns = node.now_ns - (deadline_ns - self.timeout_ns)
+            node.endpoints[b.KIND_NAMES[kind]].outcomes[OK].add(took_ns, len([*run]))
+        node.add_effect(Replies(handles, outcomes))
 
     def _respond(self, call: Call, result: Result) -> None:
         self._bytes -= call.size

@@ -27,8 +27,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.counters import OK, Endpoint
-from bus_kv.core.machine import PLAIN, REQUESTS, Publish, Received
+from bus_kv.core.counters import OK
+from bus_kv.core.machine import PLAIN, REQUESTS, Calls, Publish, Received, Replies
 from bus_kv.core.timers import Timers
 from bus_kv.errors import (
     BusKVError,
@@ -56,6 +56,7 @@ from bus_kv.protocol.batch import (
     decode_batch,
 )
 from bus_kv.protocol.codec import (
+    CBOR_STARTS,
     Codec,
     Count,
     TraceContext,
@@ -116,6 +117,7 @@ _FIELDS = {
     "trace",
     "handed",
     "identity",
+    "impatient",
 }
 
 
@@ -191,6 +193,7 @@ class Requests:
             if type(raw) is not bytes:
                 raise MalformedRequest("batch is not a byte string")
             request = Request(decode_batch(raw), raw, epoch, deadline_ns, self.reply, reply_to)
+            request.is_impatient = fields.get("impatient") is True
             return group, keyspace, request
 
         known = node.map.keyspaces.get(keyspace)
@@ -232,7 +235,7 @@ class Requests:
         """Validate a request from the bus or from the local gateway, and submit it to the group's replica."""
         node = self._node
         try:
-            if request.query is None:
+            if request.query is None and not request.is_checked:
                 _check_batch(request, node.sizes)
                 if request.batch.clients and node.map.format < CLIENTS_FORMAT:
                     # Older backups could not read the record. The sender may have a newer map than this node.
@@ -414,12 +417,23 @@ class Requests:
 
     def _count(self, endpoint: str, took_ns: int, failure: BusKVError | None) -> None:
         name = endpoint if endpoint in _ENDPOINTS else "other"
-        self._node.endpoints.setdefault(name, Endpoint()).record(took_ns, failure)
+        self._node.endpoints[name].record(took_ns, failure)
 
     # ---- overload and timeouts ----
 
-    def refuse_overloaded(self, message: Received) -> Publish | None:
+    def refuse_calls(self, calls: Calls) -> Replies:
+        """Return OVERLOADED for each request."""
+        bodies, headers, failure = self._refusals[0]
+        self._node.endpoints[calls.verb].record(0, failure, len(calls.bodies))
+        in_json, in_cbor = bodies[Codec.JSON], bodies[Codec.CBOR]
+        return Replies(
+            calls.replies, [in_cbor if body[:1] in CBOR_STARTS else in_json for body in calls.bodies], headers
+        )
+
+    def refuse_overloaded(self, message: Received | Calls) -> Publish | Replies | None:
         """Return the reply to a request that found the inbox full, or waited there for too long."""
+        if isinstance(message, Calls):
+            return self.refuse_calls(message)
         if not message.reply or message.channel not in REQUESTS:
             return None
         shard = self._node.map.shards.get(message.name) if message.channel == "shard" else None

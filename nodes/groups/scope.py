@@ -56,10 +56,14 @@ class Scope(NamedTuple):
             if shard is not None and shard.keyspace != self.keyspace:
                 raise Forbidden(f"shard {request.shard} is not in the keyspace {self.keyspace}")
 
+    def check(self, keyspaces: Iterable[str], has_writes: bool) -> None:
+        """Check operations on these keyspaces (K1, K2). Raises Forbidden."""
+        self._check_keyspaces(keyspaces)
+        self._check_writes(has_writes)
+
     def check_batch(self, batch: Batch) -> None:
         """Check a validated columnar batch. Raises Forbidden."""
-        self._check_keyspaces(batch.keyspaces)
-        self._check_writes(batch.has_writes)
+        self.check(batch.keyspaces, batch.has_writes)
         # A step acts on the transaction that it names, whatever the keyspace of its key (K3).
         has_abort_step = ABORT in batch.kinds and any(
             kind == ABORT and value is not None for kind, value in zip(batch.kinds, batch.values, strict=False)

@@ -54,6 +54,8 @@ class Request:
     """The group's last hand-over in the sender's map, if the request is about all keys of the group."""
     trace: str = ""
     """The trace context. Empty if the request is not traced."""
+    is_checked: bool = False
+    """Whether this node has built the batch from validated requests."""
     is_impatient: bool = False
     """Whether the batch joins independent callers, so that it must not wait for the disk. If it had to, nothing is
     evaluated: it gets ShardUnavailable, whose detail `cold` lists the operations that need the disk."""

@@ -13,11 +13,9 @@ import os
 import re
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol
 
 import msgspec
-
-from bus_kv.protocol.codec import JSON_DECODER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -142,7 +140,7 @@ def json_record(text: bytes, end: Position) -> Record:
 def json_cells(text: bytes) -> tuple[dict[str, Any], str]:
     """Parse a line. Return the object and an error message, one of which is empty."""
     try:
-        cells = JSON_DECODER.decode(text.decode())
+        cells = _JSON.decode(text.decode())
     except json.JSONDecodeError as error:
         return {}, f"not valid JSON: {error.msg} at column {error.colno}"
     except (ValueError, RecursionError) as error:
@@ -269,3 +267,18 @@ def identity(stream: BinaryIO) -> dict[str, Any]:
     head = hashlib.sha256(stream.read(HEAD_BYTES)).hexdigest()
     stream.seek(0)
     return {"size_bytes": about.st_size, "mtime_ns": about.st_mtime_ns, "head": head}
+
+
+def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    value = dict(pairs)
+    if len(value) != len(pairs):
+        raise ValueError("a name appears twice in one object")
+    return value
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not allowed")
+
+
+_JSON = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_refuse_constant)
+"""The standard library's decoder, because msgspec would silently drop one of two cells with the same name."""

@@ -13,10 +13,10 @@ import uvloop
 
 import bus_kv
 from bus_kv.core.machine import Responded
-from bus_kv.runtime import nats_bus
+from bus_kv.runtime import nats_client
 from bus_kv.runtime.clock import uptime_ns
 from bus_kv.runtime.connection import ConnectOptions
-from bus_kv.runtime.nats_bus import BusError, NatsBus
+from bus_kv.runtime.nats_bus import BusError, Message, NatsBus
 from tests.chaos.link import Link
 from tests.support.cluster import until
 from tests.support.command import DEADLINE_S
@@ -35,8 +35,8 @@ class Listener:
         self.heard: asyncio.Queue[bytes] = asyncio.Queue()
         self.bus = NatsBus(ConnectOptions(servers=(url,)), self.restored.set)
 
-    async def on_message(self, message: object) -> None:
-        self.heard.put_nowait(message.data)  # type: ignore[attr-defined]
+    def on_message(self, message: Message) -> None:
+        self.heard.put_nowait(message.data)
 
     def abort(self) -> None:
         """Drop the connection."""
@@ -58,16 +58,16 @@ def test_a_message_on_a_lost_connection_is_dropped_and_the_next_one_arrives(nats
         listener = Listener(nats_url)
         bus = listener.bus
         await bus.open()
-        await bus.subscribe(SUBJECT, listener.on_message)
+        bus.subscribe(SUBJECT, listener.on_message)
         listener.abort()
         for _ in range(20):  # publish at every stage of the disconnect
             await bus.publish(SUBJECT, b"lost")
-            bus.send()
+            bus.write()
             await asyncio.sleep(0)
         await listener.restored.wait()
         await bus.flush()
         await bus.publish(SUBJECT, b"next")
-        bus.send()
+        bus.write()
         assert await listener.heard.get() == b"next"
         await bus.close()
 
@@ -84,7 +84,7 @@ def test_a_subscription_that_ends_while_the_connection_is_lost_is_not_renewed(na
         listener, client = Listener(link.url), NatsBus(ConnectOptions(servers=(nats_url,)))
         await listener.bus.open()
         await client.open()
-        subscription = await listener.bus.subscribe(SUBJECT, listener.on_message)
+        subscription = listener.bus.subscribe(SUBJECT, listener.on_message)
         await listener.bus.flush()
         link.cut()
         ending = asyncio.create_task(listener.bus.drain(subscription))
@@ -119,17 +119,14 @@ def test_a_partial_message_is_discarded_on_reconnect(nats_url: str) -> None:
         listener = Listener(nats_url)
         bus = listener.bus
         await bus.open()
-        await bus.subscribe(SUBJECT, listener.on_message)
+        bus.subscribe(SUBJECT, listener.on_message)
+        bus._client._transport._io_reader.feed_data(b"MSG lost.connection 1_0 40\r\nhalf of a message, and")  # type: ignore[union-attr]
         listener.abort()
-        client = bus._client
-        while not client.is_reconnecting:  # noqa: ASYNC110  # before it is connected again
-            await asyncio.sleep(0)
-        await client._ps.parse(b"MSG lost.connection 1 40\r\nhalf of a message, and")
         await listener.restored.wait()
         await bus.flush()
         for body in (b"next", b"and the one after that"):
             await bus.publish(SUBJECT, body)
-            bus.send()
+            bus.write()
             assert await listener.heard.get() == body
         await bus.close()
 
@@ -144,7 +141,7 @@ def test_a_late_pong_does_not_break_the_connection(nats_url: str) -> None:
         listener, client = Listener(link.url), NatsBus(ConnectOptions(servers=(nats_url,)))
         await listener.bus.open()
         await client.open()
-        await listener.bus.subscribe(SUBJECT, listener.on_message)
+        listener.bus.subscribe(SUBJECT, listener.on_message)
         await listener.bus.flush()
         link.cut()
         with pytest.raises(BusError, match="does not answer: TimeoutError"):
@@ -152,7 +149,7 @@ def test_a_late_pong_does_not_break_the_connection(nats_url: str) -> None:
         link.mend()
         await listener.bus.flush()
         await client.publish(SUBJECT, b"next")
-        client.send()
+        client.write()
         assert await listener.heard.get() == b"next"
         assert not listener.restored.is_set(), "on the same connection"
         await listener.bus.close()
@@ -171,19 +168,19 @@ def test_after_a_long_pause_a_process_drops_its_backlog_and_reconnects(
         listener, client = Listener(nats_url), NatsBus(ConnectOptions(servers=(nats_url,)))
         await listener.bus.open()
         await client.open()
-        await listener.bus.subscribe(SUBJECT, listener.on_message)
+        listener.bus.subscribe(SUBJECT, listener.on_message)
         await listener.bus.flush()
         await client.publish(SUBJECT, b"in time")
         assert await listener.heard.get() == b"in time"
-        paused_ns = nats_bus.PAUSE_NS_MAX + 1
-        monkeypatch.setattr(nats_bus, "uptime_ns", lambda: uptime_ns() + paused_ns)
-        client._client.last_pong_ns += paused_ns  # only the listener was paused
+        paused_ns = nats_client.PAUSE_NS_MAX + 1
+        monkeypatch.setattr(nats_client, "uptime_ns", lambda: uptime_ns() + paused_ns)
+        client._client.paused_after_ns += paused_ns  # only the listener was paused
         await listener.bus.publish("lost.connection.other", b"sent before, not gone yet")
         await client.publish(SUBJECT, b"late")
         await client.flush()
         await listener.restored.wait()
         await client.publish(SUBJECT, b"next")
-        client.send()
+        client.write()
         assert await listener.heard.get() == b"next"
         await listener.bus.close()
         await client.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import (
@@ -25,12 +26,16 @@ from bus_kv.core.disk import (
     Trim,
 )
 from bus_kv.core.machine import (
+    CALLS,
+    PLAIN,
+    Calls,
     Halt,
     Inbox,
     Note,
     Publish,
     Ready,
     Received,
+    Replies,
     Responded,
     SendRequest,
     Span,
@@ -82,9 +87,11 @@ class Process:
         self.machine: Machine
         self._knobs = knobs
         self.inbox: Inbox
+        self._unread: dict[tuple[str, str], tuple[int, Calls]] = {}
+        """The plain requests that have arrived since the last turn. They form columns, like one read of a socket."""
         self.subjects: dict[str, Any] = {}
         """Channel -> (name -> subject, queue group)."""
-        self.refuse: Callable[[Received], Publish | None] = lambda _: None
+        self.refuse: Callable[[Received | Calls], Publish | Replies | None] = lambda _: None
         """Returns the reply to a request that overflows the inbox or waited in it too long."""
         self.tap: Callable[[Publish], None] = lambda _: None
         """Called with every published message before it is sent."""
@@ -111,7 +118,7 @@ class Process:
         knobs = self._knobs
         self.inbox = Inbox(knobs.inbox_messages_max, knobs.inbox_wait_ms * MILLISECOND_NS)
         self._turn_due, self._wake_ns, self._deadline_ns = False, None, NEVER_NS
-        self.paused_until_ns = 0
+        self.paused_until_ns, self._unread = 0, {}
         self.world.note(self.name, f"starts life {self.life}")
         self.schedule()
 
@@ -142,12 +149,19 @@ class Process:
             return
         # A message for a paused process waits in its socket and is read after the pause.
         read_ns = max(self.world.now_ns, self.paused_until_ns) + self._skew_ns
-        if self.inbox.add(event, read_ns):
+        if isinstance(event, Received) and event.channel == PLAIN and event.name in CALLS:
+            calls = self._unread.setdefault(
+                (event.name, event.scope), (read_ns, Calls(event.name, event.scope, [], []))
+            )[1]
+            calls.replies.append(event.reply.encode())
+            calls.bodies.append(event.body)
+            self.schedule()
+        elif self.inbox.add(event, read_ns):
             self.schedule()
         elif isinstance(event, Received):
             self._refuse(event)
 
-    def _refuse(self, request: Received) -> None:
+    def _refuse(self, request: Received | Calls) -> None:
         refusal = self.refuse(request)
         if refusal is not None:
             self._perform(refusal)
@@ -167,6 +181,10 @@ class Process:
         if self.world.now_ns < self.paused_until_ns:
             return self.world.at(self.paused_until_ns, lambda: self._turn(life))
         self._turn_due = False
+        unread, self._unread = self._unread, {}
+        for read_ns, calls in unread.values():
+            if refused := self.inbox.add_calls(calls, read_ns):
+                self._refuse(refused)
         for request in self.inbox.take_abandoned(self.now_ns):
             self._refuse(request)
         ready = turn(self.machine, self.inbox, self.now_ns, self._deadline_ns)
@@ -217,6 +235,9 @@ class Process:
             case Publish(subject, body):
                 self.tap(effect)
                 self.bus.publish(self, subject, body)
+            case Replies(subjects, bodies):
+                for address, body in filter(itemgetter(0), zip(subjects, bodies, strict=True)):
+                    self._perform(Publish(address.decode(), body))
             case SendRequest(correlation, subject, body):
                 reply = f"_INBOX.{self.name}.{self.life}.{correlation}"
                 self.bus.publish(self, subject, body, reply)

@@ -46,7 +46,7 @@ class Patient:
 
 async def test_after_a_pause_messages_are_read_before_deadlines_fire() -> None:
     machine = Patient(Clock().now_ns() + 10_000_000)
-    driver = Driver(machine, cast("Any", SimpleNamespace(send=lambda: None)), Clock(), inbox_messages_max=10)
+    driver = Driver(machine, cast("Any", SimpleNamespace(unsent=())), Clock(), inbox_messages_max=10)
     reading, writing = os.pipe()
 
     async def hand_on() -> None:
@@ -87,22 +87,23 @@ class Restless(Patient):
 
 
 class Hasty:
-    """A bus that records its calls and starts the next turn at once."""
+    """A bus that records its subscriptions and starts the next turn at once."""
 
-    def send(self) -> None: ...
+    unsent = ()
 
     def __init__(self) -> None:
         self.asked: list[str] = []
         self.driver: Driver | None = None
 
-    async def subscribe(self, subject: str, *_: Any) -> str:
-        self.asked.append(f"join {subject}")
+    def listen(self, subject: str, *_: Any, **__: Any) -> str:
         return subject
 
-    async def drain(self, *subscriptions: str) -> None:
-        self.asked += [f"leave {subscription}" for subscription in subscriptions]
+    def set_copies(self, subscription: str, copies: int) -> None:
+        self.asked.append(f"{'join' if copies else 'leave'} {subscription}")
 
-    async def publish(self, *_: Any, headers: None) -> None:
+    async def drain(self, *_: str) -> None: ...
+
+    def queue(self, *_: Any) -> None:
         assert self.driver is not None
         self.driver.wake()
 
@@ -128,16 +129,24 @@ class Writing(Patient):
 
 
 class Recording:
-    """A bus and a log. Published messages are buffered until `send`."""
+    """A bus and a log. Published messages are buffered until `write`."""
 
     def __init__(self) -> None:
         self.done: list[str] = []
+        self.unsent = self.is_lagging = False
+        self.caught_up = asyncio.Event()
 
-    async def publish(self, *_: Any, headers: None) -> None:
+    def queue(self, *_: Any) -> None:
         self.done.append("published")
+        self.unsent = True
 
-    def send(self) -> None:
+    def write(self) -> bool:
         self.done.append("left")
+        self.unsent = False
+        return self.is_lagging
+
+    async def written(self) -> None:
+        await self.caught_up.wait()
 
     def append(self, append: Append) -> None:
         self.done.append(f"append {append.ticket}")
@@ -204,3 +213,31 @@ async def test_the_log_starts_before_deferred_work_and_turns_are_reported() -> N
     await driver.run()
     first, second = ["published", "left", "turned"], ["published", "left", "turned"]
     assert both.done == [*first, "begun", "settled", *second]
+
+
+async def test_turns_pause_while_the_server_does_not_take_the_output() -> None:
+    """Otherwise gets of large values could fill the memory with replies."""
+    bus = Recording()
+    bus.is_lagging = True
+    machine = Lazy(bus.done)
+    driver = Driver(machine, cast("Any", bus), Clock(), inbox_messages_max=10, log=cast("Any", bus))
+    running = asyncio.create_task(driver.run())
+    for _ in range(20):
+        driver.handle(Received("node", "n1", b""))
+        await asyncio.sleep(0)
+    assert machine.turns == 1
+    bus.caught_up.set()
+    await running
+    assert machine.turns == 2
+
+
+async def test_a_caller_that_calls_all_the_time_does_not_keep_replies_from_the_machine() -> None:
+    machine = Patient()
+    driver = Driver(machine, cast("Any", SimpleNamespace(unsent=())), Clock(), inbox_messages_max=10)
+    running = asyncio.create_task(driver.run())
+    driver.offer(Received("map", "reply", b""))
+    for _ in range(10):
+        driver.wake()
+        await asyncio.sleep(0)
+    assert machine.seen == ["reply"]
+    await running

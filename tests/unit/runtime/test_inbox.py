@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from bus_kv.core.machine import ABANDONED_FACTOR, BATCHED_WAIT_FACTOR, Inbox, Received, Responded
+from bus_kv.core.machine import ABANDONED_FACTOR, BATCHED_WAIT_FACTOR, CALLS_MAX, Calls, Inbox, Received, Responded
 
 WAIT_NS = 100
 
@@ -13,7 +13,7 @@ def received(channel: str, name: str) -> Received:
     return Received(channel, name, b"", "reply")
 
 
-def names(events: list[Received]) -> list[str]:
+def names(events: list[Any]) -> list[str]:
     return [event.name for event in events]
 
 
@@ -51,3 +51,21 @@ def test_requests_are_late_after_a_while_and_abandoned_after_a_long_one() -> Non
     inbox.add(received("verb", "old"), 0)
     assert names(inbox.take_abandoned(ABANDONED_FACTOR * WAIT_NS)) == []
     assert names(inbox.take_abandoned(ABANDONED_FACTOR * WAIT_NS + 1)) == ["old"]
+
+
+def test_each_request_of_a_column_counts_and_long_columns_are_cut() -> None:
+    room, count = 2 * CALLS_MAX + 10, 3 * CALLS_MAX
+    inbox, numbers = Inbox(room + 1, WAIT_NS), [b"%d" % i for i in range(count)]
+    assert inbox.add(received("verb", "scan"), 0)
+    refused = inbox.add_calls(Calls("get", "", numbers, numbers, {CALLS_MAX: {"a": "b"}, room: {"c": "d"}}), 1)
+    assert refused == Calls("get", "", numbers[room:], numbers[room:], {0: {"c": "d"}})
+    assert not inbox.add(received("verb", "scan"), 2)
+    assert names(inbox.take_late(WAIT_NS + 1)) == ["scan"]
+    assert len(inbox) == room
+    columns: list[Any] = [inbox.popleft(), *inbox.take_late(WAIT_NS + 2)]
+    assert [(c.bodies, c.headers) for c in columns] == [
+        (numbers[:CALLS_MAX], {}),
+        (numbers[CALLS_MAX : 2 * CALLS_MAX], {0: {"a": "b"}}),
+        (numbers[2 * CALLS_MAX : room], {}),
+    ]
+    assert not inbox

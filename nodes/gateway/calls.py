@@ -1,0 +1,165 @@
+"""Plain requests of the verbs get, put, delete, incr and touch: from bodies to columns, and from results to bodies.
+
+Each step runs over a whole column in C. A column is valid or not as a whole; `parse_request` explains a single body.
+"""
+
+from __future__ import annotations
+
+from itertools import repeat
+from operator import attrgetter
+from typing import TYPE_CHECKING, Annotated, Any, Generic, Literal, TypeVar
+
+from msgspec import UNSET, Meta, MsgspecError, Struct, UnsetType, convert, json
+
+from bus_kv import knobs
+from bus_kv.errors import MalformedRequest
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.codec import decode_body
+from bus_kv.protocol.requests import Amount, TtlMs, VersionField  # noqa: TC001 (msgspec resolves them)
+from bus_kv.routing.pending import Columns
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from bus_kv.protocol.batch import Batch, BatchReply
+
+T = TypeVar("T")
+"""The type of keys and values: text in JSON, or bytes."""
+
+
+class _Get(Struct, Generic[T], forbid_unknown_fields=True, gc=False, kw_only=True):
+    key: T
+    keyspace: Annotated[str, Meta(min_length=1)] = ""
+    consistency: Literal["one", "quorum", "all"] = ""  # type: ignore[assignment]  # omitted
+    request_id: Annotated[str, Meta(pattern=r"(?s)^.{1,64}:[0-9]{1,20}\Z")] = ""
+
+
+class _Delete(_Get[T], kw_only=True):
+    if_version: VersionField | UnsetType | None = UNSET
+
+
+class _Put(_Delete[T], kw_only=True):
+    value: T
+    ttl_ms: TtlMs = 0
+    if_absent: bool = False
+
+
+class _Touch(_Delete[T], kw_only=True):
+    ttl_ms: TtlMs | None
+
+
+class _Incr(_Delete[T], kw_only=True):
+    by: Amount = 1
+    ttl_ms: TtlMs = 0
+
+
+_SHAPES: dict[str, Any] = {"get": _Get, "put": _Put, "delete": _Delete, "touch": _Touch, "incr": _Incr}
+_DECODE_TEXT = {verb: json.Decoder(shape[str]).decode for verb, shape in _SHAPES.items()}
+_BINARY = {verb: shape[bytes] for verb, shape in _SHAPES.items()}
+_UNDECODABLE = (MsgspecError, UnicodeError, RecursionError)
+_key, _value, _keyspace, _level, _id, _condition, _is_new, _ttl_ms = map(
+    attrgetter, ("key", "value", "keyspace", "consistency", "request_id", "if_version", "if_absent", "ttl_ms")
+)
+
+
+def decode_calls(
+    verb: str, bodies: list[bytes], keyspace: str, value_bytes_max: int
+) -> tuple[Columns, list[str], bool]:
+    """Return the operations, the consistency level of each ("" if omitted), and whether all bodies are JSON text.
+
+    `keyspace` applies to the bodies that name none. A request without an id has the client "". The columns have no
+    handles and deadlines. Raises MalformedRequest, without a useful message, if any body is not a valid operation.
+    """
+    kind, count, is_text = b.KINDS[verb], len(bodies), True
+    try:
+        calls = [*map(_DECODE_TEXT[verb], bodies)]
+        keys = [*map(str.encode, map(_key, calls))]
+        values: Any = [*map(str.encode, map(_value, calls))] if kind == b.PUT else []
+    except _UNDECODABLE:  # CBOR or base64
+        try:
+            calls = [convert(decode_body(body)[1], _BINARY[verb], builtin_types=(bytes,)) for body in bodies]
+        except MsgspecError:
+            raise MalformedRequest("a body is invalid") from None
+        keys, values, is_text = [*map(_key, calls)], [*map(_value, calls)] if kind == b.PUT else [], False
+    if verb == "incr":
+        values = [str(call.by).encode() for call in calls]
+    if b"" in keys or max(map(len, keys)) > knobs.KEY_BYTES_MAX or (values and max(map(len, values)) > value_bytes_max):
+        raise MalformedRequest("a key or a value is too short or too long")
+
+    columns, names = Columns(keys), [*map(_keyspace, calls)]
+    columns.keyspaces = [name or keyspace for name in names] if any(names) else [keyspace] * count
+    if any(map(_id, calls)):
+        clients, _, numbers = zip(*map(str.rpartition, map(_id, calls), repeat(":")), strict=True)
+        columns.clients, columns.numbers = [*clients], [int(number or 0) for number in numbers]
+        if max(columns.numbers) > knobs.NUMBER_MAX:
+            raise MalformedRequest("a request number is too large")
+    if kind == b.GET:
+        columns.clients, columns.numbers = [], []
+        return columns, [*map(_level, calls)], is_text
+
+    columns.kinds, columns.values = bytearray([kind]) * count, values or [None] * count
+    if (conditions := [*map(_condition, calls)]).count(UNSET) < count:
+        columns.conditions = {i: version for i, version in enumerate(conditions) if version is not UNSET}
+    if kind == b.PUT and any(map(_is_new, calls)):
+        absent = {i: None for i, call in enumerate(calls) if call.if_absent}
+        if absent.keys() & columns.conditions.keys():
+            raise MalformedRequest("a put has two conditions")
+        columns.conditions |= absent
+    if kind != b.DELETE and any(map(_ttl_ms, calls)):
+        columns.ttls_ms = {i: ttl_ms for i, ttl_ms in enumerate(map(_ttl_ms, calls)) if ttl_ms}
+    return columns, [*map(_level, calls)], is_text
+
+
+# ---- results ----
+
+
+class _Entry(Struct, gc=False):
+    key: str
+    found: bool
+    value: str | UnsetType
+    version: b.Version | UnsetType
+    expires_at: int | UnsetType
+    shard: str
+    node: str
+    consistency: str
+    read: dict[str, int] | UnsetType
+
+
+class _Written(Struct, gc=False):
+    value: str | UnsetType
+    version: b.Version | None
+    shard: str
+    consistency: str
+    found: bool
+
+
+_encode = json.Encoder().encode
+_IS_FOUND = bytes([outcome in (b.FOUND, b.REPLACED, b.DELETED) for outcome in range(256)])
+_OMITTED = repeat(UNSET)
+
+
+def encode_results(batch: Batch, reply: BatchReply, shards: list[str], node: str) -> list[bytes]:
+    """Return `result_of` each operation as JSON. Those of failed operations are meaningless.
+
+    Raises UnicodeDecodeError if a key or a value is not text.
+    """
+    found, level = map(bool, reply.outcomes.translate(_IS_FOUND)), repeat(batch.consistency)
+    values: Any = reply.values
+    versions: Iterable[Any]
+    if values is None:
+        values = _OMITTED
+    elif is_whole := None not in values:
+        values = map(bytes.decode, values)
+    else:
+        values = [UNSET if value is None else value.decode() for value in values]
+    if batch.kinds[0] != b.GET:
+        return [*map(_encode, map(_Written, values, reply.versions(), shards, level, found))]
+
+    if reply.values and is_whole and type(reply.epochs) is int and type(reply.seqs) is list:
+        versions = zip(repeat(reply.epochs), reply.seqs)
+    else:
+        versions = [version or UNSET for version in reply.versions()]
+    expiries = map(reply.expires_at.get, range(len(shards)), _OMITTED) if reply.expires_at else _OMITTED
+    read = repeat(dict(zip(("epoch", "seq", "age_ms"), reply.read, strict=True))) if reply.read else _OMITTED
+    keys = map(bytes.decode, batch.keys)
+    return [*map(_encode, map(_Entry, keys, found, values, versions, expiries, shards, repeat(node), level, read))]
