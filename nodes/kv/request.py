@@ -56,6 +56,11 @@ class Request:
     """The trace context. Empty if the request is not traced."""
     needs_round: bool = False
     """Whether a page must not rely on the read lease, because a watch continues from it (RL6)."""
+    is_checked: bool = False
+    """Whether this node has built the batch from validated requests."""
+    is_impatient: bool = False
+    """Whether the batch joins independent callers, so that it must not wait for the disk. If it had to, nothing is
+    evaluated: it gets ShardUnavailable, whose detail `cold` lists the operations that need the disk."""
 
     # Set during processing, and read by `Requests.reply`.
     admitted_ns: int = 0
