@@ -58,6 +58,8 @@ class Fault:
     """Whether the cluster accepts writes again while the fault lasts."""
     may_be_short: bool = False
     """Whether some strikes end before the cluster detects them."""
+    strands_primary: bool = False
+    """Whether the primary is replaced while its process lives on. If so, every node gets constant reads."""
     program: str = ""
     """External program that the fault needs."""
 
@@ -389,12 +391,12 @@ FAULTS: dict[str, Fault] = {
         ),
         Fault("hand-over", _any_victims, _killed_in_hand_over, moves_shards=True, groups=2),
         Fault("reshape", _any_victims, _killed_while_reshaping, moves_shards=True, groups=0),
-        Fault("pause-primary", _primary, _paused, may_be_short=True),
+        Fault("pause-primary", _primary, _paused, may_be_short=True, strands_primary=True),
         Fault("pause-backup", _backup, _paused, may_be_short=True),
-        Fault("cut-primary", _primary, _cut(), links=True, may_be_short=True),
+        Fault("cut-primary", _primary, _cut(), links=True, may_be_short=True, strands_primary=True),
         Fault("cut-backup", _backup, _cut(), links=True, may_be_short=True),
-        Fault("mute-primary", _primary, _cut(from_bus=False), links=True, may_be_short=True),
-        Fault("deaf-primary", _primary, _cut(to_bus=False), links=True, may_be_short=True),
+        Fault("mute-primary", _primary, _cut(from_bus=False), links=True, may_be_short=True, strands_primary=True),
+        Fault("deaf-primary", _primary, _cut(to_bus=False), links=True, may_be_short=True, strands_primary=True),
         Fault("restart-nats", _servers, _without_servers, is_tolerated=False),
         Fault("lose-jetstream-leader", _leading_server, _without_servers, servers=3),
         Fault("wipe-disk", _node, _wiped),

@@ -46,6 +46,7 @@ _SLOW_CALLS_PER_S, _LIGHT_CALLS_PER_S = 480, 100
 _CANCELLED_SHARE, _CLOSED_SHARE = 0.05, 0.002
 """Fractions of the Python client's puts that are cancelled, and whose client is closed while they are in flight."""
 _CANCELLED_S_MAX = 0.3
+_READER_PAUSE_S = 0.02
 
 
 class Load:
@@ -89,8 +90,11 @@ class Load:
         self._stopping = asyncio.Event()
 
     @asynccontextmanager
-    async def running(self, options: ConnectOptions) -> AsyncIterator[None]:
-        """Run the load during the block. On exit wait for all calls, even if the cluster has failed."""
+    async def running(self, options: ConnectOptions, read_at: Sequence[str] = ()) -> AsyncIterator[None]:
+        """Run the load during the block. On exit wait for all calls, even if the cluster has failed.
+
+        The nodes in `read_at` also get a steady stream of gets.
+        """
         failure: Exception | None = None
         async with AsyncExitStack() as stack:
             names = [f"chaos-{i}" for i in range(CLIENTS - self._plain)]
@@ -100,7 +104,10 @@ class Load:
             plain_clients = [
                 await stack.enter_async_context(PlainClient(f"plain-{i}", options)) for i in range(self._plain)
             ]
+            reader = await stack.enter_async_context(PlainClient("reader", options)) if read_at else None
             async with asyncio.TaskGroup() as group:
+                if reader is not None:
+                    group.create_task(self._keep_reading(reader, read_at))
                 for first, (name, db) in enumerate(zip(names, clients, strict=True)):
                     for i in range(self._workers_each + ALL_WORKERS_EACH):
                         shard = (first * self._workers_each + i) % len(self._keys_of)
@@ -182,6 +189,20 @@ class Load:
             self._note(calls)
             if self.is_slow:
                 await asyncio.sleep(rng.uniform(0, 2) * CLIENTS * self._workers_each / self._slow_calls_per_s)
+
+    async def _keep_reading(self, reader: PlainClient, nodes: Sequence[str]) -> None:
+        """Send gets to every node, answered or not.
+
+        Other clients leave a silent primary. These gets pile up in its socket, so that it finds reads that are newer
+        than its successor's writes when it continues. It must not answer them from its read lease.
+        """
+        rng = random.Random(f"{self._seed}/{reader.name}")
+        while not self._stopping.is_set():
+            for node in nodes:
+                call = self._call(rng, "get", reader.name, "quorum", rng.choice(self.keys), "")
+                self.calls.append(call)
+                await reader.send_get(call, node)
+            await asyncio.sleep(_READER_PAUSE_S)
 
     def _note(self, calls: list[Call]) -> None:
         for call in calls:

@@ -51,6 +51,9 @@ class PlainClient:
 
     async def __aexit__(self, *_: object) -> None:
         await self._bus.close()
+        for request in self._requests:
+            if request.open:
+                request.end()
 
     async def do(self, rng: random.Random, calls: list[Call]) -> None:
         """Send the calls as one request. Return when all have a result, or on timeout."""
@@ -75,6 +78,14 @@ class PlainClient:
                 if request.open:
                     await asyncio.sleep(rng.uniform(*_PAUSE_S))
         request.end()
+
+    async def send_get(self, call: Call, node: str) -> None:
+        """Send a get once, to one node, and do not wait. The reply is recorded whenever it arrives."""
+        call.number, request = len(self._requests), _Request([call])
+        request.copies = 1
+        self._requests.append(request)
+        body = encode_json({"key": call.key, "consistency": call.level})
+        await self._bus.publish(self._subjects.verb("get", node), body, reply=self._bus.reply_subject(call.number))
 
     def _on_reply(self, reply: Responded) -> None:
         self._requests[reply.correlation].take(reply.body)

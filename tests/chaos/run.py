@@ -232,7 +232,7 @@ class Trial:
                 return str(error) or type(error).__name__
 
     async def _run_load(self, cluster: ChaosCluster, db: Client) -> Evidence:
-        async with self._load.running(cluster.connection):
+        async with self._load.running(cluster.connection, cluster.node_ids if self._fault.strands_primary else ()):
             for i in range(self._plan.times):
                 await self._strike(cluster, db)
                 self._note(f"  {self._fault.name} {i + 1}/{self._plan.times}: recovered")

@@ -16,7 +16,7 @@ from nodes.replication import lease
 from tests.simulation.planted import lease as planted
 from tests.simulation.simulator.process import DRIFT_PPM_MAX
 from tests.simulation.simulator.shape import Layout
-from tests.simulation.simulator.world import MILLISECOND_NS
+from tests.simulation.simulator.world import MILLISECOND_NS, Violation
 from tests.simulation.stage import Stage
 
 if TYPE_CHECKING:
@@ -44,6 +44,8 @@ class Leased(Stage):
     def __init__(self, nodes: int = 3, **knobs: Any) -> None:
         usual = {"auto_balance": 0, "read_lease_ms": LONG_MS}
         super().__init__([Layout("default", [], ["g1"])], nodes, **(usual | knobs))
+        # The stories show what a client would see.
+        self.cluster.check_leases_ended = lambda group: None  # type: ignore[method-assign]
         self.is_lost: Callable[[str, str, str], bool] = lambda *_: False
         """Selects messages by sender, receiver and type."""
         self.lost: list[Callable[[], None]] = []
@@ -298,6 +300,15 @@ def test_a_planted_bug_causes_a_stale_read_when(story: Callable[[], None], monke
         story()
 
 
+def test_the_checks_of_random_runs_notice_a_lease_that_outlasts_its_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
+    planted.no_wait(monkeypatch)
+    stage = Leased()
+    del stage.cluster.check_leases_ended
+    stage.cut_off()
+    with pytest.raises(Violation, match="RL5"):
+        stage.replace_primary()
+
+
 # ---- which reads use the lease (RL6) ----
 
 
@@ -317,6 +328,16 @@ def test_only_gets_and_scans_at_quorum_need_no_backup() -> None:
     stage.is_lost = lambda *_: False
     stage.until(lambda: stage.outcomes.keys() == {*watches}, "the watches")
     assert all("cursor" in outcome for outcome in stage.outcomes.values())
+
+
+def test_a_majority_of_the_members_is_no_lease_if_w_is_larger() -> None:
+    """With three members of five, W is three. So the one backup that is cut off would be a seal quorum."""
+    stage = Leased(replication_factor=5, read_lease_ms=100)
+    assert (len(stage.group.members), stage.group.quorum) == (3, 3)
+    stage.cut_off(stage.backups[0])
+    stage.assert_leased()
+    stage.keep_reading(200)
+    assert stage.answer() == {}
 
 
 def test_five_reads_a_second_need_no_round_and_an_idle_group_sends_nothing() -> None:

@@ -279,8 +279,21 @@ class Cluster:
         if (group, *replica.log.promised) not in self.store.active:
             raise Violation(f"step 4: {process.name} serves {replica.log.promised}, never ACTIVE in the map")
         who = (process.name, process.life)
+        if (group, epoch) not in self.active:
+            self.check_leases_ended(replica.log.group)
         if self.active.setdefault((group, epoch), who) != who:
             raise Violation(f"R7: epoch {epoch} of {group} served by {who} and another")
+
+    def check_leases_ended(self, group: Group) -> None:
+        """Check that no earlier primary has a read lease when an epoch begins to serve (RL5).
+
+        This needs no read at the right moment, which a random run rarely has.
+        """
+        for node in self.nodes:
+            if node.alive and isinstance(node.machine, NodeMachine) and (old := node.machine.replicas.get(group.id)):
+                lease = old.log.lease
+                if group.begun <= lease.epoch < group.epoch and node.now_ns < lease.until_ns:
+                    raise Violation(f"RL5: epoch {group.epoch} of {group.id} serves during the lease of {node.name}")
 
     @property
     def is_serving(self) -> bool:

@@ -10,6 +10,7 @@ from bus_kv.core.disk import Flush
 from bus_kv.protocol.shard_map import GroupState, Member, NodeState, from_document
 from nodes.node import NodeMachine
 from tests.simulation.simulator.disk import Disk
+from tests.simulation.simulator.process import DRIFT_PPM_MAX
 from tests.simulation.simulator.shape import KEYS
 from tests.simulation.simulator.state import HEALED_QUERY_NS
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 
 AIM_NS = 15 * MILLISECOND_NS
 """Maximum delay between a step of a hand-over and a fault aimed at it."""
+DRIFT_NS = SECOND_NS // 2
+"""Time for which a clock keeps its rate. With fixed rates, clocks would soon be far enough apart to count as wrong."""
 NEW_GROUPS = ("g1", "g2", "g3")
 """Ids that the operator gives to new groups. They may have been used before."""
 
@@ -32,6 +35,7 @@ class Faults:
         self._cluster, self._world = cluster, cluster.world
         self._bus, self._store, self._shape = cluster.bus, cluster.store, cluster.shape
         self._random = cluster.world.random("faults")
+        self._rates = cluster.world.random("drift")
         self._healed = False
         self.lost: set[str] = set()
         """Incarnations of disks that are gone."""
@@ -46,10 +50,20 @@ class Faults:
         self._cluster.on_turn = self._aim
         self._next()
         self._move_later()
+        if self._shape.has_drift:
+            self._drift()
         for node in self._cluster.nodes:
             if not node.life:
                 join_ns = self._random.randint(0, self._shape.safety_ns // 2)
                 self._world.after(join_ns, partial(self._restart, node))
+
+    def _drift(self) -> None:
+        """Give each clock another rate, until the healing. Most rates are as extreme as the read lease allows."""
+        for process in self._cluster.nodes + self._cluster.coordinators:
+            ppm = self._rates.choice([-DRIFT_PPM_MAX, -DRIFT_PPM_MAX, 0, DRIFT_PPM_MAX, DRIFT_PPM_MAX])
+            process.set_drift(0 if self._healed else ppm)
+        if not self._healed:
+            self._world.after(DRIFT_NS, self._drift)
 
     def _next(self) -> None:
         delay_ns = int(self._random.expovariate(1.0) * self._shape.fault_interval_ns)

@@ -233,7 +233,9 @@ class Process:
         if deadline_ns >= NEVER_NS or (self._wake_ns is not None and self._wake_ns <= deadline_ns):
             return
         self._wake_ns, life = deadline_ns, self.life
-        self.world.after((deadline_ns - self.now_ns) * MILLION // (MILLION + self._drift_ppm), lambda: self._on_wake(life))
+        self.world.after(
+            (deadline_ns - self.now_ns) * MILLION // (MILLION + self._drift_ppm), lambda: self._on_wake(life)
+        )
 
     def _on_wake(self, life: int) -> None:
         if life == self.life and self.alive:

@@ -72,6 +72,9 @@ BALANCED_RUNS = 0.5
 LEVELLED_RUNS = 0.5
 """Fraction of balanced runs in which any difference in bytes or load causes a move."""
 
+DRIFTING_RUNS = 0.5
+"""Fraction of runs in which the clocks of nodes and coordinators run at different rates."""
+
 ZONES = (0, 0, 2, 3)
 """Choices for the number of zones."""
 
@@ -115,6 +118,7 @@ class Shape:
     aim: float = 0.0
     joining: int = 0
     """Number of nodes that first start during the safety phase."""
+    has_drift: bool = False
 
     @property
     def keyspaces(self) -> list[str]:
@@ -149,6 +153,9 @@ def draw_shape(world: World) -> Shape:
         knobs=replace(_knobs(random, haste), **_balance(world.random("balance"), haste)),
     )
     shape = with_floor(shape, world.random("floor"))
+    lease = world.random("lease")
+    knobs = replace(shape.knobs, read_lease_ms=lease.choice([100, 100, 100 // haste]))
+    shape = replace(shape, knobs=knobs, has_drift=lease.random() < DRIFTING_RUNS)
     if FORMAT_OLDEST < FORMAT and world.random("format").random() < UPGRADING_RUNS:
         shape = replace(shape, knobs=replace(shape.knobs, starts_in_oldest_format=True))
     if not shape.layouts or random.random() >= DELETING_RUNS:

@@ -17,6 +17,7 @@ from bus_kv.routing.strategies import STRATEGIES
 from tests.chaos import history
 from tests.chaos.history import Kind, Outcome
 from tests.simulation.simulator.logs import identity_of
+from tests.simulation.simulator.process import DRIFT_PPM_MAX, MILLION
 from tests.simulation.simulator.shape import KEYS
 from tests.simulation.simulator.world import MILLISECOND_NS, Violation
 
@@ -536,6 +537,9 @@ class Workload:
             case Entry():
                 call.outcome, call.version, call.read = Outcome.DONE, outcome.version, outcome.value
                 call.state = outcome.read
+                if outcome.read and self._cluster.shape.has_drift:  # the slowest clock may have measured the age
+                    epoch, seq, age_ms = outcome.read
+                    call.state = epoch, seq, -(-age_ms * MILLION // (MILLION - DRIFT_PPM_MAX))
             case Receipt():
                 call.outcome, call.version, call.found = (Outcome.DONE, outcome.version, outcome.found)
                 call.read = outcome.text.encode() if isinstance(outcome, Count) else None

@@ -114,6 +114,27 @@ def test_the_new_primary_is_sent_to_the_newest_sealed_log() -> None:
     assert (message["best"], message["source"]) == ((5, 3), ["n3", "i3"])
 
 
+@pytest.mark.parametrize(
+    ("sealed", "changes", "wait_ms"),
+    [
+        ([1, 2], {}, 70),
+        ([1, 2, 0], {}, 0),
+        ([0, 1], {"attempts": ((6, "t6"),)}, 70),
+        ([0, 1], {"recovered": 7}, 70),
+    ],
+    ids=["backups", "the old primary too", "the map may have lost an activation", "a forced recovery"],
+)
+def test_open_waits_for_the_longest_rest_unless_the_last_primary_is_sealed(
+    sealed: list[int], changes: dict[str, Any], wait_ms: int
+) -> None:
+    group = role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 7, "t7")
+    attempt = Attempt(replace(group, **changes), 0, 0)
+    for i in sealed:
+        reply = {"type": "sealed", "epoch": 7, "nonce": "t7", "last": (5, 3), "lease_rest_ms": (0, 70, 30)[i]}
+        attempt.on_reply(MEMBERS[i], reply, 0)
+    assert next(ms for ms in range(100) if attempt.messages(ms * MILLISECOND_NS)) == wait_ms
+
+
 def test_replies_for_another_attempt_are_ignored() -> None:
     attempt = Attempt(role_changes.reconfigured(group_of(), Roles(MEMBERS[1:3], "n2"), 6, "t6"), 0, 0)
     attempt.on_reply(MEMBERS[1], {"type": "sealed", "epoch": 6, "nonce": "other", "last": [5, 3]}, 0)
