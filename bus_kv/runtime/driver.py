@@ -140,13 +140,13 @@ class Driver:
     # ---- events in ----
 
     def offer(self, event: Event) -> None:
-        """Queue an event that is not a request, and schedule a turn."""
-        self._inbox.add(event, 0)
+        """Queue an event, and schedule a turn."""
+        self._inbox.add(event, self._clock.now_ns())
         self._schedule()
 
     def handle(self, event: Event) -> None:
         """Like `offer`, but run the turn at once. The caller must be the event loop itself."""
-        self._inbox.add(event, 0)
+        self._inbox.add(event, self._clock.now_ns())
         self._turn_now()
 
     def wake(self) -> None:

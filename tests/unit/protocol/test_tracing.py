@@ -77,7 +77,7 @@ def test_a_message_has_room_for_the_traces_of_its_operations() -> None:
     for i in range(3000):
         columns.extend(b.PUT, [b"%08d" % i], [b"v" * 250], [i], "default", 0, ONE)
     count = columns.fitting(3000, SIZES.batch)
-    first, rest = columns.split(count)
+    first, rest = columns.slice(0, count), columns.slice(count, 3000)
     assert 0 < count < 3000
     assert len(first.batch("quorum").encode()) <= SIZES.batch
     assert rest.traces[0] == (0, 1, ONE)
