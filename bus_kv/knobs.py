@@ -35,6 +35,9 @@ TAIL_BYTES_MAX = 64 << 20
 """Bytes per group that are appended but not yet durable. Further writes fail with OVERLOADED."""
 SQL_NICENESS = 5
 """Scheduling priority of SQL processes and scans. A node's requests come first."""
+LISTED_CLIENTS_MAX = 500_000
+"""Clients that a replica lists in memory. While more have written within `dedup_window_ms`, the first writes of each
+new client wait for a read from disk."""
 REPLICATION_FACTOR_MAX = 7
 TTL_MS_MAX = 100 * 366 * 24 * 3600 * 1000
 """A hundred years. A larger TTL is probably in the wrong unit."""

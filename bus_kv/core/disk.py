@@ -352,14 +352,15 @@ class Expiring:
 
 @dataclass(slots=True)
 class RequestsOf:
-    """Read a client's floor and its logged batches that may contain the request numbers `first` to `last` -> [floor,
-    (numbers, indexes, outcomes, epoch, first, time_ms)…]."""
+    """Read the logged batches that may contain some request numbers -> [(client, floor, highest number, [(numbers,
+    indexes, outcomes, digests, epoch, first, time_ms, returned values)…])], one row for each client of `spans`."""
 
     ticket: int
     group: str
-    client: str
-    first: int
-    last: int
+    spans: list[tuple[str, int, int]]
+    """(client, first number, last number)."""
+    unlisted: Sequence[str] = ()
+    """The clients whose highest number is wanted. It is None for the others, because it costs a second scan."""
 
 
 @dataclass(slots=True)
@@ -476,7 +477,7 @@ class SnapshotRead:
 
 @dataclass(slots=True)
 class ClientsOf:
-    """List the clients whose requests the state has -> [(client, newest request number)]."""
+    """List the LISTED_CLIENTS_MAX most recent clients, oldest first -> [(client, highest request number)]."""
 
     ticket: int
     group: str

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property, lru_cache
 from hashlib import blake2b
-from itertools import pairwise, repeat
+from itertools import repeat
 from operator import lt
 from typing import TYPE_CHECKING, Any, Final, NotRequired, TypeAlias, TypedDict
 from zlib import crc32
@@ -294,9 +294,10 @@ def digests(batch: Batch) -> bytes:
     if None in batch.values:
         values = [value or b"" for value in batch.values]
     sums = array("I", map(crc32, values, map(crc32, batch.keys, batch.kinds)))
-    for rare in (batch.conditions, batch.ttls_ms):
-        for i, value in rare.items():
-            sums[i] = crc32(repr(value).encode(), sums[i])
+    for i, condition in batch.conditions.items():
+        sums[i] = crc32(repr(condition).encode(), sums[i])
+    for i, ttl_ms in batch.ttls_ms.items():
+        sums[i] = crc32(b"%d" % ttl_ms, sums[i])
     return sums.tobytes()
 
 
@@ -335,7 +336,8 @@ def decode_batch(body: bytes) -> Batch:
     if "traces" in fields:
         fields["traces"] = shaped(fields["traces"], Traces)
     batch = Batch(**{"kinds": b"", "keys": [], **fields})
-    _require(type(batch.keys) is list, "keys is not a list")
+    if type(batch.keys) is not list:
+        raise MalformedRequest("keys is not a list")
     first: Any = batch.numbers
     if type(first) is int and 0 <= first <= knobs.NUMBER_MAX:
         batch.numbers = range(first, first + len(batch.keys))
@@ -348,25 +350,28 @@ def check_batch(batch: Batch, sizes: Sizes) -> None:
     The log stores the client's bytes unchanged, so a stricter check shared with `check_logged` could reject an
     existing log. In the common cases each check runs over a whole column in C.
     """
-    count = len(batch.keys)
-    _require(0 < count <= sizes.operations, f"a batch holds 1 to {sizes.operations} operations")
+    count, kinds = len(batch.keys), batch.kinds
+    if not 0 < count <= sizes.operations:
+        raise MalformedRequest(f"a batch holds 1 to {sizes.operations} operations")
     _check_columns(batch)
-    _require(not batch.kinds.translate(None, _CLIENT_KINDS), "unknown kind of operation")
-    is_mixed = GET_VERSION in batch.kinds and len({*batch.kinds}) > 1
-    _require(not is_mixed, "get_version cannot be mixed with other operations")
-    _require(batch.consistency in CONSISTENCIES, "consistency must be one, quorum or all")
-    _require(type(batch.atomic) is bool, "atomic must be true or false")
-    if batch.keyspaces != ():
-        names = batch.keyspaces
-        is_valid = type(names) is list and len(names) == count and {*map(type, names)} == {str}
-        _require(is_valid, "keyspaces do not match keys")
-    if batch.kinds.count(DECIDE) > 1:
-        is_plain = batch.atomic and batch.kinds[0] == DECIDE and may_share(batch.kinds)
-        _require(is_plain, "bundled transactions may only check and write")
+    if kinds.translate(None, _CLIENT_KINDS):
+        raise MalformedRequest("unknown kind of operation")
+    if GET_VERSION in kinds and len({*kinds}) > 1:
+        raise MalformedRequest("get_version cannot be mixed with other operations")
+    if batch.consistency not in CONSISTENCIES:
+        raise MalformedRequest("consistency must be one, quorum or all")
+    if type(batch.atomic) is not bool:
+        raise MalformedRequest("atomic must be true or false")
+    names = batch.keyspaces
+    if names != () and (type(names) is not list or len(names) != count or {*map(type, names)} != {str}):
+        raise MalformedRequest("keyspaces do not match keys")
+    if kinds.count(DECIDE) > 1 and not (batch.atomic and kinds[0] == DECIDE and may_share(kinds)):
+        raise MalformedRequest("bundled transactions may only check and write")
     check_keys(batch.keys)
-    _check_values(batch, batch.kinds, sizes.value)
+    _check_values(batch, kinds, sizes.value)
     _check_identity(batch, count)
-    _check_sparse(batch, count)
+    if batch.conditions or batch.ttls_ms or batch.traces or CHECK in kinds:
+        _check_sparse(batch, count)
 
 
 def may_share(kinds: bytes) -> bool:
@@ -380,8 +385,10 @@ def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
     A batch that the primary generated itself, such as expirations, has no client.
     """
     count = len(batch.keys)
-    _require(0 < count == len(outcomes), "outcomes do not match keys")
-    _require(len(digests) == DIGEST_BYTES * count, "digests do not match keys")
+    if not 0 < count == len(outcomes):
+        raise MalformedRequest("outcomes do not match keys")
+    if len(digests) != DIGEST_BYTES * count:
+        raise MalformedRequest("digests do not match keys")
     _check_columns(batch)
     wrote, kinds = outcomes.translate(_WROTE), batch.kinds.translate(_WRITES)
     if wrote != kinds:
@@ -395,7 +402,8 @@ def check_logged(batch: Batch, outcomes: bytes, digests: bytes) -> None:
     _check_values(batch, kinds, 2**63)  # the primary has applied its own size limit
     if batch.client or batch.numbers or batch.clients:
         _check_identity(batch, count)
-    _check_sparse(batch, count)
+    if batch.conditions or batch.ttls_ms or batch.traces or CHECK in batch.kinds:
+        _check_sparse(batch, count)
 
 
 _WRITES = bytes([GET, PUT, DELETE, DELETE, GET, PUT, PUT, *[GET] * 5, *[PUT] * 244])
@@ -405,14 +413,16 @@ _WROTE = bytes([GET, PUT, PUT, DELETE, *[GET] * 252])
 
 
 def _check_columns(batch: Batch) -> None:
-    count = len(batch.keys)
-    _require(type(batch.kinds) is bytes and len(batch.kinds) == count, "kinds do not match keys")
-    _require(set(map(type, batch.keys)) == {bytes}, "keys must be byte strings")
+    if type(batch.kinds) is not bytes or len(batch.kinds) != len(batch.keys):
+        raise MalformedRequest("kinds do not match keys")
+    if {*map(type, batch.keys)} != {bytes}:
+        raise MalformedRequest("keys must be byte strings")
 
 
 def check_keys(keys: Sequence[bytes]) -> None:
     lengths = [*map(len, keys)]
-    _require(min(lengths) > 0, "a key is empty; keys have 1 to 4096 bytes")
+    if min(lengths) == 0:
+        raise MalformedRequest("a key is empty; keys have 1 to 4096 bytes")
     if max(lengths) > knobs.KEY_BYTES_MAX:
         raise KeyTooLarge(f"a key of {max(lengths)} bytes; keys have at most {knobs.KEY_BYTES_MAX} bytes")
 
@@ -427,14 +437,19 @@ def _check_values(batch: Batch, kinds: bytes, value_bytes_max: int) -> None:
     """Check that every put has a value. Commands and transaction steps may have one."""
     count, puts = len(kinds), kinds.count(PUT)
     if not batch.values:
-        return _require(not puts, "a put has no value")
-    _require(type(batch.values) is list and len(batch.values) == count, "values do not match keys")
+        if puts:
+            raise MalformedRequest("a put has no value")
+        return None
+    if type(batch.values) is not list or len(batch.values) != count:
+        raise MalformedRequest("values do not match keys")
     if puts == count:
-        _require(set(map(type, batch.values)) == {bytes}, "a put's value must be a byte string")
+        if {*map(type, batch.values)} != {bytes}:
+            raise MalformedRequest("a put's value must be a byte string")
         return check_values(batch.values, value_bytes_max)  # type: ignore[arg-type]
     for kind, value in zip(kinds, batch.values, strict=True):
         has_value = kind == PUT or (kind > DELETE_PREFIX and value is not None)
-        _require(type(value) is (bytes if has_value else type(None)), "only puts have values")
+        if type(value) is not (bytes if has_value else type(None)):
+            raise MalformedRequest("only puts have values")
     return check_values([v for v in batch.values if v is not None], value_bytes_max)
 
 
@@ -446,20 +461,22 @@ def _check_identity(batch: Batch, count: int) -> None:
     elif type(batch.client) is not str or not 0 < len(batch.client) <= knobs.CLIENT_CHARS_MAX:
         raise MalformedRequest("client must have 1 to 64 characters")
     numbers = batch.numbers
-    _require(type(numbers) in (list, range) and len(numbers) == count, "numbers do not match keys")
-    if type(numbers) is list:
-        _require(set(map(type, numbers)) == {int}, "numbers must be integers")
+    if type(numbers) not in (list, range) or len(numbers) != count:
+        raise MalformedRequest("numbers do not match keys")
+    if type(numbers) is list and {*map(type, numbers)} != {int}:
+        raise MalformedRequest("numbers must be integers")
     ends = numbers if type(numbers) is list else (numbers[0], numbers[-1])
-    _require(min(ends) >= 0 and max(ends) <= knobs.NUMBER_MAX, "numbers must be unsigned 64 bit")
+    if min(ends) < 0 or max(ends) > knobs.NUMBER_MAX:
+        raise MalformedRequest("numbers must be unsigned 64 bit")
     indexes = batch.indexes
     if indexes:
         _require(type(indexes) is list and len(indexes) == count, "indexes do not match keys")
         _require(set(map(type, indexes)) == {int}, "indexes must be integers")
         _require(min(indexes) >= 0 and max(indexes) < 2**32, "indexes must be unsigned 32 bit")
         ascending = list(zip(numbers, indexes, strict=True))
-        _require(all(a < b for a, b in pairwise(ascending)), "identities must ascend")
-    elif type(numbers) is list and not batch.clients:
-        _require(sorted(set(numbers)) == numbers, "numbers must be ascending, each once")
+        _require(all(map(lt, ascending, ascending[1:])), "identities must ascend")
+    elif type(numbers) is list and not batch.clients and not all(map(lt, numbers, numbers[1:])):
+        raise MalformedRequest("numbers must be ascending, each once")
 
 
 def _check_clients(batch: Batch, count: int) -> None:
@@ -476,22 +493,29 @@ def _check_clients(batch: Batch, count: int) -> None:
 
 def _check_sparse(batch: Batch, count: int) -> None:
     for i, condition in batch.conditions.items():
-        is_write = type(i) is int and 0 <= i < count and batch.kinds[i] != GET
-        _require(is_write, "a condition must belong to a write")
+        if type(i) is not int or not 0 <= i < count or batch.kinds[i] == GET:
+            raise MalformedRequest("a condition must belong to a write")
         if condition is not None:
             batch.conditions[i] = as_version(condition)
     if CHECK in batch.kinds:
         checks = [i for i, kind in enumerate(batch.kinds) if kind == CHECK]
         _require(batch.conditions.keys() >= {*checks}, "a check has no condition")
-    for i, ttl_ms in batch.ttls_ms.items():
-        is_put = type(i) is int and 0 <= i < count and _WRITES[batch.kinds[i]] == PUT
-        _require(is_put, "a TTL must belong to a put")
-        if not (type(ttl_ms) is int and -EXPIRES_AT_MAX <= ttl_ms < 0):
-            check_ttl(ttl_ms)
+    if batch.ttls_ms:
+        _check_ttls(batch.ttls_ms, batch.kinds.translate(_WRITES))
     end = 0
     for first, next_end, _ in batch.traces:
         _require(end <= first < next_end <= count, "traces are not ascending")
         end = next_end
+
+
+def _check_ttls(ttls_ms: dict[int, int], effects: bytes) -> None:
+    are_inside = {*map(type, ttls_ms)} == {int} and min(ttls_ms) >= 0 and max(ttls_ms) < len(effects)
+    if not are_inside or {*map(effects.__getitem__, ttls_ms)} != {PUT}:
+        raise MalformedRequest("a TTL must belong to a put")
+    values = ttls_ms.values()
+    for ttl_ms in {*values} if {*map(type, values)} == {int} else values:
+        if not (type(ttl_ms) is int and -EXPIRES_AT_MAX <= ttl_ms < 0):
+            check_ttl(ttl_ms)
 
 
 def check_ttl(ttl_ms: Any) -> None:
@@ -515,14 +539,19 @@ def expiry_ms(ttl_ms: int, time_ms: int) -> int:
     return time_ms + ttl_ms
 
 
+def expiries_ms(batch: Batch, time_ms: int) -> list[int | None]:
+    """Return `expires_at` of each operation, or None. Most batches have few different TTLs."""
+    ends_ms: dict[int | None, int] = {ttl_ms: expiry_ms(ttl_ms, time_ms) for ttl_ms in {*batch.ttls_ms.values()}}
+    return [*map(ends_ms.get, map(batch.ttls_ms.get, range(len(batch.keys))))]
+
+
 def as_version(value: Any) -> Version:
     """Convert `[epoch, seq]` to a version. Raises MalformedRequest."""
-    is_pair = type(value) in (list, tuple) and len(value) == 2
-    _require(
-        is_pair and all(type(n) is int and 0 <= n < 2**63 for n in value),
-        "a version must be [epoch, seq], two whole numbers",
-    )
-    return (value[0], value[1])
+    if type(value) in (list, tuple) and len(value) == 2:
+        epoch, seq = value
+        if type(epoch) is int and type(seq) is int and 0 <= epoch < 2**63 and 0 <= seq < 2**63:
+            return epoch, seq
+    raise MalformedRequest("a version must be [epoch, seq], two whole numbers")
 
 
 def _require(condition: bool, message: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.core.disk import Lookup, RequestsOf, Unread
@@ -11,11 +12,11 @@ from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import GET, READ_BYTES, UNANSWERED_BYTES, BatchReply
 from bus_kv.protocol.commands import COMMANDS
 from nodes.kv.cache import UNKNOWN
-from nodes.kv.dedup import DiskRuns, Run
+from nodes.kv.dedup import DiskRuns
 from nodes.kv.locks import held_by_another
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container
+    from collections.abc import Callable, Container, Sequence
 
     from bus_kv.protocol.batch import Batch
     from nodes.kv.cache import QueryDisk, Table
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 LOOKUP_KEYS_MAX = 2048
 """Maximum number of keys in one lookup, unless a single request has more."""
 NUMBERS_MAX = 1000
-"""Dedup queries for request numbers within this distance are merged."""
+"""Request numbers that a dedup query carries besides those of its oldest request."""
 UNREACHED: Known = (Unread(0), 0, 0, None)
 """Placeholder for the record of a get that the lookup skipped because the reply was full."""
 BLOCKED_BYTES = 128
@@ -113,10 +114,11 @@ class _Miss:
 
 @dataclass(slots=True)
 class _DedupQuery:
-    """A request that needs its client's runs with the numbers from `first` to `last`."""
+    """A request that needs the runs with its `count` numbers. See `RequestsOf` for the fields."""
 
-    first: int
-    last: int
+    spans: list[tuple[str, int, int]]
+    unlisted: Sequence[str]
+    count: int
     resume: Callable[[DiskRuns | str], None]
     is_open: Callable[[], bool]
 
@@ -135,10 +137,8 @@ class Loader:
         self.values_bytes_max = reply_bytes_max
         self._misses: list[_Miss] = []
         self._busy = False
-        self._dedup_queries: dict[str, list[_DedupQuery]] = {}
-        """Waiting queries by client."""
-        self._busy_clients: set[str] = set()
-        """Clients with a query in flight."""
+        self._dedup_queries: list[_DedupQuery] = []
+        self._is_querying = False
 
     def load_records(self, batch: Batch, cold: Container[bytes], resume: Resume, is_open: Callable[[], bool]) -> None:
         """Queue the batch's `cold` keys for a lookup. They are skipped if `is_open` is false by then."""
@@ -207,42 +207,49 @@ class Loader:
         return loaded
 
     def load_requests(
-        self, batch: Batch, resume: Callable[[DiskRuns | str], None], is_open: Callable[[], bool] = lambda: True
+        self,
+        batch: Batch,
+        unlisted: Sequence[str],
+        resume: Callable[[DiskRuns | str], None],
+        is_open: Callable[[], bool],
     ) -> None:
         """Load the runs that the batch may repeat (R6).
 
-        One query per client is in flight. Otherwise a client that repeats many requests could outpace the disk.
+        The query covers all operations, because more runs may leave memory meanwhile. Each query scans a table, so one
+        is in flight, and the requests that arrive meanwhile share the next.
         """
-        wanted = _DedupQuery(batch.numbers[0], batch.numbers[-1], resume, is_open)
-        self._dedup_queries.setdefault(batch.client, []).append(wanted)
-        if batch.client not in self._busy_clients:
-            self._query_requests(batch.client)
+        numbers = batch.numbers
+        if isinstance(numbers, range):
+            spans = [(batch.client, numbers[0], numbers[-1])]
+        else:
+            spans = [*zip(batch.clients or repeat(batch.client), numbers, numbers, strict=False)]
+        self._dedup_queries.append(_DedupQuery(spans, unlisted, len(numbers), resume, is_open))
+        if not self._is_querying:
+            self._query_requests()
 
-    def _query_requests(self, client: str) -> None:
-        waiting = [wanted for wanted in self._dedup_queries.pop(client, []) if wanted.is_open()]
+    def _query_requests(self) -> None:
+        waiting, self._dedup_queries = [wanted for wanted in self._dedup_queries if wanted.is_open()], []
+        self._is_querying = bool(waiting)
         if not waiting:
             return
-        first, last = waiting[0].first, waiting[0].last
-        taken: list[_DedupQuery] = []
-        for wanted in waiting:
-            low, high = min(first, wanted.first), max(last, wanted.last)
-            if wanted is waiting[0] or high - low < NUMBERS_MAX:
-                first, last = low, high
+        taken, room = waiting[:1], NUMBERS_MAX
+        for wanted in waiting[1:]:  # small requests pass large ones, so that one client cannot keep the others waiting
+            if wanted.count <= room:
                 taken.append(wanted)
+                room -= wanted.count
             else:
-                self._dedup_queries.setdefault(client, []).append(wanted)
-        self._busy_clients.add(client)
-        query = RequestsOf(0, self._group, client, first, last)
-        self._query_disk(query, partial(self._on_requests, client, taken, self._table.flushes))
+                self._dedup_queries.append(wanted)
+        spans = dict.fromkeys([span for wanted in taken for span in wanted.spans])
+        query = RequestsOf(0, self._group, [*spans], [id for wanted in taken for id in wanted.unlisted])
+        self._query_disk(query, partial(self._on_requests, taken, self._table.flushes))
 
-    def _on_requests(
-        self, client: str, taken: list[_DedupQuery], flushes: int, rows: list[Any], failure: str | None
-    ) -> None:
-        self._busy_clients.discard(client)
+    def _on_requests(self, taken: list[_DedupQuery], flushes: int, rows: list[Any], failure: str | None) -> None:
         if failure is None and flushes != self._table.flushes:
             self._table.reads_repeated = True
-            self._dedup_queries[client] = taken + self._dedup_queries.get(client, [])
-            taken = []
-        self._query_requests(client)
+            self._dedup_queries = taken + self._dedup_queries
+            return self._query_requests()
+        self._query_requests()
+        result = failure or DiskRuns(rows, flushes)
         for wanted in taken:
-            wanted.resume(failure or DiskRuns(rows[0], [Run(*row) for row in rows[1:]], flushes))
+            wanted.resume(result)
+        return None

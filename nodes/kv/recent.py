@@ -117,7 +117,7 @@ class Chunk:
 
 def _details(batch: b.Batch, i: int) -> tuple[str | None, bool, str | None]:
     """Return (request id, whether it names a transaction, trace id) of an operation, as the oplog has them."""
-    client, number = batch.client, batch.numbers[i] if batch.numbers else 0
+    client, number = batch.client_of(i), batch.numbers[i] if batch.numbers else 0
     if batch.kinds[0] == b.TXN_STEP:
         client, number = step_of(batch, 0).txn
     traces = [split_context(context)[0] for first, end, context in batch.traces if first <= i < end]

@@ -29,7 +29,7 @@ from bus_kv.protocol.logged import LoggedBatch, logged_in, read_write, seqs_take
 from bus_kv.protocol.messages import checked_change, checked_group
 from bus_kv.protocol.ranges import NO_KEYSPACE
 from nodes.kv.cache import UNKNOWN, FilterBuilder, Table
-from nodes.kv.dedup import DedupWindow, DiskRuns, run_of
+from nodes.kv.dedup import DedupWindow, DiskRuns, has_copies, run_of
 from nodes.kv.flush import Committed, Flusher
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import (
@@ -123,7 +123,7 @@ class _Parked:
     """The request's batch, including any held writes that it settles."""
     size: int
     disk: DiskRuns | None = None
-    """The client's earlier requests, if they have been read already."""
+    """The earlier requests of its clients, if they have been read already."""
 
 
 class Store:
@@ -224,7 +224,7 @@ class Store:
             return self._refuse_cold(request, records)
         if not is_known:
             return self._park(_Parked(request, on_reply, batch, len(request.raw)), records)
-        self.operations += len(batch)
+        self.operations += len(records)
         self.key_sample.add(batch.keys)
         return on_reply(self._read(batch, records), False)
 
@@ -260,11 +260,11 @@ class Store:
             return self._park(_Parked(request, on_reply, batch, len(raw)))
         if not is_known:
             return self._park(_Parked(request, on_reply, batch, len(raw), disk), records)
-        self.operations += len(batch)
+        self.operations += len(records)
         self.key_sample.add(batch.keys)
         records = self._expire_before(batch.keys, records)
         evaluation = self._evaluate(batch, records, disk)
-        is_new = evaluation.outcomes.count(b.REPEATED) < len(batch)
+        is_new = evaluation.outcomes.count(b.REPEATED) < len(records)
         if is_new:
             self.append(batch, raw, evaluation, request.trace)
         if has_held_writes:
@@ -276,9 +276,9 @@ class Store:
         assert disk is None or disk.flushes == self.table.flushes, "F3: no flush since the read"
         seen = self._dedup.seen(batch, disk)
         epoch, first = self.log.epoch, self.log.last[1] + 1
-        only_puts = batch.kinds.count(b.PUT) == len(batch)
-        if only_puts and not (seen or self.locks or batch.conditions or batch.ttls_ms):
-            return evaluate_plain_puts(batch, records, epoch, first)
+        only_puts = batch.kinds.count(b.PUT) == len(records)
+        if only_puts and not (seen or self.locks or batch.conditions or (batch.clients and has_copies(batch))):
+            return evaluate_plain_puts(batch, records, epoch, first, self.log.clock_ms if batch.ttls_ms else 0)
         position = epoch, first, self.log.clock_ms
         return Evaluator(batch, records, position, seen, self.locks.end, self.sizes).evaluate()
 
@@ -319,7 +319,7 @@ class Store:
         if evaluation.replacement is not None:
             logged = rewritten(logged, evaluation.replacement)
             batch, raw = logged.batch, logged.batch.encode()
-        size = len(raw) + DECISION_BYTES * len(batch) + len(trace)
+        size = len(raw) + DECISION_BYTES * len(batch.keys) + len(trace)
         first = log.append(write_record(logged, raw), size)
         assert first == logged.first, "batches are logged in the order of their evaluation"
         if trace:
@@ -343,8 +343,8 @@ class Store:
         if b.TXN_STEP in logged.batch.kinds:
             self.locks.end.follow(logged)
         self._remembered = logged.first + seqs_taken(logged.outcomes) - 1
-        if logged.batch.client:
-            self._dedup.add(logged.batch.client, run_of(logged))
+        if clients := logged.batch.client or logged.batch.clients:
+            self._dedup.add(clients, run_of(logged))
 
     def is_ready_for(self, entry: LogEntry) -> bool:
         """Return whether a backup may log the entry: a gain requires its part. Raises MalformedRequest.
@@ -490,14 +490,14 @@ class Store:
         request.respond(ShardUnavailable(text, cold=cold))
 
     def _park(self, parked: _Parked, records: Sequence[Any] = ()) -> None:
-        """Load the UNKNOWN `records` or, if none are given, the client's earlier requests. Then resume the request."""
+        """Load the UNKNOWN `records` or, if none are given, its clients' earlier requests. Then resume the request."""
         cold = {key for key, r in zip(parked.batch.keys, records, strict=False) if r is UNKNOWN}
         self.cache_misses += len(cold)
         if not self._try_park(parked):
             return None
         resume, is_open = partial(self._resume, parked), lambda: parked in self._parked
         if not cold:
-            return self.loader.load_requests(parked.batch, resume, is_open)
+            return self.loader.load_requests(parked.batch, self._dedup.unlisted(parked.batch), resume, is_open)
         # Records of the previous lookup may be evicted before this one ends, so they are loaded again.
         return self.loader.load_records(parked.batch, cold | self._loaded.keys(), resume, is_open)
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Unread
@@ -16,7 +17,7 @@ from bus_kv.protocol.batch import ENVELOPE_BYTES, RESULT_BYTES, RESULT_VALUE_BYT
 from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, Content
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.transactions import HOLD, SETTLE, step_of
-from nodes.kv.dedup import FirstResult
+from nodes.kv.dedup import FirstResult, Run, has_copies
 from nodes.kv.locks import LockTable, head_count, held_by_another
 from nodes.kv.read import fit_values
 
@@ -49,8 +50,8 @@ class Evaluation:
     """The batch to log instead of the client's bytes; see `rewritten`."""
 
 
-def evaluate_plain_puts(batch: Batch, records: list[Known | None], epoch: int, first: int) -> Evaluation:
-    """Evaluate new puts without conditions or TTLs, in bulk. `records` has the current record of each key."""
+def evaluate_plain_puts(batch: Batch, records: list[Known | None], epoch: int, first: int, time_ms: int) -> Evaluation:
+    """Evaluate new puts without conditions, in bulk. `records` has the current record of each key."""
     before = dict(zip(batch.keys, records, strict=True))
     outcomes = bytes([b.REPLACED]) * len(records)
     if not all(records):
@@ -60,7 +61,7 @@ def evaluate_plain_puts(batch: Batch, records: list[Known | None], epoch: int, f
             outcomes = bytes(
                 outcomes[i] if first_at.setdefault(key, i) == i else b.REPLACED for i, key in enumerate(batch.keys)
             )
-    writes = _plain_writes(batch, epoch, first)
+    writes = _plain_writes(batch, epoch, first, time_ms)
     added = data_bytes_added(writes, before)
     return Evaluation(writes, outcomes, added, BatchReply(outcomes, epoch, first))
 
@@ -85,8 +86,11 @@ class Evaluator:
         self.batch = self._original = batch
         self.before = dict(zip(batch.keys, records, strict=True))
         self.seen, self._locks, self._sizes = seen, locks, sizes
-        self.epoch, first, self.time_ms = position
-        self.seq = first - 1
+        self.epoch, self._first, self.time_ms = position
+        self.seq = self._first - 1
+        self._has_copies = bool(batch.clients) and has_copies(batch)
+        self._evaluated: dict[tuple[str, int], int] = {}
+        """If the batch has copies: the operation that has used each identity."""
         self.writes: Writes = {}
         self.logged = bytearray([b.REPEATED]) * count
         """The outcomes for the log. The attributes below are the columns of the reply."""
@@ -101,7 +105,7 @@ class Evaluator:
 
     def evaluate(self) -> Evaluation:
         batch, seen, head = self.batch, self.seen, self.batch.kinds[0]
-        digests = b.digests(batch) if seen else b""
+        digests = b.digests(batch) if seen or self._has_copies else b""
         if head == b.DELETE_PREFIX and (reply := _repeat_delete_prefix(seen, digests)):
             return Evaluation({}, bytes(self.logged), 0, reply)
         if batch.has_commands:  # their results replace their arguments, in a copy
@@ -132,10 +136,13 @@ class Evaluator:
         for i, kind in enumerate(batch.kinds):
             if i in blocked:
                 self._fail([i], held_by_another())
-            elif has_commands and not self._reserve_room(i, kind):
+                continue
+            if self._has_copies and i not in self.seen:
+                self._see_copy(i, digests)
+            if has_commands and not self._reserve_room(i, kind):
                 self._skip_from(i)
                 break
-            elif i in self.seen:
+            if i in self.seen:
                 self._repeat(i, digests[4 * i : 4 * i + 4])
             elif kind == b.GET:
                 self._set_found(i, self._latest(batch.keys[i]))
@@ -223,7 +230,7 @@ class Evaluator:
             key, argument = self.batch.keys[i], self.batch.values[i] or b""
             record = self._latest(key) if kind in COMMANDS else None
             size = max(len(argument), 0 if record is None else len(record[0]))
-            self._log_room -= operation_bytes(key, None) + size
+            self._log_room -= operation_bytes(key, None) + size + (b.CLIENT_BYTES if i and self.batch.clients else 0)
             if self._log_room < 0 or (record is not None and type(record[0]) is Unread):
                 return False
             # A sum may have one more digit.
@@ -326,11 +333,20 @@ class Evaluator:
 
     # ---- repeated requests (R6) ----
 
+    def _see_copy(self, i: int, digests: bytes) -> None:
+        """Make the operation a repeat if an earlier one of this batch has its identity."""
+        at = self._evaluated.setdefault((self.batch.clients[i], self.batch.numbers[i]), i)
+        if at < i:
+            run = Run(
+                (), (), bytes(self.logged[: at + 1]), digests, self.epoch, self._first, self.time_ms, self.returned
+            )
+            self.seen[i] = FirstResult(run, at)
+
     def _repeat(self, i: int, digest: bytes) -> None:
         """Give a repeated operation its first result. A late ABORT gets the result of the operation that it missed."""
         batch, first, is_abort = self.batch, self.seen[i], self.batch.kinds[i] == b.ABORT
         if first is None:
-            id = f"{batch.client}:{batch.numbers[i]}"
+            id = batch.request_id(i)
             message = f"request {id} is older than the dedup window; read the key to learn its outcome"
             self._fail([i], OutcomeUnknown(message, retriable=False))
         elif first.digest != digest and not is_abort:
@@ -437,8 +453,7 @@ def _repeat_delete_prefix(seen: dict[int, FirstResult | None], digests: bytes) -
 
 
 def _id_reused(batch: Batch, i: int) -> BusKVError:
-    id = f"{batch.client}:{batch.numbers[i]}"
-    return MalformedRequest(f"request_id {id} was used for another request; use a new number")
+    return MalformedRequest(f"request_id {batch.request_id(i)} was used for another request; use a new number")
 
 
 def not_kept() -> BusKVError:
@@ -463,8 +478,8 @@ def logged_writes(*batches: LoggedBatch) -> Writes:
     for logged in batches:
         batch, seq = logged.batch, logged.first
         puts = logged.outcomes.count(b.CREATED) + logged.outcomes.count(b.REPLACED)
-        if puts == len(batch) and not batch.ttls_ms:
-            writes |= _plain_writes(batch, logged.epoch, seq)
+        if puts == len(batch.keys):
+            writes |= _plain_writes(batch, logged.epoch, seq, logged.time_ms)
             continue
         for i, outcome in enumerate(logged.outcomes):
             if outcome == b.DELETED:
@@ -475,12 +490,11 @@ def logged_writes(*batches: LoggedBatch) -> Writes:
     return writes
 
 
-def _plain_writes(batch: Batch, epoch: int, first: int) -> Writes:
-    seqs = range(first, first + len(batch))
-    return {
-        key: (value, epoch, seq, None)  # type: ignore[misc]  # a put's value is bytes
-        for key, value, seq in zip(batch.keys, batch.values, seqs, strict=True)
-    }
+def _plain_writes(batch: Batch, epoch: int, first: int, time_ms: int) -> Writes:
+    seqs = range(first, first + len(batch.keys))
+    expires_at = b.expiries_ms(batch, time_ms) if batch.ttls_ms else repeat(None)
+    records: Iterable[Any] = zip(batch.values, repeat(epoch), seqs, expires_at, strict=False)
+    return dict(zip(batch.keys, records, strict=True))
 
 
 def _put_record(batch: Batch, i: int, epoch: int, seq: int, time_ms: int) -> Record:

@@ -81,6 +81,8 @@ A *lot* is the history that one flush or chunk added to a space. `lots` stores i
 `written` and their bytes, and the `share` of them that has not been deleted as dead.
 """
 
+REQUEST_KEY = ("epoch", "first_seq", "client", "first")
+"""Identifies a row of `requests`. Operations in a column of clients share a seq if they changed nothing."""
 OPERATION_BYTES = 64
 """Size of an oplog row without its key and value."""
 HISTORY = {

@@ -70,10 +70,9 @@ def requests_in(entries: Iterable[LogEntry]) -> Iterator[tuple[str, tuple[int, i
         for logged in logged_in(entry):
             batch, outcomes = logged.batch, logged.outcomes
             for i, outcome in enumerate(outcomes):
-                if outcome in APPLIED and batch.client:
-                    number, _ = batch.identity(i)
+                if outcome in APPLIED and batch.client_of(i):
                     at = logged.first + applied_count(outcomes[:i])
-                    yield f"{batch.client}:{number}", (entry.epoch, at), batch.keys[i]
+                    yield batch.request_id(i), (entry.epoch, at), batch.keys[i]
 
 
 def versions_in(log: list[Row]) -> dict[str, list[tuple[int, int]]]:

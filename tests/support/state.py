@@ -14,7 +14,7 @@ from typing import Any
 
 import cbor2
 
-from bus_kv.core.disk import Feed, Flush, Load, Lookup, Mark, ShardBounds, SnapshotRead, Sql
+from bus_kv.core.disk import Feed, Flush, Load, Lookup, Mark, RequestsOf, ShardBounds, SnapshotRead, Sql
 from bus_kv.core.machine import Answered, Checkpointed, RowsWanted
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
@@ -26,6 +26,7 @@ from nodes.storage.state.layout import EMPTY_SCOPE
 from nodes.storage.state.snapshot import encode_rows, rows_of
 from nodes.storage.state.store import StateStore
 from nodes.storage.state.views import Scans
+from tests.simulation.simulator.state import stored_runs
 from tests.support.maps import PREFIX, WHOLE
 
 ANSWER_WITHIN_S = 120.0
@@ -121,6 +122,11 @@ class State:
         assert reached == len(keys)
         return rows
 
+    def requests(self, client: str, first: int, last: int, group: str = "g1") -> list[Any]:
+        """Return the client's floor, followed by its runs that may have these numbers."""
+        ((_, floor, _, runs),) = self.ask(RequestsOf(1, group, [(client, first, last)]))
+        return [floor, *runs]
+
     def cursor(self) -> Any:
         return self.store._file.cursor()
 
@@ -186,7 +192,7 @@ class State:
             self.store.marks().get(group, Mark()),
             {key: tuple(record) for key, *record in rows},
             read("oplog", oplog, "epoch, seq"),
-            read("requests", requests, "epoch, first_seq"),
+            read("requests", requests, "epoch, first_seq, client, first"),
         )
 
 
@@ -235,7 +241,7 @@ class Writer:
                     self._log(batch, i, outcome, seq, time_ms)
             seq = logged[-1].first + seqs_taken(outcomes) - 1
         self.on_disk.kv = {key: record for key, record in kv.items() if record is not None}
-        self.on_disk.requests += [_request(item) for item in logged if item.batch.client]
+        self.on_disk.requests += [row for item in logged for row in _requests(item)]
         data_bytes = sum(len(key[PREFIX_BYTES:]) + len(record[0]) for key, record in self.on_disk.kv.items())
         mark = Mark(self.epoch, seq, time_ms, len(self.on_disk.kv), data_bytes, ranges=self.ranges)
         self.on_disk.mark = mark
@@ -253,7 +259,7 @@ class Writer:
         return replace(flush, mark=mark, lost=lose)
 
     def _log(self, batch: Batch, i: int, outcome: int, seq: int, time_ms: int) -> None:
-        client = b.shown_client(batch.client)
+        client = b.shown_client(batch.client_of(i))
         identity = (client, batch.numbers[i]) if client else (None, None)
         value = batch.values[i] if batch.values else None
         self.on_disk.oplog.append((self.epoch, seq, time_ms, batch.kinds[i], batch.keys[i], value, *identity, outcome))
@@ -272,9 +278,9 @@ def _outcomes(batch: Batch, kv: dict[bytes, Any]) -> bytes:
     return bytes(outcomes)
 
 
-def _request(logged: LoggedBatch) -> tuple[Any, ...]:
-    numbers = logged.batch.numbers
-    return (logged.batch.client, numbers[0], numbers[-1], logged.outcomes, logged.epoch, logged.first, logged.time_ms)
+def _requests(logged: LoggedBatch) -> list[tuple[Any, ...]]:
+    runs = sorted(stored_runs(logged), key=lambda row: (row[1].first, row[0], row[1].numbers[0]))
+    return [(c, run.numbers[0], run.numbers[-1], run.outcomes, run.epoch, run.first, run.time_ms) for c, run in runs]
 
 
 class RandomWriter(Writer):
@@ -302,7 +308,7 @@ class RandomWriter(Writer):
             lasting = randomness.sample(range(count), count // 3)
             batch.ttls_ms = {i: randomness.randint(1, 99) for i in lasting if kinds[i] == b.PUT}
         first = place * 1000 + at * 100
-        form = randomness.choice(["ascending", "gaps", "one request", "nobody"])
+        form = randomness.choice(["ascending", "gaps", "one request", "nobody", "column"])
         if form != "nobody":
             batch.client = f"client-{randomness.randrange(3)}"
             batch.numbers = range(first, first + count)
@@ -310,6 +316,9 @@ class RandomWriter(Writer):
             batch.numbers = sorted(randomness.sample(range(first, first + 100), count))
         elif form == "one request":
             batch.numbers, batch.indexes = [first] * count, [*range(count)]
+        elif form == "column":
+            batch.client, batch.clients = "", [f"client-{randomness.randrange(3)}" for _ in range(count)]
+            batch.numbers = randomness.sample(range(first, first + 100), count)
         return batch
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from itertools import accumulate, groupby, pairwise
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -84,16 +84,15 @@ _OPERATIONS = pa.schema(
         "key": pa.binary(),
         "value": pa.binary(),
         "expires_at": pa.int64(),
-        "client": _run(pa.string()),
-        "first_number": _run(pa.uint64()),
+        "client": pa.string(),
+        "number": pa.uint64(),
         "is_txn": _run(pa.bool_()),
         "outcome": pa.uint8(),
     }
 )
-"""`place` is the row's index in its piece. `begin`, `first_seq` and `first_number` describe the first row of its
-run. All operations of a transaction have the same request number."""
-_RUNS = (pa.int32(), pa.int64(), pa.uint64(), pa.int64(), pa.int64(), pa.string(), pa.bool_())
-"""Types of begin, first_seq, first_number, epoch, time_ms, client and is_txn."""
+"""`place` is the row's index in its piece. A run is a batch; `begin` and `first_seq` describe its first row."""
+_RUNS = (pa.int32(), pa.int64(), pa.int64(), pa.int64(), pa.bool_())
+"""Types of begin, first_seq, epoch, time_ms and is_txn."""
 _ROW_INDEXES = pa.array(range(2 * PIECE_ROWS), pa.int32())
 
 _REQUESTS = pa.schema(
@@ -113,10 +112,7 @@ _REQUESTS = pa.schema(
 )
 
 _SEQ = "first_seq + (place - begin)"
-_LOGGED = f"""
-epoch, {_SEQ}, time_ms, op, key, {key_hash("key")}, value, client,
-first_number + if(is_txn, 0, place - begin)::UBIGINT, is_txn, expires_at
-"""
+_LOGGED = f"epoch, {_SEQ}, time_ms, op, key, {key_hash('key')}, value, client, number, is_txn, expires_at"
 _UPSERT = f"""
 INSERT INTO state.kv_{{space}}
 SELECT key, value, octet_length(value), epoch, {_SEQ}, expires_at FROM operations
@@ -189,7 +185,7 @@ class FlushWriter:
             "newest": _table(_NEWEST, [newest]),
             "deleted": _table(_DELETED, [deleted]),
             "operations": _operations(done),
-            "requests": _requests(done),
+            "requests": pa.concat_tables([_requests(done), *_gathered_requests(done)]),
             "txns": _txns(done),
             "rolled_back": _operations(undone),
             "traces": _traces([*done, *undone]),
@@ -351,7 +347,10 @@ class _Piece:
         self.keys: list[bytes] = []
         self._values: list[bytes | None] = []
         self._kinds, self._outcomes = bytearray(), bytearray()
-        self._expires_at: dict[int, int] = {}
+        self._clients: list[str | None] = []
+        self._numbers: list[int | None] = []
+        self._expires_at: list[int | None] = []
+        """Ends with the last batch that has a TTL."""
         self._runs: list[tuple[Any, ...]] = []
         """For each run: its end, then its values for the columns of `_RUNS`."""
 
@@ -367,40 +366,29 @@ class _Piece:
         self._values += batch.values or [None] * count
         self._kinds += batch.kinds
         self._outcomes += applied
-        for i, ttl_ms in batch.ttls_ms.items():
-            self._expires_at[begin + i] = b.expiry_ms(ttl_ms, logged.time_ms)
-        self._add_runs(logged, batch.numbers, begin, count)
-
-    def _add_runs(self, logged: LoggedBatch, numbers: Sequence[int], begin: int, count: int) -> None:
-        """Add the runs for `count` applied operations with these request numbers."""
-        client, head, seq = logged.batch.client, logged.batch.kinds[0], logged.first
-        runs: list[tuple[int | None, int]]
+        if batch.ttls_ms:
+            self._expires_at += [None] * (begin - len(self._expires_at)) + b.expiries_ms(batch, logged.time_ms)
+        client, numbers, head = batch.client, batch.numbers, logged.batch.kinds[0]
         if head == b.TXN_STEP:  # held writes are recorded under the request_id of their transaction
             client, number = step_of(logged.batch, 0).txn
-            runs = [(number, count)]
-        elif head == b.DECIDE and numbers:
-            runs = [(number, len([*same])) for number, same in groupby(numbers)]
-        elif not numbers or isinstance(numbers, range):
-            runs = [(numbers[0] if numbers else None, count)]
-        else:
-            runs = [(number, 1) for number in numbers]
-        rest = (logged.epoch, logged.time_ms, b.shown_client(client), head in (b.DECIDE, b.TXN_STEP))
-        for first_number, length in runs:
-            self._runs.append((begin + length, begin, seq, first_number, *rest))
-            begin, seq = begin + length, seq + length
+            numbers = [number] * count
+        self._clients += map(b.shown_client, batch.clients) if batch.clients else [b.shown_client(client)] * count
+        self._numbers += numbers or [None] * count
+        is_txn = head in (b.DECIDE, b.TXN_STEP)
+        self._runs.append((begin + count, begin, logged.first, logged.epoch, logged.time_ms, is_txn))
 
     def rows(self) -> Any:
         count = len(self.keys)
         ends, *columns = zip(*self._runs, strict=True) if count else [()] * (1 + len(_RUNS))
         run_ends = pa.array(ends, pa.int32())
-        begins, seqs, numbers, epochs, times_ms, clients, are_txns = [
+        begins, seqs, epochs, times_ms, are_txns = [
             # from_arrays validates its input and takes forty times as long.
             pa.Array.from_buffers(_run(type), count, [None], 0, 0, [run_ends, pa.array(column, type)])
             for column, type in zip(columns, _RUNS, strict=True)
         ]
         expires_at = pa.nulls(count, pa.int64())
         if self._expires_at:
-            expires_at = pa.array([*map(self._expires_at.get, range(count))], pa.int64())
+            expires_at = pa.array(self._expires_at + [None] * (count - len(self._expires_at)), pa.int64())
         return pa.record_batch(
             [
                 _row_indexes(count),
@@ -412,8 +400,8 @@ class _Piece:
                 pa.array(self.keys, pa.binary()),
                 pa.array(self._values, pa.binary()),
                 expires_at,
-                clients,
-                numbers,
+                pa.array(self._clients, pa.string()),
+                pa.array(self._numbers, pa.uint64()),
                 are_txns,
                 _codes(self._outcomes),
             ],
@@ -512,7 +500,7 @@ def _traces(batches: Iterable[LoggedBatch]) -> Any:
 
 
 def _requests(batches: Iterable[LoggedBatch]) -> Any:
-    """Build the table from which repeated requests are answered, with one row per batch (R6)."""
+    """Build the table from which repeated requests are answered, with one row per batch of one client (R6)."""
     rows = []
     for logged in batches:
         batch, numbers = logged.batch, logged.batch.numbers
@@ -537,6 +525,57 @@ def _requests(batches: Iterable[LoggedBatch]) -> Any:
     return _rows(_REQUESTS, rows)
 
 
+def _gathered_requests(batches: Iterable[LoggedBatch]) -> Iterator[Any]:
+    """Yield further pieces of that table, with one row per evaluated operation in a column of clients."""
+    piece: list[LoggedBatch] = []
+    count = 0
+    for logged in batches:
+        if logged.batch.clients:
+            piece.append(logged)
+            count += len(logged.outcomes)
+        if count >= PIECE_ROWS:
+            yield _single_requests(piece)
+            piece, count = [], 0
+            time.sleep(PIECE_PAUSE_S)
+    if piece:
+        yield _single_requests(piece)
+
+
+def _single_requests(batches: list[LoggedBatch]) -> Any:
+    """Return a row per operation. Its `first_seq` is its own seq, or that of a neighbour if it changed nothing."""
+    clients: list[str] = []
+    numbers: list[int] = []
+    epochs: list[int] = []
+    seqs: list[int] = []
+    times_ms: list[int] = []
+    told: list[bytes | None] = []
+    for logged in batches:
+        count, end = len(logged.outcomes), logged.first + seqs_taken(logged.outcomes)
+        clients += logged.batch.clients
+        numbers += logged.batch.numbers
+        epochs += [logged.epoch] * count
+        times_ms += [logged.time_ms] * count
+        if end - logged.first == count:
+            seqs += range(logged.first, end)
+        else:
+            firsts = accumulate(logged.outcomes[:-1].translate(_APPLIED), initial=logged.first)
+            seqs += [min(seq, end - 1) for seq in firsts]
+        told += [None] * count
+        for i, value in returned_values(logged).items():
+            told[i - count] = encode_cbor({0: value})
+    outcomes = b"".join([logged.outcomes for logged in batches])
+    digests = b"".join([logged.digests for logged in batches])
+    number, nulls = pa.array(numbers, pa.uint64()), pa.nulls(len(numbers), pa.binary())
+    results = _cut(outcomes, 1), _cut(digests, b.DIGEST_BYTES)
+    rows = _table(_REQUESTS, [clients, number, number, nulls, nulls, *results, epochs, seqs, times_ms, told])
+    return rows.filter([outcome != b.REPEATED for outcome in outcomes]) if b.REPEATED in outcomes else rows
+
+
+def _cut(data: bytes, width: int) -> Any:
+    """Return an array of the consecutive pieces of `data`."""
+    return pa.Array.from_buffers(pa.binary(width), len(data) // width, [None, pa.py_buffer(data)]).cast(pa.binary())
+
+
 def _pack_numbers(numbers: Sequence[int]) -> bytes:
     """Encode request numbers as CBOR. A range needs only its first number, since the outcomes give the count."""
     if isinstance(numbers, range) and numbers.step == 1:
@@ -553,5 +592,7 @@ def _rows(schema: Any, rows: Sequence[tuple[Any, ...]]) -> Any:
 
 
 def _table(schema: Any, columns: Sequence[Any]) -> Any:
-    arrays = [pa.array(column, field.type) for field, column in zip(schema, columns, strict=True)]
+    arrays = [
+        c if isinstance(c, pa.Array) else pa.array(c, field.type) for field, c in zip(schema, columns, strict=True)
+    ]
     return pa.table(arrays, schema=schema)

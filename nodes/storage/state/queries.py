@@ -32,15 +32,25 @@ from bus_kv.core.disk import (
     SnapshotRead,
     Unread,
 )
-from bus_kv.knobs import NUMBER_MAX
+from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX
 from bus_kv.protocol.ranges import PREFIX_BYTES, is_part, keyspace_in, token_range
-from nodes.storage.schema import OP_NAME, ROLLED_BACK, SIZES, USER_KEY, in_range, index_among, key_hash, unexpired
+from nodes.storage.schema import (
+    OP_NAME,
+    REQUEST_KEY,
+    ROLLED_BACK,
+    SIZES,
+    USER_KEY,
+    in_range,
+    index_among,
+    key_hash,
+    unexpired,
+)
 from nodes.storage.state.changes import read_changes, read_forgotten
 from nodes.storage.state.layout import EMPTY_SCOPE, Scope, records_in
 from nodes.storage.state.snapshot import ChunkReader
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
     from duckdb import DuckDBPyConnection
@@ -68,6 +78,15 @@ SAMPLE_KEYS = 20_000
 REQUESTS_MAX = 10_000
 """Maximum number of a client's batches that may overlap the requested numbers. A client that exceeds it is not
 increasing its numbers, and all its requests count as forgotten."""
+_RUNS_IN = """
+WITH spans AS (SELECT unnest($1::VARCHAR[]) AS name, unnest($2::UBIGINT[]) AS low, unnest($3::UBIGINT[]) AS high)
+SELECT {once} client, first, numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, told FROM state.requests
+SEMI JOIN (SELECT name, min(low) AS low, max(high) AS high FROM spans GROUP BY name) AS hulls
+    ON client = hulls.name AND last >= hulls.low AND first <= hulls.high
+SEMI JOIN spans ON client = spans.name AND last >= spans.low AND first <= spans.high
+WHERE last >= $4 AND first <= $5 AND {is_own} LIMIT {limit}
+"""
+"""The first join keeps most rows of a client from being compared with each of its spans."""
 BUCKET_KEYS = 500_000
 """Approximate number of keys that a walk reads at once."""
 
@@ -89,15 +108,15 @@ class NoPart(Exception):
 
 
 def clients_of(db: DuckDBPyConnection, scope: Scope) -> list[Row]:
-    """Return each known client with its highest request number. Raises duckdb.Error."""
+    """Return the result of `ClientsOf`. Raises duckdb.Error."""
     return db.execute(
         f"""
         SELECT client, max(number) FROM (
-            SELECT client, last AS number FROM state.requests WHERE {scope.own_requests}
-            UNION ALL SELECT client, floor FROM state.clients WHERE {scope.own_floors}
-        ) GROUP BY client
+            SELECT client, last AS number, time_ms FROM state.requests WHERE {scope.own_requests}
+            UNION ALL SELECT client, floor, time_ms FROM state.clients WHERE {scope.own_floors}
+        ) GROUP BY client ORDER BY max(time_ms) DESC, client LIMIT {LISTED_CLIENTS_MAX}
         """
-    ).fetchall()
+    ).fetchall()[::-1]
 
 
 class Reader:
@@ -375,23 +394,41 @@ class Reader:
     # ---- requests and history ----
 
     def _requests_of(self, query: RequestsOf) -> list[Any]:
-        """Read a client's floor and requests in one transaction, because retention turns requests into floors."""
-        scope = self._holding
-        once = "DISTINCT ON (epoch, first_seq)" if scope.sources else ""
+        """Read floors and requests in one transaction, because retention turns requests into floors."""
+        scope, clients = self._holding, [*dict.fromkeys([client for client, _, _ in query.spans])]
+
+        def highest(column: str, table: str, is_own: str, names: Sequence[str]) -> dict[str, int]:
+            statement = (
+                f"SELECT client, max({column}) FROM state.{table} "
+                f"WHERE {is_own} AND client IN (SELECT unnest(?::VARCHAR[])) GROUP BY client"
+            )
+            return dict(self._fetch(statement, [names]) if names else ())
+
         with self._transaction():
-            floors = self._fetch(
-                f"SELECT max(floor) FROM state.clients WHERE {scope.own_floors} AND client = ?", [query.client]
-            )
-            rows = self._fetch(
-                f"SELECT {once} numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, told "
-                "FROM state.requests WHERE last >= ? AND first <= ? AND client = ? "
-                f"AND {scope.own_requests} LIMIT {REQUESTS_MAX + 1}",
-                [query.first, query.last, query.client],
-            )
-        if len(rows) > REQUESTS_MAX:
-            return [NUMBER_MAX]
-        floor = floors[0][0]
-        return [-1 if floor is None else floor, *map(_decode_request, rows)]
+            floors = dict.fromkeys(clients, -1) | highest("floor", "clients", scope.own_floors, clients)
+            lasts = highest("last", "requests", scope.own_requests, query.unlisted)
+            runs = self._runs_in(query.spans)
+        highests = {client: max(floors[client], lasts.get(client, -1)) for client in query.unlisted}
+        return [
+            (client, floors[client] if client in runs else NUMBER_MAX, highests.get(client), runs.get(client, []))
+            for client in clients
+        ]
+
+    def _runs_in(self, spans: list[tuple[str, int, int]]) -> dict[str, list[Row]]:
+        """Return the batches of each client that overlap its spans. A client with too many is left out."""
+        clients, lows, highs = map(list, zip(*spans, strict=True))
+        once = f"DISTINCT ON ({', '.join(REQUEST_KEY)})" if self._holding.sources else ""
+        statement = _RUNS_IN.format(once=once, is_own=self._holding.own_requests, limit=REQUESTS_MAX + 1)
+        rows = self._fetch(statement, [clients, lows, highs, min(lows), max(highs)])
+        runs: dict[str, list[Row]] = {client: [] for client in clients}
+        if len(rows) <= REQUESTS_MAX:
+            for row in rows:
+                runs[row[0]].append(_decode_request(row[1:]))
+            return runs
+        if len(runs) == 1:
+            return {}
+        half = {*[*runs][::2]}
+        return self._runs_in([s for s in spans if s[0] in half]) | self._runs_in([s for s in spans if s[0] not in half])
 
     def _history_of(self, query: HistoryOf) -> list[Row]:
         spaces = [s.space for s in self._holding.segments if s.reach.has(query.key)]
@@ -462,8 +499,8 @@ def read_page(
 
 
 def _decode_request(row: Row) -> Row:
-    packed, indexes, outcomes, *rest, returned = row
-    numbers = cbor2.loads(packed)
+    first, packed, indexes, outcomes, *rest, returned = row
+    numbers = cbor2.loads(packed) if packed else first
     if isinstance(numbers, int):  # see `_pack_numbers` in state/flush.py
         numbers = range(numbers, numbers + len(outcomes))
     indexes = cbor2.loads(indexes) if indexes else ()

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from nodes.storage.schema import HISTORY
+from nodes.storage.schema import HISTORY, REQUEST_KEY
 from nodes.storage.state.changes import note_forgotten
 from nodes.storage.state.file import Change
 
@@ -137,9 +137,9 @@ def _copy_floors(layout: Layout, db: DuckDBPyConnection) -> Change:
 
 def _delete_duplicates(file: StateFile, number: int, db: DuckDBPyConnection) -> None:
     """Delete a former owner's requests that all its heirs also have elsewhere. Snapshots create such duplicates."""
+    is_same = " AND ".join([f"other.{column} = requests.{column}" for column in REQUEST_KEY])
     elsewhere = [
-        "EXISTS (FROM state.requests AS other WHERE other.epoch = requests.epoch "
-        f"AND other.first_seq = requests.first_seq AND owner <> {number} AND {heir.own_requests})"
+        f"EXISTS (FROM state.requests AS other WHERE {is_same} AND owner <> {number} AND {heir.own_requests})"
         for heir in file.scopes.values()
         if number in heir.sources
     ]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nodes.storage.schema import HISTORY, OPERATION_BYTES, between, scalar, up_to
+from nodes.storage.schema import HISTORY, OPERATION_BYTES, REQUEST_KEY, between, scalar, up_to
 from nodes.storage.state.layout import records_in
 
 if TYPE_CHECKING:
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 SECTION_BYTES = 8 << 20
 SECTION_SEQS = 1024
 SECTION_RUNS = 32
-"""A section of requests covers this many runs of SECTION_SEQS seqs."""
+SECTION_ROWS = 65_536
+"""A section of requests covers SECTION_RUNS runs of SECTION_SEQS seqs, or fewer if they reach SECTION_ROWS."""
 REMAINDERS_MAX = 4
 """Cached remainders, and thus the number of snapshots that can be read concurrently at full speed."""
 _ORDER = {
@@ -33,7 +34,7 @@ _ORDER = {
     "traces": ("epoch", "seq"),
     "txns": ("epoch", "seq", "place"),
     "forgotten": ("low", "high", "created", "epoch", "seq"),
-    "requests": ("epoch", "first_seq"),
+    "requests": REQUEST_KEY,
     "clients": ("client",),
 }
 """The sort key of each table. `forgotten` follows `oplog`, and `clients` follows `requests`, because they record
@@ -51,7 +52,7 @@ class _Cursor(NamedTuple):
     """Number of sections, fixed at the start of a table because the data may grow. It partitions the records. For
     other tables it only indicates progress."""
     after: list[Any] | None
-    """Sort key after which reading continues."""
+    """Sort key after which reading continues, or its first columns."""
 
 
 class ChunkReader:
@@ -94,11 +95,11 @@ class ChunkReader:
             end = self._section_end(scope, name, first, last)
             wanted = between(first, end or last, _ORDER[name][1])
             if end:
-                start = [*end, _LAST_PLACE][: len(_ORDER[name])]
+                start = [*end, _LAST_PLACE] if name == "txns" else [*end]
                 following = _Cursor(name, min(section + 1, sections - 1), sections, start)
         order, rows = ", ".join(_ORDER[name]), None
         if after is not None:
-            wanted += f" AND ({order}) > ({', '.join('?' * len(after))})"
+            wanted += f" AND ({', '.join(_ORDER[name][: len(after)])}) > ({', '.join('?' * len(after))})"
         if source := rows_of(scope, name):
             once = f"DISTINCT ON ({order})" if name == "requests" and scope.sources else ""
             statement = f"SELECT {once} {_SENT} FROM {source} WHERE {wanted} ORDER BY {order}"
@@ -112,7 +113,8 @@ class ChunkReader:
             statement = (
                 f"SELECT epoch, max(first_seq) FROM {rows_of(scope, name)} "
                 f"WHERE {between(start, last, 'first_seq')} GROUP BY epoch, first_seq // {SECTION_SEQS} "
-                f"ORDER BY ALL LIMIT 1 OFFSET {SECTION_RUNS - 1}"
+                f"WINDOW runs AS (ORDER BY epoch, max(first_seq)) QUALIFY row_number() OVER runs >= {SECTION_RUNS} "
+                f"OR sum(count(*)) OVER runs >= {SECTION_ROWS} ORDER BY ALL LIMIT 1"
             )
         elif self._db.execute(f"SELECT 1 FROM state.{name} LIMIT 1").fetchall():
             statement = (

@@ -221,7 +221,7 @@ def _applied(logged: LoggedBatch) -> Iterator[Logged]:
     batch = logged.batch
     indexes = [i for i, outcome in enumerate(logged.outcomes) if outcome in b.APPLIED]
     for seq, i in enumerate(indexes, logged.first):
-        identity = identity_of(batch.client, *batch.identity(i)) if batch.client else None
+        identity = identity_of(batch.client_of(i), *batch.identity(i)) if batch.client_of(i) else None
         value, ttl_ms = batch.values[i] if batch.values else None, batch.ttls_ms.get(i)
         expires_at = None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms)
         kind = "expire" if batch.kinds[i] == b.EXPIRE else "delete" if value is None else "put"

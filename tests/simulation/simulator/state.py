@@ -28,15 +28,17 @@ from bus_kv.core.disk import (
 from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import decode_batch
+from bus_kv.protocol.logged import seqs_taken
 from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges, is_part, key_in, keyspace_in
 from bus_kv.protocol.transactions import read_held
-from nodes.kv.dedup import Run, run_of
+from nodes.kv.dedup import FirstResult, Run, run_of
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from bus_kv.core.disk import Query
+    from bus_kv.protocol.logged import LoggedBatch
     from nodes.kv.cache import Record
     from tests.simulation.simulator.disk import Disk
     from tests.simulation.simulator.world import World
@@ -46,6 +48,19 @@ URGENT_NS = (300 * MICROSECOND_NS, 10 * MILLISECOND_NS)
 QUERY_NS = (50 * MICROSECOND_NS, 6 * MILLISECOND_NS)
 HEALED_QUERY_NS = (50 * MICROSECOND_NS, MILLISECOND_NS)
 """Duration of a query after healing. Two fit into the shortest attempt of a request."""
+
+
+def stored_runs(logged: LoggedBatch) -> list[tuple[str, Run]]:
+    """Return the rows of `requests` for a batch: one, or one per evaluated operation in a column of clients."""
+    batch, run, last = logged.batch, run_of(logged), logged.first + seqs_taken(logged.outcomes) - 1
+    rows = [(batch.client, run)] if batch.client else []
+    for i, client in enumerate(batch.clients):
+        result, number = FirstResult(run, i), batch.numbers[i]
+        if result.outcome != b.REPEATED:
+            returned = {} if result.returned is None else {0: result.returned}
+            single = range(number, number + 1), (), bytes([result.outcome]), result.digest
+            rows.append((client, Run(*single, run.epoch, min(result.seq, last), run.time_ms, returned)))
+    return rows
 
 
 class Group:
@@ -117,8 +132,11 @@ class Group:
 
     def _add_requests(self, requests: list[tuple[str, Run]]) -> None:
         """A returning part brings requests that the group already has."""
-        known = {(run.epoch, run.first) for _, run in self.requests}
-        self.requests += [(c, run) for c, run in requests if (run.epoch, run.first) not in known]
+        known = {(run.epoch, run.first, c, run.numbers[0]) for c, run in self.requests}
+        self._keep_requests([(c, run) for c, run in requests if (run.epoch, run.first, c, run.numbers[0]) not in known])
+
+    def _keep_requests(self, requests: list[tuple[str, Run]]) -> None:
+        self.requests += requests
         for client, run in requests:
             self.clients[client] = max(self.clients.get(client, -1), run.numbers[-1])
 
@@ -148,16 +166,13 @@ class Group:
             for i, outcome in enumerate(logged.outcomes):
                 if outcome in b.APPLIED:
                     value = batch.values[i] if batch.values else None
-                    identity = (batch.client, *batch.identity(i)) if batch.client else ("", 0, 0)
+                    identity = (batch.client_of(i), *batch.identity(i)) if batch.client_of(i) else ("", 0, 0)
                     row = (logged.epoch, seq, batch.kinds[i], batch.keys[i], value, *identity)
                     ttl_ms = batch.ttls_ms.get(i)
                     ends_ms = None if ttl_ms is None else b.expiry_ms(ttl_ms, logged.time_ms)
                     self.oplog.append((*row, logged.time_ms, outcome, ends_ms))
                     seq += 1
-            if batch.client:
-                self.requests.append((batch.client, run_of(logged)))
-                newest = self.clients.get(batch.client, -1)
-                self.clients[batch.client] = max(newest, batch.numbers[-1])
+            self._keep_requests(stored_runs(logged))
         for logged in flush.rolled_back:
             seq = logged.first
             for key, outcome in zip(logged.batch.keys, logged.outcomes, strict=True):
@@ -209,12 +224,14 @@ class Group:
         return [keys[len(keys) // 2]] if len(keys) > 1 else []
 
     def _requests_of(self, query: RequestsOf) -> list[Any]:
-        runs = [
-            run
-            for client, run in self.requests
-            if client == query.client and run[0][0] <= query.last and run[0][-1] >= query.first
-        ]
-        return [-1, *runs]
+        spans: dict[str, list[tuple[int, int]]] = {}
+        for client, first, last in query.spans:
+            spans.setdefault(client, []).append((first, last))
+        runs: dict[str, list[Run]] = {client: [] for client in spans}
+        for client, run in self.requests:
+            if client in spans and any(run[0][0] <= last and run[0][-1] >= first for first, last in spans[client]):
+                runs[client].append(run)
+        return [(c, -1, self.clients.get(c, -1) if c in query.unlisted else None, runs[c]) for c in spans]
 
     def _keys_after(self, query: KeysAfter) -> list[Any]:
         order = sorted((position, key) for key, (position, _) in self.rows.items())

@@ -9,18 +9,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from bus_kv.core.disk import (
-    Drop,
-    Expiring,
-    HistoryOf,
-    KeysAfter,
-    Lookup,
-    Mark,
-    RangeCount,
-    RangeRead,
-    RequestsOf,
-    Unread,
-)
+from bus_kv.core.disk import Drop, Expiring, HistoryOf, KeysAfter, Lookup, Mark, RangeCount, RangeRead, Unread
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.ranges import key_in, position_of, prefix_of
@@ -274,7 +263,7 @@ def test_a_group_that_was_never_flushed_is_empty(state: State, query: Any) -> No
 
 def test_counts_and_requests_of_an_unknown_group(state: State) -> None:
     assert state.ask(RangeCount(1, "none", b"", None)) == [0]
-    assert state.ask(RequestsOf(1, "none", "c", 0, 9)) == [-1]
+    assert state.requests("c", 0, 9, "none") == [-1]
     assert state.ask(Lookup(1, "none", [b"k"], [b"a", b"b"], 1)) == [2]
     assert "none" not in state.store.clients()
 
@@ -402,10 +391,10 @@ def test_requests_are_found_by_their_numbers(state: State, writer: Writer) -> No
     reported: dict[int, bytes] = {}
     dense = (range(5, 8), (), bytes([b.CREATED] * 3), b.digests(gapless), 3, 1, 1000, reported)
     sparse = ([10, 10, 12], [0, 1, 0], bytes([b.REPLACED] * 3), b.digests(gapless), 3, 4, 1000, reported)
-    assert state.ask(RequestsOf(1, "g1", "c", 7, 9)) == [-1, dense]
-    assert state.ask(RequestsOf(1, "g1", "c", 8, 9)) == [-1]
-    assert sorted(state.ask(RequestsOf(1, "g1", "c", 0, 20))[1:], key=lambda r: r[5]) == [dense, sparse]
-    assert len(state.ask(RequestsOf(1, "g1", "c", 2**64 - 1, 2**64 - 1))) == 2
+    assert state.requests("c", 7, 9) == [-1, dense]
+    assert state.requests("c", 8, 9) == [-1]
+    assert sorted(state.requests("c", 0, 20)[1:], key=lambda r: r[5]) == [dense, sparse]
+    assert len(state.requests("c", 2**64 - 1, 2**64 - 1)) == 2
     assert sorted(state.store.clients()["g1"]) == [("c", 2**64 - 1), ("other", 5)]
 
 

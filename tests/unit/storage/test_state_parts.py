@@ -129,7 +129,7 @@ class Node:
 
     def _check_requests(self, name: str, own: Contents) -> None:
         """Check that each request is stored once, or is old and covered by the floor."""
-        floor, *runs = self.state.ask(disk.RequestsOf(1, name, "c", 0, MUCH))
+        floor, *runs = self.state.requests("c", 0, MUCH, name)
         known, times_ms = [run[0][0] for run in runs], {row[1]: row[6] for row in own.requests}
         assert sorted(known) == sorted(times_ms.keys() & known)
         assert floor in (-1, *times_ms)

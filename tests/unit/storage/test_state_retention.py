@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from bus_kv.core.disk import RequestsOf
 from tests.support.state import State, Writer, open_state, puts
 
 
@@ -54,8 +53,8 @@ def test_deleted_requests_raise_the_floor(tmp_path: Path, writer: Writer) -> Non
         state.do(writer.flush(batch, idle, time_ms=time_ms))
         state.store.close()
     state = State(tmp_path)
-    assert state.ask(RequestsOf(1, "g1", "c", 0, 99))[0] == 20
-    assert [row[5] for row in state.ask(RequestsOf(1, "g1", "c", 0, 99))[1:]] == [5]
+    assert state.requests("c", 0, 99)[0] == 20
+    assert [row[5] for row in state.requests("c", 0, 99)[1:]] == [5]
     assert sorted(state.store.clients()["g1"]) == [("c", 30), ("idle-10", 10), ("idle-20", 20), ("idle-30", 30)]
     state.store.close()
 
