@@ -23,10 +23,11 @@ class Log:
 
     def __init__(self) -> None:
         self.entries: list[LogEntry] = []
+        self.start = (0, 0)
 
     @property
     def last(self) -> tuple[int, int]:
-        return (self.entries[-1].epoch, self.entries[-1].last) if self.entries else (0, 0)
+        return (self.entries[-1].epoch, self.entries[-1].last) if self.entries else self.start
 
     def ns_at(self, time_ms: int) -> int:
         return time_ms * 1_000_000
@@ -38,11 +39,11 @@ class Log:
 
 
 class Alone:
-    def __init__(self, knobs: Knobs | None = None, recovered: Recovered = EMPTY) -> None:
+    def __init__(self, knobs: Knobs | None = None, recovered: Recovered = EMPTY, group: str = "g1") -> None:
         self.asked: list[Any] = []
         """Pending disk queries with their callbacks."""
         self.store = Store(
-            "g1", recovered, knobs or Knobs(), Sizes(1 << 20), lambda *question: self.asked.append(question), lambda: 0
+            group, recovered, knobs or Knobs(), Sizes(1 << 20), lambda *question: self.asked.append(question), lambda: 0
         )
         self.log = self.store.log = Log()
         self.committed = 0
@@ -70,5 +71,5 @@ class Alone:
 
     def commit(self) -> None:
         for entry in self.log.entries[self.committed :]:
-            self.store.apply(entry, ())
+            self.store.apply(entry, [(entry.epoch, 0)])
         self.committed = len(self.log.entries)

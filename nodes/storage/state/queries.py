@@ -80,13 +80,16 @@ REQUESTS_MAX = 10_000
 increasing its numbers, and all its requests count as forgotten."""
 _RUNS_IN = """
 WITH spans AS (SELECT unnest($1::VARCHAR[]) AS name, unnest($2::UBIGINT[]) AS low, unnest($3::UBIGINT[]) AS high)
-SELECT {once} client, first, numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, told FROM state.requests
-SEMI JOIN (SELECT name, min(low) AS low, max(high) AS high FROM spans GROUP BY name) AS hulls
-    ON client = hulls.name AND last >= hulls.low AND first <= hulls.high
-SEMI JOIN spans ON client = spans.name AND last >= spans.low AND first <= spans.high
-WHERE last >= $4 AND first <= $5 AND {is_own} LIMIT {limit}
+SELECT {once} client, first, numbers, indexes, outcomes, digests, epoch, first_seq, time_ms, told FROM (
+    FROM state.requests
+    SEMI JOIN (SELECT name, min(low) AS low, max(high) AS high FROM spans GROUP BY name) AS hulls
+        ON client = name AND last >= low AND first <= high
+    WHERE last >= $4 AND first <= $5 AND {is_own} AND (
+        first < last OR first IN (SELECT low FROM spans) OR client IN (SELECT name FROM spans WHERE low < high)
+    )
+) SEMI JOIN spans ON client = name AND last >= low AND first <= high LIMIT {limit}
 """
-"""The first join keeps most rows of a client from being compared with each of its spans."""
+"""Only the last join decides. It compares a row with each span of its client, so most rows are ruled out before."""
 BUCKET_KEYS = 500_000
 """Approximate number of keys that a walk reads at once."""
 

@@ -7,8 +7,10 @@ from hypothesis import strategies as st
 
 from bus_kv.knobs import Knobs
 from bus_kv.protocol.batch import ABSENT, CREATED, DELETED, PUT, REFUSED, REPEATED, REPLACED, Batch, digests
+from bus_kv.protocol.logged import LoggedBatch
 from nodes.kv import dedup
 from nodes.kv.dedup import DedupWindow, DiskRuns, Run
+from tests.simulation.simulator.state import stored_runs
 from tests.support.slow import for_all
 
 WINDOW_MS = 1000
@@ -29,18 +31,29 @@ def make_batch(client: str, identities: list[tuple[int, int]]) -> Batch:
     )
 
 
+def make_column(ids: list[tuple[str, int]]) -> Batch:
+    count, clients, numbers = len(ids), [client for client, _ in ids], [number for _, number in ids]
+    return Batch(bytes([PUT]) * count, [b"k"] * count, [b"v"] * count, numbers=numbers, clients=clients)
+
+
+def on_disk_of_a(runs: list[Run], floor: int = -1) -> DiskRuns:
+    return DiskRuns([("a", floor, None, runs)], 0)
+
+
 IDENTITIES = st.lists(
     st.tuples(st.integers(0, 12) | st.sampled_from([2**63, 2**64 - 1]), st.integers(0, 2)),
     min_size=1,
     max_size=5,
     unique=True,
 )
-BATCHES = st.builds(make_batch, st.sampled_from(["a", "b"]), IDENTITIES)
+CLIENTS = st.sampled_from(["a", "b"])
+COLUMNS = st.lists(st.tuples(CLIENTS, st.integers(0, 12)), min_size=1, max_size=5, unique=True)
+BATCHES = st.builds(make_batch, CLIENTS, IDENTITIES) | st.builds(make_column, COLUMNS)
 
 
 def log(window: DedupWindow, batch: Batch, outcomes: bytes, first: int, time_ms: int) -> Run:
     run = Run(batch.numbers, batch.indexes, outcomes, digests(batch), 1, first, time_ms, {})
-    window.add(batch.client, run)
+    window.add(batch.client or batch.clients, run)
     return run
 
 
@@ -50,7 +63,7 @@ def test_the_window_remembers_the_first_result_of_each_identity(batches: list[Ba
     window, model = DedupWindow(KNOBS, (), 0), dict[Any, Any]()
     for seq, batch in enumerate(batches):
         seen = {i: evaluated and evaluated.outcome for i, evaluated in window.seen(batch, None).items()}
-        identities = {i: (batch.client, *batch.identity(i)) for i in range(len(batch))}
+        identities = {i: (batch.client_of(i), *batch.identity(i)) for i in range(len(batch))}
         assert seen == {i: model[id] for i, id in identities.items() if id in model}
         outcomes = bytes(REPEATED if i in seen else data.draw(OUTCOMES) for i in identities)
         log(window, batch, outcomes, seq * 10, time_ms=0)
@@ -62,15 +75,15 @@ def test_an_evicted_request_is_never_treated_as_new(batches: list[Batch], runs_m
     window, model = DedupWindow(Knobs(dedup_runs_max=runs_max), (), 0), dict[Any, Any]()
     disk: list[tuple[str, Run]] = []
     for seq, batch in enumerate(batches):
-        runs = DiskRuns(-1, [run for client, run in disk if client == batch.client], 0)
+        runs = DiskRuns([(id, -1, None, [run for client, run in disk if client == id]) for id in "ab"], 0)
         seen = window.seen(batch, runs if window.cold(batch) else None)
-        identities = {i: (batch.client, *batch.identity(i)) for i in range(len(batch))}
+        identities = {i: (batch.client_of(i), *batch.identity(i)) for i in range(len(batch))}
         assert {i: evaluated and evaluated.seq for i, evaluated in seen.items()} == {
             i: model[id] for i, id in identities.items() if id in model
         }
         outcomes = bytes(REPEATED if i in seen else CREATED for i in identities)
-        run = log(window, batch, outcomes, seq * 10, time_ms=0)
-        disk.append((batch.client, run))
+        log(window, batch, outcomes, seq * 10, time_ms=0)
+        disk += stored_runs(LoggedBatch(batch, outcomes, digests(batch), 1, seq * 10, 0))
         new = [id for i, id in identities.items() if i not in seen]
         model |= {id: seq * 10 + place for place, id in enumerate(new)}
         window.evict_flushed(flushed=seq * 10)
@@ -79,7 +92,7 @@ def test_an_evicted_request_is_never_treated_as_new(batches: list[Batch], runs_m
 def test_a_request_older_than_the_window_is_known_to_be_forgotten() -> None:
     window, batch = DedupWindow(KNOBS, [("a", 9)], 0), make_batch("a", [(7, 0)])
     assert window.cold(batch)
-    assert window.seen(batch, DiskRuns(floor=8, runs=[], flushes=0)) == {0: None}
+    assert window.seen(batch, on_disk_of_a([], floor=8)) == {0: None}
 
 
 def test_a_number_above_those_on_disk_needs_no_disk_read() -> None:
@@ -113,7 +126,7 @@ def test_search_time_does_not_depend_on_the_clients_numbers(monkeypatch: pytest.
     monkeypatch.setattr(Run, "find", counted)
     again = make_batch("a", [(number * count + 7, 0) for number in range(30)])
     if on_disk:
-        window, known = DedupWindow(KNOBS, [("a", 20 * count)], 0), DiskRuns(-1, runs, 0)
+        window, known = DedupWindow(KNOBS, [("a", 20 * count)], 0), on_disk_of_a(runs)
     else:
         known = None
     assert [*window.seen(again, known)] == [*range(20)]
@@ -129,8 +142,38 @@ def test_excess_overlapping_runs_on_disk_count_as_forgotten(monkeypatch: pytest.
         log(window, make_batch("b", [(i, 0), (10**5 + i, 0)]), bytes([CREATED]) * 2, i, time_ms=0)
         for i in range(last + 1)
     ]
-    seen = window.seen(make_batch("a", [(last, 0)]), DiskRuns(-1, runs, 0))
+    seen = window.seen(make_batch("a", [(last, 0)]), on_disk_of_a(runs))
     assert (seen[0] is None) is (single_max < last * 2)
+
+
+def test_the_operations_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dedup, "WINDOW_BYTES_MAX", 100 * dedup.SINGLE_BYTES)
+    window, batches = DedupWindow(KNOBS, (), 0), [make_column([(f"c{i}", n) for i in range(40)]) for n in range(4)]
+    for seq, batch in enumerate(batches):
+        log(window, batch, bytes([CREATED]) * 40, seq, time_ms=0)
+    window.evict_flushed(0)
+    assert [len(window.cold(batch)) for batch in batches] == [40, 0, 0, 0], "only flushed runs leave"
+    window.evict_flushed(3)
+    assert [len(window.cold(batch)) for batch in batches] == [40, 40, 0, 0]
+
+
+def test_a_rollback_forgets_only_the_later_columns() -> None:
+    window, kept, cut = DedupWindow(KNOBS, (), 0), make_column([("a", 5), ("b", 1)]), make_column([("b", 2), ("a", 4)])
+    log(window, kept, bytes([CREATED]) * 2, 1, time_ms=0)
+    log(window, cut, bytes([CREATED]) * 2, 3, time_ms=0)
+    window.forget_after(2)
+    assert ([*window.seen(kept, None)], window.seen(cut, None)) == ([0, 1], {})
+
+
+def test_new_clients_need_the_disk_only_while_unlisted_ones_are_in_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dedup, "LISTED_CLIENTS_MAX", 2)
+    window = DedupWindow(KNOBS, [("a", 1)], 0)
+    window.add_stored([("b", 1), ("c", 1)], 5)  # a hand-over, whose list may lack "a" and "new"
+    batch = make_column([("a", 2), ("b", 2), ("new", 2)])
+    window.forget_idle(5 + WINDOW_MS)
+    assert window.cold(batch) == [0, 2]
+    window.forget_idle(6 + WINDOW_MS)
+    assert window.cold(batch) == [0]
 
 
 def test_clients_have_independent_numbers() -> None:

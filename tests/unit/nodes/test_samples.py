@@ -49,6 +49,13 @@ class Node:
         return next(iter(self.samples.page(since_s, 0)["samples"]), None)
 
 
+def test_a_sample_names_each_client_of_a_column() -> None:
+    node, batch = Node(), Batch(bytes([PUT] * 3), [PREFIX + b"k"] * 3, clients=["bank", "shop", "shop"])
+    node.operations["put", "quorum", OK].add(MILLISECOND_NS, 3)
+    node.samples.pick(Request(batch, b"", 1, 0, print), MILLISECOND_NS)
+    assert node.close()["clients"] == [[shown_client("shop"), 2], [shown_client("bank"), 1]]
+
+
 def test_a_sample_has_the_exact_counts_of_its_own_interval() -> None:
     node = Node()
     node.serve([b"earlier"] * 7)

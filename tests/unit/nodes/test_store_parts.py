@@ -67,11 +67,6 @@ class Side(Alone):
         request = ScanRequest("default", None, start=WHOLE[0], end=WHOLE[1], erase=("c", 9))
         return delete_prefix_result(request, self.do(delete_prefix_batch(request, page), handed), bool(page["items"]))
 
-    def commit(self) -> None:
-        for entry in self.log.entries[self.committed :]:
-            self.store.apply(entry, [(entry.epoch, 0)])
-        self.committed = len(self.log.entries)
-
 
 @pytest.fixture
 def sides() -> tuple[Side, Side]:

@@ -1,6 +1,7 @@
 """Columnar batches: encoding, validation, splitting and selection."""
 
 import contextlib
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -19,6 +20,7 @@ from bus_kv.protocol.batch import (
     check_batch,
     decode_batch,
     decode_batch_reply,
+    digests,
     split_batch,
 )
 from bus_kv.protocol.codec import decode_cbor, encode_cbor
@@ -119,6 +121,52 @@ def test_split_batches_respect_the_size_limit(value_bytes: int) -> None:
     )
     for piece in split_batch(batch, bytes_max):
         assert len(piece.encode()) <= bytes_max
+
+
+def gathered(**fields: Any) -> Batch:
+    batch = Batch(bytes([PUT]) * 3, [b"k"] * 3, [b"v"] * 3, numbers=[1, 9, 3], clients=["a", "b", "a"])
+    return replace(batch, **fields)
+
+
+def test_a_column_of_clients_keeps_the_id_of_each_operation() -> None:
+    batch = decode_batch(gathered().with_keys([b"other"] * 3).encode())
+    check_batch(batch, SIZES)
+    assert [*map(batch.request_id, range(3))] == ["a:1", "b:9", "a:3"]
+    assert (batch.select([0, 2]).client, batch.select([0, 2]).clients) == ("a", ())
+    for positions in ([0, 1], [2, 0], [0, 0], [1]):
+        chosen = decode_batch(batch.select(positions).encode())
+        check_batch(chosen, SIZES)
+        assert [*map(chosen.request_id, range(len(chosen)))] == [*map(batch.request_id, positions)]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        *[{"clients": c} for c in (["a", "b"], "abc", 3, ["a", "", "c"], ["a", 1, "c"], ["a", "b" * 65, "c"])],
+        *[{"numbers": numbers} for numbers in ((), range(3), [1, -1, 2], [1, 2, "3"])],
+        {"client": "a"},
+        {"indexes": [0, 1, 2]},
+        {"atomic": True},
+        {"kinds": bytes([GET]) * 3, "values": []},
+    ],
+    ids=str,
+)
+def test_an_invalid_column_of_clients_is_refused(fields: dict[str, Any]) -> None:
+    with pytest.raises(MalformedRequest):
+        check_batch(gathered(**fields), SIZES)
+
+
+@pytest.mark.parametrize("ttls_ms", [{3: 1}, {-1: 1}, {"0": 1}, {0: 0}, {0: 1, 1: True}, {0: []}, {2: 1}], ids=str)
+def test_an_invalid_ttl_is_refused(ttls_ms: Any) -> None:
+    with pytest.raises(MalformedRequest, match=r"TTL|ttl_ms"):
+        check_batch(gathered(kinds=bytes([PUT, PUT, DELETE]), values=[b"", b"", None], ttls_ms=ttls_ms), SIZES)
+
+
+def test_digests_are_those_of_format_1() -> None:
+    """Otherwise a repeat after an upgrade would count as another request."""
+    assert (
+        digests(gathered(ttls_ms={0: 5000, 1: -7}, conditions={0: (1, 2), 2: None})).hex() == "0903e134792334bd1de8d990"
+    )
 
 
 def test_a_client_cannot_send_expirations() -> None:

@@ -179,26 +179,28 @@ def test_the_kind_of_operation_determines_whether_its_value_is_loaded() -> None:
     assert (lookup.heads, lookup.whole) == ([b"a", b"b"], [b"c", b"a"])
 
 
-def test_repeated_requests_of_a_client_are_looked_up_together() -> None:
-    """Requests that arrive during a query share the next one. Abandoned requests are skipped."""
+def test_repeated_requests_are_looked_up_together() -> None:
+    """Requests that arrive during a query share the next one. Abandoned ones are skipped, and large ones passed."""
     rig = Rig({})
 
-    def ask(name: str, client: str, number: int, is_open: bool = True) -> None:
-        batch = Batch(bytes([b.PUT]), [b"k"], [b"v"], client, [number])
-        rig.loader.load_requests(batch, lambda known: rig.loaded.update({name: known}), lambda: is_open)
+    def ask(name: str, client: str, numbers: range, is_open: bool = True) -> None:
+        batch = Batch(bytes([b.PUT]) * len(numbers), [b"k"] * len(numbers), [], client, numbers)
+        rig.loader.load_requests(batch, (), lambda known: rig.loaded.update({name: known}), lambda: is_open)
 
-    def asked() -> list[tuple[str, int, int]]:
-        return [(query.client, query.first, query.last) for query, _ in rig.asked]
+    def answer() -> Any:
+        ((query, on_done),) = rig.asked
+        rig.asked.clear()
+        on_done(rig.disk.answer(query), None)
+        return query.spans
 
-    ask("first", "shop", 7)
+    ask("first", "shop", range(7, 8))
+    ask("large", "mill", range(2000))
+    ask("second large", "mill", range(2000, 4000))
     for copy in range(100):
-        ask(f"copy {copy}", "shop", 5 + copy % 3)
-    ask("given up", "shop", 1, is_open=False)
-    ask("far", "shop", 5_000_000)
-    ask("other", "bank", 1)
-    assert asked() == [("shop", 7, 7), ("bank", 1, 1)]
-    rig.asked.pop(0)[1]([-1], None)
-    assert asked() == [("bank", 1, 1), ("shop", 5, 7)]
-    rig.asked.pop()[1]([-1], None)
-    assert asked() == [("bank", 1, 1), ("shop", 5_000_000, 5_000_000)]
-    assert len(rig.loaded) == 101
+        ask(f"copy {copy}", "shop", range(5, 7))
+    ask("given up", "shop", range(1), is_open=False)
+    ask("other", "bank", range(1, 2))
+    assert answer() == [("shop", 7, 7)]
+    assert answer() == [("mill", 0, 1999), ("shop", 5, 6), ("bank", 1, 1)]
+    assert answer() == [("mill", 2000, 3999)]
+    assert (len(rig.loaded), rig.asked) == (104, [])
