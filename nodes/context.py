@@ -56,6 +56,8 @@ class NodeConfig:
     """Returns the process's use of CPU, memory and disk, for the verb `samples`."""
     forbidden: Callable[[], str] = str
     """Returns `Heartbeat.forbidden`."""
+    is_connected: Callable[[], bool] = lambda: True
+    """Returns whether the connection for replies and for messages between servers is open."""
 
 
 class Component(Protocol):
@@ -106,6 +108,9 @@ class Context:
         """Newest heartbeat of each node."""
         self.returned: set[str] = set()
         """Nodes that have sent a heartbeat although the map shows them as down. Without a coordinator that lasts."""
+        self.queue_weights: dict[str, int] = {}
+        self.is_short_of_subscriptions = False
+        """`Weights` sets these two fields of the heartbeat."""
         self.loads = Loads(knobs.load_window_s)
         self.replicas = Replicas()
         self.parts: dict[str, Mark] = {}

@@ -32,7 +32,16 @@ from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages import decode_change, decode_coordinator_beat, decode_heartbeat
-from bus_kv.protocol.requests import ROUTED, VERBS, DataRequest, InfoRequest, SliceRequest, SqlRequest, parse_request
+from bus_kv.protocol.requests import (
+    OPERATIONS,
+    ROUTED,
+    VERBS,
+    DataRequest,
+    InfoRequest,
+    SliceRequest,
+    SqlRequest,
+    parse_request,
+)
 from bus_kv.protocol.shard_map import (
     NodeState,
     ShardMap,
@@ -50,6 +59,7 @@ from nodes.gateway.gateway import Gateway
 from nodes.gateway.transactions import Transactions
 from nodes.gateway.uploads import Uploads
 from nodes.gateway.watches import Watches
+from nodes.gateway.weights import Weights
 from nodes.groups.cut import Pauses
 from nodes.groups.failover import Takeover
 from nodes.groups.hand_over import HandOvers
@@ -95,6 +105,7 @@ class NodeMachine(Context):
         self._slices = Slices(self, self.transport)
         self.requests = Requests(self, self._slices)
         self.suspicions = Suspicions(self)
+        self.weights = Weights(self, self._presence.publish)
         self.sql = SqlGateway(self, self._map_reader)
         self.gateway = Gateway(self, self.requests)
         self._transactions = Transactions(self, self.gateway)
@@ -124,6 +135,7 @@ class NodeMachine(Context):
             self.requests,
             self.replicas,
             self.suspicions,
+            self.weights,
             self._transactions,
             self._uploads,
             self._subscriptions,
@@ -199,6 +211,8 @@ class NodeMachine(Context):
         waiting = self.transport.take_call(correlation)
         if waiting is not None:
             return self._control.on_reply(waiting, body)
+        if correlation in self.weights.lookout.probed:
+            return self.weights.lookout.on_response(correlation, body)
         if self._presence.on_response(correlation, body):
             return None
         if not self.sql.on_response(correlation, body):
@@ -302,6 +316,8 @@ class NodeMachine(Context):
     # ---- requests to any node: bkv.<verb> ----
 
     def _on_verb(self, message: Received) -> None:
+        if message.name in OPERATIONS:
+            self.weights.count(message.name, message.scope, 1)
         if self.gateway.is_full and message.name in ROUTED:
             refusal = self.requests.refuse_overloaded(message)  # before the cost of decoding
             self._effects += [refusal] if refusal else []
@@ -425,6 +441,7 @@ class NodeMachine(Context):
             self._presence.on_map(map)
             self.membership.on_map(map)
             self._hand_overs.on_map(old, map)
+            self.weights.on_map()
         self._resize()
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
@@ -456,6 +473,7 @@ class NodeMachine(Context):
                 del self.peers[next(iter(self.peers))]  # the oldest heartbeat
             self.gateway.on_heartbeat(beat)
             self.suspicions.on_heartbeat(beat)
+            self.weights.on_heartbeat(beat)
         elif beat.run > self.config.run:
             self._presence.say_hello()  # a newer process with this id, or a forged heartbeat
         if beat.map_version > self.map.map_version:

@@ -159,6 +159,7 @@ class Subscribe:
     channel: str
     name: str
     active: bool
+    copies: int = 1
 
 
 @dataclass(slots=True)

@@ -115,6 +115,10 @@ class Heartbeat:
     """The limit of the node's connection to NATS; 0 if unknown."""
     oversized_bytes: Count = 0
     """The size of a recent request that exceeded `max_payload`, or 0."""
+    queue_weights: dict[Text, Count] = field(default_factory=dict)
+    """The node's further subscriptions in the queue group, by subject without the root: `put`, `get.>`."""
+    is_short_of_subscriptions: bool = False
+    """Whether NATS has recently refused such a subscription."""
     _by_id: dict[str, ReplicaReport] | None = field(default=None, init=False, compare=False, repr=False)
 
     def report(self, group: str) -> ReplicaReport | None:

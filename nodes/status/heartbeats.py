@@ -211,6 +211,8 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         forbidden=config.forbidden(),
         max_payload=node.payload.own_bytes,
         oversized_bytes=node.payload.oversized_bytes(node.now_ns),
+        queue_weights=node.queue_weights,
+        is_short_of_subscriptions=node.is_short_of_subscriptions,
     )
 
 
@@ -274,12 +276,7 @@ class Suspicions(TimedComponent):
                     heard.add(log.primary)
                 elif node.map.groups[group].primary == log.primary:
                     silent.setdefault(log.primary, (group, NO_KEEPALIVE))
-        return [self._event(id, *cause) for id, cause in silent.items() if id not in heard]
-
-    def _event(self, node: str, group: str, reason: str) -> Publish:
-        config = self._node.config
-        report = {"node": node, "group": group, "by": config.id, "reason": reason}
-        return Publish(config.subjects.suspect_event(node), encode_json(report))
+        return [suspicion_of(node, id, *cause) for id, cause in silent.items() if id not in heard]
 
     def on_message(self, message: Received) -> None:
         try:
@@ -300,3 +297,8 @@ class Suspicions(TimedComponent):
             if id in self._node.map.nodes and age_ms < SUSPICION_SHOWN_MS:
                 shown.append({"node": id, "age_ms": age_ms, **report})
         return shown
+
+
+def suspicion_of(node: Context, suspect: str, group: str, reason: str) -> Publish:
+    report = {"node": suspect, "group": group, "by": node.config.id, "reason": reason}
+    return Publish(node.config.subjects.suspect_event(suspect), encode_json(report))

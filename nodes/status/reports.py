@@ -28,7 +28,7 @@ HOT_LOAD_MIN = 100
 def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Beats) -> dict[str, Any]:
     """Return the health report. `serving` means that every group serves requests at QUORUM.
 
-    `warnings` are an operator's choices that weaken a guarantee. They do not change the status.
+    `warnings` are an operator's choices that weaken a guarantee or cost speed. They do not change the status.
     `silent` maps the groups that do not answer this node to the reason. `beats` is the result of a roll call.
     """
     groups = node.map.groups.values()
@@ -51,7 +51,7 @@ def health(node: Context, silent: dict[str, str], store_trouble: str, beats: Bea
     return {
         "status": "degraded" if reasons else "ok",
         "reasons": reasons,
-        "warnings": _lowered_floors(node),
+        "warnings": [*_lowered_floors(node), *_subscription_limits(beats)],
         "serving": not not_served,
         "below_floor": [*short],
         "node": node.config.id,
@@ -72,6 +72,11 @@ def _lowered_floors(node: Context) -> list[str]:
         if k.floor < majority(k.replication_factor)
     ]
     return lowered[:10]
+
+
+def _subscription_limits(beats: Beats) -> list[str]:
+    limited = ", ".join([id for id, beat in sorted(beats.items()) if beat.is_short_of_subscriptions][:10])
+    return [f"NATS limits the subscriptions of {limited}, so more plain requests are forwarded"] if limited else []
 
 
 def _node_reasons(node: Context, beats: Beats) -> list[str]:

@@ -29,6 +29,7 @@ from bus_kv.tools.cli.bench import (
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from tests.bench import comparisons
 from tests.bench.backup import measure_backup
+from tests.bench.failover import measure_failovers
 from tests.bench.floor import measure_floors
 from tests.bench.jetstream import measure_jetstream
 from tests.bench.move import measure_moves
@@ -55,6 +56,7 @@ EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], lis
     "move-far": (partial(measure_moves, is_far=True), _PUT),
     "sql": (measure_sql, _PUT),
     "backup": (measure_backup, _PUT),
+    "failover": (measure_failovers, _PUT),
 }
 """Name -> the measurement, and the workloads that it can run."""
 
@@ -96,6 +98,8 @@ async def experiment(
     - move-far: like move, once, to other nodes.
     - sql: filters over all keys in one group per node, and the p99 of a lone writer with and without them.
     - backup: a backup and a restore of all keys, and write latency with and without cuts.
+    - failover: a new plain put every 10 ms, and SIGKILL or SIGSTOP for the primary. It shows the longest time without
+      an acknowledgement, and the share of the later puts that get one.
 
     Examples:
 
@@ -115,6 +119,8 @@ async def experiment(
         raise UsageError("shards needs --shards, --keyspaces or --groups")
     if name == "idle" and (len(shards) != 1 or nodes < 3):
         raise UsageError("idle needs --shards once, and --nodes 3 or more, because it kills a node")
+    if name == "failover" and nodes < 3:
+        raise UsageError("failover needs --nodes 3 or more, because it kills a node")
     if name in ("idle", "watchers") and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
 

@@ -75,7 +75,7 @@ async def _examine(db: Client) -> list[Finding]:
         _nodes(stats),
         *await _coordinator(db),
         await _serving(db, health, map),
-        *[Finding("copies", True, text, _RESTORE_FLOOR) for text in health.get("warnings", ())],
+        *[_limit(text) if text.startswith("NATS") else _floor(text) for text in health.get("warnings", ())],
         *_keyspaces(map),
         _members(stats, health["serving"]),
         _zones(stats),
@@ -83,6 +83,15 @@ async def _examine(db: Client) -> list[Finding]:
         *_moves(map),
         *[_staged(keyspace) for keyspace in staged_in(map)],
     ]
+
+
+def _floor(warning: str) -> Finding:
+    return Finding("copies", True, warning, _RESTORE_FLOOR)
+
+
+def _limit(warning: str) -> Finding:
+    advice = "for faster plain requests, raise max_subscriptions of the server, the account and the user node"
+    return Finding("subscriptions", True, warning, advice)
 
 
 def _payload(health: dict[str, Any]) -> list[Finding]:

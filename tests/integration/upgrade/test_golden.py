@@ -19,7 +19,19 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 pytestmark = pytest.mark.parametrize("format", range(FORMAT_OLDEST, FORMAT + 1))
-KEYED_BY_ID = ("keyspaces", "groups", "shards", "nodes", "merged", "incarnations", "to", "seen", "ranges", "details")
+KEYED_BY_ID = (
+    "keyspaces",
+    "groups",
+    "shards",
+    "nodes",
+    "merged",
+    "incarnations",
+    "to",
+    "seen",
+    "ranges",
+    "details",
+    "queue_weights",
+)
 """Fields whose value may be a dictionary that is not a record."""
 
 

@@ -1,7 +1,7 @@
 """The simulated bus, with the semantics of core NATS.
 
-Delivery is at most once, and ordered between one sender and one receiver. A queue group picks one member. A request
-without subscribers gets "no responders". Messages on a cut link are lost.
+Delivery is at most once, and ordered between one sender and one receiver. A queue group picks one subscription. A
+request without subscribers gets "no responders". Messages on a cut link are lost.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ class Subscription:
     channel: str
     pattern: str
     queue: str
+    copies: int
 
 
 class Bus:
@@ -47,18 +48,21 @@ class Bus:
         self.extra_delay_ns: Callable[[bytes], int] = lambda _body: 0
         """Delays chosen messages."""
 
-    def subscribe(self, process: Process, channel: str, pattern: str, queue: str = "") -> None:
-        subscription = Subscription(process, process.life, channel, pattern, queue)
-        self._subscriptions.setdefault(pattern, []).append(subscription)
+    def subscribe(self, process: Process, channel: str, pattern: str, queue: str = "", copies: int = 1) -> None:
+        """Set the number of the channel's subscriptions to a pattern."""
+        others = [s for s in self._subscriptions.get(pattern, ()) if s.process is not process or s.channel != channel]
+        own = [Subscription(process, process.life, channel, pattern, queue, copies)] if copies else []
+        self._subscriptions[pattern] = others + own
 
-    def unsubscribe(self, process: Process, pattern: str) -> None:
-        listening = self._subscriptions.get(pattern, [])
-        self._subscriptions[pattern] = [s for s in listening if s.process is not process]
+    def copies(self, process: Process, channel: str) -> int:
+        """Count the subscriptions that a process has on a channel."""
+        every = [s for listening in self._subscriptions.values() for s in listening]
+        return sum([s.copies for s in every if s.process is process and s.channel == channel])
 
     def forget(self, process: Process) -> None:
         """Remove all subscriptions of a crashed process."""
-        for pattern in self._subscriptions:
-            self.unsubscribe(process, pattern)
+        for listening in self._subscriptions.values():
+            listening[:] = [s for s in listening if s.process is not process]
 
     def publish(self, sender: Process, subject: str, body: bytes, reply: str = "") -> None:
         self._world.note(sender.name, f"-> {subject}", body)
@@ -75,7 +79,8 @@ class Bus:
             name = subject.rpartition(".")[2]
             if subscription.channel in ("shard", "read", "replicate"):
                 name = subject.split(".")[-2]
-            message = Received(subscription.channel, name, body, reply)
+            channel = "verb" if subscription.channel == "weight" else subscription.channel
+            message = Received(channel, name, body, reply)
             self._deliver(sender.name, subscription.process, subscription.life, message)
         return None
 
@@ -84,7 +89,7 @@ class Bus:
         by_stem = self._subscriptions.get(f"{subject.rpartition('.')[0]}.*", [])
         groups: dict[str, list[Subscription]] = {}
         for subscription in exact + by_stem:
-            groups.setdefault(subscription.queue, []).append(subscription)
+            groups.setdefault(subscription.queue, []).extend([subscription] * subscription.copies)
         chosen = groups.pop("", [])
         return chosen + [self._random.choice(members) for members in groups.values()]
 

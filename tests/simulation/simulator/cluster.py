@@ -169,6 +169,7 @@ class Cluster:
         disk.open(lambda event: process.receive(life, event))
         process.subjects = {
             "verb": (str, QUEUE),
+            "weight": (str, QUEUE),
             "shard": (self.subjects.shard_request, ""),
             "read": (self.subjects.shard_read, QUEUE),
             "requests": (str, ""),

@@ -225,12 +225,9 @@ class Process:
                 if self.cut_out:
                     return
                 self.store.submit(effect, lambda stored: self.receive(life, stored))
-            case Subscribe(channel, name, active):
+            case Subscribe(channel, name, active, copies):
                 subject, queue = self.subjects[channel]
-                if active:
-                    self.bus.subscribe(self, channel, subject(name), queue)
-                else:
-                    self.bus.unsubscribe(self, subject(name))
+                self.bus.subscribe(self, channel, subject(name), queue, copies if active else 0)
             case (
                 Flush()
                 | Lookup()

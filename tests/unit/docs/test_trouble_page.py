@@ -26,6 +26,7 @@ REASONS = {
         "_primary_reasons",
         "_absence",
         "_lowered_floors",
+        "_subscription_limits",
     ],
     "bus_kv/protocol/floor.py": ["below_floor"],
 }

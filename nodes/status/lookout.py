@@ -1,0 +1,114 @@
+"""Watches the nodes that draw plain requests (gateway/weights.py), because their silence would go unnoticed.
+
+A request that NATS delivers to a crashed or frozen primary passes no gateway that could report it. So a backup probes
+a primary that has announced a weight, whenever the log's messages pause. A primary that has just become idle, serves
+only gets or is overloaded answers the probe, and is not suspected.
+
+A frozen node keeps its subscriptions until NATS drops it. Probes also tell it from a node that is gone.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from bus_kv.core.machine import SendRequest
+from bus_kv.errors import MalformedRequest
+from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.messages import PROBE, decode_heartbeat
+from bus_kv.protocol.shard_map import NodeState
+from nodes.replication.local_log import Status
+from nodes.status.heartbeats import suspicion_of
+
+if TYPE_CHECKING:
+    from bus_kv.protocol.messages import Heartbeat
+    from nodes.context import Context
+
+SILENCE_NS = 100 * MILLISECOND_NS
+"""A watched node is probed after this long without a message, and has this long to reply."""
+NO_REPLY = "it draws requests, and its backups get no reply"
+
+
+@dataclass(slots=True)
+class Peer:
+    correlation: int
+    """All probes of a node share it, so a late reply counts too."""
+    weights: dict[str, int] = field(default_factory=dict)
+    heard_ns: int = 0
+    probed_ns: int = 0
+    """Time of the first probe since `heard_ns`, or 0."""
+    followed_in: str = ""
+    """A group in which this node was its backup at the last check."""
+
+
+class Lookout:
+    def __init__(self, node: Context) -> None:
+        self._node = node
+        self.peers: dict[str, Peer] = {}
+        """The other nodes that NATS is assumed to deliver requests to."""
+        self.probed: dict[int, str] = {}
+        """`Peer.correlation` -> node."""
+
+    def on_heartbeat(self, beat: Heartbeat) -> None:
+        if beat.node not in self.peers:
+            if beat.node not in self._node.map.nodes:
+                return
+            self.peers[beat.node] = Peer(correlation := self._node.next_correlation())
+            self.probed[correlation] = beat.node
+        peer = self.peers[beat.node]
+        peer.weights, peer.heard_ns, peer.probed_ns = beat.queue_weights, self._node.now_ns, 0
+
+    def on_response(self, correlation: int, body: bytes | None) -> None:
+        """Handle the reply to a probe. Without responders the node is gone, and so are its subscriptions."""
+        node, id = self._node, self.probed[correlation]
+        if body is None:
+            del self.probed[correlation]
+            if group := self.peers.pop(id).followed_in:
+                node.add_effect(suspicion_of(node, id, group, "no responders"))
+            return
+        try:
+            if (beat := decode_heartbeat(body)).node == id:
+                self.on_heartbeat(beat)
+        except MalformedRequest as error:
+            node.drop("answer", error)
+
+    def check(self) -> None:
+        """Probe the watched nodes that are silent, and suspect a primary that has not replied. Call it regularly."""
+        node, followed, strays = self._node, dict[str, str](), self._strays()
+        for group, replica in node.replicas.items():
+            follower = replica.log.follower
+            if replica.log.status is Status.FOLLOWING and (peer := self.peers.get(follower.primary)):
+                followed[follower.primary] = group
+                if follower.heard_ns > peer.heard_ns:
+                    peer.heard_ns, peer.probed_ns = follower.heard_ns, 0
+        for id, peer in self.peers.items():
+            peer.followed_in = followed.get(id, "") if peer.weights and id not in strays else ""
+            silence_ns = node.now_ns - peer.heard_ns
+            if silence_ns < SILENCE_NS or not (peer.followed_in or id in strays):
+                continue
+            is_overdue = silence_ns >= node.knobs.suspect_after_ms * MILLISECOND_NS
+            if peer.followed_in and is_overdue and self._is_silent(peer):
+                node.add_effect(suspicion_of(node, id, peer.followed_in, NO_REPLY))
+            peer.probed_ns = peer.probed_ns or node.now_ns
+            node.add_effect(SendRequest(peer.correlation, node.config.subjects.node_inbox(id), PROBE))
+
+    def frozen(self) -> list[Peer]:
+        """Return the nodes that get requests and do not answer them.
+
+        The map has to agree. Otherwise a node with a broken connection would find all others frozen, and draw their
+        requests.
+        """
+        return [self.peers[id] for id in self._strays() if self._is_silent(self.peers[id])]
+
+    def _strays(self) -> list[str]:
+        """Return the nodes that should get few requests or none, according to the map, and may get more."""
+        map = self._node.map
+        primaries = {group.primary for group in map.groups.values()}
+        return [
+            id
+            for id, peer in self.peers.items()
+            if id not in map.nodes or map.nodes[id].state is NodeState.DOWN or (peer.weights and id not in primaries)
+        ]
+
+    def _is_silent(self, peer: Peer) -> bool:
+        return 0 < peer.probed_ns <= self._node.now_ns - SILENCE_NS

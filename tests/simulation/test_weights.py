@@ -1,0 +1,225 @@
+"""Plain requests go to the primaries, and the crash or freeze of a primary costs few of them."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from dataclasses import replace
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from bus_kv.core.machine import Received
+from bus_kv.knobs import Knobs
+from bus_kv.protocol.codec import encode_json
+from nodes.node import NodeMachine
+from tests.simulation.simulator.cluster import Cluster
+from tests.simulation.simulator.shape import Layout, Shape
+from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS, World
+
+if TYPE_CHECKING:
+    from tests.simulation.simulator.process import Process
+
+HOUR_NS = 3600 * SECOND_NS
+
+
+class Plain:
+    """A cluster with the default timeouts, and a caller that does not wait for replies and never retries."""
+
+    def __init__(self, nodes: int = 3, groups: int = 1, factor: int = 3) -> None:
+        knobs = Knobs(replication_factor=factor, auto_balance=False, flush_interval_ms=60_000)
+        layout = Layout("default", [b"m", b"t"][: groups - 1], [f"g{i + 1}" for i in range(groups)])
+        self.world = World(1)
+        self.cluster = Cluster(self.world, Shape(nodes, 1, 0, 0.0, 0.0, 0.0, SECOND_NS, knobs, layouts=[layout]))
+        self.cluster.start()
+        self.sent_ns: list[int] = []
+        self.acknowledged_ns: dict[int, int] = {}
+        """Number of a request -> time of its successful reply."""
+        self.suspicions: list[dict[str, str]] = []
+        self._caller = self.cluster.start_client("caller", lambda *_: None)
+        self._caller.receive = self._receive  # type: ignore[method-assign]
+        self.cluster.bus.subscribe(self._caller, "suspect", self.cluster.subjects.any_suspect)
+        self.world.poll_until(self.world.now_ns + 60 * SECOND_NS, lambda: self.cluster.is_at_rest)
+        self.rest(1000)
+
+    def _receive(self, life: int, event: Any) -> None:
+        if isinstance(event, Received):
+            self.suspicions += [json.loads(event.body)] if event.channel == "suspect" else []
+        elif event.body and b'"code"' not in event.body:
+            self.acknowledged_ns[event.correlation] = self.world.now_ns
+
+    def rest(self, ms: float) -> None:
+        self.world.run_until(self.world.now_ns + int(ms * MILLISECOND_NS))
+
+    def send(self, ms: int, verb: str = "put", every_ms: float = 10, **fields: Any) -> dict[str, float]:
+        """Send requests for a while. Return the share of them that each node got."""
+        bus, got = self.cluster.bus, Counter[str]()
+        body = encode_json(
+            {**({} if verb == "scan" else {"key": "a"}), **({"value": "v"} if verb == "put" else {}), **fields}
+        )
+        deliver = bus._deliver
+
+        def note(sender: str, process: Process, life: int, event: Any) -> None:
+            got[process.name] += sender == "caller"
+            deliver(sender, process, life, event)
+
+        bus._deliver = note  # type: ignore[method-assign]
+        for _ in range(int(ms / every_ms)):
+            reply = f"_INBOX.caller.{self._caller.life}.{len(self.sent_ns)}"
+            self.sent_ns.append(self.world.now_ns)
+            bus.publish(self._caller, self.cluster.subjects.verb(verb), body, reply)
+            self.rest(every_ms)
+        bus._deliver = deliver  # type: ignore[method-assign]
+        return {node.name: got[node.name] / got.total() for node in self.cluster.nodes}
+
+    def send_through_outage(self) -> tuple[float, float]:
+        """Put for four seconds. Return the longest gap in seconds, and the share of later puts that succeeded."""
+        began_ns = self.world.now_ns
+        self.send(4000)
+        times = [began_ns, *[ns for ns in sorted(self.acknowledged_ns.values()) if ns > began_ns], self.world.now_ns]
+        gap_ns, end_ns = max((end - start, end) for start, end in pairwise(times))
+        later = [i in self.acknowledged_ns for i, ns in enumerate(self.sent_ns) if ns >= end_ns]
+        return gap_ns / SECOND_NS, sum(later) / max(len(later), 1)
+
+    @property
+    def primary(self) -> Process:
+        return self.cluster.peers[self.cluster.map().groups["g1"].primary]
+
+    @property
+    def weights(self) -> dict[str, int]:
+        """The further subscriptions of each node that has any."""
+        weights = {node.name: self.cluster.bus.copies(node, "weight") for node in self.cluster.nodes}
+        return {name: weight for name, weight in weights.items() if weight}
+
+    def lead(self, group: str, node: str) -> None:
+        self.cluster.order(self.cluster.coordinators[0], "transfer", shard=group, to=node)
+        self.rest(100)
+        assert self.cluster.map().groups[group].primary == node
+
+
+def machine_of(process: Process) -> NodeMachine:
+    assert isinstance(process.machine, NodeMachine)
+    return process.machine
+
+
+def test_the_weight_follows_the_traffic_and_nobody_is_suspected_when_it_ends() -> None:
+    plain = Plain()
+    primary = plain.primary.name
+    assert plain.weights == {}
+    plain.send(300)
+    assert plain.send(2000)[primary] > 0.9
+    assert plain.weights == {primary: 32}
+    assert max(plain.send(1000, "scan").values()) < 0.5
+    plain.send(300, "get", every_ms=0.2, consistency="one")
+    assert plain.weights[primary] >= 32 + 256
+    plain.rest(12_000)
+    assert plain.weights == {}
+    assert plain.suspicions == []
+
+
+@pytest.mark.slow
+def test_primaries_get_their_share_of_the_load_and_no_weight_if_all_lead_alike() -> None:
+    plain = Plain(groups=3)
+    for i in (1, 2, 3):
+        plain.lead(f"g{i}", f"n{i}")
+    plain.send(300)
+    assert plain.weights == {}
+    plain.lead("g3", "n1")
+    plain.send(500)
+    assert plain.weights == {"n1": 21, "n2": 10}
+    plain.send(11_000, "get", every_ms=40, key="p")
+    assert plain.weights["n2"] > 3 * plain.weights.get("n1", 0), "n2 leads a third of the groups and most of the load"
+
+
+def test_a_primary_gives_its_weight_up_when_it_steps_down_loses_its_connection_or_stops() -> None:
+    plain = Plain()
+    plain.send(500)
+    successor = next(node for node in plain.cluster.nodes if node is not plain.primary)
+    plain.lead("g1", successor.name)
+    plain.send(300)
+    assert plain.weights == {successor.name: 32}
+
+    machine = machine_of(successor)
+    config, machine.config = machine.config, replace(machine.config, is_connected=lambda: False)
+    plain.send(200)
+    assert plain.weights == {}
+    machine.config = config
+    plain.send(300)
+    assert plain.weights == {successor.name: 32}
+
+    plain.cluster.bus.subscribe(successor, "weight", plain.cluster.subjects.verb("put"), copies=0)
+    machine.weights.stop()
+    plain.send(500)
+    assert plain.weights == {}
+
+
+def test_a_crash_of_the_primary_stops_puts_for_less_than_700_ms() -> None:
+    plain = Plain()
+    plain.send(500)
+    plain.primary.crash()
+    gap_s, answered = plain.send_through_outage()
+    assert gap_s < 0.7
+    assert answered > 0.99
+    assert [*plain.weights] == [plain.primary.name]
+    assert plain.weights[plain.primary.name] <= 32
+
+
+@pytest.mark.parametrize("verb", ["put", "get"])
+@pytest.mark.parametrize(("fault", "limit_ms"), [("crash", 700), ("freeze", 1500)])
+def test_backups_notice_the_loss_of_a_primary_that_all_callers_wait_for(verb: str, fault: str, limit_ms: int) -> None:
+    plain = Plain()
+    plain.send(500, verb)
+    plain.rest(20)
+    lost = plain.primary
+    lost.crash() if fault == "crash" else lost.pause(HOUR_NS)
+    plain.rest(limit_ms - 20)
+    assert plain.primary is not lost
+    assert plain.cluster.is_serving
+
+
+def test_each_successor_outweighs_the_frozen_primaries_until_they_are_gone() -> None:
+    plain = Plain(nodes=5, factor=5)
+    plain.send(500)
+    frozen = []
+    for _ in range(2):
+        frozen.append(plain.primary)
+        plain.primary.pause(HOUR_NS)
+        gap_s, answered = plain.send_through_outage()
+        assert gap_s < 1.5
+        assert answered >= 0.9
+    frozen[0].crash()
+    frozen[1].resume()
+    plain.send(2000)
+    assert [*plain.weights] == [plain.primary.name]
+    assert plain.weights[plain.primary.name] <= 128
+
+
+def test_reads_at_one_reach_the_backups_if_a_frozen_primary_cannot_be_replaced() -> None:
+    plain = Plain(nodes=2, factor=2)
+    plain.send(500, "get", consistency="one")
+    frozen = plain.primary
+    frozen.pause(HOUR_NS)
+    plain.send(1500, "get", consistency="one")
+    assert plain.send(2000, "get", consistency="one")[frozen.name] < 0.1
+
+
+def test_a_primary_that_stalls_again_and_again_is_suspected_but_keeps_its_role() -> None:
+    plain = Plain()
+    plain.send(500)
+    before = plain.cluster.map().groups
+    for _ in range(5):
+        plain.primary.pause(600 * MILLISECOND_NS)
+        plain.send(700)
+    assert any("draws requests" in suspicion["reason"] for suspicion in plain.suspicions)
+    assert plain.cluster.map().groups == before
+    assert [*plain.weights] == [plain.primary.name]
+
+
+def test_a_backup_that_hears_nothing_draws_no_requests() -> None:
+    plain = Plain()
+    plain.send(500)
+    deaf = next(node for node in plain.cluster.nodes if node is not plain.primary)
+    deaf.cut_in = True
+    plain.send(1000)
+    assert deaf.name not in plain.weights
