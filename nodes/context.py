@@ -60,7 +60,7 @@ class NodeConfig:
     forbidden: Callable[[], str] = str
     """Returns `Heartbeat.forbidden`."""
     is_connected: Callable[[], bool] = lambda: True
-    """Returns whether the connection for replies and for messages between servers is open."""
+    """Returns whether the connection for messages between servers is open."""
 
 
 class Component(Protocol):

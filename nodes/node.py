@@ -33,16 +33,7 @@ from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
 from bus_kv.protocol.messages import decode_change, decode_coordinator_beat, decode_heartbeat
-from bus_kv.protocol.requests import (
-    OPERATIONS,
-    ROUTED,
-    VERBS,
-    DataRequest,
-    InfoRequest,
-    SliceRequest,
-    SqlRequest,
-    parse_request,
-)
+from bus_kv.protocol.requests import ROUTED, VERBS, DataRequest, InfoRequest, SliceRequest, SqlRequest, parse_request
 from bus_kv.protocol.shard_map import (
     NodeState,
     ShardMap,
@@ -165,6 +156,7 @@ class NodeMachine(Context):
             case Calls():
                 if (longest := max(map(len, event.bodies))) > self.payload.own_bytes:
                     self.payload.on_oversized(longest, now_ns)
+                self.weights.count(event)
                 self.gateway.accept(event, now_ns)
             case Received():
                 self._on_message(event)
@@ -322,8 +314,6 @@ class NodeMachine(Context):
     # ---- requests to any node: bkv.<verb> ----
 
     def _on_verb(self, message: Received) -> None:
-        if message.name in OPERATIONS:
-            self.weights.count(message.name, message.scope, 1)
         if self.gateway.is_full and message.name in ROUTED:
             refusal = self.requests.refuse_overloaded(message)  # before the cost of decoding
             self._effects += [refusal] if refusal else []

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import bus_kv
 from bus_kv.core.disk import Mark
-from bus_kv.core.machine import AppendCompleted, Halt
+from bus_kv.core.machine import WEIGHT, AppendCompleted, Halt
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.batch import MAX_PAYLOAD_BYTES_MIN, Sizes
 from bus_kv.protocol.entry import decode_entry
@@ -138,6 +138,7 @@ class NodeProcess:
             CpuMeter().read,
             partial(usage, options.data),
             lambda: self._bus.forbidden() or self._requests.forbidden(),
+            lambda: self._bus.is_connected,
         )
         self._machine = NodeMachine(config, options.knobs)
         self._restore()
@@ -154,6 +155,7 @@ class NodeProcess:
             state=self._state,
             subjects={
                 "verb": (str, QUEUE),
+                WEIGHT: (str, QUEUE),
                 "shard": (self._subjects.shard_request, ""),
                 "read": (self._subjects.shard_read, QUEUE),
                 "requests": (str, ""),
@@ -213,6 +215,7 @@ class NodeProcess:
         self._machine.start(self._clock.now_ns())
         self._driver.wake()
         self._bus.on_max_payload = self._on_max_payload
+        self._requests.on_spares_dropped = self._on_weights_dropped
         self._on_max_payload(self._bus.max_payload_bytes)
         self._service().start()
         checks = asyncio.create_task(self._bus.follow_max_payload(self._options.knobs.max_payload_check_s))
@@ -234,7 +237,8 @@ class NodeProcess:
     async def _leave(self) -> None:
         """Stop accepting requests, finish those in flight, and send a last heartbeat."""
         log.info("stopping: draining requests")
-        await self._driver.drain(("verb", "shard", "read", "requests"), DRAIN_S)
+        self._machine.weights.stop()
+        await self._driver.drain((WEIGHT, "verb", "shard", "read", "requests"), DRAIN_S)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S):
                 await self._driver.until(lambda: not self._machine.is_busy)
@@ -270,6 +274,10 @@ class NodeProcess:
     def _on_max_payload(self, limit_bytes: int) -> None:
         self._machine.set_max_payload(limit_bytes)
         self._metadata["value_bytes_max"] = str(Sizes(limit_bytes).value)
+        self._driver.wake()
+
+    def _on_weights_dropped(self, room: int) -> None:
+        self._machine.weights.on_refused(room, self._clock.now_ns())
         self._driver.wake()
 
     def _on_reconnected(self) -> None:

@@ -344,6 +344,8 @@ def turn(machine: Machine, inbox: Inbox, now_ns: int, deadline_ns: int) -> Ready
 PLAIN, BATCHED = "verb", ("shard", "read", "requests")
 """The channels of requests: single requests of any client, and batches from gateways and the Python client."""
 REQUESTS = (PLAIN, *BATCHED)
+WEIGHT = "weight"
+"""The channel of further subscriptions to plain requests, which a process can do without. They deliver to PLAIN."""
 BATCHED_WAIT_FACTOR = 3
 """Batches may wait this many times longer, because refusing them wastes more work."""
 ABANDONED_FACTOR = 10

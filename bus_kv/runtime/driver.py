@@ -16,6 +16,7 @@ from bus_kv.core.machine import (
     CALLS,
     PLAIN,
     REQUESTS,
+    WEIGHT,
     Answered,
     Calls,
     Halt,
@@ -160,6 +161,8 @@ class Driver:
 
         If the subject ends with `>`, the tokens that match it become the event's `scope`.
         """
+        is_spare = channel == WEIGHT
+        channel = PLAIN if is_spare else channel
         name_at = -2 if channel in ("shard", "read", "replicate") else -1
         scope_at = subject.count(".") if subject.endswith(".>") else 0
 
@@ -181,10 +184,12 @@ class Driver:
                     self._refuse_all([message])
 
         bus = self._bus_of(channel)
-        return bus.listen(subject, on_messages, queue, is_optional=is_optional, gathers=channel == PLAIN)
+        return bus.listen(
+            subject, on_messages, queue, is_optional=is_optional, is_spare=is_spare, gathers=channel == PLAIN
+        )
 
     def _bus_of(self, channel: str) -> NatsBus:
-        return self._requests if channel in REQUESTS else self._bus
+        return self._requests if channel in (*REQUESTS, WEIGHT) else self._bus
 
     def replace(self, machine: Machine) -> None:
         """Use another machine from the next `run` on. Queued events are dropped."""

@@ -67,6 +67,8 @@ WRONG_SEQUENCE_CODES = (10071, 10164)
 
 REPLY_BYTES_MAX = 4000
 """nats-server disconnects a client that sends a line of more than 4096 bytes. The rest is room for a reply's sizes."""
+SUBSCRIPTIONS_FREE = 8
+"""Spare subscriptions leave this many free. When its account is updated, a server closes a connection at its limit."""
 _VISIBLE = bytes(range(32, 127))
 
 
@@ -126,6 +128,7 @@ class Subscription:
     on_messages: Callable[[Messages], object]
     queue: str
     is_optional: bool
+    is_spare: bool
     gathers: bool
     copies: int = 0
     """How often the server has it. NATS picks each member of a queue group equally often."""
@@ -170,6 +173,12 @@ class NatsBus:
         self._opened = self._closing = False
         self.on_max_payload: Callable[[int], None] = lambda _: None
         """Receives `max_payload_bytes` whenever it may have changed."""
+        self.on_spares_dropped: Callable[[int], None] = lambda _: None
+        """Called when a limit of the server has ended all spare subscriptions, with the number that would fit."""
+        self._has_spares = False
+        """Whether spare subscriptions may be the reason for a refusal."""
+        self._refused = 0
+        self._making_room: asyncio.Task[None] | None = None
         self._checking = asyncio.Lock()
         self._checked_ns = -SECOND_NS
 
@@ -211,6 +220,7 @@ class NatsBus:
             raise
         client.report_errors_to(self._on_error)
         client.on_max_payload = lambda limit_bytes: self.on_max_payload(limit_bytes)
+        client.on_subscription_limit = self._on_subscription_limit
         self._client, self._opened = client, True
         client.take_over(partial(self._on_connected, client))
 
@@ -410,14 +420,16 @@ class NatsBus:
         queue: str = "",
         *,
         is_optional: bool = False,
+        is_spare: bool = False,
         gathers: bool = False,
     ) -> Subscription:
         """Call `on_messages` as soon as the socket has messages. The subscription survives reconnects.
 
         With `gathers`, it gets all messages of one read and subject together; otherwise one at a time. If the server
-        forbids an optional subscription, that is logged only at debug level.
+        forbids an optional subscription, that is logged only at debug level. A spare one yields to the others if the
+        server limits their number: see `on_spares_dropped`.
         """
-        subscription = Subscription(next(self._numbers), subject, on_messages, queue, is_optional, gathers)
+        subscription = Subscription(next(self._numbers), subject, on_messages, queue, is_optional, is_spare, gathers)
         self._subscriptions[subscription] = None
         self.set_copies(subscription, 1)
         return subscription
@@ -435,12 +447,40 @@ class NatsBus:
 
     def set_copies(self, subscription: Subscription, copies: int) -> None:
         """Subscribe or unsubscribe until the server has this many copies. Messages in flight are still delivered."""
+        if subscription.is_spare and copies:
+            if self._making_room is not None:
+                return
+            self._has_spares = True
         added, removed = range(subscription.copies, copies), range(copies, subscription.copies)
         if not self.unsent:
             asyncio.get_running_loop().call_soon(self.write)
         self._receivers |= dict.fromkeys(map(subscription.sid, added), subscription)
         self.unsent += subscription.frames(added) + [b"UNSUB %b\r\n" % subscription.sid(copy) for copy in removed]
         subscription.copies = copies
+
+    def _on_subscription_limit(self) -> bool:
+        """Drop all spare subscriptions, because the server does not say which one it has refused.
+
+        Return False if there were none. Then the limit is too low for this process.
+        """
+        if self._has_spares:
+            spares = [each for each in self._subscriptions if each.is_spare]
+            sent = sum([each.copies for each in spares])
+            for each in spares:
+                self.set_copies(each, 0)
+            self._has_spares, self._refused = False, 0
+            self._making_room = asyncio.get_running_loop().create_task(self._renew_needed(sent))
+        self._refused += 1
+        return self._making_room is not None
+
+    async def _renew_needed(self, spares: int) -> None:
+        """Subscribe again to all that is needed. The server ignores a subscription that it has."""
+        with contextlib.suppress(BusError):
+            await self.flush()  # all refusals arrive before the pong
+        self._making_room = None
+        self.unsent += [frame for each in self._subscriptions for frame in each.frames(range(each.copies))]
+        self.write()
+        self.on_spares_dropped(max(spares - self._refused - SUBSCRIPTIONS_FREE, 0))
 
     async def drain(self, *subscriptions: Subscription) -> None:
         """Unsubscribe, and wait until the messages in flight have been delivered."""
@@ -544,8 +584,9 @@ class NatsBus:
 
     async def close(self) -> None:
         self._closing = True
-        if self._reopening is not None:
-            self._reopening.cancel()
+        for task in (self._reopening, self._making_room):
+            if task is not None:
+                task.cancel()
         if not self._opened:
             return
         self.write()

@@ -29,13 +29,14 @@ UNSENT_BYTES_MAX = 2 << 20
 
 
 class NatsClient(Client):
-    """The nats-py client with five changes.
+    """The nats-py client with six changes.
 
     - Its owner reads and writes the socket: see `take_over` and `write`.
     - It refuses a plaintext connection if TLS was requested. nats-py would send the credentials unprotected.
     - It drops buffered messages after the process was paused: a duplicate is safe only while its id is remembered.
     - It closes a TLS connection without a warning from asyncio.
     - It adopts the max_payload of its account or user, which the server announces after the login.
+    - It lets its owner keep the connection when the server refuses a subscription for its limit.
     """
 
     def __init__(self, wants_tls: bool = False) -> None:
@@ -43,6 +44,8 @@ class NatsClient(Client):
         self._wants_tls = wants_tls
         self._on_connected: Callable[[], Callable[[bytes], bytes]] | None = None
         self.on_max_payload: Callable[[int], None] = lambda _: None
+        self.on_subscription_limit: Callable[[], bool] = lambda: False
+        """Called for each refused subscription. Unless it returns True, the connection is closed."""
         self.paused_after_ns = 0
         """If no pong has come by this uptime, the process was paused."""
         self._writer: Any = None
@@ -95,6 +98,10 @@ class NatsClient(Client):
             # The flush that sent this ping was cancelled. nats-py would raise here and stop reading.
             self._pongs[0] = asyncio.Future()
         await super()._process_pong()
+
+    async def _process_err(self, err_msg: str) -> None:
+        if "maximum subscriptions exceeded" not in err_msg or not self.on_subscription_limit():
+            await super()._process_err(err_msg)
 
     def _renew(self, reason: str) -> None:
         """Reconnect, to drop the messages that the server, the kernel and this process have buffered."""

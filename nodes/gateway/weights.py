@@ -15,9 +15,8 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from bus_kv.core.machine import Subscribe
+from bus_kv.core.machine import CALLS, WEIGHT, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.requests import OPERATIONS
 from bus_kv.protocol.shard_map import NodeState
 from nodes.context import TimedComponent
 from nodes.groups.transport import CHANGES_MAX, PAUSE_NS
@@ -26,11 +25,12 @@ from nodes.status.lookout import Lookout
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.core.machine import Calls
     from bus_kv.protocol.messages import Heartbeat
     from nodes.context import Context
 
 SCOPED = ".>"
-SUBJECTS = [verb + end for verb in OPERATIONS for end in ("", SCOPED)]
+SUBJECTS = [verb + end for verb in sorted(CALLS) for end in ("", SCOPED)]
 """The subjects that get weights, without the root."""
 
 TICK_NS = 100 * MILLISECOND_NS
@@ -75,8 +75,8 @@ class Weights(TimedComponent):
 
     # ---- events ----
 
-    def count(self, verb: str, scope: str, requests: int) -> None:
-        self._counts[verb + SCOPED if scope else verb] += requests
+    def count(self, calls: Calls) -> None:
+        self._counts[calls.verb + SCOPED if calls.scope else calls.verb] += len(calls.bodies)
         if not self._tick_ns:
             self._schedule_tick()
 
@@ -89,19 +89,21 @@ class Weights(TimedComponent):
         if self._tick_ns:
             self._choose()
 
-    def on_refused(self, room: int) -> None:
+    def on_refused(self, room: int, now_ns: int) -> None:
         """Handle a limit on subscriptions. The connection has dropped all weights, and has room for this many."""
         node = self._node
+        node.now_ns = now_ns
         if not node.is_short_of_subscriptions:
             node.warn(f"NATS limits the subscriptions of this node, so it adds at most {room} to draw requests")
         self._room, self._held, self._wanted, node.is_short_of_subscriptions = room, {}, {}, True
-        self._timers.start("limit", node.now_ns + LIMIT_KEPT_NS)
+        self._timers.start("limit", now_ns + LIMIT_KEPT_NS)
         self._choose()
+        self._step()  # it announces the loss even if no weight is wanted
 
     def stop(self) -> None:
-        """Subscribe no more. The process is about to leave the queue group, which ends all weights."""
-        self._is_stopped, self._held, self._wanted = True, {}, {}
-        self._step()
+        """Give all weights up, at once and for good, because the process is about to leave the queue group."""
+        self._is_stopped, self._wanted = True, {}
+        self._step(ROOM)
 
     def on_deadline(self, now_ns: int) -> None:
         for name in self._timers.pop_due(now_ns):
@@ -146,7 +148,7 @@ class Weights(TimedComponent):
 
     def _choose(self) -> None:
         node, shares = self._node, self._shares()
-        # Replies leave through the node's other connection. Without it, requests must go elsewhere.
+        # Requests have a connection of their own. Without the other one, a node can serve few of them.
         share = shares.get(node.config.id, 0) if not self._is_stopped and node.config.is_connected() else 0
         if share in (0, 1) or not self._share or abs(share - self._share) > SHARE_STEP:
             self._share = share
@@ -183,14 +185,14 @@ class Weights(TimedComponent):
 
     # ---- 3. the subscriptions ----
 
-    def _step(self) -> None:
-        node, held, wanted, left = self._node, self._held, self._wanted, CHANGES_MAX
+    def _step(self, changes_max: int = CHANGES_MAX) -> None:
+        node, held, wanted, left = self._node, self._held, self._wanted, changes_max
         changes = sorted([(wanted.get(subject, 0) - held.get(subject, 0), subject) for subject in SUBJECTS])
         for change, subject in changes:  # reductions come first, because they make room
             if change := max(-left, min(change, left)):
                 left -= abs(change)
                 weight = held[subject] = held.get(subject, 0) + change
-                node.add_effect(Subscribe("weight", node.config.subjects.verb(subject), weight > 0, weight))
+                node.add_effect(Subscribe(WEIGHT, node.config.subjects.verb(subject), weight > 0, weight))
                 if not weight:
                     del held[subject]
         if held != wanted:

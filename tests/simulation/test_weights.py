@@ -148,10 +148,21 @@ def test_a_primary_gives_its_weight_up_when_it_steps_down_loses_its_connection_o
     plain.send(300)
     assert plain.weights == {successor.name: 32}
 
-    plain.cluster.bus.subscribe(successor, "weight", plain.cluster.subjects.verb("put"), copies=0)
     machine.weights.stop()
     plain.send(500)
     assert plain.weights == {}
+
+
+def test_a_limit_on_subscriptions_leaves_room_for_a_successor() -> None:
+    plain = Plain()
+    for node in plain.cluster.nodes:
+        machine_of(node).weights.on_refused(40, node.now_ns)
+    plain.send(500)
+    frozen = plain.primary
+    assert plain.weights == {frozen.name: 10}
+    frozen.pause(HOUR_NS)
+    plain.send(1500)
+    assert plain.weights == {frozen.name: 10, plain.primary.name: 40}
 
 
 def test_a_crash_of_the_primary_stops_puts_for_less_than_700_ms() -> None:
