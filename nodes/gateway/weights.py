@@ -36,12 +36,13 @@ SUBJECTS = [verb + end for verb in sorted(CALLS) for end in ("", SCOPED)]
 TICK_NS = 100 * MILLISECOND_NS
 HOLD_NS = 5 * SECOND_NS
 """A ratio rises at once, and falls only after the rate has been lower for this long."""
-RATIO_MIN, RATIO_MAX = 16, 256
+RATIO_MIN, RATIO_MAX = 16, 128
 """The smallest ratio gives the primary more than nine requests in ten. It also applies against a frozen node."""
-FORWARDED_PER_S = 32
+FORWARDED_PER_S = 16
 """The ratio doubles with the rate, so that the other nodes get between this many requests and twice as many."""
-WEIGHT_MAX = 512
-"""The largest weight without a frozen node. A NATS server scans the queue group for each request from another one."""
+WEIGHT_MAX = 256
+"""The largest weight without a frozen node. A NATS server scans the whole queue group for each request that it gets
+from another server. Beyond this weight, that costs more than the forwarding that it saves."""
 ROOM = 16_384
 """The most subscriptions that a node adds, on all subjects together."""
 USUAL_PART = 4
