@@ -35,6 +35,9 @@ TAIL_BYTES_MAX = 64 << 20
 """Bytes per group that are appended but not yet durable. Further writes fail with OVERLOADED."""
 SQL_NICENESS = 5
 """Scheduling priority of SQL processes and scans. A node's requests come first."""
+LISTED_CLIENTS_MAX = 500_000
+"""Clients that a replica lists in memory. While more have written within `dedup_window_ms`, the first writes of each
+new client wait for a read from disk."""
 REPLICATION_FACTOR_MAX = 7
 READ_LEASE_MS_MAX = 100
 """The longest read lease. A node that starts assumes that it has granted this much, so no release may lower it."""

@@ -51,6 +51,7 @@ from nodes.gateway.gateway import Gateway
 from nodes.gateway.transactions import Transactions
 from nodes.gateway.uploads import Uploads
 from nodes.gateway.watches import Watches
+from nodes.gateway.weights import Weights
 from nodes.groups.cut import Pauses
 from nodes.groups.failover import Takeover
 from nodes.groups.hand_over import HandOvers
@@ -97,6 +98,7 @@ class NodeMachine(Context):
         self._slices = Slices(self, self.transport)
         self.requests = Requests(self, self._slices)
         self.suspicions = Suspicions(self)
+        self.weights = Weights(self, self._presence.publish)
         self.sql = SqlGateway(self, self._map_reader)
         self.gateway = Gateway(self, self.requests)
         self._transactions = Transactions(self, self.gateway)
@@ -127,6 +129,7 @@ class NodeMachine(Context):
             self.requests,
             self.replicas,
             self.suspicions,
+            self.weights,
             self._transactions,
             self._uploads,
             self._subscriptions,
@@ -154,6 +157,7 @@ class NodeMachine(Context):
             case Calls():
                 if (longest := max(map(len, event.bodies))) > self.payload.own_bytes:
                     self.payload.on_oversized(longest, now_ns)
+                self.weights.count(event)
                 self.gateway.accept(event, now_ns)
             case Received():
                 self._on_message(event)
@@ -206,6 +210,8 @@ class NodeMachine(Context):
         waiting = self.transport.take_call(correlation)
         if waiting is not None:
             return self._control.on_reply(waiting, body)
+        if correlation in self.weights.lookout.probed:
+            return self.weights.lookout.on_response(correlation, body)
         if self._presence.on_response(correlation, body):
             return None
         if not self.sql.on_response(correlation, body):
@@ -434,6 +440,7 @@ class NodeMachine(Context):
             self._presence.on_map(map)
             self.membership.on_map(map)
             self._hand_overs.on_map(old, map)
+            self.weights.on_map()
         self._resize()
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
@@ -465,6 +472,7 @@ class NodeMachine(Context):
                 del self.peers[next(iter(self.peers))]  # the oldest heartbeat
             self.gateway.on_heartbeat(beat)
             self.suspicions.on_heartbeat(beat)
+            self.weights.on_heartbeat(beat)
         elif beat.run > self.config.run:
             self._presence.say_hello()  # a newer process with this id, or a forged heartbeat
         if beat.map_version > self.map.map_version:
