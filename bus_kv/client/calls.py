@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.errors import BusKVError, ShardUnavailable, from_body
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
 
 WRITING_VERBS = (*[verb for verb in OPERATIONS if verb != "get"], "batch", "txn")
 ADMIN_READING_VERBS = ("check", "cut", "failovers")
+ADMIN_TIMEOUT_NS = 12 * SECOND_NS
+"""Longer than the 10 s that a coordinator may take to report a failure."""
 LONG_VERBS = ("changes", "sql")
 QUICK_VERBS = ("health", "map", "stats")
 QUICK_NS = 250 * MILLISECOND_NS
@@ -29,28 +32,58 @@ class NoCoordinator(ShardUnavailable):
 @dataclass
 class Call(Retried):
     verb: str
-    body: bytes
+    fields: dict[str, Any]
     handle: Any
-    deadline_ns: int
-    attempt_ns: int
-    """Upper bound of the timeout of one attempt."""
-    request_id: str | None = None
-    to_coordinator: bool = False
+    began_ns: int
     trace: str = ""
+    request_id: str | None = None
     only_node: str = ""
     """The node that the caller named, if any."""
-    node: str = ""
-    """Destination of the latest attempt; empty if NATS chose."""
+    to_coordinator: bool = False
     is_resolving: bool = False
     """Whether the call repeats an unfinished write to learn its outcome (C11)."""
     collector: Collector | None = None
     """Set if the call is atomic and went directly to its group."""
     is_cancelled: bool = False
+
+    # Set by `prepare`:
+    deadline_ns: int = 0
+    attempt_ns: int = 0
+    """Upper bound of the timeout of one attempt."""
     is_long: bool = False
     """Whether the call may wait long for its node. It leaves a node that the map shows as down."""
+
+    # The latest attempt:
+    node: str = ""
+    """The destination; empty if NATS chose."""
     next_slice: str = ""
     """Set while an attempt fetches a reply that is larger than a message."""
     slices: bytes = b""
+
+    def prepare(self, knobs: Knobs) -> None:
+        """Encode the call and set its time limits. A transaction that its group completes needs neither."""
+        verb, fields, size = self.verb, self.fields, len(self.body)
+        if self.to_coordinator:
+            self.attempt_ns = knobs.client_attempt_ms * MILLISECOND_NS if self.is_read else ADMIN_TIMEOUT_NS
+            self.deadline_ns = self.began_ns + ADMIN_TIMEOUT_NS
+            return
+        attempt_ns, timeout_ns = _timeouts_ns(verb, knobs)
+        if "piece" in fields:
+            attempt_ns = timeout_ns
+        if verb == "changes" and type(wait_ms := fields.get("wait_ms")) is int:
+            attempt_ns += wait_ms * MILLISECOND_NS
+        extra_ns = _transaction_time_ns(fields, size) if self.is_atomic else 0
+        self.attempt_ns = attempt_ns + extra_ns
+        self.deadline_ns = self.began_ns + (0 if self.only_node else timeout_ns + extra_ns)
+        self.is_long = verb in LONG_VERBS or extra_ns > 0
+
+    @cached_property
+    def body(self) -> bytes:
+        return encode_cbor({**self.fields})
+
+    @property
+    def is_atomic(self) -> bool:
+        return self.verb == "txn" or (self.verb == "batch" and self.fields.get("atomic") is True)
 
     @property
     def next_body(self) -> bytes:
@@ -93,7 +126,7 @@ def _final_result(call: Call, result: dict[str, Any]) -> dict[str, Any]:
     return call.final_error(from_body(result)).to_body() if "code" in result else result
 
 
-def timeouts_ns(verb: str, knobs: Knobs) -> tuple[int, int]:
+def _timeouts_ns(verb: str, knobs: Knobs) -> tuple[int, int]:
     """Return the timeouts of one attempt and of the call. An early retry of a slow verb would only add load."""
     timeout_ns = int(knobs.client_timeout_s * SECOND_NS)
     if verb == "sql":
@@ -105,7 +138,7 @@ def timeouts_ns(verb: str, knobs: Knobs) -> tuple[int, int]:
     return knobs.client_attempt_ms * MILLISECOND_NS, timeout_ns
 
 
-def transaction_time_ns(fields: dict[str, Any], body_bytes: int) -> int:
+def _transaction_time_ns(fields: dict[str, Any], body_bytes: int) -> int:
     """Return what a transaction's message adds to the timeouts."""
     match fields.get("piece"):
         case [number, count] if number == count:  # its reply waits for the entire transaction

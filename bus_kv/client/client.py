@@ -431,7 +431,8 @@ class Client(Administration):
                     trace,
                 )
                 in_flight.append(chunk)
-                await asyncio.sleep(0)  # send this slice before preparing the next
+                if end < len(keys):
+                    await asyncio.sleep(0)  # send this slice before preparing the next
                 while len(in_flight) == SLICES_MAX or (in_flight and end >= len(keys)):
                     outcomes += await in_flight[0].future
                     in_flight.popleft()
@@ -625,7 +626,7 @@ class Client(Administration):
 
         With `node`, the request goes to that node and is not retried.
         """
-        return await self._send_call(partial(self._session.call, node=node), verb, fields)
+        return await self._send_call(self._session.call, verb, fields, node)
 
     async def admin(self, verb: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Send an admin verb to the active coordinator. Return its reply once the change is in effect.
@@ -634,7 +635,9 @@ class Client(Administration):
         """
         return await self._send_call(self._session.administer, verb, fields)
 
-    async def _send_call(self, send: Callable[..., Call], verb: str, fields: dict[str, Any]) -> dict[str, Any]:
+    async def _send_call(
+        self, send: Callable[..., Call], verb: str, fields: dict[str, Any], *node: str
+    ) -> dict[str, Any]:
         check_kind("verb", verb, str)
         if not isinstance(fields, dict):
             check_kind("fields", fields, dict)
@@ -642,15 +645,20 @@ class Client(Administration):
             raise MalformedRequest(f"{verb!r} is not a valid verb")
         future: asyncio.Future[dict[str, Any]] = self._new_future()
         trace = "" if self._tracer is None else self._tracer.begin_call(future, verb, fields)
-        with self._metrics.measured(verb, fields.get("keyspace", "default")):
-            call = send(verb, fields, future, self._clock.now_ns(), trace)
+        keyspace, began_ns, failure = fields.get("keyspace", "default"), self._clock.now_ns(), None
+        try:
+            call = send(verb, fields, future, began_ns, trace, *node)
             self._driver.wake()
-            try:
-                return await future
-            except asyncio.CancelledError:
-                if future in self._waiting:
-                    self._session.cancel_call(call)
-                raise
+            return await future
+        except asyncio.CancelledError:
+            if future in self._waiting:
+                self._session.cancel_call(call)
+            raise
+        except BusKVError as error:
+            failure = error
+            raise
+        finally:
+            self._metrics.record(verb, keyspace, began_ns, failure)
 
     # ---- load balancing ----
 

@@ -10,15 +10,7 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.client import unfinished
-from bus_kv.client.calls import (
-    ADMIN_READING_VERBS,
-    LONG_VERBS,
-    WRITING_VERBS,
-    Call,
-    NoCoordinator,
-    timeouts_ns,
-    transaction_time_ns,
-)
+from bus_kv.client.calls import WRITING_VERBS, Call, NoCoordinator
 from bus_kv.client.results import Count, Entry, ReadState, Receipt, StatusClient
 from bus_kv.client.unfinished import KeyRef, Unfinished, Write
 from bus_kv.core.machine import Effect, Event, Publish, Ready, Received, Responded, SendRequest
@@ -42,8 +34,6 @@ if TYPE_CHECKING:
 
 OUTSTANDING_MAX = 200_000
 """Operations that may wait in one client. Further ones fail with OVERLOADED."""
-ADMIN_TIMEOUT_NS = 12 * SECOND_NS
-"""Longer than the 10 s that a coordinator may take to report a failure."""
 MAP_FRESH_NS = 100 * MILLISECOND_NS
 """A map younger than this is read again only if it is known to be stale."""
 _IS_FOUND = bytes(o in (b.REPLACED, b.DELETED, b.FOUND) for o in range(256))
@@ -96,6 +86,7 @@ class Session(Router):
         self._outcomes_in_turn = 0
         rerouted, self._rerouted = self._rerouted, []
         for call, failure in rerouted:
+            call.prepare(self._knobs)
             self._retry_call(call, failure, now_ns)
         self.send(now_ns)
         while writes := self._unfinished.take_due():
@@ -299,44 +290,29 @@ class Session(Router):
         """Send a verb to any node, with retries under one request_id. With `node`, send it there once."""
         if verb in WRITING_VERBS and "request_id" not in fields:
             fields = {**fields, "request_id": self.new_request_id()}
-        attempt_ns, timeout_ns = timeouts_ns(verb, self._knobs)
-        if "piece" in fields:
-            attempt_ns = timeout_ns
-        if verb == "changes" and type(wait_ms := fields.get("wait_ms")) is int:
-            attempt_ns += wait_ms * MILLISECOND_NS
-        body, id = encode_cbor({**fields}), fields.get("request_id")
-        is_atomic = verb == "txn" or (verb == "batch" and fields.get("atomic") is True)
-        extra_ns = transaction_time_ns(fields, len(body)) if is_atomic else 0
-        attempt_ns += extra_ns
-        deadline_ns = now_ns + (0 if node else timeout_ns + extra_ns)
-        call = Call(verb, body, handle, deadline_ns, attempt_ns, id, trace=trace, only_node=node)
+        call = Call(verb, fields, handle, now_ns, trace, fields.get("request_id"), node)
         if self._unfinished.writes and verb in WRITING_VERBS:  # a repeat must not wait for itself
             self._unfinished.remove(self._writes_of(call))
-        call.is_long = verb in LONG_VERBS or extra_ns > 0
-        if is_atomic and not node:
-            call.collector = self._send_to_group(call, fields, now_ns)
+        if call.is_atomic and not node:
+            call.collector = self._send_to_group(call, now_ns)
         if call.collector is None:
             self._begin_call(call, now_ns)
         return call
 
     def administer(self, verb: str, fields: dict[str, Any], handle: Any, now_ns: int, trace: str = "") -> Call:
         """Send a verb to the active coordinator. A change is not retried, because it could be executed twice."""
-        attempt_ns = ADMIN_TIMEOUT_NS
-        if verb in ADMIN_READING_VERBS:
-            attempt_ns = self._knobs.client_attempt_ms * MILLISECOND_NS
-        body, deadline_ns = encode_cbor(fields), now_ns + ADMIN_TIMEOUT_NS
-        call = Call(verb, body, handle, deadline_ns, attempt_ns, to_coordinator=True, trace=trace)
+        call = Call(verb, fields, handle, now_ns, trace, to_coordinator=True)
         self._begin_call(call, now_ns)
         return call
 
-    def _send_to_group(self, call: Call, fields: dict[str, Any], now_ns: int) -> Collector | None:
+    def _send_to_group(self, call: Call, now_ns: int) -> Collector | None:
         """Send an atomic call directly to the group that owns all its keys. Return None if it needs a gateway."""
         if self.map is None or self.outstanding >= self._outstanding_max:
             return None
         try:
             request = (
-                fields.request()
-                if isinstance(fields, CheckedTxn)
+                call.fields.request()
+                if isinstance(call.fields, CheckedTxn)
                 else parse_request(call.verb, decode_cbor(call.body), self.sizes)
             )
             id = parse_request_id(call.request_id)
@@ -344,10 +320,12 @@ class Session(Router):
             return None
         if not isinstance(request, DataRequest) or request.piece is not None:
             return None
-        request.batch.traces = [(0, len(request.batch), call.trace)] if call.trace else []
+        if call.trace:
+            request.batch.traces = [(0, len(request.batch), call.trace)]
         return submit_atomic(self, request, id, partial(self._on_group_result, call), now_ns)
 
     def _on_group_result(self, call: Call, result: dict[str, Any] | BusKVError) -> None:
+        call.collector = None  # it refers to the call, and only the garbage collector frees a cycle
         self.outstanding += 1  # until now, only its operations were counted
         if isinstance(result, BusKVError) and result.retriable:
             self._rerouted.append((call, result))
@@ -355,6 +333,7 @@ class Session(Router):
             self._finish_call(call, result)
 
     def _begin_call(self, call: Call, now_ns: int) -> None:
+        call.prepare(self._knobs)
         if self.outstanding >= self._outstanding_max:
             return self._deliver((call.handle,), (Overloaded(TOO_MANY_CALLS),))
         self.outstanding += 1
@@ -498,11 +477,10 @@ class Session(Router):
         deadline_ns = now_ns + self.timeout_ns
         for aborts in unfinished.abort_batches(writes, handles, deadline_ns, self.sizes):
             self.submit(aborts, now_ns)
-        attempt_ns, _ = timeouts_ns("batch", self._knobs)
         for write, handle in zip(writes, handles, strict=True):
-            if body := write.body:
+            if write.body:
                 id = f"{write.client}:{write.number}"
-                call = Call("batch", body, handle, deadline_ns, attempt_ns, id, is_resolving=True)
+                call = Call("batch", decode_cbor(write.body), handle, now_ns, request_id=id, is_resolving=True)
                 self._begin_call(call, now_ns)
 
     # ---- closing ----

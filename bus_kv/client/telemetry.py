@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 import sys
-from contextlib import contextmanager
 from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -18,7 +17,7 @@ from bus_kv.errors import BusKVError
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Mapping
 
     from opentelemetry.trace import Span
 
@@ -123,14 +122,3 @@ class ClientMetrics:
         if failure is not None:
             attributes["error.type"] = failure.code
         self._durations.record((self._clock.now_ns() - began_ns) / 1e9, attributes)
-
-    @contextmanager
-    def measured(self, verb: str, keyspace: str) -> Iterator[None]:
-        began_ns, failure = self._clock.now_ns(), None
-        try:
-            yield
-        except BusKVError as error:
-            failure = error
-            raise
-        finally:
-            self.record(verb, keyspace, began_ns, failure)

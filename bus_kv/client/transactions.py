@@ -83,7 +83,6 @@ class Transaction:
     def __init__(self, db: Database, keyspace: str) -> None:
         self._db, self._keyspace = db, keyspace
         self._read: dict[tuple[str, bytes], Entry] = {}
-        self._written: dict[tuple[str, bytes], Entry] = {}
         self._operations: list[dict[str, Any]] = []
         self._newest: dict[tuple[str, bytes], dict[str, Any]] = {}
         """The last operation on each key."""
@@ -108,14 +107,16 @@ class Transaction:
         self._check_open()
         keyspace = keyspace or self._keyspace
         places = [(keyspace, as_key(key)) for key in as_many(keys)]
-        unique = dict.fromkeys(places)
-        missing = [p for p in unique if p not in self._written and p not in self._read]
-        if missing:
-            entries = await self._db.get_many([key for _, key in missing], consistency="quorum", keyspace=keyspace)
-            # If another task has read a key meanwhile, keep that earlier result.
-            for place, entry in zip(missing, entries, strict=True):
-                self._read.setdefault(place, entry)
-        return [self._written.get(ref) or self._read[ref] for ref in places]
+        if missing := [p[1] for p in dict.fromkeys(places) if p not in self._newest and p not in self._read]:
+            for entry in await self._db.get_many(missing, consistency="quorum", keyspace=keyspace):
+                # If another task has read a key meanwhile, keep that earlier result.
+                self._read.setdefault((keyspace, entry.key), entry)
+        return [*map(self._entry_at, places)]
+
+    def _entry_at(self, place: tuple[str, bytes]) -> Entry:
+        if (own := self._newest.get(place)) is None:
+            return self._read[place]
+        return Entry(own["key"], own.get("value"), UNCOMMITTED if "value" in own else None)
 
     def put(
         self,
@@ -128,47 +129,43 @@ class Transaction:
     ) -> None:
         """Buffer a put. Options and limits are as in `Client.put`. A key that was read needs no `if_version`."""
         encoded = as_bytes(value, "a value")
-        check_values([encoded], self._db.sizes.value)
-        fields: dict[str, Any] = {"value": encoded}
+        if len(encoded) > self._db.sizes.value:
+            check_values([encoded], self._db.sizes.value)
+        operation: dict[str, Any] = {"op": "put", "key": as_key(key), "value": encoded}
         if ttl_ms is not None:
             check_whole("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
-            fields["ttl_ms"] = ttl_ms
-        self._write("put", Entry(as_key(key), encoded, UNCOMMITTED), if_version, keyspace, fields)
+            operation["ttl_ms"] = ttl_ms
+        self._write(operation, if_version, keyspace)
 
     def delete(self, key: Text, *, if_version: Condition = LEFT_OUT, keyspace: str | None = None) -> None:
         """Buffer a delete."""
-        self._write("delete", Entry(as_key(key), None, None), if_version, keyspace, {})
+        self._write({"op": "delete", "key": as_key(key)}, if_version, keyspace)
 
-    def _write(
-        self, op: str, entry: Entry, if_version: Condition, keyspace: str | None, fields: dict[str, Any]
-    ) -> None:
+    def _write(self, operation: dict[str, Any], if_version: Condition, keyspace: str | None) -> None:
         self._check_open()
-        keyspace = self._keyspace if keyspace is None else keyspace
-        check_scope(keyspace, None)
-        ref, condition = (keyspace, entry.key), as_condition(if_version)
-        operation = {"op": op, "key": entry.key, **self._keyspace_field(keyspace), **fields}
-        former = self._newest.get(ref)
-        is_own = former is not None and condition == UNCOMMITTED
-        if condition is not LEFT_OUT and not is_own:
-            operation["if_version"] = condition and [*condition]
-        self._written[ref] = entry
+        if keyspace is not None and keyspace != self._keyspace:
+            check_scope(keyspace, None)
+            operation["keyspace"] = keyspace
+        place = (keyspace or self._keyspace, operation["key"])
+        former = self._newest.get(place)
+        if if_version is not LEFT_OUT:
+            condition = as_condition(if_version)
+            if former is None or condition != UNCOMMITTED:
+                operation["if_version"] = condition
         if former is None or "if_version" in operation:
             self._operations.append(operation)
-            self._newest[ref] = operation
+            self._newest[place] = operation
             return
         # Replace the earlier operation on this key, but keep its condition.
-        operation |= {name: former[name] for name in ("if_version",) if name in former}
+        if "if_version" in former:
+            operation["if_version"] = former["if_version"]
         former.clear()
         former.update(operation)
-
-    def _keyspace_field(self, keyspace: str) -> dict[str, Any]:
-        """Return the `keyspace` field of a read or operation, unless it is the transaction's default."""
-        return {} if keyspace == self._keyspace else {"keyspace": keyspace}
 
     @property
     def places(self) -> set[tuple[str, bytes]]:
         """The (keyspace, key) pairs that were read or written."""
-        return {*self._read, *self._written}
+        return {*self._read, *self._newest}
 
     async def commit(self) -> None:
         """Apply all writes atomically. Raises Conflict if none was applied, or OutcomeUnknown."""
@@ -201,17 +198,16 @@ class Transaction:
 
     async def _send(self, operations: list[dict[str, Any]], request_id: str) -> None:
         """Send the read set and these writes in one message, or in pieces to a single gateway."""
-        reads = [
-            {"key": key, "version": entry.version, **self._keyspace_field(keyspace)}
-            for (keyspace, key), entry in self._read.items()
-        ]
-        db, keyspace = self._db, self._keyspace
-        pieces = [{**piece, "keyspace": keyspace} for piece in _pieces(reads, operations, db.sizes.shared)]
+        db, keyspace, reads = self._db, self._keyspace, []
+        for (own, key), entry in self._read.items():
+            read: dict[str, Any] = {"key": key, "version": entry.version}
+            reads.append(read if own == keyspace else {**read, "keyspace": own})
+        pieces = _pieces(keyspace, request_id, reads, operations, db.sizes.shared)
         if len(pieces) == 1:
-            await db.call("txn", CheckedTxn(pieces[0], request_id=request_id))
+            await db.call("txn", pieces[0])
             return
         try:
-            await _send_pieces(db, pieces, request_id)
+            await _send_pieces(db, pieces)
         except (asyncio.CancelledError, IndefiniteError):
             db.leave_transaction(keyspace, operations, request_id)
             raise
@@ -234,6 +230,8 @@ async def run_in_transaction(
     while True:
         tx = Transaction(db, keyspace)
         try:
+            if not contended:
+                return await _run_once(tx, work, backoff)
             async with db.key_locks.hold(contended, backoff.left_s):
                 return await _run_once(tx, work, backoff)
         except Conflict:
@@ -310,13 +308,12 @@ class _Backoff:
 # ---- transactions that exceed one message ----
 
 
-async def _send_pieces(db: Database, pieces: list[dict[str, Any]], request_id: str) -> None:
+async def _send_pieces(db: Database, pieces: list[CheckedTxn]) -> None:
     failure: BusKVError = ShardUnavailable("no node is up; see `bus-kv status`")
     for node in await db.select_replica_nodes(_NODES_MAX):
         try:
             for number, piece in enumerate(pieces, 1):
-                named = {"request_id": request_id, "piece": [number, len(pieces)]}
-                reply = await db.call("txn", {**piece, **named}, node=node)
+                reply = await db.call("txn", {**piece, "piece": [number, len(pieces)]}, node=node)
             if "committed" in reply:
                 return
             # The node restarted, or the earlier pieces expired.
@@ -330,14 +327,16 @@ async def _send_pieces(db: Database, pieces: list[dict[str, Any]], request_id: s
     raise failure
 
 
-def _pieces(reads: list[dict[str, Any]], operations: list[dict[str, Any]], sizes: Sizes) -> list[dict[str, Any]]:
-    pieces: list[dict[str, Any]] = [{"reads": [], "ops": []}]
-    room, count = sizes.message, 0
+def _pieces(
+    keyspace: str, request_id: str, reads: list[dict[str, Any]], operations: list[dict[str, Any]], sizes: Sizes
+) -> list[CheckedTxn]:
+    pieces: list[CheckedTxn] = []
+    room = count = 0
     for name, items in (("reads", reads), ("ops", operations)):
         for item in items:
             size = len(item["key"]) + len(item.get("value", b"")) + _ITEM_BYTES
-            if count and (room < size or count == sizes.operations):
-                pieces.append({"reads": [], "ops": []})
+            if room < size or count == sizes.operations:
+                pieces.append(CheckedTxn(reads=[], ops=[], keyspace=keyspace, request_id=request_id))
                 room, count = sizes.message, 0
             pieces[-1][name].append(item)
             room, count = room - size, count + 1

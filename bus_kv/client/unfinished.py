@@ -221,6 +221,5 @@ def is_resolved(result: Any) -> bool:
 def is_unknown(outcome: Any) -> bool:
     """Return whether the outcome of a request, or of any of its operations, is indefinite."""
     if isinstance(outcome, dict):
-        results = [r for r in outcome.get("results", ()) if "code" in r]
-        return any(not from_body(result).definite for result in results)
+        return any(["code" in result and not from_body(result).definite for result in outcome.get("results", ())])
     return isinstance(outcome, BusKVError) and not outcome.definite

@@ -122,7 +122,7 @@ class Batch:
     @property
     def data_bytes(self) -> int:
         """Total size of the keys and values."""
-        return sum(map(len, self.keys)) + sum([len(value) for value in self.values if value])
+        return sum(map(len, self.keys)) + sum(map(len, filter(None, self.values)))
 
     @property
     def extra_time_ns(self) -> int:

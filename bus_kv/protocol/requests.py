@@ -535,23 +535,24 @@ def _add_txn(request: DataRequest, txn: _Txn) -> None:
 
 class CheckedTxn(dict[str, Any]):
     """The body of a `txn` of puts and deletes whose arguments the Python client has already validated. The client
-    skips `parse_request` for it, which would be a large share of its CPU time per transaction."""
+    skips `parse_request` for it, which would be a large share of its CPU time per transaction. Versions are tuples."""
 
     def request(self) -> DataRequest:
         """Return the same request as `parse_request`, without the request_id."""
-        keyspace, reads, operations = self["keyspace"], self["reads"], self["ops"]
-        batch, keyspaces, kinds = Batch(b"", [], atomic=True), [], bytearray()
-        for i, item in enumerate([*reads, *operations]):
+        keyspace, reads = self["keyspace"], self["reads"]
+        kinds, keyspaces, keys, values, conditions, ttls_ms = bytearray(), [], [], [], {}, {}
+        for i, item in enumerate(reads + self["ops"]):
             kinds.append(b.KINDS[item.get("op", "check")])
             keyspaces.append(item.get("keyspace", keyspace))
-            batch.keys.append(item["key"])
-            batch.values.append(item.get("value"))
-            condition = item.get("version" if i < len(reads) else "if_version", b.LEFT_OUT)
-            if condition is not b.LEFT_OUT:
-                batch.conditions[i] = condition and tuple(condition)
+            keys.append(item["key"])
+            values.append(item.get("value"))
+            if "version" in item:
+                conditions[i] = item["version"]
+            elif "if_version" in item:
+                conditions[i] = item["if_version"]
             if "ttl_ms" in item:
-                batch.ttls_ms[i] = item["ttl_ms"]
-        batch.kinds = bytes(kinds)
+                ttls_ms[i] = item["ttl_ms"]
+        batch = Batch(bytes(kinds), keys, values, conditions=conditions, ttls_ms=ttls_ms, atomic=True)
         if len({*keyspaces}) == 1:
             return DataRequest("txn", keyspaces[0], None, None, batch, len(reads))
         return DataRequest("txn", keyspace, None, None, batch, len(reads), keyspaces)
@@ -660,17 +661,16 @@ def result_of(batch: Batch, reply: BatchReply, i: int, shard: str, node: str) ->
     value = reply.values[i] if reply.values else None
     if batch.kinds[i] == b.GET_VERSION:
         return {"found": outcome == b.FOUND, "version": version and [*version], "shard": shard}
+    result: dict[str, Any]
     if batch.kinds[i] != b.GET:
+        result = {} if value is None else {"value": value}
         # A write of a transaction over several groups may have no version yet.
-        is_known = version is not None or outcome not in b.APPLIED
-        return {
-            **({} if value is None else {"value": value}),
-            **({"version": version and [*version]} if is_known else {}),
-            "shard": shard,
-            "consistency": batch.consistency,
-            "found": outcome in (b.REPLACED, b.DELETED),
-        }
-    result: dict[str, Any] = {"key": batch.keys[i], "found": outcome == b.FOUND}
+        if version is not None or outcome not in b.APPLIED:
+            result["version"] = version and [*version]
+        result["shard"], result["consistency"] = shard, batch.consistency
+        result["found"] = outcome in (b.REPLACED, b.DELETED)
+        return result
+    result = {"key": batch.keys[i], "found": outcome == b.FOUND}
     if outcome == b.FOUND:
         # A transaction that reads its own write gets no version.
         result |= {"value": value} | ({"version": [*version]} if version else {})

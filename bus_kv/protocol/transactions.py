@@ -41,9 +41,9 @@ HOLD, SETTLE, COMMITTED, FORGET, ABORTED = "hold", "settle", "decided", "settled
 
 def written(batch: Batch, keyspaces: Sequence[str]) -> list[QualifiedKey]:
     """Return the keys that a transaction writes or, if it writes none, the keys that it reads."""
-    operations = [*zip(batch.kinds, keyspaces, batch.keys, strict=True)]
+    operations = zip(batch.kinds, keyspaces, batch.keys, strict=True)
     writes = [(own, key) for kind, own, key in operations if kind not in (GET, CHECK)]
-    return writes or [(own, key) for _, own, key in operations]
+    return writes or [*zip(keyspaces, batch.keys, strict=True)]
 
 
 def home_of(keys: Sequence[QualifiedKey], known: Mapping[str, Keyspace]) -> QualifiedKey:

@@ -7,10 +7,11 @@ nodes/gateway/DESIGN.md, "Transactions".
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from functools import partial
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from bus_kv import knobs
 from bus_kv.errors import BusKVError, Conflict, PreconditionFailed, ValueTooLarge, WrongShard, from_body
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import ENVELOPE_BYTES, OPERATION_BYTES, Batch
@@ -31,21 +32,18 @@ FIRST_INDEX = 2
 """Index of the client's first operation in an atomic batch. Lower indexes are reserved for the decision."""
 
 
-@dataclass(slots=True)
 class Collector:
     """Gathers the results of one request. The handle of each operation is (collector, position)."""
 
-    on_done: Callable[[list[Any]], None]
-    since_ns: int
-    missing: int
-    is_cancelled: bool = False
-    results: list[Any] = field(init=False)
+    __slots__ = ("is_cancelled", "missing", "on_done", "results", "since_ns")
 
-    def __post_init__(self) -> None:
-        self.results = [None] * self.missing
+    def __init__(self, on_done: Callable[[list[Any]], None], since_ns: int, missing: int) -> None:
+        self.on_done, self.since_ns, self.missing = on_done, since_ns, missing
+        self.results: list[Any] = [None] * missing
+        self.is_cancelled = False
 
     def handles(self) -> list[Any]:
-        return [(self, position) for position in range(self.missing)]
+        return [*zip(repeat(self), range(self.missing))]
 
     def set_result(self, position: int, outcome: Any) -> None:
         self.results[position] = outcome.to_body() if isinstance(outcome, BusKVError) else outcome
@@ -61,35 +59,51 @@ def submit_atomic(
 
     Return None, and send nothing, if the request spans groups or exceeds one batch.
     """
-    batch, count, is_txn = request.batch, len(request.batch), request.verb == "txn"
-    shard_map, keyspaces = router.map, request.keyspaces or [request.keyspace] * count
+    shard_map, batch, count = router.map, request.batch, len(request.batch.keys)
     assert shard_map is not None
-    stretches = {*map(shard_map.stretch_of, keyspaces, batch.keys)}
-    group, *others = {stretch and stretch.group for stretch in stretches}
-    if group is None or others or request.keyspace not in shard_map.keyspaces:
+    keyspaces, groups, is_settled = request.keyspaces or [request.keyspace] * count, set(), True
+    for stretch in map(shard_map.stretch_of, keyspaces, batch.keys):
+        if stretch is None:
+            return None
+        groups.add(stretch.group)
+        is_settled &= stretch.is_ok
+    if len(groups) > 1 or request.keyspace not in shard_map.keyspaces:
         return None
     offset, batch.keyspaces = 0, request.keyspaces
     if batch.kinds.count(b.GET) < count:
         # Record the decision at the home key, where a retry finds it even if the keys have moved apart.
-        keyspace, home = home_of(written(batch, keyspaces), shard_map.keyspaces)
-        decide = Batch(bytes([b.DECIDE]), [home], [fingerprint(request)])
-        decide.keyspaces = request.keyspaces and [keyspace]
-        batch = b.joined(decide, batch)
-        batch.indexes, offset = [0, *range(FIRST_INDEX, FIRST_INDEX + count)], 1
-    size = batch.data_bytes + OPERATION_BYTES * len(batch) + sum(map(len, batch.keyspaces))
-    if len(batch) > router.sizes.operations or size + ENVELOPE_BYTES > router.sizes.batch:
+        batch = _with_decision(request, *home_of(written(batch, keyspaces), shard_map.keyspaces))
+        offset, count = 1, count + 1
+    data_bytes = batch.data_bytes
+    size = ENVELOPE_BYTES + data_bytes + OPERATION_BYTES * count + sum(map(len, batch.keyspaces))
+    if count > router.sizes.operations or size > router.sizes.batch:
         return None
     batch.client, number = id
-    batch.numbers, batch.indexes = [number] * len(batch), batch.indexes or [*range(count)]
+    batch.numbers, batch.indexes = [number] * count, batch.indexes or [*range(count)]
     batch.consistency = request.consistency or shard_map.keyspaces[request.keyspace].consistency
     batch.atomic = True
-    on_results = partial(_on_results, on_done, offset, request.reads if is_txn else None)
-    is_small = not batch.extra_time_ns
-    if is_small and b.may_share(batch.kinds) and all([stretch and stretch.is_ok for stretch in stretches]):
-        collector = Collector(on_results, now_ns, len(batch))
-        if router.submit_transaction(group, request.keyspace, batch, collector.handles(), now_ns):
+    on_results = partial(_on_results, on_done, offset, request.reads if request.verb == "txn" else None)
+    if is_settled and b.may_share(batch.kinds) and not knobs.extra_time_ns(count, data_bytes):
+        collector = Collector(on_results, now_ns, count)
+        if router.submit_transaction(groups.pop(), request.keyspace, batch, collector.handles(), now_ns):
             return collector
     return execute(router, request.keyspace, batch, on_results, now_ns)
+
+
+def _with_decision(request: DataRequest, keyspace: str, home: bytes) -> Batch:
+    """Return a copy of the request's operations that starts with a DECIDE."""
+    own = request.batch
+    batch = Batch(bytes([b.DECIDE]) + own.kinds, [home, *own.keys], [fingerprint(request), *own.values])
+    batch.indexes = [0, *range(FIRST_INDEX, FIRST_INDEX + len(own.keys))]
+    for i, condition in own.conditions.items():
+        batch.conditions[i + 1] = condition
+    for i, ttl_ms in own.ttls_ms.items():
+        batch.ttls_ms[i + 1] = ttl_ms
+    if own.traces:
+        batch.traces = [(0, len(batch), own.traces[0][2])]
+    if own.keyspaces:
+        batch.keyspaces = [keyspace, *own.keyspaces]
+    return batch
 
 
 def execute(

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import weakref
+
 import pytest
 
 from bus_kv.errors import MalformedRequest, WrongShard
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, decode_batch
 from bus_kv.protocol.codec import decode_cbor
-from bus_kv.protocol.requests import ScanRequest, parse_shard_scan
+from bus_kv.protocol.requests import CheckedTxn, ScanRequest, parse_shard_scan
 from bus_kv.protocol.shard_map import Keyspace
 from nodes.gateway.pages import Page
 from tests.support.maps import a_deleted_range, a_group, a_map, a_shard
@@ -69,3 +71,26 @@ def test_a_repeated_delete_prefix_visits_the_group_of_a_deleted_shard() -> None:
 def test_a_delete_prefix_that_cannot_be_logged_is_refused(wrong: dict[str, object]) -> None:
     with pytest.raises(MalformedRequest):
         parse_shard_scan({"erase": ["c", 1], **wrong})
+
+
+def two_puts() -> CheckedTxn:
+    operations = [{"op": "put", "key": key, "value": b"v"} for key in (b"a", b"z")]
+    return CheckedTxn(reads=[], ops=operations, keyspace="default", request_id="c:1")
+
+
+def test_a_transaction_whose_keys_have_moved_apart_goes_to_a_gateway(client: Client) -> None:
+    client.session.call("txn", two_puts(), "txn", 0)
+    [asked] = client.sent()
+    shards = a_shard("s1", end=b"m"), a_shard("s2", b"m", group="g2")
+    client.session.on_map(a_map(*shards, a_group(), a_group("g2"), version=8), 0)
+    client.reply(asked, WrongShard("moved").to_body())
+    assert client.later(10) == []
+    [again] = client.later(100)
+    assert (again.subject, decode_cbor(again.body)) == ("bkv.txn", two_puts())
+
+
+def test_a_committed_transaction_is_freed_without_the_garbage_collector(client: Client) -> None:
+    call = weakref.ref(client.session.call("txn", two_puts(), "txn", 0))
+    [asked] = client.sent()
+    client.reply(asked, {"batch": BatchReply(bytes([b.MISSING, b.CREATED, b.CREATED]), 1, [0, 1, 2]).to_wire()})
+    assert (client.outcomes[0]["committed"], call()) == (True, None)

@@ -94,7 +94,7 @@ async def test_only_the_last_write_of_a_key_is_sent() -> None:
         tx.delete("other")
     (asked,) = cluster.asked
     assert asked["ops"] == [
-        {"op": "put", "key": b"k", "value": b"3", "if_version": [3, 7]},
+        {"op": "put", "key": b"k", "value": b"3", "if_version": (3, 7)},
         {"op": "delete", "key": b"other"},
     ]
 

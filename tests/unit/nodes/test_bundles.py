@@ -81,7 +81,7 @@ def test_the_client_and_a_gateway_parse_a_transaction_identically(other: dict[st
         "ops": [
             put(b"a", b"", ttl_ms=5),
             put(b"b", b"1", if_version=None),
-            {"op": "delete", "key": b"c", "if_version": [3, 4], **other},
+            {"op": "delete", "key": b"c", "if_version": (3, 4), **other},
         ],
     }
     parsed = parse_request("txn", decode_cbor(encode_cbor(fields)), Sizes(1 << 20))
