@@ -329,6 +329,7 @@ def turn(machine: Machine, inbox: Inbox, now_ns: int, deadline_ns: int) -> Ready
     """Run one turn: feed events to the machine until it is full, handle its deadline, and take its effects.
 
     The driver and the simulator both call this. `deadline_ns` is the machine's deadline after the previous turn.
+    The caller reads `now_ns` after all events in the inbox have arrived, because the read lease relies on that (RL2).
     """
     while inbox.size:
         machine.step(inbox.popleft(), now_ns)
@@ -344,6 +345,8 @@ def turn(machine: Machine, inbox: Inbox, now_ns: int, deadline_ns: int) -> Ready
 PLAIN, BATCHED = "verb", ("shard", "read", "requests")
 """The channels of requests: single requests of any client, and batches from gateways and the Python client."""
 REQUESTS = (PLAIN, *BATCHED)
+WEIGHT = "weight"
+"""The channel of further subscriptions to plain requests, which a process can do without. They deliver to PLAIN."""
 BATCHED_WAIT_FACTOR = 3
 """Batches may wait this many times longer, because refusing them wastes more work."""
 ABANDONED_FACTOR = 10

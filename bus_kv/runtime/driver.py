@@ -16,6 +16,7 @@ from bus_kv.core.machine import (
     CALLS,
     PLAIN,
     REQUESTS,
+    WEIGHT,
     Answered,
     Calls,
     Halt,
@@ -116,6 +117,8 @@ class Driver:
         """What will start the next turn, if one is scheduled."""
         self._is_woken = False
         """Whether the machine was called directly since the last turn."""
+        self._has_skipped = False
+        """Whether the last turn left the inbox alone."""
         self._deadline_ns = 0
         """The machine's deadline after the last turn."""
         self._late_ns = NEVER_NS
@@ -138,13 +141,13 @@ class Driver:
     # ---- events in ----
 
     def offer(self, event: Event) -> None:
-        """Queue an event that is not a request, and schedule a turn."""
-        self._inbox.add(event, 0)
+        """Queue an event, and schedule a turn."""
+        self._inbox.add(event, self._clock.now_ns())
         self._schedule()
 
     def handle(self, event: Event) -> None:
         """Like `offer`, but run the turn at once. The caller must be the event loop itself."""
-        self._inbox.add(event, 0)
+        self._inbox.add(event, self._clock.now_ns())
         self._turn_now()
 
     def wake(self) -> None:
@@ -158,6 +161,8 @@ class Driver:
 
         If the subject ends with `>`, the tokens that match it become the event's `scope`.
         """
+        is_spare = channel == WEIGHT
+        channel = PLAIN if is_spare else channel
         name_at = -2 if channel in ("shard", "read", "replicate") else -1
         scope_at = subject.count(".") if subject.endswith(".>") else 0
 
@@ -179,10 +184,12 @@ class Driver:
                     self._refuse_all([message])
 
         bus = self._bus_of(channel)
-        return bus.listen(subject, on_messages, queue, is_optional=is_optional, gathers=channel == PLAIN)
+        return bus.listen(
+            subject, on_messages, queue, is_optional=is_optional, is_spare=is_spare, gathers=channel == PLAIN
+        )
 
     def _bus_of(self, channel: str) -> NatsBus:
-        return self._requests if channel in REQUESTS else self._bus
+        return self._requests if channel in (*REQUESTS, WEIGHT) else self._bus
 
     def replace(self, machine: Machine) -> None:
         """Use another machine from the next `run` on. Queued events are dropped."""
@@ -193,7 +200,8 @@ class Driver:
 
     async def run(self) -> Halt:
         """Run turns until the machine halts. Raises what the machine raises."""
-        running = self._running = self._loop.create_future()
+        running: asyncio.Future[Halt] = self._loop.create_future()
+        self._running = running
         self._deadline_ns = self.machine.next_deadline_ns()
         if self._inbox or self._is_woken or self.halt is not None:
             self._schedule()
@@ -227,11 +235,12 @@ class Driver:
                 self._refuse_all(inbox.take_abandoned(now_ns))
             # Callers that have just got their replies send again at once. Otherwise requests stay bunched together, and
             # the client and the node alternately wait for each other.
-            is_woken, self._is_woken, self._late_ns = self._is_woken, False, NEVER_NS
-            has_appended = self._turn(_NOTHING if is_woken and inbox else inbox, now_ns)
+            self._has_skipped = self._is_woken and inbox.size > 0 and not self._has_skipped
+            self._is_woken, self._late_ns = False, NEVER_NS
+            has_appended = self._turn(_NOTHING if self._has_skipped else inbox, now_ns)
             if self.halt is not None:
                 running.set_result(self.halt)
-            elif inbox:
+            elif inbox.size:
                 self._refuse_all(inbox.take_late(self._clock.now_ns()))
                 self._deadline_ns = self.machine.next_deadline_ns()
                 self._schedule()

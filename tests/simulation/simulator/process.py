@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import (
@@ -25,12 +26,16 @@ from bus_kv.core.disk import (
     Trim,
 )
 from bus_kv.core.machine import (
+    CALLS,
+    PLAIN,
+    Calls,
     Halt,
     Inbox,
     Note,
     Publish,
     Ready,
     Received,
+    Replies,
     Responded,
     SendRequest,
     Span,
@@ -56,6 +61,9 @@ if TYPE_CHECKING:
 
 TURN_NS = (10 * MICROSECOND_NS, 300 * MICROSECOND_NS)
 DEFERRED_NS = (0, 100 * MICROSECOND_NS)
+MILLION = 1_000_000
+DRIFT_PPM_MAX = 47_000
+"""How much faster or slower than true time a clock may run. Two rates then differ by just under 10 % (RL1)."""
 
 
 class Process:
@@ -82,14 +90,16 @@ class Process:
         self.machine: Machine
         self._knobs = knobs
         self.inbox: Inbox
+        self._unread: dict[tuple[str, str], tuple[int, Calls]] = {}
+        """The plain requests that have arrived since the last turn. They form columns, like one read of a socket."""
         self.subjects: dict[str, Any] = {}
         """Channel -> (name -> subject, queue group)."""
-        self.refuse: Callable[[Received], Publish | None] = lambda _: None
+        self.refuse: Callable[[Received | Calls], Publish | Replies | None] = lambda _: None
         """Returns the reply to a request that overflows the inbox or waited in it too long."""
         self.tap: Callable[[Publish], None] = lambda _: None
         """Called with every published message before it is sent."""
         self.after_turn: Callable[[Ready], None] = lambda _: None
-        self._skew_ns = 0
+        self._skew_ns = self._drift_ppm = self._drift_since_ns = 0
         self._random = world.random(f"process/{name}")
         self._turn_due = False
         self._wake_ns: int | None = None
@@ -97,11 +107,20 @@ class Process:
     @property
     def now_ns(self) -> int:
         """The local clock. Its skew changes with each restart."""
-        return self.world.now_ns + self._skew_ns
+        return self._clock_at(self.world.now_ns)
+
+    def _clock_at(self, true_ns: int) -> int:
+        return true_ns + self._skew_ns + (true_ns - self._drift_since_ns) * self._drift_ppm // MILLION
+
+    def set_drift(self, ppm: int) -> None:
+        """Let the clock run this many millionths faster than true time, from now on and without a jump."""
+        self._skew_ns = self.now_ns - self.world.now_ns
+        self._drift_ppm, self._drift_since_ns = ppm, self.world.now_ns
 
     def set_clock(self, off_ns: int = 0) -> None:
         """Set the clock for the next start: a random skew of seconds, plus `off_ns`."""
         self._skew_ns = self._random.randint(-5, 5) * SECOND_NS // 2 + off_ns
+        self._drift_since_ns = self.world.now_ns
 
     def begin(self, machine: Machine) -> None:
         """Start the process with a new machine."""
@@ -111,7 +130,7 @@ class Process:
         knobs = self._knobs
         self.inbox = Inbox(knobs.inbox_messages_max, knobs.inbox_wait_ms * MILLISECOND_NS)
         self._turn_due, self._wake_ns, self._deadline_ns = False, None, NEVER_NS
-        self.paused_until_ns = 0
+        self.paused_until_ns, self._unread = 0, {}
         self.world.note(self.name, f"starts life {self.life}")
         self.schedule()
 
@@ -141,13 +160,20 @@ class Process:
         if life != self.life or not self.alive or is_cut:
             return
         # A message for a paused process waits in its socket and is read after the pause.
-        read_ns = max(self.world.now_ns, self.paused_until_ns) + self._skew_ns
-        if self.inbox.add(event, read_ns):
+        read_ns = self._clock_at(max(self.world.now_ns, self.paused_until_ns))
+        if isinstance(event, Received) and event.channel == PLAIN and event.name in CALLS:
+            calls = self._unread.setdefault(
+                (event.name, event.scope), (read_ns, Calls(event.name, event.scope, [], []))
+            )[1]
+            calls.replies.append(event.reply.encode())
+            calls.bodies.append(event.body)
+            self.schedule()
+        elif self.inbox.add(event, read_ns):
             self.schedule()
         elif isinstance(event, Received):
             self._refuse(event)
 
-    def _refuse(self, request: Received) -> None:
+    def _refuse(self, request: Received | Calls) -> None:
         refusal = self.refuse(request)
         if refusal is not None:
             self._perform(refusal)
@@ -167,6 +193,10 @@ class Process:
         if self.world.now_ns < self.paused_until_ns:
             return self.world.at(self.paused_until_ns, lambda: self._turn(life))
         self._turn_due = False
+        unread, self._unread = self._unread, {}
+        for read_ns, calls in unread.values():
+            if refused := self.inbox.add_calls(calls, read_ns):
+                self._refuse(refused)
         for request in self.inbox.take_abandoned(self.now_ns):
             self._refuse(request)
         ready = turn(self.machine, self.inbox, self.now_ns, self._deadline_ns)
@@ -203,7 +233,7 @@ class Process:
         if deadline_ns >= NEVER_NS or (self._wake_ns is not None and self._wake_ns <= deadline_ns):
             return
         self._wake_ns, life = deadline_ns, self.life
-        self.world.at(deadline_ns - self._skew_ns, lambda: self._on_wake(life))
+        self.world.after((deadline_ns - self.now_ns) * MILLION // (MILLION + self._drift_ppm), lambda: self._on_wake(life))
 
     def _on_wake(self, life: int) -> None:
         if life == self.life and self.alive:
@@ -217,6 +247,9 @@ class Process:
             case Publish(subject, body):
                 self.tap(effect)
                 self.bus.publish(self, subject, body)
+            case Replies(subjects, bodies):
+                for address, body in filter(itemgetter(0), zip(subjects, bodies, strict=True)):
+                    self._perform(Publish(address.decode(), body))
             case SendRequest(correlation, subject, body):
                 reply = f"_INBOX.{self.name}.{self.life}.{correlation}"
                 self.bus.publish(self, subject, body, reply)
@@ -225,12 +258,9 @@ class Process:
                 if self.cut_out:
                     return
                 self.store.submit(effect, lambda stored: self.receive(life, stored))
-            case Subscribe(channel, name, active):
+            case Subscribe(channel, name, active, copies):
                 subject, queue = self.subjects[channel]
-                if active:
-                    self.bus.subscribe(self, channel, subject(name), queue)
-                else:
-                    self.bus.unsubscribe(self, subject(name))
+                self.bus.subscribe(self, channel, subject(name), queue, copies if active else 0)
             case (
                 Flush()
                 | Lookup()
