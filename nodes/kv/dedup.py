@@ -241,8 +241,8 @@ class DedupWindow:
             client = known(id, stranger)
             if client.newest < number > client.on_disk:
                 continue
-            stored = disk and disk.clients[id]
-            found = client.find(number, index) or (stored and stored.find(number, index))
+            stored = disk.clients[id] if disk else None
+            found = client.find(number, index) or (stored.find(number, index) if stored else None)
             if found or (stored and number <= stored.floor):
                 seen[i] = found
             if stored and stored.highest is not None and client.on_disk == UNLISTED and client is not stranger:

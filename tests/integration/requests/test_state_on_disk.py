@@ -124,6 +124,24 @@ async def test_a_repeat_is_known_when_its_entry_has_left_the_log(nats_url: str, 
         assert await get_all(cluster, [*values]) == values
 
 
+@pytest.mark.slow
+async def test_gathered_writes_of_many_clients_are_known_to_the_next_primary(nats_url: str, tmp_path: Path) -> None:
+    knobs: dict[str, Any] = {**FLUSH_AT_ONCE, "dedup_runs_max": 1}
+    async with cluster_on(nats_url, tmp_path, nodes=3, **knobs) as cluster:
+
+        async def count() -> list[int]:
+            ids = [f"client-{i}:1" for i in range(256)]
+            incrs = [cluster.until_ok("incr", key="n", ttl_ms=TTL_MS, request_id=id) for id in ids]
+            return [int(reply["value"]) for reply in await asyncio.gather(*incrs)]
+
+        first = await count()
+        assert sorted(first) == [*range(1, 257)]
+        assert await sql(cluster, "SELECT count(DISTINCT request_id) FROM oplog") == [[256]]
+        cluster.restart(await cluster.primary())
+        assert await count() == first
+        assert (await cluster.until_ok("get", key="n"))["value"] == "256"
+
+
 async def _until_trimmed(cluster: Cluster, seq: int) -> None:
     """Write until the entry is trimmed. A log is trimmed only when it is written to."""
 
