@@ -70,9 +70,10 @@ check: setup clients  ## check formatting, lint, types, import rules and the doc
 	$(BIN)/python -m tests.docs --check
 	if $(HAS_NODE); then npm --prefix $(JS) run --silent check; fi
 	if $(HAS_GO); then
-		gofmt -d $(GO) tests/clients | { ! grep ''; }
+		gofmt -d $(GO) tests/clients tests/bench | { ! grep ''; }
 		go -C $(GO) vet ./...
 		go -C $(GO) vet "$(CURDIR)/tests/clients/runner.go"
+		go -C tests/bench/load vet .
 	fi
 
 docs: setup  ## regenerate docs/reference from the code, and build the site of docs/ in build/docs/site
@@ -90,8 +91,8 @@ sim: setup  ## run the simulator: SEEDS=n runs n seeds, SEED=n replays one
 chaos: setup  ## inject faults into real processes under load, and check the history
 	@exec $(BIN)/python -m tests.chaos $(ARGS)
 
-bench: runtime  ## measure a private cluster; python -m tests.bench has the experiments
-	@exec $(BIN)/bus-kv bench $(ARGS)
+bench: runtime  ## compare with JetStream KV, and with etcd and Redis if they are installed (needs Go)
+	@exec $(BIN)/python -m tests.bench.peers $(ARGS)
 
 pictures: setup  ## make the pictures of the console in docs/pictures (needs chromium)
 	@exec $(BIN)/python -m tests.support.pictures

@@ -240,7 +240,7 @@ class NatsCluster:
     """Local NATS servers that form a JetStream cluster."""
 
     def __init__(self, folder: Path, *, size: int = 3, sync_always: bool = True) -> None:
-        ports = _free_ports(size)
+        ports = free_ports(size)
         routes = [f"nats://{_HOST}:{port}" for port in ports]
         self.servers = [
             NatsServer(folder / f"nats-{i}", extra=_route_config(f"nats-{i}", port, routes), sync_always=sync_always)
@@ -280,8 +280,8 @@ class NatsCluster:
         await asyncio.gather(*(server.stop() for server in self.servers))
 
 
-def _free_ports(count: int) -> list[int]:
-    """Pick the ports for routes. Every server must know all of them before it starts."""
+def free_ports(count: int) -> list[int]:
+    """Pick ports for the servers of a cluster, which must know all of them before they start."""
     with contextlib.ExitStack() as stack:
         probes = [stack.enter_context(socket.socket()) for _ in range(count)]
         for probe in probes:

@@ -432,11 +432,8 @@ class NatsBus:
     def is_clustered(self) -> bool:
         return bool(self._client._server_info.get("cluster"))  # no public accessor
 
-    def jetstream(self, timeout_s: float, unacknowledged_max: int = 4000) -> JetStreamContext:
-        """Return a JetStream context. `unacknowledged_max` limits the messages that `publish_async` has in flight."""
-        return self._client.jetstream(
-            domain=self._options.js_domain, timeout=timeout_s, publish_async_max_pending=unacknowledged_max
-        )
+    def jetstream(self, timeout_s: float) -> JetStreamContext:
+        return self._client.jetstream(domain=self._options.js_domain, timeout=timeout_s)
 
     async def request(self, subject: str, body: bytes, timeout_s: float) -> bytes:
         """Send a request through nats-py's standard path, for benchmarks. Raises BusError."""

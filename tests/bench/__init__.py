@@ -1,1 +1,1 @@
-"""Experiments that compare two configurations in one run. `__main__.py` lists them: `python -m tests.bench --help`."""
+"""`make bench` (peers.py), and experiments that compare two configurations in one run: `python -m tests.bench -h`."""

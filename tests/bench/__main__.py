@@ -30,10 +30,10 @@ from bus_kv.tools.cli.command import Call, CommandFailed, UsageError
 from tests.bench import comparisons
 from tests.bench.backup import measure_backup
 from tests.bench.floor import measure_floors
-from tests.bench.jetstream import measure_jetstream
 from tests.bench.move import measure_moves
 from tests.bench.rounds import Experiment
 from tests.bench.sql import measure_sql
+from tests.bench.under_load import measure_clients, measure_overload
 from tests.bench.watch import measure_watchers
 
 if TYPE_CHECKING:
@@ -44,8 +44,8 @@ _PUT_GET = [Workload.PUT, Workload.GET]
 EXPERIMENTS: dict[str, tuple[Callable[[Experiment, Setup], Awaitable[Rows]], list[Workload]]] = {
     "floors": (measure_floors, WORKLOADS),
     "flush": (comparisons.measure_flush, WORKLOADS),
-    "jetstream": (measure_jetstream, [*_PUT_GET, Workload.PUT_MANY]),
-    "plain": (partial(measure_jetstream, is_plain=True), _PUT_GET),
+    "overload": (measure_overload, _PUT_GET),
+    "clients": (measure_clients, _PUT_GET),
     "shards": (comparisons.measure_shards, _PUT_GET),
     "idle": (comparisons.measure_idle, _PUT),
     "doubled": (comparisons.measure_doubled, _PUT_GET),
@@ -82,9 +82,9 @@ async def experiment(
     - floors: each workload, beside a NATS echo with one message per call and a bare commit to a node's log. "x echo"
       and "x log" are the throughput relative to these. They can exceed 1, because concurrent calls share both.
     - flush: a node that flushes, and one that never does.
-    - jetstream: bus_kv, and a JetStream KV bucket with three replicas on the same three nats-servers. JetStream
-      acknowledges before it fsyncs, so a lone put is also compared with servers that fsync first.
-    - plain: like jetstream, with plain NATS requests.
+    - overload (Linux, Go): plain requests at four times the capacity, sent without waiting for replies. It counts the
+      replies by kind, the requests without one, and the groups that got a new epoch.
+    - clients (Linux, Go): the clients for Go and Node.js with their batching, and with one request per call.
     - shards: --shards, --keyspaces and --groups, each against one. Shards are measured twice: created with a hash
       keyspace, and split from the single shard of a range keyspace.
     - idle (Linux): --shards idle shards against one. It shows the time to create them, the CPU usage of the busiest
@@ -97,9 +97,11 @@ async def experiment(
     - sql: filters over all keys in one group per node, and the p99 of a lone writer with and without them.
     - backup: a backup and a restore of all keys, and write latency with and without cuts.
 
+    `make bench` compares bus_kv with other stores.
+
     Examples:
 
-    - `python -m tests.bench jetstream put`
+    - `python -m tests.bench overload --rounds 3 --keys 10000`
     - `python -m tests.bench shards --shards 16 --shards 1000 --keyspaces 100 --groups 3`
     - `python -m tests.bench idle --shards 5000 --seconds 10 --rounds 3`
     - `python -m tests.bench sql --keys 3000000`
@@ -115,6 +117,8 @@ async def experiment(
         raise UsageError("shards needs --shards, --keyspaces or --groups")
     if name == "idle" and (len(shards) != 1 or nodes < 3):
         raise UsageError("idle needs --shards once, and --nodes 3 or more, because it kills a node")
+    if name in ("overload", "clients") and distribution is not Distribution.UNIFORM:
+        raise UsageError(f"{name} picks keys uniformly: omit --distribution")
     if name in ("idle", "watchers") and not cpu.is_available():
         raise CommandFailed("UNSUPPORTED", f"{name} needs Linux: it reads CPU times from /proc")
 

@@ -1,4 +1,4 @@
-"""Builds and starts the runners, workers and benchmarks of the three languages."""
+"""Builds and starts the runners and workers of the three languages."""
 
 import asyncio
 import fcntl
@@ -30,7 +30,7 @@ def _build() -> str:
 
 
 def command(language: str, program: str) -> list[str]:
-    """Return the command of "runner", "worker" or "bench". Skip the test if the language's tools are missing."""
+    """Return the command of "runner" or "worker". Skip the test if the language's tools are missing."""
     is_runner = program == "runner"
     if language == "python":
         folder = REPOSITORY / "tests" / "clients" if is_runner else _CLIENTS

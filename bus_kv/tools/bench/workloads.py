@@ -6,14 +6,15 @@ import asyncio
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
-from bus_kv.client.client import Client
 from bus_kv.tools.bench.measure import Result, Timing, pick, run_callers
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
     from pathlib import Path
+
+    from bus_kv.client.client import Client
 
 
 Rows = list[dict[str, Any]]
@@ -44,17 +45,6 @@ class Distribution(StrEnum):
     ZIPFIAN = "zipfian"
 
 
-class Store(Protocol):
-    """The client under test: the Python client, or another client with these three methods."""
-
-    @property
-    def put(self) -> Callable[[Any, bytes], Awaitable[Any]]: ...
-    @property
-    def get(self) -> Callable[[Any], Awaitable[Any]]: ...
-    @property
-    def put_many(self) -> Callable[[Any], Awaitable[Any]]: ...
-
-
 @dataclass(frozen=True, slots=True)
 class Plan:
     workloads: Sequence[Workload]
@@ -77,13 +67,9 @@ class Plan:
 class Data:
     """All keys in order, the picked keys that callers cycle through, and the value of every key."""
 
-    keys: Sequence[Any]
-    picked: Sequence[Any]
+    keys: Sequence[bytes]
+    picked: Sequence[bytes]
     value: bytes
-
-    def with_text_keys(self) -> Data:
-        """Return a copy for a store that does not accept bytes as keys."""
-        return Data([k.decode() for k in self.keys], [k.decode() for k in self.picked], self.value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +101,7 @@ async def measure_all(
     return results
 
 
-async def load(db: Store, data: Data) -> None:
+async def load(db: Client, data: Data) -> None:
     await in_chunks(data.keys, lambda chunk: db.put_many([(key, data.value) for key in chunk]))
 
 
@@ -125,7 +111,7 @@ async def in_chunks(keys: Sequence[Any], work: Callable[[Any], Awaitable[Any]]) 
         await asyncio.gather(*(work(chunk) for chunk in chunks[i : i + MANY_CALLERS_MAX]))
 
 
-async def run(db: Store, workload: Workload, data: Data, callers: int, timing: Timing) -> Result:
+async def run(db: Client, workload: Workload, data: Data, callers: int, timing: Timing) -> Result:
     """Measure one workload."""
     measure = partial(run_callers, callers=callers, timing=timing)
     match workload:
@@ -138,7 +124,7 @@ async def run(db: Store, workload: Workload, data: Data, callers: int, timing: T
             items = [(key, data.value) for key in data.picked]
             chunks = [items[i : i + MANY] for i in range(0, len(items) - MANY, MANY)]
             return await measure(db.put_many, chunks, operations_per_call=MANY)
-        case Workload.SCAN if isinstance(db, Client):
+        case Workload.SCAN:
             return await _run_scan(db, data.keys, callers, timing)
         case _:
             raise AssertionError(workload)

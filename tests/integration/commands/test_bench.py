@@ -1,17 +1,21 @@
-"""`bus-kv bench`, and one short run of each experiment in tests/bench."""
+"""`bus-kv bench`, and one short run of `make bench` and of each experiment in tests/bench."""
 
+import json
+import shutil
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 import pytest
 
-from bus_kv.local.nats_program import server_version
-from bus_kv.local.nats_server import SYNC_ALWAYS_VERSION_MIN
 from bus_kv.tools.bench import cpu
+from tests.clients.programs import command
 from tests.support.cluster import Cluster
 from tests.support.command import run_module
 
 BRIEF = ("--seconds", "0.1", "--warmup", "0", "--keys", "1500", "--callers", "8")
+BUILD_DEADLINE_S = 500
+"""The first build of the client of etcd takes minutes on a busy machine."""
 LAYOUTS = ["shards", "shards by splits", "keyspaces", "groups"]
 needs_proc = pytest.mark.skipif(not cpu.is_available(), reason="needs /proc")
 
@@ -152,12 +156,64 @@ async def test_a_move(tmp_path: Path):
     assert figures["bytes copied between nodes"]["max"] == 0
 
 
+# ---- with the load generator ----
+
+
+@pytest.fixture
+def go(nats_binary: Path) -> None:
+    command("go", "runner")  # it skips without Go
+
+
 @pytest.mark.slow
-async def test_jetstream(nats_binary: Path, tmp_path: Path):
-    rows = await experiment(tmp_path, "jetstream put")
-    fsynced = ["lone put, JetStream fsynced"] if server_version(nats_binary) >= SYNC_ALWAYS_VERSION_MIN else []
-    assert [row["name"] for row in rows] == ["put", "lone put", *fsynced]
-    for row in rows:
-        assert row["unit"] == ("p50 ms" if "lone" in row["name"] else "keys/s")
-        for side in ("ours", "jetstream", "ratio"):
-            assert 0 < row[side]["min"] <= row[side]["median"] <= row[side]["max"]
+@needs_proc
+@pytest.mark.usefixtures("go")
+async def test_make_bench_measures_every_store_that_is_installed(tmp_path: Path):
+    data, out = tmp_path / "data", tmp_path / "out"
+    data.mkdir()
+    ran = await run_module(
+        "tests.bench.peers", *BRIEF, "--rounds=1", f"--data={data}", f"--out={out}", deadline_s=BUILD_DEADLINE_S
+    )
+    assert ran.code == 0, ran.text + ran.err
+    assert [*data.iterdir()] == []
+    optional = {"etcd": "etcd", "Redis": "redis-server"}
+    stores = ["bus_kv", "JetStream KV", *[name for name, program in optional.items() if shutil.which(program)]]
+    loads = json.loads((out / "speed.json").read_text())["loads"]
+    assert [*loads.pop("put with id and TTL")] == ["bus_kv"]
+    assert {name: [*own] for name, own in loads.items()} == dict.fromkeys(
+        ["put", "get", "lone put", "lone get"], stores
+    )
+
+    header, _, puts, *_ = [line.strip("|").split("|") for line in ran.text.splitlines() if line.startswith("|")]
+    cells = {name.strip(): cell.strip() for name, cell in zip(header, puts, strict=True)}
+    for peer in stores[1:]:
+        ratio = loads["put"]["bus_kv"][0]["per_s"] / loads["put"][peer][0]["per_s"]
+        assert float(cells[f"to {peer}"]) == pytest.approx(ratio, abs=0.01, rel=0.01)
+    assert {*ElementTree.parse(out / "speed.svg").getroot().itertext()} >= {*stores}
+
+
+async def test_make_bench_without_go_says_what_to_install(tmp_path: Path):
+    folders = f"--data={tmp_path}", f"--out={tmp_path}"
+    ran = await run_module("tests.bench.peers", *folders, env={"PATH": str(tmp_path)})
+    assert ran.code == 1
+    assert ("install Go" if cpu.is_available() else "needs Linux") in ran.err
+
+
+@pytest.mark.slow
+@needs_proc
+@pytest.mark.usefixtures("go")
+async def test_overload_accounts_for_every_request(tmp_path: Path):
+    (row,) = await experiment(tmp_path, "overload get")
+    planned = 4 * row["capacity/s"] * 0.1
+    assert row["success"] + row["OVERLOADED"] + row["other"] == pytest.approx(planned, abs=2)
+    assert row["success"] + row["OVERLOADED"] > 0
+    assert row["no reply"] == 0
+
+
+@pytest.mark.slow
+@needs_proc
+@pytest.mark.usefixtures("go")
+async def test_clients(tmp_path: Path):
+    command("node", "runner")
+    rows = await experiment(tmp_path, "clients get")
+    assert [(row["client"], row["callers"]) for row in rows] == [("go", 8), ("go", 1), ("node", 8), ("node", 1)]
+    assert [(row["ratio"]["min"] > 0, row["failed"]) for row in rows] == [(True, 0)] * 4
