@@ -16,6 +16,7 @@ from bus_kv.core.machine import (
     Answered,
     AppendCompleted,
     AppendStalled,
+    Calls,
     Checkpointed,
     FlushStalled,
     Halt,
@@ -50,6 +51,7 @@ from nodes.gateway.gateway import Gateway
 from nodes.gateway.transactions import Transactions
 from nodes.gateway.uploads import Uploads
 from nodes.gateway.watches import Watches
+from nodes.gateway.weights import Weights
 from nodes.groups.cut import Pauses
 from nodes.groups.failover import Takeover
 from nodes.groups.hand_over import HandOvers
@@ -59,6 +61,7 @@ from nodes.groups.scope import Scope
 from nodes.groups.slices import Slices
 from nodes.groups.transport import Subscriptions, Transport
 from nodes.kv.request import ReplyTo
+from nodes.replication.lease import lease_length_ms
 from nodes.replication.local_log import Status
 from nodes.sql.query import SqlGateway
 from nodes.status import reports as views
@@ -95,10 +98,12 @@ class NodeMachine(Context):
         self._slices = Slices(self, self.transport)
         self.requests = Requests(self, self._slices)
         self.suspicions = Suspicions(self)
+        self.weights = Weights(self, self._presence.publish)
         self.sql = SqlGateway(self, self._map_reader)
         self.gateway = Gateway(self, self.requests)
         self._transactions = Transactions(self, self.gateway)
         self.gateway.start_transaction = self._transactions.start
+        self.gateway.start_alone = self._on_verb
         self._uploads = Uploads(self)
         self._hand_overs = HandOvers(self)
         self._watches = Watches(self, self.requests, self.transport)
@@ -124,6 +129,7 @@ class NodeMachine(Context):
             self.requests,
             self.replicas,
             self.suspicions,
+            self.weights,
             self._transactions,
             self._uploads,
             self._subscriptions,
@@ -148,6 +154,11 @@ class NodeMachine(Context):
         if now_ns >= self.samples.end_ns:  # heartbeats arrive all the time, so this needs no timer
             self.samples.close(self.map, now_ns)
         match event:
+            case Calls():
+                if (longest := max(map(len, event.bodies))) > self.payload.own_bytes:
+                    self.payload.on_oversized(longest, now_ns)
+                self.weights.count(event)
+                self.gateway.accept(event, now_ns)
             case Received():
                 self._on_message(event)
             case AppendCompleted(ticket):
@@ -199,6 +210,8 @@ class NodeMachine(Context):
         waiting = self.transport.take_call(correlation)
         if waiting is not None:
             return self._control.on_reply(waiting, body)
+        if correlation in self.weights.lookout.probed:
+            return self.weights.lookout.on_response(correlation, body)
         if self._presence.on_response(correlation, body):
             return None
         if not self.sql.on_response(correlation, body):
@@ -418,6 +431,8 @@ class NodeMachine(Context):
         self.returned.clear()  # a coordinator is active, so the map will show them
         if interval_ns != self._presence.interval_ns:
             self.beat()
+        for replica in self.replicas.values():
+            replica.log.lease.set_length(lease_length_ms(map, self.knobs))
         if self.is_running:
             is_same = old.nodes.keys() == map.nodes.keys()  # else R4 may change for every group
             groups = changed_records(old.groups, map.groups) if is_same else map.groups
@@ -425,6 +440,7 @@ class NodeMachine(Context):
             self._presence.on_map(map)
             self.membership.on_map(map)
             self._hand_overs.on_map(old, map)
+            self.weights.on_map()
         self._resize()
         self.gateway.on_map(map, self.now_ns)
         self._transactions.on_map(map)
@@ -456,6 +472,7 @@ class NodeMachine(Context):
                 del self.peers[next(iter(self.peers))]  # the oldest heartbeat
             self.gateway.on_heartbeat(beat)
             self.suspicions.on_heartbeat(beat)
+            self.weights.on_heartbeat(beat)
         elif beat.run > self.config.run:
             self._presence.say_hello()  # a newer process with this id, or a forged heartbeat
         if beat.map_version > self.map.map_version:
@@ -493,6 +510,8 @@ class NodeMachine(Context):
     def start(self, now_ns: int) -> None:
         """Check that no other process has this node's id. `_run` follows."""
         self.now_ns = now_ns
+        for replica in self.replicas.values():
+            replica.log.lease.assume_longest_grant(now_ns)
         self._presence.start()
 
     def _run(self) -> None:

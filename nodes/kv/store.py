@@ -29,7 +29,7 @@ from bus_kv.protocol.logged import LoggedBatch, logged_in, read_write, seqs_take
 from bus_kv.protocol.messages import checked_change, checked_group
 from bus_kv.protocol.ranges import NO_KEYSPACE
 from nodes.kv.cache import UNKNOWN, FilterBuilder, Table
-from nodes.kv.dedup import DedupWindow, DiskRuns, run_of
+from nodes.kv.dedup import DedupWindow, DiskRuns, has_copies, run_of
 from nodes.kv.flush import Committed, Flusher
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import (
@@ -123,7 +123,7 @@ class _Parked:
     """The request's batch, including any held writes that it settles."""
     size: int
     disk: DiskRuns | None = None
-    """The client's earlier requests, if they have been read already."""
+    """The earlier requests of its clients, if they have been read already."""
 
 
 class Store:
@@ -220,9 +220,11 @@ class Store:
         if len(self._parked) > self.knobs.calls_max:
             return request.respond(Overloaded(f"group {self.group} has too many reads in flight"))
         records, is_known = self._committed(batch.keys)
+        if not is_known and request.is_impatient:
+            return self._refuse_cold(request, records)
         if not is_known:
             return self._park(_Parked(request, on_reply, batch, len(request.raw)), records)
-        self.operations += len(batch)
+        self.operations += len(records)
         self.key_sample.add(batch.keys)
         return on_reply(self._read(batch, records), False)
 
@@ -250,16 +252,19 @@ class Store:
         raw = batch.encode() if has_held_writes else request.raw
         if disk is not None and disk.flushes != self.table.flushes:
             disk = None  # a flush has made this disk read stale (F3)
-        if disk is None and self._dedup.needs_disk(batch):
-            return self._park(_Parked(request, on_reply, batch, len(raw)))
+        cold = self._dedup.cold(batch) if disk is None else []
         records, is_known = self.latest(batch.keys)
+        if request.is_impatient and (cold or not is_known):
+            return self._refuse_cold(request, records, cold)
+        if cold:
+            return self._park(_Parked(request, on_reply, batch, len(raw)))
         if not is_known:
             return self._park(_Parked(request, on_reply, batch, len(raw), disk), records)
-        self.operations += len(batch)
+        self.operations += len(records)
         self.key_sample.add(batch.keys)
         records = self._expire_before(batch.keys, records)
         evaluation = self._evaluate(batch, records, disk)
-        is_new = evaluation.outcomes.count(b.REPEATED) < len(batch)
+        is_new = evaluation.outcomes.count(b.REPEATED) < len(records)
         if is_new:
             self.append(batch, raw, evaluation, request.trace)
         if has_held_writes:
@@ -271,9 +276,9 @@ class Store:
         assert disk is None or disk.flushes == self.table.flushes, "F3: no flush since the read"
         seen = self._dedup.seen(batch, disk)
         epoch, first = self.log.epoch, self.log.last[1] + 1
-        only_puts = batch.kinds.count(b.PUT) == len(batch)
-        if only_puts and not (seen or self.locks or batch.conditions or batch.ttls_ms):
-            return evaluate_plain_puts(batch, records, epoch, first)
+        only_puts = batch.kinds.count(b.PUT) == len(records)
+        if only_puts and not (seen or self.locks or batch.conditions or (batch.clients and has_copies(batch))):
+            return evaluate_plain_puts(batch, records, epoch, first, self.log.clock_ms if batch.ttls_ms else 0)
         position = epoch, first, self.log.clock_ms
         return Evaluator(batch, records, position, seen, self.locks.end, self.sizes).evaluate()
 
@@ -314,7 +319,7 @@ class Store:
         if evaluation.replacement is not None:
             logged = rewritten(logged, evaluation.replacement)
             batch, raw = logged.batch, logged.batch.encode()
-        size = len(raw) + DECISION_BYTES * len(batch) + len(trace)
+        size = len(raw) + DECISION_BYTES * len(batch.keys) + len(trace)
         first = log.append(write_record(logged, raw), size)
         assert first == logged.first, "batches are logged in the order of their evaluation"
         if trace:
@@ -338,8 +343,8 @@ class Store:
         if b.TXN_STEP in logged.batch.kinds:
             self.locks.end.follow(logged)
         self._remembered = logged.first + seqs_taken(logged.outcomes) - 1
-        if logged.batch.client:
-            self._dedup.add(logged.batch.client, run_of(logged))
+        if clients := logged.batch.client or logged.batch.clients:
+            self._dedup.add(clients, run_of(logged))
 
     def is_ready_for(self, entry: LogEntry) -> bool:
         """Return whether a backup may log the entry: a gain requires its part. Raises MalformedRequest.
@@ -477,15 +482,22 @@ class Store:
 
     # ---- requests that wait for the disk ----
 
+    def _refuse_cold(self, request: Request, records: Sequence[Any], repeats: Sequence[int] = ()) -> None:
+        """Tell the sender of an impatient batch which operations have UNKNOWN `records` or may be old `repeats`."""
+        cold = sorted({*repeats, *[i for i, record in enumerate(records) if record is UNKNOWN]})
+        request.counted_as = None  # no caller sees this refusal: its operations come again at once
+        text = f"group {self.group} has to read its disk for some operations; send them separately"
+        request.respond(ShardUnavailable(text, cold=cold))
+
     def _park(self, parked: _Parked, records: Sequence[Any] = ()) -> None:
-        """Load the UNKNOWN `records` or, if none are given, the client's earlier requests. Then resume the request."""
+        """Load the UNKNOWN `records` or, if none are given, its clients' earlier requests. Then resume the request."""
         cold = {key for key, r in zip(parked.batch.keys, records, strict=False) if r is UNKNOWN}
         self.cache_misses += len(cold)
         if not self._try_park(parked):
             return None
         resume, is_open = partial(self._resume, parked), lambda: parked in self._parked
         if not cold:
-            return self.loader.load_requests(parked.batch, resume, is_open)
+            return self.loader.load_requests(parked.batch, self._dedup.unlisted(parked.batch), resume, is_open)
         # Records of the previous lookup may be evicted before this one ends, so they are loaded again.
         return self.loader.load_records(parked.batch, cold | self._loaded.keys(), resume, is_open)
 
