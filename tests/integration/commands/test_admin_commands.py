@@ -118,6 +118,9 @@ async def test_config_shows_and_sets_the_default_of_requests(cluster: Cluster) -
     lines = (await cluster.command("config", "get")).text.splitlines()
     assert ["consistency", "all"] in [line.split() for line in lines]
     await cluster.admin("config", consistency="quorum")
+    assert (await cluster.command("config", "set", "read_lease", "off")).text == "read_lease of the cluster is off\n"
+    assert (await cluster.bus.ok("map"))["settings"]["read_lease"] is False
+    await cluster.admin("config", read_lease=True)
 
 
 async def test_config_sets_how_many_members_a_shard_has(cluster: Cluster) -> None:
