@@ -70,7 +70,10 @@ class Component(Protocol):
     def is_busy(self) -> bool:
         """Whether a client is waiting for a reply from this component."""
 
-    def next_deadline_ns(self) -> int: ...
+    @property
+    def timers(self) -> Timers[Any]:
+        """All its deadlines. The object is never replaced."""
+
     def on_deadline(self, now_ns: int) -> None: ...
 
 
@@ -78,14 +81,11 @@ class TimedComponent:
     """Base class of components with named timers."""
 
     def __init__(self, node: Context) -> None:
-        self._node, self._timers = node, Timers[str]()
+        self._node, self.timers = node, Timers[str]()
 
     @property
     def is_busy(self) -> bool:
         return False
-
-    def next_deadline_ns(self) -> int:
-        return self._timers.next_ns
 
 
 class Context:

@@ -11,14 +11,18 @@ from typing import TYPE_CHECKING, Any
 from bus_kv.core.disk import LogRead, MiddleKey, RangeSizes
 from bus_kv.core.machine import Publish
 from bus_kv.errors import MalformedRequest
-from bus_kv.protocol.codec import decode_cbor, encode_cbor
+from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages import (
-    APPEND,
     HEARTBEAT_REQUEST,
     NODE_REQUESTS,
     NOTICES,
     PROBE,
     REPLIES,
+    Ack,
+    AppendEntries,
+    Here,
+    ReadIndex,
+    Superseded,
     check,
     checked_ranges,
 )
@@ -119,9 +123,10 @@ class Control:
 
     def _check(self, fields: dict[str, Any], shapes: Shapes) -> dict[str, Any]:
         """Return the message if it has a known shape and a plausible epoch. Raises MalformedRequest."""
-        message = check(fields, shapes)
+        message: dict[str, Any] = check(fields, shapes)
         record = message.get("record")
-        self._node.check_epoch(record.epoch if record else message.get("epoch", 0))
+        if record or "epoch" in message:
+            self._node.check_epoch(record.epoch if record else message["epoch"])
         return message
 
     def _reply(self, message: Received, fields: dict[str, Any]) -> None:
@@ -132,39 +137,45 @@ class Control:
 
     def on_replicate(self, message: Received) -> None:
         """Pass a primary's entries or keepalive to the local replica."""
-        replica = self._node.replicas.try_use(message.name)
+        node = self._node
+        if (replica := node.replicas.get(message.name)) is None:
+            return
+        if not replica.log.apply_ns:
+            node.replicas.use(replica.id)
+        node.replicas.dirty[replica.id] = replica
         try:
-            if replica is not None:
-                replica.log.follower.on_append(self._check(decode_cbor(message.body), APPEND))
+            append = shaped(decode_cbor(message.body), AppendEntries)
+            if append.epoch != replica.log.promised[0]:
+                node.check_epoch(append.epoch)
+            replica.log.follower.on_append(append)
         except MalformedRequest as error:
-            self._node.drop("replicate", error)
+            node.drop("replicate", error)
 
     def _on_notices(self, fields: dict[str, Any], _reply: Reply) -> None:
         """Handle the one-way messages that another node's replicas sent in one turn."""
-        replicas = self._node.replicas
-        # A newer release may send other types. They must not make this node drop the acknowledgements beside them.
-        known = [i for i in fields["items"] if type(i.get("type")) is not str or i["type"] in NOTICES]
-        for item in [self._check(item, NOTICES) for item in known]:
-            replicas.run_deferred_of(item["group"])
-            replica = replicas.get(item["group"])
-            if replica is None:
+        node, replicas = self._node, self._node.replicas
+        for item in fields["items"]:
+            # A newer release may send other types. They must not make this node drop the acknowledgements beside them.
+            if type(item.get("type")) is str and item["type"] not in NOTICES:
                 continue
+            notice = check(item, NOTICES)
+            if (replica := replicas.get(notice.group)) is None:
+                continue
+            if notice.group in replicas.deferred:
+                replicas.use(notice.group)
             log, has_work = replica.log, True
-            try:
-                match item["type"]:
-                    case "ack":
-                        has_work = log.on_acknowledgement(item)
-                    case "read_index":
-                        has_work = log.follower.on_read_index(item)
-                    case "here" if log.progress is not None:
-                        log.progress.request_keepalive()
-                    case "refused":  # a newer epoch has begun
-                        self._node.fetch_map()
-                        has_work = False
-            except MalformedRequest as error:
-                self._node.drop("notices", error)
+            match notice:
+                case Ack():
+                    has_work = log.on_acknowledgement(notice)
+                case ReadIndex():
+                    node.check_epoch(notice.epoch)
+                    has_work = log.follower.on_read_index(notice)
+                case Here() if log.progress is not None:
+                    log.progress.request_keepalive()
+                case Superseded():
+                    node.fetch_map()
             if has_work:
-                replicas.mark_dirty(item["group"])
+                replicas.dirty[notice.group] = replica
 
     def _on_fetch(self, fields: dict[str, Any], reply: Reply) -> None:
         """Read log entries for a replica that is catching up."""

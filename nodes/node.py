@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import Append, EntryRow, ReplicaRow, Truncation
@@ -20,6 +21,7 @@ from bus_kv.core.machine import (
     Checkpointed,
     FlushStalled,
     Halt,
+    Publish,
     Ready,
     Received,
     Responded,
@@ -28,11 +30,12 @@ from bus_kv.core.machine import (
     Subscribe,
     notes_of,
 )
+from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
 from bus_kv.protocol.batch import Sizes
-from bus_kv.protocol.codec import codec_of, context_in, decode_body
+from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
-from bus_kv.protocol.messages import decode_change, decode_coordinator_beat, decode_heartbeat
+from bus_kv.protocol.messages import decode_change, decode_coordinator_beat, decode_heartbeat, to_wire
 from bus_kv.protocol.requests import ROUTED, VERBS, DataRequest, InfoRequest, SliceRequest, SqlRequest, parse_request
 from bus_kv.protocol.shard_map import (
     NodeState,
@@ -72,6 +75,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.core.machine import Event
+    from bus_kv.core.timers import Timers
     from bus_kv.knobs import Knobs
     from nodes.context import Component, NodeConfig
     from nodes.replica import Replica
@@ -82,6 +86,8 @@ VERB_OPERATIONS = 2
 """A single request counts as this many operations of a batch toward the size of a turn."""
 STRANGERS_MAX = 16
 """Maximum number of heartbeats kept for nodes that are not in the map yet."""
+
+_next_ns: Callable[[Timers[Any]], int] = attrgetter("next_ns")
 
 
 class NodeMachine(Context):
@@ -127,7 +133,6 @@ class NodeMachine(Context):
             self.membership.snapshots,
             self.membership,
             self.requests,
-            self.replicas,
             self.suspicions,
             self.weights,
             self._transactions,
@@ -140,6 +145,7 @@ class NodeMachine(Context):
             pauses,
             self._slices,
         ]
+        self._timers = [component.timers for component in self._components]
         self._logged_roles: dict[str, tuple[Status, int]] = {}
         """Group -> the status and epoch that were last logged for the operator."""
         self._appended: deque[tuple[int, list[Replica], list[Callable[[], None]]]] = deque()
@@ -219,65 +225,97 @@ class NodeMachine(Context):
         return None
 
     def take_ready(self, now_ns: int) -> Ready:
-        """End the turn. The new entries of all groups go to their backups, and into one append of the local log."""
+        """End the turn. Most turns have little to do, so each step is skipped unless it has work."""
         self.now_ns = now_ns
-        self.gateway.send(now_ns)
+        if self.gateway.dirty or self.gateway.outbox:
+            self.gateway.send(now_ns)
         self.requests.operations = 0
+        append = None
+        if self.replicas.dirty or self.replicas.deferred or self._after_append or self.map is not self._logged_map:
+            append = self._replicate()
+        if self._subscriptions.shards is not self.map.shards:
+            self._subscriptions.follow_map()
+        if self.parts or self._hand_overs.part_requests:
+            self._hand_overs.end_turn()
+        if self.requests.replies:
+            self._effects += self.requests.take_replies()
+        if self.transport.notices:
+            self._effects += self.transport.take_notices()
+        effects, self._effects = self._effects, []
+        return Ready(effects, append)
+
+    def _replicate(self) -> Append | None:
+        """Send the new entries of all groups to their backups, and return one append of the local log for them."""
         entries: list[EntryRow | Truncation] = []
         rows: list[ReplicaRow] = []
         appending: list[Replica] = []
         role_changes: list[str] = []
-        for replica in self.replicas.take_dirty():
-            added, row = replica.log.take_rows()
+        replicas = self.replicas.take_dirty()
+        for replica in replicas:
+            log = replica.log
+            added, row = log.take_rows()
             if added or row is not None:
                 appending.append(replica)
-                self._effects += self.transport.announce_truncations(added)
                 entries += added
                 rows += [row] if row is not None else []
+            for entry in added:
+                if type(entry) is Truncation and entry.keep:
+                    self.transport.announce_truncation(entry)
             if (trim := replica.end_turn()) is not None:
                 self._effects.append(trim)
-            self.transport.replicate(replica.id, replica.log.take_messages())
-            self._subscriptions.update(replica)
-            role_changes += self._role_change(replica)
-            self._transactions.watch(replica)
-        self.replicas.end_turn()
-        self._subscriptions.end_turn()
-        self._hand_overs.end_turn()
-
-        append = None
-        is_new_map = self.map is not self._logged_map
-        if entries or rows or self._after_append or is_new_map:
-            map = document_change(self._logged_map, self.map) if is_new_map else None
-            append = Append(self._next_ticket(), entries, rows, map, self._deleted, self._set_aside)
-            self._appended.append((append.ticket, appending, self._after_append))
-            self._logged_map = self.map
-            self._deleted, self._set_aside, self._after_append = [], [], []
-
-        self._effects += self.requests.take_replies()
-        self._effects += self.transport.take_messages()
+            for message in log.take_messages() if log.progress else ():
+                subject = self.config.subjects.group_replicate(replica.id)
+                self._effects.append(Publish(subject, encode_cbor(to_wire(message))))
+            if log.is_active and replica.store.locks:
+                self._transactions.watch(replica)
+            is_readable = log.follower.fresh_ns > 0 and log.applied_seq >= log.whole_seq
+            role = (self.is_running, log.status, log.promised, log.group, is_readable)
+            if role != replica.role:
+                replica.role = role
+                role_changes += self._role_change(replica)
+                self._subscriptions.update(replica)
+        self.replicas.end_turn(replicas)
         if role_changes:
             self._effects += notes_of(role_changes)
-        effects, self._effects = self._effects, []
-        return Ready(effects, append)
+
+        is_new_map = self.map is not self._logged_map
+        if not (entries or rows or self._after_append or is_new_map):
+            return None
+        map = document_change(self._logged_map, self.map) if is_new_map else None
+        append = Append(self._next_ticket(), entries, rows, map, self._deleted, self._set_aside)
+        self._appended.append((append.ticket, appending, self._after_append))
+        self._logged_map = self.map
+        self._deleted, self._set_aside, self._after_append = [], [], []
+        return append
 
     def _on_durable(self, ticket: int) -> None:
         """Report an fsync to the replicas whose rows it covers. A backup acknowledges; a primary may commit."""
+        replicas = self.replicas
         while self._appended and self._appended[0][0] <= ticket:
             _, appending, callbacks = self._appended.popleft()
             for replica in appending:
-                self.replicas.run_deferred_of(replica.id)
-                if replica.log.on_durable():
-                    self.replicas.mark_dirty(replica.id)
+                if replica.id in replicas.deferred:
+                    replicas.use(replica.id)
+                if replica.log.on_durable() and replicas.get(replica.id) is replica:
+                    replicas.dirty[replica.id] = replica
             for callback in callbacks:
                 callback()
 
     def on_deadline(self, now_ns: int) -> None:
         self.now_ns = now_ns
+        self.transport.forget_replies(now_ns)  # heartbeats are frequent enough for this
+        self.replicas.on_deadline(now_ns)
         for component in self._components:
-            component.on_deadline(now_ns)
+            if component.timers.next_ns <= now_ns or component is self._watches:
+                component.on_deadline(now_ns)
 
     def next_deadline_ns(self) -> int:
-        return min([component.next_deadline_ns() for component in self._components])
+        if self.replicas.dirty:
+            self.replicas.note_deadlines(self.replicas.dirty.values())
+        watches_ns = self._watches.next_work_ns() if self._watches.feeds.waiting or self._watches.due else NEVER_NS
+        if self.gateway.dirty or self.gateway.outbox:  # deferred work has caused a retry
+            return self.now_ns
+        return min(watches_ns, self.replicas.next_ns, *map(_next_ns, self._timers))
 
     def run_deferred(self, now_ns: int) -> bool:
         self.now_ns = now_ns
@@ -295,7 +333,7 @@ class NodeMachine(Context):
     def _role_change(self, replica: Replica) -> list[str]:
         """Return a log line if the replica has become primary or backup of a new epoch."""
         log, epoch = replica.log, replica.log.promised[0]
-        is_stable = log.status is Status.ACTIVE or log.status is Status.FOLLOWING
+        is_stable = log.is_active or log.status is Status.FOLLOWING
         if not is_stable or self._logged_roles.get(replica.id) == (log.status, epoch):
             return []
         self._logged_roles[replica.id] = (log.status, epoch)
@@ -545,4 +583,4 @@ class NodeMachine(Context):
     @property
     def is_busy(self) -> bool:
         """Whether a client is waiting for a reply."""
-        return any(component.is_busy for component in self._components)
+        return self.replicas.is_busy or any(component.is_busy for component in self._components)

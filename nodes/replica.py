@@ -35,6 +35,7 @@ from nodes.kv.request import Request, mark_quorum_only, mark_unconfirmed
 from nodes.kv.scan import Scans
 from nodes.kv.shard_sizes import ShardSizes
 from nodes.kv.store import Recovered, Store
+from nodes.kv.ttl import NEVER_MS
 from nodes.replication.log import ReplicatedLog
 
 if TYPE_CHECKING:
@@ -69,6 +70,10 @@ class Replica:
         self.shard_sizes = ShardSizes(self.store, environment.clock)
         self.copied = 0.0
         """The fraction of a snapshot that has arrived."""
+        self.has_deferred = False
+        """Whether the last `end_turn` has left work for `run_deferred`."""
+        self.role: tuple[Any, ...] = ()
+        """What the node's subscriptions for this replica depend on, as of their last update."""
         self._fetched_until_ns = 0
         self._to_defer: list[Callable[[], None]] = []
         """Work that has to wait until this turn's messages are sent. `end_turn` moves it to `_deferred`."""
@@ -85,15 +90,19 @@ class Replica:
 
     # ---- batches ----
 
-    def submit(self, request: Request) -> None:
-        """Execute a validated request. It gets its reply by its deadline."""
-        self.run_deferred()  # a reply's callback may submit before committed entries are applied
-        is_read, lease = request.batch.is_read, self._lease
+    def submit(self, request: Request) -> bool:
+        """Execute a validated request, which gets its reply by its deadline.
+
+        Return whether the end of the turn has work to do. It has none after most gets under the lease.
+        """
+        if has_work := self.log.commit_seq > self.log.applied_seq or bool(self._deferred):
+            self.run_deferred()
+        is_read, lease, renew_ns = request.batch.is_read, self._lease, self._lease.renew_ns
         is_get_at_quorum = is_read and request.query is None and request.batch.consistency == "quorum"
         if is_get_at_quorum and request.epoch == lease.epoch and lease.covers_read(self._clock()):
             # One check is enough, even if the get waits for the disk: it then reads a later committed state.
             self.store.execute(request, partial(self._on_leased_read, request))
-            return
+            return has_work or not request.is_answered or lease.renew_ns != renew_ns
         refusal = self.not_serving(request.epoch) or (None if is_read else self._overload())
         if refusal is not None:
             request.respond(refusal)
@@ -107,6 +116,7 @@ class Replica:
             self._to_defer.append(partial(self.store.execute, request, on_read))
         else:
             self.store.execute(request, partial(self._on_read, request, 0))
+        return True
 
     def _on_written(self, request: Request, reply: BatchReply, is_appended: bool) -> None:
         """Queue the reply to a write until the log is as durable as the request asks (R3, R4)."""
@@ -164,7 +174,10 @@ class Replica:
         """Execute a read again when an entry with at least this log time is committed."""
 
         def on_committed(failure: BusKVError | None) -> None:
-            return self.submit(request) if failure is None else request.respond(failure)
+            if failure is None:
+                self.submit(request)
+            else:
+                request.respond(failure)
 
         log = self.log
         if log.is_active:
@@ -184,6 +197,8 @@ class Replica:
     def not_serving(self, epoch: int | None) -> BusKVError | None:
         """Return the reason why this replica cannot serve a request for `epoch`. None stands for a get at ONE."""
         log = self.log
+        if log.is_active and epoch == log.opened_epoch == log.group.epoch:
+            return None
         if epoch is None and log.has_followed:
             return None
         if epoch is not None and not self.is_refusal_definite(epoch):
@@ -221,24 +236,26 @@ class Replica:
 
     def end_turn(self) -> Trim | None:
         """Start this turn's disk reads and a flush that is due. Return how far the log may be trimmed."""
-        log = self.log
-        self.release_deferred()
+        log, flusher = self.log, self.store.flusher
+        if self._to_defer:
+            self.release_deferred()
+        self.has_deferred = bool(self._deferred) or (log.commit_seq > log.applied_seq and not log.apply_ns)
         self.store.end_turn(log.is_active)
-        log.discarded.report_if_due()
-        return self.store.flusher.trim(log.lowest_match, log.now_ns < self._fetched_until_ns)
+        if log.discarded.is_due:
+            log.discarded.report_if_due()
+        if flusher.kept_bytes * flusher.replicas <= self._knobs.log_keep_bytes:
+            return None
+        return flusher.trim(log.lowest_match, log.now_ns < self._fetched_until_ns)
 
     def release_deferred(self) -> None:
         """Release the work that waited for this turn's messages."""
         self._deferred += self._to_defer
         self._to_defer = []
 
-    @property
-    def has_deferred(self) -> bool:
-        return bool(self._deferred) or not self.log.is_applied
-
     def run_deferred(self) -> None:
         """Apply committed entries and run the deferred work. This precedes every use of the replica."""
-        self.log.apply_committed()
+        if self.log.commit_seq > self.log.applied_seq or self.log.apply_ns:
+            self.log.apply_committed()
         if self._deferred:
             deferred, self._deferred = self._deferred, []
             for work in deferred:
@@ -258,7 +275,8 @@ class Replica:
     def next_deadline_ns(self) -> int:
         if self._to_defer or self._next_turn:
             return self.log.now_ns
-        expiry_ns = self._expiry.next_ns() if self.log.is_active else NEVER_NS
+        may_expire = self.log.is_active and self.store.expiries.first_ms != NEVER_MS
+        expiry_ns = self._expiry.next_ns() if may_expire else NEVER_NS
         return min(self.log.next_deadline_ns(), self.store.next_deadline_ns(), expiry_ns)
 
     def on_deadline(self, now_ns: int) -> None:
@@ -439,16 +457,18 @@ class Replicas(dict[str, Replica]):
     """The replicas of a node, by group.
 
     A plain look-up is for reading a replica's status. Code that changes a replica or reads its data calls `use`. The
-    end of a turn processes only the replicas that were used, so an idle group costs one check per turn.
+    end of a turn processes only the replicas that were used, so an idle group costs nothing.
     """
 
     def __init__(self) -> None:
-        self._dirty: dict[str, None] = {}
-        """The groups that the end of this turn processes."""
+        self.dirty: dict[str, Replica] = {}
+        """The replicas that the end of this turn processes. An acknowledgement or a get that changes no more than a
+        number leaves its replica clean."""
         self.deferred: dict[str, None] = {}
         """The groups with work deferred from the last turn."""
         self._deadlines_ns: dict[str, int] = {}
-        """Cache of `Replica.next_deadline_ns`."""
+        self.next_ns = NEVER_NS
+        """The earliest deadline as of the last `note_deadlines`."""
 
     def put(self, replica: Replica) -> None:
         self[replica.id] = replica
@@ -456,9 +476,10 @@ class Replicas(dict[str, Replica]):
         self.use(replica.id)
 
     def remove(self, group: str) -> None:
-        for groups in (self, self._dirty, self.deferred, self._deadlines_ns):
+        for groups in (self, self.dirty, self.deferred, self._deadlines_ns):
             groups.pop(group, None)
         self._share_limits()
+        self.note_deadlines(())
 
     def _share_limits(self) -> None:
         for replica in self.values():
@@ -466,8 +487,7 @@ class Replicas(dict[str, Replica]):
 
     def use(self, group: str) -> Replica:
         """Apply the replica's committed entries, run its deferred work, mark it dirty and return it."""
-        replica = self[group]
-        self.mark_dirty(group)
+        replica = self.dirty[group] = self[group]
         self.deferred.pop(group, None)
         replica.run_deferred()
         return replica
@@ -481,48 +501,39 @@ class Replicas(dict[str, Replica]):
         replica = self.try_use(group)
         return replica if replica is not None and replica.log.is_active else None
 
-    def run_deferred_of(self, group: str) -> None:
-        """Bring a replica up to date before an acknowledgement.
-
-        Unlike `use`, this leaves an up-to-date replica clean, because most acknowledgements only change a number. The
-        caller calls `mark_dirty` if the acknowledgement has further effects.
-        """
-        if group in self.deferred:
-            self.use(group)
-
-    def mark_dirty(self, group: str) -> None:
-        self._dirty[group] = None
-        self._deadlines_ns.pop(group, None)
-
     # ---- the turn ----
 
     def take_dirty(self) -> list[Replica]:
         """Return the replicas that the end of this turn has to process."""
         for group in [*self.deferred]:
             self.use(group)
-        dirty, self._dirty = self._dirty, {}
-        for group in dirty:
-            self._deadlines_ns.pop(group, None)
-        return [self[group] for group in dirty]
+        dirty, self.dirty = self.dirty, {}
+        return [*dirty.values()]
 
-    def end_turn(self) -> None:
-        self.deferred = {group: None for group, replica in self.items() if replica.has_deferred}
+    def end_turn(self, replicas: list[Replica]) -> None:
+        """Note what the replicas from `take_dirty` have left to do."""
+        for replica in replicas:
+            if replica.has_deferred:
+                self.deferred[replica.id] = None
+        self.note_deadlines(replicas)
+
+    def note_deadlines(self, replicas: Iterable[Replica]) -> None:
+        """Take the deadlines of replicas that have changed."""
+        for replica in replicas:
+            self._deadlines_ns[replica.id] = replica.next_deadline_ns()
+        self.next_ns = min(self._deadlines_ns.values(), default=NEVER_NS)
 
     def run_deferred(self) -> None:
         for group in [*self.deferred]:
-            self.use(group).store.loader.start_lookup()  # the next turn may be far away
+            loader = self.use(group).store.loader
+            if loader.misses:
+                loader.start_lookup()  # the next turn may be far away
 
     @property
     def is_busy(self) -> bool:
         return any(replica.is_waiting for replica in self.values())
 
-    def next_deadline_ns(self) -> int:
-        for group, replica in self.items():
-            if group not in self._deadlines_ns:
-                self._deadlines_ns[group] = replica.next_deadline_ns()
-        return min(self._deadlines_ns.values(), default=NEVER_NS)
-
     def on_deadline(self, now_ns: int) -> None:
-        self.next_deadline_ns()
+        self.note_deadlines(self.dirty.values())
         for group in [group for group in self if self._deadlines_ns[group] <= now_ns]:
             self.use(group).on_deadline(now_ns)

@@ -61,7 +61,7 @@ class Samples:
             tokens = [query.start if isinstance(query, ScanRequest) else query.key]
         while self._skip < len(tokens):
             is_key = not isinstance(query, ScanRequest)
-            client = "" if request.is_read else request.batch.client_of(self._skip)  # a read's is unchecked
+            client = "" if request.batch.is_read else request.batch.client_of(self._skip)  # a read's is unchecked
             self._picks.append((tokens[self._skip], is_key, client, took_ns))
             if len(self._picks) == PICKS_MAX:
                 self._picks = [pick for pick in self._picks if self._random(2)]

@@ -269,7 +269,7 @@ class Session(Router):
         return False
 
     def next_deadline_ns(self) -> int:
-        next_ns = min(self._timers.next_ns, self._call_timeouts.next_ns, self._call_retries.next_ns)
+        next_ns = min(self.timers.next_ns, self._call_timeouts.next_ns, self._call_retries.next_ns)
         return next_ns if self._map_request is None else min(next_ns, self._map_retry_ns)
 
     def on_deadline(self, now_ns: int) -> None:

@@ -9,6 +9,8 @@ from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from msgspec import Struct
+
 from bus_kv.protocol.ranges import NO_HAND_OVER, NO_TOKENS, HandOver, Ranges
 
 if TYPE_CHECKING:
@@ -26,8 +28,7 @@ if TYPE_CHECKING:
 # ---- the log ----
 
 
-@dataclass(slots=True)
-class Append:
+class Append(Struct):
     """One transaction of the log. All its rows become durable together."""
 
     ticket: int
@@ -36,15 +37,14 @@ class Append:
     replicas: list[ReplicaRow]
     map: dict[str, Any] | None = None
     """The change of the shard map (R10), as `document_change` returns it."""
-    deleted: list[str] = field(default_factory=list)
+    deleted: list[str] = []
     """Groups whose entries and promises are deleted."""
-    set_aside: list[str] = field(default_factory=list)
+    set_aside: list[str] = []
     """Groups whose promises are deleted. Their entries may exist nowhere else, so they are kept as discarded
     entries."""
 
 
-@dataclass(frozen=True, slots=True)
-class EntryRow:
+class EntryRow(Struct, frozen=True):
     group: str
     last: int
     epoch: int

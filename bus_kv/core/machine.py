@@ -32,8 +32,7 @@ CHANGES_MAX = 8
 # ---- events: something happened ----
 
 
-@dataclass(slots=True)
-class Received:
+class Received(Struct):
     """An incoming message. `channel` names the subscription. `name` is the verb, shard, group or node in the
     subject."""
 
@@ -75,8 +74,7 @@ class Responded:
     body: bytes | None
 
 
-@dataclass(slots=True)
-class AppendCompleted:
+class AppendCompleted(Struct):
     """Everything appended with a ticket up to this one is durable."""
 
     ticket: int
@@ -157,8 +155,7 @@ Event: TypeAlias = (
 # ---- effects: something to do; those for the disk are in disk.py ----
 
 
-@dataclass(slots=True)
-class Publish:
+class Publish(Struct):
     subject: str
     body: bytes
     headers: Mapping[str, str] | None = None
@@ -293,9 +290,8 @@ Effect: TypeAlias = (
 )
 
 
-@dataclass(slots=True)
-class Ready:
-    effects: list[Effect] = field(default_factory=list)
+class Ready(Struct):
+    effects: list[Effect] = []
     append: Append | None = None
 
 

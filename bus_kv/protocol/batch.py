@@ -21,6 +21,8 @@ from operator import lt
 from typing import TYPE_CHECKING, Any, Final, NotRequired, TypeAlias, TypedDict
 from zlib import crc32
 
+from msgspec import Struct
+
 from bus_kv import knobs
 from bus_kv.errors import KeyTooLarge, MalformedRequest, ValueTooLarge
 from bus_kv.protocol.codec import Count, Difference, TraceContext, decode_cbor, encode_cbor, shaped
@@ -562,8 +564,7 @@ def _require(condition: bool, message: str) -> None:
 # ---- replies ----
 
 
-@dataclass(slots=True)
-class BatchReply:
+class BatchReply(Struct):
     """The columnar results of a batch. `failures` maps each refused operation to its error body."""
 
     outcomes: bytes
@@ -572,8 +573,8 @@ class BatchReply:
     seqs: int | list[int]
     """Seq of each operation's version, 0 where there is none; a plain number n means n, n+1, n+2 …"""
     values: list[bytes | None] | None = None
-    expires_at: dict[int, int] = field(default_factory=dict)
-    failures: dict[int, dict[str, Any]] = field(default_factory=dict)
+    expires_at: dict[int, int] = {}
+    failures: dict[int, dict[str, Any]] = {}
     read: tuple[int, int, int] | None = None
     """(epoch, seq, age_ms) of the state that a ONE read was answered from."""
 

@@ -7,9 +7,10 @@ member logs the same bytes. The log stores, compares and sends entries; the stor
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Any, TypeAlias, TypedDict
+from operator import attrgetter
+from typing import Annotated, Any, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol.codec import Count, Id, Position, TimeMs, decode_cbor, encode_cbor, shaped
@@ -38,8 +39,7 @@ class LogRecord:
     """Cache of the decoded header and body. It is not logged."""
 
 
-@dataclass(slots=True)
-class LogEntry:
+class LogEntry(Struct):
     group: str
     epoch: int
     first: int
@@ -49,26 +49,20 @@ class LogEntry:
     """(epoch, last seq) of the preceding entry, for log matching (R2)."""
     time_ms: int
     """Log time in milliseconds since the Unix epoch. It can decrease only at an OPENING (R5)."""
-    records: list[LogRecord] = field(default_factory=list)
+    records: list[LogRecord] = []
 
     def encode(self) -> bytes:
-        header = [
-            self.group,
-            self.epoch,
-            self.first,
-            self.last,
-            self.previous,
-            self.time_ms,
-            [(record.kind, record.seqs, record.header) for record in self.records],
-        ]
-        bodies = [record.body for record in self.records]
-        return encode_cbor({"header": header, "bodies": bodies})
+        records = [*map(_header_of, self.records)]
+        header = [self.group, self.epoch, self.first, self.last, self.previous, self.time_ms, records]
+        return encode_cbor({"header": header, "bodies": [*map(_body_of, self.records)]})
 
+
+_header_of, _body_of = attrgetter("kind", "seqs", "header"), attrgetter("body")
 
 Records: TypeAlias = Annotated[list[tuple[Count, Count, Any]], Meta(min_length=1)]
 
 
-class _Fields(TypedDict):
+class _Fields(Struct):
     header: tuple[Id, Count, Count, Count, Position, TimeMs, Records]
     bodies: list[bytes]
 
@@ -76,16 +70,14 @@ class _Fields(TypedDict):
 def decode_entry(body: bytes) -> LogEntry:
     """Decode an entry without interpreting its records. Raises MalformedRequest."""
     fields = shaped(decode_cbor(body), _Fields)
-    group, epoch, first, last, previous, time_ms, records = fields["header"]
-    if len(records) != len(fields["bodies"]):
+    group, epoch, first, last, previous, time_ms, records = fields.header
+    if len(records) != len(fields.bodies):
         raise MalformedRequest("headers do not match bodies")
-    decoded = [
-        LogRecord(kind, header, data, seqs)
-        for (kind, seqs, header), data in zip(records, fields["bodies"], strict=True)
-    ]
-    if len(decoded) > 1 and any([record.kind == RANGES for record in decoded]):
+    kinds, seqs, headers = zip(*records, strict=True)
+    if len(kinds) > 1 and RANGES in kinds:
         raise MalformedRequest("a change of ranges must be alone in its entry")
-    seqs = [record.seqs for record in decoded]
     if 0 in seqs or (first, last) != (previous[1] + 1, previous[1] + sum(seqs)):
         raise MalformedRequest("the records do not follow the entry before them")
-    return LogEntry(group, epoch, first, last, previous, time_ms, decoded)
+    return LogEntry(
+        group, epoch, first, last, previous, time_ms, [*map(LogRecord, kinds, headers, fields.bodies, seqs)]
+    )

@@ -25,10 +25,10 @@ def applied_count(outcomes: bytes) -> int:
 
 def seqs_taken(outcomes: bytes) -> int:
     """Return the number of seqs that a batch occupies: one per applied operation, and at least one."""
-    return applied_count(outcomes) or 1
+    return len(outcomes.translate(None, _NOT_APPLIED)) or 1
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LoggedBatch:
     batch: Batch
     outcomes: bytes

@@ -9,10 +9,11 @@ Events (heartbeats, map changes, suspicions) are JSON so that people can read th
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypeAlias, TypedDict
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, NotRequired, TypeAlias, TypedDict
 
 import msgspec
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from bus_kv.errors import BusKVError, MalformedRequest
 from bus_kv.protocol.codec import (
@@ -42,6 +43,9 @@ from bus_kv.protocol.shard_map import (
 )
 from bus_kv.protocol.sql import SQL_REQUESTS
 from bus_kv.protocol.watch import Read, Segment, Wait  # noqa: TC001 (msgspec resolves them)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 EPOCHS_AHEAD_MAX = 1_000_000
 """How far an epoch may exceed the newest one in the local map. No process misses this many takeovers. Coordinators
@@ -241,42 +245,69 @@ class _Items(_Message):
     items: list[dict[str, Any]]
 
 
-_Head = TypedDict(
-    "_Head",
-    {
-        "type": str,
-        "group": Id,
-        "epoch": Count,
-        "nonce": Text,
-        "from": Id,
-        "to": dict[str, str],
-        "round": Count,
-        "at": Count,
-        "fully_replicated": Count,
-        "begun": Count,
-    },
-)
-"""The fields common to all messages from a primary to its replicas."""
+class Notice(Struct, tag_field="type", omit_defaults=True, gc=False):
+    """A message between the replicas of a group that gets no reply. `to_wire` converts it to a map."""
+
+    group: Id
 
 
-class _Append(_Head):
+class FromPrimary(Notice, rename={"primary": "from"}):
+    epoch: Count
+    nonce: Text
+    primary: Id
+    to: dict[str, str]
+    """The incarnation of each replica."""
+    round: Count
+    """The latest read-index round."""
+    at: Count
+    """The primary's clock."""
+    fully_replicated: Count
+    begun: Count
+
+
+class ReadIndex(FromPrimary, tag="read_index"):
+    """Asks a backup to confirm that it has promised no later epoch (R5)."""
+
+
+class AppendEntries(FromPrimary, tag="append"):
+    """New entries, or none in a keepalive."""
+
+    seen: dict[str, tuple[Count, Difference]]
+    """For each replica, in its clock: its first acknowledgement, and a time at which `commit` was current."""
+    commit: Count
     previous: Position
     entries: list[bytes]
-    commit: Count
-    seen: dict[str, tuple[Count, Difference]]
 
 
-class _Ack(_Replica):
+class Ack(Notice, tag="ack"):
+    epoch: Count
+    nonce: Text
     node: Id
     incarnation: Text
     match: Count
+    """The seq up to which the replica's durable log equals the primary's."""
     round: Count
     heard: Count
+    """`at` of the primary's latest message."""
     at: tuple[Count, Count]
-    watched: NotRequired[bool]
+    """The replica's clock at its first acknowledgement, and now."""
+    watched: bool = False
     """Whether the replica serves watches, and so wants to learn of commits early."""
-    lease_ms: NotRequired[Count]
+    lease_ms: Count = 0
     """The read lease that the replica grants, from the arrival of the message `heard` (RL1)."""
+
+
+class Here(Notice, tag="here"):
+    """Asks the primary for a keepalive."""
+
+
+class Superseded(Notice, tag="refused"):
+    """Tells a primary that the replica has promised a later attempt."""
+
+    promised: Promise
+
+
+to_wire: Callable[[Notice], dict[str, Any]] = partial(msgspec.to_builtins, builtin_types=(bytes,))
 
 
 class _ReadChanges(_Message):
@@ -343,10 +374,6 @@ class _Refused(_Message):
     """The attempt whose primary cannot get the newest log."""
     known_record: NotRequired[GroupRecord]
     """A configuration that the replica knows but the requester's map has lost."""
-
-
-class _PromisedMore(_AboutGroup):
-    promised: Promise
 
 
 class Copy(TypedDict):
@@ -513,8 +540,8 @@ NODE_REQUESTS: Shapes = {
     "resume": _ContinuePause,
 }
 """Messages to a node's inbox."""
-APPEND: Shapes = {"append": _Append}
-NOTICES: Shapes = {"ack": _Ack, "read_index": _Head, "here": _AboutGroup, "refused": _PromisedMore}
+APPEND: Shapes = {"append": AppendEntries}
+NOTICES: Shapes = {"ack": Ack, "read_index": ReadIndex, "here": Here, "refused": Superseded}
 """Notices between replicas. One "notices" message carries several."""
 REPLIES: Shapes = {
     "here": _Hello,
@@ -542,19 +569,19 @@ REPLIES: Shapes = {
 }
 
 
-def decode(body: bytes, shapes: Shapes) -> dict[str, Any]:
+def decode(body: bytes, shapes: Shapes) -> Any:
     """Decode and `check` a CBOR message. Raises MalformedRequest."""
     return check(decode_cbor(body), shapes)
 
 
-def check(fields: dict[str, Any], shapes: Shapes) -> dict[str, Any]:
-    """Validate a decoded message against its shape, and convert its `record` to a Group. Raises MalformedRequest."""
+def check(fields: dict[str, Any], shapes: Shapes) -> Any:
+    """Convert a decoded message to its shape, and its `record` to a Group. Raises MalformedRequest."""
     kind = fields.get("type")
     shape = shapes.get(kind) if type(kind) is str else None
     if shape is None:
         raise MalformedRequest(f"there is no message of type {kind!r}")
-    message: dict[str, Any] = shaped(fields, shape)
-    if "record" in message:
+    message = shaped(fields, shape)
+    if type(message) is dict and "record" in message:
         message["record"] = checked_group(message["record"])
     return message
 

@@ -82,13 +82,13 @@ class Router:
         self._lanes: dict[Route, Lane] = {}
         self._last_stretch: dict[tuple[int, str, str | None], tuple[bytes, bytes | None, Lane]] = {}
         """(kind, keyspace, level) -> start, end and lane of the stretch used last. Saves a search of the map."""
-        self._outbox: dict[str, list[PendingBatch]] = {}
+        self.outbox: dict[str, list[PendingBatch]] = {}
         """Node or ANY -> batches to send at the end of this turn."""
         self._messages: dict[int, dict[int, PendingBatch]] = {}
         """Correlation -> batches in flight, by their position in the message."""
         self._abandoned: dict[int, tuple[str, WeakValueDictionary[int, PendingBatch]]] = {}
         """Correlation -> node and batches of a message that timed out. A late reply can still complete them."""
-        self._timers: Timers[Lane | PendingBatch] = Timers()
+        self.timers: Timers[Lane | PendingBatch] = Timers()
         self._id = 0
 
     # ---- 1. accept operations ----
@@ -129,15 +129,16 @@ class Router:
     # ---- 2. send at the end of the turn ----
 
     def send(self, now_ns: int) -> None:
-        while self.dirty or self._outbox:
+        while self.dirty or self.outbox:
             dirty, self.dirty = self.dirty, {}
             for lane in dirty:
                 self._send_waiting(lane, now_ns)
-            outbox, self._outbox = self._outbox, {}
+            outbox, self.outbox = self.outbox, {}
             for node, batches in outbox.items():
                 # A late reply may have finished a batch since it was queued.
                 remote = [p for p in batches if p.is_sent and not self._submit_locally(p)]
-                self._send_to(node, remote)
+                if remote:
+                    self._send_to(node, remote)
 
     def _send_waiting(self, lane: Lane, now_ns: int) -> None:
         """Move the operations that are due from a lane to the outbox, and set a timer for the rest."""
@@ -148,11 +149,11 @@ class Router:
                 self._dispatch(self._take_batch(lane, len(lane.waiting)), now_ns)
         if not lane.waiting.keys:
             return
-        if group is None or not (lane.at_one or group.state is GroupState.ACTIVE):
+        if group is None or not (group.state is GroupState.ACTIVE or lane.at_one):
             self._refresh_map(now_ns)
             check_ns = now_ns + MAP_POLL_NS
         else:
-            while lane.waiting.keys and (lane.at_one or not self.peers[group.primary].is_blocked):
+            while lane.waiting.keys and (not self.peers[group.primary].is_blocked or lane.at_one):
                 if not (count := self._due(lane, now_ns)):
                     break
                 if pending := self._before_send(self._take_batch(lane, count), now_ns):
@@ -160,7 +161,7 @@ class Router:
                     self._enqueue(pending, group, now_ns)
             check_ns = lane.late_ns if lane.late_ns > now_ns else NEVER_NS
         if lane.waiting.keys:
-            self._timers.start_by(lane.id, min(check_ns, lane.waiting.deadlines_ns[0]), lane)
+            self.timers.start_by(lane.id, min(check_ns, lane.waiting.deadlines_ns[0]), lane)
 
     def _take_batch(self, lane: Lane, count: int) -> PendingBatch:
         """Take up to `count` operations that fit into one message, and number the writes."""
@@ -204,14 +205,14 @@ class Router:
         else:
             attempt_ns = self._knobs.client_attempt_ms * MILLISECOND_NS + pending.extra_time_ns
             pending.give_up_ns = min(now_ns + attempt_ns, pending.deadlines_ns[-1])
-        self._timers.start(pending.id, min(suspect_ns, pending.give_up_ns), pending)
+        self.timers.start(pending.id, min(suspect_ns, pending.give_up_ns), pending)
         self.peers[node].in_flight += 1
         if lane := pending.lane:
             lane.on_sent(pending, now_ns, self._late_ns_max)
             if self.peers[node].is_silent:  # move the lane to the back, so another one probes next
                 self._lanes.pop(lane.route, None)
                 self._lanes[lane.route] = lane
-        self._outbox.setdefault(node, []).append(pending)
+        self.outbox.setdefault(node, []).append(pending)
 
     def _send_to(self, node: str, batches: list[PendingBatch]) -> None:
         """Pack batches into messages for a node. With ANY, send each one to the read subject of its first shard."""
@@ -320,7 +321,7 @@ class Router:
 
     def _end_attempt(self, pending: PendingBatch, now_ns: int) -> None:
         """Stop waiting for a reply, and wake the operations that waited for this attempt."""
-        self._timers.stop(pending.id)
+        self.timers.stop(pending.id)
         lane, pending.lane = pending.lane, None
         if lane is not None:
             lane.in_flight -= 1
@@ -344,7 +345,7 @@ class Router:
     def _finish(self, pending: PendingBatch, outcome: list[Any] | BusKVError) -> None:
         """Report the results of a batch, or one failure for all of its operations."""
         self._on_outcome(pending, outcome if isinstance(outcome, BusKVError) else None)
-        self._timers.stop(pending.id)
+        self.timers.stop(pending.id)
         pending.id = 0
         outcomes = pending.final_errors(outcome) if isinstance(outcome, BusKVError) else outcome
         self.outstanding -= len(pending.handles)
@@ -389,7 +390,7 @@ class Router:
         if pending.is_sent:
             self._end_attempt(pending, now_ns)
         if is_partial and isinstance(reply, tuple):
-            self._timers.stop(pending.id)
+            self.timers.stop(pending.id)
             pending.id = 0
             return self._on_partial_reply(pending, *reply, now_ns)
         return self._finish(pending, reply[1] if isinstance(reply, tuple) else [reply])
@@ -431,7 +432,7 @@ class Router:
         if failure.refreshes_map:
             self._refresh_map(now_ns)
         pending.id = self._next_id()
-        self._timers.start(pending.id, retry_ns, pending)
+        self.timers.start(pending.id, retry_ns, pending)
 
     def _unavailable(self, id: str, reason: str = "") -> BusKVError:
         """Return the error for operations that got no reply from this group, or could not be sent to it."""
@@ -482,10 +483,10 @@ class Router:
     # ---- timeouts, silent primaries and map changes (C8) ----
 
     def next_deadline_ns(self) -> int:
-        return self._timers.next_ns
+        return self.timers.next_ns
 
     def on_deadline(self, now_ns: int) -> None:
-        for item in self._timers.pop_due(now_ns):
+        for item in self.timers.pop_due(now_ns):
             if isinstance(item, Lane):
                 if expired := bisect_right(item.waiting.deadlines_ns, now_ns):
                     self._finish(item.take(expired), self._unavailable(item.route.group))
@@ -503,14 +504,14 @@ class Router:
         peer = self.peers[pending.node]
         suspect_ns = peer.replied_ns + self._suspect_after_ns
         if now_ns < suspect_ns:
-            return self._timers.start(pending.id, min(suspect_ns, pending.give_up_ns), pending)
+            return self.timers.start(pending.id, min(suspect_ns, pending.give_up_ns), pending)
         pending.is_suspected = True
         # A healthy primary can be slow with a query, or at ALL, where it waits for every member.
         if pending.query is None and pending.batch.consistency != "all":
             peer.is_silent = True
             peer.avoid(now_ns)
             pending.give_up_ns = min(pending.give_up_ns, now_ns + self._suspect_after_ns)
-        self._timers.start(pending.id, pending.give_up_ns, pending)
+        self.timers.start(pending.id, pending.give_up_ns, pending)
         self._suspect(pending.group, f"no answer for {self._knobs.suspect_after_ms} ms", now_ns)
 
     def _suspect(self, id: str, reason: str, now_ns: int) -> None:
@@ -557,10 +558,10 @@ class Router:
         self.dirty |= dict.fromkeys(lane for lane in self._lanes.values() if lane.waiting.keys)
         for pending in self._pending_batches():
             if not pending.is_sent:
-                self._timers.start_by(pending.id, retry_ns, pending)
+                self.timers.start_by(pending.id, retry_ns, pending)
 
     def _pending_batches(self) -> list[PendingBatch]:
-        return [item for item in self._timers.items() if isinstance(item, PendingBatch)]
+        return [item for item in self.timers.items() if isinstance(item, PendingBatch)]
 
     def _is_outdated(self, pending: PendingBatch) -> bool:
         group = self._group(pending.group)

@@ -333,7 +333,7 @@ class Gateway(Router):
             replica = self._node.replicas.get(pending.group) if pending.to_any_replica else None
             if replica is None or not self._node.replicas.use(pending.group).serves_at_one:
                 return False
-        self._timers.start(pending.id, pending.give_up_ns, pending)  # never suspect this node
+        self.timers.start(pending.id, pending.give_up_ns, pending)  # never suspect this node
         self._admit(pending, pending.give_up_ns)
         return True
 

@@ -353,7 +353,7 @@ class Transactions(TimedComponent):
         if node.now_ns + RETRY_NS < txn.since_ns + node.answer_within_ns + txn.extra_time_ns:
             self._attempts.remove(attempt.step.attempt)
             self._to_restart.append(attempt.txn)
-            self._timers.start_once(RETRY_TIMER, node.now_ns + RETRY_NS)
+            self.timers.start_once(RETRY_TIMER, node.now_ns + RETRY_NS)
         else:
             self._reply(attempt, WrongShard("a shard of the transaction is changing; send it again"))
         self._settle(attempt, commit=False)
@@ -388,7 +388,7 @@ class Transactions(TimedComponent):
         failure = failure_of(results, 1)
         if failure is not None and failure.retriable:
             self._to_resend.append((step, group))
-            self._timers.start_once(RETRY_TIMER, self._node.now_ns + RETRY_NS)
+            self.timers.start_once(RETRY_TIMER, self._node.now_ns + RETRY_NS)
         elif failure is None and results[0].get("value") != NONE_LEFT:
             # The group has another hold, or this was a repeat, whose reply has no count.
             self._send_settle(step, group)
@@ -404,13 +404,13 @@ class Transactions(TimedComponent):
         assert len(finished) == len(step.groups[1:]), "T4: a decision outlives its holds"
         if step.commit and all(finished):
             self._to_forget.append(Step(FORGET, step.txn, step.attempt, step.home, step.groups[:1]))
-            self._timers.start_once(FORGET_TIMER, self._node.now_ns + FORGET_NS)
+            self.timers.start_once(FORGET_TIMER, self._node.now_ns + FORGET_NS)
 
     def _forget(self) -> None:
         count = min(FORGET_COUNT_MAX, self._node.sizes.operations)
         steps, self._to_forget = self._to_forget[:count], self._to_forget[count:]
         if self._to_forget:
-            self._timers.start_once(FORGET_TIMER, self._node.now_ns)
+            self.timers.start_once(FORGET_TIMER, self._node.now_ns)
         for home in dict.fromkeys([step.groups[0] for step in steps]):
             values: list[bytes | None] = [s.encode() for s in steps if s.groups[0] == home]
             batch = Batch(bytes([b.TXN_STEP]) * len(values), [NO_KEY] * len(values), values)
@@ -418,7 +418,7 @@ class Transactions(TimedComponent):
                 self._send(home, piece, lambda _results: None)  # recovery handles a failure
 
     def on_deadline(self, now_ns: int) -> None:
-        for timer in self._timers.pop_due(now_ns):
+        for timer in self.timers.pop_due(now_ns):
             if timer == FORGET_TIMER:
                 self._forget()
             elif timer == RETRY_TIMER:
@@ -436,14 +436,14 @@ class Transactions(TimedComponent):
     def watch(self, replica: Replica) -> None:
         """Schedule a recovery check if the replica is a primary with holds or decisions."""
         if replica.store.locks and replica.log.is_active:
-            self._timers.start_once(replica.id, self._node.now_ns + HOLD_TIMEOUT_NS)
+            self.timers.start_once(replica.id, self._node.now_ns + HOLD_TIMEOUT_NS)
 
     def _recover(self, group: str, now_ns: int) -> None:
         replica = self._node.replicas.use_primary(group)
         before_ns = self._seen_ns.pop(group, {})
         if replica is None or not replica.store.locks:
             return
-        self._timers.start(group, now_ns + HOLD_TIMEOUT_NS)
+        self.timers.start(group, now_ns + HOLD_TIMEOUT_NS)
         table = replica.store.locks.committed
         holds, decisions = [hold for hold, _ in table.holds.values()], [*table.decisions.values()]
         ids = [hold.step.attempt for hold in holds] + [step.attempt for step in decisions]

@@ -62,10 +62,10 @@ class Uploads(TimedComponent):
         upload.bytes += request.batch.data_bytes
         refusal = self._refusal(upload)
         if refusal is None and len(upload.pieces) < count:
-            self._timers.start(id, self._node.now_ns + PIECE_TIMEOUT_NS)
+            self.timers.start(id, self._node.now_ns + PIECE_TIMEOUT_NS)
             respond({"received": number})
             return None
-        self._timers.stop(id)
+        self.timers.stop(id)
         del self._uploads[id]
         if refusal is not None:
             respond(refusal)
@@ -81,7 +81,7 @@ class Uploads(TimedComponent):
         return None
 
     def on_deadline(self, now_ns: int) -> None:
-        for id in self._timers.pop_due(now_ns):
+        for id in self.timers.pop_due(now_ns):
             del self._uploads[id]
 
 

@@ -119,10 +119,10 @@ class Watches:
         self._node, self._requests, self._transport = node, requests, transport
         self.feeds = Feeds(node)
         self._polls: dict[ChangesRequest, _Poll] = {}
-        self._due: dict[_Poll, None] = {}
+        self.due: dict[_Poll, None] = {}
         """The polls that sweep at the next tick."""
         self._waits: dict[tuple[Any, ...], _Wait] = {}
-        self._timers = Timers[_Poll]()
+        self.timers = Timers[_Poll]()
         self._avoid_until_ns: dict[str, int] = {}
         self._tick_ns = self._last_id = self._clients = 0
 
@@ -139,7 +139,7 @@ class Watches:
                 until_ns = node.now_ns + request.wait_ms * MILLISECOND_NS
                 poll = _Poll(self._last_id, request, cursor, cursor, until_ns)
                 self._polls[request] = poll
-                self._due[poll] = None
+                self.due[poll] = None
         except BusKVError as error:
             return self._requests.send(reply_to, error)
         self._clients += 1
@@ -201,10 +201,10 @@ class Watches:
         poll.node = member = self._member(group, is_for_primary, poll.id + failures // 2)
         on_answer = partial(self._on_answer, poll, read, member)
         if member == node.config.id:
-            self._timers.start(poll.id, poll.give_up_ns, poll)
+            self.timers.start(poll.id, poll.give_up_ns, poll)
             return self.feeds.read(read, lambda result: on_answer(as_message(result)))
         timeout_ns = node.knobs.suspect_after_ms * MILLISECOND_NS << min(failures, 3)
-        self._timers.start(poll.id, min(node.now_ns + timeout_ns, poll.give_up_ns), poll)
+        self.timers.start(poll.id, min(node.now_ns + timeout_ns, poll.give_up_ns), poll)
         return self._transport.request(member, {"type": "changes", "read": _to_wire(read)}, on_answer)
 
     def _member(self, group: Group, is_for_primary: bool, turn: int) -> str:
@@ -259,7 +259,7 @@ class Watches:
             return self._reply(poll, ShardUnavailable(text))
         if poll.failures[name] > 1:
             node.fetch_map()
-        return self._timers.start(poll.id, retry_ns, poll)
+        return self.timers.start(poll.id, retry_ns, poll)
 
     # ---- between sweeps ----
 
@@ -270,7 +270,7 @@ class Watches:
             return self._reply(poll, {"changes": [], "lag_ms": 0})
         poll.give_up_ns = 0
         until_ns = min(poll.until_ns, node.now_ns + self.feeds.stale_ns)
-        self._timers.start(poll.id, until_ns + LATE_NS if poll.swept else until_ns, poll)
+        self.timers.start(poll.id, until_ns + LATE_NS if poll.swept else until_ns, poll)
         for group, member, segments in poll.swept:
             name, after = (group, poll.cursor.prefix, request.keys), min(points_of(segments))[:2]
             known = self._waits.get(name)
@@ -296,7 +296,7 @@ class Watches:
             if poll.clients and not poll.give_up_ns and any(s is segments for *_, s in poll.swept):
                 skipped = [s._replace(point=max(s.point, (*quiet, s.point[2]))) for s in segments if s.point]
                 poll.cursor = poll.cursor.replaced(skipped)
-                self._due[poll] = None
+                self.due[poll] = None
 
     def on_map(self, old: ShardMap, map: ShardMap) -> None:
         """Wake the polls whose keys have other owners now, or whose member is gone."""
@@ -308,17 +308,18 @@ class Watches:
         self._waits = {k: w for k, w in self._waits.items() if not is_gone(k[0], w.member)}
         changed = {k for k in old.keyspaces if old.stretches(k) != map.stretches(k)}
         changed |= changed_records(old.keyspaces, map.keyspaces).keys()
-        for poll in [poll for poll in self._timers.items() if not poll.give_up_ns]:
+        for poll in [poll for poll in self.timers.items() if not poll.give_up_ns]:
             if poll.request.keyspace in changed or any(is_gone(*leg[:2]) for leg in poll.swept):
-                self._due[poll] = None
+                self.due[poll] = None
 
-    def next_deadline_ns(self) -> int:
-        work_ns = 0 if self._due else self.feeds.next_ns()
-        return min(self._timers.next_ns, max(work_ns, self._tick_ns))
+    def next_work_ns(self) -> int:
+        """Return the time of the next tick that has polls to sweep or waiters to wake."""
+        work_ns = 0 if self.due else self.feeds.next_ns()
+        return max(work_ns, self._tick_ns)
 
     def on_deadline(self, now_ns: int) -> None:
         has_silent = False
-        for poll in self._timers.pop_due(now_ns):
+        for poll in self.timers.pop_due(now_ns):
             if poll.node:
                 avoid_ns = AVOID_KEEPALIVES * self._node.knobs.keepalive_idle_ms * MILLISECOND_NS
                 self._avoid_until_ns[poll.node] = now_ns + avoid_ns
@@ -326,15 +327,15 @@ class Watches:
             elif poll.give_up_ns:
                 self._sweep(poll)
             else:
-                self._due[poll] = None
+                self.due[poll] = None
                 has_silent = True
         if has_silent:
             self._waits = {k: w for k, w in self._waits.items() if w.until_ns > now_ns}
-        if self._tick_ns <= now_ns and (self._due or self.feeds.next_ns() <= now_ns):
+        if self._tick_ns <= now_ns and (self.due or self.feeds.next_ns() <= now_ns):
             self._tick_ns = now_ns
             self._delay_tick(WAITER_NS * max(self.feeds.waiting_count, 1))
             self.feeds.wake_due()
-            due, self._due = self._due, {}
+            due, self.due = self.due, {}
             for poll in due:
                 if poll.clients and not poll.give_up_ns:
                     self._sweep(poll)
@@ -345,7 +346,7 @@ class Watches:
 
     def leave(self) -> None:
         """End all polls, so that their clients go to other nodes at once."""
-        for poll in [*self._due, *self._timers.items()]:
+        for poll in [*self.due, *self.timers.items()]:
             self._reply(poll, ShardUnavailable("this node is shutting down; send it again"))
 
     # ---- the reply ----
@@ -354,7 +355,7 @@ class Watches:
         """Send the same reply to all clients of the poll. It is encoded once per codec."""
         clients, poll.clients, poll.legs = poll.clients, [], []
         self._clients -= len(clients)
-        self._timers.stop(poll.id)
+        self.timers.stop(poll.id)
         if self._polls.get(poll.request) is poll:
             del self._polls[poll.request]
         self._delay_tick(REPLY_NS * len(clients))

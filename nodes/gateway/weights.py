@@ -97,7 +97,7 @@ class Weights(TimedComponent):
         if not node.is_short_of_subscriptions:
             node.warn(f"NATS limits the subscriptions of this node, so it adds at most {room} to draw requests")
         self._room, self._held, self._wanted, node.is_short_of_subscriptions = room, {}, {}, True
-        self._timers.start("limit", now_ns + LIMIT_KEPT_NS)
+        self.timers.start("limit", now_ns + LIMIT_KEPT_NS)
         self._choose()
         self._step()  # it announces the loss even if no weight is wanted
 
@@ -107,7 +107,7 @@ class Weights(TimedComponent):
         self._step(ROOM)
 
     def on_deadline(self, now_ns: int) -> None:
-        for name in self._timers.pop_due(now_ns):
+        for name in self.timers.pop_due(now_ns):
             if name == "step":
                 self._step()
             elif name == "limit":
@@ -125,7 +125,7 @@ class Weights(TimedComponent):
 
     def _schedule_tick(self) -> None:
         self._tick_ns = self._node.now_ns
-        self._timers.start("tick", self._tick_ns + TICK_NS)
+        self.timers.start("tick", self._tick_ns + TICK_NS)
 
     # ---- 1. the rate ----
 
@@ -197,7 +197,7 @@ class Weights(TimedComponent):
                 if not weight:
                     del held[subject]
         if held != wanted:
-            self._timers.start("step", node.now_ns + PAUSE_NS)
+            self.timers.start("step", node.now_ns + PAUSE_NS)
         # The node may freeze at any moment, so the others learn of a weight when it begins to grow.
         announced = {**wanted}
         if held != wanted:

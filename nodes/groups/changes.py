@@ -53,7 +53,7 @@ class Feeds:
         self._node = node
         self.stale_ns = STALE_KEEPALIVES * node.knobs.keepalive_idle_ms * MILLISECOND_NS
         """Also the longest wait, so that a gateway notices a member that has fallen silent."""
-        self._waiting: dict[str, _Waiters] = {}
+        self.waiting: dict[str, _Waiters] = {}
         self.waiting_count = 0
 
     def _up_to_date(self, group: str) -> Replica | None:
@@ -132,12 +132,12 @@ class Feeds:
 
     def wait(self, wait: Wait, reply: Reply) -> None:
         """Reply once the keys may have changed, or the time is over. `quiet` says up to where they have not."""
-        node, replica, waiting = (self._node, self._up_to_date(wait.group), self._waiting.get(wait.group))
+        node, replica, waiting = (self._node, self._up_to_date(wait.group), self.waiting.get(wait.group))
         is_replaced = waiting is not None and waiting.replica is not replica
         if replica is None or is_replaced or self.waiting_count >= node.knobs.calls_max:
             return reply({"type": "woken", "quiet": wait.after})
         self._watch(replica)
-        waiting = self._waiting.setdefault(wait.group, _Waiters(replica, wait.after))
+        waiting = self.waiting.setdefault(wait.group, _Waiters(replica, wait.after))
         deadline_ns = node.now_ns + min(wait.duration_ns, self.stale_ns)
         waiting.waiters.append(_Waiter(Keys.of(wait.prefix, wait.keys), wait.after, deadline_ns, reply))
         waiting.seen = min(waiting.seen, wait.after)
@@ -148,7 +148,7 @@ class Feeds:
     def next_ns(self) -> int:
         """Return the time at which `wake_due` has work."""
         due_ns = NEVER_NS
-        for waiting in self._waiting.values():
+        for waiting in self.waiting.values():
             if waiting.seen < waiting.replica.log.tail.base:
                 return 0
             due_ns = min(due_ns, waiting.deadline_ns)
@@ -157,7 +157,7 @@ class Feeds:
     def wake_due(self) -> None:
         """Wake the waiters whose keys were written, whose time is over, or whose writes have left the buffer."""
         now_ns, woken = self._node.now_ns, list[_Waiter]()
-        for group, waiting in [*self._waiting.items()]:
+        for group, waiting in [*self.waiting.items()]:
             recent, applied = waiting.replica.store.recent, waiting.replica.log.tail.base
             chunks = recent.chunks_after(waiting.seen)
             waiters, waiting.waiters = waiting.waiters, []
@@ -172,7 +172,7 @@ class Feeds:
             waiting.seen = applied
             waiting.deadline_ns = min([w.deadline_ns for w in waiting.waiters], default=NEVER_NS)
             if not waiting.waiters:
-                del self._waiting[group]
+                del self.waiting[group]
         self.waiting_count -= len(woken)
         for waiter in woken:
             waiter.reply({"type": "woken", "quiet": waiter.quiet})

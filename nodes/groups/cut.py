@@ -68,7 +68,7 @@ class Pauses(TimedComponent):
             pause.point = (*pause.replica.log.last, pause.ranges_version)
             pause.until_ns = self._node.now_ns + self._lease_ns
             pause.replica.store.hold_back(lambda batch: not batch.is_read)
-            self._timers.start(fields["group"], pause.until_ns)
+            self.timers.start(fields["group"], pause.until_ns)
         return reply({"type": "stop"})
 
     def on_resume(self, fields: dict[str, Any], reply: Reply) -> None:
@@ -95,7 +95,7 @@ class Pauses(TimedComponent):
         return self._end(fields["group"])
 
     def on_deadline(self, now_ns: int) -> None:
-        for group in self._timers.pop_due(now_ns):
+        for group in self.timers.pop_due(now_ns):
             self._check(group)
 
     def _check(self, group: str) -> None:
@@ -105,7 +105,7 @@ class Pauses(TimedComponent):
         if pause.on_drained is not None and not pause.replica.store.locks.end.decisions:
             reply, pause.on_drained = pause.on_drained, None
             reply({"type": "drain", "pause": pause.name})
-        return self._timers.start(group, now_ns + POLL_NS if pause.on_drained else pause.until_ns)
+        return self.timers.start(group, now_ns + POLL_NS if pause.on_drained else pause.until_ns)
 
     def _unbroken(self, fields: dict[str, Any]) -> _Pause | None:
         pause = self._pauses.get(fields["group"])
@@ -122,7 +122,7 @@ class Pauses(TimedComponent):
 
     def _end(self, group: str) -> None:
         pause = self._pauses.pop(group)
-        self._timers.stop(group)
+        self.timers.stop(group)
         if pause.on_drained is not None:
             pause.on_drained(refusal("a committed transaction is not settled yet"))
         if self._node.replicas.try_use(group) is pause.replica:

@@ -82,7 +82,7 @@ class HandOvers(TimedComponent):
         self._losses: dict[str, _PendingLoss] = {}
         self._keep_open_until_ns = 0
         """After a timeout no range closes until this time, because transactions may be waiting for a stopped group."""
-        self._part_requests: list[tuple[int, int, Reply]] = []
+        self.part_requests: list[tuple[int, int, Reply]] = []
         """(hand-over number, deadline, reply)."""
         self._is_saved: dict[tuple[str, int], bool] = {}
         """(group, epoch) -> whether the records of a recovered replica are in files; False while they are written."""
@@ -96,7 +96,7 @@ class HandOvers(TimedComponent):
                 self._node.replicas.use(group).store.flusher.hurry()
 
     def on_deadline(self, now_ns: int) -> None:
-        for name in self._timers.pop_due(now_ns):
+        for name in self.timers.pop_due(now_ns):
             if name == "give":
                 for loss in [loss for loss in self._losses.values() if loss.close_ns < NEVER_NS]:
                     self._give_if_settled(loss)
@@ -169,12 +169,12 @@ class HandOvers(TimedComponent):
         # The keys would also wait for the flushes of the taker and of other nodes. Allow those twice as long.
         now_ns = self._node.now_ns
         loss.close_ns = now_ns + min(2 * (now_ns - since_ns), FLUSH_WAIT_NS_MAX)
-        self._timers.start("give", now_ns)
+        self.timers.start("give", now_ns)
 
     def _give_if_settled(self, loss: _PendingLoss) -> None:
         node, locks = self._node, loss.replica.store.locks
         if node.now_ns < loss.close_ns:
-            return self._timers.start("give", node.now_ns + POLL_NS)
+            return self.timers.start("give", node.now_ns + POLL_NS)
         if not loss.deadline_ns:
             loss.deadline_ns = node.now_ns
             if node.now_ns >= self._keep_open_until_ns:
@@ -183,7 +183,7 @@ class HandOvers(TimedComponent):
         node.replicas.try_use(loss.replica.id)  # apply committed entries first
         is_held = self._has_transactions(loss.replica, loss.handed.ranges)
         if is_held and node.now_ns < loss.deadline_ns:
-            return self._timers.start("give", node.now_ns + POLL_NS)
+            return self.timers.start("give", node.now_ns + POLL_NS)
         if is_held and locks.closed:
             self._keep_open_until_ns = node.now_ns + node.answer_within_ns
         locks.closed = NO_TOKENS
@@ -209,27 +209,27 @@ class HandOvers(TimedComponent):
 
     def on_part_request(self, fields: dict[str, Any], reply: Reply) -> None:
         """Queue a request that `end_turn` replies to once this node has the part (H4)."""
-        if len(self._part_requests) < WAITING_MAX:
-            self._part_requests.append((fields["number"], self._node.now_ns + PART_WAIT_NS, reply))
+        if len(self.part_requests) < WAITING_MAX:
+            self.part_requests.append((fields["number"], self._node.now_ns + PART_WAIT_NS, reply))
 
     def end_turn(self) -> None:
         node = self._node
         if node.parts:
-            self._timers.start_once("check", node.now_ns + SECOND_NS)
-        if not self._part_requests:
+            self.timers.start_once("check", node.now_ns + SECOND_NS)
+        if not self.part_requests:
             return
         logged = [(r.id, r.store.ranges.handed) for r in node.replicas.values()]
         arrived = {mark.handed.number: mark.handed for mark in node.parts.values()}
         arrived |= {handed.number: handed for id, handed in logged if handed.taker == id}
-        requests, self._part_requests = self._part_requests, []
+        requests, self.part_requests = self.part_requests, []
         for number, deadline_ns, reply in requests:
             if number in arrived:
                 reply({"type": "part", "handed": arrived[number]})
             elif deadline_ns <= node.now_ns:
                 reply(refusal(NO_PART))
             else:
-                self._part_requests.append((number, deadline_ns, reply))
-                self._timers.start_once("wake", deadline_ns)
+                self.part_requests.append((number, deadline_ns, reply))
+                self.timers.start_once("wake", deadline_ns)
 
     def _obstacle_to_gain(self, replica: Replica, handed: HandOver) -> str:
         """Return why a gain cannot be logged, or "" if it can (H5)."""

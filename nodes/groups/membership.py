@@ -87,7 +87,7 @@ class Membership(TimedComponent):
 
         environment = Environment(
             query_disk=lambda query, on_rows: node.query_disk(query, partial(resume, on_rows)),
-            clock=lambda: node.now_ns,
+            clock=partial(getattr, node, "now_ns"),  # unlike a lambda, this costs no Python call
             send=transport.send,
             request=lambda to, fields, on_reply: transport.request(to, fields, partial(resume, on_reply)),
             start_snapshot=partial(self.snapshots.start, group.id),
@@ -113,9 +113,9 @@ class Membership(TimedComponent):
         """Start or cancel the removal timer after the group's record has changed."""
         node = self._node
         if group in node.replicas and self._is_removable(node.replicas[group]):
-            self._timers.start_once(group, node.now_ns + int(node.knobs.remove_after_s * SECOND_NS))
+            self.timers.start_once(group, node.now_ns + int(node.knobs.remove_after_s * SECOND_NS))
         else:
-            self._timers.stop(group)
+            self.timers.stop(group)
 
     def _is_removable(self, replica: Replica) -> bool:
         """Return whether the replica has data that a complete, ACTIVE configuration does not need."""
@@ -137,7 +137,7 @@ class Membership(TimedComponent):
     def on_deadline(self, now_ns: int) -> None:
         """Empty the replicas whose removal is due."""
         node = self._node
-        for id in self._timers.pop_due(now_ns):
+        for id in self.timers.pop_due(now_ns):
             replica = node.replicas.use(id)
             if self._is_removable(replica):
                 group = replica.log.group = node.map.groups[id]
@@ -162,7 +162,7 @@ class Membership(TimedComponent):
             self._deleting.add(group)
             log.catch_up.stop()
             self.snapshots.abort(group)
-            self._timers.stop(group)
+            self.timers.stop(group)
             log.step_down("the group is deleted")
             if map.has_recovered_without(group, log.epoch):
                 query = SaveRecords(0, group, {k.prefix: name for name, k in map.keyspaces.items()})

@@ -128,7 +128,7 @@ class Requests:
         """Operations admitted in this turn."""
         self.replies: dict[tuple[str, Codec], list[tuple[int, bytes]]] = {}
         """Replies that will share messages at the end of the turn: (subject, codec) -> [(index, body)]."""
-        self._queries = Timers[Request]()
+        self.timers = Timers[Request]()
         """Queries that wait for the disk."""
         self._last_timer = 0
         text = f"node {node.config.id} has a full inbox; send it again"
@@ -245,7 +245,8 @@ class Requests:
             if scope is not None:
                 scope.check_batch(request.batch)
             self._observe(group, keyspace, request)
-            replica = node.replicas.try_use(group)
+            # A get at ONE depends on what is applied. `Replica.submit` applies for all other requests.
+            replica = node.replicas.try_use(group) if request.epoch is None else node.replicas.get(group)
             if replica is None or (request.epoch is None and not replica.serves_at_one):
                 raise NotPrimary(f"group {group} is not served here; read the map")
             if keyspace in node.map.reveal_targets and _deletes(request):
@@ -257,16 +258,18 @@ class Requests:
                 raise ValueTooLarge(f"a batch has at most {node.sizes.batch} bytes; split it")
             if replica.log.group.recovered:
                 check_given(replica.log.group, request.batch, node.map)
-            if not request.is_read and node.log_stalled:
+            if node.log_stalled and not request.is_read:
                 raise node.cannot_write()
             if isinstance(request.query, ScanRequest | HistoryRequest):
                 self._admit_page(request, request.query)
         except BusKVError as refusal:
             if isinstance(refusal, WrongShard):
                 node.fetch_map()
+            node.replicas.try_use(group)  # a check may have scheduled a round
             return request.respond(refusal)
-        self.operations += len(request.batch)
-        replica.submit(request)
+        self.operations += len(request.batch.keys)
+        if replica.submit(request):
+            node.replicas.dirty[group] = replica
 
     def _check_floor(self, log: ReplicatedLog, keyspace: str, request: Request) -> None:
         """Refuse a request at QUORUM or ALL if too few disks would stand behind its reply (R13).
@@ -279,7 +282,7 @@ class Requests:
             return
         if log.progress is None or not log.is_active or request.epoch != log.group.epoch:
             return  # `Replica.submit` refuses it
-        group, copies = map.groups.get(log.group.id, log.group), log.group.quorum
+        group, copies = map.groups.get(log.group.id, log.group), log.progress.copies
         if silent := log.progress.silent_members(self._node.now_ns):
             raise ShardUnavailable(below_floor(group, map, copies, silent))
         if copies >= highest_floor(group, map):
@@ -295,8 +298,8 @@ class Requests:
         """Record how the request is counted, and begin its span if it is traced."""
         batch, query = request.batch, request.query
         if query is None:
-            verb, level, count = KIND_NAMES[batch.kinds[0]], batch.consistency, len(batch)
-            contexts = [context for _, _, context in batch.traces]
+            verb, level, count = KIND_NAMES[batch.kinds[0]], batch.consistency, len(batch.keys)
+            contexts = [context for _, _, context in batch.traces] if batch.traces else []
         else:
             verb = "delete_prefix" if _deletes(request) else query.verb
             level, count = query.consistency or "quorum", 1
@@ -322,13 +325,13 @@ class Requests:
     def _admit_page(self, request: Request, query: ScanRequest | HistoryRequest) -> None:
         """Start the timer of a query that reads the disk. If the disk is late, `on_deadline` replies."""
         node = self._node
-        if len(self._queries) >= node.knobs.calls_max:
+        if len(self.timers) >= node.knobs.calls_max:
             raise Overloaded("this node has too many pages in progress; send it again")
         needs_flush = isinstance(query, HistoryRequest) or query.count_only
         if (node.flush_stalled and needs_flush) or (node.log_stalled and _deletes(request)):
             raise node.cannot_write()
         request.timer = self._last_timer = self._last_timer + 1
-        self._queries.start(request.timer, request.deadline_ns, request)
+        self.timers.start(request.timer, request.deadline_ns, request)
 
     # ---- 3. reply ----
 
@@ -337,7 +340,7 @@ class Requests:
         node, reply_to = self._node, request.reply_to
         assert reply_to is not None
         if request.timer:
-            self._queries.stop(request.timer)
+            self.timers.stop(request.timer)
             result = strip_prefixes(result)
 
         if request.counted_as is not None:
@@ -445,13 +448,10 @@ class Requests:
 
     @property
     def is_busy(self) -> bool:
-        return len(self._queries) > 0
-
-    def next_deadline_ns(self) -> int:
-        return self._queries.next_ns
+        return len(self.timers) > 0
 
     def on_deadline(self, now_ns: int) -> None:
-        for request in self._queries.pop_due(now_ns):
+        for request in self.timers.pop_due(now_ns):
             text = f"the disk of node {self._node.config.id} is too slow; send it again"
             if _deletes(request):
                 request.respond(OutcomeUnknown(f"{text} with the same request_id"))
@@ -527,7 +527,7 @@ def add_prefixes(request: Request, keyspace: str, known: Mapping[str, Keyspace])
     try:
         if query is None:
             request.batch = request.batch.with_keys(_tokens(request.batch, keyspace, known))
-            if not request.is_read:
+            if not request.batch.is_read:
                 request.raw = request.batch.encode()
         elif isinstance(query, HistoryRequest):
             request.query = replace(query, key=known[keyspace].token_of(query.key))
@@ -548,7 +548,7 @@ def _tokens(batch: Batch, keyspace: str, known: Mapping[str, Keyspace]) -> list[
     prefix = known[keyspace].prefix
     if known[keyspace].policy == "hash":
         return [prefix + position_of("hash", key) for key in batch.keys]
-    return [prefix + key for key in batch.keys]
+    return [*map(prefix.__add__, batch.keys)]
 
 
 def strip_prefixes(result: Any) -> Any:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 class Slices:
     def __init__(self, node: Context, transport: Transport) -> None:
         self._node, self._transport = node, transport
-        self._waiting: Timers[Respond] = Timers()
+        self.timers: Timers[Respond] = Timers()
         """The requests for a slice that another node has."""
         self._last_id = 0
 
@@ -60,23 +60,20 @@ class Slices:
         wanted = {"type": "piece", "number": request.number, "from": request.start}
         if request.node == node.config.id:
             return self._transport.on_piece_wanted(wanted, on_piece)
-        if len(self._waiting) >= node.knobs.calls_max:
+        if len(self.timers) >= node.knobs.calls_max:
             return respond(Overloaded("this node has too many slices in progress; send it again"))
         id = self._last_id = self._last_id + 1
-        self._waiting.start(id, node.now_ns + node.answer_within_ns, respond)
+        self.timers.start(id, node.now_ns + node.answer_within_ns, respond)
         return self._transport.request(
-            request.node, wanted, lambda reply: on_piece(reply) if self._waiting.stop(id) else None
+            request.node, wanted, lambda reply: on_piece(reply) if self.timers.stop(id) else None
         )
 
     @property
     def is_busy(self) -> bool:
-        return len(self._waiting) > 0
-
-    def next_deadline_ns(self) -> int:
-        return self._waiting.next_ns
+        return len(self.timers) > 0
 
     def on_deadline(self, now_ns: int) -> None:
-        for respond in self._waiting.pop_due(now_ns):
+        for respond in self.timers.pop_due(now_ns):
             respond(_lost("its node does not answer"))
 
 

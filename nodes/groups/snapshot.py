@@ -74,7 +74,7 @@ class Snapshots(TimedComponent):
 
     def abort(self, group: str) -> None:
         """Cancel the group's transfer, if any, and delete the chunks that it has written."""
-        self._timers.stop(group)
+        self.timers.stop(group)
         transfer = self._transfers.pop(group, None)
         if transfer and transfer.mark is not None:
             self._node.query_disk(Load(0, group, "", b""), lambda _rows, _failure: None)
@@ -82,7 +82,7 @@ class Snapshots(TimedComponent):
             self._node.query_disk(Drop(0, transfer.part), lambda _rows, _failure: None)
 
     def on_deadline(self, now_ns: int) -> None:
-        for group in self._timers.pop_due(now_ns):
+        for group in self.timers.pop_due(now_ns):
             self._request_chunk(group)
 
     def _request_chunk(self, group: str) -> None:
@@ -100,7 +100,7 @@ class Snapshots(TimedComponent):
         on_reply = partial(self._on_reply, transfer, transfer.request_number)
         self._transport.request(transfer.source.node, request, on_reply)
         retry_ns = self._node.knobs.snapshot_retry_ms * MILLISECOND_NS
-        return self._timers.start(group, self._node.now_ns + retry_ns)
+        return self.timers.start(group, self._node.now_ns + retry_ns)
 
     def _may_continue(self, transfer: _Transfer) -> bool:
         """Return whether the replica is still a learner of the same epoch, and so may discard its log (R8)."""
@@ -163,7 +163,7 @@ class Snapshots(TimedComponent):
             return self.abort(group)
         if is_chunk:
             checked_ranges(reply["mark"]["ranges"])
-        self._timers.stop(group)
+        self.timers.stop(group)
         transfer.request_number += 1
         if is_part_gone:  # its gain is committed, so snapshots of the taker contain its rows
             return self._write(transfer, [Drop(0, transfer.part)], self._next_part)
@@ -217,7 +217,7 @@ class Snapshots(TimedComponent):
     def _pause(self, chunk_bytes: int, transfer: _Transfer) -> None:
         """Delay the next request, to leave capacity for clients."""
         pause_ns = chunk_bytes * SECOND_NS // self._node.knobs.snapshot_bytes_per_s
-        self._timers.start(transfer.replica.id, self._node.now_ns + pause_ns)
+        self.timers.start(transfer.replica.id, self._node.now_ns + pause_ns)
 
     def _on_part_written(self, mark: Mark, transfer: _Transfer) -> None:
         self._node.parts[transfer.part] = mark
@@ -247,7 +247,7 @@ class Snapshots(TimedComponent):
         if failure is not None or not self._may_continue(transfer):
             return self.abort(group)
         assert transfer.mark is not None
-        assert group not in self._timers, "no request is in flight while chunks are written"
+        assert group not in self.timers, "no request is in flight while chunks are written"
         del self._transfers[group]
         replica = self._replace(transfer.replica, transfer.mark, clients, transfer.mark.last)
         replica.log.whole_seq = transfer.whole_seq

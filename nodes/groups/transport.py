@@ -6,10 +6,10 @@ from hashlib import blake2b
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import EntryRow, Truncation
 from bus_kv.core.machine import Effect, Publish, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.codec import encode_cbor, encode_json
+from bus_kv.protocol.messages import to_wire
 from bus_kv.protocol.requests import SLICE_NUMBERS
 from nodes.context import Context, TimedComponent
 from nodes.replication.local_log import Status
@@ -17,6 +17,8 @@ from nodes.replication.local_log import Status
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.core.disk import Truncation
+    from bus_kv.protocol.messages import Notice
     from bus_kv.protocol.shard_map import Shard
     from nodes.replica import Replica
 
@@ -37,18 +39,16 @@ reader repeats the request."""
 class Transport:
     def __init__(self, node: Context) -> None:
         self._node = node
-        self._notices: dict[str, dict[tuple[str, str], dict[str, Any]]] = {}
+        self.notices: dict[str, dict[tuple[type, str], Notice]] = {}
         """Node -> (type, group) -> notice. All notices for a node share a message at the end of the turn."""
-        self._appends: list[Effect] = []
-        """Messages from the local primaries to their backups."""
         self._calls: dict[int, tuple[int, OnReply]] = {}
         """Requests to other nodes: correlation -> (deadline, callback), oldest first."""
         self._kept: dict[int, tuple[int, bytes]] = {}
         """Oversized replies that wait to be fetched: number -> (end of its time, reply), oldest first."""
 
-    def send(self, node: str, fields: dict[str, Any]) -> None:
+    def send(self, node: str, notice: Notice) -> None:
         """Queue a notice, such as an acknowledgement. It replaces an earlier one of the same type and group."""
-        self._notices.setdefault(node, {})[(fields["type"], fields["group"])] = fields
+        self.notices.setdefault(node, {})[type(notice), notice.group] = notice
 
     def request(self, node: str, fields: dict[str, Any], on_reply: OnReply) -> None:
         """Send a request. `on_reply` is not called if no reply arrives, so the caller retries by itself."""
@@ -62,36 +62,20 @@ class Transport:
         call = self._calls.pop(correlation, None)
         return call[1] if call else None
 
-    def replicate(self, group: str, messages: list[dict[str, Any]]) -> None:
-        """Queue a primary's new entries. One message reaches all backups."""
-        for message in messages:
-            subject = self._node.config.subjects.group_replicate(group)
-            self._appends.append(Publish(subject, encode_cbor(message)))
-
-    def announce_truncations(self, rows: list[EntryRow | Truncation]) -> list[Effect]:
-        """Return an event for each truncation that a takeover has caused."""
+    def announce_truncation(self, row: Truncation) -> None:
+        """Publish that a takeover has truncated entries here."""
         config = self._node.config
-        return [
-            Publish(
-                config.subjects.failover_event(row.group),
-                encode_json({"group": row.group, "node": config.id, "truncated_after": row.last}),
-            )
-            for row in rows
-            if isinstance(row, Truncation) and row.keep
-        ]
+        event = {"group": row.group, "node": config.id, "truncated_after": row.last}
+        self._node.add_effect(Publish(config.subjects.failover_event(row.group), encode_json(event)))
 
-    def take_messages(self) -> list[Effect]:
-        """Return this turn's messages to other nodes."""
-        while self._kept and next(iter(self._kept.values()))[0] <= self._node.now_ns:
-            del self._kept[next(iter(self._kept))]
-        effects, self._appends = self._appends, []
-        notices, self._notices = self._notices, {}
+    def take_notices(self) -> list[Effect]:
+        """Return this turn's notices, in one message per node if they fit."""
+        effects: list[Effect] = []
+        notices, self.notices, count = self.notices, {}, self._node.sizes.message // NOTICE_BYTES
         for node, queued in notices.items():
-            subject, items = self._node.config.subjects.node_inbox(node), [*queued.values()]
-            count = self._node.sizes.message // NOTICE_BYTES
+            subject, items = self._node.config.subjects.node_inbox(node), [*map(to_wire, queued.values())]
             for at in range(0, len(items), count):
-                message = {"type": "notices", "items": items[at : at + count]}
-                effects.append(Publish(subject, encode_cbor(message)))
+                effects.append(Publish(subject, encode_cbor({"type": "notices", "items": items[at : at + count]})))  # noqa: PERF401
         return effects
 
     # ---- replies that are larger than a message ----
@@ -120,6 +104,10 @@ class Transport:
         while excess > 0 and len(kept) > KEPT_MIN:
             excess -= len(kept.pop(next(iter(kept)))[1])
         return number
+
+    def forget_replies(self, now_ns: int) -> None:
+        while self._kept and next(iter(self._kept.values()))[0] <= now_ns:
+            del self._kept[next(iter(self._kept))]
 
     def on_piece_wanted(self, fields: dict[str, Any], reply: Callable[[dict[str, Any]], None]) -> None:
         (_, body), start = self._kept.get(fields["number"], (0, b"")), fields["from"]
@@ -166,7 +154,7 @@ class Subscriptions(TimedComponent):
         super().__init__(node)
         self._channels: dict[str, tuple[str, ...]] = {}
         """The desired channels of each group."""
-        self._shards: dict[str, Shard] | None = None
+        self.shards: dict[str, Shard] | None = None
         """The shards for which `_changes` was computed. None if the channels have changed since."""
         self._active: dict[tuple[str, str], None] = {}
         """(channel, group or shard)"""
@@ -178,18 +166,17 @@ class Subscriptions(TimedComponent):
         if "read" in wanted and not replica.serves_at_one:
             wanted = tuple([channel for channel in wanted if channel != "read"])
         if wanted != self._channels.get(replica.id):
-            self._channels[replica.id], self._shards = wanted, None
+            self._channels[replica.id], self.shards = wanted, None
 
     def leave(self, group: str) -> None:
         """Unsubscribe a replica that was removed."""
         self._channels.pop(group, None)
-        self._shards = None
+        self.shards = None
 
-    def end_turn(self) -> None:
+    def follow_map(self) -> None:
+        """Begin to change the subscriptions. The node calls this if `shards` are not those of its map."""
         map = self._node.map
-        if self._shards is map.shards:
-            return
-        self._shards = map.shards
+        self.shards = map.shards
         wanted = {
             (channel, name): None
             for channel in ("replicate", "shard", "read")  # the most urgent first
@@ -202,7 +189,7 @@ class Subscriptions(TimedComponent):
         self._change_some()
 
     def on_deadline(self, now_ns: int) -> None:
-        for _ in self._timers.pop_due(now_ns):
+        for _ in self.timers.pop_due(now_ns):
             self._change_some()
 
     def _change_some(self) -> None:
@@ -211,4 +198,4 @@ class Subscriptions(TimedComponent):
             self._active.setdefault(key) if is_wanted else self._active.pop(key)
             self._node.add_effect(Subscribe(*key, is_wanted))
         if self._changes:
-            self._timers.start("change", self._node.now_ns + PAUSE_NS)
+            self.timers.start("change", self._node.now_ns + PAUSE_NS)

@@ -113,9 +113,10 @@ class Table:
         before = [*map(self.young.get, writes)]
         # The filters already cover keys that have a cached record.
         fresh = _without_record(writes, before)
-        self.filter.add(fresh)
-        if self.next_filter is not None:
-            self.next_filter.add(fresh)
+        if fresh:
+            self.filter.add(fresh)
+            if self.next_filter is not None:
+                self.next_filter.add(fresh)
         self.dirty.update(writes)
         self._keep_order(writes, logged)
         # If every write replaces a cached record, the cache grows by exactly `data_bytes`.
@@ -128,7 +129,8 @@ class Table:
             self._unflushed_new.update(dict.fromkeys(writes))
         if order is not None:
             for batch in logged:
-                order.follow(batch)
+                if CREATED in batch.outcomes or DELETED in batch.outcomes:
+                    order.follow(batch)
             self._bound_order(order)
 
     def _bound_order(self, order: KeyOrder) -> None:
@@ -364,8 +366,6 @@ def _key_changes(logged: LoggedBatch) -> tuple[list[bytes], list[bytes]]:
     """Return the net effect of a batch on the set of keys: (created, deleted)."""
     outcomes, keys = logged.outcomes, logged.batch.keys
     if DELETED not in outcomes:
-        if CREATED not in outcomes:
-            return [], []
         return [k for k, o in zip(keys, outcomes, strict=True) if o == CREATED], []
     before: dict[bytes, bool] = {}
     after: dict[bytes, bool] = {}

@@ -7,9 +7,11 @@ from that mark (F1). One flush is in flight at a time; a large backlog is split 
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
 
 from bus_kv.core.disk import Flush, Mark, Trim
 from bus_kv.core.timers import NEVER_NS
@@ -38,15 +40,17 @@ RECORDS_PER_TURN = 4000
 """Flushed records freed per turn. This exceeds the writes of a turn and takes less than a millisecond."""
 
 
-@dataclass(slots=True)
-class Committed:
+_NO_MARK = Mark()
+
+
+class Committed(Struct):
     """A committed entry that waits for its flush."""
 
-    batches: list[LoggedBatch] = field(default_factory=list)
-    discarded: list[LoggedBatch] = field(default_factory=list)
+    batches: list[LoggedBatch] = []
+    discarded: list[LoggedBatch] = []
     """Batches that the entry reports as rolled back."""
     size: int = 0
-    end: Mark = field(default_factory=Mark)
+    end: Mark = _NO_MARK
     """The group's mark after the entry."""
     lost: Ranges = NO_TOKENS
     gives: bool = False
@@ -153,17 +157,17 @@ class Flusher:
 
     def end_turn(self, now_ns: int) -> None:
         """Start a flush if one is due by age or size, or if a barrier waits for it."""
-        free_some(self._garbage)
+        if self._garbage:
+            free_some(self._garbage)
         # A flush has invalidated a read (F3). Delay the next flush, so that the repeated read can finish.
         if self._table.reads_repeated:
             self._table.reads_repeated = False
             self._delay_until_ns = now_ns + READS_FIRST_NS
-        due_ns = self.next_ns()
-        if due_ns == NEVER_NS:
+        if self._since_ns is None or self._busy:
             return
         size, knobs = self.bytes * self.replicas, self._knobs
         is_delayed = now_ns < self._delay_until_ns and size < knobs.unflushed_bytes_max // 2
-        due = now_ns >= due_ns or size >= knobs.flush_bytes * self._size_factor
+        due = now_ns >= self.next_ns() or size >= knobs.flush_bytes * self._size_factor
         if self._barriers or (due and not is_delayed):
             self._flush()
 

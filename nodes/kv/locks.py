@@ -170,7 +170,8 @@ class Locks:
         """For each attempt with holds, a time at which it had not committed."""
 
     def __bool__(self) -> bool:
-        return bool(self.end or self.committed or self.closed)
+        end, committed = self.end, self.committed
+        return bool(end.holds or end.decisions or committed.holds or committed.decisions or self.closed)
 
     @property
     def encoded(self) -> bytes:

@@ -135,7 +135,7 @@ class Loader:
     def __init__(self, group: str, table: Table, query_disk: QueryDisk, reply_bytes_max: int) -> None:
         self._group, self._table, self._query_disk = group, table, query_disk
         self.values_bytes_max = reply_bytes_max
-        self._misses: list[_Miss] = []
+        self.misses: list[_Miss] = []
         self._busy = False
         self._dedup_queries: list[_DedupQuery] = []
         self._is_querying = False
@@ -145,27 +145,27 @@ class Loader:
         operations = [*zip(batch.kinds, batch.keys, strict=True)]
         heads = [key for kind, key in operations if kind != GET and key in cold]
         whole = [k for kind, k in operations if (kind == GET or kind in COMMANDS) and k in cold]
-        self._misses.append(_Miss(dict.fromkeys(heads), dict.fromkeys(whole), resume, is_open))
+        self.misses.append(_Miss(dict.fromkeys(heads), dict.fromkeys(whole), resume, is_open))
 
     def start_lookup(self) -> None:
         """Send the queued misses to the disk, unless a lookup is in flight."""
         if self._busy:
             return
-        self._misses = [miss for miss in self._misses if miss.is_open()]
-        if not self._misses:
+        self.misses = [miss for miss in self.misses if miss.is_open()]
+        if not self.misses:
             return
         taken: list[_Miss] = []
         heads: dict[bytes, None] = {}
         whole: dict[bytes, None] = {}
         keys = 0
-        for miss in self._misses:
+        for miss in self.misses:
             keys += len(miss.heads) + len(miss.whole)
             if taken and keys > LOOKUP_KEYS_MAX:
                 break
             taken.append(miss)
             heads |= miss.heads
             whole |= miss.whole
-        del self._misses[: len(taken)]
+        del self.misses[: len(taken)]
         self._busy = True
         lookup = Lookup(0, self._group, [*heads], [*whole], self.values_bytes_max)
         self._query_disk(lookup, partial(self._on_rows, taken, lookup, self._table.flushes))
@@ -173,7 +173,7 @@ class Loader:
     def _on_rows(self, taken: list[_Miss], lookup: Lookup, flushes: int, rows: list[Any], failure: str | None) -> None:
         self._busy = False
         if failure is None and flushes != self._table.flushes:
-            self._misses = taken + self._misses
+            self.misses = taken + self.misses
             self._table.reads_repeated = True
             return
         if failure is not None:
@@ -188,7 +188,7 @@ class Loader:
         for miss in taken:
             is_ready = miss is first or miss.whole.keys() <= reached.keys()
             (ready if is_ready else left).append(miss)
-        self._misses = left + self._misses
+        self.misses = left + self.misses
         for miss in ready:
             miss.resume({key: loaded.get(key, UNREACHED) for key in [*miss.heads, *miss.whole]})
 

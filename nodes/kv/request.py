@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct
+
 from bus_kv.errors import ConsistencyNotMet, OutcomeUnknown
 from bus_kv.protocol.batch import APPLIED, Batch, BatchReply
 
@@ -33,8 +35,7 @@ class ReplyTo:
     """The gateway's span, which ends with the reply."""
 
 
-@dataclass(slots=True)
-class Request:
+class Request(Struct):
     """A batch or a query, with everything that is needed to count, trace and send its reply."""
 
     batch: Batch

@@ -16,7 +16,10 @@ from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import repeat
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+
+from msgspec import Struct
 
 from bus_kv.core.disk import Ended, Flush, Mark
 from bus_kv.core.timers import NEVER_NS
@@ -104,13 +107,12 @@ class Recovered:
     """The node's hand-over parts by name. All its stores share this dictionary."""
 
 
-@dataclass(slots=True)
-class _Uncommitted:
+class _Uncommitted(Struct):
     """The writes of one turn, or of several (`TURNS_MAX`), which occupy the seqs from `first` to `last`."""
 
     first: int
     last: int = 0
-    writes: Writes = field(default_factory=dict)
+    writes: Writes = {}
 
 
 @dataclass(slots=True, eq=False)
@@ -124,6 +126,9 @@ class _Parked:
     size: int
     disk: DiskRuns | None = None
     """The earlier requests of its clients, if they have been read already."""
+
+
+_deadline_of = attrgetter("request.deadline_ns")
 
 
 class Store:
@@ -155,6 +160,8 @@ class Store:
         self.loader = Loader(group, self.table, query_disk, sizes.entry)
         self._filter_builder = FilterBuilder(group, self.table, query_disk)
         self._dedup = DedupWindow(knobs, recovered.clients, mark.time_ms)
+        self._trimmed_at = (0, 0)
+        """The applied and the flushed seq when the dedup window was last brought within its limits."""
         self.key_sample = KeySample()
         self.recent = Recent(knobs.watch_buffer_bytes)
         self._origins = mark.origins
@@ -231,7 +238,7 @@ class Store:
     def _read(self, batch: Batch, records: list[Known | None]) -> BatchReply:
         """Build the reply to gets. Expired records count as absent."""
         is_version, last_delete = batch.kinds[0] == b.GET_VERSION, self._last_delete
-        blocked = self.locks.blocked_reads(batch)
+        blocked = self.locks.blocked_reads(batch) if self.locks.committed.holds else []
         if not is_version:
             # Assume that nothing has expired, so that records without a TTL cost no check.
             reply = get_reply(batch, records, blocked, self.sizes.entry, last_delete)
@@ -451,19 +458,22 @@ class Store:
         """Look up this turn's cache misses, and start a flush if one is due."""
         now_ns = self._clock()
         self._has_written = False
-        self.loader.start_lookup()
+        if self.loader.misses:
+            self.loader.start_lookup()
         ranges = self.ranges
-        is_gaining = ranges.is_changing and ranges.stale & ranges.committed
-        if is_primary and is_gaining and not self.flusher.is_awaited:
+        is_gaining = is_primary and ranges.is_changing and ranges.stale & ranges.committed
+        if is_gaining and not self.flusher.is_awaited:
             self.flusher.hurry()  # the gained keys are unavailable until the primary has flushed
         self.flusher.end_turn(now_ns)
         if is_primary:
             self._filter_builder.build_if_needed(now_ns)
-        self._dedup.evict_flushed(self.flusher.mark.last)
-        self._dedup.forget_idle(self._time_ms)
+        if self._trimmed_at != (now := (self.applied, self.flusher.mark.last)):
+            self._trimmed_at = now
+            self._dedup.evict_flushed(self.flusher.mark.last)
+            self._dedup.forget_idle(self._time_ms)
 
     def next_deadline_ns(self) -> int:
-        parked_ns = min([p.request.deadline_ns for p in self._parked], default=NEVER_NS)
+        parked_ns = min(map(_deadline_of, self._parked), default=NEVER_NS)
         forget_ns = self._forget_ns if self.table.lost else NEVER_NS
         return min(parked_ns, self.flusher.next_ns(), forget_ns)
 

@@ -5,9 +5,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
 
 from bus_kv.core.disk import Unread
 from bus_kv.errors import BusKVError, MalformedRequest, OutcomeUnknown, Overloaded, PreconditionFailed, from_body
@@ -38,8 +40,7 @@ _NO_WRITE = (b.DELETE_PREFIX, b.CHECK, b.DECIDE, b.ABORT, b.TXN_STEP)
 """Operations that neither read a value nor change a key. The outcome MISSING means that they succeeded."""
 
 
-@dataclass(slots=True)
-class Evaluation:
+class Evaluation(Struct):
     writes: Writes
     outcomes: bytes
     """The outcomes for the log. REPEATED marks operations that were not evaluated this time."""

@@ -17,14 +17,18 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import MalformedRequest
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
 from bus_kv.protocol.entry import decode_entry
+from bus_kv.protocol.messages import Ack, Here, Superseded
 from bus_kv.protocol.shard_map import Member
 from nodes.replication.local_log import LEADING, UNKNOWN_SEQ, Status, refusal
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from bus_kv.protocol.messages import AppendEntries, FromPrimary, ReadIndex
     from nodes.replication.local_log import LocalLog, Position, Reply
 
+APPLY_NS = 50 * MILLISECOND_NS
+"""Longest time for which a backup puts off applying committed entries. A read applies them at once."""
 EARLY_BYTES_MAX = 8 << 20
 """Limit of the entries that are buffered while their predecessors are fetched."""
 BLOCKED_RETRY_NS = 100 * MILLISECOND_NS
@@ -71,17 +75,17 @@ class Follower:
         assert group.primary != log.node
         is_named = log.own in (*group.members, *group.learners)
         if is_named and log.status in (Status.NO_ROLE, Status.PROMISED):
-            log.environment.send(group.primary, {"type": "here", "group": group.id})
+            log.environment.send(group.primary, Here(group.id))
 
-    def on_append(self, fields: dict[str, Any]) -> None:
+    def on_append(self, message: AppendEntries) -> None:
         """Handle the primary's entries or keepalive. Raises MalformedRequest."""
-        if not self._follow(fields):
+        if not self._follow(message):
             return
-        log, previous, bodies = self._log, fields["previous"], fields["entries"]
-        self._primary_commit = max(self._primary_commit, fields["commit"])
-        self._track_freshness(fields)
-        is_new_round = fields["round"] > self._round
-        self._round = max(self._round, fields["round"])
+        log, previous, bodies = self._log, message.previous, message.entries
+        self._primary_commit = max(self._primary_commit, message.commit)
+        self._track_freshness(message)
+        is_new_round = message.round > self._round
+        self._round = max(self._round, message.round)
 
         end = self._append(previous, bodies)
         if end is None:
@@ -89,37 +93,40 @@ class Follower:
             self.catch_up.start(Member(self.primary, self._primary_incarnation))
         else:
             self._matched = max(self._matched, end[1])
+        # More entries will probably follow these. Applying them together is cheaper, unless someone waits for them.
+        is_awaited = self.heard_ns < log.watched_until_ns or log.applied_seq < max(log.urgent_seq, log.whole_seq)
+        may_wait = bodies and end and not (is_awaited or log.group.learners)
+        log.apply_ns = (log.apply_ns or self.heard_ns + APPLY_NS) if may_wait else 0
         if is_new_round or self._matched <= log.durable_seq:
             self.acknowledge()  # otherwise `ReplicatedLog.on_durable` acknowledges
 
-    def on_read_index(self, fields: dict[str, Any]) -> bool:
+    def on_read_index(self, message: ReadIndex) -> bool:
         """Confirm that no higher epoch is promised (R5). Return whether the end of the turn has work to do."""
         before, became_readable = (self._log.promised, self._log.status), False
-        if self._follow(fields):
-            self._round = max(self._round, fields["round"])
+        if self._follow(message):
+            self._round = max(self._round, message.round)
             became_readable = self.acknowledge()
         return became_readable or before != (self._log.promised, self._log.status)
 
-    def _follow(self, fields: dict[str, Any]) -> bool:
+    def _follow(self, message: FromPrimary) -> bool:
         """Accept the sender as the primary, promising its epoch if that is new (R1). Return False to ignore it."""
         log = self._log
-        attempt, primary = (fields["epoch"], fields["nonce"]), fields["from"]
-        if fields["to"].get(log.node) != log.incarnation or primary == log.node:
+        attempt, primary = (message.epoch, message.nonce), message.primary
+        if message.to.get(log.node) != log.incarnation or primary == log.node:
             return False
-        if log.promised[0] < fields["begun"]:
+        if log.promised[0] < message.begun:
             return False  # this log predates the group: see `Group.begun`
         if attempt != log.promised:
             if not log.may_promise(*attempt):
-                notice = {"type": "refused", "group": log.group.id, "promised": log.promised}
-                log.environment.send(primary, notice)
+                log.environment.send(primary, Superseded(log.group.id, log.promised))
                 return False
             self._promise(*attempt)
         if log.status in LEADING:
             return False
         log.status = Status.FOLLOWING
-        self.primary, self.heard_ns = primary, log.now_ns
-        self._primary_incarnation = fields["to"].get(primary, "")
-        self._primary_clock_ns = max(self._primary_clock_ns, fields["at"])
+        self.primary, self.heard_ns = primary, log.clock()
+        self._primary_incarnation = message.to.get(primary, "")
+        self._primary_clock_ns = max(self._primary_clock_ns, message.at)
         return True
 
     def _append(self, previous: Position, bodies: list[bytes]) -> Position | None:
@@ -128,7 +135,7 @@ class Follower:
         Return the position up to which both logs now match, or None if this log does not contain `previous`.
         """
         log, tail = self._log, self._log.tail
-        entries, end = [decode_entry(body) for body in bodies], previous
+        entries, end = [*map(decode_entry, bodies)], previous
         for entry in entries:
             if entry.group != log.group.id or entry.previous != end:
                 raise MalformedRequest(f"entry {entry.first} of {entry.group} does not follow")
@@ -144,6 +151,8 @@ class Follower:
             if index == len(tail.entries) or tail.entries[index].end != (entry.epoch, entry.last):
                 if entry.previous != (tail.entries[index - 1].end if index else tail.base):
                     raise MalformedRequest("an entry starts inside the committed log")
+                if entry.first <= log.commit_seq:
+                    raise MalformedRequest("an entry differs from the committed log")
                 if not log.check_ready(entry):
                     return entry.previous
                 if index < len(tail.entries):
@@ -156,50 +165,45 @@ class Follower:
     def acknowledge(self) -> bool:
         """Report the durable, matching part of the log, and commit as much of it as the primary has (R2).
 
-        Return whether the replica has just become fresh enough to serve reads at ONE.
+        Return whether the end of the turn has work to do: entries to apply, or the first reads at ONE to serve.
         """
         log = self._log
         if log.status is not Status.FOLLOWING or log.durable_promise != log.promised:
             return False  # the promise has to be durable first (R1)
-        match = min(self._matched, log.durable_seq)
-        log.mark_committed(min(self._primary_commit, match))
-        was_readable = self.fresh_ns > 0
-        self._first_ack_ns = self._first_ack_ns or log.now_ns
+        now_ns, match, was_readable = log.clock(), min(self._matched, log.durable_seq), self.fresh_ns > 0
+        if (commit_seq := min(self._primary_commit, match)) > log.commit_seq:
+            log.mark_committed(commit_seq)
+        self._first_ack_ns = self._first_ack_ns or now_ns
         if match >= self._primary_commit:
             self.fresh_ns = max(self.fresh_ns, self._primary_commit_ns)
-        epoch, nonce = log.promised
-        acknowledgement = {
-            "type": "ack",
-            "group": log.group.id,
-            "epoch": epoch,
-            "nonce": nonce,
-            "node": log.node,
-            "incarnation": log.incarnation,
-            "match": match,
-            "round": self._round,
-            "heard": self._primary_clock_ns,
-            "at": (self._first_ack_ns, log.now_ns),
-        }
-        if log.now_ns < log.watched_until_ns:
-            acknowledgement["watched"] = True
-        if not (log.group.learners and log.is_learner) and (lease_ms := log.lease.grant(self.heard_ns)):
-            acknowledgement["lease_ms"] = lease_ms
-        log.environment.send(self.primary, acknowledgement)
-        return self.fresh_ns > 0 and not was_readable
+        ack = Ack(
+            log.group.id,
+            *log.promised,
+            log.node,
+            log.incarnation,
+            match,
+            self._round,
+            self._primary_clock_ns,
+            (self._first_ack_ns, now_ns),
+            watched=now_ns < log.watched_until_ns,
+            lease_ms=0 if log.group.learners and log.is_learner else log.lease.grant(self.heard_ns),
+        )
+        log.environment.send(self.primary, ack)
+        return (log.commit_seq > log.applied_seq and not log.apply_ns) or (self.fresh_ns > 0 and not was_readable)
 
-    def _track_freshness(self, fields: dict[str, Any]) -> None:
+    def _track_freshness(self, message: AppendEntries) -> None:
         """Update the record of how fresh and how complete this replica's data is.
 
         Each side echoes the other's clock (`at`): the primary in `seen`, a backup in `heard`. So a replica learns the
         age of its data without synchronized clocks.
         """
         log = self._log
-        first_ack_ns, commit_ns = fields["seen"].get(log.node, (0, 0))
+        first_ack_ns, commit_ns = message.seen.get(log.node, (0, 0))
         if first_ack_ns == self._first_ack_ns:
             self._primary_commit_ns = max(self._primary_commit_ns, commit_ns)
-        log.fully_replicated_seq = max(log.fully_replicated_seq, fields["fully_replicated"])
+        log.fully_replicated_seq = max(log.fully_replicated_seq, message.fully_replicated)
         if log.whole_seq == UNKNOWN_SEQ:
-            log.whole_seq = fields["previous"][1]  # no earlier snapshot has holes after this seq
+            log.whole_seq = message.previous[1]  # no earlier snapshot has holes after this seq
 
     # ---- gaps ----
 

@@ -2,7 +2,7 @@
 
 Operations are numbered by seq, and an entry holds one or more of them. These seqs are always in order:
 
-    applied_seq  <=  _commit_seq  <=  durable_seq  <=  last[1]
+    applied_seq  <=  commit_seq   <=  durable_seq  <=  last[1]
     (in the store)   (committed)      (on this disk)   (appended)
 
 This module has the state that both roles share. log.py adds the primary's role, follower.py that of a backup.
@@ -16,8 +16,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
+from msgspec import Struct
+
 from bus_kv.core.disk import EntryRow, ReplicaRow, Truncation
-from bus_kv.protocol.entry import OPENING, LogEntry, LogRecord, decode_entry
+from bus_kv.protocol.entry import OPENING, WRITE, LogEntry, LogRecord, decode_entry
 from bus_kv.protocol.shard_map import GroupState, Member
 from nodes.replication.lease import ReadLease
 
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from bus_kv.core.disk import Mark
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.codec import TraceContext
+    from bus_kv.protocol.messages import Notice
     from bus_kv.protocol.shard_map import Group
 
 Position: TypeAlias = tuple[int, int]
@@ -35,6 +38,8 @@ Reply: TypeAlias = Callable[[dict[str, Any]], None]
 """Callback that takes the reply to a request between nodes."""
 
 UNKNOWN_SEQ = 2**62
+JOINED_BYTES_MAX = 256 << 10
+"""A backup applies consecutive entries as one, up to this size. A flush cannot end within them."""
 NOT_PRIMARY = "this replica is not the primary"
 
 
@@ -84,7 +89,7 @@ class Environment:
     query_disk: Callable[[Any, Any], None]
     clock: Callable[[], int]
     """Return the time of the current step, in nanoseconds."""
-    send: Callable[[str, dict[str, Any]], None] = lambda _node, _fields: None
+    send: Callable[[str, Notice], None] = lambda _node, _notice: None
     """Send a one-way message to a node at the end of the turn."""
     request: Callable[[str, dict[str, Any], Reply], None] = lambda _node, _fields, _on_reply: None
     """Send a request to a node. The reply may never arrive."""
@@ -95,15 +100,11 @@ class Environment:
     """Start a span that ends when this turn's entries are durable."""
 
 
-@dataclass(slots=True)
-class TailEntry:
+class TailEntry(Struct):
     entry: LogEntry
     size: int
     """Bytes of its records."""
-
-    @property
-    def end(self) -> Position:
-        return self.entry.epoch, self.entry.last
+    end: Position
 
 
 class Tail:
@@ -114,19 +115,9 @@ class Tail:
         self.entries: deque[TailEntry] = deque()
         self.bytes = 0
 
-    @property
-    def end(self) -> Position:
-        return self.entries[-1].end if self.entries else self.base
-
-    def append(self, entry: LogEntry, size: int) -> TailEntry:
-        item = TailEntry(entry, size)
-        self.entries.append(item)
-        self.bytes += size
-        return item
-
     def count_up_to(self, position: Position) -> int | None:
         """Return the number of entries up to `position`, or None if no entry ends there."""
-        if position == self.end:
+        if self.entries and position == self.entries[-1].end:
             return len(self.entries)
         if position[1] < self.base[1] or position == self.base:
             return 0  # committed entries are the same in every log
@@ -156,7 +147,11 @@ class LocalLog:
         self.knobs, self.entry_bytes_max, self.environment = knobs, entry_bytes_max, environment
         self._store = store
 
+        self.clock = environment.clock
+
         self.status = Status.NO_ROLE
+        self.is_active = False
+        """Whether the status is ACTIVE."""
         self.promised = self.durable_promise = (0, "")
         """(epoch, nonce)."""
         self.opened_epoch = 0
@@ -164,7 +159,13 @@ class LocalLog:
         self.lease = ReadLease(environment.clock())
 
         self.tail = Tail((applied.epoch, applied.last))
-        self.applied_seq = self._commit_seq = self.durable_seq = applied.last
+        self.last = self.tail.base
+        """The position of the last entry."""
+        self.applied_seq = self.commit_seq = self.durable_seq = applied.last
+        self.apply_ns = 0
+        """If not 0, committed entries may wait until this time, unless the replica is used."""
+        self.urgent_seq = 0
+        """The end of the last received entry that is not a write. Others wait until it is applied."""
         self.time_ms = self._applied_time_ms = applied.time_ms
         """Log time of the last entry, and of the last applied entry."""
         self.uncommitted_ns = 0
@@ -194,20 +195,12 @@ class LocalLog:
         self._truncations = 0
 
     @property
-    def last(self) -> Position:
-        return self.tail.end
-
-    @property
     def epoch(self) -> int:
         return self.promised[0]
 
     @property
     def now_ns(self) -> int:
-        return self.environment.clock()
-
-    @property
-    def is_active(self) -> bool:
-        return self.status is Status.ACTIVE
+        return self.clock()
 
     @property
     def is_learner(self) -> bool:
@@ -248,8 +241,13 @@ class LocalLog:
             raise ValueError(f"entry {row.last} of group {row.group} does not match its row")
         if entry.previous != self.last:
             raise ValueError(f"the log of group {row.group} has a gap before {entry.first}")
-        self.tail.append(entry, len(row.body))
-        self.time_ms, self.durable_seq = entry.time_ms, entry.last
+        self._add(entry, len(row.body))
+        self.durable_seq = entry.last
+
+    def _add(self, entry: LogEntry, size: int) -> None:
+        self.last, self.time_ms = (entry.epoch, entry.last), entry.time_ms
+        self.tail.entries.append(TailEntry(entry, size, self.last))
+        self.tail.bytes += size
 
     # ---- entries from another replica ----
 
@@ -269,17 +267,19 @@ class LocalLog:
             record.decoded = self._store.read(record, entry.epoch, first, entry.time_ms)
             first += record.seqs
         assert first == entry.last + 1, "the records fill the entry's seqs"
-        self.tail.append(entry, len(body))
-        self.time_ms = entry.time_ms
+        if entry.records[0].kind != WRITE:
+            self.urgent_seq = entry.last
+        self._add(entry, len(body))
         self._rows.append(EntryRow(self.group.id, entry.last, entry.epoch, body))
 
     def truncate(self, count: int) -> None:
         """Keep the first `count` entries of the tail. The others conflict with the chosen log (R2)."""
         entries = self.tail.entries
-        assert entries[count].entry.first > self.applied_seq, "R2: never truncate below commit_seq"
+        assert entries[count].entry.first > self.commit_seq, "R2: never truncate below commit_seq"
         assert self.last[0] <= self.epoch, "R2: a lower epoch never truncates a higher one"
         while len(entries) > count:
             self.tail.bytes -= entries.pop().size
+        self.last = entries[-1].end if entries else self.tail.base
         self._rows.append(Truncation(self.group.id, self.last[1]))
         self._truncations += 1
         self.durable_seq = min(self.durable_seq, self.last[1])
@@ -289,20 +289,13 @@ class LocalLog:
 
     def mark_committed(self, seq: int) -> None:
         """Note that the log is committed up to `seq`. Applying is deferred, so that replies leave first."""
-        self._commit_seq = max(self._commit_seq, seq)
-
-    @property
-    def is_applied(self) -> bool:
-        """Whether all committed entries are applied."""
-        return self._commit_seq <= self.applied_seq
+        self.commit_seq = max(self.commit_seq, seq)
 
     def apply_committed(self) -> None:
         """Apply the committed entries. Call this before using the state machine."""
-        if self._commit_seq <= self.applied_seq:
-            return
-        tail, seq = self.tail, self._commit_seq
+        tail, seq, self.apply_ns = self.tail, self.commit_seq, 0
         while tail.entries and tail.entries[0].entry.last <= seq:
-            item = tail.entries.popleft()
+            item = tail.entries.popleft() if self.is_active else self._take_joined(seq)
             entry = item.entry
             assert entry.first == tail.base[1] + 1, "F1: entries are applied in order, each once"
             tail.bytes -= item.size
@@ -312,7 +305,25 @@ class LocalLog:
             self._store.apply(entry, self.lineage)
             self.applied_seq = entry.last
         assert tail.entries or tail.bytes == 0
-        self._commit_seq = self.applied_seq
+        self.commit_seq = self.applied_seq
+
+    def _take_joined(self, seq: int) -> TailEntry:
+        """Remove the oldest entry. Join the received writes up to `seq` to it, to pay the cost of applying once."""
+        entries = self.tail.entries
+        item = entries.popleft()
+        first, size, records = item.entry, item.size, [*item.entry.records]
+        # A replayed record is decoded only when it is applied, with the time of its own entry.
+        while entries and records[-1].kind == WRITE and records[-1].decoded and size < JOINED_BYTES_MAX:
+            following = entries[0].entry
+            if following.last > seq or following.records[0].kind != WRITE or not following.records[0].decoded:
+                break
+            item = entries.popleft()
+            size += item.size
+            records += following.records
+        entry = LogEntry(
+            first.group, first.epoch, first.first, item.end[1], first.previous, item.entry.time_ms, records
+        )
+        return TailEntry(entry, size, item.end)
 
     def write_status(self, version: Position) -> str:
         """Return the status of a write: "primary", "quorum", "all", "rolled_back" or "unknown" (R4).

@@ -16,8 +16,10 @@ After the replies have left, `apply_committed` updates the store. R1–R13 are i
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
 
 from bus_kv.core.disk import EntryRow, ReplicaRow, Truncation
 from bus_kv.core.timers import NEVER_NS
@@ -25,6 +27,7 @@ from bus_kv.errors import BusKVError, ConsistencyNotMet, MalformedRequest, NotPr
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import ENTRY_BYTES
 from bus_kv.protocol.entry import ALONE, DISCARDED, OPENING, LogEntry, LogRecord, decode_entry
+from bus_kv.protocol.messages import AppendEntries, ReadIndex
 from bus_kv.protocol.shard_map import Member, group_to_document, majority
 from nodes.replication.follower import Follower
 from nodes.replication.local_log import LEADING, LocalLog, Status
@@ -34,6 +37,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import Mark
     from bus_kv.knobs import Knobs
+    from bus_kv.protocol.messages import Ack
     from bus_kv.protocol.shard_map import Group
     from nodes.replication.local_log import Environment, Position, Reply, StateMachine
 
@@ -89,6 +93,7 @@ class ReplicatedLog(LocalLog):
         self.lease.give_up()
         if self.status is Status.ACTIVE:
             self.follower.fresh_ns = self.fresh_ns
+        self.is_active, self.apply_ns = False, 0
         if self.progress is not None:
             self._encode_entries()
             self.progress = self._on_opened = None
@@ -130,7 +135,8 @@ class ReplicatedLog(LocalLog):
         assert (group.epoch, group.nonce) == self.promised, "R7: only the promised attempt serves"
         assert self.opened_epoch == group.epoch, "R7: only the replica that opened an epoch serves"
         self.group = self.progress.group = group
-        self.status = Status.ACTIVE
+        self.progress.copies, self.progress.begun = group.quorum, group.begun
+        self.status, self.is_active = Status.ACTIVE, True
         self._row_changed = True  # persist the ACTIVE record (R10)
         self._on_opened = None
         self._commit_and_reply()
@@ -152,13 +158,15 @@ class ReplicatedLog(LocalLog):
             or item.size + size > self.entry_bytes_max
         ):
             assert self.status in LEADING, "R7: only the primary appends records"
-            epoch, first = self.epoch, self.last[1] + 1
-            entry = LogEntry(self.group.id, epoch, first, first - 1, self.last, self.time_ms)
-            item = self.tail.append(entry, 0)
+            self._add(
+                LogEntry(self.group.id, self.promised[0], self.last[1] + 1, self.last[1], self.last, self.time_ms), 0
+            )
+            item = self.tail.entries[-1]
             self._new_entries += 1
         first = item.entry.last + 1
         item.entry.records.append(record)
         item.entry.last += record.seqs
+        self.last = item.end = (item.entry.epoch, item.entry.last)
         item.size += size
         self.tail.bytes += size
         return first
@@ -197,12 +205,12 @@ class ReplicatedLog(LocalLog):
                 self.progress.unsent.append((entry.previous, body))
         self._new_entries = 0
 
-    def take_messages(self) -> list[dict[str, Any]]:
+    def take_messages(self) -> list[AppendEntries]:
         """Return the messages to publish to the other replicas. They do not wait for the local disk."""
         if self.progress is None or self.status is Status.OPENING:
             # Fsync the opening entry before sending it. Otherwise a restart could open the epoch again (R7).
             return []
-        return self.progress.take_messages(self.now_ns, self._commit_seq)
+        return self.progress.take_messages(self.clock(), self.commit_seq)
 
     # ---- 3: learn how far each disk has the log ----
 
@@ -221,17 +229,18 @@ class ReplicatedLog(LocalLog):
         self.progress.match[self.node] = self.durable_seq
         return self._commit_and_reply() or is_opening_durable
 
-    def on_acknowledgement(self, fields: dict[str, Any]) -> bool:
+    def on_acknowledgement(self, ack: Ack) -> bool:
         """Handle the result of `Follower.acknowledge`. Return whether the end of the turn has work to do."""
         progress = self.progress
-        if progress is None or (fields["epoch"], fields["nonce"]) != self.promised:
+        if progress is None or (ack.epoch, ack.nonce) != self.promised:
             return False
-        if progress.incarnations.get(fields["node"]) != fields["incarnation"]:  # R8
+        if progress.incarnations.get(ack.node) != ack.incarnation:  # R8
             return False
-        progress.on_acknowledgement(fields, self.now_ns)
-        if "lease_ms" in fields:
-            self.lease.on_grant(fields["node"], fields["heard"], fields["lease_ms"])
-        return self._commit_and_reply() or progress.next_ns() <= self.now_ns
+        now_ns = self.clock()
+        progress.on_acknowledgement(ack, now_ns)
+        if ack.lease_ms:
+            self.lease.on_grant(ack.node, ack.heard, ack.lease_ms)
+        return self._commit_and_reply() or progress.keepalive_ns <= now_ns
 
     # ---- 4: commit and reply ----
 
@@ -243,23 +252,25 @@ class ReplicatedLog(LocalLog):
         if self._on_opened is not None and self.opening_has_quorum:
             on_opened, self._on_opened, has_replied = self._on_opened, None, True
             on_opened()
-        if self.status is not Status.ACTIVE:
+        if not self.is_active:
             return has_replied
         # The majority must include the primary (R3). Then this disk alone has every acknowledged write, and the state
         # is never ahead of the local log.
         seq = min(progress.quorum(progress.match), self.durable_seq)
         if seq >= progress.opening:
-            self.mark_committed(seq)
+            if seq > self.commit_seq:
+                self.mark_committed(seq)
+                has_replied = True  # the entries have to be applied
             if progress.watched:
-                has_replied |= progress.announce(self._commit_seq, self.now_ns)
+                has_replied |= progress.announce(self.commit_seq, self.clock())
         if self._await_disk:
             has_replied |= self._await_disk.release(self.durable_seq)
-        if self._await_commit:
-            has_replied |= self._await_commit.release(self._commit_seq)
+        if self._await_commit and self._await_commit[0].seq <= self.commit_seq:
+            has_replied |= self._await_commit.release(self.commit_seq)
         if self._await_round:
             round = progress.quorum(progress.rounds)
-            has_replied |= self._await_round.release(self._commit_seq, round)
-        all_seq = min(self._commit_seq, progress.all(progress.match))
+            has_replied |= self._await_round.release(self.commit_seq, round)
+        all_seq = min(self.commit_seq, *progress.of_members(progress.match))
         if all_seq > self.fully_replicated_seq and len(progress.group.members) >= self.members_for_all:
             self.fully_replicated_seq = all_seq
         if self._await_all:
@@ -269,9 +280,9 @@ class ReplicatedLog(LocalLog):
     def mark_committed(self, seq: int) -> None:
         assert seq <= self.durable_seq, "R3: nothing commits without the local disk"
         # If entries already wait to be applied, keep their earlier time.
-        if self._commit_seq <= self.applied_seq < seq:
+        if self.commit_seq <= self.applied_seq < seq:
             self.uncommitted_ns = self.fresh_ns
-        super().mark_committed(seq)
+        self.commit_seq = max(self.commit_seq, seq)
 
     # ---- a read: confirm that this replica is still the primary ----
 
@@ -316,7 +327,8 @@ class ReplicatedLog(LocalLog):
     # ---- timeouts and failures ----
 
     def next_deadline_ns(self) -> int:
-        may_send = self.status is not Status.OPENING
+        progress = self.progress
+        may_send = progress is not None and len(progress.incarnations) > 1 and self.status is not Status.OPENING
         return min(
             self._await_disk.next_ns,
             self._await_commit.next_ns,
@@ -324,8 +336,9 @@ class ReplicatedLog(LocalLog):
             self._await_all.next_ns,
             self.catch_up.retry_ns,
             self.lease.renew_ns,
-            self.discarded.next_ns(),
-            self.progress.next_ns() if self.progress is not None and may_send else NEVER_NS,
+            self.apply_ns or NEVER_NS,
+            self.discarded.next_ns() if self.discarded.is_due else NEVER_NS,
+            progress.keepalive_ns if progress and may_send else NEVER_NS,
         )
 
     def on_deadline(self, now_ns: int) -> None:
@@ -423,8 +436,8 @@ class ReplicatedLog(LocalLog):
     def fresh_ns(self) -> int:
         """Latest local time at which this replica is known to have had every committed entry."""
         progress = self.progress
-        if progress is not None and self.is_active and self._commit_seq >= progress.opening:
-            return progress.confirmed_ns(self.now_ns)
+        if progress is not None and self.is_active and self.commit_seq >= progress.opening:
+            return progress.confirmed_ns(self.clock())
         return self.follower.fresh_ns
 
     @property
@@ -439,7 +452,7 @@ class ReplicatedLog(LocalLog):
     @property
     def clock_ms(self) -> int:
         """Current log time. Changes of the system clock during the epoch do not affect it."""
-        return max(self.time_ms, self.now_ns // MILLISECOND_NS + self._clock_offset_ms)
+        return max(self.time_ms, self.clock() // MILLISECOND_NS + self._clock_offset_ms)
 
     def advance_time(self, time_ms: int) -> None:
         """Append an entry without effect, unless the log's last entry has reached `time_ms`, which is not ahead."""
@@ -460,10 +473,14 @@ class Progress:
 
     def __init__(self, log: LocalLog, opening: int) -> None:
         self._log, group = log, log.group
-        self.group = group
+        self.group, self.begun = group, group.begun
         self.opening = opening
         """Seq of the opening entry. Earlier entries commit only together with it (R3)."""
         self._members = [member.node for member in group.members]
+        self.of_members: Callable[[dict[str, int]], tuple[int, ...]] = itemgetter(*self._members, self._members[0])
+        """Returns the members' values. The first comes once more at the end, so that the result is always a tuple."""
+        self.copies = group.quorum
+        """W."""
         self._backups = [node for node in self._members if node != log.node]
         self.incarnations = {m.node: m.incarnation for m in (*group.members, *group.learners)}
         self.match = dict.fromkeys(self.incarnations, 0)
@@ -482,7 +499,8 @@ class Progress:
         """The replicas that serve watches."""
         self._announced = 0
         """The commit seq in the latest message."""
-        self._keepalive_ns = 0
+        self.keepalive_ns = 0
+        """The time of the next message to all replicas."""
         self._trusted_ns = 0
         """Until this time, W members are not silent."""
         self._pause_ms = log.knobs.keepalive_ms
@@ -490,21 +508,17 @@ class Progress:
 
     # ---- sending ----
 
-    def next_ns(self) -> int:
-        """Return the time of the next keepalive."""
-        return NEVER_NS if len(self.incarnations) == 1 else self._keepalive_ns
-
     def request_keepalive(self) -> None:
         """Send a message to all replicas at the end of this turn."""
-        self._keepalive_ns = 0
+        self.keepalive_ns = 0
 
     def announce(self, commit_seq: int, now_ns: int) -> bool:
         """Schedule a message that tells the replicas of a new commit. Return whether the next message moved forward."""
         writes = commit_seq - self._announced
         due_ns = now_ns + min(ANNOUNCE_NS + ANNOUNCE_WRITE_NS * writes, ANNOUNCE_NS_MAX)
-        is_earlier = writes > 0 and due_ns < self._keepalive_ns
+        is_earlier = writes > 0 and due_ns < self.keepalive_ns
         if is_earlier:
-            self._keepalive_ns = due_ns
+            self.keepalive_ns = due_ns
         return is_earlier
 
     def schedule_round(self, of_all: bool = False) -> int:
@@ -513,25 +527,25 @@ class Progress:
         self._all_wanted |= of_all
         return self.round + 1
 
-    def take_messages(self, now_ns: int, commit_seq: int) -> list[dict[str, Any]]:
+    def take_messages(self, now_ns: int, commit_seq: int) -> list[AppendEntries]:
         """Return the unsent entries, packed into messages, or a keepalive if one is due."""
         if self._round_wanted:
             self._begin_round(now_ns)
-        if not self.unsent and now_ns < self._keepalive_ns:
+        if not self.unsent and now_ns < self.keepalive_ns:
             return []
         log, unsent, self.unsent = self._log, self.unsent, []
         if len(self.incarnations) == 1:
             return []
         # Until the opening entry commits, more may be committed than this primary knows.
         seen = self._freshness(now_ns) if commit_seq >= self.opening else {}
-        header = {**self._header("append", now_ns), "seen": seen, "commit": commit_seq}
-        messages = [] if unsent else [{**header, "previous": log.last, "entries": []}]
+        header = (*self._header(now_ns), seen, commit_seq)
+        messages = [] if unsent else [AppendEntries(*header, log.last, [])]
         room, self._announced = 0, commit_seq
         for previous, body in unsent:
             if len(body) + ENTRY_BYTES > room:
-                messages.append({**header, "previous": previous, "entries": []})
+                messages.append(AppendEntries(*header, previous, []))
                 room = log.entry_bytes_max
-            messages[-1]["entries"].append(body)
+            messages[-1].entries.append(body)
             room -= len(body) + ENTRY_BYTES
 
         is_idle = (
@@ -539,7 +553,7 @@ class Progress:
         )
         idle_ms = log.knobs.keepalive_idle_ms
         self._pause_ms = log.knobs.keepalive_ms if unsent else min(2 * self._pause_ms, idle_ms)
-        self._keepalive_ns = now_ns + (idle_ms if is_idle else self._pause_ms) * MILLISECOND_NS
+        self.keepalive_ns = now_ns + (idle_ms if is_idle else self._pause_ms) * MILLISECOND_NS
         return messages
 
     def _begin_round(self, now_ns: int) -> None:
@@ -552,26 +566,25 @@ class Progress:
             return
         # Contact only the W-1 most responsive backups. If one stays silent, the next keepalive reaches the others.
         self._pause_ms = self._log.knobs.keepalive_ms
-        self._keepalive_ns = min(self._keepalive_ns, now_ns + self._pause_ms * MILLISECOND_NS)
+        self.keepalive_ns = min(self.keepalive_ns, now_ns + self._pause_ms * MILLISECOND_NS)
         backups = sorted(self._backups, key=lambda n: (-self.rounds[n], -self.match[n], n))
-        for node in backups[: self.group.quorum - 1]:
-            self._log.environment.send(node, self._header("read_index", now_ns))
+        for node in backups[: self.copies - 1]:
+            self._log.environment.send(node, ReadIndex(*self._header(now_ns)))
 
-    def _header(self, type: str, now_ns: int) -> dict[str, Any]:
+    def _header(self, now_ns: int) -> tuple[str, int, str, str, dict[str, str], int, int, int, int]:
+        """Return the fields of `FromPrimary`."""
         log, group = self._log, self.group
         assert (group.epoch, group.nonce) == log.promised, "R1: a sealed primary sends nothing"
-        return {
-            "type": type,
-            "group": group.id,
-            "epoch": group.epoch,
-            "nonce": group.nonce,
-            "from": log.node,
-            "to": self.incarnations,
-            "round": self.round,
-            "at": now_ns,
-            "fully_replicated": log.fully_replicated_seq,
-            "begun": group.begun,
-        }
+        return (
+            group.id,
+            *log.promised,
+            log.node,
+            self.incarnations,
+            self.round,
+            now_ns,
+            log.fully_replicated_seq,
+            self.begun,
+        )
 
     def _freshness(self, now_ns: int) -> dict[str, tuple[int, int]]:
         """Return, in each replica's clock, its first acknowledgement and a time when the commit seq was current."""
@@ -583,26 +596,26 @@ class Progress:
 
     # ---- acknowledgements ----
 
-    def on_acknowledgement(self, fields: dict[str, Any], now_ns: int) -> None:
-        node = fields["node"]
-        self.match[node] = max(self.match[node], fields["match"])
-        self.rounds[node] = max(self.rounds[node], fields["round"])
-        self._heard_ns[node] = max(self._heard_ns[node], fields["heard"])
-        if "watched" in fields:
+    def on_acknowledgement(self, ack: Ack, now_ns: int) -> None:
+        node = ack.node
+        self.match[node] = max(self.match[node], ack.match)
+        self.rounds[node] = max(self.rounds[node], ack.round)
+        self._heard_ns[node] = max(self._heard_ns[node], ack.heard)
+        if ack.watched:
             self.watched.add(node)
         elif self.watched:
             self.watched.discard(node)
         if node not in self._clocks:
             self.request_keepalive()  # the replica cannot serve reads until its time is echoed
-        self._clocks[node] = (*fields["at"], now_ns)
+        self._clocks[node] = (*ack.at, now_ns)
 
     def quorum(self, values: dict[str, int]) -> int:
         """Return the highest value that W members have reached."""
-        return sorted([values[node] for node in self._members])[-self.group.quorum]
+        return sorted(self.of_members(values)[:-1])[-self.copies]
 
     def all(self, values: dict[str, int]) -> int:
         """Return the highest value that every member has reached."""
-        return min([values[node] for node in self._members])
+        return min(self.of_members(values))
 
     def confirmed_ns(self, now_ns: int) -> int:
         """Return the latest time at which W members are known to have followed this primary."""
@@ -630,8 +643,7 @@ class Progress:
         return {node: self._heard_ns[node] for node in self._backups if self._heard_ns[node]}
 
 
-@dataclass(slots=True)
-class Waiting:
+class Waiting(Struct):
     """A finished reply that waits for the log to reach `seq` and for a read-index round (0: none)."""
 
     seq: int
@@ -648,27 +660,23 @@ class Waiting:
             self.respond(OutcomeUnknown(f"{reason}; send it again with the same request_id"))
 
 
-class Waiters:
+class Waiters(deque[Waiting]):
     """Waiting replies, released in arrival order. Deadlines are unordered: a retried request has less time left."""
 
     def __init__(self) -> None:
-        self._queue: deque[Waiting] = deque()
         self.next_ns = NEVER_NS
         """Lower bound of all deadlines."""
 
-    def __len__(self) -> int:
-        return len(self._queue)
-
     def add(self, waiting: Waiting) -> None:
         self.next_ns = min(self.next_ns, waiting.deadline_ns)
-        self._queue.append(waiting)
+        self.append(waiting)
 
     def release(self, seq: int, round: int = 0) -> bool:
         """Send the replies that wait for at most this seq and round. Return whether there were any."""
-        queue, has_replied = self._queue, False
-        while queue and queue[0].seq <= seq and queue[0].round <= round:
-            waiting, has_replied = queue.popleft(), True
-            if not queue:
+        has_replied = False
+        while self and self[0].seq <= seq and self[0].round <= round:
+            waiting, has_replied = self.popleft(), True
+            if not self:
                 self.next_ns = NEVER_NS
             waiting.respond(waiting.reply)
         return has_replied
@@ -676,11 +684,13 @@ class Waiters:
     def take_late(self, now_ns: int) -> list[Waiting]:
         if self.next_ns > now_ns:
             return []
-        late = [w for w in self._queue if w.deadline_ns <= now_ns]
-        self._queue = deque(w for w in self._queue if w.deadline_ns > now_ns)
-        self.next_ns = min((w.deadline_ns for w in self._queue), default=NEVER_NS)
-        return late
+        taken = self.take_all()
+        for waiting in taken:
+            if waiting.deadline_ns > now_ns:
+                self.add(waiting)
+        return [waiting for waiting in taken if waiting.deadline_ns <= now_ns]
 
     def take_all(self) -> list[Waiting]:
-        taken, self._queue, self.next_ns = [*self._queue], deque(), NEVER_NS
+        taken, self.next_ns = [*self], NEVER_NS
+        self.clear()
         return taken

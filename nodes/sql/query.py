@@ -448,14 +448,14 @@ class SqlGateway(TimedComponent):
                 self._end_call(correlation, refusal(NO_ANSWER))
 
     def _end_call(self, correlation: int, reply: dict[str, Any]) -> None:
-        self._timers.stop(str(correlation))
+        self.timers.stop(str(correlation))
         self._alarms.pop(str(correlation), None)
         self._calls.pop(correlation)[2](reply)
 
     def _set_alarm(self, name: str, after_ns: int, action: Callable[[], None]) -> None:
         self._alarms[name] = action
-        self._timers.start(name, self._node.now_ns + after_ns)
+        self.timers.start(name, self._node.now_ns + after_ns)
 
     def on_deadline(self, now_ns: int) -> None:
-        for name in self._timers.pop_due(now_ns):
+        for name in self.timers.pop_due(now_ns):
             self._alarms.pop(name)()

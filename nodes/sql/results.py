@@ -45,7 +45,7 @@ class SqlResults(TimedComponent):
         excess -= KEPT_RESULTS * (self._node.knobs.sql_result_mb << 20)
         while excess > 0:
             oldest = next(iter(self._results))
-            self._timers.stop(oldest)
+            self.timers.stop(oldest)
             excess -= self._results.pop(oldest).size
 
     def on_page(self, request: dict[str, Any], reply: Reply) -> None:
@@ -63,8 +63,8 @@ class SqlResults(TimedComponent):
     def _use(self, name: str, result: _Result) -> None:
         self._results.pop(name, None)
         self._results[name] = result
-        self._timers.start(name, self._node.now_ns + KEPT_NS)
+        self.timers.start(name, self._node.now_ns + KEPT_NS)
 
     def on_deadline(self, now_ns: int) -> None:
-        for name in self._timers.pop_due(now_ns):
+        for name in self.timers.pop_due(now_ns):
             del self._results[name]

@@ -69,7 +69,7 @@ class SqlSource(TimedComponent):
             span = node.tracer.begin("sql", [request["trace"]], attributes)
         deadline_ns = node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
         read = self._beginning[id] = _Beginning(request, reply, span, deadline_ns, len(replicas))
-        self._timers.start(id, deadline_ns)
+        self.timers.start(id, deadline_ns)
         for replica in replicas:  # make sure that no later epoch has begun (R5)
             log, on_confirmed = replica.log, partial(self._on_confirmed, read, replica)
             log.reply_when_confirmed("quorum", deadline_ns, on_confirmed, None, log.applied_seq)
@@ -87,16 +87,16 @@ class SqlSource(TimedComponent):
         if not attempts:
             return replica.store.flusher.barrier(partial(self._on_flushed, read))
         read.held.append((replica, attempts))
-        return self._timers.start(read.request["read"], self._node.now_ns + POLL_NS)
+        return self.timers.start(read.request["read"], self._node.now_ns + POLL_NS)
 
     def on_deadline(self, now_ns: int) -> None:
-        for id in self._timers.pop_due(now_ns):
+        for id in self.timers.pop_due(now_ns):
             read = self._beginning[id]
             if now_ns >= read.deadline_ns:
                 cause = "an undecided transaction holds keys" if read.held else "its flush is slow"
                 self._refuse(read, cause)
                 continue
-            self._timers.start(id, now_ns + POLL_NS)
+            self.timers.start(id, now_ns + POLL_NS)
             held, read.held = read.held, []
             for replica, attempts in held:
                 self._node.replicas.try_use(replica.id)  # apply committed entries first
@@ -134,7 +134,7 @@ class SqlSource(TimedComponent):
         read.reply(refusal(reason))
 
     def _forget(self, id: str) -> None:
-        self._timers.stop(id)
+        self.timers.stop(id)
         self._beginning.pop(id, None)
 
     # ---- scans ----

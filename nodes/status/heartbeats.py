@@ -68,7 +68,7 @@ class Presence(TimedComponent):
         return len(self._roll_callbacks) >= self._node.knobs.calls_max
 
     def on_deadline(self, now_ns: int) -> None:
-        for name in self._timers.pop_due(now_ns):
+        for name in self.timers.pop_due(now_ns):
             if name == "hello":
                 self._on_unique()
             elif name == "roll":
@@ -77,7 +77,7 @@ class Presence(TimedComponent):
                 self._count_shards()
             else:
                 self.publish()
-                self._timers.start("heartbeat", now_ns + self.interval_ns)
+                self.timers.start("heartbeat", now_ns + self.interval_ns)
 
     def on_response(self, correlation: int, body: bytes | None) -> bool:
         """Handle a reply to a hello or a roll call. Return False if it is neither."""
@@ -101,7 +101,7 @@ class Presence(TimedComponent):
     def start(self) -> None:
         self.say_hello()
         wait_ns = self._node.knobs.hello_wait_ms * MILLISECOND_NS
-        self._timers.start("hello", self._node.now_ns + wait_ns)
+        self.timers.start("hello", self._node.now_ns + wait_ns)
 
     def say_hello(self) -> None:
         """Check whether another process runs under this node's id."""
@@ -133,10 +133,10 @@ class Presence(TimedComponent):
         self._roll_beats = {node.config.id: heartbeat_of(node, node.replicas.values())}
         others = [id for id in sorted(node.map.nodes) if id != node.config.id]
         self._roll_pending = {node.request_node(id, HEARTBEAT_REQUEST): id for id in others}
-        self._timers.start("roll", node.now_ns + (ROLL_CALL_TIMEOUT_NS if others else 0))
+        self.timers.start("roll", node.now_ns + (ROLL_CALL_TIMEOUT_NS if others else 0))
 
     def _end_roll(self) -> None:
-        self._timers.stop("roll")
+        self.timers.stop("roll")
         callbacks, self._roll_callbacks = self._roll_callbacks, []
         for callback in callbacks:
             callback(self._roll_beats)
@@ -148,7 +148,7 @@ class Presence(TimedComponent):
         if self._has_joined and not is_listed:
             self._node.fetch_map()  # any client can publish a map change, so check the store
         self._has_joined |= is_listed
-        self._timers.start("count", self._node.now_ns + COUNT_INTERVAL_NS // 10)
+        self.timers.start("count", self._node.now_ns + COUNT_INTERVAL_NS // 10)
 
     def on_stored(self, map: ShardMap) -> None:
         """Halt if the stored map confirms that an operator has removed this node."""
@@ -165,7 +165,7 @@ class Presence(TimedComponent):
         """Send the next heartbeat as soon as possible."""
         if self._node.is_running:
             earliest_ns = self._sent_ns + min(HEARTBEAT_PAUSE_NS_MIN, self.interval_ns)
-            self._timers.start("heartbeat", max(self._node.now_ns, earliest_ns))
+            self.timers.start("heartbeat", max(self._node.now_ns, earliest_ns))
 
     @property
     def interval_ns(self) -> int:
@@ -178,7 +178,7 @@ class Presence(TimedComponent):
     def publish(self) -> None:
         node = self._node
         self._sent_ns = node.now_ns
-        self._timers.start_once("count", node.now_ns + COUNT_INTERVAL_NS)
+        self.timers.start_once("count", node.now_ns + COUNT_INTERVAL_NS)
         beat = heartbeat_of(node, node.replicas.values())
         node.add_effect(Publish(node.config.subjects.heartbeat(node.config.id), beat.encode()))
 
@@ -186,7 +186,7 @@ class Presence(TimedComponent):
         node = self._node
         for group in [replica.id for replica in node.replicas.values() if replica.log.is_active]:
             node.replicas.use(group).shard_sizes.count_if_due(node.map, self.beat)
-            self._timers.start("count", node.now_ns + COUNT_INTERVAL_NS)
+            self.timers.start("count", node.now_ns + COUNT_INTERVAL_NS)
 
 
 def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
@@ -246,10 +246,10 @@ class Suspicions(TimedComponent):
         """Suspected node -> time and content of the latest report."""
 
     def start(self) -> None:
-        self._timers.start("check", self._node.now_ns + SECOND_NS)
+        self.timers.start("check", self._node.now_ns + SECOND_NS)
 
     def on_deadline(self, now_ns: int) -> None:
-        for _ in self._timers.pop_due(now_ns):
+        for _ in self.timers.pop_due(now_ns):
             for event in self.find_silent():
                 self._node.add_effect(event)
             self.start()

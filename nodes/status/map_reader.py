@@ -40,7 +40,7 @@ class MapReader(TimedComponent):
     def fetch(self) -> None:
         """Refresh the local map soon, with at most one read in flight."""
         now_ns, self._is_wanted = self._node.now_ns, True
-        self._timers.start_once("fetch", max(self._fetched_ns + FETCH_PAUSE_NS, now_ns))
+        self.timers.start_once("fetch", max(self._fetched_ns + FETCH_PAUSE_NS, now_ns))
 
     def fetch_now(self) -> None:
         """Refresh the local map now, and stop waiting for an earlier read."""
@@ -79,12 +79,12 @@ class MapReader(TimedComponent):
     def _start_read(self, name: str, timeout_ns: int) -> None:
         self._in_flight[name] = self._node.next_correlation()
         self._node.add_effect(StoreGet(self._in_flight[name], "map"))
-        self._timers.start(name, self._node.now_ns + timeout_ns)
+        self.timers.start(name, self._node.now_ns + timeout_ns)
 
     def on_answer(self, correlation: int, failure: str | None, version: int) -> None:
         """Complete a read. The node has already adopted the stored map, which has this version."""
         for name in [name for name, pending in self._in_flight.items() if pending == correlation]:
-            self._timers.stop(name)
+            self.timers.stop(name)
             self._finish(name, failure, version)
 
     def _finish(self, name: str, failure: str | None, version: int) -> None:
@@ -106,7 +106,7 @@ class MapReader(TimedComponent):
             for respond in waiters:
                 respond(result)
         elif failure is not None:
-            self._timers.start("fetch", self._node.now_ns + SECOND_NS)
+            self.timers.start("fetch", self._node.now_ns + SECOND_NS)
         elif self._is_wanted:
             self.fetch()
 
@@ -126,7 +126,7 @@ class MapReader(TimedComponent):
         return bool(self._waiters or self._checkers)
 
     def on_deadline(self, now_ns: int) -> None:
-        for name in self._timers.pop_due(now_ns):
+        for name in self.timers.pop_due(now_ns):
             if name == "fetch":
                 self.fetch_now()
             else:

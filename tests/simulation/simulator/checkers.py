@@ -200,14 +200,16 @@ def replayed(log: list[Logged]) -> dict[bytes, Record]:
 def check_no_work_left(node: NodeMachine, replica: Replica) -> None:
     """Check that a turn left no work undone on a replica that is not marked dirty."""
     group, replication = replica.log.group.id, replica.log.progress
-    if group in node.replicas._dirty:
+    if group in node.replicas.dirty:
         return  # The next turn processes it.
     node._subscriptions.update(replica)
     left: dict[str, Any] = {
         "rows for the log": replica.log._rows or replica.log._row_changed,
         "a request to evaluate": replica._to_defer,
         "a decision without an entry": replica.log._new_entries,
-        "a subscription": node._subscriptions._shards is not node.map.shards,
+        "a subscription": node._subscriptions.shards is not node.map.shards,
+        "entries to apply": replica.log.commit_seq > replica.log.applied_seq
+        and not (replica.log.apply_ns or group in node.replicas.deferred),
         "a deadline": group in node.replicas._deadlines_ns
         and replica.next_deadline_ns() < node.replicas._deadlines_ns[group],
     }

@@ -357,7 +357,7 @@ class Cluster:
     def _is_idle(self, view: ClusterView) -> bool:
         """Return whether the coordinator has seen the load end. A fading or unmeasured load can still cause moves."""
         sessions = [p.machine for p in self.peers.values() if isinstance(p.machine, Session)]
-        if view.balance_load_min == 1 and any(s._timers.items() for s in sessions):
+        if view.balance_load_min == 1 and any(s.timers.items() for s in sessions):
             return False  # A client is still resolving unfinished writes.
         unknown = 0 if view.balance_load_min > 1 else view.balance_load_min
         for group in self.map().groups.values():

@@ -116,12 +116,7 @@ def test_the_new_primary_is_sent_to_the_newest_sealed_log() -> None:
 
 @pytest.mark.parametrize(
     ("sealed", "changes", "wait_ms"),
-    [
-        ([1, 2], {}, 70),
-        ([1, 2, 0], {}, 0),
-        ([0, 1], {"attempts": ((6, "t6"),)}, 70),
-        ([0, 1], {"recovered": 7}, 70),
-    ],
+    [([1, 2], {}, 70), ([1, 2, 0], {}, 0), ([0, 1], {"attempts": ((6, "t6"),)}, 70), ([0, 1], {"recovered": 7}, 70)],
     ids=["backups", "the old primary too", "the map may have lost an activation", "a forced recovery"],
 )
 def test_open_waits_for_the_longest_rest_unless_the_last_primary_is_sealed(
