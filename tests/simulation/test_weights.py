@@ -227,10 +227,11 @@ def test_a_primary_that_stalls_again_and_again_is_suspected_but_keeps_its_role()
     assert [*plain.weights] == [plain.primary.name]
 
 
-def test_a_backup_that_hears_nothing_draws_no_requests() -> None:
-    plain = Plain()
+def test_a_node_that_hears_nothing_does_not_take_the_others_for_frozen() -> None:
+    plain = Plain(groups=2)
+    plain.lead("g1", "n1")
+    plain.lead("g2", "n2")
     plain.send(500)
-    deaf = next(node for node in plain.cluster.nodes if node is not plain.primary)
-    deaf.cut_in = True
-    plain.send(1000)
-    assert deaf.name not in plain.weights
+    plain.cluster.peers["n2"].cut_in = True
+    plain.send(500)
+    assert plain.weights == {"n1": 16, "n2": 16}
