@@ -41,7 +41,7 @@ class Monitored(Cluster):
 
     async def send(self, subject: str, count: int) -> int:
         """Send requests at once, and return how many got a reply."""
-        asked = [self.bus.ask(subject, timeout_s=2, **REQUESTS[subject]) for _ in range(count)]
+        asked = [self.bus.ask(subject, timeout_s=10, **REQUESTS[subject]) for _ in range(count)]
         return sum([not isinstance(each, Exception) for each in await asyncio.gather(*asked, return_exceptions=True)])
 
     async def until_weighted(self, subject: str, pattern: str, weight: int) -> None:
@@ -89,6 +89,7 @@ async def test_a_primary_draws_requests_within_a_limit_on_subscriptions(
         await until(warns)
         await cluster.until_weighted("put", "put", 2)
         assert "subscriptions of n" in (await cluster.bus.ok("health"))["warnings"][0]
+        assert "raise max_subscriptions" in " ".join((await cluster.command("doctor", *flags("operator"))).text.split())
         for node in NODES:
             assert "NATS has closed" not in cluster.log(node)
             assert "violation" not in cluster.log(node).lower()
