@@ -150,7 +150,7 @@ class Session(Router):
         self.send(now_ns)
         while writes := self._unfinished.take_due():
             on_result = self._unfinished.on_abort_result
-            handles = [(Collector(partial(on_result, write), now_ns, 1), 0) for write in writes]
+            handles = [(Collector(partial(on_result, write), 1), 0) for write in writes]
             self._resolve(writes, handles, now_ns)
             self.send(now_ns)
         effects, self._effects = self._effects, []
@@ -585,7 +585,7 @@ class Session(Router):
             self._unfinished.remove(done)
             self._complete((handle,), (len(done) == len(writes),))
 
-        self._resolve(writes, Collector(on_results, now_ns, len(writes)).handles(), now_ns)
+        self._resolve(writes, Collector(on_results, len(writes)).handles(), now_ns)
         return bool(writes)
 
     def successor(self, client: str) -> Session:

@@ -35,10 +35,10 @@ FIRST_INDEX = 2
 class Collector:
     """Gathers the results of one request. The handle of each operation is (collector, position)."""
 
-    __slots__ = ("is_cancelled", "missing", "on_done", "results", "since_ns")
+    __slots__ = ("is_cancelled", "missing", "on_done", "results")
 
-    def __init__(self, on_done: Callable[[list[Any]], None], since_ns: int, missing: int) -> None:
-        self.on_done, self.since_ns, self.missing = on_done, since_ns, missing
+    def __init__(self, on_done: Callable[[list[Any]], None], missing: int) -> None:
+        self.on_done, self.missing = on_done, missing
         self.results: list[Any] = [None] * missing
         self.is_cancelled = False
 
@@ -84,7 +84,7 @@ def submit_atomic(
     batch.atomic = True
     on_results = partial(_on_results, on_done, offset, request.reads if request.verb == "txn" else None)
     if is_settled and b.may_share(batch.kinds) and not knobs.extra_time_ns(count, data_bytes):
-        collector = Collector(on_results, now_ns, count)
+        collector = Collector(on_results, count)
         if router.submit_transaction(groups.pop(), request.keyspace, batch, collector.handles(), now_ns):
             return collector
     return execute(router, request.keyspace, batch, on_results, now_ns)
@@ -119,7 +119,7 @@ def execute(
 
     The deadline is extended by the batch's own extra time, or by `extra_time_ns` if that is more.
     """
-    collector, own_ns = Collector(on_done, now_ns, len(batch)), batch.extra_time_ns
+    collector, own_ns = Collector(on_done, len(batch)), batch.extra_time_ns
     deadlines_ns = [now_ns + router.timeout_ns + max(own_ns, extra_time_ns)] * len(batch)
     pending = PendingBatch(keyspace, collector.handles(), deadlines_ns, batch, only_group=group)
     pending.at_one = batch.consistency == "one" and pending.is_read

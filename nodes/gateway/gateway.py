@@ -234,7 +234,7 @@ class Gateway(Router):
         handles: list[Any] = [call]
         if request.verb == "batch":
             batch.indexes = [*range(count)]
-            collector = Collector(lambda results: self._respond(call, {"results": results}), now_ns, count)
+            collector = Collector(lambda results: self._respond(call, {"results": results}), count)
             handles = collector.handles()
         # Gets in a batch with writes go to the primary, because they must see those writes.
         at_one = batch.consistency == "one" and batch.kinds.count(b.GET) == count

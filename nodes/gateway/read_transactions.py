@@ -101,7 +101,7 @@ class ReadOnlyTransactions:
         batches: dict[tuple[int, str], list[int]] = {}
         for i, (kind, keyspace, _) in enumerate(reads):
             batches.setdefault((kind, keyspace), []).append(i)
-        collector = Collector(on_results, now_ns, len(reads))
+        collector = Collector(on_results, len(reads))
         extra_ns = extra_time_ns(len(reads), sum([len(key) for _, _, key in reads]))
         for (kind, keyspace), indexes in batches.items():
             handles = ((collector, i) for i in indexes)

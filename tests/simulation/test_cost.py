@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bus_kv.core.machine import Received, turn
+from bus_kv.knobs import Knobs
 from nodes.node import NodeMachine
 from tests.simulation.simulator.shape import Layout
 from tests.simulation.simulator.world import MILLISECOND_NS
@@ -23,15 +24,15 @@ if TYPE_CHECKING:
     from bus_kv.core.machine import Publish
 
 BODIES = {"put": b'{"key":"a","value":"1"}', "get": b'{"key":"a"}'}
-REQUESTS = 50
-PAUSE_NS = 10 * MILLISECOND_NS
+REQUESTS = 100
+PAUSE_NS = 5 * MILLISECOND_NS
 ENTRIES = {each.__code__ for each in (turn, NodeMachine.run_deferred, NodeMachine.next_deadline_ns)}
 """The functions through which a driver runs a machine."""
 
 
 def count_calls(verb: str) -> Counter[CodeType]:
     """Send requests one at a time to the primary of three members. Comprehensions and properties count as calls."""
-    stage = Stage([Layout("default", [], ["g1"])])
+    stage = Stage([Layout("default", [], ["g1"])], heartbeat_interval_s=Knobs().heartbeat_interval_s)
     stage.connect()
     stage.request("put", key="a", value="0")
     world, primary = stage.world, stage.cluster.peers[stage.cluster.map().groups["g1"].primary]
@@ -59,7 +60,7 @@ def count_calls(verb: str) -> Counter[CodeType]:
     return calls
 
 
-@pytest.mark.parametrize(("verb", "budget"), [("put", 500), ("get", 150)])
+@pytest.mark.parametrize(("verb", "budget"), [("put", 500), ("get", 120)])
 def test_a_lone_request_stays_within_its_budget_of_calls(verb: str, budget: int) -> None:
     assert count_calls(verb).total() / REQUESTS < budget
 

@@ -86,8 +86,7 @@ def _digest_in_a_process_of_its_own(seed: int, hash_seed: str) -> str:
 @pytest.mark.parametrize("seed", [3, slow(8), slow(21), slow(40)])
 def test_skipping_clean_replicas_changes_no_run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def take_all(self: Replicas) -> list[Replica]:
-        groups = [replica.log.group.id for replica in self.values()]
-        self._dirty.update(dict.fromkeys(groups))
+        self.dirty.update(self)
         return take_dirty(self)
 
     digest, take_dirty = digest_of(seed), Replicas.take_dirty

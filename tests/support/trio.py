@@ -9,6 +9,7 @@ from bus_kv.core.disk import DiscardedRead, EntryRow, Mark, ReplicaRow, Truncati
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Sizes
+from bus_kv.protocol.messages import APPEND, NOTICES, check, to_wire
 from bus_kv.protocol.ranges import ALL_TOKENS
 from bus_kv.protocol.shard_map import Group, GroupState, Member
 from nodes.kv.request import Request
@@ -72,7 +73,7 @@ class Trio:
         environment = Environment(
             lambda query, then: asked.append((query, then)),
             lambda: self.now_ns,
-            lambda to, fields: tells.append((to, fields)),
+            lambda to, notice: tells.append((to, to_wire(notice))),
             lambda to, fields, then: calls.append((to, fields, then)),
             announce=events.append,
         )
@@ -162,7 +163,7 @@ class Trio:
     def messages(self, primary: str) -> list[dict[str, Any]]:
         """Return the messages that the primary publishes at the end of this turn."""
         self.turn(primary)
-        return self[primary].take_messages()
+        return [*map(to_wire, self[primary].take_messages())]
 
     def keep_alive(self, primary: str) -> list[dict[str, Any]]:
         self.now_ns += 2 * SECOND_NS
@@ -171,7 +172,7 @@ class Trio:
     def deliver(self, messages: list[dict[str, Any]], *names: str) -> None:
         for name in names:
             for message in messages:
-                self[name].follower.on_append(message)
+                self[name].follower.on_append(check(message, APPEND))
 
     def answer(self, name: str) -> None:
         """Deliver a replica's outgoing messages."""
@@ -181,9 +182,9 @@ class Trio:
             if to not in self.nodes:
                 continue
             if fields["type"] == "ack":
-                self[to].on_acknowledgement(fields)
+                self[to].on_acknowledgement(check(fields, NOTICES))
             elif fields["type"] == "read_index":
-                self[to].follower.on_read_index(fields)
+                self[to].follower.on_read_index(check(fields, NOTICES))
 
     def fetch(self, name: str) -> None:
         """Serve a replica's fetch requests from the other nodes' disks until none is left."""

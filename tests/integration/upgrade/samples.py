@@ -327,12 +327,15 @@ def shapes(folder: Path) -> dict[str, str]:
 
 
 def _flatten(path: str, role: str, info: shape.Type) -> Iterator[tuple[str, str]]:
-    yield path, f"{role} {type(info).__name__.removesuffix('Type')}"
+    kind = "TypedDict" if isinstance(info, shape.StructType) else type(info).__name__  # both are maps on the wire
+    yield path, f"{role} {kind.removesuffix('Type')}"
+    if isinstance(info, shape.StructType) and info.tag_field:
+        yield f"{path}.{info.tag_field}", "required Str"
     match info:
-        case shape.TypedDictType() | shape.DataclassType():
+        case shape.TypedDictType() | shape.DataclassType() | shape.StructType():
             for field in [field for field in info.fields if not field.name.startswith("_")]:
                 own = "required" if field.required else "optional"
-                yield from _flatten(f"{path}.{field.name}", own, field.type)
+                yield from _flatten(f"{path}.{field.encode_name}", own, field.type)
         case shape.NamedTupleType():
             for i, field in enumerate(info.fields):
                 yield from _flatten(f"{path}.{i}", "required", field.type)

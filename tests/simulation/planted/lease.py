@@ -5,8 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from msgspec import structs
+
 from bus_kv.core.machine import Received
 from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.messages import Ack, FromPrimary
 from coordinator.groups.failover import Attempt
 from nodes.groups.failover import Takeover
 from nodes.node import NodeMachine
@@ -48,7 +51,9 @@ def lease_begins_at_the_acknowledgement(monkeypatch: pytest.MonkeyPatch) -> None
     """The primary counts a grant from its arrival."""
     on_acknowledgement = ReplicatedLog.on_acknowledgement
     monkeypatch.setattr(
-        ReplicatedLog, "on_acknowledgement", lambda self, ack: on_acknowledgement(self, {**ack, "heard": self.now_ns})
+        ReplicatedLog,
+        "on_acknowledgement",
+        lambda self, ack: on_acknowledgement(self, structs.replace(ack, heard=self.now_ns)),
     )
 
 
@@ -85,14 +90,13 @@ def a_sealed_member_still_grants(monkeypatch: pytest.MonkeyPatch) -> None:
     """A sealed member confirms no entry and no round of the old primary, but still grants it a lease."""
     follow = Follower._follow
 
-    def grant(self: Follower, fields: dict[str, Any]) -> bool:
+    def grant(self: Follower, message: FromPrimary) -> bool:
         log = self._log
-        if fields["epoch"] >= log.epoch:
-            return follow(self, fields)
-        old = {name: fields[name] for name in ("group", "epoch", "nonce")}
-        own = {"node": log.node, "incarnation": log.incarnation, "match": 0, "round": 0, "at": (0, 0)}
-        granted = {"heard": fields["at"], "lease_ms": log.lease.grant(log.now_ns)}
-        log.environment.send(fields["from"], {"type": "ack", **old, **own, **granted})
+        if message.epoch >= log.epoch:
+            return follow(self, message)
+        ack = Ack(message.group, message.epoch, message.nonce, log.node, log.incarnation, 0, 0, message.at, (0, 0))
+        ack.lease_ms = log.lease.grant(log.now_ns)
+        log.environment.send(message.primary, ack)
         return False
 
     monkeypatch.setattr(Follower, "_follow", grant)
@@ -121,7 +125,7 @@ def the_primary_assumes_the_length(monkeypatch: pytest.MonkeyPatch) -> None:
     """The primary takes every acknowledgement for a grant of the length that its own map and knobs give."""
     on_acknowledgement = ReplicatedLog.on_acknowledgement
 
-    def assume(self: ReplicatedLog, ack: dict[str, Any]) -> bool:
-        return on_acknowledgement(self, {**ack, "lease_ms": self.lease._length_ms})
+    def assume(self: ReplicatedLog, ack: Ack) -> bool:
+        return on_acknowledgement(self, structs.replace(ack, lease_ms=self.lease._length_ms))
 
     monkeypatch.setattr(ReplicatedLog, "on_acknowledgement", assume)

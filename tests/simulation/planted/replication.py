@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from bus_kv.core.disk import Truncation
 from bus_kv.protocol.shard_map import Configuration, Group, GroupState
 from coordinator import coordinator
 from coordinator.admin import recovery
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import Load, ReplicaRow
     from bus_kv.core.machine import Stored
+    from bus_kv.protocol.messages import AppendEntries
     from bus_kv.protocol.shard_map import Member
     from coordinator.groups.roles import Roles
     from tests.simulation.simulator.disk import Disk
@@ -43,8 +45,8 @@ def backup_acknowledges_before_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     """A backup acknowledges entries before they are durable."""
     on_append = Follower.on_append
 
-    def hasty(self: Follower, fields: dict[str, Any]) -> None:
-        on_append(self, fields)
+    def hasty(self: Follower, message: AppendEntries) -> None:
+        on_append(self, message)
         log = self._log
         durable, log.durable_seq = log.durable_seq, log.last[1]
         promise, log.durable_promise = log.durable_promise, log.promised
@@ -146,9 +148,9 @@ def higher_epoch_without_a_promise(monkeypatch: pytest.MonkeyPatch) -> None:
     """A backup accepts entries of a higher epoch without promising it, so it still accepts the old epoch."""
     on_append = Follower.on_append
 
-    def lax(self: Follower, fields: dict[str, Any]) -> None:
+    def lax(self: Follower, message: AppendEntries) -> None:
         kept = self._log.promised
-        on_append(self, fields)
+        on_append(self, message)
         if self._log.promised != kept and kept[0]:
             self._log.promised = kept
 
@@ -321,7 +323,7 @@ def cut_below_commit_seq(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def deep(self: ReplicatedLog, count: int) -> None:
         truncate(self, count)
-        self._rows[-1] = replace(self._rows[-1], last=self.applied_seq - 1)
+        self._rows[-1] = Truncation(self.group.id, self.commit_seq - 1)
 
     truncate = ReplicatedLog.truncate
     monkeypatch.setattr(ReplicatedLog, "truncate", deep)

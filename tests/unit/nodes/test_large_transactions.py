@@ -124,7 +124,7 @@ def test_an_incomplete_upload_times_out() -> None:
         return uploads.take(request, answers.append)
 
     assert take(1) is None
-    uploads.on_deadline(uploads.next_deadline_ns())
+    uploads.on_deadline(uploads.timers.next_ns)
     assert take(2) is None
     whole = take(1)
     assert whole is not None

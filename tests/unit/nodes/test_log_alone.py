@@ -10,6 +10,7 @@ from bus_kv.core.disk import Mark
 from bus_kv.errors import OutcomeUnknown
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.entry import LogRecord
+from bus_kv.protocol.messages import Ack, Notice
 from bus_kv.protocol.shard_map import Group, GroupState
 from nodes.replication.local_log import Environment
 from nodes.replication.log import ReplicatedLog
@@ -47,7 +48,7 @@ class Counter:
 class Logs:
     def __init__(self) -> None:
         self.now_ns = SECOND_NS
-        self.sent: deque[tuple[str, dict[str, Any]]] = deque()
+        self.sent: deque[tuple[str, Notice]] = deque()
         self.counters = {member.node: Counter() for member in MEMBERS}
         environment = Environment(lambda _query, _then: None, lambda: self.now_ns, lambda *sent: self.sent.append(sent))
         self.logs = {
@@ -67,9 +68,9 @@ class Logs:
                     for other in {*names} - {name}:
                         self.logs[other].follower.on_append(message)
             while self.sent:
-                to, fields = self.sent.popleft()
-                if to in names and fields["type"] == "ack":
-                    self.logs[to].on_acknowledgement(fields)
+                to, notice = self.sent.popleft()
+                if to in names and isinstance(notice, Ack):
+                    self.logs[to].on_acknowledgement(notice)
             for name in names:
                 self.logs[name].apply_committed()
 

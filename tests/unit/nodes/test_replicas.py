@@ -6,11 +6,13 @@ import pytest
 
 from bus_kv.core.disk import Lookup
 from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.protocol.messages import APPEND, check
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
 from nodes.kv.cache import KeyFilter
 from nodes.node import NodeMachine
 from nodes.replica import Replicas
+from nodes.replication.follower import APPLY_NS
 from tests.support.trio import Trio
 
 
@@ -29,7 +31,7 @@ def reading(trio: Trio) -> Replicas:
     trio.get("n1", b"k")
     assert replicas.take_dirty() == [replica]
     replica.end_turn()
-    replicas.end_turn()
+    replicas.end_turn([replica])
     assert replicas.deferred
     return replicas
 
@@ -64,34 +66,20 @@ def test_deferred_work_with_effects_requests_another_turn(monkeypatch: pytest.Mo
     assert node.take_ready(SECOND_NS).effects == [question]
 
 
-def acknowledged(trio: Trio) -> Replicas:
-    """Return the replicas of n1 in the turn in which an acknowledgement commits its entry."""
+def test_a_backup_applies_entries_together_or_when_it_is_used(trio: Trio) -> None:
+    backup = trio.nodes["n2"].replica
+    log, before = backup.log, backup.log.applied_seq
+    for value in (b"1", b"2", b"3"):
+        trio.put("n1", b"k", value)
+        for message in trio.messages("n1"):
+            log.follower.on_append(check(message, APPEND))
+        trio.fsync("n1")
+        log.take_rows()
+        log.on_durable()
+        trio.answer("n2")
+    backup.end_turn()
+    assert (log.applied_seq, log.commit_seq, backup.has_deferred) == (before, before + 2, False)
+    assert backup.next_deadline_ns() <= trio.now_ns + APPLY_NS
     replicas = Replicas()
-    replicas.put(trio.nodes["n1"].replica)
-    (replica,) = replicas.take_dirty()
-    replica.end_turn()
-    replicas.end_turn()
-    assert not replicas.deferred
-    trio.put("n1", b"k", b"v")
-    trio.fsync("n1")
-    replicas.run_deferred_of("g1")
-    replica.log.mark_committed(replica.log.last[1])
-    return replicas
-
-
-def test_an_entry_that_an_acknowledgement_commits_is_applied_after_the_turn(trio: Trio) -> None:
-    replicas = acknowledged(trio)
-    assert replicas.take_dirty() == []
-    replicas.end_turn()
-    assert replicas.deferred
-    replicas.run_deferred()
-    assert trio.nodes["n1"].replica.log.applied_seq == trio.nodes["n1"].replica.log.last[1]
-
-
-def test_deferred_work_runs_before_the_next_acknowledgement(trio: Trio) -> None:
-    replicas = acknowledged(trio)
-    replicas.end_turn()
-    replicas.run_deferred_of("g1")
-    replica = replicas["g1"]
-    assert not replica.has_deferred
-    assert replicas.take_dirty() == [replica]
+    replicas.put(backup)
+    assert [*backup.store.table.young.values()] == [(b"2", 1, before + 2, None)]

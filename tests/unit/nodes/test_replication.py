@@ -10,6 +10,7 @@ from bus_kv.core.disk import EntryRow
 from bus_kv.errors import BusKVError, ShardUnavailable
 from bus_kv.protocol.batch import BatchReply
 from bus_kv.protocol.entry import OPENING, LogEntry, LogRecord
+from bus_kv.protocol.messages import NOTICES, check
 from nodes.replication.follower import reply_to_fetch
 from nodes.replication.local_log import Status
 from tests.simulation.planted import replication as planted
@@ -541,7 +542,7 @@ def test_an_acknowledgement_causes_work_only_if_it_releases_a_reply(trio: Trio) 
     trio.deliver(trio.messages("n1"), "n2", "n3")
     for name in ("n2", "n3"):
         trio.fsync(name)
-    acknowledged = [fields for n in ("n2", "n3") for _, fields in trio.nodes[n].tells]
+    acknowledged = [check(fields, NOTICES) for n in ("n2", "n3") for _, fields in trio.nodes[n].tells]
     assert not primary.on_acknowledgement(acknowledged[0])
     assert replies == []
     trio.fsync("n1")
@@ -554,7 +555,7 @@ def test_an_acknowledgement_causes_work_only_if_it_releases_a_reply(trio: Trio) 
     trio.nodes["n2"].tells.clear()
     trio.fsync("n2")
     assert replies == []
-    assert primary.on_acknowledgement(trio.nodes["n2"].tells[-1][1])
+    assert primary.on_acknowledgement(check(trio.nodes["n2"].tells[-1][1], NOTICES))
     assert len(replies) == 1
 
 
@@ -563,6 +564,6 @@ def test_a_round_of_a_new_epoch_causes_work_on_a_backup(trio: Trio) -> None:
     trio.get("n1", b"k")
     trio.messages("n1")
     request = next(f for _, f in trio.nodes["n1"].tells if f["type"] == "read_index")
-    assert not trio["n2"].follower.on_read_index(request)
-    assert trio["n2"].follower.on_read_index({**request, "epoch": 2, "nonce": "t2"})
+    assert not trio["n2"].follower.on_read_index(check(request, NOTICES))
+    assert trio["n2"].follower.on_read_index(check({**request, "epoch": 2, "nonce": "t2"}, NOTICES))
     assert trio["n2"].promised == (2, "t2")

@@ -138,7 +138,7 @@ def test_a_query_starts_over_when_a_scan_fails(body: bytes | None) -> None:
 def test_a_query_starts_over_when_a_primary_is_silent() -> None:
     node = Asker()
     node.begin(LOW, HIGH)
-    node.now_ns = node.sql.next_deadline_ns()
+    node.now_ns = node.sql.timers.next_ns
     node.sql.on_deadline(node.now_ns)
     node.start_over()
     assert node.take(Sql)

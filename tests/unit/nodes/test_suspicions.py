@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, Knobs
+from bus_kv.protocol.messages import Ack
 from bus_kv.protocol.shard_map import Member
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
@@ -68,8 +69,8 @@ def test_a_backup_that_acknowledges_nothing_is_suspected_by_its_primary() -> Non
     group = replace(log.group, primary="n2", epoch=2)
     log.open(group, 0)
     assert log.progress is not None
-    log.status = Status.ACTIVE
-    matched = {"node": "n1", "incarnation": "i1", "match": 1, "round": 0, "at": (1, 1)}
-    log.progress.on_acknowledgement({**matched, "heard": SECOND_NS}, SECOND_NS)
+    log.status, log.is_active = Status.ACTIVE, True
+    ack = Ack("g1", *log.promised, "n1", "i1", match=1, round=0, heard=SECOND_NS, at=(1, 1))
+    log.progress.on_acknowledgement(ack, SECOND_NS)
     assert suspected(node, SECOND_NS + TIMEOUT_NS - 1) == []
     assert suspected(node, SECOND_NS + TIMEOUT_NS) == ["bkv.event.suspect.n1"]
