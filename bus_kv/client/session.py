@@ -150,7 +150,7 @@ class Session(Router):
         self.send(now_ns)
         while writes := self._unfinished.take_due():
             on_result = self._unfinished.on_abort_result
-            handles = [(Collector(partial(on_result, write), now_ns, 1), 0) for write in writes]
+            handles = [(Collector(partial(on_result, write), 1), 0) for write in writes]
             self._resolve(writes, handles, now_ns)
             self.send(now_ns)
         effects, self._effects = self._effects, []
@@ -269,7 +269,7 @@ class Session(Router):
         return False
 
     def next_deadline_ns(self) -> int:
-        next_ns = min(self._timers.next_ns, self._call_timeouts.next_ns, self._call_retries.next_ns)
+        next_ns = min(self.timers.next_ns, self._call_timeouts.next_ns, self._call_retries.next_ns)
         return next_ns if self._map_request is None else min(next_ns, self._map_retry_ns)
 
     def on_deadline(self, now_ns: int) -> None:
@@ -585,7 +585,7 @@ class Session(Router):
             self._unfinished.remove(done)
             self._complete((handle,), (len(done) == len(writes),))
 
-        self._resolve(writes, Collector(on_results, now_ns, len(writes)).handles(), now_ns)
+        self._resolve(writes, Collector(on_results, len(writes)).handles(), now_ns)
         return bool(writes)
 
     def successor(self, client: str) -> Session:

@@ -234,7 +234,7 @@ class Gateway(Router):
         handles: list[Any] = [call]
         if request.verb == "batch":
             batch.indexes = [*range(count)]
-            collector = Collector(lambda results: self._respond(call, {"results": results}), now_ns, count)
+            collector = Collector(lambda results: self._respond(call, {"results": results}), count)
             handles = collector.handles()
         # Gets in a batch with writes go to the primary, because they must see those writes.
         at_one = batch.consistency == "one" and batch.kinds.count(b.GET) == count
@@ -333,7 +333,7 @@ class Gateway(Router):
             replica = self._node.replicas.get(pending.group) if pending.to_any_replica else None
             if replica is None or not self._node.replicas.use(pending.group).serves_at_one:
                 return False
-        self._timers.start(pending.id, pending.give_up_ns, pending)  # never suspect this node
+        self.timers.start(pending.id, pending.give_up_ns, pending)  # never suspect this node
         self._admit(pending, pending.give_up_ns)
         return True
 
