@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 LONG_MS = 1000
 """The lease of the stories. A takeover takes some 30 ms, so even a tenth of this lease is enough for a stale read."""
 GET = {"ops": [{"op": "get", "key": b"k"}]}
-SCAN = {"scan": {}}
+SCAN: dict[str, Any] = {"scan": {}}
 REPLICATION = ("append", "notices")
 
 
@@ -345,7 +345,7 @@ def test_five_reads_a_second_need_no_round_and_an_idle_group_sends_nothing() -> 
     for count in range(10):
         stage.rest(190)
         # The first reads show that reads go on. From then on, none may wait for a message.
-        stage.is_lost = lambda *_, count=count: count >= 2  # type: ignore[misc]
+        stage.is_lost = (lambda *_: True) if count >= 2 else (lambda *_: False)
         assert stage.answer()["value"] == b"old"
         stage.is_lost = lambda *_: False
         for deliver in stage.lost:

@@ -41,12 +41,12 @@ def slow_down(stage: Stage, ns_per_byte: int, marker: bytes) -> None:
 
 
 async def commit(stage: Stage, items: Iterable[tuple[str, bytes]]) -> None:
-    """Commit a transaction of the real client. The node that drives it is no primary."""
+    """Commit a transaction of the real client. The home primary drives one message; pieces go to no primary."""
     session = stage.client.machine
     assert isinstance(session, Session)
 
     async def call(verb: str, fields: dict[str, Any], *, node: str = "") -> Any:
-        handle = stage.send(verb, fields, node)
+        handle = stage.send(verb, fields, node or stage.home.name)
         stage.until(lambda: handle in stage.outcomes, "a reply")
         if isinstance(stage.outcomes[handle], BusKVError):
             raise stage.outcomes[handle]
