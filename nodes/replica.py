@@ -108,6 +108,10 @@ class Replica:
             request.respond(refusal)
         elif request.query is not None:
             self._query(request, request.query)
+        elif not is_read and request.may_gather and self.log.has_entry_in_flight:
+            # The writes of all gateways then share the next entry. They could not commit before this one anyway.
+            request.may_gather = False
+            self.log.when_committed(request.deadline_ns, partial(self._submit_again, request))
         elif not is_read:
             self.store.execute(request, partial(self._on_written, request))
         elif round := self.log.request_round(request.batch.consistency):
@@ -117,6 +121,12 @@ class Replica:
         else:
             self.store.execute(request, partial(self._on_read, request, 0))
         return True
+
+    def _submit_again(self, request: Request, failure: BusKVError | None) -> None:
+        if failure is None:
+            self.submit(request)
+        else:
+            request.respond(failure)
 
     def _on_written(self, request: Request, reply: BatchReply, is_appended: bool) -> None:
         """Queue the reply to a write until the log is as durable as the request asks (R3, R4)."""
@@ -172,18 +182,11 @@ class Replica:
 
     def _read_again(self, request: Request, time_ms: int) -> None:
         """Execute a read again when an entry with at least this log time is committed."""
-
-        def on_committed(failure: BusKVError | None) -> None:
-            if failure is None:
-                self.submit(request)
-            else:
-                request.respond(failure)
-
         log = self.log
         if log.is_active:
             self._expiry.expire()
             log.advance_time(time_ms)  # the task may wait for its last batch, or for the disk
-        log.reply_when_confirmed("quorum", request.deadline_ns, on_committed, None, log.last[1])
+        log.reply_when_confirmed("quorum", request.deadline_ns, partial(self._submit_again, request), None, log.last[1])
 
     # ---- refusals ----
 

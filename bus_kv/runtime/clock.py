@@ -7,14 +7,13 @@ and the coordinator determines which clocks are right.
 from __future__ import annotations
 
 import time
+from functools import partial
 
 _UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """On Linux, CLOCK_MONOTONIC stops while the machine is suspended."""
 
-
-def uptime_ns() -> int:
-    """Return monotonic time in nanoseconds, including time spent suspended."""
-    return time.clock_gettime_ns(_UPTIME)
+uptime_ns = partial(time.clock_gettime_ns, _UPTIME)
+"""Returns monotonic time in nanoseconds, including time spent suspended."""
 
 
 class Clock:

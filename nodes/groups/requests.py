@@ -268,6 +268,7 @@ class Requests:
             node.replicas.try_use(group)  # a check may have scheduled a round
             return request.respond(refusal)
         self.operations += len(request.batch.keys)
+        request.may_gather = request.is_impatient and request.batch.consistency == "quorum"
         if replica.submit(request):
             node.replicas.dirty[group] = replica
 

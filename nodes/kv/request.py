@@ -63,6 +63,9 @@ class Request(Struct):
     """Whether the batch joins independent callers, so that it must not wait for the disk. If it had to, nothing is
     evaluated: it gets ShardUnavailable, whose detail `cold` lists the operations that need the disk."""
 
+    may_gather: bool = False
+    """Whether these writes at QUORUM come from a gateway's lane, and may wait once for the entry in flight."""
+
     # Set during processing, and read by `Requests.reply`.
     admitted_ns: int = 0
     counted_as: tuple[str, str, int] | None = None

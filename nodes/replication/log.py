@@ -177,6 +177,15 @@ class ReplicatedLog(LocalLog):
         queues = {"one": self._await_disk, "quorum": self._await_commit, "all": self._await_all}
         queues[level].add(Waiting(self.last[1], 0, deadline_ns, respond, reply, is_read=False))
 
+    @property
+    def has_entry_in_flight(self) -> bool:
+        """Whether an entry awaits its commit, and this turn has not begun another."""
+        return self.commit_seq < self.last[1] and not self._new_entries
+
+    def when_committed(self, deadline_ns: int, on_done: Callable[[BusKVError | None], None]) -> None:
+        """Call `on_done` once everything appended so far is committed, or with a definite failure."""
+        self._await_commit.add(Waiting(self.last[1], 0, deadline_ns, on_done, None, is_read=True))
+
     # ---- 2: pass the entries to the disk and to the backups ----
 
     def take_rows(self) -> tuple[list[EntryRow | Truncation], ReplicaRow | None]:

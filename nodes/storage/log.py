@@ -20,6 +20,7 @@ import threading
 import zlib
 from contextlib import contextmanager, suppress
 from itertools import chain, groupby
+from queue import SimpleQueue
 from time import perf_counter_ns
 from typing import TYPE_CHECKING, Any
 
@@ -99,14 +100,13 @@ class NodeLog:
         self.commits = Durations()
         self._on_event: Callable[[Any], object] = lambda _: None
         self._on_failure: Callable[[DiskError], object] = lambda _: None
-        self._queue: list[Append] = []
-        self._reads: list[LogRead | DiscardedRead] = []
+        self._queue: SimpleQueue[Append | LogRead | DiscardedRead | None] = SimpleQueue()
+        """The work of the log thread. None ends it."""
         self._trims: dict[str, int] = {}
         """The seq up to which entries may be deleted, by group."""
         self._added = self._added_bytes = 0
         """Entries and bytes appended since the last trim, counted only while a trim is pending."""
-        self._filled = threading.Condition()
-        self._closing = False
+        self._closing = threading.Event()
         self._thread = NamedThread(target=self._work, name="log", daemon=True)
 
     def start(self, on_event: Callable[[Any], object], on_failure: Callable[[DiskError], object]) -> None:
@@ -118,20 +118,16 @@ class NodeLog:
 
     def append(self, append: Append) -> None:
         """Queue an append. `AppendCompleted` with this ticket or a later one reports that it is durable."""
-        with self._filled:
-            self._queue.append(append)
-            self._filled.notify()
+        self._queue.put(append)
 
     def _work(self) -> object:
         """Run the log thread: commit everything that is queued, report it, then serve the reads."""
-        while True:
-            with self._filled:
-                while not self._queue and not self._reads and not self._closing:
-                    self._filled.wait()
-                appends, self._queue = self._queue, []
-                reads, self._reads = self._reads, []
-            if not appends and not reads:
-                return None
+        is_open = True
+        while is_open:
+            work = [self._queue.get()]
+            while not self._queue.empty():
+                work.append(self._queue.get())
+            appends, is_open = [item for item in work if isinstance(item, Append)], None not in work
             try:
                 if appends:
                     self._commit_until_done(appends)
@@ -139,12 +135,14 @@ class NodeLog:
                 if appends and self._trims:
                     with suppress(DiskFull):  # a later trim catches up
                         self._trim_if_due(appends)
-                for read in reads:
-                    self._on_event(self._read(read))
+                for item in work:
+                    if isinstance(item, LogRead | DiscardedRead):
+                        self._on_event(self._read(item))
             except DiskError as error:
                 return self._on_failure(error)
             except Exception as error:  # otherwise requests would hang on a dead thread
                 return self._on_failure(DiskError(f"the log {self.path} failed: {error!r}"))
+        return None
 
     def _commit_until_done(self, appends: list[Append]) -> None:
         """Commit the appends, retrying while the disk is full. Raises DiskError."""
@@ -160,10 +158,9 @@ class NodeLog:
             if not isinstance(problem, DiskFull):
                 raise problem
             self._on_event(AppendStalled(str(problem)))
-            with self._filled:
-                if self._closing:
-                    raise DiskError(f"{self.path}: closed while the disk was full")
-                self._filled.wait(STALL_RETRY_S)
+            if self._closing.is_set():
+                raise DiskError(f"{self.path}: closed while the disk was full")
+            self._closing.wait(STALL_RETRY_S)
 
     def _commit(self, appends: list[Append]) -> None:
         """Write the appends in one transaction. SQLite fsyncs before the commit returns (synchronous = FULL)."""
@@ -234,8 +231,7 @@ class NodeLog:
 
     def trim(self, trim: Trim) -> None:
         """Allow entries to be deleted. The log thread deletes them gradually, after later appends."""
-        with self._filled:
-            self._trims[trim.group] = trim.last
+        self._trims[trim.group] = trim.last
 
     def _trim_if_due(self, appends: list[Append]) -> None:
         """Delete about twice as many entries as were added, so the backlog shrinks and no commit waits long."""
@@ -258,9 +254,7 @@ class NodeLog:
 
     def read(self, read: LogRead | DiscardedRead) -> None:
         """Queue a read. It runs once all earlier appends are durable."""
-        with self._filled:
-            self._reads.append(read)
-            self._filled.notify()
+        self._queue.put(read)
 
     def _read(self, read: LogRead | DiscardedRead) -> Answered:
         if isinstance(read, LogRead):
@@ -306,13 +300,12 @@ class NodeLog:
     @property
     def waiting(self) -> int:
         """Number of queued appends and reads."""
-        return len(self._queue) + len(self._reads)
+        return self._queue.qsize()
 
     def close(self, deadline_s: float = 5.0) -> None:
         """Finish the queued appends and unlock the directory."""
-        with self._filled:
-            self._closing = True
-            self._filled.notify()
+        self._closing.set()
+        self._queue.put(None)
         if self._thread.is_alive():
             self._thread.join(deadline_s)
         if not self._thread.is_alive():
