@@ -112,8 +112,9 @@ class Context:
         self.returned: set[str] = set()
         """Nodes that have sent a heartbeat although the map shows them as down. Without a coordinator that lasts."""
         self.queue_weights: dict[str, int] = {}
+        self.wants_relays = False
         self.is_short_of_subscriptions = False
-        """`Weights` sets these two fields of the heartbeat."""
+        """`Weights` sets these three fields of the heartbeat."""
         self.loads = Loads(knobs.load_window_s)
         self.replicas = Replicas()
         self.parts: dict[str, Mark] = {}

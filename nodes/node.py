@@ -161,10 +161,7 @@ class NodeMachine(Context):
             self.samples.close(self.map, now_ns)
         match event:
             case Calls():
-                if (longest := max(map(len, event.bodies))) > self.payload.own_bytes:
-                    self.payload.on_oversized(longest, now_ns)
-                self.weights.count(event)
-                self.gateway.accept(event, now_ns)
+                self._on_calls(event)
             case Received():
                 self._on_message(event)
             case AppendCompleted(ticket):
@@ -186,6 +183,13 @@ class NodeMachine(Context):
                 self._disk_queries.pop(ticket)(rows, failure)
             case RowsWanted():
                 self.sql.on_rows_wanted(event)
+
+    def _on_calls(self, calls: Calls) -> None:
+        if (longest := max(map(len, calls.bodies))) > self.payload.own_bytes:
+            self.payload.on_oversized(longest, self.now_ns)
+        self.weights.count(calls)
+        if not self.weights.relay(calls):
+            self.gateway.accept(calls, self.now_ns)
 
     def _on_message(self, message: Received) -> None:
         if len(message.body) > self.payload.own_bytes and message.channel in REQUESTS:

@@ -50,6 +50,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("bus_kv.node")
 
 DRAIN_S = 5.0
+RELAYS_END_S = 0.25
+"""Time for the backups to learn that this node takes no more relays. One that came too late would get no reply."""
 START_EMPTY = "move the data directory away and start the node with an empty one"
 
 
@@ -138,7 +140,7 @@ class NodeProcess:
             CpuMeter().read,
             partial(usage, options.data),
             lambda: self._bus.forbidden() or self._requests.forbidden(),
-            lambda: self._bus.is_connected,
+            lambda: self._bus.is_connected and self._requests.is_connected,
         )
         self._machine = NodeMachine(config, options.knobs)
         self._restore()
@@ -237,7 +239,11 @@ class NodeProcess:
     async def _leave(self) -> None:
         """Stop accepting requests, finish those in flight, and send a last heartbeat."""
         log.info("stopping: draining requests")
+        wanted_relays = self._machine.wants_relays
         self._machine.weights.stop()
+        self._driver.wake()
+        if wanted_relays:
+            await asyncio.sleep(RELAYS_END_S)
         await self._driver.drain((WEIGHT, "verb", "shard", "read", "requests"), DRAIN_S)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S):

@@ -60,10 +60,12 @@ class Calls(Struct, gc=False):
     bodies: list[bytes]
     headers: Mapping[int, Mapping[str, str]] = {}
     """The headers of the requests that have any, by position."""
+    is_direct: bool = False
+    """Whether the subject names this node."""
 
     def cut(self, start: int, end: int) -> Calls:
         headers = {i - start: each for i, each in self.headers.items() if start <= i < end}
-        return Calls(self.verb, self.scope, self.replies[start:end], self.bodies[start:end], headers)
+        return Calls(self.verb, self.scope, self.replies[start:end], self.bodies[start:end], headers, self.is_direct)
 
 
 @dataclass(slots=True)
@@ -169,6 +171,14 @@ class Replies(Struct, gc=False):
     headers: Mapping[str, str] = {}
 
 
+class Relay(Struct, gc=False):
+    """Publish requests of other clients again, each with its own reply subject."""
+
+    subject: str
+    replies: Sequence[bytes]
+    bodies: Sequence[bytes]
+
+
 @dataclass(slots=True)
 class SendRequest:
     """Publish a request. Its reply arrives as `Responded`. The machine handles the timeout."""
@@ -271,6 +281,7 @@ class Span:
 Effect: TypeAlias = (
     Publish
     | Replies
+    | Relay
     | SendRequest
     | Subscribe
     | StoreGet

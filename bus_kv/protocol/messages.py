@@ -121,6 +121,8 @@ class Heartbeat:
     """The size of a recent request that exceeded `max_payload`, or 0."""
     queue_weights: dict[Text, Count] = field(default_factory=dict)
     """The node's further subscriptions in the queue group, by subject without the root: `put`, `get.>`."""
+    wants_relays: bool = False
+    """Whether the node leads all groups and is so busy that its backups should pass plain requests on unread."""
     is_short_of_subscriptions: bool = False
     """Whether NATS has recently refused such a subscription."""
     _by_id: dict[str, ReplicaReport] | None = field(default=None, init=False, compare=False, repr=False)

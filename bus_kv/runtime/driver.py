@@ -25,6 +25,7 @@ from bus_kv.core.machine import (
     Publish,
     ReadFailovers,
     Received,
+    Relay,
     Replies,
     SendRequest,
     Span,
@@ -37,6 +38,7 @@ from bus_kv.core.machine import (
 )
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
+from bus_kv.protocol.batch import HEADERS_BYTES, MAX_PAYLOAD_BYTES_MIN
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -165,12 +167,13 @@ class Driver:
         channel = PLAIN if is_spare else channel
         name_at = -2 if channel in ("shard", "read", "replicate") else -1
         scope_at = subject.count(".") if subject.endswith(".>") else 0
+        is_direct = subject.removesuffix(".>").endswith(".verb.*")
 
         def on_messages(messages: Messages) -> None:
             tokens, now_ns = messages.subject.decode(errors="replace").split(".", scope_at or -1), self._clock.now_ns()
             name, scope = tokens[-2:] if scope_at else (tokens[name_at], "")
             if channel == PLAIN and name in CALLS:
-                calls = Calls(name, scope, messages.replies, messages.bodies, messages.headers)
+                calls = Calls(name, scope, messages.replies, messages.bodies, messages.headers, is_direct)
                 if (refused := self._inbox.add_calls(calls, now_ns)) is not None:
                     self._refuse_all([refused])
                 return
@@ -308,7 +311,12 @@ class Driver:
             case Publish():
                 self._bus.queue(effect.subject, effect.body, effect.headers)
             case Replies():
-                self._requests.queue_replies(effect.subjects, effect.bodies, effect.headers)
+                # The machine knows only the max_payload of the first connection.
+                is_small = max(map(len, effect.bodies), default=0) < MAX_PAYLOAD_BYTES_MIN - HEADERS_BYTES
+                (self._requests if is_small else self._bus).queue_all(effect.subjects, effect.bodies, effect.headers)
+            case Relay():
+                addresses = map(f"{effect.subject} ".encode().__add__, effect.replies)
+                self._requests.queue_all([*map(bytes.rstrip, addresses)], effect.bodies, {})
             case SendRequest():
                 self._bus.ask(effect.correlation, effect.subject, effect.body, effect.headers)
             case StoreGet(correlation, key):

@@ -127,9 +127,9 @@ def frame(address: bytes, body: bytes, headers: bytes) -> bytes:
     return b"PUB %b %d\r\n%b\r\n" % (address, len(body), body)
 
 
-def frames(subjects: Sequence[bytes], bodies: Sequence[bytes], headers: bytes) -> list[bytes]:
-    """Build a message for each subject that is not empty."""
-    pairs = zip(subjects, bodies, strict=True)
+def frames(addresses: Sequence[bytes], bodies: Sequence[bytes], headers: bytes) -> list[bytes]:
+    """Build a message for each address that is not empty."""
+    pairs = zip(addresses, bodies, strict=True)
     if headers:
-        return [frame(subject, body, headers) for subject, body in pairs if subject]
-    return [b"PUB %b %d\r\n%b\r\n" % (subject, len(body), body) for subject, body in pairs if subject]
+        return [frame(address, body, headers) for address, body in pairs if address]
+    return [b"PUB %b %d\r\n%b\r\n" % (address, len(body), body) for address, body in pairs if address]

@@ -372,9 +372,9 @@ class NatsBus:
         else:
             self.unsent.append(frame(address.encode(), body, block))
 
-    def queue_replies(self, subjects: Sequence[bytes], bodies: Sequence[bytes], headers: Mapping[str, str]) -> None:
-        """Queue replies, which the caller has kept within max_payload. An empty subject gets none."""
-        self.unsent += frames(subjects, bodies, header_block(headers) if headers else b"")
+    def queue_all(self, addresses: Sequence[bytes], bodies: Sequence[bytes], headers: Mapping[str, str]) -> None:
+        """Like `queue`, for messages that the caller has kept within max_payload. An empty address gets none."""
+        self.unsent += frames(addresses, bodies, header_block(headers) if headers else b"")
 
     def write(self) -> bool:
         """Send the queued messages at most once. Return whether the caller should await `written` before more."""

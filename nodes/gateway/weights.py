@@ -5,19 +5,22 @@ on a subject is the number of its further subscriptions. Weights decide only who
 
 While there is traffic, each tick takes these steps:
 
-1. `_measure` turns the rate of each subject into a *ratio*: requests for the primary per request for another node.
-2. `_choose` turns the ratios, the node's share of the load, and the weights of frozen nodes into weights.
+1. `_measure` finds the subjects that have traffic.
+2. `_choose` turns them, the node's share of the load, and the weights of frozen nodes into weights.
 3. `_step` changes the subscriptions, a few at a time.
+
+Under heavy load even the few requests at the other nodes are costly, so these nodes `relay` them unread.
 """
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from bus_kv.core.machine import CALLS, WEIGHT, Subscribe
+from bus_kv.core.machine import CALLS, WEIGHT, Relay, Subscribe
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS
-from bus_kv.protocol.shard_map import NodeState
+from bus_kv.protocol.shard_map import GroupState, NodeState
 from nodes.context import TimedComponent
 from nodes.groups.transport import CHANGES_MAX, PAUSE_NS
 from nodes.status.lookout import Lookout
@@ -35,14 +38,14 @@ SUBJECTS = [verb + end for verb in sorted(CALLS) for end in ("", SCOPED)]
 
 TICK_NS = 100 * MILLISECOND_NS
 HOLD_NS = 5 * SECOND_NS
-"""A ratio rises at once, and falls only after the rate has been lower for this long."""
-RATIO_MIN, RATIO_MAX = 16, 128
-"""The smallest ratio gives the primary more than nine requests in ten. It also applies against a frozen node."""
-FORWARDED_PER_S = 16
-"""The ratio doubles with the rate, so that the other nodes get between this many requests and twice as many."""
-WEIGHT_MAX = 256
-"""The largest weight without a frozen node. A NATS server scans the whole queue group for each request that it gets
-from another server. Beyond this weight, that costs more than the forwarding that it saves."""
+"""Traffic counts for this long after it has ended."""
+RATIO = 16
+"""Requests for a primary per request for another node, also a frozen one. It gives the primary nine in ten. More does
+not pay: a NATS server scans the whole queue group for each request that it gets from another server."""
+BUSY_PER_S = 2000
+"""From this rate on a primary asks for relays. Below it, a forwarded request is safer: it survives a failover."""
+RELAYED_BYTES_MAX, REPLY_BYTES_MAX = 32 << 10, 512
+"""A relayed body and reply subject are so short that every NATS server accepts them."""
 ROOM = 16_384
 """The most subscriptions that a node adds, on all subjects together."""
 USUAL_PART = 4
@@ -53,6 +56,8 @@ SHARE_STEP = 0.1
 """Smaller changes of the node's share of the load change no weight."""
 LIMIT_KEPT_NS = 600 * SECOND_NS
 """After this time a node tries again to exceed a limit of NATS, which may have been raised."""
+
+_IS_SCOPE = re.compile(r"[A-Za-z0-9_-]{1,64}(\.read)?").fullmatch
 
 
 class Weights(TimedComponent):
@@ -65,8 +70,11 @@ class Weights(TimedComponent):
         """Subject -> requests since `_tick_ns`."""
         self._tick_ns = 0
         """Time of the last tick; 0 if none is scheduled."""
-        self._ratios: dict[str, tuple[int, int]] = {}
-        """Subject with traffic -> (ratio, time until which it does not fall)."""
+        self._active: dict[str, int] = {}
+        """Subject with traffic -> time until which that counts."""
+        self._busy_until_ns = 0
+        self._leader = ""
+        """The node that leads all groups, if there is one."""
         self._share = 0.0
         self._wanted: dict[str, int] = {}
         self._held: dict[str, int] = {}
@@ -80,6 +88,25 @@ class Weights(TimedComponent):
         self._counts[calls.verb + SCOPED if calls.scope else calls.verb] += len(calls.bodies)
         if not self._tick_ns:
             self._schedule_tick()
+
+    def relay(self, calls: Calls) -> bool:
+        """Pass requests unread to a busy primary, which replies to their callers. Return False to leave them here.
+
+        They share the fate of the requests that NATS gives to the primary: if it crashes, they get no reply.
+        """
+        node, primary = self._node, self.lookout.peers.get(self._leader)
+        if primary is None or not primary.wants_relays or not primary.followed_in or primary.probed_ns:
+            return False
+        # NATS lets no client pass on the reply subject of a request from another account or cluster.
+        is_foreign = b"_R_." in (replies := b" ".join(calls.replies)) or b"_GR_." in replies
+        is_long = max(map(len, calls.bodies)) > RELAYED_BYTES_MAX or max(map(len, calls.replies)) > REPLY_BYTES_MAX
+        if calls.is_direct or calls.headers or is_foreign or is_long or node.config.forbidden():
+            return False
+        if calls.scope and not _IS_SCOPE(calls.scope):
+            return False
+        subject = node.config.subjects.verb(calls.verb, self._leader)
+        node.add_effect(Relay(f"{subject}.{calls.scope}" if calls.scope else subject, calls.replies, calls.bodies))
+        return True
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
         self.lookout.on_heartbeat(beat)
@@ -103,7 +130,7 @@ class Weights(TimedComponent):
 
     def stop(self) -> None:
         """Give all weights up, at once and for good, because the process is about to leave the queue group."""
-        self._is_stopped, self._wanted = True, {}
+        self._is_stopped, self._wanted, self._node.wants_relays = True, {}, False
         self._step(ROOM)
 
     def on_deadline(self, now_ns: int) -> None:
@@ -120,30 +147,25 @@ class Weights(TimedComponent):
         self._measure()
         self._choose()
         self._tick_ns = 0
-        if self._ratios or self._wanted or any([peer.weights for peer in self.lookout.peers.values()]):
+        if self._active or self._wanted or any([peer.weights for peer in self.lookout.peers.values()]):
             self._schedule_tick()
 
     def _schedule_tick(self) -> None:
         self._tick_ns = self._node.now_ns
         self.timers.start("tick", self._tick_ns + TICK_NS)
 
-    # ---- 1. the rate ----
+    # ---- 1. the traffic ----
 
     def _measure(self) -> None:
         now_ns, peers = self._node.now_ns, self.lookout.peers.values()
         counts, self._counts = self._counts, defaultdict(int)
-        for subject in [subject for subject in SUBJECTS if subject in counts or subject in self._ratios]:
-            ratio, rate = 0, counts[subject] * SECOND_NS / (now_ns - self._tick_ns)
+        for subject, count in counts.items():
             # One request is no traffic, unless the weights of other nodes leave this one only a few.
-            if counts[subject] > (0 if any([subject in peer.weights for peer in peers]) else 1):
-                ratio = RATIO_MIN
-                while ratio < RATIO_MAX and 2 * ratio * FORWARDED_PER_S <= rate:
-                    ratio *= 2
-            before, until_ns = self._ratios.get(subject, (0, 0))
-            if ratio >= before or now_ns >= until_ns:
-                self._ratios[subject] = (ratio, now_ns + HOLD_NS)
-                if not ratio:
-                    del self._ratios[subject]
+            if count > 1 or any([subject in peer.weights for peer in peers]):
+                self._active[subject] = now_ns + HOLD_NS
+        self._active = {subject: until_ns for subject, until_ns in self._active.items() if now_ns < until_ns}
+        if sum(counts.values()) * SECOND_NS >= BUSY_PER_S * (now_ns - self._tick_ns):
+            self._busy_until_ns = now_ns + SECOND_NS
 
     # ---- 2. the weights ----
 
@@ -156,17 +178,19 @@ class Weights(TimedComponent):
         nodes = sum([known.state is not NodeState.DOWN for known in node.map.nodes.values()])
         weights: dict[str, float] = {}
         if nodes * sum([each * each for each in shares.values()]) >= GAIN_MIN:
-            # With several primaries many requests are forwarded anyway, so a higher ratio would gain little.
-            ratio_max = RATIO_MAX if self._share > 1 - SHARE_STEP else RATIO_MIN
-            for subject, (ratio, _) in self._ratios.items():
-                weights[subject] = self._share * min(min(ratio, ratio_max) * (nodes - 1), WEIGHT_MAX)
-            weights = _fit(weights, self._room // USUAL_PART)
+            weights = _fit(dict.fromkeys(self._active, self._share * RATIO * (nodes - 1)), self._room // USUAL_PART)
         if frozen := self.lookout.frozen():
             for subject in SUBJECTS:
                 lost = sum([1 + peer.weights.get(subject, 0) for peer in frozen])
-                if subject in self._ratios or lost > len(frozen):
-                    weights[subject] = max(weights.get(subject, 0), self._share * RATIO_MIN * lost)
+                if subject in self._active or lost > len(frozen):
+                    weights[subject] = max(weights.get(subject, 0), self._share * RATIO * lost)
         wanted = {subject: int(weight) for subject, weight in _fit(weights, self._room).items() if weight >= 1}
+        primaries = {group.primary if group.state is GroupState.ACTIVE else "" for group in node.map.groups.values()}
+        self._leader = primaries.pop() if len(primaries) == 1 else ""
+        wants_relays = bool(wanted) and self._leader == node.config.id and node.now_ns < self._busy_until_ns
+        if wants_relays != node.wants_relays:
+            node.wants_relays = wants_relays
+            self._announce()
         if wanted != self._wanted:
             self._wanted = wanted
             self._step()

@@ -212,6 +212,7 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         max_payload=node.payload.own_bytes,
         oversized_bytes=node.payload.oversized_bytes(node.now_ns),
         queue_weights=node.queue_weights,
+        wants_relays=node.wants_relays,
         is_short_of_subscriptions=node.is_short_of_subscriptions,
     )
 

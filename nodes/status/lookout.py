@@ -34,6 +34,7 @@ class Peer:
     correlation: int
     """All probes of a node share it, so a late reply counts too."""
     weights: dict[str, int] = field(default_factory=dict)
+    wants_relays: bool = False
     heard_ns: int = 0
     probed_ns: int = 0
     """Time of the first probe since `heard_ns`, or 0."""
@@ -57,6 +58,7 @@ class Lookout:
             self.probed[correlation] = beat.node
         peer = self.peers[beat.node]
         peer.weights, peer.heard_ns, peer.probed_ns = beat.queue_weights, self._node.now_ns, 0
+        peer.wants_relays = beat.wants_relays
 
     def on_response(self, correlation: int, body: bytes | None) -> None:
         """Handle the reply to a probe. Without responders the node is gone, and so are its subscriptions."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from bus_kv.protocol.requests import VERBS, VERBS_THAT_WRITE
+from bus_kv.protocol.requests import OPERATIONS, VERBS, VERBS_THAT_WRITE
 from bus_kv.subjects import Subjects, in_keyspace, is_id, keyspace_inbox
 from bus_kv.tools.cli.command import Call, UsageError
 
@@ -174,6 +174,7 @@ def rights_of(options: ConnectOptions) -> dict[str, Rights]:
             keyspace_inbox(options.inbox_prefix, ">"),
             *callers,
             subjects.node_request("*"),
+            *[subjects.verb(verb, "*") + end for verb in OPERATIONS for end in ("", ".>")],  # relays to a busy primary
             subjects.shard_read("*"),
             subjects.group_replicate("*"),
             subjects.node_inbox("*"),

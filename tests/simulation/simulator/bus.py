@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from bus_kv.core.machine import Received, Responded
+from bus_kv.core.machine import CALLS, Received, Responded
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
 
 if TYPE_CHECKING:
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 DELAY_NS = (50 * MICROSECOND_NS, 400 * MICROSECOND_NS)
+DIRECT = "direct verb"
+"""The channel of a request for `Calls` whose subject names its node."""
 MAX_PAYLOAD_BYTES = 65_536
 SLOW_DELAY_NS = 300 * MILLISECOND_NS
 
@@ -64,7 +66,9 @@ class Bus:
         for listening in self._subscriptions.values():
             listening[:] = [s for s in listening if s.process is not process]
 
-    def publish(self, sender: Process, subject: str, body: bytes, reply: str = "") -> None:
+    def publish(
+        self, sender: Process, subject: str, body: bytes, reply: str = "", reports_no_responders: bool = True
+    ) -> None:
         self._world.note(sender.name, f"-> {subject}", body)
         if len(body) > MAX_PAYLOAD_BYTES:
             raise Violation(f"{sender.name} sends {len(body)} bytes to {subject}: no server takes them")
@@ -73,14 +77,15 @@ class Bus:
         if subject.startswith("_INBOX."):
             return self._answer(sender, subject, body)
         chosen = self._choose(subject)
-        if not chosen and reply:
+        if not chosen and reply and reports_no_responders:
             self._answer(sender, reply, None)
         for subscription in chosen:
             name = subject.rpartition(".")[2]
             if subscription.channel in ("shard", "read", "replicate"):
                 name = subject.split(".")[-2]
             channel = "verb" if subscription.channel == "weight" else subscription.channel
-            message = Received(channel, name, body, reply)
+            is_direct = channel == "verb" and name in CALLS and f".verb.{name}" in subject
+            message = Received(DIRECT if is_direct else channel, name, body, reply)
             self._deliver(sender.name, subscription.process, subscription.life, message)
         return None
 

@@ -35,6 +35,7 @@ from bus_kv.core.machine import (
     Publish,
     Ready,
     Received,
+    Relay,
     Replies,
     Responded,
     SendRequest,
@@ -47,6 +48,7 @@ from bus_kv.core.machine import (
     turn,
 )
 from bus_kv.core.timers import NEVER_NS
+from tests.simulation.simulator.bus import DIRECT
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, SECOND_NS, Violation
 
 if TYPE_CHECKING:
@@ -90,7 +92,7 @@ class Process:
         self.machine: Machine
         self._knobs = knobs
         self.inbox: Inbox
-        self._unread: dict[tuple[str, str], tuple[int, Calls]] = {}
+        self._unread: dict[tuple[str, str, str], tuple[int, Calls]] = {}
         """The plain requests that have arrived since the last turn. They form columns, like one read of a socket."""
         self.subjects: dict[str, Any] = {}
         """Channel -> (name -> subject, queue group)."""
@@ -161,10 +163,9 @@ class Process:
             return
         # A message for a paused process waits in its socket and is read after the pause.
         read_ns = self._clock_at(max(self.world.now_ns, self.paused_until_ns))
-        if isinstance(event, Received) and event.channel == PLAIN and event.name in CALLS:
-            calls = self._unread.setdefault(
-                (event.name, event.scope), (read_ns, Calls(event.name, event.scope, [], []))
-            )[1]
+        if isinstance(event, Received) and event.channel in (PLAIN, DIRECT) and event.name in CALLS:
+            empty = Calls(event.name, event.scope, [], [], is_direct=event.channel == DIRECT)
+            _, calls = self._unread.setdefault((event.channel, event.name, event.scope), (read_ns, empty))
             calls.replies.append(event.reply.encode())
             calls.bodies.append(event.body)
             self.schedule()
@@ -204,7 +205,7 @@ class Process:
             assert self.disk is not None
             self.disk.append(ready.append)
         for effect in ready.effects:
-            if not isinstance(effect, Note):
+            if not isinstance(effect, Note | Span):
                 self._perform(effect)
         self.after_turn(ready)
         for request in self.inbox.take_late(self.now_ns):
@@ -252,6 +253,9 @@ class Process:
             case Replies(subjects, bodies):
                 for address, body in filter(itemgetter(0), zip(subjects, bodies, strict=True)):
                     self._perform(Publish(address.decode(), body))
+            case Relay(subject, replies, bodies):
+                for address, body in zip(replies, bodies, strict=True):
+                    self.bus.publish(self, subject, body, address.decode(), reports_no_responders=False)
             case SendRequest(correlation, subject, body):
                 reply = f"_INBOX.{self.name}.{self.life}.{correlation}"
                 self.bus.publish(self, subject, body, reply)
@@ -282,8 +286,6 @@ class Process:
             ):
                 assert self.disk is not None
                 self.disk.state.submit(effect)
-            case Span():
-                pass
             case LogRead() | DiscardedRead() | Trim():
                 assert self.disk is not None
                 self.disk.do(effect)
