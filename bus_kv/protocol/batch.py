@@ -239,6 +239,8 @@ class Batch:
         body = {name: value for name, value in fields.items() if value or value == 0}
         if self.clients:
             body["clients"] = self.clients
+            if len(self.ttls_ms) == len(self.keys):  # a plain column is several times cheaper than pairs
+                body["ttls_ms"] = [*map(self.ttls_ms.get, range(len(self.keys)))]
         body["consistency"] = self.consistency
         if self.atomic:
             body["atomic"] = True
@@ -329,6 +331,8 @@ def decode_batch(body: bytes) -> Batch:
     fields = decode_cbor(body)
     if not fields.keys() <= _FIELDS:
         raise MalformedRequest(f"unknown field {min(map(str, fields.keys() - _FIELDS))} in batch")
+    if "clients" in fields and type(ttls_ms := fields.get("ttls_ms")) is list and {*map(type, ttls_ms)} == {int}:
+        fields["ttls_ms"] = enumerate(ttls_ms)
     for name in ("conditions", "ttls_ms"):
         if name in fields:
             try:

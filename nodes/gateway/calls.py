@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from bus_kv.protocol.batch import Batch, BatchReply
 
+NUMBER_DIGITS_MAX = len(str(knobs.NUMBER_MAX))
+
 T = TypeVar("T")
 """The type of keys and values: text in JSON, or bytes."""
 
@@ -31,7 +33,7 @@ class _Get(Struct, Generic[T], forbid_unknown_fields=True, gc=False, kw_only=Tru
     key: T
     keyspace: Annotated[str, Meta(min_length=1)] = ""
     consistency: Literal["one", "quorum", "all"] = ""  # type: ignore[assignment]  # omitted
-    request_id: Annotated[str, Meta(pattern=r"(?s)^.{1,64}:[0-9]{1,20}\Z")] = ""
+    request_id: Annotated[str, Meta(min_length=1)] = ""
 
 
 class _Delete(_Get[T], kw_only=True):
@@ -89,10 +91,7 @@ def decode_calls(
     columns, names = Columns(keys), [*map(_keyspace, calls)]
     columns.keyspaces = [name or keyspace for name in names] if any(names) else [keyspace] * count
     if any(map(_id, calls)):
-        clients, _, numbers = zip(*map(str.rpartition, map(_id, calls), repeat(":")), strict=True)
-        columns.clients, columns.numbers = [*clients], [int(number or 0) for number in numbers]
-        if max(columns.numbers) > knobs.NUMBER_MAX:
-            raise MalformedRequest("a request number is too large")
+        columns.clients, columns.numbers = _identities([*map(_id, calls)])
     if kind == b.GET:
         columns.clients, columns.numbers = [], []
         return columns, [*map(_level, calls)], is_text
@@ -108,6 +107,18 @@ def decode_calls(
     if kind != b.DELETE and any(map(_ttl_ms, calls)):
         columns.ttls_ms = {i: ttl_ms for i, ttl_ms in enumerate(map(_ttl_ms, calls)) if ttl_ms}
     return columns, [*map(_level, calls)], is_text
+
+
+def _identities(ids: list[str]) -> tuple[list[str], list[int]]:
+    """Split request ids into clients and numbers. An omitted id has the client "". Raises MalformedRequest."""
+    clients, _, numbers = zip(*map(str.rpartition, ids, repeat(":")), strict=True)
+    omitted, digits = ids.count(""), "".join(numbers)
+    is_short = max(map(len, clients)) <= knobs.CLIENT_CHARS_MAX and max(map(len, numbers)) <= NUMBER_DIGITS_MAX
+    if is_short and clients.count("") == numbers.count("") == omitted and digits.isascii() and digits.isdigit():
+        values = [int(number or 0) for number in numbers] if omitted else [*map(int, numbers)]
+        if max(values) <= knobs.NUMBER_MAX:
+            return [*clients], values
+    raise MalformedRequest("a request_id is invalid")
 
 
 # ---- results ----
@@ -146,16 +157,14 @@ def encode_results(batch: Batch, reply: BatchReply, shards: list[str], node: str
     found, level = map(bool, reply.outcomes.translate(_IS_FOUND)), repeat(batch.consistency)
     values: Any = reply.values
     versions: Iterable[Any]
-    if values is None:
-        values = _OMITTED
-    elif is_whole := None not in values:
+    if is_whole := values and None not in values:
         values = map(bytes.decode, values)
     else:
-        values = [UNSET if value is None else value.decode() for value in values]
+        values = [UNSET if value is None else value.decode() for value in values] if values else _OMITTED
     if batch.kinds[0] != b.GET:
         return [*map(_encode, map(_Written, values, reply.versions(), shards, level, found))]
 
-    if reply.values and is_whole and type(reply.epochs) is int and type(reply.seqs) is list:
+    if is_whole and type(reply.epochs) is int and type(reply.seqs) is list:
         versions = zip(repeat(reply.epochs), reply.seqs)
     else:
         versions = [version or UNSET for version in reply.versions()]

@@ -200,6 +200,7 @@ def primary_goes_on_alone() -> bool:
     """
     story = Story()
     request(story, "config", min_copies=1)
+    story.rest(100)  # If the new map found the disk full, the primary would refuse the put.
     primary, *backups = story.cluster.nodes
     (coordinator,) = story.cluster.coordinators
     assert primary.disk is not None

@@ -149,7 +149,9 @@ def test_a_request_that_is_forgotten_has_an_unknown_outcome(monkeypatch: pytest.
     fields = {"ops": operations, "reads": reads, "request_id": "someone:1"}
     assert stage.request("txn", **fields)["committed"]
     stage.world.run_until(stage.world.now_ns + 3 * SECOND_NS)
-    monkeypatch.setattr(Group, "_requests_of", lambda self, query: [query.last])
+    monkeypatch.setattr(
+        Group, "_requests_of", lambda self, query: [(id, last, None, []) for id, _, last in query.spans]
+    )
     assert isinstance(stage.request("txn", **fields), OutcomeUnknown)
 
 

@@ -111,11 +111,37 @@ def test_the_weight_follows_the_traffic_and_nobody_is_suspected_when_it_ends() -
     assert plain.send(2000)[primary] > 0.9
     assert plain.weights == {primary: 32}
     assert max(plain.send(1000, "scan").values()) < 0.5
-    plain.send(300, "get", every_ms=0.2, consistency="one")
-    assert plain.weights[primary] >= 32 + 256
     plain.rest(12_000)
     assert plain.weights == {}
     assert plain.suspicions == []
+
+
+def test_backups_relay_only_to_a_busy_primary_and_notice_its_crash() -> None:
+    plain = Plain()
+    primary, backups = plain.primary, [node for node in plain.cluster.nodes if node is not plain.primary]
+
+    def forwarded_by_backups(ms: int, every_ms: float) -> int:
+        before = sum([machine_of(node).endpoints["put"].requests for node in backups])
+        plain.send(ms, every_ms=every_ms)
+        plain.rest(20)
+        return sum([machine_of(node).endpoints["put"].requests for node in backups]) - before
+
+    plain.send(300)
+    assert forwarded_by_backups(400, 2) > 0
+    plain.send(250, every_ms=0.4)
+    assert forwarded_by_backups(100, 0.4) == 0
+    assert len(plain.acknowledged_ns) == len(plain.sent_ns)
+
+    direct = plain.cluster.subjects.verb("put", backups[0].name)
+    before = machine_of(backups[0]).endpoints["put"].requests
+    plain.cluster.bus.publish(backups[1], direct, b'{"key":"a","value":"v"}')
+    plain.rest(20)
+    assert machine_of(backups[0]).endpoints["put"].requests == before + 1
+
+    primary.crash()
+    gap_s, answered = plain.send_through_outage()
+    assert gap_s < 0.7
+    assert answered > 0.99
 
 
 @pytest.mark.slow
@@ -203,7 +229,7 @@ def test_each_successor_outweighs_the_frozen_primaries_until_they_are_gone() -> 
     frozen[1].resume()
     plain.send(2000)
     assert [*plain.weights] == [plain.primary.name]
-    assert plain.weights[plain.primary.name] <= 128
+    assert plain.weights[plain.primary.name] == 48
 
 
 def test_reads_at_one_reach_the_backups_if_a_frozen_primary_cannot_be_replaced() -> None:

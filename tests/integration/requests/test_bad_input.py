@@ -65,7 +65,6 @@ NOT_JSON = {
     "text": b'"key"',
     "null": b"null",
     "number": b"1",
-    "space first": b' {"key":"a"}',
     "byte order mark": b'\xef\xbb\xbf{"key":"a"}',
     "zero byte": b"\x00",
     "cbor array": b"\x81\x01",
@@ -78,9 +77,6 @@ NOT_JSON = {
     "trailing text": b'{"key":"a"}x',
     "second object": b'{"key":"a"}{"key":"a"}',
     "trailing zero": b'{"key":"a"}\x00',
-    "same name twice": b'{"key":"a","key":"a"}',
-    "same name, escaped": b'{"key":"a","k\\u0065y":"a"}',
-    "same name, nested": b'{"ops":[{"op":"get","key":"a","op":"get"}]}',
     "both names": b'{"key":"a","key_b64":"YQ=="}',
     "bad base64": b'{"key_b64":"YQ"}',
     "base64 with spaces": b'{"key_b64":"Y Q=="}',
@@ -134,6 +130,13 @@ NOT_CBOR = {
     "deep maps": b"\xa1\x63key" * 600 + b"\x01",
     "very deep": b"\xa1\x63key" + b"\x81" * 200_000 + b"\x01",
 }
+
+
+async def test_the_last_of_two_equal_names_counts_and_space_may_come_first(bus: Bus) -> None:
+    for body in (b' {"key":"b"}', b'{"key":"a","key":"b"}', b'{"key":"a","k\\u0065y":"b"}', b'{"key":1,"key":"b"}'):
+        assert (await bus.ask_raw("get", body)).fields["key"] == "b"
+    nested = await bus.ask_raw("batch", b'\n{"ops":[{"op":"get","key":"a","key":"b"}]}')
+    assert nested.fields["results"][0]["key"] == "b"
 
 
 @pytest.mark.parametrize("body", NOT_JSON.values(), ids=NOT_JSON.keys())

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import chain
 
 import pytest
+from msgspec.structs import replace
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
@@ -97,7 +97,7 @@ def test_every_accepted_entry_can_be_applied(seed: int) -> None:
     "entry",
     [
         replace(ENTRY, first=6, last=13),
-        replace(ROLLED, last=10, records=[replace(ROLLED.records[0], seqs=0)]),
+        replace(ROLLED, last=10, records=[LogRecord(DISCARDED, ROLLED.records[0].header, seqs=0)]),
         replace(ROLLED, records=[LogRecord(DISCARDED, [5])]),
         replace(ROLLED, records=[LogRecord(DISCARDED, [b"no entry"])]),
         replace(ROLLED, records=[LogRecord(9, None)]),

@@ -63,9 +63,9 @@ def test_kept_replies_are_shared_and_bounded_in_size_and_time() -> None:
 
     numbers = [transport.keep(body) for body in bodies]
     assert {transport.keep(bodies[-1]) for _ in range(20)} == {numbers[-1]}
-    node.on_deadline(KEPT_NS - 1)
+    transport.forget_replies(KEPT_NS - 1)
     assert kept(numbers) == bodies[2:]
-    node.on_deadline(KEPT_NS)
+    transport.forget_replies(KEPT_NS)
     assert kept(numbers) == []
 
 

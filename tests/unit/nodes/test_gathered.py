@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from msgspec import structs
 
 from bus_kv.core.disk import ClientsOf, Drop, HistoryOf, Mark, RequestsOf
 from bus_kv.errors import ShardUnavailable
@@ -143,7 +144,9 @@ def test_a_backup_knows_the_requests_of_a_column(primary: Primary) -> None:
     backup = Primary(primary.state)
     first = results(primary.send(column(*WRITES)))
     entry = primary.log.entries[-1]
-    backup.log.entries.append(replace(entry, records=[replace(record, decoded=None) for record in entry.records]))
+    backup.log.entries.append(
+        structs.replace(entry, records=[replace(record, decoded=None) for record in entry.records])
+    )
     backup.commit()
     assert_repeats(backup, first)
 

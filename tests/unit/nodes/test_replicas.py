@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from bus_kv.core.disk import Lookup
 from bus_kv.knobs import SECOND_NS, Knobs
+from bus_kv.protocol import batch as b
+from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.messages import APPEND, check
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
 from nodes.kv.cache import KeyFilter
+from nodes.kv.request import Request
 from nodes.node import NodeMachine
 from nodes.replica import Replicas
 from nodes.replication.follower import APPLY_NS
@@ -64,6 +69,22 @@ def test_deferred_work_with_effects_requests_another_turn(monkeypatch: pytest.Mo
     monkeypatch.setattr(node.replicas, "run_deferred", lambda: node.query_disk(question, lambda *_: None))
     assert node.run_deferred(SECOND_NS)
     assert node.take_ready(SECOND_NS).effects == [question]
+
+
+def test_writes_of_gateways_wait_for_the_entry_in_flight_and_share_the_next(trio: Trio) -> None:
+    primary, replies = trio.nodes["n1"].replica, list[Any]()
+    trio.put("n1", b"k", b"v")
+    messages = trio.messages("n1")
+    for client in "ab":
+        batch = Batch(bytes([b.PUT]), [b"k"], [b"v"], client, [1])
+        request = Request(batch, batch.encode(), 1, trio.now_ns + SECOND_NS, lambda _, reply: replies.append(reply))
+        request.may_gather = True
+        primary.submit(request)
+        assert trio.messages("n1") == []
+    trio.deliver(messages, "n2", "n3")
+    trio.settle()
+    assert [reply.version(0) for reply in replies] == [(1, 3), (1, 4)]
+    assert trio.logs()["n2"] == [(1, 1), (1, 2), (1, 4)]
 
 
 def test_a_backup_applies_entries_together_or_when_it_is_used(trio: Trio) -> None:

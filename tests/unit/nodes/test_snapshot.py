@@ -157,7 +157,7 @@ def test_the_log_is_not_trimmed_while_a_replica_fetches(type: str) -> None:
     node = Learner(log_keep_bytes=0, log_bytes_max=1).node
     replica = node.replicas.use("g1")
     if type == "snapshot":
-        replica.log.status = Status.ACTIVE
+        replica.log.status, replica.log.is_active = Status.ACTIVE, True
     for seq in (1, 2, 3):
         replica.store.flusher.add(Committed([], [], 10, Mark(1, seq)), node.now_ns)
 
