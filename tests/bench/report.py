@@ -57,6 +57,11 @@ def _headlines(run: Run) -> dict[str, dict[str, Spread]]:
     }
 
 
+def _near(run: Run) -> Run:
+    """Keep only the rounds in which the client of bus_kv used the nats-server of the primary."""
+    return {**run, "loads": {name: {**loads, BUS_KV: loads[BUS_KV][::3]} for name, loads in run["loads"].items()}}
+
+
 # ---- the table ----
 
 
@@ -102,7 +107,11 @@ def _table(run: Run) -> list[list[str]]:
 
     plain, careful = (_spreads(run, name, lambda load: load.per_s)[BUS_KV] for name in (PUT, CAREFUL_PUT))
     rows = [["", *stores, *(f"to {peer}" for peer in peers)], ["---"] * (len(stores) + len(peers) + 1)]
-    rows += [compared(name, spreads) for name, spreads in _headlines(run).items()]
+    for (name, spreads), near in zip(_headlines(run).items(), _headlines(_near(run)).values(), strict=True):
+        rows.append(compared(name, spreads))
+        if run["plan"]["rounds"] > 1:
+            beside = compared("… with the client on the primary's nats-server", spreads | {BUS_KV: near[BUS_KV]})
+            rows.append([*beside[:2], *[""] * len(peers), *beside[2 + len(peers) :]])
     rows.append(row(f"puts/s with id and TTL, {run['plan']['callers']} clients", {BUS_KV: careful}))
     rows.append(row("the same, to plain puts", {BUS_KV: f"{careful.median / plain.median:.2f}"}))
     for name in (PUT, GET, LONE_PUT, LONE_GET, CAREFUL_PUT):

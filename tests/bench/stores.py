@@ -29,7 +29,7 @@ from bus_kv.tools.bench.workloads import FIXED_LAYOUT
 from bus_kv.tools.cli.command import CommandFailed
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Mapping, Sequence
 
     from bus_kv.client.client import Client
     from bus_kv.tools.bench.measure import Timing
@@ -185,7 +185,10 @@ async def running(plan: Plan, setup: Setup, peers: Sequence[str] = ()) -> AsyncI
         stores.db = await stack.enter_async_context(bus_kv.connect(options=options))
         await stores.db.admin("config", {"split_mb": 0})
         pids = nats_pids | {*cluster.pids.values()}
-        stores.by_name[BUS_KV] = Store(BUS_KV, bus_kv.__version__, "plain", servers.urls, pids, _FLUSH_DUE_S)
+        (group,) = (await stores.db.call("map", {}))["groups"]
+        near = cluster.servers[group["primary"]]
+        addresses = sorted(servers.urls, key=lambda url: url != near)  # the report relies on this order
+        stores.by_name[BUS_KV] = Store(BUS_KV, bus_kv.__version__, "plain", addresses, pids, _FLUSH_DUE_S)
         await stores.fill(stores.by_name[BUS_KV], plan.keys)
 
         for peer in peers:
@@ -201,9 +204,13 @@ async def running(plan: Plan, setup: Setup, peers: Sequence[str] = ()) -> AsyncI
 class _SpreadCluster(LocalCluster):
     """Connects each node to another nats-server, as JetStream has one replica in each. A random choice would vary."""
 
+    servers: Mapping[str, str] = {}
+    """Process -> the URL of its server."""
+
     def _child(self, id: str) -> Child:
         options = self.connection
-        self._connection = replace(options, servers=(options.servers[len(self.children) % len(options.servers)],))
+        self.servers = {**self.servers, id: options.servers[len(self.children) % len(options.servers)]}
+        self._connection = replace(options, servers=(self.servers[id],))
         try:
             return super()._child(id)
         finally:

@@ -1,14 +1,18 @@
 """A malformed request is refused with a specific error code and has no effect."""
 
+import asyncio
 import json
 from collections.abc import AsyncIterator
 from typing import Any
+from urllib.parse import urlsplit
 
 import cbor2
 import pytest
 import pytest_asyncio
 
-from tests.support.cluster import Bus, Cluster, Reply, assert_failure, cluster_on, encode, flush
+from bus_kv.runtime.frames import frame
+from tests.support.cluster import Bus, Cluster, Reply, assert_failure, cluster_on, decode, encode, flush
+from tests.support.command import DEADLINE_S
 from tests.support.replicas import NO_DETECTION
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -130,6 +134,35 @@ NOT_CBOR = {
     "deep maps": b"\xa1\x63key" * 600 + b"\x01",
     "very deep": b"\xa1\x63key" + b"\x81" * 200_000 + b"\x01",
 }
+
+
+async def test_junk_between_good_requests_in_one_write_fails_only_itself(cluster: Cluster) -> None:
+    """This speaks the NATS protocol itself, because client libraries refuse such headers and subjects."""
+    good, long_inbox = b'{"key":"a"}', b"_INBOX.junk." + b"x" * 4040
+    messages = [
+        (b"", b"\r\nMSG a 1 2\r\n"),
+        (b"NATS/1.0\r\n\xff\x00:::\r\n \r\n\r\n", good),
+        (b"", b'{"key":"a"'),
+        (b"no header at all", good),
+        (b"", b"\xa1"),
+        (b"", good),
+    ] * 20
+    subject, address = f"{cluster.root}.node.n1.verb.get".encode(), urlsplit(cluster.url)
+    sent = [frame(b"%b _INBOX.junk.%d" % (subject, i), body, headers) for i, (headers, body) in enumerate(messages)]
+    sent[9:9] = [frame(subject, good, b""), frame(b"%b %b" % (subject, long_inbox[: 4090 - len(subject)]), b"", b"")]
+    replies = await cluster.bus.client.subscribe("_INBOX.junk.*")
+    await cluster.bus.client.flush()
+    await cluster.bus.ask("health")
+    reader, writer = await asyncio.open_connection(address.hostname, address.port)
+    writer.write(b'CONNECT {"verbose":false,"headers":true}\r\n%bPING\r\n' % b"".join(sent))
+    await reader.readuntil(b"PONG")
+    writer.close()
+    received = [await replies.next_msg(DEADLINE_S) for _ in messages]
+    await replies.unsubscribe()
+    codes = {int(reply.subject.rpartition(".")[2]): decode(reply.data).get("code") for reply in received}
+    for i, (_, body) in enumerate(messages):
+        assert (codes[i] == "MALFORMED_REQUEST") == (body != good), (i, codes[i])
+    assert "connection lost" not in cluster.log("n1")
 
 
 async def test_the_last_of_two_equal_names_counts_and_space_may_come_first(bus: Bus) -> None:

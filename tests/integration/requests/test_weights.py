@@ -139,3 +139,21 @@ async def test_the_weight_passes_to_the_successor_of_a_frozen_or_stopped_primary
             return not any((await cluster.weights("put")).values())
 
         await until(is_idle)
+
+
+@pytest.mark.slow
+async def test_backups_relay_requests_to_a_busy_primary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with monitored(tmp_path, monkeypatch) as cluster:
+        await cluster.until_weighted("get.default.read", "get.>", 32)
+        relayed = f"{ROOT}.node.{await cluster.primary()}.verb.*.>"
+
+        async def has_relayed() -> bool:
+            """Nothing else sends requests to the primary's own subject."""
+            assert await cluster.send("get.default.read", 1000) == 1000
+            _, text = await probe(cluster.port, "/connz?subs=detail")
+            lists = [each.get("subscriptions_list_detail", []) for each in json.loads(text)["connections"]]
+            return any(each["subject"] == relayed and each["msgs"] for details in lists for each in details)
+
+        await until(has_relayed)
+        for node in NODES:
+            assert "violation" not in cluster.log(node).lower()
