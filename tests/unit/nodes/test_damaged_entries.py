@@ -65,7 +65,7 @@ CHANGED = replace(ROLLED, epoch=3, records=[LogRecord(RANGES, [7, [b"a", b"c"], 
 def receive(log: LocalLog, body: bytes) -> LogEntry:
     """Append an entry to a log that ends just before it."""
     entry = decode_entry(body)
-    log.tail = Tail(entry.previous)
+    log.tail, log.last = Tail(entry.previous), entry.previous
     log.append_received(entry, body)
     return entry
 
