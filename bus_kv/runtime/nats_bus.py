@@ -69,6 +69,7 @@ REPLY_BYTES_MAX = 4000
 """nats-server disconnects a client that sends a line of more than 4096 bytes. The rest is room for a reply's sizes."""
 SUBSCRIPTIONS_FREE = 8
 """Spare subscriptions leave this many free. When its account is updated, a server closes a connection at its limit."""
+GATHERED_MESSAGES_MAX, GATHERED_BYTES_MAX = 64, 64 << 10
 _VISIBLE = bytes(range(32, 127))
 
 
@@ -393,9 +394,10 @@ class NatsBus:
         await self.send_soon()
 
     async def send_soon(self) -> None:
-        """Write the queued messages when the running task yields. Wait while the server lags behind."""
-        if len(self.unsent) == 1:
-            asyncio.get_running_loop().call_soon(self.write)
+        """Write the queued messages when the running task yields, or now if they are many. Wait for a slow server."""
+        if sum(map(len, self.unsent)) < GATHERED_BYTES_MAX and len(self.unsent) < GATHERED_MESSAGES_MAX:
+            if len(self.unsent) == 1:
+                asyncio.get_running_loop().call_soon(self.write)
         elif self.write():
             await self.written()
 
