@@ -138,6 +138,8 @@ class _Cut:
 
 def _obstacle(map: ShardMap, view: ClusterView) -> str:
     """Return why a cut cannot succeed now, so that no writer waits for it."""
+    if not map.keyspaces or view.is_behind(map):
+        return "the store has lost the newest shard map"  # an empty map has no primary that could object
     for group in map.groups.values():
         if group.state is not GroupState.ACTIVE or group.primary in view.down:
             return f"group {group.id} has no primary"

@@ -10,6 +10,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from msgspec import structs
 
 from bus_kv.client import calls
 from bus_kv.client.unfinished import Unfinished
@@ -156,7 +157,7 @@ def mark_behind_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
     def late(self: Flusher) -> Any:
         taken, size = take(self)
         end = replace(self.mark, ranges=taken[-1].end.ranges)
-        return [*taken[:-1], replace(taken[-1], end=end)], size
+        return [*taken[:-1], structs.replace(taken[-1], end=end)], size
 
     monkeypatch.setattr(Flusher, "_take", late)
     monkeypatch.setattr("tests.simulation.simulator.run.LIVENESS_NS", 20 * SECOND_NS)  # The run never comes to rest.
