@@ -279,7 +279,7 @@ class ReplicatedLog(LocalLog):
         if self._await_round:
             round = progress.quorum(progress.rounds)
             has_replied |= self._await_round.release(self.commit_seq, round)
-        all_seq = min(self.commit_seq, *progress.of_members(progress.match))
+        all_seq = min(self.commit_seq, progress.all(progress.match))
         if all_seq > self.fully_replicated_seq and len(progress.group.members) >= self.members_for_all:
             self.fully_replicated_seq = all_seq
         if self._await_all:

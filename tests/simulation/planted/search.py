@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
 SEEDS_MAX = 400
 FIRST = {
-    "all_is_every_reachable_member": 6,
-    "any_single_member_is_sealed": 102,
+    "all_is_every_reachable_member": 16,
+    "any_single_member_is_sealed": 77,
     "buffer_across_a_gain": 9,
     "commits_are_not_drained": 8,
     "commits_go_on": 12,
