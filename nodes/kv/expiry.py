@@ -42,7 +42,7 @@ class Expiry:
         if store.applied < self._last:
             return
         time_ms = store.log.clock_ms
-        if queue.needs_more and queue.query_ms <= time_ms:
+        if queue.refill_ms <= time_ms:
             queue.query_ms = NEVER_MS
             query = Expiring(0, store.group, queue.reach, queue.ahead)
             store.query_disk(query, partial(self._on_rows, store.rollbacks, store.table.flushes))

@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
 KEPT_SHARE = 16
 """A flush adds about `ahead / KEPT_SHARE` items at most. Reading the others from disk is faster than selecting them."""
+LEAD_MS = 5000
+"""The disk is read this long before its records can expire. Reading earlier would cost a scan after each flush that
+overwrites the queued records."""
 RETRY_MS = 200
 NEVER_MS = 2**62
 
@@ -77,15 +80,16 @@ class ExpiryQueue:
         self.first_ms = 0 if self._postponed else min(self.reach[0], self._next_ms())
 
     @property
-    def needs_more(self) -> bool:
-        return self.reach[0] < NEVER_MS and 2 * len(self._stored) < self.ahead
+    def refill_ms(self) -> int:
+        """The log time at which to read more items from disk, or NEVER_MS."""
+        is_short = self.reach[0] < NEVER_MS and 2 * len(self._stored) < self.ahead
+        return max(self.query_ms, self.reach[0] - LEAD_MS) if is_short else NEVER_MS
 
     def next_ms(self) -> int:
         """Return the log time at which there is work to do, or NEVER_MS."""
         if not self.is_begun:
             return 0
-        query_ms = self.query_ms if self.needs_more else NEVER_MS
-        return min(query_ms, self._retry_ms, self._next_ms())
+        return min(self.refill_ms, self._retry_ms, self._next_ms())
 
     def take_expired(self, time_ms: int, count_max: int) -> list[Expiration]:
         """Remove and return items that have expired by `time_ms`. Their records may have been overwritten."""

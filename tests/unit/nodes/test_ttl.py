@@ -8,7 +8,7 @@ import pytest
 
 from bus_kv.core.disk import Ended
 from bus_kv.protocol.ranges import Ranges
-from nodes.kv.ttl import NEVER_MS, RETRY_MS, ExpiryQueue, is_expired
+from nodes.kv.ttl import LEAD_MS, NEVER_MS, RETRY_MS, ExpiryQueue, is_expired
 
 
 @pytest.fixture
@@ -40,14 +40,23 @@ def test_memory_keeps_only_the_flushed_records_that_expire_next(queue: ExpiryQue
     queue.add(written)
     queue.flushed((1, 6), written)
     assert keys(queue, 99) == [b"1"]
-    assert queue.needs_more
+    assert queue.refill_ms <= 99
     assert queue.first_ms <= 20
     queue.extend([(20, b"2", 2, 1, 5), (30, b"3", 3, 1, 5)])
     assert keys(queue, 99) == [b"2", b"3"]
     assert queue.reach == (30, b"3")
     queue.extend([(40, b"4", 4, 1, 5)])
     assert keys(queue, 99) == [b"4"]
-    assert not queue.needs_more
+    assert queue.refill_ms == NEVER_MS
+
+
+def test_the_disk_is_read_only_shortly_before_its_records_can_expire(queue: ExpiryQueue) -> None:
+    hour_ms = 3_600_000
+    for flush in range(2):  # the second flush overwrites the queued records
+        written = {b"%d" % i: record(6 * flush + i, hour_ms + 6 * flush + i) for i in range(1, 7)}
+        queue.add(written)
+        queue.flushed((1, 6 * flush + 6), written)
+    assert queue.next_ms() == queue.refill_ms == hour_ms + 1 - LEAD_MS
 
 
 def test_memory_keeps_all_unflushed_records() -> None:
