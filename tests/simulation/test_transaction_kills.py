@@ -16,7 +16,7 @@ from tests.simulation.planted.ranges import lost_keys_stay_held
 from tests.simulation.simulator.run import check_groups
 from tests.simulation.simulator.state import Group
 from tests.simulation.simulator.world import MILLISECOND_NS, SECOND_NS
-from tests.simulation.stage import KEYS, NOISE, VICTIMS, Stage
+from tests.simulation.stage import KEYS, NOISE, VICTIMS, Move, Stage
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -215,6 +215,29 @@ def test_the_home_of_a_transaction_is_deleted(is_committed: bool) -> None:
     stage.until(lambda: "s1" not in cluster.map().shards, "the deletion")
     assert stage.request("get", key=KEYS[1]).get("value") == (b"both" if is_committed else None)
     stage.until(lambda: "version" in stage.request("put", key=KEYS[1], value="later"), "a free key")
+
+
+def test_a_lone_node_with_a_lowered_floor_releases_a_hold_whose_home_is_deleted() -> None:
+    """The abort then names no key, and the home group has no shard that tells its floor."""
+    stage = Move(min_copies=1)
+    cluster = stage.cluster
+    stage.lead("n1")
+    last, *others = cluster.nodes
+    for node in others:
+        node.crash()
+    stage.until(lambda: all(len(g.members) == 1 for g in cluster.map().groups.values()), "groups of one member")
+    stage.until(lambda: cluster.is_serving, "the new epochs")
+    stage.send("txn", {"ops": [{"op": "put", "key": key, "value": "both"} for key in KEYS]})
+    stage.world.run_until(stage.world.now_ns + SECOND_NS, lambda: stage.is_held)
+    last.crash()
+    stage.client.crash()
+    cluster.start_node(last)
+    stage.client = cluster.start_client("operator", stage._done)
+    for shard in ("s1", "s2"):
+        cluster.order(stage.client, "delete_shard", shard=shard, force=True)
+    stage.until(lambda: not cluster.map().shards_of("g1"), "the deletion")
+    assert stage.is_held
+    stage.until(lambda: isinstance(stage.request("put", key=KEYS[1], value="later"), dict), "a free key")
 
 
 def hold_dropped_without_a_decision(monkeypatch: pytest.MonkeyPatch) -> None:
