@@ -227,7 +227,9 @@ class Lane:
     latency_ns: int = 0
     """Moving average of the reply time."""
     late_ns: int = 0
-    """Time at which the batches in flight become late."""
+    """Time at which the batches in flight, or the awaited operations, become late."""
+    awaited: int = 0
+    """Number of operations that a gateway gathers although no batch is in flight."""
 
     @property
     def at_one(self) -> bool:
@@ -267,6 +269,7 @@ class Lane:
         if now_ns >= self.late_ns:
             self.on_time.clear()
         self.in_flight += 1
+        self.awaited = 0
         self.on_time[pending.id] = len(pending.handles)
         self.late_ns = now_ns + min(max(LATE_NS_MIN, 2 * self.latency_ns), late_ns_max)
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from bus_kv.core.counters import OK
 from bus_kv.core.machine import PLAIN, Publish, Received, Replies, SendRequest
 from bus_kv.errors import BusKVError, Overloaded, PreconditionFailed, ShardUnavailable, WrongShard
+from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import CLIENTS_FORMAT, HEADERS_BYTES, BatchReply, split_batch
 from bus_kv.protocol.codec import Codec, codec_of, context_in
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
 OPERATIONS_MIN = 16
 GROWTH, REDUCTION = 1.01, 0.8
 """Factors applied to the concurrency limit after a reply, and after OVERLOADED."""
+LINGER_FROM, LINGER_UNTIL, LINGER_NS_MAX = 24, 128, 5 * MILLISECOND_NS
+"""After a batch of at least 24 writes, a lane waits until 128 have gathered, but for at most 5 ms."""
 _PLAIN = (bytes, ReplyTo)
 """The types of the handles of `Calls`. Bytes are the reply subject of an untraced request in JSON."""
 
@@ -306,8 +309,18 @@ class Gateway(Router):
 
         A batch at ALL may wait for the slowest member, so nothing gathers behind it.
         """
-        is_gathering = lane.on_time and now_ns < lane.late_ns and lane.route.kind in (WRITES, NAMED_WRITES)
-        return 0 if is_gathering and lane.route.level != "all" else len(lane.waiting.keys)
+        count = len(lane.waiting.keys)
+        is_gathering = (lane.on_time or count < lane.awaited) and now_ns < lane.late_ns
+        return 0 if is_gathering and lane.route.kind in (WRITES, NAMED_WRITES) and lane.route.level != "all" else count
+
+    def _linger(self, lane: Lane, answered: PendingBatch) -> None:
+        """Let the callers of a large batch join the next one, because most of them write again at once.
+
+        The wait is at most half the time that the batch took, as PostgreSQL's manual advises for `commit_delay`.
+        """
+        now_ns = self._node.now_ns
+        lane.awaited = min(len(lane.waiting) + len(answered.handles), LINGER_UNTIL)
+        lane.late_ns = now_ns + min((now_ns - answered.sent_ns) // 2, LINGER_NS_MAX)
 
     def _take_batch(self, lane: Lane, count: int) -> PendingBatch:
         pending = super()._take_batch(lane, count)
@@ -353,6 +366,8 @@ class Gateway(Router):
 
     def _on_local_reply(self, pending: PendingBatch, id: int, reply: BatchReply | dict[str, Any] | BusKVError) -> None:
         if pending.id == id:  # otherwise the attempt was abandoned
+            if len(pending.handles) >= LINGER_FROM and pending.lane is not None and pending.lane.in_flight == 1:
+                self._linger(pending.lane, pending)
             result = (reply, self._results(pending, reply)) if isinstance(reply, BatchReply) else reply
             (self._on_reply if pending.is_sent else self._on_result)(pending, result, self._node.now_ns)
 

@@ -1,12 +1,17 @@
-"""Batches with a column of clients, submitted to a node as its gateway does."""
+"""Writes of many callers that share a batch."""
 
 from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from bus_kv.core.counters import OK
+from bus_kv.core.machine import Received
 from bus_kv.errors import ShardUnavailable, WrongShard
+from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import PUT, Batch
+from nodes.gateway.gateway import LINGER_FROM, LINGER_NS_MAX
 from nodes.kv.request import Request
 from tests.simulation.stage import Move
 
@@ -39,3 +44,35 @@ def test_the_refusal_of_an_impatient_batch_counts_as_no_failure() -> None:
     assert refusal.detail["cold"] == [1]
     assert {outcome for _, _, outcome in node.operations} == {OK}
     assert submit(move, [5, 5])[1].versions() == first.versions()
+
+
+@pytest.mark.parametrize(
+    ("first", "again", "entries"),
+    [(LINGER_FROM, LINGER_FROM, 1), (LINGER_FROM, 2, 1), (LINGER_FROM - 1, 2, 2)],
+    ids=["all return", "two return", "a small batch"],
+)
+def test_the_callers_of_a_large_batch_share_the_next_entry(first: int, again: int, entries: int) -> None:
+    """One caller writes again at once, and the others a millisecond later. An entry takes 40 ms."""
+    move = Move()
+    move.lead("n1")
+    world, primary, replied_ns = move.world, move.cluster.nodes[0], list[int]()
+    move.cluster.bus.extra_delay_ns = lambda body: 40 * MILLISECOND_NS * (b"payload" in body)
+    reply = f"_INBOX.{move.client.name}.0.0"
+    primary.tap = lambda message: replied_ns.append(world.now_ns) if message.subject == reply else None
+
+    def put(count: int) -> None:
+        for _ in range(count):
+            primary.receive(primary.life, Received("verb", "put", b'{"key":"a","value":"payload"}', reply))
+
+    put(first)
+    world.run_until(world.now_ns + 100 * MILLISECOND_NS, lambda: len(replied_ns) == first)
+    assert primary.disk is not None
+    log = primary.disk.entries["g1"]
+    before, began_ns = len(log), world.now_ns
+    put(1)
+    world.at(began_ns + MILLISECOND_NS, lambda: put(again - 1))
+    world.run_until(began_ns + 100 * MILLISECOND_NS, lambda: len(log) > before)
+    is_waiting_in_vain = again < first == LINGER_FROM
+    assert world.now_ns - began_ns < LINGER_NS_MAX * (1 + is_waiting_in_vain)
+    move.until(lambda: len(replied_ns) == first + again, "all replies")
+    assert len(log) - before == entries
