@@ -416,7 +416,9 @@ class Deletion:
         if keyspace is not None and not keyspace.is_deleted:
             map = replace(map, keyspaces={**map.keyspaces, self._keyspace: replace(keyspace, is_deleted=True)})
         for id in self._given_up(map):
-            if all(shard.state is ShardState.DELETED for shard in map.shards_of(id)):
+            # A taker may have the only copy of a moving shard, so it goes only if the operator names it.
+            may_go = id == self._group or id not in map.moving
+            if may_go and all(shard.state is ShardState.DELETED for shard in map.shards_of(id)):
                 map = _without_group(id, map, self._view, nonce)
         return map
 

@@ -410,3 +410,16 @@ def test_a_hand_over_ends_when_one_of_its_groups_is_given_up(group: str, left: l
     cluster.do("delete_shard", shard=group, force=True)
     assert ([*cluster.map.shards], cluster.map.changing) == (left, [])
     assert bool(cluster.gains) is bool(left)
+
+
+def test_a_stopped_taker_outlives_the_deletion_of_its_own_shards() -> None:
+    """Its replicas may have adopted the part, and then hold the only copy of a shard that nobody has deleted."""
+    cluster = Moving(a_group("g2"), LEFT, replace(RIGHT, end=b"x"), a_shard("s3", b"x", group="g2"))
+    cluster.lose()
+    cluster.change("g2", members=members_of("n6"), primary="n6")
+    cluster.view.down.add("n6")
+    taker = cluster.map.groups["g2"]
+    cluster.do("delete_shard", shard="s3", force=True)
+    assert not cluster.map.has_deleted("g2", taker.epoch)
+    cluster.do("delete_shard", shard="g2", force=True)
+    assert cluster.map.has_deleted("g2", taker.epoch)
