@@ -26,6 +26,8 @@ log = logging.getLogger("bus_kv.bus")
 PAUSE_NS_MAX = 30 * SECOND_NS
 """If a live connection has seen no pong for this long, the process or the machine was paused."""
 UNSENT_BYTES_MAX = 2 << 20
+LARGE_READ_BYTES = 64 << 10
+"""After a larger read, the other sockets and the timers go first."""
 
 
 class NatsClient(Client):
@@ -121,6 +123,8 @@ class NatsClient(Client):
             return None
         if uptime_ns() > self.paused_after_ns:
             return self._renew("this process was paused")
+        if len(data) > LARGE_READ_BYTES:
+            _skip_a_pass(writer.transport)
         try:
             rest = take(data)
         except ValueError as error:
@@ -164,6 +168,22 @@ class NatsClient(Client):
 
     def report_no_close(self) -> None:
         self._closed_cb = self._disconnected_cb = None
+
+
+def _skip_a_pass(transport: asyncio.Transport) -> None:
+    """Read no more in this pass of the event loop.
+
+    uvloop reads a full socket up to 32 times in a row. That can be a hundred thousand requests, and the probes on the
+    other connection would wait for all of them.
+    """
+
+    def resume() -> None:
+        if not transport.is_closing():
+            transport.resume_reading()
+
+    if not transport.is_closing():
+        transport.pause_reading()
+        asyncio.get_running_loop().call_soon(resume)
 
 
 async def _connect_tls(transport: Any, *arguments: Any, **options: Any) -> None:

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from functools import partial
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 import pytest
+import uvloop
 
+from bus_kv.runtime.connection import ConnectOptions
+from bus_kv.runtime.nats_bus import Message, NatsBus
 from tests.support.cluster import cluster_on
+from tests.support.command import DEADLINE_S
 from tests.support.load import Report, run_load
 
 if TYPE_CHECKING:
@@ -24,6 +30,37 @@ REFUSALS = {"OVERLOADED", "OUTCOME_UNKNOWN", "SHARD_UNAVAILABLE"}
 async def load(cluster: Cluster, verb: str, body: str, **settings: float) -> Report:
     ask = partial(run_load, cluster.url, f"{cluster.root}.{verb}", body, timeout_s=15.0)
     return await asyncio.to_thread(ask, **settings)
+
+
+def test_a_flooded_connection_lets_the_event_loop_serve_the_others(nats_url: str, root: str) -> None:
+    """Otherwise a probe waits behind megabytes of requests, and the coordinator replaces a healthy primary."""
+    count, size, address = 20_000, 1000, urlsplit(nats_url)
+    passes = [0]
+    """The number of messages that each pass of the event loop has delivered."""
+
+    async def scenario() -> None:
+        bus, is_done = NatsBus(ConnectOptions(servers=(nats_url,))), asyncio.Event()
+
+        def on_message(_: Message) -> None:
+            if not passes[-1]:
+                asyncio.get_running_loop().call_soon(passes.append, 0)
+            passes[-1] += 1
+            if sum(passes) == count:
+                is_done.set()
+
+        await bus.open()
+        bus.subscribe(root, on_message)
+        await bus.flush()
+        # This blocks the event loop, so the whole flood waits in the server and the kernel.
+        with socket.create_connection((address.hostname, address.port or 4222)) as flood:
+            message = f"PUB {root} {size}\r\n{'x' * size}\r\n".encode()
+            flood.sendall(b'CONNECT {"verbose":false}\r\n' + message * count + b"PING\r\n")
+            assert b"PONG\r\n" in flood.makefile("rb")
+        await asyncio.wait_for(is_done.wait(), DEADLINE_S)
+        await bus.close()
+
+    uvloop.run(scenario())
+    assert max(passes) * size < 1 << 20
 
 
 @pytest.mark.slow
