@@ -429,7 +429,8 @@ class Admin:
         elif not is_stopped(group, self._view):
             raise PreconditionFailed(f"{id} is a group that has not stopped: delete its shards or keyspaces")
         elif not is_forced:
-            arriving = ", and may lose those that are moving to it" if id in map.moving else ""
+            is_taker = any(shard.taker == id for shard in map.changing)
+            arriving = ", and may lose those that are moving to it" if is_taker else ""
             raise PreconditionFailed(f"{id} is a group: --force discards the keys of all its shards{arriving}")
         else:
             deletion = Deletion(f"group {id}", lambda now: now.shards_of(id), is_forced, map, self._view, group=id)

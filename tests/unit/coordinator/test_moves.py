@@ -407,6 +407,9 @@ def test_a_hand_over_ends_when_one_of_its_groups_is_given_up(group: str, left: l
     cluster.view.down.add("n6")
     with pytest.raises(BusKVError, match=f"delete {group} --force"):
         cluster.do("delete_shard", shard="s2", force=True)
+    with pytest.raises(BusKVError, match="--force discards") as refusal:
+        cluster.do("delete_shard", shard=group)
+    assert ("moving to it" in refusal.value.message) is (group == "g2"), "only the taker"
     cluster.do("delete_shard", shard=group, force=True)
     assert ([*cluster.map.shards], cluster.map.changing) == (left, [])
     assert bool(cluster.gains) is bool(left)
