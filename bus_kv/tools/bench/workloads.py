@@ -34,6 +34,7 @@ class Workload(StrEnum):
     GET = "get"
     PUT_MANY = "put_many"
     SCAN = "scan"
+    YCSB = "ycsb"
 
     @property
     def is_many(self) -> bool:

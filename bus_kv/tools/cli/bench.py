@@ -12,14 +12,15 @@ import typer
 
 from bus_kv.local.cluster import LocalCluster
 from bus_kv.runtime.interpreter import is_optimized
-from bus_kv.tools.bench import cpu
+from bus_kv.tools.bench import cpu, ycsb
 from bus_kv.tools.bench.measure import Timing
 from bus_kv.tools.bench.sizing import measure_sizing
 from bus_kv.tools.bench.workloads import FIXED_LAYOUT, Distribution, Plan, Rows, Setup, Workload, measure_all
 from bus_kv.tools.cli.command import Call, CommandFailed, UsageError, file_failure, stop_on_sigterm
+from bus_kv.tools.cli.progress import phase_bar
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import AsyncIterator, Iterator
 
 Callers = Annotated[int, typer.Option(min=1, max=4096, help="concurrent calls")]
 Keys = Annotated[int, typer.Option(min=1, max=10_000_000, help="keys to preload")]
@@ -39,8 +40,11 @@ async def bench(
     workload: Annotated[Workload, typer.Argument(help="what to measure")] = Workload.ALL,
     callers: Callers = 256,
     keys: Keys = 100_000,
-    value_bytes: ValueBytes = 100,
-    distribution: Accesses = Distribution.UNIFORM,
+    # These two default to None, so that ycsb can refuse them whatever their value.
+    value_bytes: Annotated[int | None, typer.Option(min=1, help="value size (default 100)")] = None,
+    distribution: Annotated[
+        Distribution | None, typer.Option(help="distribution of key accesses (default uniform)")
+    ] = None,
     seconds: Seconds = 3.0,
     warmup: Warmup = 1.0,
     nodes: Nodes = 3,
@@ -48,10 +52,13 @@ async def bench(
     profile: Annotated[bool, typer.Option("--profile", help="show CPU time by process and thread")] = False,
     sizing: Annotated[bool, typer.Option("--sizing", help="show the CPU, memory and disk that the keys cost")] = False,
 ) -> None:
-    """Measure put, get, put_many and scan, each with one caller and with many.
+    """Measure put, get, put_many and scan, each with one caller and with many. Or run the YCSB workloads.
 
     With --nats, the benchmark runs against that cluster and deletes its keys afterwards. Otherwise it uses a
     temporary private cluster.
+
+    `ycsb` loads --keys records of 1 kB and runs the YCSB core workloads A to F on them. Unlike in YCSB, an update
+    writes the whole record. With a private cluster on Linux, it also shows the CPU time of all nodes per operation.
 
     Two options help to size a cluster. Both need Linux and use a private cluster.
 
@@ -66,7 +73,20 @@ async def bench(
     - `bus-kv bench --distribution zipfian --json`
     - `bus-kv bench --profile`
     - `bus-kv bench --sizing --keys 1000000`
+    - `bus-kv bench ycsb --keys 1000000 --seconds 30`
     """
+    if workload is Workload.YCSB:
+        for flag, is_given, reason in (
+            ("--profile", profile, "it measures put, get, put_many and scan"),
+            ("--sizing", sizing, "it measures puts"),
+            ("--distribution", distribution is not None, "each YCSB workload has its own"),
+            ("--value-bytes", value_bytes is not None, "YCSB records have 1 kB"),
+        ):
+            if is_given:
+                raise UsageError(f"{flag} does not apply to ycsb, because {reason}: omit {flag}, or omit ycsb")
+        with set_up(call, data, nodes) as setup:
+            await _ycsb(call, setup, keys, callers, Timing(warmup, seconds))
+        return
     if profile and sizing:
         raise UsageError("--profile and --sizing cannot be combined")
     if profile or sizing:
@@ -80,7 +100,9 @@ async def bench(
 
     every = [Workload.PUT] if sizing else [Workload.PUT, Workload.PUT_MANY] if profile else WORKLOADS
     workloads = every if workload is Workload.ALL else [workload]
-    plan = Plan(workloads, callers, keys, value_bytes, distribution, Timing(warmup, seconds))
+    plan = Plan(
+        workloads, callers, keys, value_bytes or 100, distribution or Distribution.UNIFORM, Timing(warmup, seconds)
+    )
     settings = {"private_cluster": not call.names_nats, "plan": plan}
     with set_up(call, data, nodes) as setup:
         if profile:
@@ -114,15 +136,43 @@ def set_up(call: Call, data: Path, nodes: int) -> Iterator[Setup]:
 
 async def _measure(call: Call, plan: Plan, setup: Setup) -> Rows:
     """Measure the cluster at --nats, or a private one."""
-    is_shared = call.names_nats
-    async with contextlib.AsyncExitStack() as stack:
-        if not is_shared:
-            setup.note(f"starting a private cluster of {setup.nodes} node(s) in {setup.folder}")
-            cluster = LocalCluster(setup.folder, nodes=setup.nodes, root=call.options.root, knobs=FIXED_LAYOUT)
-            await stack.enter_async_context(cluster)
-            call.options = cluster.connection
-        data = plan.data(f"bench-{secrets.token_hex(4)}/")
-        return await call.with_client(lambda db: measure_all(db, plan, data, setup.note, is_shared=is_shared))
+    async with _private_cluster(call, setup) as cluster:
+        data = plan.data(_new_prefix())
+        return await call.with_client(lambda db: measure_all(db, plan, data, setup.note, is_shared=cluster is None))
+
+
+async def _ycsb(call: Call, setup: Setup, records: int, callers: int, timing: Timing) -> None:
+    async with _private_cluster(call, setup) as cluster:
+        prefix = _new_prefix() if cluster is None else ""
+        with phase_bar(call) as show:
+            rows = await call.with_client(
+                lambda db: ycsb.measure_ycsb(ycsb.Table(db, records, prefix), callers, timing, cluster, show)
+            )
+    plan = {"callers": callers, "keys": records, "timing": timing}
+    results = [row.to_json() for row in rows]
+    call.out.document({"settings": {"private_cluster": cluster is not None, "plan": plan}, "workloads": results})
+    columns = ["workload", "mix", "callers", "ops/s", *LATENCIES]
+    lines = [[r["workload"], r["mix"], *cells(r)] for r in results]
+    if rows[0].nodes_cpu_us is not None:
+        columns += ["nodes' CPU us/op"]
+        lines = [[*line, row.nodes_cpu_us] for line, row in zip(lines, rows, strict=True)]
+    call.out.table(columns, lines)
+
+
+@contextlib.asynccontextmanager
+async def _private_cluster(call: Call, setup: Setup) -> AsyncIterator[LocalCluster | None]:
+    """Start a private cluster and point the call at it. With --nats, yield None instead."""
+    if call.names_nats:
+        yield None
+        return
+    setup.note(f"starting a private cluster of {setup.nodes} node(s) in {setup.folder}")
+    async with LocalCluster(setup.folder, nodes=setup.nodes, root=call.options.root, knobs=FIXED_LAYOUT) as cluster:
+        call.options = cluster.connection
+        yield cluster
+
+
+def _new_prefix() -> str:
+    return f"bench-{secrets.token_hex(4)}/"
 
 
 def cells(result: dict[str, Any]) -> list[Any]:

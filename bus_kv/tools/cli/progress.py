@@ -49,6 +49,22 @@ def counting_bar(call: Call, unit: str, *, is_hidden: bool = False) -> Iterator[
         yield show
 
 
+@contextlib.contextmanager
+def phase_bar(call: Call) -> Iterator[Callable[[str, float], None]]:
+    """Show a bar for one phase after another. Yield a function that takes the phase and its share that is done."""
+    with load_bar(call, 1) as bar:
+        (task,) = bar.tasks
+
+        def show(phase: str, share: float) -> None:
+            if phase != task.description:
+                bar.reset(task.id, description=phase)
+                if bar.disable:
+                    call.out.note(phase)
+            bar.update(task.id, completed=share)
+
+        yield show
+
+
 async def operations_of(db: Client) -> list[dict[str, Any]]:
     map = await db.map()
     # Always ask the same node. Nodes get heartbeats at different times, so progress could seem to go backward.

@@ -48,6 +48,28 @@ async def test_bench_starts_a_private_cluster(tmp_path: Path):
         assert row["latency_ms"].keys() == {"p50", "p90", "p99", "max"}
 
 
+async def test_ycsb_in_a_given_cluster_deletes_only_its_own_records(one_node: Cluster, tmp_path: Path):
+    await one_node.bus.ok("put", key="user1", value="mine")
+    ran = await one_node.command("bench", "ycsb", *BRIEF, "--data", str(tmp_path))
+    assert ran.code == 0, ran.err
+    header, *lines = ran.text.splitlines()
+    assert "ops/s" in header
+    assert "CPU" not in header
+    assert [line.split()[0] for line in lines] == ["load", *"ABCFDE"]
+    assert "50% read, 50% update" in lines[1]
+    assert [item["key"] for item in (await one_node.bus.ok("scan"))["items"]] == ["user1"]
+
+
+@needs_proc
+@pytest.mark.usefixtures("nats_binary")
+async def test_ycsb_in_a_private_cluster_shows_the_cpu_time_of_the_nodes(tmp_path: Path):
+    rows = (await measured(tmp_path, "bus_kv", "bench", "ycsb", "--nodes=1"))["workloads"]
+    assert [row["workload"] for row in rows] == ["load", *"ABCFDE"]
+    assert rows[0]["operations"] == 1500
+    assert min(row["operations_per_s"] for row in rows) > 0
+    assert sum(row["nodes_cpu_us"] for row in rows) > 0
+
+
 @pytest.mark.slow
 @needs_proc
 @pytest.mark.usefixtures("nats_binary")
@@ -83,6 +105,10 @@ async def test_bench_shows_what_keys_cost(tmp_path: Path):
         ("--sizing --profile", "cannot be combined"),
         ("--sizing scan", "--sizing measures puts"),
         ("--profile --nats nats://127.0.0.1:1", "omit --nats"),
+        ("ycsb --profile", "omit --profile"),
+        ("ycsb --sizing", "omit --sizing"),
+        ("ycsb --distribution uniform", "omit --distribution"),
+        ("ycsb --value-bytes 100", "omit --value-bytes"),
     ],
 )
 async def test_bench_refuses_conflicting_options(words: str, reason: str):
