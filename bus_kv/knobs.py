@@ -26,7 +26,7 @@ SCAN_LIMIT_DEFAULT = 100
 SCAN_LIMIT_MAX = 10_000
 """Items in one page. A page also ends when the reply is full."""
 PAGE_TIMEOUT_MS = 3500
-"""Time limit for one page of a scan or history. A page that is not cached may visit every key of its group."""
+"""Time limit for one page of a scan or history. It may wait for the index, a flush or the disk."""
 WAIT_MS_MAX = 30_000
 """Longest time that one poll of a watch waits for a change."""
 DELETE_PREFIX_KEYS_MAX = 1000
@@ -38,6 +38,8 @@ SQL_NICENESS = 5
 LISTED_CLIENTS_MAX = 500_000
 """Clients that a replica lists in memory. While more have written within `dedup_window_ms`, the first writes of each
 new client wait for a read from disk."""
+MEMORY_MB_MIN = 512
+"""The least memory that a node can be given."""
 REPLICATION_FACTOR_MAX = 7
 READ_LEASE_MS_MAX = 100
 """The longest read lease. A node that starts assumes that it has granted this much, so no release may lower it."""
@@ -103,16 +105,18 @@ class Knobs:
 
     # ---- For operators: memory and disk of a node ----
 
-    cache_bytes: int = 256 << 20
-    """Size of the cache (`--cache-mb`). Older records are read from disk."""
-    duckdb_memory_mb: int = 1024
-    """Memory limit of DuckDB, which mostly holds its index of the keys."""
+    memory_mb: int = 0
+    """Memory of a node (`--memory-mb`; default: half of what the process may use). It bounds the number of keys."""
+    cache_bytes: int = 0
+    """Size of the cache (`--cache-mb`; default: a share of `memory_mb`). Other values are read from disk."""
+    duckdb_memory_mb: int = 0
+    """Memory limit of DuckDB (default: a share of `memory_mb`)."""
     flush_interval_ms: int = 4000
     """Approximate interval at which committed operations are flushed to DuckDB."""
     flush_bytes: int = 32 << 20
     """Unflushed bytes that trigger an early flush."""
     unflushed_bytes_max: int = 128 << 20
-    """Unflushed bytes beyond which writes fail with OVERLOADED."""
+    """Unflushed bytes beyond which writes fail with OVERLOADED. A small `memory_mb` lowers this."""
     log_keep_bytes: int = 64 << 20
     """Flushed entries that the log always keeps, so that replicas can catch up."""
     log_bytes_max: int = 1 << 30
@@ -143,7 +147,7 @@ class Knobs:
     sql_result_mb: int = 128
     """Encoded size of one result. A node keeps up to three times this for results that are being fetched."""
     sql_memory_mb: int = 1024
-    """Memory limit of a query process. A node runs up to two."""
+    """Memory limit of a query process. A node runs up to two. A small `memory_mb` lowers this."""
 
     # ---- For tests: timeouts. Tests and the simulator shorten them to reach rare states quickly. ----
 
@@ -205,9 +209,11 @@ class Knobs:
     dedup_clients_max: int = 100_000
     """Clients whose last request number is remembered after `dedup_window_ms`."""
     expire_batch_operations_max: int = 1000
-    """Expirations per batch, so that a mass expiry does not delay requests."""
-    lifetimes_ahead: int = 20_000
-    """Approximate number of upcoming expirations that a primary loads from disk."""
+    """Approximate number of expirations per batch, so that a mass expiry does not delay requests."""
+    index_leaf_keys: int = 96
+    """Keys in one leaf of the index. A look-up decodes them all."""
+    index_page_keys: int = 16_320
+    """Keys that a replica adds to its index in one turn while it reads them from disk."""
     client_window_messages: int = 4
     """Messages in flight per lane. Further calls gather in the next message."""
     client_fill_operations: int = 256

@@ -8,7 +8,9 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from bus_kv.knobs import MEMORY_MB_MIN
 from bus_kv.runtime.connection import ConnectionConfigError, server_option
+from bus_kv.runtime.memory import default_memory_mb
 from bus_kv.runtime.process import (
     FAILED,
     USAGE,
@@ -32,13 +34,28 @@ def parser() -> argparse.ArgumentParser:
         "--zone", help="failure zone; the replicas of a group are spread over zones (also BUS_KV_ZONE, or --config)"
     )
     parser.add_argument("--weight", type=int, default=1, help="relative share of the load")
-    parser.add_argument("--cache-mb", type=int, help="size of the value cache in MiB (default 256)")
+    parser.add_argument(
+        "--memory-mb",
+        type=int,
+        help="memory in MiB (default: half of what the process may use; also BUS_KV_MEMORY_MB, or --config)",
+    )
+    parser.add_argument("--cache-mb", type=int, help="size of the value cache in MiB (default: a share of the memory)")
     parser.add_argument(
         "--rebuild", action="store_true", help="set the state (state.duckdb) aside and rebuild it from the log"
     )
     add_connection(parser)
     add_server_options(parser)
     return parser
+
+
+def _memory_mb(config: Path | None, flag: int | None, knob: int) -> int:
+    """Raises ValueError and ConnectionConfigError."""
+    given = server_option("memory_mb", config=config, env=os.environ, flag=(knob or None) if flag is None else flag)
+    if given is None:
+        return default_memory_mb()
+    if not str(given).isdecimal() or int(str(given)) < MEMORY_MB_MIN:
+        raise ValueError(f"--memory-mb must be a number of at least {MEMORY_MB_MIN}, not {given}")
+    return int(str(given))
 
 
 def main() -> int:
@@ -56,6 +73,7 @@ def main() -> int:
     try:
         connection = connection_of(arguments, os.environ, f"bus_kv node {arguments.id}")
         knobs = knobs_of(arguments)
+        knobs = replace(knobs, memory_mb=_memory_mb(arguments.config, arguments.memory_mb, knobs.memory_mb))
         if arguments.cache_mb is not None:
             knobs = replace(knobs, cache_bytes=arguments.cache_mb << 20)
         zone = server_option("zone", config=arguments.config, env=os.environ, flag=arguments.zone)

@@ -24,6 +24,7 @@ from bus_kv.knobs import MILLISECOND_NS, Knobs
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.messages import EPOCHS_AHEAD_MAX, Heartbeat, Run
 from bus_kv.protocol.shard_map import Member, ShardMap, are_different_clusters
+from nodes.memory import Budget
 from nodes.payload import PayloadLimits
 from nodes.replica import Replicas
 from nodes.samples import Samples
@@ -116,7 +117,7 @@ class Context:
         self.is_short_of_subscriptions = False
         """`Weights` sets these three fields of the heartbeat."""
         self.loads = Loads(knobs.load_window_s)
-        self.replicas = Replicas()
+        self.replicas = Replicas(Budget.of(knobs))
         self.parts: dict[str, Mark] = {}
         """The parts of hand-overs on this node's disk, by name."""
         self.dropped = Dropped()
@@ -126,6 +127,7 @@ class Context:
         self.samples = Samples(self.operations, self.endpoints)
         self.log_stalled = ""
         """The reason why the log cannot write, or empty."""
+        self.maintenance_failure = ""
         self.flush_stalled = ""
         """The reason why the state cannot write, or empty."""
         self._effects: list[Effect] = []
@@ -166,6 +168,16 @@ class Context:
         if self.log_stalled:
             return f"cannot write its log: {self.log_stalled}"
         return f"cannot write its state: {self.flush_stalled}" if self.flush_stalled else ""
+
+    @property
+    def strains(self) -> list[str]:
+        """Problems that an operator has to mend, although the node still serves."""
+        strains = [
+            "has no memory for new keys: delete keys, raise its --memory-mb, or add nodes"
+        ] * self.replicas.is_full
+        return strains + (
+            [f"cannot maintain its state: {self.maintenance_failure}"] if self.maintenance_failure else []
+        )
 
     def cannot_write(self) -> BusKVError:
         return ShardUnavailable(f"node {self.config.id} {self.trouble}; send it again")

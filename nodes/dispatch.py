@@ -8,9 +8,10 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from bus_kv.core.disk import LogRead, MiddleKey, RangeSizes
+from bus_kv.core.disk import LogRead
 from bus_kv.core.machine import Publish
 from bus_kv.errors import MalformedRequest
+from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS
 from bus_kv.protocol.codec import decode_cbor, encode_cbor, shaped
 from bus_kv.protocol.messages import (
     HEARTBEAT_REQUEST,
@@ -26,6 +27,7 @@ from bus_kv.protocol.messages import (
     check,
     checked_ranges,
 )
+from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.shard_map import group_to_document, to_document
 from nodes.replication.follower import reply_to_fetch
 from nodes.replication.local_log import NOT_PRIMARY, refusal
@@ -43,6 +45,8 @@ if TYPE_CHECKING:
     from nodes.groups.hand_over import HandOvers
     from nodes.groups.snapshot import Snapshots
     from nodes.groups.transport import Transport
+    from nodes.kv.index import Index
+    from nodes.replica import Replica
     from nodes.replication.local_log import Reply
     from nodes.sql.query import SqlGateway
 
@@ -209,12 +213,10 @@ class Control:
         if replica is None:
             return reply(refusal(NOT_PRIMARY))
 
-        def on_sizes(rows: list[Any], failure: str | None) -> None:
-            count = {"type": "count", "keys": sum([keys for keys, _ in rows])}
-            reply(count if failure is None else refusal(failure))
+        def count(index: Index) -> None:
+            reply({"type": "count", "keys": sum([index.sizes(*pair)[0] for pair in ranges.pairs])})
 
-        query = RangeSizes(0, replica.id, ranges.pairs)
-        return replica.store.flusher.barrier(lambda: self._node.query_disk(query, on_sizes))
+        return self._with_index(replica, ranges, count)
 
     def _on_middle(self, fields: dict[str, Any], reply: Reply) -> None:
         """Find the token that halves a shard's keys or its load."""
@@ -224,13 +226,15 @@ class Control:
             return reply(refusal("this replica does not serve the range"))
         if fields["by_load"]:
             return reply({"type": "middle", "key": replica.store.key_sample.middle(start, end)})
+        ranges = Ranges.of([(start, end)])
+        return self._with_index(
+            replica, ranges, lambda index: reply({"type": "middle", "key": index.middle(start, end)})
+        )
 
-        def on_key(rows: list[Any], failure: str | None) -> None:
-            if failure is None:
-                reply({"type": "middle", "key": rows[0] if rows else None})
-
-        query = MiddleKey(0, replica.id, start, end)
-        return replica.store.flusher.barrier(lambda: self._node.query_disk(query, on_key))
+    def _with_index(self, replica: Replica, ranges: Ranges, use: Callable[[Index], None]) -> None:
+        """Call `use` when the index has these ranges. If that takes long, the coordinator asks again."""
+        store, deadline_ns = replica.store, self._node.now_ns + PAGE_TIMEOUT_MS * MILLISECOND_NS
+        store.indexer.when_indexed(ranges, deadline_ns, lambda: use(store.table.index()))
 
     def _on_remembered(self, _fields: dict[str, Any], reply: Reply) -> None:
         """Report this node's map and group records, so that a lost map can be restored (R10)."""

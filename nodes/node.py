@@ -21,6 +21,7 @@ from bus_kv.core.machine import (
     Checkpointed,
     FlushStalled,
     Halt,
+    MaintenanceFailed,
     Publish,
     Ready,
     Received,
@@ -32,6 +33,7 @@ from bus_kv.core.machine import (
 )
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded
+from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.batch import Sizes
 from bus_kv.protocol.codec import codec_of, context_in, decode_body, encode_cbor
 from bus_kv.protocol.format import FORMATS, UnusableFormat, can_use
@@ -88,6 +90,8 @@ STRANGERS_MAX = 16
 """Maximum number of heartbeats kept for nodes that are not in the map yet."""
 
 _next_ns: Callable[[Timers[Any]], int] = attrgetter("next_ns")
+SHARE_INTERVAL_NS = 100 * MILLISECOND_NS
+"""Shortest interval at which the memory is divided again."""
 
 
 class NodeMachine(Context):
@@ -150,6 +154,8 @@ class NodeMachine(Context):
         """Group -> the status and epoch that were last logged for the operator."""
         self._appended: deque[tuple[int, list[Replica], list[Callable[[], None]]]] = deque()
         """Appends in flight: (ticket, replicas with rows in it, callbacks)."""
+        self._shared_until_ns = 0
+        self._logged_strains: list[str] = []
         self._logged_map = self.map
         """The map as of the last append."""
 
@@ -176,11 +182,15 @@ class NodeMachine(Context):
                 self._stall(log=reason)
             case FlushStalled(reason):
                 self._stall(state=reason)
+            case MaintenanceFailed(reason):
+                self.maintenance_failure = reason
+                self._note_strains()
             case Checkpointed(lasts):
                 for group in [group for group in lasts if group in self.replicas]:
                     self.replicas.use(group).store.flusher.checkpointed = lasts[group]
             case Answered(ticket, rows, failure):
                 self._disk_queries.pop(ticket)(rows, failure)
+                self._share_memory()  # an index that grows has flushes, or reads pages of keys
             case RowsWanted():
                 self.sql.on_rows_wanted(event)
 
@@ -344,6 +354,19 @@ class NodeMachine(Context):
         if log.is_active:
             return [f"this node is the primary of group {replica.id} in epoch {epoch}"]
         return [f"this node follows {log.primary} in group {replica.id}, epoch {epoch}"]
+
+    def _share_memory(self) -> None:
+        if self.now_ns >= self._shared_until_ns:
+            self._shared_until_ns = self.now_ns + SHARE_INTERVAL_NS
+            self.replicas.share_limits()
+            self._note_strains()
+
+    def _note_strains(self) -> None:
+        before, self._logged_strains = self._logged_strains, self.strains
+        for strain in [strain for strain in self._logged_strains if strain not in before]:
+            self.warn(f"this node {strain}")
+        if before != self._logged_strains:
+            self.beat()
 
     def _stall(self, log: str | None = None, state: str | None = None) -> None:
         """Record why the log or the state cannot write. An empty reason ends the stall; None changes nothing."""

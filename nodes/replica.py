@@ -35,7 +35,6 @@ from nodes.kv.request import Request, mark_quorum_only, mark_unconfirmed
 from nodes.kv.scan import Scans
 from nodes.kv.shard_sizes import ShardSizes
 from nodes.kv.store import Recovered, Store
-from nodes.kv.ttl import NEVER_MS
 from nodes.replication.log import ReplicatedLog
 
 if TYPE_CHECKING:
@@ -44,6 +43,7 @@ if TYPE_CHECKING:
     from bus_kv.core.disk import Trim
     from bus_kv.protocol.messages import RangesChange
     from bus_kv.protocol.shard_map import Group, Member
+    from nodes.memory import Budget
     from nodes.replication.local_log import Environment
 
 FETCH_TRIES = 4
@@ -83,10 +83,8 @@ class Replica:
         """Work for the next turn. It may append to the log, so it cannot be deferred work."""
 
     def resize(self, sizes: Sizes) -> None:
-        """Adopt new limits. Lookups do not shrink, because a hold may need the values that it was accepted with."""
+        """Adopt new limits."""
         self.store.sizes, self.log.entry_bytes_max = sizes, sizes.entry
-        loader = self.store.loader
-        loader.values_bytes_max = max(loader.values_bytes_max, sizes.entry)
 
     # ---- batches ----
 
@@ -185,7 +183,7 @@ class Replica:
         log = self.log
         if log.is_active:
             self._expiry.expire()
-            log.advance_time(time_ms)  # the task may wait for its last batch, or for the disk
+            log.advance_time(time_ms)  # the task may wait for its last batch
         log.reply_when_confirmed("quorum", request.deadline_ns, partial(self._submit_again, request), None, log.last[1])
 
     # ---- refusals ----
@@ -278,8 +276,7 @@ class Replica:
     def next_deadline_ns(self) -> int:
         if self._to_defer or self._next_turn:
             return self.log.now_ns
-        may_expire = self.log.is_active and self.store.expiries.first_ms != NEVER_MS
-        expiry_ns = self._expiry.next_ns() if may_expire else NEVER_NS
+        expiry_ns = self._expiry.next_ns() if self.log.is_active else NEVER_NS
         return min(self.log.next_deadline_ns(), self.store.next_deadline_ns(), expiry_ns)
 
     def on_deadline(self, now_ns: int) -> None:
@@ -353,20 +350,23 @@ class Replica:
     # ---- delete_prefix: find a page of keys, then delete them in one batch ----
 
     def _find_keys(self, request: Request, query: ScanRequest, ranges: list[tuple[bytes, bytes]]) -> None:
-        on_page = partial(self._delete_keys, request, query, ranges[1:])
+        if request.is_answered:  # it has timed out
+            return None
+        on_page = partial(self._delete_keys, request, query, ranges)
         if not ranges:
             return on_page({"items": [], "next": None})
         start, end = ranges[0]
-        self._scans.scan(replace(query, start=start, end=end), on_page, request.deadline_ns)
+        return self._scans.scan(replace(query, start=start, end=end), on_page, request.deadline_ns)
 
     def _delete_keys(
-        self, request: Request, query: ScanRequest, rest: list[tuple[bytes, bytes]], page: dict[str, Any] | BusKVError
+        self, request: Request, query: ScanRequest, ranges: list[tuple[bytes, bytes]], page: dict[str, Any] | BusKVError
     ) -> None:
-        """Delete the keys of `page`. If it has none, continue with the ranges in `rest`."""
+        """Delete the keys of `page`. It is from the first of `ranges`. If it has none, continue after it."""
         if isinstance(page, BusKVError):
             return request.respond(page)
-        if rest and not page["items"] and page["next"] is None:
-            # One range per turn: there may be thousands of empty ones.
+        rest = ranges[1:] if page["next"] is None else [(page["next"], ranges[0][1]), *ranges[1:]]
+        if rest and not page["items"]:
+            # One page per turn: there may be thousands of empty ones.
             return self._next_turn.append(partial(self._find_keys, request, query, rest))
         batch = delete_prefix_batch(query, {**page, "next": rest[0][0]} if rest else page)
         batch.traces = [(0, len(batch), request.trace)] if request.trace else []
@@ -463,7 +463,10 @@ class Replicas(dict[str, Replica]):
     end of a turn processes only the replicas that were used, so an idle group costs nothing.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, budget: Budget) -> None:
+        self._budget = budget
+        self.is_full = False
+        """Whether the indexes have used up their memory, so that the primaries refuse new keys."""
         self.dirty: dict[str, Replica] = {}
         """The replicas that the end of this turn processes. An acknowledgement or a get that changes no more than a
         number leaves its replica clean."""
@@ -475,18 +478,22 @@ class Replicas(dict[str, Replica]):
 
     def put(self, replica: Replica) -> None:
         self[replica.id] = replica
-        self._share_limits()
+        self.share_limits()
         self.use(replica.id)
 
     def remove(self, group: str) -> None:
         for groups in (self, self.dirty, self.deferred, self._deadlines_ns):
             groups.pop(group, None)
-        self._share_limits()
+        self.share_limits()
         self.note_deadlines(())
 
-    def _share_limits(self) -> None:
+    def share_limits(self) -> None:
+        """Divide the node's limits among the replicas. The caches get the memory that the indexes leave."""
+        index_bytes = sum([replica.store.table.index_bytes for replica in self.values()])
+        self.is_full = index_bytes > self._budget.index_bytes
         for replica in self.values():
-            replica.store.share_with(len(self))
+            replica.store.share_with(len(self), self._budget.cache_bytes(index_bytes))
+            replica.store.is_full = self.is_full
 
     def use(self, group: str) -> Replica:
         """Apply the replica's committed entries, run its deferred work, mark it dirty and return it."""

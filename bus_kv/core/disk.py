@@ -5,6 +5,7 @@ An effect with a ticket completes with an event. "->" in a docstring describes t
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -268,8 +269,7 @@ class Flush:
     """The size of the flushed entries in the log, in bytes."""
 
 
-@dataclass(frozen=True, slots=True)
-class Unread:
+class Unread(Struct, frozen=True, gc=False):
     """Placeholder for a value on disk, with its length."""
 
     value_bytes: int
@@ -280,74 +280,35 @@ class Unread:
 
 @dataclass(slots=True)
 class Lookup:
-    """Read records by key -> [reached, (key, value, epoch, seq, expires_at)…]. Absent keys are omitted.
+    """Read records by key -> [(key, value, epoch, seq, expires_at)], in any order. Absent keys are omitted.
 
-    The records of `heads` come first, with `Unread` as their value. Those of `whole` follow in order until their
-    values reach `bytes_max`. `reached` is the number of keys of `whole` that were processed, at least one.
+    The records of `heads` have `Unread` as their value. The sender bounds the size of the values of `whole`.
     """
 
     ticket: int
     group: str
     heads: list[bytes]
     whole: list[bytes]
-    bytes_max: int
+
+
+NEVER_MS = 2**62
+HEAD = struct.Struct("5q")
+"""The head of a record: value length, epoch, seq, expires_at or NEVER_MS, and position in the cache or 0."""
 
 
 @dataclass(slots=True)
-class RangeRead:
-    """Read the records of [start, end) in key order -> [(key, value, epoch, seq, expires_at)].
+class KeysIn:
+    """Read the first keys of these ranges -> [walk, end, ascending keys, their packed `HEAD`s].
 
-    The read ends after `limit` records, or when keys and values reach `bytes_max`. Without `values`, all values are
-    None.
+    The page has all keys from the start of the first range up to `end`, which lies in that range or is its end. They
+    are at most `count`. With `walk` from the page before, the keys may have been read together with that page.
     """
 
     ticket: int
     group: str
-    start: bytes
-    end: bytes | None
-    limit: int
-    bytes_max: int
-    reverse: bool = False
-    values: bool = True
-    keys: tuple[bytes, bytes | None] | None = None
-    """For a hash keyspace: the range that the key must be in, ignoring its hash prefix."""
-
-    def goes_on(self, rows: list[Any]) -> bool:
-        """Return whether the range may have more records after `rows`."""
-        sizes = sum([len(row[0]) + len(row[1] or b"") for row in rows])
-        return len(rows) >= self.limit or sizes >= self.bytes_max
-
-
-@dataclass(slots=True)
-class RangeCount:
-    """Count the keys in [start, end) -> [count]. `keys` is as in `RangeRead`."""
-
-    ticket: int
-    group: str
-    start: bytes
-    end: bytes | None
-    keys: tuple[bytes, bytes | None] | None = None
-
-
-@dataclass(slots=True)
-class KeysAfter:
-    """Read keys in table order from position `after` -> [(next position, [keys])], or [] at the end."""
-
-    ticket: int
-    group: str
-    after: int
+    ranges: Ranges
     count: int
-
-
-@dataclass(slots=True)
-class Expiring:
-    """Read up to `limit` records with a TTL, ordered by (expires_at, key) and starting after `after` ->
-    [(expires_at, key, seq, epoch, length of the value)]."""
-
-    ticket: int
-    group: str
-    after: tuple[int, bytes]
-    limit: int
+    walk: int = 0
 
 
 @dataclass(slots=True)
@@ -382,7 +343,7 @@ class ChangesRead:
     seq, token, value, kind, outcome, time_ms, expires_at)…].
 
     The read ends after `limit` rows, or when their values reach `bytes_max`. `details` appends (request id, is_txn,
-    trace id) to each row. `keys` is as in `RangeRead`.
+    trace id) to each row. In a hash keyspace, `keys` is the range that the user's key must be in.
     """
 
     ticket: int
@@ -484,25 +445,6 @@ class ClientsOf:
 
 
 @dataclass(slots=True)
-class MiddleKey:
-    """Estimate the median key of [start, end) -> [key], or [] if there are fewer than two keys."""
-
-    ticket: int
-    group: str
-    start: bytes
-    end: bytes
-
-
-@dataclass(slots=True)
-class RangeSizes:
-    """Measure ascending, disjoint ranges -> [(keys, bytes)], counted as in a mark."""
-
-    ticket: int
-    group: str
-    ranges: Sequence[tuple[bytes, bytes]]
-
-
-@dataclass(slots=True)
 class SaveRecords:
     """Export a group's records to Parquet files in the data directory, one per keyspace with records -> [paths]."""
 
@@ -537,20 +479,6 @@ class Drop:
     group: str
 
 
-PointQuery: TypeAlias = (
-    Lookup
-    | RangeRead
-    | RangeCount
-    | KeysAfter
-    | Expiring
-    | RequestsOf
-    | HistoryOf
-    | SnapshotRead
-    | ClientsOf
-    | MiddleKey
-    | RangeSizes
-    | SaveRecords
-    | ChangesRead
-)
+PointQuery: TypeAlias = Lookup | KeysIn | RequestsOf | HistoryOf | SnapshotRead | ClientsOf | SaveRecords | ChangesRead
 ScanStep: TypeAlias = BeginRead | ReadChunk | EndRead
 Query: TypeAlias = PointQuery | Sql | Feed | ScanStep

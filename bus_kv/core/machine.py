@@ -121,6 +121,13 @@ class FlushStalled:
 
 
 @dataclass(slots=True)
+class MaintenanceFailed:
+    """Upkeep of the state, such as a checkpoint, has failed and will be retried. An empty reason ends that."""
+
+    reason: str
+
+
+@dataclass(slots=True)
 class Checkpointed:
     """DuckDB's main file contains each group's log up to these seqs, independently of its write-ahead log."""
 
@@ -150,6 +157,7 @@ Event: TypeAlias = (
     | Stored
     | Answered
     | FlushStalled
+    | MaintenanceFailed
     | Checkpointed
     | RowsWanted
 )

@@ -27,6 +27,7 @@ from bus_kv.protocol.shard_map import majority
 from bus_kv.runtime.background import Background, Blocking, blocking
 from bus_kv.runtime.connection import ConnectOptions
 from bus_kv.runtime.extra import missing_extra
+from bus_kv.runtime.memory import default_memory_mb
 from bus_kv.runtime.nats_bus import NatsBus
 from bus_kv.subjects import is_id
 
@@ -181,6 +182,7 @@ class LocalCluster:
             "BUS_KV_LOG_FORMAT": os.environ.get("BUS_KV_LOG_FORMAT") or "text",
             # Jaeger labels spans with the service name only.
             "OTEL_SERVICE_NAME": id,
+            "BUS_KV_MEMORY_MB": os.environ.get("BUS_KV_MEMORY_MB") or str(default_memory_mb(len(self.node_ids))),
         }
         return Child(id, argv, env, self.folder / f"{id}.log", self._guard)
 

@@ -125,6 +125,8 @@ class Heartbeat:
     """Whether the node leads all groups and is so busy that its backups should pass plain requests on unread."""
     is_short_of_subscriptions: bool = False
     """Whether NATS has recently refused such a subscription."""
+    strains: list[str] = field(default_factory=list)
+    """Problems that an operator has to mend, such as a lack of memory. Unlike `trouble`, they change no role."""
     _by_id: dict[str, ReplicaReport] | None = field(default=None, init=False, compare=False, repr=False)
 
     def report(self, group: str) -> ReplicaReport | None:

@@ -18,15 +18,15 @@ from bus_kv.core.timers import NEVER_NS
 from bus_kv.knobs import MILLISECOND_NS
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from nodes.kv.write import logged_writes
+from nodes.memory import Budget
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.logged import LoggedBatch
-    from nodes.kv.cache import Table, Writes
     from nodes.kv.ownership import Ownership
-    from nodes.kv.ttl import ExpiryQueue
+    from nodes.kv.table import Table, Writes
 
 READS_FIRST_NS = 1000 * MILLISECOND_NS
 """After a flush has forced a disk read to restart, the next flush waits up to this long for the read."""
@@ -69,7 +69,6 @@ class Flusher:
         group: str,
         mark: Mark,
         table: Table,
-        expiries: ExpiryQueue,
         ranges: Ownership,
         knobs: Knobs,
         query_disk: Callable[[Any, Any], None],
@@ -91,10 +90,13 @@ class Flusher:
         self.replicas = 1
         """The number of replicas that share the node's limits."""
         self._group, self._ranges = group, ranges
-        self._table, self._expiries, self._knobs = table, expiries, knobs
+        self._table, self._knobs = table, knobs
         self._query_disk = query_disk
         self._waiting: deque[Committed] = deque()
-        self._flush_bytes_max = min(2 * knobs.flush_bytes, (knobs.duckdb_memory_mb << 20) // FLUSH_MEMORY_SHARE)
+        budget = Budget.of(knobs)
+        self._unflushed_bytes_max = budget.unflushed_bytes
+        self._due_bytes = min(knobs.flush_bytes, budget.unflushed_bytes // 4)
+        self._flush_bytes_max = min(2 * knobs.flush_bytes, (budget.duckdb_mb << 20) // FLUSH_MEMORY_SHARE)
         self.end = mark
         """The mark of the last committed entry."""
         self._since_ns: int | None = None
@@ -143,7 +145,7 @@ class Flusher:
     @property
     def is_full(self) -> bool:
         """Whether the backlog is so large that writes must be refused."""
-        return self.bytes * self.replicas > self._knobs.unflushed_bytes_max
+        return self.bytes * self.replicas > self._unflushed_bytes_max
 
     def next_ns(self) -> int:
         """Return when the next flush is due by age or because of a barrier."""
@@ -165,9 +167,9 @@ class Flusher:
             self._delay_until_ns = now_ns + READS_FIRST_NS
         if self._since_ns is None or self._busy:
             return
-        size, knobs = self.bytes * self.replicas, self._knobs
-        is_delayed = now_ns < self._delay_until_ns and size < knobs.unflushed_bytes_max // 2
-        due = now_ns >= self.next_ns() or size >= knobs.flush_bytes * self._size_factor
+        size = self.bytes * self.replicas
+        is_delayed = now_ns < self._delay_until_ns and size < self._unflushed_bytes_max // 2
+        due = now_ns >= self.next_ns() or size >= self._due_bytes * self._size_factor
         if self._barriers or (due and not is_delayed):
             self._flush()
 
@@ -219,15 +221,9 @@ class Flusher:
         if flush.lost or flush.takes or flush.recount:
             self._correct_sizes(flush.mark.keys - mark.keys, flush.mark.data_bytes - mark.data_bytes)
         self.bytes -= flush.size
-        records = self._table.flushed()
-        self._expiries.flushed((mark.epoch, mark.last), records)
-        self._garbage.append(records)
-        if flush.lost:
-            self._table.forget(flush.lost)
-            self._expiries.lose(flush.lost)
+        self._garbage.append(self._table.flushed())
         if flush.gives or flush.takes:
             self._on_handed(flush, rows[1])
-        self._table.forget_now(self._ranges.committed)
         self._ranges.flushed(mark)
         reached = [on_done for last, on_done in self._barriers if last <= mark.last]
         self._barriers = [(last, on_done) for last, on_done in self._barriers if last > mark.last]

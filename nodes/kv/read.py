@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from bus_kv.core.disk import Lookup, RequestsOf, Unread
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import GET, READ_BYTES, UNANSWERED_BYTES, BatchReply
+from bus_kv.protocol.batch import READ_BYTES, UNANSWERED_BYTES, BatchReply
 from bus_kv.protocol.commands import COMMANDS
-from nodes.kv.cache import UNKNOWN
 from nodes.kv.dedup import DiskRuns
 from nodes.kv.locks import held_by_another
 
@@ -19,21 +18,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
 
     from bus_kv.protocol.batch import Batch
-    from nodes.kv.cache import QueryDisk, Table
+    from nodes.kv.table import Known, QueryDisk, Table
 
-    Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
-    """A record, with or without its value."""
-    Loaded: TypeAlias = dict[bytes, Known | None]
-    """Records from disk. None marks an absent key."""
-    Resume: TypeAlias = Callable[[Loaded | str], None]
-    """Receives the records, or the reason why the lookup failed."""
+    Resume: TypeAlias = Callable[[str | None], None]
+    """Receives the reason why the lookup failed, or None."""
 
 LOOKUP_KEYS_MAX = 2048
-"""Maximum number of keys in one lookup, unless a single request has more."""
+LOOKUP_BYTES_MAX = 8 << 20
+"""Limits of the keys and values of one lookup, unless a single request has more."""
 NUMBERS_MAX = 1000
 """Request numbers that a dedup query carries besides those of its oldest request."""
-UNREACHED: Known = (Unread(0), 0, 0, None)
-"""Placeholder for the record of a get that the lookup skipped because the reply was full."""
 BLOCKED_BYTES = 128
 """Size of the failure of a blocked get in a reply."""
 _NO_RECORD = (None, 0, 0, None)
@@ -102,12 +96,33 @@ def fit_values(reply: BatchReply, bytes_max: int, keep: int = 0) -> None:
     reply.outcomes = bytes(outcomes)
 
 
+def values_needed(
+    batch: Batch, records: Sequence[Any], reply_bytes: int, command_bytes: float, repeats: Container[int] = ()
+) -> list[int]:
+    """Return the operations that need the value of their record, whether memory has it or not.
+
+    These are the gets until their values fill a reply, and the commands until theirs fill a log entry. Later ones stay
+    unanswered anyway, so a request never loads much more than two messages.
+    """
+    needed = []
+    for i, (kind, record) in enumerate(zip(batch.kinds, records, strict=True)):
+        if type(record) is not tuple:
+            continue
+        if kind == b.GET and reply_bytes > 0:
+            reply_bytes -= len(record[0])
+            needed.append(i)
+        elif kind in COMMANDS and command_bytes > 0 and i not in repeats:
+            command_bytes -= len(record[0])
+            needed.append(i)
+    return needed
+
+
 @dataclass(slots=True)
 class _Miss:
-    """The keys that one request needs: `heads` without their values, `whole` with them."""
+    """The keys that one request needs: `heads` without their values, `whole` with values of these lengths."""
 
-    heads: dict[bytes, None]
-    whole: dict[bytes, None]
+    heads: list[bytes]
+    whole: dict[bytes, int]
     resume: Resume
     is_open: Callable[[], bool]
 
@@ -126,26 +141,24 @@ class _DedupQuery:
 class Loader:
     """Reads records and earlier requests from disk for parked requests.
 
-    One lookup of records is in flight at a time, and new misses wait for the next one. A lookup reads values until they
-    fill one reply. That bounds memory and is enough for the oldest request; the others may need another lookup.
-
-    A read is repeated if a flush ends while it is in flight (F3).
+    One lookup of records is in flight at a time, and the misses that arrive meanwhile share the next.
     """
 
-    def __init__(self, group: str, table: Table, query_disk: QueryDisk, reply_bytes_max: int) -> None:
+    def __init__(self, group: str, table: Table, query_disk: QueryDisk) -> None:
         self._group, self._table, self._query_disk = group, table, query_disk
-        self.values_bytes_max = reply_bytes_max
         self.misses: list[_Miss] = []
         self._busy = False
         self._dedup_queries: list[_DedupQuery] = []
         self._is_querying = False
 
-    def load_records(self, batch: Batch, cold: Container[bytes], resume: Resume, is_open: Callable[[], bool]) -> None:
-        """Queue the batch's `cold` keys for a lookup. They are skipped if `is_open` is false by then."""
-        operations = [*zip(batch.kinds, batch.keys, strict=True)]
-        heads = [key for kind, key in operations if kind != GET and key in cold]
-        whole = [k for kind, k in operations if (kind == GET or kind in COMMANDS) and k in cold]
-        self.misses.append(_Miss(dict.fromkeys(heads), dict.fromkeys(whole), resume, is_open))
+    def load_records(
+        self, heads: list[bytes], whole: dict[bytes, int], resume: Resume, is_open: Callable[[], bool]
+    ) -> None:
+        """Queue keys for a lookup, as in `_Miss`. They are skipped if `is_open` is false by then.
+
+        While `resume` runs, the table has their records, unless they have changed meanwhile.
+        """
+        self.misses.append(_Miss(heads, whole, resume, is_open))
 
     def start_lookup(self) -> None:
         """Send the queued misses to the disk, unless a lookup is in flight."""
@@ -155,56 +168,30 @@ class Loader:
         if not self.misses:
             return
         taken: list[_Miss] = []
-        heads: dict[bytes, None] = {}
-        whole: dict[bytes, None] = {}
-        keys = 0
+        keys = value_bytes = 0
         for miss in self.misses:
             keys += len(miss.heads) + len(miss.whole)
-            if taken and keys > LOOKUP_KEYS_MAX:
+            value_bytes += sum(miss.whole.values())
+            if taken and (keys > LOOKUP_KEYS_MAX or value_bytes > LOOKUP_BYTES_MAX):
                 break
             taken.append(miss)
-            heads |= miss.heads
-            whole |= miss.whole
         del self.misses[: len(taken)]
         self._busy = True
-        lookup = Lookup(0, self._group, [*heads], [*whole], self.values_bytes_max)
-        self._query_disk(lookup, partial(self._on_rows, taken, lookup, self._table.flushes))
+        whole = {key: None for miss in taken for key in miss.whole}
+        heads = {key: None for miss in taken for key in miss.heads if key not in whole}
+        lookup = Lookup(0, self._group, [*heads], [*whole])
+        self._query_disk(lookup, partial(self._on_rows, taken, lookup, self._table.range_changes))
 
-    def _on_rows(self, taken: list[_Miss], lookup: Lookup, flushes: int, rows: list[Any], failure: str | None) -> None:
-        self._busy = False
-        if failure is None and flushes != self._table.flushes:
-            self.misses = taken + self.misses
-            self._table.reads_repeated = True
-            return
-        if failure is not None:
-            for miss in taken:
-                miss.resume(failure)
-            return
-        reached = dict.fromkeys(lookup.whole[: rows[0]])
-        loaded = self._learn(dict.fromkeys(lookup.heads) | reached, rows[1:])
-        first = next((miss for miss in taken if miss.whole), None)
-        ready: list[_Miss] = []
-        left: list[_Miss] = []
+    def _on_rows(
+        self, taken: list[_Miss], lookup: Lookup, range_changes: int, rows: list[Any], failure: str | None
+    ) -> None:
+        self._busy, table = False, self._table
+        if failure is None and range_changes == table.range_changes:
+            table.loaded = {row[0]: row[1:] for row in rows}
+            table.learn(dict.fromkeys(lookup.heads) | table.loaded)
         for miss in taken:
-            is_ready = miss is first or miss.whole.keys() <= reached.keys()
-            (ready if is_ready else left).append(miss)
-        self.misses = left + self.misses
-        for miss in ready:
-            miss.resume({key: loaded.get(key, UNREACHED) for key in [*miss.heads, *miss.whole]})
-
-    def _learn(self, keys: dict[bytes, None], rows: list[Any]) -> Loaded:
-        """Return the records of `keys`. Cache those that are absent or complete, unless memory has a newer state."""
-        loaded: dict[bytes, Any] = {**keys}
-        loaded |= {key: (value, epoch, seq, ends) for key, value, epoch, seq, ends in rows}
-        get = self._table.get
-        self._table.learn(
-            {
-                key: record
-                for key, record in loaded.items()
-                if (record is None or type(record[0]) is not Unread) and get(key) is UNKNOWN
-            }
-        )
-        return loaded
+            miss.resume(failure)
+        table.loaded = {}
 
     def load_requests(
         self,

@@ -1,16 +1,12 @@
 """Estimates the keys, bytes and operations of each shard of a group, for heartbeats.
 
-Writes do no work per shard. The primary counts on disk periodically and apportions operations by a sample of keys.
+Writes do no work per shard. The primary counts in the index periodically and apportions operations by a sample of keys.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from functools import partial
-from typing import TYPE_CHECKING, Any
-
-from bus_kv.core.disk import RangeSizes
-from bus_kv.core.timers import NEVER_NS
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,8 +14,10 @@ if TYPE_CHECKING:
     from bus_kv.protocol.shard_map import Shard, ShardMap
     from nodes.kv.store import Store
 
-PAUSE_FACTOR = 50
-"""A count reads all keys, so the pause after it is this many times its duration."""
+PAUSE_NS_PER_KEY = 100
+"""A count visits every leaf of the index. With this pause after it, counts take about 1 % of the time."""
+OVERWRITES_MAX = 1024
+"""Recent overwrites that a count adds to the index. The sizes of the others follow in later counts."""
 
 
 class ShardSizes:
@@ -30,7 +28,7 @@ class ShardSizes:
         """(start token, end token, id) of each shard, ascending."""
         self._sizes: dict[str, tuple[int, int]] | None = None
         """(keys, bytes) of each non-empty shard, or None until the current bounds are counted."""
-        self._counted_seq = self._next_ns = 0
+        self._next_ns = 0
         self._operations: dict[str, float] = {}
         self._divided = 0
         """The number of the store's operations that are included in `_operations`."""
@@ -47,17 +45,18 @@ class ShardSizes:
         return {id: (*sizes.get(id, (0, 0)), round(self._operations.get(id, 0))) for id in [*sizes, *self._operations]}
 
     def count_if_due(self, map: ShardMap, on_counted: Callable[[], None]) -> None:
-        """Start a count if one is due. Call `on_counted` after the first count with new bounds."""
+        """Count the shards if that is due. Call `on_counted` after the first count with new bounds."""
         self._follow(map)
-        flusher = self._store.flusher
-        if not self._needs_count or self._next_ns == NEVER_NS or self._store.group in map.moving:
+        store, is_first = self._store, self._sizes is None
+        if not self._needs_count or store.group in map.moving or store.table.unindexed:
             return
-        if self._sizes is None:
-            self._next_ns = NEVER_NS
-            flusher.barrier(partial(self._count, on_counted))
-        elif self._counted_seq != flusher.mark.last and self._next_ns <= self._clock():
-            self._next_ns = NEVER_NS
-            self._count(lambda: None)
+        if is_first or self._next_ns <= self._clock():
+            index = store.table.index(OVERWRITES_MAX)
+            sizes = {id: index.sizes(start, end) for start, end, id in self._bounds}
+            self._sizes = {id: size for id, size in sizes.items() if size[0]}
+            self._next_ns = self._clock() + PAUSE_NS_PER_KEY * store.table.keys
+        if is_first:
+            on_counted()
 
     @property
     def _needs_count(self) -> bool:
@@ -80,16 +79,3 @@ class ShardSizes:
         for token, weight in sample:
             *_, id = self._bounds[bisect_right(self._bounds, token, key=lambda b: b[0]) - 1]
             self._operations[id] = self._operations.get(id, 0) + count * weight / total
-
-    def _count(self, on_counted: Callable[[], None]) -> None:
-        bounds, seq, since_ns = self._bounds, self._store.flusher.mark.last, self._clock()
-
-        def on_rows(rows: list[Any], failure: str | None) -> None:
-            self._next_ns = self._clock() + PAUSE_FACTOR * (self._clock() - since_ns)
-            if failure is None and bounds is self._bounds:
-                named = zip(bounds, rows, strict=True)
-                self._sizes = {id: (keys, size) for (*_, id), (keys, size) in named if keys}
-                self._counted_seq = seq
-                on_counted()
-
-        self._store.query_disk(RangeSizes(0, self._store.group, [b[:2] for b in bounds]), on_rows)

@@ -15,13 +15,13 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import repeat
+from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from bus_kv.core.disk import Ended, Flush, Mark
+from bus_kv.core.disk import Ended, Flush, Mark, Unread
 from bus_kv.core.timers import NEVER_NS
 from bus_kv.errors import BusKVError, MalformedRequest, Overloaded, ShardUnavailable
 from bus_kv.protocol import batch as b
@@ -31,9 +31,10 @@ from bus_kv.protocol.entry import DISCARDED, OPENING, RANGES, WRITE, LogRecord, 
 from bus_kv.protocol.logged import LoggedBatch, logged_in, read_write, seqs_taken, write_record
 from bus_kv.protocol.messages import checked_change, checked_group
 from bus_kv.protocol.ranges import NO_KEYSPACE
-from nodes.kv.cache import UNKNOWN, FilterBuilder, Table
 from nodes.kv.dedup import DedupWindow, DiskRuns, has_copies, run_of
+from nodes.kv.expiry import is_expired
 from nodes.kv.flush import Committed, Flusher
+from nodes.kv.indexer import Indexer
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import (
     KeySample,
@@ -44,29 +45,27 @@ from nodes.kv.ownership import (
     outside,
     part_gained_by,
 )
-from nodes.kv.read import Loader, get_reply
+from nodes.kv.read import Loader, get_reply, values_needed
 from nodes.kv.recent import Recent
-from nodes.kv.ttl import NEVER_MS, ExpiryQueue, is_expired
+from nodes.kv.table import UNKNOWN, Table, expires_at_of
 from nodes.kv.write import Evaluation, Evaluator, data_bytes_added, evaluate_plain_puts, logged_writes, rewritten
+from nodes.memory import Budget
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Sequence
 
     from bus_kv.knobs import Knobs
     from bus_kv.protocol.batch import Sizes
     from bus_kv.protocol.codec import TraceContext
     from bus_kv.protocol.entry import LogEntry
     from bus_kv.protocol.messages import RangesChange
-    from nodes.kv.cache import Writes
-    from nodes.kv.read import Known, Loaded
     from nodes.kv.request import Request
+    from nodes.kv.table import Known, Writes
 
     OnReply: TypeAlias = Callable[[BatchReply, bool], None]
     """Receives the reply, and whether a record was appended for it."""
 
 
-FORGET_PAUSE_NS = 3_000_000
-"""Pause between two steps that remove lost keys from memory."""
 TURNS_MAX = 32
 """Every write searches the uncommitted turns. While nothing commits, further writes join the last of this many."""
 
@@ -150,22 +149,21 @@ class Store:
         mark = recovered.mark
         self.group, self.knobs, self.sizes = group, knobs, sizes
         self.query_disk, self._clock, self._trace = query_disk, clock, trace
-        self.table = Table(mark, knobs.cache_bytes)
-        self.expiries = ExpiryQueue(knobs.lifetimes_ahead)
+        self.table = Table(mark, Budget.of(knobs).cache_bytes(0), knobs.index_leaf_keys)
+        self.is_full = False
+        """Whether the node has no memory for new keys."""
         self.ranges = Ownership(mark)
         self.locks = Locks(mark.held)
-        self.flusher = Flusher(
-            group, mark, self.table, self.expiries, self.ranges, knobs, self._send_flush, phase, self._on_handed
-        )
-        self.loader = Loader(group, self.table, query_disk, sizes.entry)
-        self._filter_builder = FilterBuilder(group, self.table, query_disk)
+        self.flusher = Flusher(group, mark, self.table, self.ranges, knobs, self._send_flush, phase, self._on_handed)
+        self.loader = Loader(group, self.table, query_disk)
+        self.indexer = Indexer(self, clock)
         self._dedup = DedupWindow(knobs, recovered.clients, mark.time_ms)
         self._trimmed_at = (0, 0)
         """The applied and the flushed seq when the dedup window was last brought within its limits."""
         self.key_sample = KeySample()
         self.recent = Recent(knobs.watch_buffer_bytes)
         self._origins = mark.origins
-        self.operations = self.cache_misses = self.rollbacks = 0
+        self.operations = self.cache_misses = 0
         """Counters since the store was created."""
         self._parts, self.inherited = recovered.parts, mark.inherited
         self._time_ms, self._created, self._set_back = mark.time_ms, mark.created, mark.set_back
@@ -177,11 +175,9 @@ class Store:
         self._has_written = False
         """Whether the last item of `_uncommitted` belongs to this turn."""
         self._parked: dict[_Parked, None] = {}
-        self._parked_bytes = self._forget_ns = 0
-        self._loaded: Loaded = {}
-        """Records from disk for the request that is being resumed."""
+        self._parked_bytes = 0
         self._resumed: Request | None = None
-        """The request that `_loaded` belongs to."""
+        """The request that is being executed after a lookup."""
         self._must_wait: Callable[[Batch], bool] | None = None
         self._held_back: list[_Parked] = []
 
@@ -198,8 +194,6 @@ class Store:
     def execute(self, request: Request, on_reply: OnReply, disk: DiskRuns | None = None) -> None:
         """Execute a validated batch. A refusal of the whole batch goes directly to `request.respond`."""
         batch = request.batch
-        if self._resumed is not None and self._resumed is not request:
-            self._loaded = {}  # a reply's callback sent this request, which may need unread values
         if self._must_wait is not None and self._must_wait(batch):
             parked = _Parked(request, on_reply, batch, len(request.raw))
             return self._held_back.append(parked) if self._try_park(parked) else None
@@ -226,11 +220,11 @@ class Store:
         batch = request.batch
         if len(self._parked) > self.knobs.calls_max:
             return request.respond(Overloaded(f"group {self.group} has too many reads in flight"))
-        records, is_known = self._committed(batch.keys)
-        if not is_known and request.is_impatient:
-            return self._refuse_cold(request, records)
-        if not is_known:
-            return self._park(_Parked(request, on_reply, batch, len(request.raw)), records)
+        records, is_hot = self._committed(batch.keys)
+        if not is_hot and (cold := self._cold(request, batch, records)):
+            if request.is_impatient:
+                return self._refuse_cold(request, cold)
+            return self._load_records(_Parked(request, on_reply, batch, len(request.raw)), records, cold)
         self.operations += len(records)
         self.key_sample.add(batch.keys)
         return on_reply(self._read(batch, records), False)
@@ -259,14 +253,16 @@ class Store:
         raw = batch.encode() if has_held_writes else request.raw
         if disk is not None and disk.flushes != self.table.flushes:
             disk = None  # a flush has made this disk read stale (F3)
-        cold = self._dedup.cold(batch) if disk is None else []
-        records, is_known = self.latest(batch.keys)
-        if request.is_impatient and (cold or not is_known):
-            return self._refuse_cold(request, records, cold)
+        old = self._dedup.cold(batch) if disk is None else []
+        records, is_hot = self.latest(batch.keys)
+        repeats = self._dedup.seen(batch, disk) if not (is_hot or old) and batch.has_commands else ()
+        cold = [] if is_hot else self._cold(request, batch, records, repeats)
+        if request.is_impatient and (old or cold):
+            return self._refuse_cold(request, sorted({*old, *cold}))
+        if old:
+            return self._load_requests(_Parked(request, on_reply, batch, len(raw)))
         if cold:
-            return self._park(_Parked(request, on_reply, batch, len(raw)))
-        if not is_known:
-            return self._park(_Parked(request, on_reply, batch, len(raw), disk), records)
+            return self._load_records(_Parked(request, on_reply, batch, len(raw), disk), records, cold)
         self.operations += len(records)
         self.key_sample.add(batch.keys)
         records = self._expire_before(batch.keys, records)
@@ -284,29 +280,26 @@ class Store:
         seen = self._dedup.seen(batch, disk)
         epoch, first = self.log.epoch, self.log.last[1] + 1
         only_puts = batch.kinds.count(b.PUT) == len(records)
-        if only_puts and not (seen or self.locks or batch.conditions or (batch.clients and has_copies(batch))):
+        is_plain = only_puts and not (seen or self.locks or batch.conditions or self.is_full)
+        if is_plain and not (batch.clients and has_copies(batch)):
             return evaluate_plain_puts(batch, records, epoch, first, self.log.clock_ms if batch.ttls_ms else 0)
         position = epoch, first, self.log.clock_ms
-        return Evaluator(batch, records, position, seen, self.locks.end, self.sizes).evaluate()
+        return Evaluator(batch, records, position, seen, self.locks.end, self.sizes, self.is_full).evaluate()
 
     def _committed(self, keys: Sequence[bytes]) -> tuple[list[Any], bool]:
-        """Return the committed record of each key (see `Table.get`), and whether none is UNKNOWN."""
+        """Return the committed record of each key (see `Table.get`), and whether all were hot."""
         try:
-            return [*map(self.table.young.__getitem__, keys)], True  # hot path: all are cached
+            return [*map(self.table.hot.__getitem__, keys)], True
         except KeyError:
-            records = [*map(self.table.get, keys)]
-        if self._loaded:
-            loaded = map(self._loaded.get, keys, repeat(UNKNOWN))
-            records = [m if r is UNKNOWN else r for r, m in zip(records, loaded, strict=True)]
-        return records, UNKNOWN not in records
+            return [*map(self.table.get, keys)], False
 
     def latest(self, keys: Sequence[bytes]) -> tuple[list[Any], bool]:
-        """Return the record of each key at the end of the log, and whether none is UNKNOWN."""
-        records, is_known = self._committed(keys)
+        """Return the record of each key at the end of the log, and whether all were hot."""
+        records, is_hot = self._committed(keys)
         for turn in self._uncommitted:  # oldest first
             if not turn.writes.keys().isdisjoint(keys):
                 records = [*map(turn.writes.get, keys, records)]
-        return records, is_known or UNKNOWN not in records
+        return records, is_hot
 
     # ---- step 2: append to the log ----
 
@@ -332,8 +325,6 @@ class Store:
         if trace:
             self._trace("log commit", trace)
         self._remember(logged)
-        if batch.ttls_ms:
-            self.expiries.add(evaluation.writes)
         if not self._has_written and len(self._uncommitted) < TURNS_MAX:
             self._uncommitted.append(_Uncommitted(first))
             self._has_written = True
@@ -435,16 +426,11 @@ class Store:
                 self._last_delete = entry.epoch, entry.last
             keys += logged.outcomes.count(b.CREATED) - deleted
             data_bytes += logged.data_bytes
-        # A regained key is new, even if its lost record is still cached.
-        if self.ranges.is_changing:
-            self.table.evict(writes)
         self.table.apply(writes, batches, keys, data_bytes)
 
     def rollback(self, reason: str) -> None:
         """Forget uncommitted writes and fail parked requests. The writes return through `apply` if they do commit."""
         self.ranges.rollback()
-        self.rollbacks += 1
-        self.expiries.reset()
         self._dedup.forget_after(self.applied)
         self.locks.rollback()
         self._remembered = self.applied
@@ -465,8 +451,8 @@ class Store:
         if is_gaining and not self.flusher.is_awaited:
             self.flusher.hurry()  # the gained keys are unavailable until the primary has flushed
         self.flusher.end_turn(now_ns)
-        if is_primary:
-            self._filter_builder.build_if_needed(now_ns)
+        if self.table.unindexed:
+            self.indexer.read_on()
         if self._trimmed_at != (now := (self.applied, self.flusher.mark.last)):
             self._trimmed_at = now
             self._dedup.evict_flushed(self.flusher.mark.last)
@@ -474,42 +460,54 @@ class Store:
 
     def next_deadline_ns(self) -> int:
         parked_ns = min(map(_deadline_of, self._parked), default=NEVER_NS)
-        forget_ns = self._forget_ns if self.table.lost else NEVER_NS
-        return min(parked_ns, self.flusher.next_ns(), forget_ns)
+        return min(parked_ns, self.flusher.next_ns(), self.indexer.retry_ns)
 
     def on_deadline(self, now_ns: int) -> None:
         if late := [p for p in self._parked if p.request.deadline_ns <= now_ns]:
             self._fail_parked(late, self.unavailable("its disk does not respond"))
-        if self.table.lost and self._forget_ns <= now_ns:
-            self.table.forget_some()
-            self._forget_ns = now_ns + FORGET_PAUSE_NS
+        if self.indexer.retry_ns <= now_ns:
+            self.indexer.read_on()
 
-    def share_with(self, replicas: int) -> None:
-        """Divide the node's memory and disk limits equally among this many replicas."""
-        self.table.cache_bytes_max = self.knobs.cache_bytes // replicas
+    def share_with(self, replicas: int, cache_bytes: int) -> None:
+        """Divide the node's cache and its other limits equally among this many replicas."""
+        self.table.resize(cache_bytes // replicas)
         self.recent.bytes_max = self.knobs.watch_buffer_bytes // replicas
         self.flusher.replicas = replicas
 
     # ---- requests that wait for the disk ----
 
-    def _refuse_cold(self, request: Request, records: Sequence[Any], repeats: Sequence[int] = ()) -> None:
-        """Tell the sender of an impatient batch which operations have UNKNOWN `records` or may be old `repeats`."""
-        cold = sorted({*repeats, *[i for i, record in enumerate(records) if record is UNKNOWN]})
+    def _cold(self, request: Request, batch: Batch, records: list[Any], repeats: Container[int] = ()) -> list[int]:
+        """Return the operations whose records have to be looked up. A put or a delete needs only the head."""
+        cold = [i for i, record in enumerate(records) if record is UNKNOWN] if self.table.unindexed else []
+        if batch.kinds.count(b.PUT) == len(records) or Unread not in [type(r[0]) for r in records if type(r) is tuple]:
+            return cold
+        # Held writes are committed, so they apply even if max_payload was reduced since the hold.
+        command_bytes = self.sizes.entry if batch is request.batch else inf
+        needed = values_needed(batch, records, self.sizes.entry, command_bytes, repeats)
+        cold += [i for i in needed if type(records[i][0]) is Unread]
+        # The second time, cached values are loaded too, so that no eviction can make the request wait again.
+        return sorted({*cold, *needed} if cold and request is self._resumed else cold)
+
+    def _refuse_cold(self, request: Request, cold: list[int]) -> None:
+        """Tell the sender of an impatient batch which operations need the disk."""
         request.counted_as = None  # no caller sees this refusal: its operations come again at once
         text = f"group {self.group} has to read its disk for some operations; send them separately"
         request.respond(ShardUnavailable(text, cold=cold))
 
-    def _park(self, parked: _Parked, records: Sequence[Any] = ()) -> None:
-        """Load the UNKNOWN `records` or, if none are given, its clients' earlier requests. Then resume the request."""
-        cold = {key for key, r in zip(parked.batch.keys, records, strict=False) if r is UNKNOWN}
+    def _load_records(self, parked: _Parked, records: list[Any], cold: list[int]) -> None:
+        """Park a request until the records of its `cold` operations are loaded: first heads, then values."""
+        keys = parked.batch.keys
+        heads = [keys[i] for i in cold if records[i] is UNKNOWN]
+        whole = {keys[i]: len(records[i][0]) for i in cold if records[i] is not UNKNOWN}
         self.cache_misses += len(cold)
-        if not self._try_park(parked):
-            return None
-        resume, is_open = partial(self._resume, parked), lambda: parked in self._parked
-        if not cold:
-            return self.loader.load_requests(parked.batch, self._dedup.unlisted(parked.batch), resume, is_open)
-        # Records of the previous lookup may be evicted before this one ends, so they are loaded again.
-        return self.loader.load_records(parked.batch, cold | self._loaded.keys(), resume, is_open)
+        if self._try_park(parked):
+            self.loader.load_records(heads, whole, partial(self._resume, parked), lambda: parked in self._parked)
+
+    def _load_requests(self, parked: _Parked) -> None:
+        """Park a request until the earlier requests of its clients are loaded."""
+        if self._try_park(parked):
+            resume, unlisted = partial(self._resume, parked), self._dedup.unlisted(parked.batch)
+            self.loader.load_requests(parked.batch, unlisted, resume, lambda: parked in self._parked)
 
     def _try_park(self, parked: _Parked) -> bool:
         """Let the request wait, or refuse it if too many bytes are waiting."""
@@ -529,7 +527,7 @@ class Store:
             for parked in filter(self._unpark, held_back):
                 self.execute(parked.request, parked.on_reply)
 
-    def _resume(self, parked: _Parked, result: Loaded | DiskRuns | str) -> None:
+    def _resume(self, parked: _Parked, result: DiskRuns | str | None) -> None:
         if not self._unpark(parked):
             return
         if isinstance(result, str):
@@ -537,9 +535,9 @@ class Store:
         elif isinstance(result, DiskRuns):
             self.execute(parked.request, parked.on_reply, result)
         else:
-            self._loaded, self._resumed = result, parked.request
+            self._resumed = parked.request
             self.execute(parked.request, parked.on_reply, parked.disk)
-            self._loaded, self._resumed = {}, None
+            self._resumed = None
 
     def _unpark(self, parked: _Parked) -> bool:
         """Remove a parked request. Return False if it has already failed."""
@@ -571,6 +569,11 @@ class Store:
         elif self._set_back:
             self._set_back = tuple([p for p in self._set_back if p.time_ms > entry.time_ms])
 
+    @property
+    def expired_until_ms(self) -> int:
+        """No committed record with a later `expires_at` has expired."""
+        return max([self._time_ms, *[ended.time_ms for ended in self._set_back]])
+
     def is_expired(self, key: bytes, record: Known) -> bool:
         """Return whether a committed record has expired. A held key does not expire (T6)."""
         is_due = is_expired(key, record, self._time_ms, self._set_back)
@@ -578,8 +581,8 @@ class Store:
 
     def _expire_before(self, keys: Sequence[bytes], records: list[Known | None]) -> list[Known | None]:
         """Log the EXPIRE of expired records before a batch uses their keys (R5). Return `records` with these absent."""
-        first_ms = self.expiries.first_ms
-        if not self._set_back and (first_ms == NEVER_MS or self.log.clock_ms < first_ms):
+        times_ms = [*filter(None, map(expires_at_of, filter(None, records)))]
+        if not times_ms or (self.log.clock_ms < min(times_ms) and not self._set_back):
             return records
         time_ms = self.log.clock_ms
         expired = {
@@ -608,10 +611,6 @@ class Store:
             evaluation = Evaluation(dict.fromkeys(batch.keys), outcomes, added, reply)
             self.append(batch, batch.encode(), evaluation)
 
-    def unflushed(self) -> list[Writes]:
-        """Return all writes that are not on disk, oldest first."""
-        return [self.table.frozen, self.table.dirty, *[turn.writes for turn in self._uncommitted]]
-
     # ---- changes of the group's ranges ----
 
     def change_ranges(self, change: RangesChange) -> None:
@@ -627,19 +626,19 @@ class Store:
         if change.hand_over.number:
             committed.gives, committed.takes = bool(change.lose), bool(change.gain)
         committed.lost = self.ranges.commit(change, entry.last)
-        self.table.forget_now(change.gain)
         part = self._parts[change.hand_over.part] if committed.takes else None
         self._origins = changed_origins(self.flusher.end, change, part, (entry.epoch, entry.last))
         # Gained keys have their earlier changes only on disk, and watches must notice a loss.
         self.recent.restart((entry.epoch, entry.last))
         if part is not None:
+            self.table.take(change.gain)
             self._set_back = (*self._set_back, *inherited_expirations(part))
             self.inherited = inherited_epochs(part, self.inherited, entry.last)
             self._last_delete = entry.epoch, entry.last
         if committed.lost:
+            self.table.lose(committed.lost)
             self.locks.lose(committed.lost)
             self._last_delete = entry.epoch, entry.last
-            # The lookups of these requests would bring lost records back into the cache.
             lost = [p for p in self._parked if not self._serves(p.batch, p.request.last_hand_over)]
             self._fail_parked(lost, outside(self.group))
 
@@ -655,8 +654,6 @@ class Store:
             self._parts[handed.part] = result
         else:
             self._dedup.add_stored(result, self._time_ms)
-            self.table.gain(handed.ranges)
-            self.expiries.reset()
 
 
 def _decode_record(record: LogRecord, epoch: int, first: int, time_ms: int) -> Any:

@@ -16,7 +16,7 @@ from bus_kv.errors import BusKVError, MalformedRequest, OutcomeUnknown, Overload
 from bus_kv.knobs import KEY_BYTES_MAX
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import ENVELOPE_BYTES, RESULT_BYTES, RESULT_VALUE_BYTES, Batch, BatchReply, operation_bytes
-from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, Content
+from bus_kv.protocol.commands import COMMANDS, RETURNS_VALUE, TOUCH, Content
 from bus_kv.protocol.ranges import PREFIX_BYTES
 from bus_kv.protocol.transactions import HOLD, SETTLE, step_of
 from nodes.kv.dedup import FirstResult, Run, has_copies
@@ -29,8 +29,7 @@ if TYPE_CHECKING:
     from bus_kv.protocol.batch import Sizes
     from bus_kv.protocol.commands import Command
     from bus_kv.protocol.logged import LoggedBatch
-    from nodes.kv.cache import Record, Writes
-    from nodes.kv.read import Known
+    from nodes.kv.table import Known, Record, Writes
 
 
 SETTLE_BYTES = KEY_BYTES_MAX + 1024
@@ -78,15 +77,18 @@ class Evaluator:
         seen: dict[int, FirstResult | None],
         locks: LockTable,
         sizes: Sizes,
+        is_full: bool = False,
     ) -> None:
         """Prepare to evaluate the batch at `position` in the log: epoch, first seq and time.
 
         `records` and `locks` are the state at that position. `seen` is the result of `DedupWindow.seen`.
+        If the node `is_full`, no key can be created.
         """
         count = len(batch)
         self.batch = self._original = batch
         self.before = dict(zip(batch.keys, records, strict=True))
         self.seen, self._locks, self._sizes = seen, locks, sizes
+        self._is_full = is_full
         self.epoch, self._first, self.time_ms = position
         self.seq = self._first - 1
         self._has_copies = bool(batch.clients) and has_copies(batch)
@@ -163,6 +165,8 @@ class Evaluator:
         record = self._latest(key)
         if not self._check_condition(i, record):
             return None
+        if self._is_full and record is None and kind not in (b.DELETE, TOUCH):
+            return self._refuse_new_key(i)
         try:
             is_written = kind == b.PUT or (
                 record is not None if kind == b.DELETE else self._execute(i, COMMANDS[kind], record)
@@ -258,8 +262,8 @@ class Evaluator:
         if step.kind == HOLD:
             return self._evaluate_hold(digests)
         if step.kind == SETTLE and not self.seen:  # return the number of remaining holds
-            # The writes are committed, so they apply even if max_payload was reduced since the hold.
-            self._sizes = b.Sizes(1 << 40)
+            # The writes are committed, so they apply even if max_payload or free memory has shrunk since the hold.
+            self._sizes, self._is_full = b.Sizes(1 << 40), False
             self._log_room = self._reply_room = self._sizes.batch
             self.returned[0] = str(max(self._locks.count(step.attempt) - 1, 0)).encode()
         return self._evaluate_each(digests)
@@ -422,6 +426,13 @@ class Evaluator:
         """Fail an operation and log the refusal, so that a repeat fails too (R6)."""
         self.logged[i] = b.REFUSED
         self._fail([i], refusal)
+
+    def _refuse_new_key(self, i: int) -> None:
+        """Fail an operation without deciding it, so that it can be sent again when there is room."""
+        if self._has_copies:
+            del self._evaluated[self.batch.clients[i], self.batch.numbers[i]]
+        message = "the primary has no memory for new keys: delete keys, raise its --memory-mb, or add nodes"
+        self._fail([i], Overloaded(message, retriable=False))
 
     def _fail(self, operations: Iterable[int], failure: BusKVError) -> None:
         self.failures |= dict.fromkeys(operations, failure.to_body())

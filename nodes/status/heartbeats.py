@@ -209,6 +209,7 @@ def heartbeat_of(node: Context, replicas: Iterable[Replica]) -> Heartbeat:
         leaving=node.is_leaving,
         cluster=node.map.cluster,
         forbidden=config.forbidden(),
+        strains=node.strains,
         max_payload=node.payload.own_bytes,
         oversized_bytes=node.payload.oversized_bytes(node.now_ns),
         queue_weights=node.queue_weights,

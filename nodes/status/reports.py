@@ -96,11 +96,12 @@ def _node_reasons(node: Context, beats: Beats) -> list[str]:
 def _troubles(known: Node, beat: Heartbeat | None) -> list[str]:
     """Return a node's problems according to the map and its last heartbeat."""
     trouble, forbidden = (beat.trouble, beat.forbidden) if beat else ("", "")
+    strains = beat.strains if beat else []
     if known.state is NodeState.DOWN:
-        trouble, forbidden = f"is {known.state}", ""
+        trouble, forbidden, strains = f"is {known.state}", "", []
     if forbidden:
         forbidden = f"was forbidden by NATS to {forbidden}, so requests may get no reply"
-    return [text for text in (trouble, forbidden, clock_trouble(known)) if text]
+    return [text for text in (trouble, forbidden, *strains, clock_trouble(known)) if text]
 
 
 def clock_trouble(node: Node) -> str:

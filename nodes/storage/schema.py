@@ -201,14 +201,21 @@ def index_among(bounds: Sequence[bytes]) -> str:
 
 def indexes_among(bounds: Sequence[bytes], tokens: str) -> str:
     """Return an expression that applies `index_among` to each token of an SQL list."""
-    digits = ",".join([bound.hex() for bound in bounds])
-    listed = f"list_transform(string_split('{digits}', ','), lambda digits: unhex(digits))"
     steps = [1 << bit for bit in reversed(range(len(bounds).bit_length()))]
     further = "CASE WHEN bounds[passed + step] <= token THEN passed + step ELSE passed END"
     place = f"list_reduce({steps}, lambda passed, step: {further}, 0)"
     indexes = f"list_transform({tokens}, lambda token: {place})"
     # Pass the bounds as an argument. Inside the lambda, DuckDB would rebuild the list for every row.
-    return f"list_transform([{listed}], lambda bounds: {indexes})[1]"
+    return f"list_transform([{_blobs(bounds)}], lambda bounds: {indexes})[1]"
+
+
+def key_among(tokens: Sequence[bytes]) -> str:
+    """Return the condition that a row has one of these tokens. DuckDB uses its index for up to 2,048 of them."""
+    return f"key IN {_blobs(tokens)}"
+
+
+def _blobs(values: Sequence[bytes]) -> str:
+    return f"list_transform(string_split('{','.join(map(bytes.hex, values))}', ','), lambda digits: unhex(digits))"
 
 
 def within(ranges: Ranges) -> str:

@@ -14,15 +14,15 @@ from msgspec import structs
 
 from bus_kv.client import calls
 from bus_kv.client.unfinished import Unfinished
-from bus_kv.core.disk import Trim
+from bus_kv.core.disk import NEVER_MS, Trim
 from bus_kv.protocol import batch as b
 from nodes.groups.failover import Takeover
-from nodes.kv import store
+from nodes.kv import expiry, store
 from nodes.kv.dedup import DedupWindow, FirstResult, Runs
+from nodes.kv.expiry import is_expired
 from nodes.kv.flush import Flusher
-from nodes.kv.read import Loader
 from nodes.kv.store import Store
-from nodes.kv.ttl import NEVER_MS, ExpiryQueue, is_expired
+from nodes.kv.table import Table
 from nodes.kv.write import Evaluator
 from nodes.node import NodeMachine
 from nodes.replica import Replicas
@@ -166,14 +166,12 @@ def mark_behind_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
 def loaded_records_replace_newer_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     """A record read from disk replaces one that was written during the read."""
 
-    def learn(self: Loader, keys: dict, rows: list) -> object:
-        for key, value, *rest in rows:
-            if type(value) is bytes:
-                self._table.learn({key: (value, *rest)})
-        return honest(self, keys, rows)
+    def learn(self: Table, records: dict) -> None:
+        honest(self, records)
+        self._keep({key: record for key, record in records.items() if record and type(record[0]) is bytes})
 
-    honest = Loader._learn
-    monkeypatch.setattr(Loader, "_learn", learn)
+    honest = Table.learn
+    monkeypatch.setattr(Table, "learn", learn)
 
 
 def restarted_primary_resumes_its_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,24 +197,25 @@ def seal_reported_before_it_is_durable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def expiry_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """A record expires a second early."""
-    take = ExpiryQueue.take_expired
     early_ms = 1000
-    monkeypatch.setattr(ExpiryQueue, "take_expired", lambda self, time_ms, count: take(self, time_ms + early_ms, count))
-    monkeypatch.setattr(
-        store, "is_expired", lambda key, record, time_ms, back: is_expired(key, record, time_ms + early_ms, back)
-    )
+    shift_expiry(monkeypatch, -early_ms)
+    for module in (store, expiry):
+        monkeypatch.setattr(
+            module, "is_expired", lambda key, record, ms, back: is_expired(key, record, ms + early_ms, back)
+        )
 
 
-def late_expirations(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Delay the background expiry. This is no bug by itself."""
-    take, next_ms, late_ms = ExpiryQueue.take_expired, ExpiryQueue.next_ms, 300
-    monkeypatch.setattr(ExpiryQueue, "next_ms", lambda self: min(next_ms(self) + late_ms, NEVER_MS))
-    monkeypatch.setattr(ExpiryQueue, "take_expired", lambda self, time_ms, count: take(self, time_ms - late_ms, count))
+def shift_expiry(monkeypatch: pytest.MonkeyPatch, late_ms: int) -> None:
+    """Shift the background expiry in time. A delay is no bug by itself."""
+    take, next_ms = Table.take_expired, vars(Table)["next_expiry_ms"].fget
+    shifted = property(lambda self: NEVER_MS if next_ms(self) == NEVER_MS else next_ms(self) + late_ms)
+    monkeypatch.setattr(Table, "next_expiry_ms", shifted)
+    monkeypatch.setattr(Table, "take_expired", lambda self, time_ms, count: take(self, time_ms - late_ms, count))
 
 
 def reads_by_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads expire records by the primary's clock instead of log time."""
-    late_expirations(monkeypatch)
+    shift_expiry(monkeypatch, 300)
     # Otherwise few records expire before their next write.
     monkeypatch.setattr(workload, "TTL_MS", (5, 10))
     read = Store._read
@@ -231,7 +230,7 @@ def reads_by_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def written_without_an_expiration(monkeypatch: pytest.MonkeyPatch) -> None:
     """A write treats a record as expired without logging the EXPIRE."""
-    late_expirations(monkeypatch)
+    shift_expiry(monkeypatch, 300)
     find = Store._expire_before
 
     def find_alone(self: Store, keys: Any, records: Any) -> Any:

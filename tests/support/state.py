@@ -14,12 +14,25 @@ from typing import Any
 
 import cbor2
 
-from bus_kv.core.disk import Feed, Flush, Load, Lookup, Mark, RequestsOf, ShardBounds, SnapshotRead, Sql
+from bus_kv.core.disk import (
+    HEAD,
+    NEVER_MS,
+    Feed,
+    Flush,
+    KeysIn,
+    Load,
+    Lookup,
+    Mark,
+    RequestsOf,
+    ShardBounds,
+    SnapshotRead,
+    Sql,
+)
 from bus_kv.core.machine import Answered, Checkpointed, RowsWanted
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.logged import LoggedBatch, seqs_taken
-from bus_kv.protocol.ranges import NO_TOKENS, PREFIX_BYTES, Ranges, is_part
+from bus_kv.protocol.ranges import ALL_TOKENS, NO_TOKENS, PREFIX_BYTES, Ranges, is_part
 from bus_kv.protocol.sql import Scan
 from nodes.storage.state.file import STATE_NAME, _create
 from nodes.storage.state.layout import EMPTY_SCOPE
@@ -118,9 +131,19 @@ class State:
 
     def records(self, keys: list[bytes], group: str = "g1") -> list[Any]:
         """Return the records of the keys that exist, with their values."""
-        reached, *rows = self.ask(Lookup(1, group, [], keys, 1 << 40))
-        assert reached == len(keys)
-        return rows
+        return sorted(self.ask(Lookup(1, group, [], keys)))
+
+    def heads(self, ranges: Ranges = ALL_TOKENS, group: str = "g1", count: int = 1000) -> list[Any]:
+        """Return (key, value length, epoch, seq, expires_at) of all keys, from a walk with pages of `count`."""
+        walk, found = 0, list[Any]()
+        while ranges:
+            walk, end, keys, heads = self.ask(KeysIn(1, group, ranges, count, walk))
+            assert len(keys) <= count
+            assert all(ranges[0] <= key < end <= ranges[1] for key in keys)
+            for key, (*head, expires_at, _) in zip(keys, HEAD.iter_unpack(heads), strict=True):
+                found.append((key, *head, None if expires_at == NEVER_MS else expires_at))
+            ranges -= Ranges([ranges[0], end])
+        return found
 
     def requests(self, client: str, first: int, last: int, group: str = "g1") -> list[Any]:
         """Return the client's floor, followed by its runs that may have these numbers."""

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from bus_kv.core.disk import Flush, Mark
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply, Sizes
 from bus_kv.protocol.entry import LogEntry, LogRecord
+from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES
 from nodes.kv.request import Request
 from nodes.kv.scan import Scans
 from nodes.kv.store import Recovered, Store
 from nodes.replica import delete_prefix_batch, delete_prefix_result
+from tests.simulation.simulator.state import Group
 from tests.support.trio import EMPTY, calling
 
 if TYPE_CHECKING:
@@ -73,3 +76,32 @@ class Alone:
         for entry in self.log.entries[self.committed :]:
             self.store.apply(entry, [(entry.epoch, 0)])
         self.committed = len(self.log.entries)
+
+
+class OnDisk(Alone):
+    """A store that has just started, with these records on a simulated disk."""
+
+    def __init__(self, values: dict[bytes, bytes], **knobs: Any) -> None:
+        self.disk = Group()
+        self.disk.rows = {key: (seq, (value, 1, seq, None)) for seq, (key, value) in enumerate(values.items(), 1)}
+        data_bytes = sum(len(key) - PREFIX_BYTES + len(value) for key, value in values.items())
+        self.disk.mark = Mark(1, len(values), 0, len(values), data_bytes, ranges=ALL_TOKENS)
+        super().__init__(Knobs(**knobs), Recovered(self.disk.mark))
+        self.log.start = (1, len(values))
+
+    def answer_all(self, kind: Any = object) -> list[Any]:
+        """Answer the queries of a kind until there are no more, and return them."""
+        answered: list[Any] = []
+        while True:
+            self.store.end_turn(is_primary=True)
+            at = next((i for i, (query, _) in enumerate(self.asked) if isinstance(query, kind)), None)
+            if at is None:
+                return answered
+            query, on_rows = self.asked.pop(at)
+            answered.append(query)
+            on_rows(self.disk.apply(query) if isinstance(query, Flush) else self.disk.answer(query), None)
+
+    def flush(self) -> None:
+        self.commit()
+        self.store.flusher.barrier(lambda: None)
+        self.answer_all(Flush)

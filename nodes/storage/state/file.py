@@ -88,7 +88,7 @@ class StateFile:
     def __init__(self, directory: Path, incarnation: str, memory_mb: int, can_replay: CanReplay | None = None) -> None:
         """Open or create the file. `can_replay` returns whether the log continues from given marks. Raises
         DiskError."""
-        self.path = directory / STATE_NAME
+        self.path, self.memory_mb = directory / STATE_NAME, memory_mb
         self._guard = threading.Lock()
         self.layout = Layout()
         self.scopes: dict[str, Scope] = {}
@@ -98,8 +98,6 @@ class StateFile:
         """Owners that the last transaction tried to clear or remove. A failed commit may still be durable."""
         self.marks: dict[str, Mark] = {}
         """The durable mark of each owner."""
-        self.longest: dict[int, int] = {}
-        """Upper bound of the value length, by space."""
         self.is_hashed = False
         """Whether the oplog's key_hash matches the hash function of this DuckDB version."""
         with disk_errors(self.path):
@@ -119,9 +117,6 @@ class StateFile:
                 for name, mark in self.marks.items():
                     if not mark.last:  # an incomplete snapshot
                         (self.drop if is_part(name) else self.clear)(name)
-                for space in self.layout.owned:
-                    longest = f"SELECT max(value_bytes) FROM state.kv_{space}"
-                    self.longest[space] = scalar(self._instance, longest) or 0
                 last_lot = scalar(self._instance, "SELECT max(lot) FROM state.lots")
                 self.lots = count((last_lot or 0) + 1)
         except DiskError:
@@ -170,11 +165,6 @@ class StateFile:
             # The file will now mix both hashes, so the other version must not trust them either.
             self.do(lambda db: db.execute("DELETE FROM state.meta WHERE name = 'key_hash'"))
 
-    def expect(self, scope: Scope, longest: int) -> None:
-        """Raise the bound on the value length in an owner's spaces. Call this before writing the values."""
-        for segment in scope.segments:
-            self.longest[segment.space] = max(self.longest[segment.space], longest)
-
     def cursor(self) -> DuckDBPyConnection:
         """Return a new connection for use by one thread."""
         with self._guard:
@@ -222,7 +212,6 @@ class StateFile:
         def work(db: DuckDBPyConnection) -> Change:
             if space not in self.layout.dead:
                 db.execute(f"CREATE TABLE state.kv_{space} ({KV_COLUMNS})")
-                self.longest[space] = 0
             return Change(self.layout.gained(name, space, ranges))
 
         self.change(work)

@@ -13,7 +13,6 @@ from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from bus_kv.errors import MalformedRequest
 from bus_kv.protocol import batch as b
@@ -192,7 +191,6 @@ class FlushWriter:
         }
         scope = self._file.scopes[flush.group]
         keys, values = rows["operations"]["key"], rows["operations"]["value"]
-        self._file.expect(scope, pc.max(pc.binary_length(values)).as_py() or 0)
         for name, source in self._sources.items():
             source.rows = rows[name]
 
@@ -268,8 +266,7 @@ class FlushWriter:
     def load(self, load: Load) -> None:
         """Write a snapshot chunk atomically. Raises the errors of `decode_chunk`."""
         scope = self._file.scopes[load.group]
-        rows, longest = decode_chunk(self._cursor, load, scope)
-        self._file.expect(scope, longest)
+        rows = decode_chunk(self._cursor, load, scope)
         # Register outside the transaction: an aborted transaction could not unregister.
         self._cursor.register("chunk", rows)
         try:

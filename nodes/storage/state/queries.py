@@ -7,6 +7,7 @@ page early.
 from __future__ import annotations
 
 import contextlib
+from bisect import bisect_left
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -16,35 +17,21 @@ import cbor2
 import duckdb
 
 from bus_kv.core.disk import (
+    NEVER_MS,
     ChangesRead,
     ClientsOf,
-    Expiring,
     HistoryOf,
-    KeysAfter,
+    KeysIn,
     Lookup,
     Mark,
-    MiddleKey,
-    RangeCount,
-    RangeRead,
-    RangeSizes,
     RequestsOf,
     SaveRecords,
     SnapshotRead,
     Unread,
 )
 from bus_kv.knobs import LISTED_CLIENTS_MAX, NUMBER_MAX
-from bus_kv.protocol.ranges import PREFIX_BYTES, is_part, keyspace_in, token_range
-from nodes.storage.schema import (
-    OP_NAME,
-    REQUEST_KEY,
-    ROLLED_BACK,
-    SIZES,
-    USER_KEY,
-    in_range,
-    index_among,
-    key_hash,
-    unexpired,
-)
+from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, is_part, keyspace_in, token_range
+from nodes.storage.schema import OP_NAME, REQUEST_KEY, ROLLED_BACK, USER_KEY, key_among, key_hash, within
 from nodes.storage.state.changes import read_changes, read_forgotten
 from nodes.storage.state.layout import EMPTY_SCOPE, Scope, records_in
 from nodes.storage.state.snapshot import ChunkReader
@@ -60,21 +47,15 @@ if TYPE_CHECKING:
 
     Row: TypeAlias = tuple[Any, ...]
 
-LOOKUP_CHUNK_KEYS = 256
-"""Keys per statement. More would pin too much memory."""
+LOOKUP_KEYS_MAX = 1024
+"""Keys per statement. Each may pin a block, so a small memory allows fewer."""
 PIECE_BYTES = 8 << 20
 """Target size of the values that one statement reads."""
-TOP_ROWS_MAX = 4096
-"""Largest LIMIT for which DuckDB's top-N is cheaper than two passes."""
 PIECE_ROWS_MAX = 100_000
 ROW_BYTES = 100
 """Estimated size of a row without its key and value."""
-FETCHED_ROWS = 1000
-"""Rows per fetch. This holds the GIL for about a millisecond."""
 SAVED_ROWS = 2048
 """Rows in memory while records are exported to a file."""
-SAMPLE_KEYS = 20_000
-"""Sample size for the middle key."""
 REQUESTS_MAX = 10_000
 """Maximum number of a client's batches that may overlap the requested numbers. A client that exceeds it is not
 increasing its numbers, and all its requests count as forgotten."""
@@ -90,20 +71,22 @@ SELECT {once} client, first, numbers, indexes, outcomes, digests, epoch, first_s
 ) SEMI JOIN spans ON client = name AND last >= low AND first <= high LIMIT {limit}
 """
 """Only the last join decides. It compares a row with each span of its client, so most rows are ruled out before."""
-BUCKET_KEYS = 500_000
-"""Approximate number of keys that a walk reads at once."""
+SECTION_KEYS, SECTIONS_MAX = 250_000, 8
+SAMPLE_KEYS = 2000
+"""Keys from which the ends of the sections are estimated."""
 
 
 @dataclass(slots=True)
 class _Walk:
-    """Progress of a walk over all keys of a group."""
+    """Progress of a walk over the keys of a group, in order."""
 
-    buckets: int
-    bucket: int = 0
-    """The next bucket to read."""
-    keys: Any = ()
-    offset: int = 0
-    position: int = 0
+    number: int
+    ranges: Ranges
+    """The tokens that are still to come."""
+    section_ends: list[bytes]
+    section_end: bytes = b""
+    rows: Any = None
+    """The rest of the section, as an Arrow table."""
 
 
 class NoPart(Exception):
@@ -131,7 +114,8 @@ class Reader:
         self._holding = EMPTY_SCOPE
         """The scope of the current query's group."""
         self._walks: dict[str, _Walk] = {}
-        self._positions = count(1)
+        self._walk_numbers = count(1)
+        self._lookup_keys = min(file.memory_mb // 2, LOOKUP_KEYS_MAX)
 
     def read(self, query: PointQuery) -> list[Any]:
         """Return the rows that the query's class describes. Raises duckdb.Error and NoPart.
@@ -140,16 +124,11 @@ class Reader:
         """
         handlers: dict[type, Callable[[Any], list[Any]]] = {
             Lookup: self._lookup,
-            RangeRead: self._range,
-            RangeCount: self._count,
-            KeysAfter: self._keys_after,
-            Expiring: self._expiring,
+            KeysIn: self._keys_in,
             RequestsOf: self._requests_of,
             HistoryOf: self._history_of,
             SnapshotRead: self._chunk,
-            MiddleKey: self._middle,
             SaveRecords: self._save,
-            RangeSizes: self._sizes,
             ChangesRead: self._changes,
             ClientsOf: lambda _: clients_of(self._cursor, self._holding),
         }
@@ -192,50 +171,19 @@ class Reader:
 
     # ---- records ----
 
-    def _lookup(self, query: Lookup) -> list[Any]:
-        if not self._holding.segments:
-            return [len(query.whole)]
-        rows: list[Row] = []
-        for at in range(0, len(query.heads), LOOKUP_CHUNK_KEYS):
-            heads = self._read_keys("value_bytes", query.heads[at : at + LOOKUP_CHUNK_KEYS])
-            rows += [(key, Unread(value_bytes), *rest) for key, value_bytes, *rest in heads]
-        reached, room = 0, query.bytes_max
-        piece_rows = room // (self._mean_bytes(query.group) + 1) + 1
-        while reached < len(query.whole) and room > 0:
-            piece = query.whole[reached : reached + min(piece_rows, LOOKUP_CHUNK_KEYS)]
-            keys = self._readable(piece, room)
-            found = {row[0]: row for row in self._read_keys("value", keys)}
-            for row in map(found.get, keys):
-                reached += 1
-                if row is not None:
-                    rows.append(row)
-                    room -= len(row[1])
-                if room <= 0:
-                    break
-            piece_rows *= 2
-        return [reached, *rows]
-
-    def _readable(self, keys: list[bytes], room: int) -> list[bytes]:
-        """Return these keys, or, if their values may exceed PIECE_BYTES, the first ones that fill `room`."""
-        longest = max([self.file.longest[segment.space] for segment in self._holding.segments])
-        if len(keys) * longest <= PIECE_BYTES:
-            return keys
-        sizes = {row[0]: row[1] for row in self._read_keys("value_bytes", keys)}
-        for i, key in enumerate(keys):
-            room -= sizes.get(key, 0)
-            if room <= 0:
-                return keys[: i + 1]
-        return keys
+    def _lookup(self, query: Lookup) -> list[Row]:
+        heads = self._read_keys("value_bytes", query.heads)
+        return [(key, Unread(length), *rest) for key, length, *rest in heads] + self._read_keys("value", query.whole)
 
     def _read_keys(self, value: str, keys: list[bytes]) -> list[Row]:
         """Read the records of these keys. `value` names the column: `value`, or the much cheaper `value_bytes`."""
         rows: list[Row] = []
         for segment in self._holding.segments:
-            if own := keys if segment.is_alone else [*filter(segment.reach.has, keys)]:
+            own = keys if segment.is_alone else [*filter(segment.reach.has, keys)]
+            for at in range(0, len(own), self._lookup_keys):
+                wanted = key_among(own[at : at + self._lookup_keys])
                 rows += self._fetch(
-                    f"SELECT key, {value}, epoch, seq, expires_at FROM {segment.table} "
-                    f"WHERE key IN ({','.join('?' * len(own))})",
-                    own,
+                    f"SELECT key, {value}, epoch, seq, expires_at FROM {segment.table} WHERE {wanted}", []
                 )
         return rows
 
@@ -243,100 +191,6 @@ class Reader:
         """Return the mean size of a key and its value."""
         mark = self.file.marks.get(group, Mark())
         return mark.data_bytes // max(mark.keys, 1)
-
-    def _range(self, query: RangeRead) -> list[Row]:
-        table = records_in(self._holding.between(query.start, query.end))
-        if table is None:
-            return []
-        mean_bytes = self._mean_bytes(query.group) if query.values else 0
-        return read_page(
-            lambda after, rows_max: self._range_piece(query, table, after, rows_max),
-            min(query.bytes_max, PIECE_BYTES) // (mean_bytes + ROW_BYTES),
-            query.limit,
-            query.bytes_max,
-            lambda row: len(row[0]) + len(row[1] or b""),
-        )
-
-    def _range_piece(self, query: RangeRead, table: str, after: Row | None, rows_max: int) -> list[Row]:
-        """Read the next rows of a range. The table is unordered, so this scans all keys.
-
-        For a large LIMIT DuckDB would sort all rows, and for several tables it would read all values. In these cases
-        a first pass finds the last key.
-        """
-        beyond, order, first = ("<", "DESC", "max") if query.reverse else (">", "ASC", "min")
-        where, keys = self._where(query)
-        if after is not None:
-            where += f" AND key {beyond} ?"
-            keys.append(after[0])
-        value = "value" if query.values else "NULL"
-        with self._transaction():
-            if rows_max > TOP_ROWS_MAX or len(self._holding.between(query.start, query.end)) > 1:
-                find_last = f"SELECT {first}(key, {rows_max})[-1] FROM {table} WHERE {where}"
-                last = self._fetch(find_last, keys)[0][0]
-                if last is None:
-                    return []
-                where += f" AND NOT key {beyond} ?"
-                keys.append(last)
-            return self._fetch(
-                f"SELECT key, {value}, epoch, seq, expires_at FROM {table} "
-                f"WHERE {where} ORDER BY key {order} LIMIT {rows_max}",
-                keys,
-            )
-
-    def _count(self, query: RangeCount) -> list[int]:
-        table = records_in(self._holding.between(query.start, query.end))
-        if table is None:
-            return [0]
-        where, keys = self._where(query)
-        return [self._fetch(f"SELECT count(*) FROM {table} WHERE {where}", keys)[0][0]]
-
-    def _expiring(self, query: Expiring) -> list[Row]:
-        table = records_in(self._holding.segments)
-        if table is None:
-            return []
-        records = f"FROM {table} WHERE expires_at >= ? AND (expires_at > ? OR key > ?)"
-        parameters = [query.after[0], *query.after]
-        with self._transaction():
-            # Find the last expiry time first, or DuckDB would sort many more rows.
-            find_last = f"SELECT min(expires_at, {query.limit})[-1] {records}"
-            last = self._fetch(find_last, parameters)[0][0]
-            rows = self._cursor.execute(
-                f"SELECT expires_at, key, seq, epoch, value_bytes {records} AND expires_at <= ? "
-                f"ORDER BY expires_at, key LIMIT {query.limit}",
-                [*parameters, last],
-            )
-            pieces = iter(lambda: rows.fetchmany(FETCHED_ROWS), [])
-            return [row for piece in pieces for row in piece]
-
-    def _where(self, query: RangeRead | RangeCount) -> tuple[str, list[Any]]:
-        """Return the condition for the records that a query covers, and its parameters."""
-        has_token, tokens = in_range(query.start, query.end)
-        is_live, held = unexpired(self.file.marks.get(query.group, Mark()))
-        has_key, keys = in_range(*query.keys, USER_KEY["hash"]) if query.keys else ("true", [])
-        return f"{has_token} AND {is_live} AND {has_key}", [*tokens, *held, *keys]
-
-    def _sizes(self, query: RangeSizes) -> list[Row]:
-        table, sizes = records_in(self._holding.segments), {}
-        if table is not None:
-            index = index_among([bound for pair in query.ranges for bound in pair])
-            rows = self._fetch(f"SELECT {index}, {SIZES} FROM {table} GROUP BY 1", [])
-            sizes = {row[0]: row[1:] for row in rows}
-        return [sizes.get(2 * i + 1, (0, 0)) for i in range(len(query.ranges))]
-
-    def _middle(self, query: MiddleKey) -> list[bytes]:
-        """Return the median of a sample of the keys, or nothing if there are fewer than two."""
-        table = records_in(self._holding.between(query.start, query.end))
-        if table is None:
-            return []
-        where, keys = in_range(query.start, query.end)
-        own = f"SELECT key FROM {table} WHERE {where}"
-        middle, least = self._fetch(
-            f"SELECT quantile_disc(key, 0.5), min(key) FROM ({own}) USING SAMPLE {SAMPLE_KEYS} ROWS", keys
-        )[0]
-        if middle == least:  # the median of two keys is the first one
-            sql = f"SELECT min(key) FROM {table} WHERE {where} AND key > ?"
-            middle = self._fetch(sql, [*keys, least])[0][0] if least is not None else None
-        return [] if middle is None else [middle]
 
     def _save(self, query: SaveRecords) -> list[str]:
         """Export the records to one Parquet file per keyspace. Existing files are overwritten."""
@@ -367,32 +221,46 @@ class Reader:
 
     # ---- all keys ----
 
-    def _keys_after(self, query: KeysAfter) -> list[tuple[int, list[bytes]]]:
-        """Return the next page of a walk over all keys, which reads one hash bucket at a time.
+    def _keys_in(self, query: KeysIn) -> list[Any]:
+        """Return the next page of a walk over the keys, which sorts one section of them at a time.
 
-        A transaction over the whole walk would block checkpoints. A key that exists throughout is in its bucket
-        whenever that is read. An unknown position restarts the walk, so keys may be returned twice.
+        A transaction over the whole walk would block checkpoints, and all keys at once would take much memory.
         """
-        table = records_in(self._holding.segments)
-        if table is None:
-            return []
-        walk = self._walks.get(query.group)
-        if walk is None or walk.position != query.after:
-            keys = self.file.marks.get(query.group, Mark()).keys
-            walk = self._walks[query.group] = _Walk(keys // BUCKET_KEYS + 1)
-        while walk.offset >= len(walk.keys) and walk.bucket < walk.buckets:
-            statement = f"SELECT key FROM {table} WHERE hash(key) % {walk.buckets} = {walk.bucket}"
-            # An Arrow column takes a tenth of the memory of Python objects.
-            bucket: Any = self._cursor.sql(statement).to_arrow_table()
-            walk.keys = bucket.column(0)
-            walk.bucket, walk.offset = walk.bucket + 1, 0
-        page = walk.keys[walk.offset : walk.offset + query.count].to_pylist()
-        if not page:
-            del self._walks[query.group]
-            return []
-        walk.offset += len(page)
-        walk.position = next(self._positions)
-        return [(walk.position, page)]
+        walk = self._walks.pop(query.group, None)
+        if walk is None or (walk.number, walk.ranges) != (query.walk, query.ranges):
+            walk = _Walk(next(self._walk_numbers), query.ranges, self._section_ends(query))
+        (start, range_end, *_), records = walk.ranges, records_in(self._holding.segments)
+        if records and start >= walk.section_end:
+            walk.section_end = min([end for end in walk.section_ends if end > start])
+            head = f"[value_bytes, epoch, seq, coalesce(expires_at, {NEVER_MS}), 0]::BIGINT[5] AS head"
+            section = within(walk.ranges & Ranges([start, walk.section_end]))
+            walk.rows = self._cursor.sql(
+                f"SELECT key, {head} FROM {records} WHERE {section} ORDER BY key"
+            ).to_arrow_table()
+        if walk.rows is None:
+            return [0, range_end, [], b""]
+        keys = walk.rows["key"][: query.count + 1].to_pylist()
+        end = min(range_end, walk.section_end, *keys[query.count :])
+        del keys[bisect_left(keys, end) :]
+        fields = walk.rows["head"][: len(keys)].combine_chunks().flatten()
+        heads = fields.buffers()[1].slice(8 * fields.offset, 8 * len(fields)).to_pybytes() if keys else b""
+        walk.rows, walk.ranges = walk.rows.slice(len(keys)), walk.ranges - Ranges([start, end])
+        self._walks = {group: other for group, other in self._walks.items() if group in self.file.marks}
+        if walk.ranges:
+            self._walks[query.group] = walk
+        return [walk.number, end, keys, heads]
+
+    def _section_ends(self, query: KeysIn) -> list[bytes]:
+        """Return tokens that divide the keys of a walk about evenly. Each section costs a scan, so there are few."""
+        records, keys = records_in(self._holding.segments), self.file.marks.get(query.group, Mark()).keys
+        sections, ends = min(keys // SECTION_KEYS + 1, SECTIONS_MAX), None
+        if records and sections > 1:
+            sample = (
+                f"SELECT key FROM {records} WHERE hash(key) % {keys // SAMPLE_KEYS + 1} = 0 AND {within(query.ranges)}"
+            )
+            shares = [i / sections for i in range(1, sections)]
+            ends = self._fetch(f"SELECT quantile_disc(key, {shares}) FROM ({sample})", [])[0][0]
+        return [*(ends or ()), query.ranges[-1]]
 
     # ---- requests and history ----
 

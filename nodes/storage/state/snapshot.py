@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from nodes.storage.schema import HISTORY, OPERATION_BYTES, REQUEST_KEY, between, scalar, up_to
 from nodes.storage.state.layout import records_in
@@ -181,8 +180,8 @@ def encode_rows(rows: Any, compression: str | None = None) -> Any:
     return sink.getvalue()
 
 
-def decode_chunk(db: DuckDBPyConnection, load: Load, scope: Scope) -> tuple[Any, int]:
-    """Decode a chunk. Return its rows and the length of its longest record.
+def decode_chunk(db: DuckDBPyConnection, load: Load, scope: Scope) -> Any:
+    """Return the rows of a chunk.
 
     Raises duckdb.Error. An invalid chunk raises ValueError or an error of pyarrow.
     """
@@ -195,4 +194,4 @@ def decode_chunk(db: DuckDBPyConnection, load: Load, scope: Scope) -> tuple[Any,
         raise ValueError(str(error)) from None
     if rows.column_names != db.sql(f"SELECT {_SENT} FROM {source}").columns:
         raise ValueError("the source runs another release with a different format")
-    return rows, (pc.max(rows["value_bytes"]).as_py() or 0) if load.table == "kv" else 0
+    return rows

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 import duckdb
 
 from bus_kv.core.counters import Durations
-from bus_kv.core.disk import ClientsOf, Drop, Expiring, Feed, Flush, Load, Lookup, Mark, RequestsOf, ScanStep, Sql
+from bus_kv.core.disk import ClientsOf, Drop, Feed, Flush, Load, Lookup, Mark, RequestsOf, ScanStep, Sql
 from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
 from bus_kv.knobs import MILLISECOND_NS, SECOND_NS, SQL_NICENESS
 from bus_kv.protocol.ranges import NO_TOKENS, Ranges, is_part
@@ -60,8 +60,8 @@ if TYPE_CHECKING:
 
 QUERIES_MAX = 4096
 """Capacity of each reader's queue. Further queries are refused."""
-LOOKUPS = (Lookup, RequestsOf, ClientsOf, Expiring)
-"""Queries that single-key operations wait for. They have their own thread, because a page scans all keys."""
+LOOKUPS = (Lookup, RequestsOf, ClientsOf)
+"""Queries that gets, writes and scans wait for. They have their own thread, because the others may scan a table."""
 SQL_THREADS = 2
 SQL_QUERIES_MAX = 16
 EXPIRY_INTERVAL_S = 0.5

@@ -10,10 +10,10 @@ from bus_kv.protocol.ranges import NO_TOKENS, Ranges
 from bus_kv.protocol.shard_map import ShardState
 from coordinator import coordinator
 from coordinator.shards import hand_over, layout, ranges
-from nodes.kv.cache import Table
 from nodes.kv.locks import Locks
 from nodes.kv.ownership import Ownership
 from nodes.kv.store import Store
+from nodes.kv.table import Table
 from tests.simulation.simulator import state
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def deleted_rows_stay(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def deleted_records_stay_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cache keeps the records of a lost range."""
-    monkeypatch.setattr(Table, "forget", lambda self, lost: None)
+    monkeypatch.setattr(Table, "lose", lambda self, lost: None)
 
 
 def lost_keys_stay_held(monkeypatch: pytest.MonkeyPatch) -> None:

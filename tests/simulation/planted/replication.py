@@ -20,8 +20,8 @@ from coordinator.groups import failover, roles
 from coordinator.groups.failover import Attempt
 from coordinator.groups.roles import reconfigured
 from nodes.groups.failover import Takeover
-from nodes.kv.cache import UNKNOWN
 from nodes.kv.store import Store
+from nodes.kv.table import UNKNOWN
 from nodes.replication.follower import Follower
 from nodes.replication.local_log import LocalLog, Status
 from nodes.replication.log import Progress, ReplicatedLog

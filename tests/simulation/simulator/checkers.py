@@ -9,8 +9,9 @@ from dataclasses import replace
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
+from bus_kv.core.disk import Unread
 from bus_kv.protocol.ranges import PREFIX_BYTES, Ranges, key_in
-from nodes.kv.cache import RECORD_BYTES, UNKNOWN
+from nodes.kv.table import RECORD_BYTES, UNKNOWN
 from nodes.replication.local_log import Status
 from tests.chaos.checker import check_history
 from tests.chaos.history import Kind
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from bus_kv.core.disk import EntryRow
-    from nodes.kv.cache import Record, Table
+    from nodes.kv.table import Record, Table
     from nodes.node import NodeMachine
     from nodes.replica import Replica
     from tests.simulation.simulator.logs import Logged, Logs
@@ -148,10 +149,17 @@ def check_table(log: list[Logged], table: Table, state: Group, ranges: Ranges) -
     keys = {operation.key for operation in log}
     for key in filter(ranges.has, sorted(keys)):
         record = table.get(key)
+        if record is not UNKNOWN and record and type(record[0]) is Unread:
+            value, *rest = state.rows[key][1]
+            record = (value, *rest) if record == (Unread(len(value)), *rest) else record
         if record is UNKNOWN:
             record = state.rows[key][1] if key in state.rows else None
         if record != expected.get(key):
             raise Violation(f"{key!r} is {record}, the log says {expected.get(key)}")
+    indexed = (ranges - table.unindexed).pairs
+    listed = [key for pair in indexed for *_, leaf in table.index().leaves(*pair) for key in leaf.keys]
+    if listed != sorted(filter((ranges - table.unindexed).has, expected)):
+        raise Violation(f"the index has {listed}, the log says {sorted(expected)}")
     sizes = sum(len(key) - PREFIX_BYTES + len(record[0]) for key, record in expected.items())
     if (table.keys, table.data_bytes) != (len(expected), sizes):
         raise Violation(f"{table.keys} keys, {table.data_bytes} bytes are counted, not {sizes}")
@@ -223,7 +231,7 @@ def check_no_work_left(node: NodeMachine, replica: Replica) -> None:
 
 def check_cache(table: Table) -> None:
     """Check the byte count that bounds the cache."""
-    records = table.young.items()
+    records = table.hot.items()
     held = sum(len(key) + RECORD_BYTES + (len(r[0]) if r else 0) for key, r in records)
-    if held != table._young_bytes:
-        raise Violation(f"the cache holds {held} bytes and counts {table._young_bytes}")
+    if held != table._hot_bytes:
+        raise Violation(f"the cache holds {held} bytes and counts {table._hot_bytes}")

@@ -10,16 +10,11 @@ from bus_kv.core.disk import (
     ClientsOf,
     DiscardedRead,
     Drop,
-    Expiring,
     Flush,
-    KeysAfter,
+    KeysIn,
     Load,
     LogRead,
     Lookup,
-    MiddleKey,
-    RangeCount,
-    RangeRead,
-    RangeSizes,
     RequestsOf,
     SaveRecords,
     SnapshotRead,
@@ -270,18 +265,13 @@ class Process:
             case (
                 Flush()
                 | Lookup()
-                | RangeRead()
-                | RangeCount()
-                | RangeSizes()
                 | ChangesRead()
-                | KeysAfter()
-                | Expiring()
+                | KeysIn()
                 | RequestsOf()
                 | Load()
                 | Drop()
                 | SnapshotRead()
                 | ClientsOf()
-                | MiddleKey()
                 | SaveRecords()
             ):
                 assert self.disk is not None

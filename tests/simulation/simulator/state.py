@@ -7,19 +7,16 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from bus_kv.core.disk import (
+    HEAD,
+    NEVER_MS,
     ChangesRead,
     ClientsOf,
     Drop,
-    Expiring,
     Flush,
-    KeysAfter,
+    KeysIn,
     Load,
     Lookup,
     Mark,
-    MiddleKey,
-    RangeCount,
-    RangeRead,
-    RangeSizes,
     RequestsOf,
     SaveRecords,
     SnapshotRead,
@@ -27,10 +24,8 @@ from bus_kv.core.disk import (
 )
 from bus_kv.core.machine import Answered, Checkpointed, FlushStalled
 from bus_kv.protocol import batch as b
-from bus_kv.protocol.batch import decode_batch
 from bus_kv.protocol.logged import seqs_taken
-from bus_kv.protocol.ranges import ALL_TOKENS, HASH_BYTES, PREFIX_BYTES, Ranges, is_part, key_in, keyspace_in
-from bus_kv.protocol.transactions import read_held
+from bus_kv.protocol.ranges import ALL_TOKENS, PREFIX_BYTES, Ranges, is_part, key_in, keyspace_in
 from nodes.kv.dedup import FirstResult, Run, run_of
 from tests.simulation.simulator.world import MICROSECOND_NS, MILLISECOND_NS, Violation
 
@@ -39,7 +34,7 @@ if TYPE_CHECKING:
 
     from bus_kv.core.disk import Query
     from bus_kv.protocol.logged import LoggedBatch
-    from nodes.kv.cache import Record
+    from nodes.kv.table import Record
     from tests.simulation.simulator.disk import Disk
     from tests.simulation.simulator.world import World
 
@@ -79,6 +74,7 @@ class Group:
         self.requests: list[tuple[str, Run]] = []
         self.clients: dict[str, int] = {}
         self._loading = ALL_TOKENS
+        self._walk: tuple[int, Ranges, dict[bytes, Record]] = (1, Ranges(), {})
 
     def apply(self, flush: Flush, part: Group | None = None) -> list[Any]:
         """Apply a flush and return its result. A giver's flush fills `part`, and a taker's empties it."""
@@ -183,17 +179,12 @@ class Group:
     def answer(self, query: Query) -> list[Any]:
         answers: dict[type, Callable[[Any], list[Any]]] = {
             Lookup: self._lookup,
-            RangeRead: self._range,
-            KeysAfter: self._keys_after,
-            Expiring: self._expiring,
+            KeysIn: self._keys_in,
             RequestsOf: self._requests_of,
             SaveRecords: self._save,
-            MiddleKey: self._middle,
             SnapshotRead: self._chunk,
             ClientsOf: self._chunk,
             ChangesRead: self._changes,
-            RangeCount: lambda asked: [len(self._asked(asked))],
-            RangeSizes: lambda asked: [self._sizes(Ranges(r)) for r in asked.ranges],
         }
         return answers[type(query)](query)
 
@@ -209,19 +200,10 @@ class Group:
         ]
         return [[], *sorted(rows)[: query.limit]]
 
-    def _expiring(self, query: Expiring) -> list[Any]:
-        records = [(key, record) for key, (_, record) in self.rows.items() if record[3]]
-        ends = [(ends, k, seq, epoch, len(v)) for k, (v, epoch, seq, ends) in records]
-        return sorted(e for e in ends if e[:2] > query.after)[: query.limit]
-
     def _save(self, query: SaveRecords) -> list[str]:
         prefixes = sorted({key[:PREFIX_BYTES] for key in self.rows})
         names = [query.keyspaces.get(prefix, keyspace_in(prefix)[0]) for prefix in prefixes]
         return [f"{query.group}-{name}.parquet" for name in names]
-
-    def _middle(self, query: MiddleKey) -> list[bytes]:
-        keys = self._keys(query.start, query.end)
-        return [keys[len(keys) // 2]] if len(keys) > 1 else []
 
     def _requests_of(self, query: RequestsOf) -> list[Any]:
         spans: dict[str, list[tuple[int, int]]] = {}
@@ -233,25 +215,23 @@ class Group:
                 runs[client].append(run)
         return [(c, -1, self.clients.get(c, -1) if c in query.unlisted else None, runs[c]) for c in spans]
 
-    def _keys_after(self, query: KeysAfter) -> list[Any]:
-        order = sorted((position, key) for key, (position, _) in self.rows.items())
-        page = [item for item in order if item[0] > query.after][: query.count]
-        return [(page[-1][0], [key for _, key in page])] if page else []
+    def _keys_in(self, query: KeysIn) -> list[Any]:
+        """A walk reads all keys at its first page, so later pages are outdated."""
+        if self._walk[:2] != (query.walk, query.ranges):
+            self._walk = (self._walk[0] + 1, query.ranges, {key: record for key, (_, record) in self.rows.items()})
+        number, ranges, records = self._walk
+        keys = sorted(key for key in records if ranges[0] <= key < ranges[1])
+        keys, end = keys[: query.count], min([ranges[1], *keys[query.count :]])
+        heads = [
+            HEAD.pack(len(v), epoch, seq, ends or NEVER_MS, 0) for v, epoch, seq, ends in map(records.__getitem__, keys)
+        ]
+        self._walk = (number, ranges - Ranges([ranges[0], end]), records)
+        return [number, end, keys, b"".join(heads)]
 
     def _lookup(self, query: Lookup) -> list[Any]:
-        found: list[Any] = []
-        for key in query.heads:
-            if key in self.rows:
-                value, *rest = self.rows[key][1]
-                found.append((key, Unread(len(value)), *rest))
-        room = query.bytes_max
-        for reached, key in enumerate(query.whole):
-            if room <= 0:
-                return [reached, *found]
-            if key in self.rows:
-                found.append((key, *self.rows[key][1]))
-                room -= len(self.rows[key][1][0])
-        return [len(query.whole), *found]
+        heads = [(key, *self.rows[key][1]) for key in query.heads if key in self.rows]
+        whole = [(key, *self.rows[key][1]) for key in query.whole if key in self.rows]
+        return [(key, Unread(len(value)), *rest) for key, value, *rest in heads] + whole
 
     def _chunk(self, query: SnapshotRead | ClientsOf) -> list[Any]:
         """Return a chunk of two keys, or finally the remaining tables. Writes after `last` are omitted."""
@@ -283,35 +263,6 @@ class Group:
 
     def clear(self) -> None:
         self.__init__()  # type: ignore[misc]
-
-    def _keys(self, start: bytes, end: bytes | None) -> list[bytes]:
-        return sorted(k for k in self.rows if k >= start and (end is None or k < end))
-
-    def _asked(self, query: RangeRead | RangeCount) -> list[bytes]:
-        held = {key for hold in read_held(self.mark.held).holds for key in decode_batch(hold.batch).keys}
-        keys = [k for k in self._keys(query.start, query.end) if k in held or self._lives(k)]
-        if query.keys is None:
-            return keys
-        (start, end), at = query.keys, PREFIX_BYTES + HASH_BYTES
-        return [k for k in keys if start <= k[at:] and (end is None or k[at:] < end)]
-
-    def _lives(self, key: bytes) -> bool:
-        _, epoch, _, ends_ms = self.rows[key][1]
-        seen = [e.time_ms for e in self.mark.set_back if epoch < e.epoch and e.ranges.has(key)]
-        return ends_ms is None or ends_ms > max([self.mark.time_ms, *seen])
-
-    def _range(self, query: RangeRead) -> list[Any]:
-        keys = self._asked(query)
-        if query.reverse:
-            keys.reverse()
-        page: list[Any] = []
-        room = query.bytes_max
-        for key in keys[: query.limit]:
-            page.append((key, *self.rows[key][1]))
-            room -= len(key) + len(self.rows[key][1][0])
-            if room <= 0:
-                break
-        return page
 
 
 class State:

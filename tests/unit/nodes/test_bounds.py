@@ -1,16 +1,16 @@
-"""Waiting requests are bounded in bytes, and scans use the read-ahead at any page limit."""
+"""Waiting requests are bounded in bytes."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from bus_kv.core.disk import Lookup, Mark, RangeRead
+from bus_kv.core.disk import Lookup, Mark
 from bus_kv.errors import BusKVError, Overloaded
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, Sizes
 from bus_kv.protocol.ranges import ALL_TOKENS
-from bus_kv.protocol.requests import DataRequest, ScanRequest
+from bus_kv.protocol.requests import DataRequest
 from bus_kv.protocol.shard_map import GroupState, Member, to_document
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
@@ -64,7 +64,7 @@ def test_requests_that_wait_for_the_disk_are_bounded_in_bytes() -> None:
     assert isinstance(waiting[3][0], Overloaded)
     cold.turn()
     query, on_done = cold.take(Lookup)
-    on_done([0], None)
+    on_done([], None)
     assert query.heads == [b"0", b"1", b"2"]
     cold.turn()
     assert all(not isinstance(answers[0], BusKVError) for answers in waiting[:3])
@@ -81,28 +81,3 @@ def test_requests_that_wait_at_a_gateway_are_bounded_in_bytes() -> None:
         batch = Batch(bytes([b.PUT]), [b"%d" % i], [b"v" * 40_000], client="c", numbers=[i])
         node.gateway.start(DataRequest("put", "default", "quorum", ("c", i), batch), SECOND_NS, answers.append)
     assert [type(answer) for answer in answers] == [Overloaded, Overloaded]
-
-
-def page_of(cold: Cold, start: bytes, limit: int) -> list[dict[str, Any]]:
-    pages: list[Any] = []
-    request = ScanRequest("default", None, start, b"z", limit)
-    cold.replica.submit(Request.for_query(request, 2, LATE_NS, calling(pages.append)))
-    return pages
-
-
-def test_pages_limited_by_bytes_use_the_read_ahead() -> None:
-    cold = Cold()
-    rows = [(b"%04d" % i, b"v" * 1000, 1, i + 1, None) for i in range(KEYS)]
-    found, reads, position = list[bytes](), 0, b"0"
-    while position is not None:
-        pages = page_of(cold, position, 10_000)
-        if not pages:
-            reads += 1
-            query, on_done = cold.take(RangeRead)
-            behind = [row for row in rows if row[0] >= query.start]
-            on_done(behind[: min(query.limit, query.bytes_max // 1000)], None)
-        [page] = pages
-        found += [item["key"] for item in page["items"]]
-        position = page["next"]
-    assert found == [row[0] for row in rows]
-    assert reads == 2, "one read for the first page and one for all others"

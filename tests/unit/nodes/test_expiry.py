@@ -6,12 +6,14 @@ from typing import Any
 
 import pytest
 
+from bus_kv.core.disk import Ended
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, BatchReply
+from bus_kv.protocol.ranges import Ranges
 from bus_kv.protocol.requests import ScanRequest
 from bus_kv.protocol.transactions import HOLD, SETTLE, Step
-from nodes.kv.expiry import Expiry
+from nodes.kv.expiry import Expiry, is_expired
 from nodes.kv.scan import Scans
 from tests.support.store import Alone
 
@@ -21,7 +23,7 @@ KEYS = [b"%03d" % i for i in range(200)]
 @pytest.fixture
 def alone() -> Alone:
     """A store with 200 keys that expire at 1050. It logs at most ten EXPIREs at a time."""
-    alone = Alone(Knobs(expire_batch_operations_max=10))
+    alone = Alone(Knobs(expire_batch_operations_max=10, index_leaf_keys=10))
     count = len(KEYS)
     ttls_ms = dict.fromkeys(range(count), 50)
     alone.do(Batch(bytes([b.PUT]) * count, KEYS, [b"v"] * count, ttls_ms=ttls_ms))
@@ -140,3 +142,12 @@ def test_expired_records_do_not_return_when_log_time_is_set_back(alone: Alone) -
     assert found(alone) == 0
     assert alone.get(b"new") == b""
     assert alone.put(KEYS[0], b"mine", conditions={0: None}).outcomes == bytes([b.CREATED])
+
+
+def test_a_set_back_concerns_only_earlier_records_of_its_ranges() -> None:
+    set_back = [Ended(2, 1000, Ranges([b"a", b"m"]))]
+    assert not is_expired(b"z", (b"", 1, 9, 1000), 5, set_back), "it comes from another log"
+    assert is_expired(b"k", (b"", 1, 9, 1000), 5, set_back)
+    assert not is_expired(b"k", (b"", 1, 9, 1001), 5, set_back)
+    assert not is_expired(b"k", (b"", 2, 3, 6), 5, set_back), "it was written since"
+    assert not is_expired(b"k", (b"", 1, 1, None), 5, set_back)

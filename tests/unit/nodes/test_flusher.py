@@ -12,10 +12,9 @@ from bus_kv.core.disk import Flush, Mark, Trim
 from bus_kv.core.machine import Answered
 from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol.batch import DELETE, Batch
-from nodes.kv.cache import UNKNOWN, Table, Writes
 from nodes.kv.flush import FLUSH_MEMORY_SHARE, RECORDS_PER_TURN, Committed, Flusher, free_some
 from nodes.kv.ownership import Ownership
-from nodes.kv.ttl import ExpiryQueue
+from nodes.kv.table import UNKNOWN, Table, Writes
 from tests.support.state import State, Writer, puts
 
 if TYPE_CHECKING:
@@ -31,14 +30,13 @@ class Flushing:
     """A backlog of entries with large values, committed before the first flush."""
 
     def __init__(self) -> None:
-        self.table = Table(Mark(), 1 << 20)
+        self.table = Table(Mark(), 1 << 20, 4)
         self.asked: list[tuple[Flush, Any]] = []
         knobs = Knobs(duckdb_memory_mb=MEMORY_MB)
         self.flusher = Flusher(
             "g1",
             Mark(),
             self.table,
-            ExpiryQueue(9),
             Ownership(Mark()),
             knobs,
             lambda query, on_done: self.asked.append((query, on_done)),
@@ -91,12 +89,11 @@ def test_a_large_backlog_is_split_into_several_flushes(tmp_path: Path) -> None:
 
 def test_a_key_that_is_deleted_in_several_flushes_is_gone_at_the_end() -> None:
     asked: list[tuple[Flush, Any]] = []
-    table, writer = Table(Mark(), 1), Writer()
+    table, writer = Table(Mark(), 1, 4), Writer()
     flusher = Flusher(
         "g1",
         Mark(),
         table,
-        ExpiryQueue(9),
         Ownership(Mark()),
         Knobs(flush_bytes=1),
         lambda query, on_done: asked.append((query, on_done)),
@@ -139,8 +136,8 @@ def test_members_flush_in_turn(per_second: int) -> None:
         def ask(_: Any, on_done: Any) -> None:
             asked.append((at, on_done))
 
-        table, lifetimes = Table(Mark(), 1 << 20), ExpiryQueue(9)
-        return Flusher("g1", Mark(), table, lifetimes, Ownership(Mark()), knobs, ask, at / 3)
+        table = Table(Mark(), 1 << 20, 4)
+        return Flusher("g1", Mark(), table, Ownership(Mark()), knobs, ask, at / 3)
 
     flushers = [flusher_of(at) for at in range(3)]
     order: list[int] = []
@@ -163,13 +160,12 @@ def test_members_flush_in_turn(per_second: int) -> None:
 
 def flushed_log(**knobs: Any) -> Flusher:
     """Use a log of three flushed entries with ten bytes each."""
-    table = Table(Mark(), 1 << 20)
+    table = Table(Mark(), 1 << 20, 4)
     asked: list[tuple[Flush, Any]] = []
     flusher = Flusher(
         "g1",
         Mark(),
         table,
-        ExpiryQueue(9),
         Ownership(Mark()),
         Knobs(log_keep_bytes=0, **knobs),
         lambda query, on_done: asked.append((query, on_done)),

@@ -14,7 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from bus_kv.core.disk import EntryRow, Flush, KeysAfter, Lookup
+from bus_kv.core.disk import EntryRow, Flush, KeysIn, Lookup
 from bus_kv.errors import BusKVError, ShardUnavailable, WrongShard
 from bus_kv.knobs import Knobs
 from bus_kv.protocol import batch as b
@@ -56,7 +56,6 @@ WRITES = st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=4)), min_size=1
 OPERATIONS = st.lists(
     st.tuples(st.sampled_from([b.GET, b.PUT, b.DELETE, TOUCH]), KEYS, st.binary(max_size=4)), min_size=2, max_size=6
 ).filter(lambda operations: {kind for kind, *_ in operations} != {b.GET})
-ALL_BYTES = 1 << 20
 TTL_MS = 200_000
 """Long enough that only `expire_all` makes records expire."""
 LATE_NS = 2**62
@@ -83,17 +82,16 @@ class ReplicaMachine(RuleBasedStateMachine):
         cache_bytes=st.sampled_from([1, 700, 1500, 3000, 1 << 20]),
         runs=st.integers(0, 2),
         flush_bytes=st.integers(1, 200),
-        lookup_bytes=st.sampled_from([1, 3, ALL_BYTES]),
     )
-    def start(self, cache_bytes: int, runs: int, flush_bytes: int, lookup_bytes: int) -> None:
-        self.lookup_bytes = lookup_bytes
+    def start(self, cache_bytes: int, runs: int, flush_bytes: int) -> None:
         self.knobs = Knobs(
             cache_bytes=cache_bytes,
             dedup_runs_max=runs,
             flush_bytes=flush_bytes,
             log_keep_bytes=1,
             log_bytes_max=1,
-            lifetimes_ahead=2,
+            index_leaf_keys=2,
+            index_page_keys=2,
             dedup_window_ms=1000 * TTL_MS,
         )
         self.restart()
@@ -107,8 +105,6 @@ class ReplicaMachine(RuleBasedStateMachine):
         environment = Environment(lambda query, on_done: self.asked.append((query, on_done, None)), lambda: self.now_ns)
         own, sizes = Member("n1", "i"), Sizes(1 << 20)
         self.replica = Replica(GROUP, own, self.knobs, sizes, recovered, environment)
-        # A low limit, so that a few small values reach it.
-        self.replica.store.loader.values_bytes_max = self.lookup_bytes
         for row in self.log:
             if row.last > self.disk.mark.last:
                 self.replica.log.replay(row)
@@ -194,7 +190,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         if is_restarted and ended:
             self.restart()
             self.send_gets(ended)  # no EXPIRE is in the log yet
-        while self.replica.store.expiries.next_ms() * 1_000_000 <= self.now_ns:
+        while self.replica.store.table.next_expiry_ms * 1_000_000 <= self.now_ns:
             self.replica.on_deadline(self.now_ns)
             self.turn()
             self.wait_for_the_disk()
@@ -278,21 +274,14 @@ class ReplicaMachine(RuleBasedStateMachine):
     def on_first_reply(self, batch: Batch) -> Callable[[BatchReply | BusKVError], None]:
         def on_reply(reply: BatchReply | BusKVError) -> None:
             assert isinstance(reply, BatchReply)
-            evaluated = self.check_write(batch, reply)
-            if evaluated == len(batch):
-                self.sent.append((batch, reply))
+            self.check_write(batch, reply)
+            self.sent.append((batch, reply))
 
         return on_reply
 
-    def check_write(self, batch: Batch, reply: BatchReply) -> int:
-        """Return the number of evaluated operations. Evaluation stops at a value that was not loaded."""
+    def check_write(self, batch: Batch, reply: BatchReply) -> None:
         for i, (kind, key) in enumerate(zip(batch.kinds, batch.keys, strict=True)):
             existed, outcome = key in self.model, reply.outcomes[i]
-            if outcome == b.UNANSWERED and kind == TOUCH:
-                assert self.lookup_bytes < ALL_BYTES
-                assert i, "no operation was evaluated"
-                assert {*reply.outcomes[i:]} == {b.UNANSWERED}
-                return i
             if kind == b.GET:
                 self.check_get(key, i, reply)
                 continue
@@ -313,14 +302,9 @@ class ReplicaMachine(RuleBasedStateMachine):
                 self.model[key] = value
                 if i in batch.ttls_ms:
                     self.mortal.add(key)
-        return len(batch)
 
     def check_get(self, key: bytes, i: int, reply: BatchReply) -> None:
         value = reply.values[i] if reply.values else None
-        if reply.outcomes[i] == b.UNANSWERED:
-            assert self.lookup_bytes < ALL_BYTES
-            assert (value, reply.version(i)) == (None, None)
-            return
         assert value == self.model.get(key)
         assert reply.version(i) == self.versions.get(key)
         assert reply.outcomes[i] == (b.FOUND if key in self.model else b.MISSING)
@@ -513,9 +497,9 @@ def test_a_replica_behaves_like_a_dictionary(examples: int) -> None:
 # ---- rare interleavings: a flush ends between the execution of a query and its delivery ----
 
 
-def rig(flush_bytes: int, lookup_bytes: int = ALL_BYTES) -> ReplicaMachine:
+def rig(flush_bytes: int) -> ReplicaMachine:
     machine = ReplicaMachine()
-    machine.start(cache_bytes=1, runs=0, flush_bytes=flush_bytes, lookup_bytes=lookup_bytes)
+    machine.start(cache_bytes=1, runs=0, flush_bytes=flush_bytes)
     machine.wait_for_the_disk()
     return machine
 
@@ -546,7 +530,7 @@ def test_runs_read_before_a_flush_are_not_used_after_it() -> None:
     assert [row[5:7] for row in machine.disk.oplog] == [("c", 2), ("c", 1)]
 
 
-def test_keys_that_are_written_while_the_filter_is_built_are_in_it() -> None:
+def test_keys_that_are_written_while_the_index_is_built_are_in_it() -> None:
     machine = rig(flush_bytes=1 << 20)
     machine.write([(b"a", b"1")])
     machine.flush_overtakes()
@@ -558,7 +542,7 @@ def test_keys_that_are_written_while_the_filter_is_built_are_in_it() -> None:
     for key in (b"c", b"d"):
         machine.write([(key, b"3")])
     machine.flush_overtakes()
-    assert machine.replica.store.table.filter.complete
+    assert not machine.replica.store.table.unindexed
     machine.read([b"b"])
     machine.wait_for_the_disk()
 
@@ -572,7 +556,7 @@ def test_a_record_read_before_a_flush_is_not_used_after_it() -> None:
     lookup = next(i for i, (query, _, _) in enumerate(machine.asked) if isinstance(query, Lookup))
     _, deliver, _ = machine.asked.pop(lookup)  # b is absent now; the result is delivered late
     machine.wait_for_the_disk()
-    assert machine.replica.store.table.filter.complete
+    assert not machine.replica.store.table.unindexed
     machine.write([(b"b", b"2")])
     machine.flush_overtakes()
     for key in (b"c", b"d"):
@@ -593,20 +577,20 @@ def answer_lookups(machine: ReplicaMachine) -> None:
         machine.turn()
 
 
-def test_a_key_that_was_looked_up_before_it_was_written_is_in_the_filter() -> None:
+def test_a_key_that_was_looked_up_before_it_was_written_is_in_the_index() -> None:
     machine = rig(flush_bytes=1 << 20)
     machine.write([(b"a", b"1")])
     machine.flush_overtakes()
     machine.restart()
-    machine.replica.store.table.cache_bytes_max = 5000
-    machine.write([(b"b", b"2")])  # the filter is incomplete, so a lookup comes first
+    machine.replica.store.table.resize(5000)
+    machine.write([(b"b", b"2")])  # the index is incomplete, so a lookup comes first
     machine.wait_for_the_disk()
     machine.flush_overtakes()
     for i in range(40):
         machine.write([(b"x%d" % i, b"")])
     machine.flush_overtakes()
     machine.wait_for_the_disk()
-    assert machine.replica.store.table.filter.complete
+    assert not machine.replica.store.table.unindexed
     machine.read([b"b"])
     machine.wait_for_the_disk()
 
@@ -641,7 +625,7 @@ def test_runs_are_not_used_after_a_flush_during_a_second_lookup() -> None:
     machine.flush_overtakes()
     machine.wait_for_the_disk()
     machine.restart()
-    machine.asked = [entry for entry in machine.asked if not isinstance(entry[0], KeysAfter)]
+    machine.asked = [entry for entry in machine.asked if not isinstance(entry[0], KeysIn)]
     machine.arrive_late_twice()
     for _ in range(2):
         machine.execute_query(0)
@@ -666,7 +650,7 @@ def test_nothing_that_was_read_before_a_loss_is_used_after_a_new_gain(cache_byte
     machine.flush_overtakes()
     if is_cold:
         machine.restart()
-    machine.replica.store.table.cache_bytes_max = cache_bytes
+    machine.replica.store.table.resize(cache_bytes)
     machine.read(keys)
     machine.scan(b"", None, 3, False, False)
     for _ in machine.asked:

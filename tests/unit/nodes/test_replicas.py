@@ -11,10 +11,11 @@ from bus_kv.knobs import SECOND_NS, Knobs
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.messages import APPEND, check
+from bus_kv.protocol.ranges import ALL_TOKENS
 from bus_kv.subjects import Subjects
 from nodes.context import NodeConfig
-from nodes.kv.cache import KeyFilter
 from nodes.kv.request import Request
+from nodes.memory import Budget
 from nodes.node import NodeMachine
 from nodes.replica import Replicas
 from nodes.replication.follower import APPLY_NS
@@ -30,8 +31,8 @@ def trio() -> Trio:
 
 def reading(trio: Trio) -> Replicas:
     """Return the replicas of n1 after a turn with a get of a key that may be on disk."""
-    replica, replicas = trio.nodes["n1"].replica, Replicas()
-    replica.store.table.filter = KeyFilter(1, complete=False)
+    replica, replicas = trio.nodes["n1"].replica, Replicas(Budget.of(Knobs()))
+    replica.store.table.unindexed = ALL_TOKENS
     replicas.put(replica)
     trio.get("n1", b"k")
     assert replicas.take_dirty() == [replica]
@@ -42,7 +43,7 @@ def reading(trio: Trio) -> Replicas:
 
 
 def asked_for(trio: Trio) -> list[list[bytes]]:
-    return [query.whole for query, _ in trio.nodes["n1"].asked if isinstance(query, Lookup)]
+    return [query.heads for query, _ in trio.nodes["n1"].asked if isinstance(query, Lookup)]
 
 
 def test_a_read_that_misses_memory_asks_the_disk_without_another_turn(trio: Trio) -> None:
@@ -65,7 +66,7 @@ def test_deferred_work_that_has_not_run_runs_in_the_next_turn(trio: Trio) -> Non
 def test_deferred_work_with_effects_requests_another_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     node = NodeMachine(NodeConfig("n1", "i", (1, "r"), Subjects("x"), 1 << 20, b"secret"), Knobs())
     assert not node.run_deferred(SECOND_NS)
-    question = Lookup(0, "g1", [], [b"k"], 1000)
+    question = Lookup(0, "g1", [], [b"k"])
     monkeypatch.setattr(node.replicas, "run_deferred", lambda: node.query_disk(question, lambda *_: None))
     assert node.run_deferred(SECOND_NS)
     assert node.take_ready(SECOND_NS).effects == [question]
@@ -101,6 +102,6 @@ def test_a_backup_applies_entries_together_or_when_it_is_used(trio: Trio) -> Non
     backup.end_turn()
     assert (log.applied_seq, log.commit_seq, backup.has_deferred) == (before, before + 2, False)
     assert backup.next_deadline_ns() <= trio.now_ns + APPLY_NS
-    replicas = Replicas()
+    replicas = Replicas(Budget.of(Knobs()))
     replicas.put(backup)
-    assert [*backup.store.table.young.values()] == [(b"2", 1, before + 2, None)]
+    assert [*backup.store.table.hot.values()] == [(b"2", 1, before + 2, None)]

@@ -1,131 +1,84 @@
-"""Counts the disk reads of concurrent scans over keys that are not cached."""
+"""What scans and counts read from disk, and how long they block the event loop."""
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from bus_kv.core.disk import Mark, RangeRead
-from bus_kv.knobs import MILLISECOND_NS, PAGE_TIMEOUT_MS, Knobs
-from bus_kv.protocol.batch import Sizes
+from bus_kv.core.disk import Lookup
+from bus_kv.protocol.ranges import key_in, position_of, prefix_of
 from bus_kv.protocol.requests import ScanRequest
 from nodes.kv import scan
 from nodes.kv.scan import Scans
-from nodes.kv.store import Recovered, Store
+from tests.support.store import OnDisk
 
-if TYPE_CHECKING:
-    from bus_kv.errors import BusKVError
-
-KEYS = [b"%05d" % i for i in range(2000)]
-PAGE, AHEAD = 10, 200
-SCANS = 16
+KEYS = [b"key%05d" % i for i in range(2000)]
+EVERYTHING = ScanRequest("default", None, b"", None, 10)
 
 
-@dataclass
-class Disk:
-    """A disk that executes one query at a time."""
+def start(rig: OnDisk, request: ScanRequest) -> list[Any]:
+    pages: list[Any] = []
+    Scans(rig.store, lambda: 0).scan(request, pages.append)
+    return pages
 
-    asked: list[tuple[RangeRead, Any]] = field(default_factory=list)
-    reads: int = 0
-    rows: int = 0
 
-    def ask(self, query: Any, on_done: Any) -> None:
-        if isinstance(query, RangeRead):
-            self.asked.append((query, on_done))
-
-    def answer(self) -> None:
-        query, on_done = self.asked.pop(0)
-        keys = KEYS[bisect_left(KEYS, query.start) :]
-        if query.reverse:
-            keys = KEYS[: None if query.end is None else bisect_left(KEYS, query.end)][::-1]
-        rows = [(key, b"v", 1, 1, None) for key in keys[: query.limit]]
-        self.reads, self.rows = self.reads + 1, self.rows + len(rows)
-        on_done(rows, None)
+def pages_of(rig: OnDisk, request: ScanRequest) -> list[Any]:
+    pages: list[Any] = []
+    while not pages or pages[-1]["next"] is not None:
+        side = {"end" if request.reverse else "start": pages[-1]["next"]} if pages else {}
+        page = start(rig, replace(request, **side))
+        rig.answer_all()
+        pages += page
+    return pages
 
 
 @pytest.fixture
-def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
-    monkeypatch.setattr(scan, "AHEAD_ROWS", AHEAD)
-    return Disk()
+def rig() -> OnDisk:
+    rig = OnDisk({key: key.upper() for key in KEYS})
+    rig.answer_all()
+    return rig
 
 
-@dataclass
-class Time:
-    ns: int = 0
+def test_scans_look_up_only_their_values_together_and_once(rig: OnDisk) -> None:
+    requests = [replace(EVERYTHING, start=key) for key in (KEYS[0], KEYS[500])]
+    pages = [start(rig, request) for request in requests]
+    assert rig.answer_all() == [Lookup(0, "g1", [], KEYS[:10] + KEYS[500:510])]
+    assert [item["value"] for item in pages[1][0]["items"]] == [key.upper() for key in KEYS[500:510]]
+    assert [start(rig, request) for request in requests] == pages
 
 
-def scans_of(disk: Disk, time: Time | None = None) -> Scans:
-    """Return the scans of a freshly started store with an empty cache."""
-    recovered, time = Recovered(Mark(1, 5, 0, len(KEYS), 6 * len(KEYS))), time or Time()
-    clock = lambda: time.ns  # noqa: E731
-    store = Store("g1", recovered, Knobs(), Sizes(1 << 20), disk.ask, clock)
-    return Scans(store, clock)
+def test_keys_and_counts_come_from_memory(rig: OnDisk) -> None:
+    rig.put(KEYS[3] + b"!", b"new")
+    rig.commit()
+    (page,) = start(rig, replace(EVERYTHING, keys_only=True))
+    assert [item["key"] for item in page["items"]] == sorted([*KEYS[:9], KEYS[3] + b"!"])
+    assert start(rig, replace(EVERYTHING, start=KEYS[1], end=KEYS[-1], count_only=True))[0]["count"] == len(KEYS) - 1
 
 
-class Client:
-    """A client that reads one page at a time."""
-
-    def __init__(self, scans: Scans, start: bytes = b"", *, reverse: bool = False) -> None:
-        self._scans = scans
-        self._request: ScanRequest | None = ScanRequest("default", None, start, None, PAGE, reverse)
-        self.found: list[bytes] = []
-        self.is_done = False
-        self.next()
-
-    def next(self) -> None:
-        """Request the next page if the previous one has arrived."""
-        if self._request is not None:
-            request, self._request = self._request, None
-            self._scans.scan(request, lambda page: self._take(request, page))
-
-    def _take(self, request: ScanRequest, page: dict[str, Any] | BusKVError) -> None:
-        assert isinstance(page, dict)
-        self.found += [item["key"] for item in page["items"]]
-        position = page["next"]
-        self.is_done = position is None
-        if position is not None:
-            side = {"end": position} if request.reverse else {"start": position}
-            self._request = replace(request, **side)
-
-
-def finish(disk: Disk, clients: list[Client]) -> None:
-    while disk.asked or not all(client.is_done for client in clients):
-        for client in clients:
-            client.next()
-        if disk.asked:
-            disk.answer()
+def test_a_scan_waits_until_its_own_range_is_indexed() -> None:
+    rig = OnDisk(dict.fromkeys(KEYS, b"v"), index_page_keys=1000)
+    first, last = (start(rig, replace(EVERYTHING, start=s, end=e, count_only=True)) for s, e in (KEYS[:2], KEYS[-2:]))
+    rig.store.end_turn(is_primary=True)
+    query, on_rows = rig.asked.pop()
+    assert first == []
+    on_rows(rig.disk.answer(query), None)
+    assert (first, last) == ([{"count": 1, "next": None}], [])
+    rig.answer_all()
+    assert last == first
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_scans_at_the_same_position_share_one_read(disk: Disk, reverse: bool) -> None:
-    scans = scans_of(disk)
-    clients = [Client(scans, reverse=reverse) for _ in range(SCANS)]
-    finish(disk, clients)
-    assert all(client.found == sorted(KEYS, reverse=reverse) for client in clients)
-    assert disk.reads <= 2 * len(KEYS) / AHEAD
-
-
-def test_scans_at_different_positions_do_not_evict_each_other(disk: Disk) -> None:
-    scans = scans_of(disk)
-    starts = KEYS[:: len(KEYS) // SCANS]
-    clients = [Client(scans, start) for start in starts]
-    finish(disk, clients)
-    assert all(c.found == KEYS[KEYS.index(s) :] for c, s in zip(clients, starts, strict=True))
-    pages = sum(len(client.found) for client in clients) // PAGE
-    assert disk.reads < pages / 3, "several pages come from each read"
-    assert disk.rows < 2 * pages * PAGE, "few rows are read in vain"
-
-
-def test_one_page_is_read_at_a_time_and_none_for_clients_that_have_gone(disk: Disk) -> None:
-    time = Time()
-    scans, pages = scans_of(disk, time), list[Any]()
-    for key in KEYS[:100]:
-        request = ScanRequest("default", None, key, key + b"!", PAGE)
-        scans.scan(request, pages.append, MILLISECOND_NS)
-    assert len(disk.asked) == 1
-    time.ns = 2 * PAGE_TIMEOUT_MS * MILLISECOND_NS
-    disk.answer()
-    assert (len(pages), disk.asked) == (1, [])
+@pytest.mark.parametrize("keys", [(b"key0199", b"key019:"), (b"key00090", b"key0011"), (b"key01990", None)])
+def test_a_range_of_a_hash_keyspace_is_found_in_pages_of_bounded_work(
+    monkeypatch: pytest.MonkeyPatch, keys: tuple[bytes, bytes | None], reverse: bool
+) -> None:
+    monkeypatch.setattr(scan, "EXAMINED_MAX", 100)
+    tokens = sorted(prefix_of(1, "hash") + position_of("hash", key) for key in KEYS)
+    rig, request = OnDisk(dict.fromkeys(tokens, b"v")), replace(EVERYTHING, keys=keys, reverse=reverse, limit=999)
+    inside = [token for token in tokens if keys[0] <= key_in(token) < (keys[1] or b"z")]
+    pages = pages_of(rig, request)
+    assert len(pages) > 3
+    assert [item["key"] for page in pages for item in page["items"]] == sorted(inside, reverse=reverse)
+    assert sum(page["count"] for page in pages_of(rig, replace(request, count_only=True))) == len(inside) >= 10

@@ -14,7 +14,6 @@ from bus_kv.protocol.batch import Batch
 from bus_kv.protocol.messages import RangesChange
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges
 from bus_kv.protocol.requests import ScanRequest
-from nodes.kv import cache
 from nodes.kv.expiry import Expiry
 from nodes.kv.request import Request
 from nodes.kv.scan import Scans
@@ -89,16 +88,13 @@ def move(giver: Side, taker: Side, ranges: Ranges) -> None:
 
 
 @pytest.mark.parametrize("seed", [*range(4), *map(slow, range(4, 20))])
-def test_ranges_move_back_and_forth_while_the_cache_catches_up(
-    sides: tuple[Side, Side], seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(cache, "FORGOTTEN_KEYS", 2)
+def test_ranges_move_back_and_forth_while_the_index_catches_up(sides: tuple[Side, Side], seed: int) -> None:
     random, data, owners = Random(seed), dict[bytes, bytes](), {LOWER: 0, UPPER: 0}
     for step in range(300):
         ranges = random.choice([LOWER, UPPER])
         side, other = sides[owners[ranges]], sides[1 - owners[ranges]]
         key, side.learns_keys = ranges[0] + b"%d" % random.randrange(6), random.random() < 0.2
-        match random.choice(["put", "put", "delete", "scan", "move", "forget", "forget"]):
+        match random.choice(["put", "put", "delete", "scan", "move"]):
             case "put":
                 data[key] = b"%d" % step
                 side.put(key, data[key])
@@ -112,8 +108,6 @@ def test_ranges_move_back_and_forth_while_the_cache_catches_up(
             case "move":
                 move(side, other, ranges)
                 owners[ranges] ^= 1
-            case "forget":
-                other.store.table.forget_some()
         assert sides[owners[ranges]].get(key) == data.get(key)
         assert sum([each.store.table.keys for each in sides]) == len(data)
 

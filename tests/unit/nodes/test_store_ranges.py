@@ -107,7 +107,6 @@ def test_a_range_that_is_gained_again_is_empty_and_knows_its_requests(owner: Own
     owner.commit()
     assert owner.refuses(Z) is not is_flushed, "the range is refused until its old rows are gone"
     owner.flush()
-    owner.store._loaded = {Z: None}  # as if a lookup had found nothing on disk
     assert owner.put(Z, b"1", 2).versions() == [(1, 3)]
     owner.commit()
     assert (owner.get(Z), [*owner.disk.rows]) == (None, [A])
@@ -136,7 +135,6 @@ def test_a_hold_is_not_settled_against_lost_records(owner: Owner) -> None:
     owner.change(lose=UPPER)
     owner.change(gain=UPPER)
     owner.flush()
-    owner.store._loaded = {Z: None}  # as if a lookup had found nothing on disk
     owner.do(step(1, HOLD, Z, Batch(bytes([b.KINDS["incr"]]), [Z], [b"1"])))
     successor, told = Owner(), list[Any]()
     successor.log.entries = [decode_entry(entry.encode()) for entry in owner.log.entries]
@@ -145,7 +143,6 @@ def test_a_hold_is_not_settled_against_lost_records(owner: Owner) -> None:
     successor.store.execute(Request(settle, settle.encode(), 1, 2**62, calling(told.append)), lambda *_: None)
     assert [*map(type, told)] == [WrongShard]
     successor.flush()
-    successor.store._loaded = {Z: None}  # as if a lookup had found nothing on disk
     successor.do(settle)
     successor.commit()
     assert successor.get(Z) == b"1"
@@ -168,9 +165,7 @@ def test_a_request_from_the_callback_of_a_reply_reads_the_values_that_it_needs()
     writer = Owner()
     writer.change(gain=Ranges(WHOLE))
     writer.flush()
-    writer.store._loaded = {A: None}  # as if a lookup had found nothing on disk
     writer.put(A, b"1")
-    writer.store._loaded = {}
     writer.flush()
     owner, replies = Owner(writer.disk), list[Any]()
     owner.log.entries = writer.log.entries

@@ -1,54 +1,65 @@
-"""Eviction from the layers of `Table`, and the guarantee of the key filter."""
+"""What the layers of `Table` keep, and what they evict."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hypothesis import strategies as st
-
-from bus_kv.core.disk import Mark
-from nodes.kv.cache import RECORD_BYTES, UNKNOWN, KeyFilter, Table
-from tests.support.slow import for_all
+from bus_kv.core.disk import HEAD, NEVER_MS, Mark, Unread
+from bus_kv.protocol.ranges import Ranges
+from nodes.kv.table import UNKNOWN, Table
 
 if TYPE_CHECKING:
-    from nodes.kv.cache import Writes
+    from nodes.kv.table import Writes
+
+ON_DISK = Mark(epoch=1, last=9, keys=3, ranges=Ranges([b"a", b"z"]))
 
 
 def write(*keys: bytes, seq: int = 1) -> Writes:
-    return {key: (b"v%d" % seq, 1, seq, None) for key in keys}
+    return {key: (b"%0100d" % seq, 1, seq, None) for key in keys}
+
+
+def flush(table: Table) -> None:
+    table.freeze()
+    table.flushed()
+
+
+def filled(count: int, cache_bytes: int) -> Table:
+    table = Table(Mark(), cache_bytes, 4)
+    for i in range(count):
+        table.apply(write(b"k%d" % i, seq=i + 1), (), 1, 0)
+    return table
 
 
 def test_a_new_group_knows_that_a_key_is_absent_without_the_disk() -> None:
-    table = Table(Mark(), 1 << 20)
-    assert table.get(b"a") is None
+    assert Table(Mark(), 1 << 20, 4).get(b"a") is None
 
 
-def test_after_a_start_every_key_may_be_on_disk() -> None:
-    table = Table(Mark(epoch=1, last=9, keys=3), 1 << 20)
-    assert table.get(b"a") is UNKNOWN
+def test_unflushed_values_are_never_evicted() -> None:
+    table = filled(100, cache_bytes=0)
+    assert [int(table.get(b"k%d" % i)[0]) for i in range(100)] == [*range(1, 101)]
 
 
-def test_unflushed_records_are_never_evicted() -> None:
-    table = Table(Mark(), 0)
-    for i in range(100):
-        table.apply(write(b"k%d" % i, seq=i + 1), (), 1, 0)
-    assert [table.get(b"k%d" % i)[2] for i in range(100)] == [*range(1, 101)]
+def test_a_full_cache_holds_values_at_their_size_and_keeps_the_heads_of_the_others() -> None:
+    table = filled(2000, cache_bytes=100_000)
+    flush(table)
+    assert table.cache_bytes <= 100_000
+    assert table.get(b"k0") == (Unread(100), 1, 1, None)
+    records = [table.record_of(*item) for *_, leaf in table.index(2000).leaves(b"", b"z") for item in leaf.items()]
+    cached = [record for record in records if type(record[0]) is bytes]
+    assert all(value == b"%0100d" % seq for value, _, seq, _ in cached)
+    assert len(cached) > 600
 
 
-def test_flushed_records_are_evicted_from_a_full_cache() -> None:
-    room_for_ten = 20 * (RECORD_BYTES + 30)
-    table = Table(Mark(), room_for_ten)
-    for i in range(100):
-        table.apply(write(b"k%d" % i, seq=i + 1), (), 1, 0)
-    table.freeze()
-    table.flushed()
-    held = [i for i in range(100) if table.get(b"k%d" % i) is not UNKNOWN]
-    assert 99 in held
-    assert len(held) <= 20
+def test_a_value_in_use_outlives_newer_ones() -> None:
+    table = filled(1, cache_bytes=100_000)
+    for i in range(5000):
+        table.apply(write(b"new%d" % i), (), 1, 0)
+        flush(table)
+        assert i % 20 or type(table.get(b"k0")[0]) is bytes
 
 
 def test_a_write_during_a_flush_takes_precedence() -> None:
-    table = Table(Mark(), 0)
+    table = Table(Mark(), 0, 4)
     table.apply(write(b"a", seq=1), (), 1, 0)
     assert table.freeze() == write(b"a", seq=1)
     table.apply(write(b"a", seq=2), (), 0, 0)
@@ -57,10 +68,12 @@ def test_a_write_during_a_flush_takes_precedence() -> None:
     assert table.freeze() == write(b"a", seq=2)
 
 
-@for_all(st.sets(st.binary(min_size=1, max_size=8), max_size=50), st.binary(min_size=1, max_size=8))
-def test_the_filter_has_no_false_negatives(keys: set[bytes], other: bytes) -> None:
-    filter = KeyFilter(len(keys), complete=True)
-    assert not filter.may_hold(other)
-    filter.add(keys)
-    assert all(filter.may_hold(key) for key in keys)
-    assert KeyFilter(1, complete=False).may_hold(other)
+def test_what_was_read_from_disk_before_a_write_does_not_undo_it() -> None:
+    table = Table(ON_DISK, 0, 4)
+    assert table.get(b"a") is UNKNOWN
+    table.apply(write(b"a", b"n", seq=10) | {b"b": None}, (), 0, 0)
+    flush(table)
+    table.learn({b"a": (b"old", 1, 1, None), b"b": (b"old", 1, 2, None), b"n": None})
+    table.fill(b"a", b"z", [b"a", b"b", b"c"], b"".join([HEAD.pack(3, 1, seq, NEVER_MS, 0) for seq in (1, 2, 3)]))
+    new, old = (Unread(100), 1, 10, None), (Unread(3), 1, 3, None)
+    assert [*map(table.get, [b"a", b"b", b"c", b"d", b"n"])] == [new, None, old, None, new]

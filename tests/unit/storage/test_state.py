@@ -9,10 +9,10 @@ from typing import Any
 import duckdb
 import pytest
 
-from bus_kv.core.disk import Drop, Expiring, HistoryOf, KeysAfter, Lookup, Mark, RangeCount, RangeRead, Unread
+from bus_kv.core.disk import Drop, HistoryOf, KeysIn, Lookup, Mark, Unread
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch
-from bus_kv.protocol.ranges import key_in, position_of, prefix_of
+from bus_kv.protocol.ranges import ALL_TOKENS, Ranges
 from nodes.storage.state import file as state_file
 from nodes.storage.state import flush as state_flush
 from nodes.storage.state import queries as state_queries
@@ -38,12 +38,6 @@ def state(tmp_path: Path) -> Iterator[State]:
 @pytest.fixture
 def writer() -> Writer:
     return Writer()
-
-
-def read(state: State, start: bytes = b"", end: bytes | None = None, **fields: Any) -> list[Any]:
-    """Return the (key, value) pairs of a range."""
-    query = RangeRead(7, "g1", start, end, **{"limit": 1000, "bytes_max": MANY_BYTES, **fields})
-    return [row[:2] for row in state.ask(query)]
 
 
 # ---- flushes ----
@@ -151,65 +145,9 @@ def test_a_lookup_finds_existing_keys(state: State, writer: Writer) -> None:
     rows = state.records(wanted)
     assert {key for key, *_ in rows} == set(keys(*range(500, 1000)))
     assert sorted(rows)[0] == (*keys(500), b"v", 3, 501, 5000)
-    reached, *rows = state.ask(Lookup(1, "g1", wanted, [], 1))
+    rows = state.ask(Lookup(1, "g1", wanted, []))
     assert {key for key, *_ in rows} == set(keys(*range(500, 1000)))
-    assert (reached, sorted(rows)[0]) == (0, (*keys(500), Unread(1), 3, 501, 5000))
-
-
-@pytest.mark.parametrize("piece_bytes", [1, 1 << 20], ids=["lengths first", "at once"])
-def test_a_lookup_ends_with_the_value_that_fills_it(
-    state: State, writer: Writer, monkeypatch: pytest.MonkeyPatch, piece_bytes: int
-) -> None:
-    monkeypatch.setattr(state_queries, "LOOKUP_CHUNK_KEYS", 3)
-    monkeypatch.setattr(state_queries, "PIECE_BYTES", piece_bytes)
-    batch = puts(keys(*range(10)))
-    batch.values = [b"v" * size for size in (1, 100, 1, 1, 100, 1, 100, 100, 1, 1)]
-    state.do(writer.flush(batch))
-    # Keys 90 and 91 are absent, but count as processed.
-    wanted = keys(0, 90, 5, 1, 91, 2, 8, 4, 3, 6)
-    for bytes_max, reached in {1: 1, 2: 3, 3: 4, 102: 4, 103: 6, 104: 7, 105: 8, 10_000: 10}.items():
-        reported, *rows = state.ask(Lookup(1, "g1", [], wanted, bytes_max))
-        assert reported == reached, bytes_max
-        assert {row[0] for row in rows} == {*wanted[:reached]} - {*keys(90, 91)}
-        assert all(len(row[1]) == len(batch.values[batch.keys.index(row[0])] or b"") for row in rows)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("restarted", [False, True])
-def test_large_values_among_many_small_ones_are_not_read_all_at_once(
-    tmp_path: Path, writer: Writer, monkeypatch: pytest.MonkeyPatch, restarted: bool
-) -> None:
-    monkeypatch.setattr(state_queries, "PIECE_BYTES", state_queries.PIECE_BYTES // 100)
-    small, large = keys(*range(2000)), [f"large-{i:02}".encode() for i in range(40)]
-    state = State(tmp_path)
-    state.do(writer.flush(puts(small)))
-    state.do(writer.flush(puts(large, b"v" * 8000)))
-    if restarted:
-        state.store.close()
-        state = State(tmp_path)
-    read = _sizes_read(monkeypatch)
-    wanted = large
-    while wanted:
-        reached, *rows = state.ask(Lookup(1, "g1", large, wanted, 10_000))
-        assert reached == min(len(wanted), 2)
-        assert [row[:2] for row in sorted(rows[40:])] == [(key, b"v" * 8000) for key in wanted[:reached]]
-        wanted = wanted[reached:]
-    assert max(read) <= state_queries.PIECE_BYTES
-    state.store.close()
-
-
-def _sizes_read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Record the value bytes that each statement of the reader returns."""
-    sizes: list[int] = []
-
-    def fetch(self: state_queries.Reader, statement: str, parameters: list[Any]) -> list[Any]:
-        rows = original(self, statement, parameters)
-        sizes.append(sum(len(row[1]) for row in rows if isinstance(row[1], bytes)))
-        return rows
-
-    original = state_queries.Reader._fetch
-    monkeypatch.setattr(state_queries.Reader, "_fetch", fetch)
-    return sizes
+    assert sorted(rows)[0] == (*keys(500), Unread(1), 3, 501, 5000)
 
 
 def test_a_lookup_does_not_wait_for_a_page(state: State, writer: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -219,12 +157,12 @@ def test_a_lookup_does_not_wait_for_a_page(state: State, writer: Writer, monkeyp
     original = state_queries.Reader.read
 
     def answer(self: state_queries.Reader, query: Any) -> list[Any]:
-        if isinstance(query, RangeRead):
+        if isinstance(query, KeysIn):
             assert is_found.wait(ANSWER_WITHIN_S)
         return original(self, query)
 
     monkeypatch.setattr(state_queries.Reader, "read", answer)
-    state.store.submit(RangeRead(7, "g1", b"", None, 10, 1000))
+    state.store.submit(KeysIn(7, "g1", ALL_TOKENS, 10))
     assert len(state.records(keys(1))) == 1
     is_found.set()
     assert state.next_event().ticket == 7
@@ -234,7 +172,7 @@ def test_a_lookup_returns_value_lengths(state: State) -> None:
     writer = RandomWriter(seed=3)
     for _ in range(20):
         state.do(writer.next_flush())
-    _, *rows = state.ask(Lookup(1, "g1", [*writer.on_disk.kv], [], 0))
+    rows = state.ask(Lookup(1, "g1", [*writer.on_disk.kv], []))
     assert {key: len(value) for key, value, *_ in rows} == {
         key: len(record[0]) for key, record in writer.on_disk.kv.items()
     }
@@ -242,75 +180,16 @@ def test_a_lookup_returns_value_lengths(state: State) -> None:
 
 def test_heads_and_whole_records_come_together(state: State, writer: Writer) -> None:
     state.do(writer.flush(puts(keys(1, 2, 3), b"value")))
-    reached, *rows = state.ask(Lookup(1, "g1", keys(1, 3, 9), keys(1, 2), 1))
-    assert reached == 1
-    assert [row[:2] for row in sorted(rows[:2])] == [(*keys(1), Unread(5)), (*keys(3), Unread(5))]
-    assert [row[:2] for row in rows[2:]] == [(*keys(1), b"value")]
+    rows = state.ask(Lookup(1, "g1", keys(1, 3, 9), keys(2)))
+    assert dict(row[:2] for row in rows) == dict(zip(keys(1, 2, 3), [Unread(5), b"value", Unread(5)], strict=True))
 
 
-@pytest.mark.parametrize(
-    "query",
-    [
-        RangeRead(1, "none", b"", None, 10, MANY_BYTES),
-        KeysAfter(1, "none", 0, 10),
-        Expiring(1, "none", (10, b""), 10),
-        HistoryOf(1, "none", b"k", None, 10, MANY_BYTES),
-    ],
-)
-def test_a_group_that_was_never_flushed_is_empty(state: State, query: Any) -> None:
-    assert state.ask(query) == []
-
-
-def test_counts_and_requests_of_an_unknown_group(state: State) -> None:
-    assert state.ask(RangeCount(1, "none", b"", None)) == [0]
+def test_a_group_that_was_never_flushed_is_empty(state: State) -> None:
+    assert state.heads(group="none") == []
+    assert state.ask(HistoryOf(1, "none", b"k", None, 10, MANY_BYTES)) == []
     assert state.requests("c", 0, 9, "none") == [-1]
-    assert state.ask(Lookup(1, "none", [b"k"], [b"a", b"b"], 1)) == [2]
+    assert state.ask(Lookup(1, "none", [b"k"], [b"a", b"b"])) == []
     assert "none" not in state.store.clients()
-
-
-def test_ranges(state: State, writer: Writer) -> None:
-    present = keys(*range(100))
-    state.do(writer.flush(puts(reversed(present))))
-    assert [key for key, _ in read(state)] == present
-    assert [key for key, _ in read(state, present[3], present[6])] == present[3:6]
-    assert [key for key, _ in read(state, present[3], None, limit=2)] == present[3:5]
-    assert [key for key, _ in read(state, b"", present[6], limit=2, reverse=True)] == [present[5], present[4]]
-    assert read(state, present[3], present[4], values=False) == [(present[3], None)]
-    assert read(state, present[6], present[3]) == []
-    assert state.ask(RangeCount(1, "g1", present[10], present[20])) == [10]
-    assert state.ask(RangeCount(1, "g1", b"", None)) == [100]
-
-
-def test_key_bounds_work_in_a_hash_keyspace(state: State, writer: Writer) -> None:
-    tokens = sorted(prefix_of(2, "hash") + position_of("hash", key) for key in keys(*range(100)))
-    state.do(writer.flush(puts(tokens)))
-    start, end = keys(10, 20)
-    inside = [token for token in tokens if start <= key_in(token) < end]
-    assert [token for token, _ in read(state, keys=(start, end))] == inside
-    assert [token for token, _ in read(state, inside[3], keys=(start, end), limit=2)] == inside[3:5]
-    assert [t for t, _ in read(state, keys=(start, end), reverse=True)] == inside[::-1]
-    assert state.ask(RangeCount(1, "g1", b"", None, (start, None))) == [90]
-
-
-def test_a_range_ends_with_the_row_that_fills_it(state: State, writer: Writer) -> None:
-    present = keys(*range(20))
-    state.do(writer.flush(puts(present, b"v" * 90)))
-    assert len(read(state, bytes_max=300)) == 3
-    assert len(read(state, bytes_max=301)) == 4
-    assert len(read(state, bytes_max=1)) == 1
-    assert len(read(state, bytes_max=300, values=False)) == 20
-
-
-@pytest.mark.parametrize("reverse", [False, True])
-def test_a_range_of_many_rows_is_the_same_as_one_of_few(
-    state: State, writer: Writer, reverse: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    state.do(writer.flush(puts(keys(*range(3000)))))
-    once = read(state, *keys(5, 2990), limit=2900, reverse=reverse)
-    monkeypatch.setattr(state_queries, "TOP_ROWS_MAX", 100)
-    monkeypatch.setattr(state_queries, "PIECE_ROWS_MAX", 700)
-    assert read(state, *keys(5, 2990), limit=2900, reverse=reverse) == once
-    assert len(once) == 2900
 
 
 def test_a_page_is_read_in_smaller_pieces_where_memory_is_short() -> None:
@@ -336,43 +215,28 @@ def test_a_row_that_exceeds_memory_is_an_error() -> None:
         state_queries.read_page(piece, 4, 4, MANY_BYTES, lambda row: 1)
 
 
-def test_expiring_returns_the_earliest_first(state: State, writer: Writer) -> None:
-    for number, expires_at in ((1, 300), (2, 100), (3, None), (4, 200), (5, 400)):
-        state.do(writer.flush(puts(keys(number)), time_ms=50, expires_at=expires_at))
-    first = state.ask(Expiring(1, "g1", (0, b""), 2))
-    assert [(row[0], row[1]) for row in first] == [(100, *keys(2)), (200, *keys(4))]
-    rest = state.ask(Expiring(1, "g1", first[-1][:2], 9))
-    assert [(row[0], row[1]) for row in rest] == [(300, *keys(1)), (400, *keys(5))]
-
-
 # ---- a walk over all keys ----
 
 
-@pytest.mark.slow
-def test_a_walk_misses_no_existing_key(tmp_path: Path, writer: Writer) -> None:
-    state = State(tmp_path, checkpoint_wal_bytes=1)
-    there = keys(*range(30_000))
-    state.do(writer.flush(puts(there)))
-    seen: list[bytes] = []
-    position = 0
-    while rows := state.ask(KeysAfter(1, "g1", position, 5000)):
-        ((position, page),) = rows
-        seen += page
-        # Each flush is followed by a checkpoint.
-        state.do(writer.flush(puts(keys(*range(0, 30_000, 7)), b"new")))
-        deletes = Batch(bytes([b.DELETE]) * 100, there[:100])
-        state.do(writer.flush(deletes, puts(there[:100], b"again")))
-    assert sorted(seen) == there
-    assert state.contents("g1") == writer.on_disk
-    state.store.close()
+@pytest.mark.parametrize("count", [1, 7, 1000])
+def test_a_walk_returns_the_heads_of_its_ranges_in_order(
+    state: State, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    monkeypatch.setattr(state_queries, "SECTION_KEYS", 50)
+    writer = RandomWriter(seed=3)
+    for _ in range(10):
+        state.do(writer.next_flush())
+    heads = sorted((key, len(value), *rest) for key, (value, *rest) in writer.on_disk.kv.items())
+    assert state.heads(count=count) == heads
+    some = Ranges(tokens(b"a", b"b", b"key-1", b"key-15", b"key-2", b"key-2!", b"key-3", b"z"))
+    assert state.heads(some, count=count) == [head for head in heads if some.has(head[0])]
 
 
-def test_a_walk_that_is_lost_starts_over(state: State, writer: Writer) -> None:
-    state.do(writer.flush(puts(keys(*range(100)))))
-    ((first, page),) = state.ask(KeysAfter(1, "g1", 0, 60))
-    state.ask(KeysAfter(1, "g1", first, 60))
-    ((_, again),) = state.ask(KeysAfter(1, "g1", first, 60))
-    assert (len(page), len(again)) == (60, 60)
+def test_a_new_walk_does_not_continue_an_abandoned_one(state: State, writer: Writer) -> None:
+    state.do(writer.flush(puts(keys(1, 2, 3))))
+    _, end, _, _ = state.ask(KeysIn(1, "g1", ALL_TOKENS, 1))
+    state.do(writer.flush(puts(keys(4))))
+    assert [head[0] for head in state.heads(Ranges([end, ALL_TOKENS[1]]))] == keys(2, 3, 4)
 
 
 # ---- requests and history ----
@@ -502,4 +366,4 @@ def test_a_query_is_refused_when_the_queue_is_full(state: State, writer: Writer)
     assert all("overloaded" in failure for failure in refused)
     # Neither flushes nor other queries wait for it.
     state.do(writer.flush(puts(keys(1))))
-    assert read(state) == [(*keys(1), b"v")]
+    assert len(state.heads()) == 1

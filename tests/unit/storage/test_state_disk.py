@@ -298,7 +298,6 @@ def kill_while_it_flushes(data: Path, seed: int, flushes: int) -> int:
 LIMITED = """
 import logging, resource
 from pathlib import Path
-from bus_kv.core.disk import RangeCount
 from bus_kv.core.machine import Answered, FlushStalled
 from tests.support.state import State, Writer, puts
 import nodes.storage.state.store
@@ -321,8 +320,7 @@ assert state.store.marks()["g1"].keys == done
 """
 
 GOES_ON = """
-state.store.submit(RangeCount(1, "g1", b"", None))
-assert state.next_event().rows == [done]
+assert len(state.heads()) == done
 resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)
 assert state.next_event() == FlushStalled("")
 assert isinstance(state.next_event(), Answered)
@@ -568,7 +566,7 @@ def messages_of(directory: Path, keys: list[bytes]) -> list[str]:
         state = State(directory)
     except DiskError as error:
         return [str(error)]
-    answer = state.do(Lookup(1, "g1", [], keys, 1 << 40))
-    assert answer.failure or len(answer.rows) == 1 + len(keys)
+    answer = state.do(Lookup(1, "g1", [], keys))
+    assert answer.failure or len(answer.rows) == len(keys)
     state.store.close()
     return [str(error) for error in state.failures.queue]

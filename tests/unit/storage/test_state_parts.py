@@ -18,7 +18,7 @@ from nodes.storage.state import file as state_file
 from nodes.storage.state import snapshot as state_snapshot
 from nodes.storage.state.layout import Layout
 from nodes.storage.state.queries import Reader
-from tests.support.maps import PREFIX, WHOLE
+from tests.support.maps import PREFIX
 from tests.support.slow import slow
 from tests.support.state import ANSWER_WITHIN_S, Contents, State, Writer, open_state, puts, tokens, transfer
 
@@ -140,10 +140,7 @@ class Node:
     def _check_records(self, name: str, own: Contents) -> None:
         ask, records = self.state.ask, sorted((key, *record) for key, record in own.kv.items())
         assert self.state.records(KEYS, name) == records
-        assert ask(disk.RangeRead(1, name, b"", None, 9, MUCH)) == records[:9]
-        assert ask(disk.RangeCount(1, name, RIGHT[0], RIGHT[1])) == [sum(map(RIGHT.has, own.kv))]
-        assert ask(disk.RangeSizes(1, name, WHOLE.pairs)) == [(len(records), own.mark.data_bytes)]
-        assert {key for _, page in ask(disk.KeysAfter(1, name, 0, 99)) for key in page} == {*own.kv}
+        assert self.state.heads(group=name) == [(key, len(value), *rest) for key, value, *rest in records]
         history = [row[:2] for row in ask(disk.HistoryOf(1, name, KEYS[9], None, 99, MUCH))]
         assert history[::-1] == [row[:2] for row in own.oplog if row[4] == KEYS[9]]
 
@@ -289,12 +286,12 @@ def test_a_query_that_a_hand_over_overtakes_finds_no_foreign_rows(node: Node, mo
         return original(*arguments)
 
     monkeypatch.setattr(Reader, "_fetch", fetch)
-    node.state.store.submit(disk.RangeCount(1, "g1", b"", None))
+    node.state.store.submit(disk.Lookup(1, "g1", [*KEYS, *tokens(b"00-new")], []))
     assert has_begun.wait(ANSWER_WITHIN_S)
     node.take("g2", node.give("g1", LEFT))
     node.write("g2", node.batch(tokens(b"00-new")))
     may_continue.set()
-    assert node.state.next_event().rows == [12]
+    assert len(node.state.next_event().rows) == 12
 
 
 def test_shards_that_arrive_by_snapshots_share_few_tables() -> None:

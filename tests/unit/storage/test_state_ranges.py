@@ -10,14 +10,14 @@ from typing import Any
 import duckdb
 import pytest
 
-from bus_kv.core.disk import Expiring, KeysAfter, MiddleKey, RangeSizes, SaveRecords, ShardBounds
-from bus_kv.protocol.ranges import ALL_TOKENS, Ranges, position_of, prefix_of, token_range
+from bus_kv.core.disk import SaveRecords, ShardBounds
+from bus_kv.protocol.ranges import ALL_TOKENS, Ranges, position_of, prefix_of
 from bus_kv.tools.load.files import Format, Position
 from bus_kv.tools.load.rows import Shape, chunks, open_rows
 from nodes.storage.state import file as state_file
 from nodes.storage.state.file import StateFile
 from nodes.storage.state.views import COMPARISONS
-from tests.support.maps import PREFIX, WHOLE
+from tests.support.maps import PREFIX
 from tests.support.state import ANSWER_WITHIN_S, State, Writer, puts, tokens, transfer
 
 KEYS = [b"%03d" % n for n in range(200)]
@@ -51,10 +51,7 @@ def lose(state: State, lost: Ranges) -> Writer:
 def test_dead_rows_are_invisible(state: State, lost: Ranges) -> None:
     writer = lose(state, lost)
     left = sorted(writer.on_disk.kv)
-    assert sorted(state.ask(KeysAfter(1, "g1", 0, 999))[0][1]) == left
-    ending = [row[1] for row in state.ask(Expiring(1, "g1", (0, b""), 999))]
-    assert ending == [key for key in left if key < PREFIX + b"120"]
-    assert state.ask(RangeSizes(1, "g1", WHOLE.pairs)) == [(100, 400)]
+    assert [head[0] for head in state.heads()] == left
     for view in ("kv", "oplog"):
         assert sorted(PREFIX + key for (key,) in state.view(view, "key")) == left
         assert state.view(view, "key", conditions=[("key", "==", b"050")]) == []
@@ -119,7 +116,7 @@ def two_keyspaces(state: State) -> dict[bytes, bytes]:
 
 @pytest.mark.parametrize("step", [40, 1], ids=["few", "many"])
 @pytest.mark.slow
-def test_rows_are_listed_and_counted_by_shard(state: State, step: int) -> None:
+def test_rows_are_listed_by_shard(state: State, step: int) -> None:
     keys = two_keyspaces(state)
     shards = [
         ShardBounds(start, end, "default" if start < HASHED else "users", f"s{n}")
@@ -127,9 +124,6 @@ def test_rows_are_listed_and_counted_by_shard(state: State, step: int) -> None:
         if n % 4 != 3 and start[:4] == end[:4]
     ]
     inside = {shard: [t for t in keys if shard.start <= t < shard.end] for shard in shards}
-    assert state.ask(RangeSizes(1, "g1", [shard[:2] for shard in shards])) == [
-        (len(own), sum(len(token) - len(PREFIX) + 1 for token in own)) for own in inside.values()
-    ]
     constants: dict[str, Any] = {"keyspace": "users", "shard": "s1", "key": b"041", "group_id": "g1"}
     rows: list[Any] = sorted([s.keyspace, s.shard, keys[t], "g1"] for s in shards for t in inside[s])
     for view in ("kv", "oplog"):
@@ -137,12 +131,6 @@ def test_rows_are_listed_and_counted_by_shard(state: State, step: int) -> None:
             for sign, holds in COMPARISONS.items():
                 reported = state.view(view, *constants, conditions=[(column, sign, constant)], shards=shards)
                 assert sorted(reported) == [row for row in rows if holds(row[at], constant)]
-
-
-def test_the_middle_key_respects_the_range(state: State) -> None:
-    two_keyspaces(state)
-    for end, middle in {b"021": [b"015"], b"012": [b"011"], b"011": []}.items():
-        assert state.ask(MiddleKey(1, "g1", *token_range(PREFIX, b"010", end))) == tokens(*middle)
 
 
 def test_each_keyspace_is_saved_as_rows_that_can_be_loaded(state: State) -> None:

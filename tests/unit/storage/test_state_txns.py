@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from bus_kv.core.disk import Ended, HistoryOf, Mark, RangeCount, RangeRead, ShardBounds
+from bus_kv.core.disk import Ended, HistoryOf, Mark, ShardBounds
 from bus_kv.protocol import batch as b
 from bus_kv.protocol.batch import Batch, joined, shown_client
 from bus_kv.protocol.ranges import NO_TOKENS, HandOver, Ranges, position_of, prefix_of, token_range
@@ -152,13 +152,9 @@ def test_expired_keys_are_invisible_unless_held(state: State) -> None:
     state.do(writer.flush(puts(tokens(b"a", b"h")), time_ms=1000, expires_at=2000))
     state.do(writer.flush(puts(tokens(b"long")), time_ms=1000, expires_at=9000))
     state.do(writer.flush(puts(tokens(b"now")), time_ms=1999))
-    range_read = RangeRead(1, "g1", b"", None, 10, 1000)
 
     def found() -> list[bytes]:
-        keys = [row[0].removeprefix(PREFIX) for row in state.ask(range_read)]
-        assert state.ask(RangeCount(1, "g1", b"", None)) == [len(keys)]
-        assert [row[0] for row in state.sql("SELECT key FROM kv ORDER BY key")] == keys
-        return keys
+        return [row[0] for row in state.sql("SELECT key FROM kv ORDER BY key")]
 
     assert found() == [b"a", b"h", b"long", b"now"]
     state.do(writer.flush(puts(tokens(b"now")), time_ms=2000))

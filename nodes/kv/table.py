@@ -1,0 +1,294 @@
+"""A group's committed data in memory: the head of every record, all unflushed values, and a cache of the others.
+
+A record is (value, epoch, seq, expires_at), where `expires_at` is a log time in milliseconds or None. Its value is
+`Unread` if only the disk has it. None in place of a record marks a key that is known to be absent.
+
+`hot` has the records that were used last, as Python objects. Writes go there, and reach the `Index` and the `Cache`
+later: soon if they create or delete a key or have a TTL, and otherwise when they leave `hot`. So frequent overwrites
+of a key cost the index nothing. Writes also go into `dirty`, which becomes `frozen` while it is flushed.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from bus_kv.core.disk import HEAD, NEVER_MS, Unread
+from bus_kv.protocol.batch import CREATED, DELETED
+from bus_kv.protocol.ranges import NO_TOKENS, Ranges
+from nodes.kv.cache import Cache
+from nodes.kv.index import Index
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from bus_kv.core.disk import Mark, Query
+    from bus_kv.protocol.logged import LoggedBatch
+    from nodes.kv.index import Head
+
+    QueryDisk: TypeAlias = Callable[[Query, Callable[[list[Any], str | None], None]], None]
+    """Sends a query to the state on disk. The callback gets the rows, and the reason for a failure or None."""
+
+
+Record: TypeAlias = tuple[bytes, int, int, int | None]
+Known: TypeAlias = tuple[bytes | Unread, int, int, int | None]
+"""A record, with or without its value."""
+Writes: TypeAlias = dict[bytes, Record | None]
+"""The newest record of each key. None marks a deleted key."""
+
+UNKNOWN: Any = object()
+"""Placeholder for the record of a key in `Table.unindexed`, which may be on disk."""
+
+RECORD_BYTES = 300
+"""Memory of a record in `hot`, without its key and value."""
+HOT_SHARE, HOT_BYTES_MAX = 4, 64 << 20
+"""`hot` takes a quarter of the cache, but no more than this: a growing dictionary stalls the event loop."""
+STEP_KEYS = 512
+"""Keys that are written to the index together. This takes about two milliseconds."""
+
+expires_at_of = itemgetter(3)
+
+
+class Table:
+    def __init__(self, mark: Mark, cache_bytes_max: int, leaf_keys_max: int) -> None:
+        self.keys = mark.keys
+        self.data_bytes = mark.data_bytes
+        """The number of committed keys, and the total size of these keys and their values."""
+        self.hot: Writes = {}
+        """Oldest first."""
+        self.dirty: Writes = {}
+        self.frozen: Writes = {}
+        self.loaded: Writes = {}
+        """Records from disk, while the requests that waited for them are executed. Any cache may be too small."""
+        self.flushes = 0
+        """The number of completed flushes. Requests that were read from disk are valid while it stays (F3)."""
+        self.reads_repeated = False
+        """Whether a flush has invalidated such a read. The flusher resets it."""
+        self.unindexed = mark.ranges if mark.keys or mark.whole_seq else NO_TOKENS
+        """The tokens whose keys on disk are not in the index yet. Those that it has there are newer than the disk's."""
+        self.range_changes = 0
+        """The number of losses and gains. Records that were read from disk are valid while it stays (F3)."""
+        self._index, self._cache = Index(leaf_keys_max), Cache(0)
+        self._absent: set[bytes] = set()
+        """Unindexed keys that were deleted, or not found on disk."""
+        self._behind: dict[bytes, None] = {}
+        """The keys of `hot` whose records the index lacks."""
+        self._urgent: dict[bytes, None] = {}
+        """Those of them that were created or deleted, or have a TTL."""
+        self._urgent_expires_at = NEVER_MS
+        self._hot_bytes = self._hot_bytes_max = 0
+        self.resize(cache_bytes_max)
+
+    def resize(self, cache_bytes_max: int) -> None:
+        self._hot_bytes_max = min(cache_bytes_max // HOT_SHARE, HOT_BYTES_MAX)
+        self._cache.resize(cache_bytes_max - self._hot_bytes_max)
+
+    @property
+    def cache_bytes(self) -> int:
+        return self._hot_bytes + self._cache.bytes
+
+    @property
+    def index_bytes(self) -> int:
+        return self._index.bytes
+
+    @property
+    def sizes(self) -> tuple[int, int]:
+        """(keys, bytes), at least 0: a backup may delete keys of a part before it has counted them."""
+        return max(self.keys, 0), max(self.data_bytes, 0)
+
+    # ---- single keys ----
+
+    def get(self, key: bytes) -> Any:
+        """Return the key's record, None if it is absent, or UNKNOWN."""
+        if key in self.hot:
+            return self.hot[key]
+        head = self._index.get(key)
+        if head is None:
+            return UNKNOWN if self.unindexed and self.unindexed.has(key) and key not in self._absent else None
+        record: Any = self.record_of(key, head)
+        if type(record[0]) is bytes:
+            self.hot[key] = record
+            self._hot_bytes += RECORD_BYTES + len(key) + head[0]
+            if self._cache.is_old(head[4]):
+                self._behind[key] = None  # appends the value again, so a used one is not evicted
+            if self._hot_bytes > self._hot_bytes_max:
+                self._evict()
+        return record
+
+    def record_of(self, key: bytes, head: Head) -> Known:
+        """Return the record of a key with this head in the index. The key must not be urgent."""
+        if record := self.hot.get(key):
+            return record
+        length, epoch, seq, expires_at, position = head
+        value = self._cache.get(position, length)
+        for layer in (self.dirty, self.frozen, self.loaded) if value is None else ():
+            if (record := layer.get(key)) and record[1:3] == (epoch, seq):
+                return record
+        return Unread(length) if value is None else value, epoch, seq, None if expires_at == NEVER_MS else expires_at
+
+    def apply(self, writes: Writes, logged: Sequence[LoggedBatch], keys: int, data_bytes: int) -> None:
+        """Make the writes of one committed entry visible. `keys` and `data_bytes` are the changes of the totals."""
+        self.keys += keys
+        self.data_bytes += data_bytes
+        self.dirty.update(writes)
+        for batch in logged:
+            if batch.batch.ttls_ms:
+                times_ms = filter(None, map(expires_at_of, filter(None, writes.values())))
+                self._urgent_expires_at = min(self._urgent_expires_at, min(times_ms, default=NEVER_MS))
+                self._urgent.update(dict.fromkeys(writes))
+                break
+            if CREATED in batch.outcomes or DELETED in batch.outcomes:
+                self._urgent.update(dict.fromkeys(filter(writes.__contains__, batch.batch.keys)))
+        # If every write replaces a hot record, `hot` grows by exactly `data_bytes`.
+        is_replacement = all(map(self.hot.get, writes)) and all(writes.values())
+        self._keep(writes, data_bytes if is_replacement else None)
+        if len(self._urgent) >= 2 * STEP_KEYS:
+            self.index()
+
+    def learn(self, records: Mapping[bytes, Known | None]) -> None:
+        """Add what a lookup has found. A key that was written meanwhile keeps its newer record (F3)."""
+        whole: dict[bytes, Any] = {}
+        heads: dict[bytes, Known | None] = {}
+        for key, record in records.items():
+            known = self.get(key)
+            is_whole = record is not None and type(record[0]) is bytes
+            if known is UNKNOWN:
+                heads[key] = record
+            elif is_whole and known and record and type(known[0]) is Unread and known[1:3] == record[1:3]:
+                whole[key] = record
+        self._write_index(heads)
+        self._keep(whole)
+
+    def _keep(self, records: Writes, growth_bytes: int | None = None) -> None:
+        if growth_bytes is None:
+            growth_bytes = _memory_of(records) - _memory_of({key: self.hot[key] for key in records if key in self.hot})
+        self._hot_bytes += growth_bytes
+        self.hot.update(records)
+        self._behind.update(dict.fromkeys(records))
+        if self._hot_bytes > self._hot_bytes_max:
+            self._evict()
+
+    def _evict(self) -> None:
+        """Move the oldest records from `hot` to the index and the cache, in steps of at most an eighth."""
+        while self._hot_bytes > self._hot_bytes_max and self.hot:
+            oldest = dict(islice(self.hot.items(), min(STEP_KEYS, len(self.hot) // 8 + 1)))
+            self._catch_up([*filter(self._behind.__contains__, oldest)])
+            self._hot_bytes -= _memory_of(oldest)
+            for key in oldest:
+                del self.hot[key]
+
+    def _catch_up(self, keys: list[bytes]) -> None:
+        self._write_index({key: self.hot[key] for key in keys})
+        for key in keys:
+            del self._behind[key]
+            self._urgent.pop(key, None)
+
+    def _write_index(self, records: Mapping[bytes, Known | None]) -> None:
+        heads, add = {}, self._cache.add
+        for key, record in records.items():
+            if record is None:
+                heads[key] = b""
+                if self.unindexed.has(key):
+                    self._absent.add(key)
+            else:
+                value, epoch, seq, expires_at = record
+                position = add(value) if type(value) is bytes else 0
+                heads[key] = HEAD.pack(len(value), epoch, seq, expires_at or NEVER_MS, position)
+        self._index.update(heads)
+
+    # ---- keys in order ----
+
+    def index(self, overwrites_max: int = 0) -> Index:
+        """Return the index, which has the committed keys until the next write. Read its records with `record_of`.
+
+        Its sizes lack recent overwrites. This call adds up to `overwrites_max` of them.
+        """
+        if self._urgent:
+            self._catch_up([*self._urgent])
+        if overwrites_max:
+            self._catch_up([*islice(self._behind, overwrites_max)])
+        self._urgent_expires_at = NEVER_MS
+        return self._index
+
+    @property
+    def next_expiry_ms(self) -> int:
+        """The log time at which `take_expired` may find a record, or NEVER_MS."""
+        return min(self._urgent_expires_at, self._index.next_expiry_ms)
+
+    def take_expired(self, time_ms: int, count_max: int) -> list[bytes]:
+        """Return keys whose records may have expired. See `Index.take_expired`."""
+        keys = self.index().take_expired(time_ms, count_max)
+        self._catch_up([*filter(self._behind.__contains__, keys)])  # an overwrite may have removed the TTL
+        return keys
+
+    def fill(self, start: bytes, end: bytes, keys: list[bytes], heads: bytes) -> None:
+        """Index the unindexed tokens [start, end), for which the disk had these ascending keys and packed heads."""
+        newer = dict.fromkeys(self._absent.intersection(keys) if self._absent else (), b"")
+        for _, _, leaf in self._index.leaves(start, end):
+            newer |= {key: HEAD.pack(*head) for key, head in leaf.items()}
+        self._index.replace(start, end, keys, heads)
+        self._index.update(newer)
+        self.unindexed -= Ranges([start, end])
+        if not self.unindexed:
+            self._absent = set()
+
+    # ---- changes of the group's ranges ----
+
+    def lose(self, lost: Ranges) -> None:
+        """Forget these tokens. Their unflushed records stay for the flush, but no reader finds them."""
+        self.range_changes += 1
+        gone = {key: self.hot.pop(key) for key in [*filter(lost.has, self.hot)]}
+        self._hot_bytes -= _memory_of(gone)
+        for key in gone:
+            self._behind.pop(key, None)
+            self._urgent.pop(key, None)
+        for start, end in lost.pairs:
+            self._index.replace(start, end, [], b"")
+        self.unindexed -= lost
+        self._absent = {key for key in self._absent if not lost.has(key)}
+
+    def take(self, part: Ranges) -> None:
+        """Note that the disk will gain the keys of a part."""
+        self.range_changes += 1
+        self.unindexed |= part
+
+    # ---- the flush ----
+
+    def freeze(self, records: Writes | None = None, later: Iterable[LoggedBatch] = ()) -> Writes:
+        """Move records from `dirty` to `frozen` and return them.
+
+        The default is all records. A partial flush passes its `records`, and the `later` batches that it omits.
+        """
+        assert not self.frozen, "one flush at a time"
+        if records is None:
+            self.frozen, self.dirty = self.dirty, {}
+            return self.frozen
+        dirty = self.dirty
+        # Deletions have no version to compare. A key that a later batch deletes again must stay dirty.
+        deleted = {key for key, record in records.items() if record is None}
+        if not deleted:
+            later = ()
+        deleted_again = {
+            key
+            for logged in later
+            for key, outcome in zip(logged.batch.keys, logged.outcomes, strict=True)
+            if outcome == DELETED
+        }
+        deleted_again &= deleted
+        for key, record in records.items():
+            if key in dirty and dirty[key] == record and key not in deleted_again:
+                del dirty[key]
+        self.frozen = records
+        return records
+
+    def flushed(self) -> Writes:
+        """Release the frozen records, which are now on disk, and return them."""
+        flushed, self.frozen = self.frozen, {}
+        self.flushes += 1
+        return flushed
+
+
+def _memory_of(records: Writes) -> int:
+    value_bytes = sum([len(record[0]) for record in records.values() if record is not None])
+    return value_bytes + sum(map(len, records)) + RECORD_BYTES * len(records)
